@@ -51,7 +51,8 @@ def measure(
 
 
 def _measure(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[str, DetectedGpu] | None:
-    found = [amd.measured(probe, gpu) for gpu in gpus if gpu.vendor == "amd" and gpu.free_mb is not None]
+    offered = [gpu for gpu in gpus if not gpu.integrated] or gpus  # processor graphics beside a card get no work
+    found = [amd.measured(probe, gpu) for gpu in offered if gpu.vendor == "amd" and gpu.free_mb is not None]
     if any(gpu.free_mb is None for gpu in found):
         return None
     if expected := [gpu for gpu in gpus if gpu.source == "NVML"]:

@@ -79,6 +79,10 @@ class AgentHandle(Protocol):
         """Returns who set each of a node's operator labels, by key. Detected labels have no entry."""
         ...
 
+    async def gpus_sleep(self) -> bool:
+        """Returns True if this node's GPUs are suspended, so that a measurement would only wake them."""
+        ...
+
     async def gpu_activity(self) -> Mapping[str, Activity]:
         """Measures the utilisation and the processes of this node's GPUs, by their identity."""
         ...

@@ -46,5 +46,11 @@ def about(claim: TableRow) -> str:
     return f" ({details})" if details else ""
 
 
+def unclaimed(process: TableRow) -> str:
+    """Names a process that uses a GPU without a claim on it."""
+    why = f"claim {process['stray_of']} was not given this GPU" if process.get("stray_of") else "no claim"
+    return f"{process['user'] or '?'} ({process['name'] or process['pid']}, {why})"
+
+
 def time_text(seconds: float | None) -> str:
     return "-" if seconds is None else age(round(seconds) * 1000)

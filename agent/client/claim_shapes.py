@@ -29,7 +29,7 @@ _WHO = {"claim_id": TEXT, "user": TEXT, "holder_name": TEXT, "note": TEXT}
 _SHARE = {"since_s": nullable(NUMBER), "gpu_share": NUMBER, "gpu_memory_mb": INT}
 _OF_JOB = {"limit_s": nullable(NUMBER), "ends_s": nullable(NUMBER), "cancelled": FLAG, "job": nullable(TEXT)}
 _IDLE = {"idle_s": nullable(NUMBER)}
-_PEAK = {"peak_gpu_memory_mb": nullable(INT)}
+_PEAK = {"peak_gpu_memory_mb": nullable(INT), "stray_gpus": nullable(many(Fields({"index": INT, "memory_mb": INT})))}
 _OF_CLAIM = {
     "claim_id": TEXT,
     "fence": INT,
@@ -109,7 +109,10 @@ _GPU = Fields(
     },
     {"fault": nullable(TEXT)},
 )
-_PROCESS = Fields({"pid": INT, "user": nullable(TEXT), "name": nullable(TEXT), "memory_mb": nullable(INT)})
+_PROCESS = Fields(
+    {"pid": INT, "user": nullable(TEXT), "name": nullable(TEXT), "memory_mb": nullable(INT)},
+    {"stray_of": nullable(TEXT)},
+)
 _USED_GPU = _GPU.also(
     {
         "node": TEXT,

@@ -71,6 +71,10 @@ def _remedy(fault: str) -> str:
         "needs a reboot": "run shoal drain, and reboot the machine when its jobs have ended",
         "cannot be remapped": "have the card replaced; until then, list it in reserve.gpus",
         "prohibited": "run nvidia-smi --compute-mode DEFAULT -i NUMBER, or list the GPU in reserve.gpus",
+        "has not joined": "start Fabric Manager (systemctl start nvidia-fabricmanager), and read its log if it fails",
+        "failed to join": "when all jobs have ended, stop nvidia-fabricmanager, run nvidia-smi -r, and start it again",
+        "has disappeared": "reboot the machine; if the GPU was removed on purpose, run shoal reload",
+        "off the bus": "run shoal drain, and reboot the machine when its jobs have ended; dmesg has the driver's Xid",
     }
     return next((remedy for words, remedy in remedies.items() if words in fault), "")
 

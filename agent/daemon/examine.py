@@ -122,7 +122,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         file_keys=() if keys is None else keys.file_ids,
         exposed_keys=() if keys is None else keys.exposed,
         detects=config.detect.enabled,
-        gpus=len(agent.own_record.gpus),
+        gpus=sum(not gpu.is_lost for gpu in agent.own_record.gpus),
         gpu_fault=gpu_fault_in(agent.own_record.detected, agent.claims.books.usage),
         detect_warnings=agent.own_record.warnings,
     )

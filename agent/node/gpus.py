@@ -44,7 +44,11 @@ class Device:
     selector: str = attrs.field(default=attrs.Factory(_default_selector, takes_self=True), kw_only=True)
     """The device's name in the environment variable of its vendor."""
     used_mb: int | None = attrs.field(default=None, kw_only=True)
-    """The part of `group.memory_mb` that was in use at the last measurement; None if unknown or unified."""
+    """The part of `group.memory_mb` that was in use at the last measurement; None if unknown."""
+    own_mb: int = attrs.field(default=0, kw_only=True)
+    """The part of a unified GPU's memory that the firmware has set aside for it."""
+    is_lost: bool = attrs.field(default=False, kw_only=True)
+    """True for a GPU that no longer answers. It is listed only so that users see its fault."""
     condition: Condition = attrs.field(factory=Condition, kw_only=True)
     """Health, load and processes at the last measurement."""
     address: str | None = attrs.field(default=None, kw_only=True)

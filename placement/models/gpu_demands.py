@@ -110,4 +110,7 @@ def _offloads(need: Need, own: Demand, free: Sequence[int], most_mb: int) -> Ite
 @functools.lru_cache(_CACHED)
 def demand_with(own: Demand, milli: int, each_mb: int, memory_mb: int = 0) -> Demand:
     """Returns the demand with these GPUs and at least this memory: the caller's amount includes the model."""
-    return attrs.evolve(own, gpu_milli=milli, gpu_memory_mb=each_mb, memory_mb=max(own.memory_mb, memory_mb))
+    shown = own.gpu_memory_shown if each_mb == own.gpu_memory_mb else ""
+    return attrs.evolve(
+        own, gpu_milli=milli, gpu_memory_mb=each_mb, gpu_memory_shown=shown, memory_mb=max(own.memory_mb, memory_mb)
+    )

@@ -84,7 +84,10 @@ def _numbered(gpus: Iterable[GpuPool], is_basic: bool) -> GpuState:  # noqa: FBT
 def _coarse(gpu: GpuPool) -> GpuPool:
     if not gpu.free_milli:
         return GpuPool(0, gpu.group, is_reserved=True, name=gpu.name)
-    rounded = gpu._replace(foreign_mb=gpu.foreign_mb + -gpu.foreign_mb % _FOREIGN_STEP_MB)
+    rounded = gpu._replace(
+        foreign_mb=gpu.foreign_mb + -gpu.foreign_mb % _FOREIGN_STEP_MB,
+        graphics_mb=gpu.graphics_mb + -gpu.graphics_mb % _FOREIGN_STEP_MB,
+    )
     return rounded if rounded.is_busy == gpu.is_busy else gpu
 
 

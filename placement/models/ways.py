@@ -216,8 +216,9 @@ def without_loaded(stock: Stock, need: Need, vram_mb: int | None) -> Stock:
     """
     left, gpus = need.total_mb if vram_mb is None else vram_mb, {gpu.number: gpu for gpu in stock.gpus}
     for gpu in sorted(stock.gpus, key=lambda gpu: -gpu.foreign_mb):
-        freed = min(left, gpu.foreign_mb)
-        gpus[gpu.number], left = gpu._replace(foreign_mb=gpu.foreign_mb - freed), left - freed
+        if freed := min(left, gpu.foreign_mb):
+            gpus[gpu.number] = gpu._replace(foreign_mb=gpu.foreign_mb - freed, is_computing=False)
+            left -= freed
     pools = dict(stock.pools)
     if (memory := pools.get(MEMORY)) is not None:
         pools[MEMORY] = memory._replace(foreign=max(0, memory.foreign - need.total_mb))
@@ -238,8 +239,8 @@ def room_mb(load: Load, stock: Stock, binding: Binding | None) -> tuple[int, int
             together.setdefault(gpu.group.vendor, []).append(stock.free_mb(gpu))
     most = load.own.gpu_count or (None if load.may_split else 1)
     sums = (sum(sorted(free, reverse=True)[:most]) for free in together.values())
-    # Unified memory is a part of the main memory, so it counts only for work that cannot use the rest.
-    singles = (stock.free_mb(gpu) for gpu in usable if not (gpu.group.unified and load.may_use_cpu))
+    # What a unified GPU borrows is a part of the main memory, so it counts only for work that cannot use the rest.
+    singles = (gpu.own_free_mb if gpu.group.unified and load.may_use_cpu else stock.free_mb(gpu) for gpu in usable)
     memory = stock.pools.get(MEMORY)
     gpus_mb = int(max((0, *sums, *singles)) * (load.gpu_part or 1)) // load.replicas
     return gpus_mb, memory.available if memory is not None and load.may_use_cpu else 0

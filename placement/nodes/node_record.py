@@ -173,7 +173,15 @@ class NodeRecord:
         gpus = None if self.usage is None else self.usage.gpus
         if not gpus:
             return bool(self.gpus_taken)
-        return any(gpu.claimed_milli or gpu.is_reserved or gpu.is_working or gpu.foreign_mb >= _BUSY_MB for gpu in gpus)
+        return any(
+            gpu.claimed_milli
+            or gpu.is_reserved
+            or gpu.is_working
+            or gpu.is_computing
+            or gpu.graphics_mb
+            or gpu.foreign_mb >= _BUSY_MB
+            for gpu in gpus
+        )
 
     @property
     def has_gpus(self) -> bool:

@@ -20,6 +20,8 @@ from .facts import SYSTEM_RESERVE_MB
 from .inventory import inventory_of
 from .node_record import NodeRecord
 
+_LOST = DeviceGroup(kind="gpu")
+
 
 def stock_of(record: NodeRecord) -> Stock:
     """Returns the stock of a node as the view knows it."""
@@ -81,9 +83,13 @@ def stock_from(have: NodeCapabilities | None, free_mb: int | None, usage: Usage)
     groups = () if have is None else have.devices
     if usage.gpus is None:
         return Stock(pools, tuple(GpuPool(*gpu) for gpu in enumerate(_counted(groups))), usage.holders)
-    # The record and the usage travel apart, so for a moment one may name devices that the other lacks.
-    known = (gpu for gpu in usage.gpus if gpu.group < len(groups))
-    gpus = [GpuPool(gpu.number, groups[gpu.group], *gpu[2:], links=usage.links) for gpu in known]
+    # The record and the usage travel apart, so for a moment one may name devices that the other lacks. A GPU that is
+    # lost has left the record for good, and is still shown.
+    gpus = [
+        GpuPool(gpu.number, groups[gpu.group] if gpu.group < len(groups) else _LOST, *gpu[2:], links=usage.links)
+        for gpu in usage.gpus
+        if gpu.group < len(groups) or gpu.fault
+    ]
     return Stock(pools, tuple(gpus), usage.holders)
 
 

@@ -36,7 +36,8 @@ class Demand:
 
     `gpu_milli`: a multiple of 1000 asks for whole GPUs, each with at least `gpu_memory_mb` free. Below 1000 it asks for
     a share of one GPU, and so does `gpu_memory_mb` alone. `named_gpus`: the numbers or identities of the GPUs, if the
-    caller chooses them.
+    caller chooses them. `gpu_memory_shown`: the text of `gpu_memory_mb` if it was typed as tables show sizes, such as
+    `24G`. An empty GPU of that size then fits, although its driver keeps some of it.
     """
 
     cpus_milli: int = 0
@@ -45,6 +46,7 @@ class Demand:
     gpu_memory_mb: int = 0
     counters: Amounts = attrs.field(default=(), converter=amounts_of)
     named_gpus: tuple[int | str, ...] = attrs.field(default=(), converter=tuple[int | str, ...])
+    gpu_memory_shown: str = attrs.field(default="", repr=False)
 
     def __attrs_post_init__(self) -> None:
         if min(self.gpu_milli, self.gpu_memory_mb, *(amount for _, amount in self.sums)) < 0:

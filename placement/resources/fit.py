@@ -11,10 +11,15 @@ from typing import NamedTuple
 from .binding import Binding
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand
 from .links import best_of
-from .stock import Allocation, GpuPool, Stock
+from .stock import Allocation, GpuPool, Stock, busy_from_mb
 
 VERSION = "version"
 """In place of a pool's name: the node's agent is too old for the demand."""
+
+_GIB = 1024
+# A GPU still counts as empty with a tenth of its memory in use; a card with at most this many MiB, as by a desktop.
+_EMPTY_PART = 10
+_EMPTY_MB = 1024
 
 
 class Shortage(NamedTuple):
@@ -84,7 +89,7 @@ def _with_gpus(stock: Stock, demand: Demand, binding: Binding | None) -> Allocat
         return None
     for gpus in _sets(usable, count):
         if binding is None or binding.accepts(gpus, stock.gpus):
-            return _allocation(demand, gpus, WHOLE, gpus[0].memory_mb)
+            return _allocation(stock, demand, gpus, WHOLE, gpus[0].memory_mb)
     return None
 
 
@@ -98,15 +103,38 @@ def free_mb_for(stock: Stock, demand: Demand, gpu: GpuPool) -> int:
     """Returns the GPU memory that is free for the demand. With unified memory, its main memory is taken off first."""
     free = stock.free_mb(gpu)
     if gpu.group.unified and MEMORY in stock.pools:
-        return max(0, min(free, stock.pools[MEMORY].available - demand.memory_mb))
+        return min(free, gpu.own_free_mb + max(0, stock.pools[MEMORY].available - demand.memory_mb))
     return free
+
+
+def is_size_of(demand: Demand, gpu: GpuPool, free_mb: int) -> bool:
+    """Returns True if the demand names no more than the size of this GPU as it is shown, and the GPU is empty.
+
+    No job gets all of that size: a "24 GB" RTX 3090 has 24126 MiB for jobs, and an "80 GB" H100 has 81080.
+    """
+    if not demand.gpu_memory_shown or gpu.claimed_milli or gpu.is_busy:
+        return False
+    size_mb = gpu.group.vram_mb or gpu.memory_mb
+    size_mb += -size_mb % _GIB
+    tolerated = gpu.memory_mb // _EMPTY_PART
+    if not gpu.group.unified:  # there the system itself takes several GiB
+        tolerated = min(tolerated, _EMPTY_MB)
+    return demand.gpu_memory_mb <= size_mb and free_mb >= gpu.memory_mb - tolerated
 
 
 def can_take_whole(stock: Stock, demand: Demand, gpu: GpuPool) -> bool:
     """Returns True if the GPU can be granted whole. A busy one can if the caller has named it."""
-    if gpu.claimed_milli or gpu.is_reserved or (gpu.foreign_mb and gpu.is_busy and not demand.named_gpus):
+    if gpu.claimed_milli or gpu.is_reserved or (_is_used(gpu) and gpu.is_busy and not demand.named_gpus):
         return False
-    return not demand.gpu_memory_mb or free_mb_for(stock, demand, gpu) >= demand.gpu_memory_mb
+    if not demand.gpu_memory_mb:
+        return True
+    free = free_mb_for(stock, demand, gpu)
+    return free >= demand.gpu_memory_mb or is_size_of(demand, gpu, free)
+
+
+def _is_used(gpu: GpuPool) -> bool:
+    """Returns False for a GPU that cannot be busy. Most are so, and this is quicker than `is_busy`."""
+    return gpu.foreign_mb > 0 or gpu.is_computing
 
 
 def _sets(gpus: Sequence[GpuPool], count: int) -> Iterator[Sequence[GpuPool]]:
@@ -157,32 +185,35 @@ def _share(stock: Stock, demand: Demand, binding: Binding | None) -> Allocation 
         milli, memory_mb = share_of(demand, gpu)
         free = free_mb_for(stock, demand, gpu)
         # Two halves must fit although a desktop uses some memory. So it is taken from the last share.
-        tolerated = 0 if demand.gpu_memory_mb or gpu.is_busy else gpu.foreign_mb
-        has_room = milli <= gpu.free_milli and memory_mb <= free + tolerated
+        tolerated = 0 if demand.gpu_memory_mb or gpu.is_busy else min(gpu.foreign_mb, busy_from_mb(gpu.memory_mb))
+        has_room = milli <= gpu.free_milli and (memory_mb <= free + tolerated or is_size_of(demand, gpu, free))
         if gpu.is_exclusive:
             has_room, milli = has_room and gpu.is_free, WHOLE
             memory_mb = free = gpu.memory_mb
         if has_room and (binding is None or binding.accepts((gpu,), stock.gpus)):
-            return _allocation(demand, (gpu,), milli, min(memory_mb, free))
+            return _allocation(stock, demand, (gpu,), milli, min(memory_mb, free))
     return None
 
 
 def share_order(gpu: GpuPool) -> tuple[int, ...]:
     group = gpu.group
-    is_busy, (used, touched) = (gpu.is_busy, gpu.use) if gpu.foreign_mb else (False, (0, 0))
+    is_busy, (used, touched) = (gpu.is_busy, gpu.use) if _is_used(gpu) else (False, (0, 0))
     return is_busy, used, -gpu.claimed_milli, group.unified is True, gpu.is_exclusive, group.memory_mb or 0, touched
 
 
 def share_of(demand: Demand, gpu: GpuPool) -> tuple[int, int]:
     """Returns the thousandths and the MiB of this GPU that a share takes. What is not given is in proportion."""
     if not demand.gpu_milli:
-        return max(1, WHOLE * demand.gpu_memory_mb // (gpu.memory_mb or 1)), demand.gpu_memory_mb
+        milli = WHOLE * demand.gpu_memory_mb // (gpu.memory_mb or 1)
+        return min(max(1, milli), WHOLE), demand.gpu_memory_mb
     implied = 0 if gpu.group.unified else gpu.memory_mb * demand.gpu_milli // WHOLE
     return demand.gpu_milli, demand.gpu_memory_mb or implied
 
 
-def _allocation(demand: Demand, gpus: Sequence[GpuPool], milli: int, memory_mb: int) -> Allocation:
+def _allocation(stock: Stock, demand: Demand, gpus: Sequence[GpuPool], milli: int, memory_mb: int) -> Allocation:
     sums = demand.sums
     if demand.gpu_memory_mb and gpus[0].group.unified:
-        sums = tuple({**dict(sums), MEMORY: demand.memory_mb + demand.gpu_memory_mb * len(gpus)}.items())
+        taken = ((min(demand.gpu_memory_mb, free_mb_for(stock, demand, gpu)), gpu.own_free_mb) for gpu in gpus)
+        if borrowed_mb := sum(max(0, all_mb - own_mb) for all_mb, own_mb in taken):
+            sums = tuple({**dict(sums), MEMORY: demand.memory_mb + borrowed_mb}.items())
     return Allocation(sums, tuple(sorted([gpu.number for gpu in gpus])), milli, memory_mb)

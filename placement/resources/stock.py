@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...capabilities.values.devices import DeviceGroup
 from .demand import GPUS, MEMORY, WHOLE, Amounts
 
-# A GPU is busy from this foreign use on: a tenth of its memory, and at least 1 GiB. A desktop needs less.
+# A GPU is busy from this foreign use on, not counting graphics: a tenth of its memory, and at least 1 GiB.
 _BUSY_PART = 10
 _BUSY_MB = 1024
 # Foreign use below this many MiB is the driver's own.
@@ -29,7 +29,7 @@ def foreign_use(used_mb: int, claimed_mb: int, before_mb: int) -> int:
 
 
 def busy_from_mb(memory_mb: int) -> int:
-    """Returns the foreign use at which a GPU of this size counts as busy."""
+    """Returns the foreign use, other than graphics, at which a GPU of this size counts as busy."""
     return max(memory_mb // _BUSY_PART, _BUSY_MB)
 
 
@@ -51,9 +51,11 @@ class GpuPool(NamedTuple):
     """One GPU, with its own share and memory.
 
     `number`: its driver's number. `group`: its hardware. `is_reserved`: set aside from claims. `name`: the driver's
-    name of the model, if the node has several models. `is_working`: work without a claim computes on it.
+    name of the model, if the node has several models. `is_working`: it has load, and no claim.
     `is_exclusive`: it admits one process only. `fault`: why it gets no work; it `is_reserved` then, which is all that
-    older agents read. `links`: those of the whole node (see `links`).
+    older agents read. `graphics_mb`: the part of `foreign_mb` that a desktop or a game has. `is_computing`: a process
+    without a claim computes on it, or has only just paused. `own_mb`: the part of a unified GPU's memory that the
+    firmware has set aside, and that is therefore no main memory. `links`: those of the whole node (see `links`).
     """
 
     number: int
@@ -66,6 +68,9 @@ class GpuPool(NamedTuple):
     is_working: bool = False
     is_exclusive: bool = False
     fault: str = ""
+    graphics_mb: int = 0
+    is_computing: bool = False
+    own_mb: int = 0
     links: str = ""
 
     @property
@@ -80,9 +85,20 @@ class GpuPool(NamedTuple):
     @property
     def is_busy(self) -> bool:
         """True if work without a claim uses the GPU."""
-        if self.is_working and self.is_exclusive:
+        if self.is_computing or (self.is_working and self.is_exclusive):
             return True
-        return self.foreign_mb >= _BUSY_MB and self.foreign_mb >= busy_from_mb(self.memory_mb)
+        if self.graphics_mb and self.foreign_mb > self.memory_mb // 2:
+            return True
+        others_mb = self.foreign_mb - self.graphics_mb
+        return others_mb >= _BUSY_MB and others_mb >= busy_from_mb(self.memory_mb)
+
+    @property
+    def own_free_mb(self) -> int:
+        """The part of `own_mb` that is left. Work is taken to fill it first, and only then the main memory."""
+        return max(0, self.own_mb - self.claimed_mb - self.foreign_mb)
+
+    def without_foreign_use(self) -> GpuPool:
+        return self._replace(foreign_mb=0, is_working=False, graphics_mb=0, is_computing=False)
 
     @property
     def use(self) -> tuple[int, int]:
@@ -106,7 +122,7 @@ class GpuPool(NamedTuple):
 class Allocation(NamedTuple):
     """The amounts that a demand gets on one node. `gpu_milli` and `gpu_memory_mb` are of each of the `gpus`.
 
-    `sums` includes the GPU memory of a device with unified memory.
+    `sums` includes the GPU memory that a device with unified memory takes from the main memory.
     """
 
     sums: Amounts = ()
@@ -137,7 +153,7 @@ class Stock(NamedTuple):
         """Returns the MiB that a new claim can get on one of the GPUs."""
         left = gpu.memory_mb - gpu.claimed_mb - gpu.foreign_mb
         if gpu.group.unified and MEMORY in self.pools:
-            left = min(left, self.pools[MEMORY].available)
+            left = min(left, gpu.own_free_mb + self.pools[MEMORY].available)
         return left if left > 0 and not gpu.is_reserved else 0
 
     def holders_of(self, pool: str) -> tuple[str, ...]:
@@ -155,7 +171,7 @@ class Stock(NamedTuple):
     def idle(self) -> Stock:
         """Returns the stock when nothing runs on the node: the most that it can ever grant."""
         pools = {name: Pool(pool.total, pool.reserved) for name, pool in self.pools.items()}
-        gpus = [gpu._replace(claimed_milli=0, claimed_mb=0, foreign_mb=0, is_working=False) for gpu in self.gpus]
+        gpus = [gpu.without_foreign_use()._replace(claimed_milli=0, claimed_mb=0) for gpu in self.gpus]
         return Stock(pools, tuple(gpus), (), self.is_basic)
 
     @property

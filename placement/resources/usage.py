@@ -39,6 +39,9 @@ class GpuUsage(NamedTuple):
     is_working: bool = False
     is_exclusive: bool = False
     fault: str = ""
+    graphics_mb: int = 0
+    is_computing: bool = False
+    own_mb: int = 0
 
 
 class Shape(NamedTuple):
@@ -147,6 +150,9 @@ _GPUS = list_of(
         is_working=flag,
         is_exclusive=flag,
         fault=_NAME,
+        graphics_mb=_AMOUNT,
+        is_computing=flag,
+        own_mb=_AMOUNT,
     ),
     max_items=MAX_GPUS,
 )

@@ -9,9 +9,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations
 
+import attrs
+
 from ...capabilities.values.phrases import counted
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib, units
-from .fit import VERSION, Shortage, can_take_whole, free_mb_for, share_of, suitable
+from .fit import VERSION, Shortage, can_take_whole, fits, free_mb_for, share_of, suitable
 from .links import NVLINK, score
 from .stock import Allocation, GpuPool, Stock
 
@@ -126,11 +128,27 @@ def _gpus_text(shortage: Shortage) -> str:
             return problem
     if not gpus:
         return "no GPU that can be claimed satisfies the requirement"
+    if demand.gpu_memory_mb and not any(gpu.memory_mb or gpu.fault for gpu in gpus):
+        return "GPU memory: its size is unknown; ask only for GPUs, or give the node the label gpu_vram_mb"
     text = _share_text(shortage, gpus) if demand.is_share else _whole_text(shortage, gpus)
+    text += _size_hint(shortage, gpus)
     states = Counter(gpu.state for gpu in gpus)
     rest = ", ".join(f"{states[state]} {words}" for state, words in _STATES.items() if states[state])
     fault = next((f"; GPU {gpu.number} {gpu.fault}" for gpu in gpus if gpu.fault), "")
     return f"{text} ({rest}{fault})" if rest else text
+
+
+def _size_hint(shortage: Shortage, gpus: Sequence[GpuPool]) -> str:
+    """Returns the spelling that fits, for a caller who has asked for exactly the size of a card, as with `24GiB`."""
+    demand = shortage.demand
+    whole_gib, rest = divmod(demand.gpu_memory_mb, 1024)
+    if rest or demand.gpu_memory_shown:
+        return ""
+    shown = attrs.evolve(demand, gpu_memory_shown=f"{whole_gib}G")
+    is_meant = any(gpu.memory_mb < demand.gpu_memory_mb for gpu in gpus) and fits(
+        shortage.stock, shown, shortage.binding
+    )
+    return f"; for a GPU of that size, write {shown.gpu_memory_shown}" if is_meant else ""
 
 
 def _named_text(shortage: Shortage, number: int | str, allowed: Sequence[GpuPool]) -> str:

@@ -70,12 +70,22 @@ def _with_unit(read: Check) -> Check:
     return Check(check, _MEMORY.schema).described(f"text with a unit, or MiB as a number from {BARE_DEMAND_MB}")
 
 
+class _ShownSize(int):
+    """MiB that were typed as tables show sizes. It carries the `text` from the check of an argument to `demand_of`."""
+
+    text: str
+
+
 def _gpu_memory(value: object, path: str) -> int:
     """Checks GPU memory. `24G` and `24.0G` are the least amount that tables print so: such a card has 24564 MiB."""
     exact: int = _MEMORY(value, path)
     typed = "".join(value.split()).upper() if isinstance(value, str) else ""
     printed = printed_range(typed) or printed_range(typed.replace("G", ".0G"))
-    return exact if printed is None or exact <= _GIB else printed[0]
+    if printed is None or exact <= _GIB:
+        return exact
+    size = _ShownSize(printed[0])
+    size.text = typed
+    return size
 
 
 def _counter(value: object, path: str) -> str:
@@ -106,6 +116,8 @@ TYPED: Mapping[str, Check] = {
 def demand_of(checked: Mapping[str, Any]) -> Demand | None:
     """Returns the demand of the checked values, by the names of `FIELDS`; None if none of them is given."""
     given = {field: checked[name] for name, (field, _) in FIELDS.items() if checked.get(name) is not None}
+    if isinstance(size := given.get("gpu_memory_mb"), _ShownSize):
+        given |= {"gpu_memory_mb": int(size), "gpu_memory_shown": size.text}
     return Demand(**given) if given else None
 
 

@@ -65,7 +65,10 @@ int nvmlDeviceGetCount_v2(unsigned *to) { CHECK(0); return known(0, "count", to)
 int nvmlDeviceGetHandleByIndex_v2(unsigned at, Gpu *to) { CHECK(at + 1); return *to = at + 1, 0; }
 int nvmlDeviceGetName(Gpu gpu, char *to, unsigned size) { CHECK(gpu); return text(gpu, "name", to, size); }
 int nvmlDeviceGetUUID(Gpu gpu, char *to, unsigned size) { CHECK(gpu); return text(gpu, "uuid", to, size); }
-int nvmlDeviceGetCudaComputeCapability(Gpu gpu, int *major, int *minor) { CHECK(gpu); return *major = 8, *minor = 0; }
+int nvmlDeviceGetCudaComputeCapability(Gpu gpu, int *major, int *minor) {
+    CHECK(gpu);
+    return *major = value(gpu, "fabric") ? 9 : 8, *minor = 0;
+}
 int nvmlDeviceGetMaxMigDeviceCount(Gpu gpu, unsigned *to) { CHECK(gpu); return *to = 7, 0; }
 int nvmlDeviceGetGpuInstanceId(Gpu gpu, unsigned *to) { CHECK(gpu); return known(gpu, "instance", to); }
 int nvmlDeviceGetUtilizationRates(Gpu gpu, unsigned *to) { CHECK(gpu); return known(gpu, "utilisation", to); }
@@ -116,6 +119,11 @@ int nvmlDeviceGetGraphicsRunningProcesses_v3(Gpu gpu, unsigned *count, Process *
     CHECK(gpu);
     return processes(gpu, "drawing", count, to);
 }
+
+typedef struct { unsigned char cluster[16]; int status; unsigned clique; unsigned char state; } Fabric;
+static int fabric(Gpu gpu, Fabric *to) { return to->status = number(gpu, "fabric_status"), to->state = number(gpu, "fabric"), 0; }
+int nvmlDeviceGetGpuFabricInfo(Gpu gpu, Fabric *to) { CHECK(gpu); return fabric(gpu, to); }
+int nvmlDeviceGetGpuFabricInfoV(Gpu gpu, unsigned *to) { CHECK(gpu); return *to == 0x02000024 ? fabric(gpu, (Fabric *)(to + 1)) : 25; }
 
 typedef struct { unsigned id, scope; long long time, latency; int type, code; Bytes value; } Field;
 int nvmlDeviceGetFieldValues(Gpu gpu, int count, Field *to) {

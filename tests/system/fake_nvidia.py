@@ -23,7 +23,8 @@ def gpu(uuid, mb=81920, used=0, name="NVIDIA A100-SXM4-80GB", **more):
     `more`: `error` (the code of every call), `reserved`, `mig` (a list of GPUs), `instance` (the GPU instance of a
     slice), `utilisation`, `processes` and `drawing` (lists of [pid, MiB]; -1 MiB is unknown), `bus`, `mode`,
     `recovery`, `remap_pending`, `remap_failed`, `ecc_errors`, `retiring`, `links` (the card at the end of each NVLink),
-    `nvswitch`, `switch` (the number of its PCIe switch), `context_error` (CUDA's code; -1 is a crash).
+    `nvswitch`, `switch` (the number of its PCIe switch), `context_error` (CUDA's code; -1 is a crash), `fabric` (the
+    state of a Hopper card) and `fabric_status`.
     """
     return {"uuid": uuid_of(uuid) if isinstance(uuid, int) else uuid, "mb": mb, "used": used, "name": name, **more}
 

@@ -123,7 +123,7 @@ async def release(request: Request) -> Answer:
     else:
         ended = await _release_here(request)
         answer |= {"released": ended is not None, "known": claim_id in agent.claims.ended}
-        answer["peak_gpu_memory_mb"] = ended and agent.claims.books.owners.peak_mb(ended)
+        answer |= agent.claims.books.use_of(ended) if ended else {"peak_gpu_memory_mb": None, "stray_gpus": None}
     return answer | {"claim_ids": [claim_id] if answer["released"] else []}
 
 

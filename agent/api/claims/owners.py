@@ -117,7 +117,7 @@ class Owners:
         if "memory" in arguments:
             arguments["memory_mb"] = arguments.pop("memory")
         if "gpu_memory" in arguments:  # a small number without a unit would be refused
-            arguments["gpu_memory"] = f"{arguments['gpu_memory']}MiB"
+            arguments["gpu_memory"] = part.demand.gpu_memory_shown or f"{arguments['gpu_memory']}MiB"
         if request.named_gpus:
             arguments["gpus"] = list(request.named_gpus)
         wanted = request.task.requirement

@@ -121,21 +121,22 @@ def _ask(shoal: CheckedClient, state: TopState) -> TableRow:
 
 
 def _ask_owners(shoal: CheckedClient, state: TopState) -> NoReturn:
-    """Keeps the waiting line and the holders of each GPU current, while they are shown.
+    """Keeps the waiting line and the holders and the load of each GPU current, while they are shown.
 
     It has a thread, because an owner can take seconds to answer.
     """
     known: list[TableRow] = []
-    asked_at = -math.inf
+    asked_at, has_gpus = -math.inf, False
     while True:
         stocks = state.stocks.values()
         is_needed = state.shows_gpus or any(stock["waiters"] for stock in stocks)
         books = [_books(stock) for stock in stocks] if is_needed else []
         pause = max(_UNCHANGED_S if books == known else _OWNERS_S, _OWNER_S * len(known)) if known and books else 0.0
-        if not state.paused and time.monotonic() >= asked_at + pause:
-            known, asked_at = books, time.monotonic()
+        if not state.paused and (time.monotonic() >= asked_at + pause or state.shows_gpus != has_gpus):
+            known, asked_at, has_gpus = books, time.monotonic(), state.shows_gpus
             with contextlib.suppress(ShoalError):  # `_refresh` reports an agent that does not answer
                 state.take_claims(_all_claims(shoal) if books else {"claims": [], "waiters": []})
+                state.take_gpus(shoal.call("gpus", {"requirement": state.wanted})["gpus"] if has_gpus and books else ())
         time.sleep(_OWNERS_S / 2)
 
 
@@ -144,9 +145,10 @@ def _all_claims(shoal: CheckedClient) -> Answer:
 
 
 def _books(stock: TableRow) -> TableRow:
-    """Returns the figures of a node that change when a claim or a waiter comes or goes."""
+    """Returns the figures of a node that change when a claim, a waiter or foreign work comes or goes."""
     amounts = [pool["claimed"] for pool in stock["pools"].values()] + [gpu["claimed_share"] for gpu in stock["gpus"]]
-    return {"amounts": amounts, **{key: stock[key] for key in ("node_id", "claims", "waiters")}}
+    states = [gpu["state"] for gpu in stock["gpus"]]
+    return {"amounts": amounts, "states": states, **{key: stock[key] for key in ("node_id", "claims", "waiters")}}
 
 
 def _listen(shoal: CheckedClient, state: TopState) -> None:

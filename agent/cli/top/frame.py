@@ -17,7 +17,7 @@ _TITLE, _HEAD, _DIM, _BAD, _WARN = "1", "7", "2", "31", "33"
 # Columns that are left out in a narrow terminal, in this order. Only the first and the last column are shortened.
 _DROPPED = (
     *("address", "ram", "since", "gpu", "cpus", "free", "note", "mem", "cpu", "model"),
-    *("load", "who", "mem-free", "cpus-free"),
+    *("load", "use", "who", "mem-free", "cpus-free"),
 )
 _MAX_WIDTHS = {"name": 24, "node": 24, "gpu": 36, "model": 20, "note": 30}
 _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
@@ -26,7 +26,7 @@ _TALL = 16
 _TOTALS = (("GPUs", "gpus", count_text), ("CPUs", "cpus", count_text), ("memory", "memory_mb", memory_text))
 _MEMORY_BAR_WIDTH = 12
 _UNHELD = {"busy": "in use, no claim", "kept": "kept for a waiter"}
-_RIGHT_ALIGNED = frozenset({"since", "cpu", "load", "cpus", "mem", "free", "ram"})
+_RIGHT_ALIGNED = frozenset({"since", "use", "cpu", "load", "cpus", "mem", "free", "ram"})
 # CPU or memory use in percent at which a node's row is highlighted.
 _FULL_PERCENT = 90
 # Load in percent of the CPUs above which a node is overloaded.
@@ -65,7 +65,7 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
     middle = height - len(head) - len(foot)
     if state.shows_help:
         return _filled([*head, *((line, "") for line in _HELP)][: height - 1], width, height - 1) + _cut(foot, width)
-    columns, rows = (_GPU_COLUMNS, list(_gpu_rows(rows))) if state.shows_gpus else (SHOWN, rows)
+    columns, rows = (_GPU_COLUMNS, list(_gpu_rows(state, rows))) if state.shows_gpus else (SHOWN, rows)
     # The lists below the table share a third of the lines, and the lines that the table does not need.
     spare = max(min(8, middle // 3), middle - len(rows) - 2)
     below = _waiting(state, spare)
@@ -156,8 +156,15 @@ def _events(state: TopState, height: int) -> list[StyledLine]:
     return lines + [("", "")] * (height - len(lines))
 
 
-def _gpu_rows(rows: Sequence[TableRow]) -> Iterator[TableRow]:
-    return ({**row, "device": gpu} for row in rows for gpu in amounts.gpus_of(row))
+def _gpu_rows(state: TopState, rows: Sequence[TableRow]) -> Iterator[TableRow]:
+    for row in rows:
+        for gpu in amounts.gpus_of(row):
+            yield {**row, "device": gpu, "activity": state.activity.get((row["node_id"], gpu["index"]), {})}
+
+
+def _gpu_load(row: TableRow) -> str:
+    percent = row["activity"].get("utilisation")
+    return "" if percent is None else f"{percent}%"
 
 
 def _gpu_memory(row: TableRow) -> str:
@@ -173,6 +180,8 @@ def _gpu_holders(row: TableRow) -> str:
         dict.fromkeys(amounts.user_of(claim) + claim_texts.about({**claim, "gpu_share": 1}) for claim in claims)
     )
     unheld = _UNHELD.get(gpu["state"]) or ": ".join(filter(None, (gpu["state"], gpu.get("fault"))))
+    if gpu["state"] == "busy":
+        unheld = ", ".join(dict.fromkeys(map(claim_texts.unclaimed, row["activity"].get("processes", ())))) or unheld
     idle = claims and claim_texts.idle(claims[0])  # the oldest claim has seen most of it
     closed = "" if amounts.is_open(row) else "; the node takes no work"
     return (f"idle {idle}: " if idle else "") + (held or unheld) + closed
@@ -183,6 +192,7 @@ _GPU_COLUMNS = (
     NodeColumn("#", lambda row: row["device"]["index"]),
     NodeColumn("model", lambda row: (row["device"]["model"] or "-").removeprefix("NVIDIA ").removeprefix("GeForce ")),
     NodeColumn("mem-free", _gpu_memory),
+    NodeColumn("use", _gpu_load),
     NodeColumn("who", _gpu_holders),
 )
 

@@ -107,6 +107,8 @@ class TopState:
         """The rows of `capacity` for living nodes, by id. Empty if the agent is too old."""
         self.claims: Mapping[str, Sequence[TableRow]] = {}
         """The claims by node id. Their owners are asked less often, so they can be older than `stocks`."""
+        self.activity: Mapping[tuple[str, int], TableRow] = {}
+        """The rows of `gpus` by node id and number, for load and processes. They are as old as `claims`."""
         self.waiters: Sequence[TableRow] = ()
         self.events: list[str] = []
 
@@ -130,6 +132,9 @@ class TopState:
             claims.setdefault(claim["node_id"], []).append(claim)
         self.claims = claims
         self.waiters = answer["waiters"]
+
+    def take_gpus(self, gpus: Sequence[TableRow]) -> None:
+        self.activity = {(gpu["node_id"], gpu["index"]): gpu for gpu in gpus}
 
     def add_event(self, line: str) -> None:
         """Adds an event line, and keeps the last `EVENTS` lines. Replaces the list, so another thread may read it."""

@@ -5,6 +5,7 @@ Pure. The only state is whose memory is in use, which depends on earlier measure
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -56,12 +57,14 @@ class Books:
         """The GPUs as far as claims do not change them."""
         self._links = ""
         self.owners: MemoryOwners = MemoryOwners()
+        self.due: float = math.inf
+        """The time from which `update` has news, even if claims and measurement stay the same."""
         self.usage: Usage = Usage()
         self.stock: Stock = Stock({})
 
-    def update(self, claims: Sequence[Claim], measured: Measured) -> bool:
+    def update(self, claims: Sequence[Claim], measured: Measured, now: float = 0.0) -> bool:
         """Brings the books up to date. Returns False if nothing has changed."""
-        if (claims, measured) == (self._claims, self.measured):
+        if (claims, measured) == (self._claims, self.measured) and now < self.due:
             return False
         self._claims = claims
         claimed: Counter[str] = Counter()
@@ -75,11 +78,13 @@ class Books:
         if self._unclaimed is None or (record, devices) != (self.measured.record, self.measured.devices[:MAX_GPUS]):
             self._unclaimed = [self._gpu(device, record) for device in devices]
             self._links = _links_of(devices)
-        gpus = [self._with_claims(*pair, with_gpus) for pair in zip(self._unclaimed, devices, strict=True)]
+            self.owners.keep_only(devices)
+        gpus = [self._with_claims(*pair, with_gpus, now) for pair in zip(self._unclaimed, devices, strict=True)]
+        self.due = self.owners.due
         foreign |= {device.identity: gpu.foreign_mb for device, gpu in zip(devices, gpus, strict=True)}
         self.measured, self.foreign = measured, foreign
         self.usage = Usage(
-            gpus=tuple(gpus) if any(group.kind == "gpu" for group in record.devices) else None,
+            gpus=tuple(gpus) if gpus or any(group.kind == "gpu" for group in record.devices) else None,
             claimed=amounts_of(claimed),
             foreign_mb=foreign[MEMORY] if claimed[MEMORY] else 0,
             claims=len(claims),
@@ -96,7 +101,12 @@ class Books:
         """Returns the fields of a claim's map that follow from the latest measurement."""
         held = [device for device in self.measured.devices if claim.holds(device)] if claim.gpus else []
         numbers = cuda_numbers(held) if len(held) == len(claim.gpus) else None
-        return {"cuda_numbers": numbers, "peak_gpu_memory_mb": self.owners.peak_mb(claim)}
+        return {"cuda_numbers": numbers, **self.use_of(claim)}
+
+    def use_of(self, claim: Claim) -> dict[str, Any]:
+        """Returns the fields that say what a claim's processes took of the GPUs. They outlast the claim."""
+        strayed = [{"index": index, "memory_mb": mb} for index, mb in sorted(self.owners.strayed(claim).items())]
+        return {"peak_gpu_memory_mb": self.owners.peak_mb(claim), "stray_gpus": strayed}
 
     def _gpu(self, device: Device, record: NodeCapabilities) -> GpuUsage:
         is_set_aside = device.is_among(self._offer.reserved_gpus)
@@ -107,9 +117,10 @@ class Books:
             name="" if device.name == record.get("gpu_name") else _short(device.name or ""),
             is_exclusive=device.condition.is_exclusive,
             fault="" if is_set_aside else _short(device.condition.fault),
+            own_mb=device.own_mb,
         )
 
-    def _with_claims(self, gpu: GpuUsage, device: Device, claims: Sequence[Claim]) -> GpuUsage:
+    def _with_claims(self, gpu: GpuUsage, device: Device, claims: Sequence[Claim], now: float) -> GpuUsage:
         milli, claimed_mb, is_reserved = 0, 0, gpu.is_reserved
         held: list[Claim] = []
         for claim in claims:
@@ -119,14 +130,16 @@ class Books:
                 claimed_mb += (device.group.memory_mb or 0) if claim.gpu_milli == WHOLE else claim.gpu_memory_mb
             elif device.identity in claim.parents or device.parent in claim.identities:
                 is_reserved = True  # a card and its slices are the same hardware
-        foreign_mb, is_working = self.owners.foreign(device, held, self.foreign.get(device.identity, 0))
+        use = self.owners.foreign(device, held, self.foreign.get(device.identity, 0), self._claims or (), now)
         milli = min(WHOLE, milli)
         return gpu._replace(
             claimed_milli=milli,
             claimed_mb=claimed_mb,
-            foreign_mb=foreign_mb,
             is_reserved=is_reserved,
-            is_working=is_working,
+            foreign_mb=use.memory_mb,
+            is_working=use.is_working,
+            graphics_mb=use.graphics_mb,
+            is_computing=use.is_computing,
         )
 
     def differs_from(self, told: Usage) -> bool:
@@ -138,13 +151,18 @@ class Books:
             return True
         return any(
             _has_moved(gpu.foreign_mb, old.foreign_mb, gpu.memory_mb)
-            or gpu.is_busy != gpu._replace(foreign_mb=old.foreign_mb, is_working=old.is_working).is_busy
+            or gpu.is_busy
+            != gpu._replace(foreign_mb=old.foreign_mb, is_working=old.is_working, graphics_mb=old.graphics_mb).is_busy
             for gpu, old in zip(self.stock.gpus, told.gpus or (), strict=False)
         )
 
 
 def _books_only(usage: Usage) -> Usage:
-    gpus = None if usage.gpus is None else tuple(gpu._replace(foreign_mb=0, is_working=False) for gpu in usage.gpus)
+    gpus = (
+        None
+        if usage.gpus is None
+        else tuple(gpu._replace(foreign_mb=0, is_working=False, graphics_mb=0) for gpu in usage.gpus)
+    )
     return usage._replace(serial=0, waiters=0, kept=(), held=(), foreign_mb=0, gpus=gpus)
 
 

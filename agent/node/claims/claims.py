@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -240,7 +241,7 @@ class Claims:
 
     def _plan_check(self) -> None:
         """Brings the next check forward, if a change needs an earlier one."""
-        if len(self.ledger) or self.line or self._store.is_behind:
+        if len(self.ledger) or self.line or self._store.is_behind or self.books.due < math.inf:
             pause = min(PLAN_SECONDS if self.line else _CHECK_SECONDS, max(0.0, self.ledger.next_end - self.now()))
             if (due := trio.current_time() + pause) < self._pause.deadline:
                 self._pause.deadline = due
@@ -262,7 +263,9 @@ class Claims:
         self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus), now, asking)
 
     def _recount(self, measured: Measured, now: float, asking: Key | None = None) -> None:
-        is_new = self.books.update(list(self.ledger), measured)
+        is_new = self.books.update(list(self.ledger), measured, now)
+        if self.books.due < math.inf:  # a GPU becomes free or busy by the clock
+            self._plan_check()
         self._serve_line(now, asking)
         of_line = {"waiters": self.line.waiters, "held": self.line.held, "kept": tuple(sorted(self.line.kept_gpus()))}
         if self.usage._replace(**of_line) != self.usage or (is_new and self.books.differs_from(self.usage)):

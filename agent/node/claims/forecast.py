@@ -77,7 +77,7 @@ def forecast(
 
 def without_foreign_use(stock: Stock) -> Stock:
     pools = {name: pool._replace(foreign=0) for name, pool in stock.pools.items()}
-    return stock._replace(pools=pools, gpus=tuple(gpu._replace(foreign_mb=0, is_working=False) for gpu in stock.gpus))
+    return stock._replace(pools=pools, gpus=tuple(gpu.without_foreign_use() for gpu in stock.gpus))
 
 
 def _freed(stock: Stock, amounts: Allocation) -> Stock:

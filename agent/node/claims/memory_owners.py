@@ -2,22 +2,26 @@
 
 The agent may not read the environment of another user's process. So a process belongs to the claim that one of its
 ancestors holds. Others, such as those of a container or of ollama's daemon, may belong to the claims that were on the
-GPU when they appeared. What remains is foreign.
+GPU when they appeared. What remains is foreign. So is a *stray*: the process of a claim that was not given this GPU.
 
 Pure. `Books` keeps one `MemoryOwners`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+import math
+from collections import Counter, defaultdict
+from collections.abc import Container, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
 from ....capabilities.gpu_check import GpuUser
 from ....placement.resources.demand import WHOLE
 from ....placement.resources.stock import foreign_use
 from ..gpus import Device
 from .claim import Claim
+from .foreign_work import ForeignWork
+
+_Value = TypeVar("_Value")
 
 # Limit of the grants whose holders and peaks are remembered. It is above the ledger's, so ended claims stay a while.
 _REMEMBERED = 2048
@@ -25,13 +29,17 @@ _REMEMBERED = 2048
 _CONTEXT_MB = 64
 # Percent of load from which a GPU works. A desktop causes less.
 _WORKING = 30
+# AMD's driver does not list the processes that draw. Of a card with a screen, so many MiB are taken for the desktop's.
+_DESKTOP_MB = 3072
 
 
 class ForeignUse(NamedTuple):
-    """The use of a GPU that no claim accounts for. `is_working`: it computes, or occupies an exclusive GPU."""
+    """The use of a GPU that no claim accounts for. The fields are those of `GpuPool`."""
 
     memory_mb: int
-    is_working: bool
+    is_working: bool = False
+    graphics_mb: int = 0
+    is_computing: bool = False
 
 
 class MemoryOwners:
@@ -41,27 +49,53 @@ class MemoryOwners:
         self._holders: dict[int, int] = {}
         self._peaks: dict[int, int] = {}
         self._candidates: dict[str, Mapping[int, frozenset[int]]] = {}
+        self._strayed: dict[int, dict[int, int]] = {}
+        self._work: defaultdict[str, ForeignWork] = defaultdict(ForeignWork)
+        self.strays: dict[str, Mapping[int, str]] = {}
+        """By the identity of each GPU, the pids of its strays, each with the id of its claim."""
 
     def held_by(self, claim: Claim, pid: int) -> None:
         """Notes the process of this node that has last asked for the claim or renewed it; 0 is unknown."""
-        if pid and claim.gpus:
+        if pid:
             _remember(self._holders, claim.fence, pid)
 
     def peak_mb(self, claim: Claim) -> int | None:
         """Returns the most memory that the claim's processes were seen to have on one GPU; None if none was seen."""
         return self._peaks.get(claim.fence)
 
-    def foreign(self, device: Device, claims: Sequence[Claim], before_mb: int) -> ForeignUse:
-        """Takes a measurement of a GPU with these claims on it. `before_mb`: the previous result."""
-        processes, used_mb = device.condition.processes, device.used_mb
+    def strayed(self, claim: Claim) -> Mapping[int, int]:
+        """Returns the most MiB that the claim's processes were seen to have on each GPU that it was not given."""
+        return self._strayed.get(claim.fence, {})
+
+    @property
+    def due(self) -> float:
+        """The time at which a result of `foreign` can change without a new measurement."""
+        return min((work.due for work in self._work.values()), default=math.inf)
+
+    def keep_only(self, devices: Sequence[Device]) -> None:
+        """Forgets the work on GPUs that have gone, whose `due` would never be met."""
+        for identity in self._work.keys() - {device.identity for device in devices}:
+            del self._work[identity]
+
+    def foreign(
+        self, device: Device, claims: Sequence[Claim], before_mb: int, others: Sequence[Claim] = (), now: float = 0.0
+    ) -> ForeignUse:
+        """Takes a measurement of a GPU with these claims on it.
+
+        `before_mb`: the previous result. `others`: the claims of the node; those on this GPU may be among them.
+        """
+        condition, used_mb, work = device.condition, device.used_mb, self._work[device.identity]
+        processes = condition.processes
         if not processes and not used_mb:
-            self._candidates[device.identity] = {}
-            return ForeignUse(before_mb if used_mb is None else 0, is_working=False)
+            self._candidates[device.identity], self.strays[device.identity] = {}, {}
+            work.observe(condition, (), 0, now, is_claimed=bool(claims))
+            return ForeignUse(before_mb if used_mb is None and not device.is_lost else 0)
+        strays = self._charge_strays(device, claims, others)
         sizes = {claim.fence: _size_mb(claim, device) for claim in claims}
         is_restart = device.identity not in self._candidates and before_mb > 0
         taken: Counter[int] = Counter()
         strangers: list[GpuUser] = []
-        for process, owners, is_sure in self._owners(device, claims, is_restart=is_restart):
+        for process, owners, is_sure in self._owners(device, claims, strays, is_restart=is_restart):
             if not owners:
                 strangers.append(process)
             elif is_sure and process.memory_mb:
@@ -69,20 +103,53 @@ class MemoryOwners:
         for fence, size in taken.items():
             _remember(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
         if used_mb is None:
-            return ForeignUse(before_mb, is_working=False)
+            return ForeignUse(
+                before_mb, is_computing=work.observe(condition, strangers, 0, now, is_claimed=bool(claims))
+            )
         # Memory that the list does not explain falls under the formula for drivers without a list.
         unlisted = max(0, used_mb - sum(process.memory_mb or 0 for process in processes))
         known = sum(process.memory_mb or 0 for process in strangers)
         excess = sum(max(0, size - sizes[fence]) for fence, size in taken.items())
         foreign_mb = max(used_mb - sum(sizes.values()), known + excess + foreign_use(unlisted, unlisted, before_mb))
-        return ForeignUse(min(used_mb, foreign_mb), foreign_mb > 0 and not claims and _is_working(device))
+        foreign_mb = min(used_mb, foreign_mb)
+        desktop_mb = min(unlisted, _DESKTOP_MB) if condition.has_display else 0
+        # The sizes of the processes can add up to more than the GPU has in use. Then those that compute count first.
+        computing_mb = excess + sum(process.memory_mb or 0 for process in strangers if not process.draws)
+        graphics_mb = desktop_mb + sum(process.memory_mb or 0 for process in strangers if process.draws)
+        return ForeignUse(
+            foreign_mb,
+            is_working=foreign_mb > 0 and not claims and _is_working(device),
+            graphics_mb=max(0, min(graphics_mb, foreign_mb - computing_mb)),
+            is_computing=work.observe(condition, strangers, foreign_mb - desktop_mb, now, is_claimed=bool(claims)),
+        )
+
+    def _charge_strays(self, device: Device, claims: Sequence[Claim], others: Sequence[Claim]) -> Mapping[int, str]:
+        """Finds the strays on a GPU, adds their memory to their claims, and returns them as in `strays`."""
+        # Only a job's claim is adopted. Any other may be for any process of its user, such as an actor below a raylet.
+        lenient = {_user(claim) for claim in claims if claim.adopted_by is None}
+        strays: dict[int, str] = {}
+        taken: Counter[int] = Counter()
+        for process in device.condition.processes:
+            if not process.computes or process.uid in lenient or self._above(process, claims):
+                continue
+            if fences := self._above(process, others):
+                claim = next(claim for claim in others if claim.fence in fences)
+                strays[process.pid] = claim.claim_id
+                taken[claim.fence] += process.memory_mb or 0
+        for fence, size in taken.items():
+            strayed = self._strayed.get(fence, {})
+            _remember(self._strayed, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))})
+            if size:
+                _remember(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
+        self.strays[device.identity] = strays
+        return strays
 
     def _owners(
-        self, device: Device, claims: Sequence[Claim], *, is_restart: bool
+        self, device: Device, claims: Sequence[Claim], strays: Container[int], *, is_restart: bool
     ) -> list[tuple[GpuUser, frozenset[int], bool]]:
         """Returns each process with the claims that it may belong to, and whether that one claim can be blamed."""
         processes, earlier = device.condition.processes, self._candidates.get(device.identity, {})
-        users = {claim.fence: claim.uid if claim.adopted_by is None else claim.adopted_by for claim in claims}
+        users = {claim.fence: _user(claim) for claim in claims}
         descended = {process.pid: self._above(process, claims) for process in processes}
         supplied = frozenset[int]().union(*descended.values())
         found: list[tuple[GpuUser, frozenset[int], bool]] = []
@@ -91,7 +158,8 @@ class MemoryOwners:
             own = descended[process.pid]
             # After a restart, nothing says when a process came. If some use was foreign, other users' are.
             new = frozenset(fence for fence, uid in users.items() if not is_restart or uid == process.uid)
-            candidates[process.pid] = own or earlier.get(process.pid, new if process.computes else frozenset())
+            possible = earlier.get(process.pid, new if process.computes else frozenset[int]())
+            candidates[process.pid] = own or (frozenset() if process.pid in strays else possible)
             # A claim whose own processes are on the GPU has not asked another user's daemon to do its work.
             owners = own or frozenset(
                 fence
@@ -111,8 +179,15 @@ class MemoryOwners:
         return frozenset()
 
 
+def _user(claim: Claim) -> int:
+    return claim.uid if claim.adopted_by is None else claim.adopted_by
+
+
 def _size_mb(claim: Claim, device: Device) -> int:
-    return (device.group.memory_mb or 0) if claim.gpu_milli == WHOLE else claim.gpu_memory_mb
+    """Returns the MiB that are a claim's own. A share of unified memory sets none aside, and may use its part."""
+    if claim.gpu_milli == WHOLE or not claim.gpu_memory_mb:
+        return (device.group.memory_mb or 0) * claim.gpu_milli // WHOLE
+    return claim.gpu_memory_mb
 
 
 def _is_working(device: Device) -> bool:
@@ -122,7 +197,7 @@ def _is_working(device: Device) -> bool:
     return (condition.utilisation or 0) >= _WORKING
 
 
-def _remember(table: dict[int, int], fence: int, value: int) -> None:
+def _remember(table: dict[int, _Value], fence: int, value: _Value) -> None:
     table.pop(fence, None)
     table[fence] = value
     if len(table) > _REMEMBERED:

@@ -7,18 +7,21 @@ A look can be wrong, and ending a claim ends somebody's job. So a device that is
   example, NVML refuses to start after an upgrade of its package, and running jobs do not notice.
 - Gone: its driver says that it is lost, answers without it, or has failed for this card through all the doubt.
 
+A card that is gone by a fault of its own is still listed among the `devices`, as faulty.
+
 `OwnRecord` keeps it in its `Layers`.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import attrs
 
 from ....capabilities.gpu_check import Condition, Fault, GpuLook
 from ....capabilities.survey import DetectedGpu
+from ....capabilities.values.devices import DeviceGroup
 from ....capabilities.values.values import CapValue
 from ..gpus import Device
 
@@ -39,6 +42,7 @@ _LASTING = (
 # NVML's error after an upgrade of the driver's packages. It does not pass, and every new process fails with it.
 _MISMATCH = "nvml:18"
 _UPGRADED = Condition("admits no process: driver and library differ in version")
+_NEEDS_RESET = "nvml:16"
 
 
 @attrs.frozen(kw_only=True)
@@ -53,6 +57,8 @@ class _KnownGpu:
     losses: int = 0
     is_listed: bool = True
     is_gone: bool = False
+    loss: str = ""
+    """The fault to show while it is gone; empty if it was removed on purpose, or with its whole driver."""
 
     def seen(self, gpu: DetectedGpu, now: float, *, pardon: bool) -> _KnownGpu:
         lasting = {name: getattr(self.gpu, name) for name in _LASTING if getattr(gpu, name) is None}
@@ -62,7 +68,9 @@ class _KnownGpu:
         since = now if self.misses else self.since
         losses = 0 if pardon or now - since >= MEMORY_SECONDS else self.losses
         is_listed = self.is_listed or losses < 2 or now - since >= PROBATION_SECONDS * 2 ** (losses - 2)
-        return attrs.evolve(self, gpu=gpu, since=since, misses=0, losses=losses, is_listed=is_listed, is_gone=False)
+        return attrs.evolve(
+            self, gpu=gpu, since=since, misses=0, losses=losses, is_listed=is_listed, is_gone=False, loss=""
+        )
 
     def missed(self, fault: Fault | None, now: float, *, is_planned: bool) -> _KnownGpu:
         entry = attrs.evolve(self, misses=self.misses + 1, since=self.since if self.misses else now)
@@ -97,7 +105,14 @@ class _KnownGpu:
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
             selector=gpu.uuid or str(gpu.number), used_mb=gpu.used_mb, address=gpu.address, machine=machine,
             cuda_number=None if self.misses else gpu.cuda_number, links=gpu.links or (),
-            condition=_UPGRADED if is_upgraded else gpu.condition,
+            condition=_UPGRADED if is_upgraded else gpu.condition, own_mb=gpu.own_mb,
+        )  # fmt: skip
+
+    def lost_device(self, number: int) -> Device:
+        gpu = self.gpu
+        return Device(
+            number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
+            address=gpu.address, condition=Condition(self.loss), is_lost=True,
         )  # fmt: skip
 
 
@@ -116,11 +131,26 @@ class GpuInventory:
 
     @property
     def devices(self) -> tuple[Device, ...]:
-        """The GPUs that can be claimed, by number."""
+        """The GPUs that can be claimed, and those that are lost, by number."""
         offered = (entry for entry in self._entries if entry.is_listed and entry.gpu.is_allowed)
         machine = tuple(entry.gpu.vendor for entry in self._entries if entry.number is not None and not entry.is_gone)
-        devices = (entry.device(entry.number, machine, self.look) for entry in offered if entry.number is not None)
-        return tuple(sorted(devices, key=lambda device: device.index))
+        devices = [entry.device(entry.number, machine, self.look) for entry in offered if entry.number is not None]
+        return tuple(sorted([*devices, *self._lost()], key=lambda device: device.index))
+
+    def _lost(self) -> Iterator[Device]:
+        """Yields each lost GPU, unless another has taken its number or its slot."""
+        numbers = {entry.number for entry in self._entries if not entry.is_gone}
+        cards = {entry.gpu.card for entry in self._entries if not entry.is_gone}
+        for entry in self._entries:
+            is_replaced = entry.number in numbers or entry.gpu.card in cards
+            if entry.is_gone and entry.loss and entry.gpu.is_allowed and entry.number is not None and not is_replaced:
+                numbers.add(entry.number)
+                yield entry.lost_device(entry.number)
+        # Of a card that was lost before the agent started, only its number is known.
+        numbers |= {entry.gpu.number for entry in self._entries if entry.gpu.vendor == "nvidia"}
+        for vendor, number in self.look.faults:
+            if number is not None and number not in numbers and (loss := _loss(self.look, vendor, number)):
+                yield Device(number, DeviceGroup(kind="gpu", vendor=vendor), condition=Condition(loss), is_lost=True)
 
     @property
     def answering(self) -> list[DetectedGpu]:
@@ -159,9 +189,13 @@ class GpuInventory:
             if (gpu := next(filter(entry.is_same, new), None)) is not None:
                 new.remove(gpu)
                 entries.append(entry.seen(gpu, now, pardon=pardon))
-            elif entry.is_listed or not entry.misses or now - entry.since < MEMORY_SECONDS:
-                fault = look.fault_of(entry.gpu)
-                entries.append(entry.missed(fault, now, is_planned=fault is None and entry.gpu.card in cards))
+                continue
+            fault, loss = look.fault_of(entry.gpu), _loss(look, entry.gpu.vendor or "", entry.gpu.number)
+            if entry.is_listed or not entry.misses or now - entry.since < MEMORY_SECONDS or loss:
+                is_planned = fault is None and entry.gpu.card in cards
+                if fault is None and not is_planned and not pardon:
+                    loss = "has disappeared; it may have fallen off the bus" if entry.is_listed else entry.loss
+                entries.append(attrs.evolve(entry.missed(fault, now, is_planned=is_planned), loss=loss))
         # A card that failed to say that it is divided looks like a new, whole one.
         unsure = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
         new = [gpu for gpu in new if gpu.card not in unsure or look.fault_of(gpu) is None]
@@ -174,6 +208,17 @@ class GpuInventory:
         """Returns the inventory with the result of `gpu_check.measure`."""
         entries = (entry.measured(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries)
         return GpuInventory(tuple(entries), self.look, self.labels)
+
+
+def _loss(look: GpuLook, vendor: str, number: int) -> str:
+    """Returns the fault of a card that its driver counts but cannot use; empty for any other card."""
+    match look.faults.get((vendor, number)):
+        case Fault.LOST:
+            return "needs a reset" if look.labels.get("gpu_error") == _NEEDS_RESET else "has fallen off the bus"
+        case Fault.FAILING:
+            return "does not answer; it may have fallen off the bus"
+        case _:
+            return ""
 
 
 def _numbered(entries: Sequence[_KnownGpu], nvidia_cards: int) -> tuple[_KnownGpu, ...]:

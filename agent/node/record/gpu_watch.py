@@ -50,6 +50,12 @@ class GpuWatch:
         return any(gpu.used_mb is not None for gpu in self._inventory().listed.values())
 
     @property
+    def _is_followed(self) -> bool:
+        """True if there is something to measure between the looks. The graphics of most laptops never compute."""
+        gpus = (gpu for gpu in self._inventory().listed.values() if gpu.used_mb is not None)
+        return any(not gpu.integrated or any(each.computes for each in gpu.condition.processes) for gpu in gpus)
+
+    @property
     def _is_idle(self) -> bool:
         inventory = self._inventory()
         cards = [gpu for gpu in inventory.listed.values() if not gpu.integrated]
@@ -84,7 +90,7 @@ class GpuWatch:
         while True:
             # Each question keeps a laptop's GPU awake for longer than `pace`, so it would never fall asleep.
             may_rest = self._power.may_sleep and self._is_idle
-            measure_at = trio.current_time() + pace if self._can_measure and not may_rest else math.inf
+            measure_at = trio.current_time() + pace if self._is_followed and not may_rest else math.inf
             with trio.move_on_at(min(look_at, measure_at)):
                 await self._wanted.wait()
             if trio.current_time() >= look_at and await self.sleeps() and not self._wanted.is_set():

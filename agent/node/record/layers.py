@@ -13,6 +13,7 @@ import attrs
 
 from ....capabilities import gpu_check
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
+from ....capabilities.values.devices import DeviceGroup
 from ....capabilities.values.labels import lookup
 from ....capabilities.values.values import CapValue, same
 from ....placement.nodes.inventory import changes_capacity
@@ -27,6 +28,7 @@ from .gpu_inventory import GpuInventory
 # Limit in bytes of configured labels. They must leave 4 KiB for detected labels: a large machine with 60 labels and 16
 # device groups needs less than 2 KiB.
 CONFIGURED_SHARE = MAX_RECORD_BYTES - 4 * 1024
+_SIZE = "gpu_vram_mb"
 
 
 def check_share(configured: Mapping[str, CapValue]) -> None:
@@ -54,7 +56,10 @@ class Layers:
     def gpus(self) -> tuple[Device, ...]:
         """The GPUs that can be claimed."""
         if self.detect.enabled:
-            return self.inventory.devices
+            devices = self.inventory.devices
+            if _SIZE not in self.operator_labels:
+                return devices
+            return tuple(attrs.evolve(device, group=self._sized(device.group)) for device in devices)
         name = self.record.labels.get("gpu_name")
         return devices_in(self.record.devices, name if isinstance(name, str) else None)
 
@@ -90,7 +95,15 @@ class Layers:
             record = attrs.evolve(record, labels=labels)
             added = {key: value for key, value in added.items() if key not in self.omitted}
         record = record.with_labels(added)
-        return record if self.detect.enabled else attrs.evolve(record, devices=simulated_gpus(record.labels))
+        if not self.detect.enabled:
+            return attrs.evolve(record, devices=simulated_gpus(record.labels))
+        return attrs.evolve(record, devices=tuple(map(self._sized, record.devices))) if _SIZE in added else record
+
+    def _sized(self, group: DeviceGroup) -> DeviceGroup:
+        """Gives a card whose driver does not tell its memory, such as Intel's xe, the size from the label."""
+        size = self.operator_labels.get(_SIZE)
+        is_unknown = group.kind == "gpu" and group.memory_mb is None and not group.unified
+        return attrs.evolve(group, vram_mb=size) if is_unknown and type(size) is int and size > 0 else group
 
     @property
     def operator_labels(self) -> dict[str, CapValue]:

@@ -102,12 +102,13 @@ class OwnRecord:
 
     @property
     def gpus(self) -> tuple[Device, ...]:
-        """The individual GPUs, which claims can reserve."""
+        """The individual GPUs, which claims can reserve unless they are faulty."""
         return self._layers.gpus
 
     def gpu_is_gone(self, identity: str) -> bool:
         """Returns True if a claim on this device must end. A device can be missing from `gpus` and not be gone."""
-        return all(device.identity != identity for device in self.gpus) and self._layers.inventory.is_gone(identity)
+        is_offered = any(device.identity == identity and not device.is_lost for device in self.gpus)
+        return not is_offered and self._layers.inventory.is_gone(identity)
 
     async def measure_gpus(self) -> None:
         """Refreshes `gpus` and their used memory, unless the driver is slow. Concurrent callers share the work."""

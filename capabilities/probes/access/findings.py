@@ -44,32 +44,38 @@ class Fault(enum.Enum):
 
 
 class GpuUser(NamedTuple):
-    """A process on a GPU. `computes`: False if it only draws. `line`: its pid, then those of its ancestors."""
+    """A process on a GPU. `line`: its pid, then those of its ancestors.
+
+    `computes` and `draws` are the types C and G of `nvidia-smi`. A compositor or a game can have both.
+    """
 
     pid: int
     memory_mb: int | None
     computes: bool = True
     uid: int | None = None
     line: tuple[int, ...] = ()
+    draws: bool = False
 
 
 class Condition(NamedTuple):
     """The state of a GPU at one measurement. `fault`: why it should get no new work, such as "needs a reset".
 
     `is_exclusive`: it admits one process only. `utilisation`: in percent. `processes`: empty if the driver lists none.
+    `has_display`: it drives a screen, and its driver does not list the processes that draw.
     """
 
     fault: str = ""
     is_exclusive: bool = False
     utilisation: int | None = None
     processes: tuple[GpuUser, ...] = ()
+    has_display: bool = False
 
 
 @attrs.frozen(kw_only=True)
 class DetectedGpu:
     """One usable GPU or slice of one. None is unknown; amounts in MiB; `compute` 809 means 8.9.
 
-    `shared_mb`: main memory that a unified device can use. `free_mb`: free memory of the device itself. `uuid`: the
+    `shared_mb`: main memory that a unified device can use. `free_mb`: what is left of `memory_mb`. `uuid`: the
     same after each restart, as the vendor's variable for visible devices takes it. `address`: on the PCI bus.
     """
 
@@ -94,6 +100,8 @@ class DetectedGpu:
     """The place of a slice on its card."""
     reserved_mb: int | None = None
     """The part of `vram_mb` that driver and firmware keep for themselves."""
+    own_mb: int = 0
+    """The part of `shared_mb` that the firmware has set aside for the GPU. The system does not count it as memory."""
     memory_owner: int | None = None
     """The id of a MIG GPU instance. Its compute instances share its memory."""
     kfd_id: int | None = None
@@ -149,8 +157,8 @@ class DetectedGpu:
 
     @property
     def used_mb(self) -> int | None:
-        """The part of `memory_mb` that is in use; None if unknown or unified."""
-        usable = None if self.unified else self.memory_mb
+        """The part of `memory_mb` that is in use; None if unknown."""
+        usable = self.memory_mb
         return None if usable is None or self.free_mb is None else max(0, usable - self.free_mb)
 
 

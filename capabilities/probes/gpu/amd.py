@@ -41,6 +41,8 @@ ONE_MEMORY = frozenset({0x74A0})
 DIVIDED = frozenset({"DPX", "TPX", "QPX", "CPX"})
 # Heap types of the KFD that are the device's own memory.
 OWN_HEAPS = frozenset({1, 2})
+# From this many MiB that no listed process has, the load and the screens are read. Less makes no GPU busy.
+_UNLISTED_MB = 1024
 
 
 @attrs.frozen
@@ -120,15 +122,40 @@ def _apply_variables(probe: ProbeRun, nodes: Sequence[KfdNode]) -> None:
 def measured(probe: ProbeRun, gpu: DetectedGpu) -> DetectedGpu:
     """Returns a card or a partition with its free memory and condition. The driver has a total only for a card."""
     sizes = bytes_by_process(probe, gpu.kfd_id)
-    if gpu.parent is None:
-        used = _mebibytes(probe, f"{gpu.source}/mem_info_vram_used")
-    else:
-        used = None if sizes is None else sum(sizes.values()) // MIB
-    free = gpu.vram_mb - used if gpu.vram_mb is not None and used is not None and used <= gpu.vram_mb else None
+    listed = None if sizes is None else sum(sizes.values()) // MIB
+    used = _used_mb(probe, gpu, listed) if gpu.parent is None else listed
+    total = gpu.memory_mb
+    free = total - used if total is not None and used is not None and used <= total else None
+    # The KFD lists neither a desktop nor programs that compute by Vulkan.
+    has_others = (used or 0) - (listed or 0) >= _UNLISTED_MB
     # Asking for the load can wake a card that sleeps.
-    load = utilisation(probe, gpu) if sizes else None if sizes is None else 0
-    condition = Condition(utilisation=load, processes=users_of(probe, sizes or {}, sizes or ()))
+    load = utilisation(probe, gpu) if sizes or has_others else None if sizes is None else 0
+    condition = Condition(
+        utilisation=load,
+        processes=users_of(probe, sizes or {}, {}),
+        has_display=has_others and _has_display(probe, gpu),
+    )
     return attrs.evolve(gpu, free_mb=free, condition=condition)
+
+
+def _used_mb(probe: ProbeRun, gpu: DetectedGpu, listed_mb: int | None) -> int | None:
+    """An APU uses the memory that the firmware has set aside (VRAM), and borrows main memory (GTT)."""
+    used = _mebibytes(probe, f"{gpu.source}/mem_info_vram_used")
+    if used is None or not gpu.unified:
+        return used
+    used += _mebibytes(probe, f"{gpu.source}/mem_info_gtt_used") or 0
+    return min(max(used, listed_mb or 0), gpu.memory_mb or 0)
+
+
+def _has_display(probe: ProbeRun, gpu: DetectedGpu) -> bool:
+    """Returns True if a connector of the card, such as `drm/card0/card0-DP-1`, is switched on."""
+    for card in probe.listing(f"{gpu.source}/drm") or ():
+        folder = f"{gpu.source}/drm/{card}"
+        names = probe.listing(folder) if card.startswith("card") else None
+        connectors = (name for name in names or () if name.startswith(f"{card}-"))
+        if any(probe.attribute(f"{folder}/{name}/enabled") == "enabled" for name in connectors):
+            return True
+    return False
 
 
 def utilisation(probe: ProbeRun, gpu: DetectedGpu) -> int | None:
@@ -160,7 +187,9 @@ def _gpus(probe: ProbeRun, device: PciDevice, nodes: Sequence[KfdNode]) -> list[
     parts = [_as_node(gpu, node, nodes if is_divided else ()) for node in nodes] or [gpu]
     if _is_apu(device, nodes, total):
         borrowed = _mebibytes(probe, f"{device.path}/mem_info_gtt_total")
-        return [part.on_chip(_shared_mb(probe, device.device, total, borrowed)) for part in parts]
+        own_mb = 0 if device.device in ONE_MEMORY or is_divided else total or 0
+        shared_mb = _shared_mb(probe, device.device, total, borrowed)
+        return [measured(probe, attrs.evolve(part.on_chip(shared_mb), own_mb=own_mb)) for part in parts]
     if total is None and not nodes:
         return parts
     sizes = [node.memory_mb for node in nodes] if is_divided and nodes else [total]

@@ -60,8 +60,8 @@ def condition_of(probe: ProbeRun, ask: NvmlAsk, gpu: DetectedGpu, handle: object
     rates = ask("nvmlDeviceGetUtilizationRates", handle)
     fault = fault or _fault_in(mode, rates)
     fault = fault or ("admits no process: its compute mode is prohibited" if mode == _PROHIBITED_MODE else "")
-    computing, sizes = ({}, {}) if gpu.used_mb == 0 else processes(ask, handle)
-    return Condition(fault, mode in _EXCLUSIVE_MODES, _load(rates), users_of(probe, sizes, computing))
+    computing, drawing = ({}, {}) if gpu.used_mb == 0 else processes(ask, handle)
+    return Condition(fault, mode in _EXCLUSIVE_MODES, _load(rates), users_of(probe, computing, drawing))
 
 
 def utilisation(ask: NvmlAsk, handle: object) -> int | None:
@@ -73,9 +73,9 @@ def _load(rates: object) -> int | None:
 
 
 def processes(ask: NvmlAsk, handle: object) -> tuple[dict[int, int | None], dict[int, int | None]]:
-    """Returns the bytes by pid of the processes that compute, and of all, with those that only draw."""
+    """Returns the bytes by pid of the processes that compute, and of those that draw."""
     computing = _sizes(ask("nvmlDeviceGetComputeRunningProcesses", handle))
-    return computing, _sizes(ask("nvmlDeviceGetGraphicsRunningProcesses", handle)) | computing
+    return computing, _sizes(ask("nvmlDeviceGetGraphicsRunningProcesses", handle))
 
 
 def _sizes(answer: object) -> dict[int, int | None]:

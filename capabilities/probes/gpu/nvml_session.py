@@ -7,7 +7,7 @@ the parent of MIG instances.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import partial
 
 import attrs
@@ -19,6 +19,7 @@ from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from ..host.system import architecture
+from .nvml_fabric import FIRST_COMPUTE, fabric_faults
 from .nvml_health import BROKEN, condition_of, fault_of, processes, utilisation
 from .nvml_links import links_of
 from .nvml_optional import NvmlAsk, optionally
@@ -73,25 +74,42 @@ def measure(probe: ProbeRun, known: Sequence[DetectedGpu], *, links: bool) -> li
     devices = [_PhysicalGpu(probe, index) for index in range(_count(probe) or 0)]
     for device in devices:
         device.query(cards.get(device.index))
-    return _with_conditions(probe, devices, links=links)
+    return _with_conditions(probe, devices, links=links, unwell={gpu.number for gpu in known if gpu.condition.fault})
 
 
 def uses(probe: ProbeRun) -> list[tuple[str, int | None, dict[int, int | None]]]:
     """Returns the identity of each device in an open session, its utilisation, and the bytes of each process."""
     usable = [pair for device in _queried(probe, _count(probe) or 0) for pair in device.usable]
 
+    def sizes(ask: NvmlAsk, handle: object) -> dict[int, int | None]:
+        computing, drawing = processes(ask, handle)
+        return drawing | computing
+
     def read(ask: NvmlAsk) -> list[tuple[str, int | None, dict[int, int | None]]]:
-        return [(gpu.identity, utilisation(ask, handle), processes(ask, handle)[1]) for gpu, handle in usable]
+        return [(gpu.identity, utilisation(ask, handle), sizes(ask, handle)) for gpu, handle in usable]
 
     return optionally(probe.facades.nvml, read) or []
 
 
-def _with_conditions(probe: ProbeRun, devices: "Sequence[_PhysicalGpu]", *, links: bool) -> list[DetectedGpu]:
-    """Returns the usable devices, each with its condition, its number for CUDA, and if asked for, its links."""
+def _with_conditions(
+    probe: ProbeRun, devices: "Sequence[_PhysicalGpu]", *, links: bool, unwell: Container[int] | None = None
+) -> list[DetectedGpu]:
+    """Returns the usable devices, each with its condition, its number for CUDA, and if asked for, its links.
+
+    `unwell`: for a measurement, the cards that had a fault. A card leaves its fabric only by a reset, so the looks are
+    enough for the others.
+    """
     usable = [pair for device in devices for pair in device.usable]
+    of_fabric = {
+        gpu.number: devices[gpu.number].handle
+        for gpu, _ in usable
+        if (gpu.compute or 0) >= FIRST_COMPUTE and (unwell is None or gpu.number in unwell)
+    }
 
     def read(ask: NvmlAsk) -> list[Condition]:
         faults = {device.index: fault_of(ask, device.handle) for device in devices if device.usable}
+        for number, fault in fabric_faults(ask, of_fabric, patient=unwell is None).items():
+            faults[number] = faults[number] or fault
         return [condition_of(probe, ask, gpu, handle, faults[gpu.number]) for gpu, handle in usable]
 
     conditions = optionally(probe.facades.nvml, read) or [Condition()] * len(usable)
@@ -104,11 +122,19 @@ def _with_conditions(probe: ProbeRun, devices: "Sequence[_PhysicalGpu]", *, link
         attrs.evolve(
             gpu,
             condition=condition,
+            free_mb=_unified_free_mb(gpu, condition) if gpu.unified else gpu.free_mb,
             cuda_number=addresses.index(gpu.address or "") if is_certain else None,
             links=None if scores is None else tuple(scores.get(gpu.identity, {}).items()),
         )
         for (gpu, _), condition in zip(usable, conditions, strict=True)
     ]
+
+
+def _unified_free_mb(gpu: DetectedGpu, condition: Condition) -> int | None:
+    """The driver has no figure for such a GPU as a whole, only for its processes. That of a Jetson has neither."""
+    if gpu.shared_mb is None or (condition.utilisation is None and not condition.processes):
+        return None
+    return max(0, gpu.shared_mb - sum(process.memory_mb or 0 for process in condition.processes))
 
 
 def _queried(probe: ProbeRun, count: int) -> "list[_PhysicalGpu]":

@@ -4,7 +4,7 @@ The probes of NVIDIA and AMD call it at each look and each measurement.
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from ..access.findings import GpuUser
 from ..access.probe import ANY_ERROR, ProbeRun
@@ -17,18 +17,21 @@ _MAX_ANCESTORS = 16
 _ORIGIN = re.compile(r"^PPid:\s+([0-9]{1,10})$.*?^Uid:\s+([0-9]{1,10})", re.MULTILINE | re.DOTALL)
 
 
-def users_of(probe: ProbeRun, sizes: Mapping[int, int | None], computing: Collection[int]) -> tuple[GpuUser, ...]:
+def users_of(
+    probe: ProbeRun, computing: Mapping[int, int | None], drawing: Mapping[int, int | None]
+) -> tuple[GpuUser, ...]:
     """Returns the processes that have these numbers of bytes on a GPU, each with its user and its ancestors."""
+    sizes = {**drawing, **computing}
     largest = sorted(sizes, key=lambda pid: (-(sizes[pid] or 0), pid))[:MAX_USERS]
-    return tuple(_user(probe, pid, sizes[pid], computes=pid in computing) for pid in largest)
+    return tuple(_user(probe, pid, sizes[pid], computes=pid in computing, draws=pid in drawing) for pid in largest)
 
 
-def _user(probe: ProbeRun, pid: int, size: int | None, *, computes: bool) -> GpuUser:
+def _user(probe: ProbeRun, pid: int, size: int | None, *, computes: bool, draws: bool) -> GpuUser:
     line, (parent, uid) = [pid], _origin(probe, pid)
     while parent > 1 and len(line) <= _MAX_ANCESTORS:
         line.append(parent)
         parent, _ = _origin(probe, parent)
-    return GpuUser(pid, None if size is None else size // MIB, computes, uid, tuple(line))
+    return GpuUser(pid, None if size is None else size // MIB, computes, uid, tuple(line), draws)
 
 
 def _origin(probe: ProbeRun, pid: int) -> tuple[int, int | None]:

@@ -6,7 +6,19 @@ import sys
 import urllib.request
 
 import pytest
-from fake_nvidia import EXCLUSIVE, HANGS, LOST, NEEDS_RESET, NO_FUNCTION, PROHIBITED, VERSION, FakeDriver, gpu, uuid_of
+from fake_nvidia import (
+    EXCLUSIVE,
+    HANGS,
+    LOST,
+    NEEDS_RESET,
+    NO_FUNCTION,
+    NOT_SUPPORTED,
+    PROHIBITED,
+    VERSION,
+    FakeDriver,
+    gpu,
+    uuid_of,
+)
 from shoal.agent.cli.commands.resources.gpu_trial import _ask_runtime, _judged
 
 
@@ -22,7 +34,9 @@ def test_cards_slices_and_processes_are_read_through_the_real_binding(machine):
     slices = [gpu("MIG-a", 40192, instance=1), gpu("MIG-b", 40192, instance=2)]
     used = gpu(1, used=3000, utilisation=80, processes=[[os.getpid(), 2800]], drawing=[[1, -1]])
     agent, _ = machine(gpu(0, 15360, name="Tesla T4", reserved=446), used, gpu(2, mig=slices), gpu(3, error=LOST))
-    small, used, *parts = rows(agent)
+    small, used, first, lost, second = rows(agent)
+    parts = first, second
+    assert (lost["index"], lost["state"], lost["fault"]) == (3, "faulty", "has fallen off the bus")
     assert (small["model"], small["memory_mb"], [part["id"] for part in parts]) == (
         "Tesla T4",
         14914,
@@ -145,3 +159,14 @@ def test_the_doctor_asks_hip_about_a_card_of_amd(directory, identity, level):
     seen = _ask_runtime("amd", {**driver.environment, "ROCR_VISIBLE_DEVICES": "GPU-00000000000000b2"})
     assert _judged({"vendor": "amd", "id": identity}, seen)[0] == level
     assert _judged({"vendor": "amd", "id": "fff0:e1:00.0"}, seen)[0] == "ok"
+
+
+def test_a_card_outside_its_fabric_gets_no_work_until_it_has_joined(machine, shoal, eventually):
+    states = (0, 999), (3, 0), (3, NOT_SUPPORTED), (1, 0), (2, 0), (3, 999)
+    cards = [gpu(at, fabric=state, fabric_status=status) for at, (state, status) in enumerate(states)]
+    agent, driver = machine(*cards, nvmlDeviceGetGpuFabricInfo=NO_FUNCTION)
+    assert [row["state"] for row in rows(agent)] == ["free"] * 3 + ["faulty"] * 3
+    assert "systemctl start nvidia-fabricmanager" in shoal("doctor", agent=agent).stdout
+    cards[4] |= {"fabric": 3}
+    driver.set(*cards, nvmlDeviceGetGpuFabricInfoV=NO_FUNCTION)
+    eventually(lambda: [row["state"] for row in rows(agent)[3:]] == ["faulty", "free", "faulty"], "the older call")

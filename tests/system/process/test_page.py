@@ -5,6 +5,7 @@ import json
 import os
 import re
 import socket
+from pathlib import Path
 
 import pytest
 from browser import CHROMIUM, Browser
@@ -118,10 +119,11 @@ def test_it_shows_the_end_of_a_job_what_is_kept_and_how_many_wait(page, cluster)
 
 def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, agents, directory):
     busy = gpu("GPU-1", used=40_000, utilisation=97, processes=[[os.getpid(), 40_000]])
-    driver = FakeDriver(directory / "driver", gpu("GPU-0"), busy, gpu("GPU-2", recovery=1))
+    driver = FakeDriver(directory / "driver", gpu("GPU-0", utilisation=3), busy, gpu("GPU-2", recovery=1))
     agent = agents("real", api={"http": "127.0.0.1:0"}, detect={"enabled": True}).start(**driver.environment).ready()
     browser.open(f"http://{agent.status()['http'][1]}/")
-    shows(browser, ".gpu.busy", f"97%\n{USER}\nno claim")
+    shows(browser, ".gpu.busy", f"97%\n{USER}\n{Path('/proc/self/comm').read_text().strip()}: no claim")
+    shows(browser, ".gpu.free", "3%")
     shows(browser, "#totals", "1 without a claim · 1 faulty")
     shows(browser, ".gpu.faulty", "faulty\nneeds a reset")
     open_details(browser)

@@ -227,3 +227,25 @@ def test_links_are_scored_by_nvlink_else_by_the_bus(on):
 def test_sysfs_tells_whether_a_card_sleeps(on, control, status, power):
     given = on_the_bus("01", **{"power/control": control, "power/runtime_status": status})
     assert on(given, gpu_check.power, on(given, gpu_check.look).gpus)[:2] == power
+
+
+def test_unified_memory_of_nvidia_is_used_by_the_processes_that_its_driver_lists(on):
+    given = nvidia(1) | {"nvml:nvmlDeviceGetName(0)": "NVIDIA GB10", "/proc/meminfo": "MemTotal: 125829120 kB\n"}
+    assert on(given, gpu_check.look).gpus[0].used_mb is None, "as on a Jetson"
+    given["nvml:nvmlDeviceGetUtilizationRates(0)"] = {"gpu": 0}
+    (idle,) = on(given, gpu_check.look).gpus
+    given["nvml:nvmlDeviceGetComputeRunningProcesses(0)"] = [{"pid": 7, "usedGpuMemory": 64 * GIB}]
+    given["nvml:nvmlDeviceGetGraphicsRunningProcesses(0)"] = [{"pid": 8, "usedGpuMemory": GIB}]
+    used = on(given, gpu_check.measure, [idle])["GPU-a"]
+    assert (idle.used_mb, used.used_mb) == (0, 65 * 1024)
+    assert [(each.computes, each.draws) for each in used.condition.processes] == [(True, False), (False, True)]
+
+
+@pytest.mark.parametrize("screen", ["enabled", "disabled"])
+def test_an_apu_uses_its_own_and_borrowed_memory(on, screen):
+    sizes = {"vram_total": 96, "vram_used": 60, "gtt_total": 15, "gtt_used": 4}
+    files = {f"mem_info_{name}": str(gib * GIB) for name, gib in sizes.items()}
+    files |= {"device": "0x1586", "gpu_busy_percent": "90", "drm/card1/card1-DP-2/enabled": f"{screen}\n"}
+    (apu,) = on(card("0000:c5:00.0", "0x1002", "amdgpu", **files), gpu_check.look).gpus
+    assert [mb // 1024 for mb in (apu.memory_mb, apu.own_mb, apu.used_mb)] == [111, 96, 64]
+    assert (apu.condition.utilisation, apu.condition.has_display) == (90, screen == "enabled")

@@ -151,7 +151,7 @@ function askOwners(subjects, read, fewest = () => 0) {
           s.node_id,
           s.claims,
           s.waiters,
-          s.gpus.map((g) => [g.claimed_share, g.state === "kept"]),
+          s.gpus.map((g) => [g.claimed_share, g.state]),
           Object.values(s.pools).map((pool) => pool.claimed),
         ]),
       );
@@ -192,7 +192,7 @@ function connect() {
     readClaims,
     () => Math.min(cluster.stocks.size, ALL_ASKED),
   );
-  askOwners(() => living(cluster.watched).filter((stock) => stock.gpus.some((g) => g.state !== "free")), readActivity);
+  askOwners(() => living(cluster.watched).filter((stock) => stock.gpus.length > 0), readActivity);
 }
 
 const NO_STOCK = { pools: {}, gpus: [], claims: 0, waiters: 0, holders: [] };

@@ -66,7 +66,8 @@ const GPU_STATES = { busy: "used without a claim", kept: "kept for a waiter" };
 const gpuState = (gpu) => joined([GPU_STATES[gpu.state] ?? gpu.state, gpu.fault], ": ");
 const claimText = (claim) => joined([userOf(claim), joined([jobOf(claim), claim.note, endOf(claim)], ", ")], ": ");
 const keptText = ({ kept_for: waiter }) => waiter && `kept for ${userOf(waiter)}, who waits for ${wantedBy(waiter)}`;
-const processText = (p) => `${p.user ?? "?"}: ${joined([p.name, `pid ${p.pid}`, size(p.memory_mb)], ", ")}`;
+const strayText = (p) => p.stray_of && `claim ${p.stray_of} was not given this GPU`;
+const processText = (p) => `${p.user ?? "?"}: ${joined([p.name, `pid ${p.pid}`, size(p.memory_mb), strayText(p)], ", ")}`;
 
 const GPU_COLUMNS = {
   GPU: (gpu) => h("span", { title: gpu.id }, `${gpu.index} \u00b7 ${modelOf(gpu)}`),

@@ -3,7 +3,7 @@
 //
 // The map is one stop for the Tab key; the arrow keys move between its nodes.
 
-// Limits of nodes that are drawn. The owner of each card with a GPU in use is asked for its processes.
+// Limits of nodes that are drawn. The owner of each card with GPUs is asked for their load and processes.
 const CARDS = 120,
   TILES = 5000;
 const NO_GPUS = "Without GPUs";
@@ -14,7 +14,7 @@ const nodeClasses = (n) =>
 const opener = (n) => ({ type: "button", "data-node": n.node_id, tabindex: n.node_id === tabStop ? 0 : -1 });
 
 function gpuCell(n, gpu) {
-  const activity = gpu.state === "free" ? {} : (cluster.activity.get(`${n.node_id} ${gpu.index}`) ?? {});
+  const activity = cluster.activity.get(`${n.node_id} ${gpu.index}`) ?? {};
   const claims = gpu.claimed_share ? (activity.claims ?? []) : [];
   const processes = activity.processes ?? [];
   const users = unique(gpu.state === "busy" ? processes.map((process) => process.user) : claims.map(userOf));
@@ -24,7 +24,7 @@ function gpuCell(n, gpu) {
   const what = {
     free,
     shared: free && `${free} left`,
-    busy: "no claim",
+    busy: joined([unique(processes.map((process) => process.name)).join(", "), "no claim"], ": "),
     faulty: gpu.fault,
     claimed: unique(claims.map((c) => c.note || (c.job && `job ${c.job}`))).join(", "),
     kept: activity.kept_for && `for ${userOf(activity.kept_for)}`,

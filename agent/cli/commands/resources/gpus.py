@@ -68,7 +68,7 @@ def _columns(answer: Answer, nodes: Sequence[TableRow], *, wide: bool) -> Sequen
         ("ID", lambda row: _identity(row["id"] or "-", wide=wide)),
         ("MODEL", lambda row: row["model"] or row["vendor"] or "-"),
         ("STATE", lambda row: row["state"] + ("?" if row["node_id"] in silent else "") + marks.get(row["node_id"], "")),
-        ("FREE", lambda row: f"{output.amount(row['free_mb'])}/{output.amount(row['memory_mb'])}"),
+        ("FREE", _free),
         ("USE", lambda row: "-" if row["utilisation"] is None else f"{row['utilisation']}%"),
         *(more if wide else ()),
         (
@@ -77,6 +77,10 @@ def _columns(answer: Answer, nodes: Sequence[TableRow], *, wide: bool) -> Sequen
         ),
         ("WHO", _who_or_why),
     )
+
+
+def _free(row: TableRow) -> str:
+    return f"{output.amount(row['free_mb'])}/{output.amount(row['memory_mb'])}" if row["memory_mb"] else "unknown"
 
 
 def _marks(node: TableRow) -> str:
@@ -97,8 +101,8 @@ def _who_or_why(row: TableRow) -> str:
 def _who(row: TableRow) -> str:
     """Names the holders of claims, the users of processes who have no claim on this GPU, and whom it is kept for."""
     holders = {claim["user"] for claim in row["claims"]}
-    others = (process for process in row["processes"] if process["user"] not in holders)
-    unclaimed = (f"{process['user'] or '?'} ({process['name'] or process['pid']}, no claim)" for process in others)
+    others = (process for process in row["processes"] if process["user"] not in holders or process.get("stray_of"))
+    unclaimed = map(claim_texts.unclaimed, others)
     held = ((claim["user"] or "?") + claim_texts.about(claim) for claim in row["claims"])
     idle, waiter = claim_texts.idle(row), row.get("kept_for")
     kept = waiter and f"kept for {waiter['user']} (waits for {claim_texts.wanted(waiter)})"

@@ -7,6 +7,7 @@ from shoal.placement.resources.binding import binding_of, gpus_implied
 from shoal.placement.resources.fit import Shortage, copies_that_fit, fit
 from shoal.placement.resources.stock import GpuPool, Holder, Pool, Stock, foreign_use
 from shoal.placement.resources.wording import shortage_text
+from shoal.placement.wire.demands import TYPED, demand_of
 
 GIB = 1024
 SMALL = DeviceGroup(kind="gpu", vendor="nvidia", model="t400", vram_mb=4 * GIB, compute=705)
@@ -135,3 +136,63 @@ def test_the_gpus_that_a_requirement_speaks_of(requirement, count):
 def test_a_demand_that_cannot_be_meant_does_not_exist(amounts):
     with pytest.raises(ValueError, match=r"negative|never spans"):
         Demand(**amounts)
+
+
+def typed(**amounts):
+    return demand_of({name: TYPED[name](value, name) for name, value in amounts.items()})
+
+
+def card(total, reserved):
+    return DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=total, memory_mb=total - reserved)
+
+
+@pytest.mark.parametrize("gpus", [{}, {"gpus": 1}], ids=["share", "whole"])
+@pytest.mark.parametrize(
+    ("group", "used", "sizes", "too_much"),
+    [
+        (card(24_576, 450), 7, ("24G", "24.0G", "23.6G", "23G"), "24.1G"),
+        (card(16_376, 434), 600, ("16G", "15.6G", "15.1G"), "17G"),
+        (card(81_559, 480), 0, ("80G", "79.6G"), "81G"),
+        (card(143_771, 614), 0, ("140G", "141G"), "142G"),
+    ],
+)
+def test_the_size_that_is_shown_or_sold_fits_an_empty_card(group, used, sizes, too_much, gpus):
+    stock = node((group, {"foreign_mb": used}))
+    assert [granted(stock, typed(gpu_memory=size, **gpus)) for size in sizes] == [(0,)] * len(sizes)
+    assert "GPU memory: needs" in granted(stock, typed(gpu_memory=too_much, **gpus))
+
+
+def test_the_allowance_is_only_for_a_shown_size_on_an_empty_card():
+    group = card(24_576, 450)
+    assert granted(node(group), typed(gpu_memory="24GiB")).endswith("450MiB short; for a GPU of that size, write 24G")
+    for use in ({"foreign_mb": 2000, "graphics_mb": 2000}, {"claimed_milli": 10, "claimed_mb": 300}):
+        assert "GPU memory: needs" in granted(node((group, use)), typed(gpu_memory="24G"))
+    assert [fit(node(group), typed(gpu_memory=size))[2:] for size in ("8G", "24G")] == [(337, 8141), (1000, 24_126)]
+
+
+def test_the_shown_size_of_unified_memory_takes_what_the_system_leaves():
+    chip = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=122 * GIB)
+    idle, full = (node(chip, memory=Pool(122 * GIB, GIB, 0, used * GIB)) for used in (3, 30))
+    assert fit(idle, typed(gpu_memory="122G")).sums == (("memory", 118 * GIB),)
+    assert "has 91GiB" in granted(full, typed(gpu_memory="122G"))
+
+
+def test_an_unknown_size_is_called_unknown():
+    arc = node(DeviceGroup(kind="gpu", vendor="intel"))
+    assert (granted(arc, ONE), granted(arc, HALF)) == ((0,), (0,))
+    assert "its size is unknown" in granted(arc, typed(gpu_memory="8G"))
+
+
+def test_the_memory_that_firmware_sets_aside_for_an_apu_is_no_main_memory():
+    apu = DeviceGroup(kind="gpu", vendor="amd", unified=True, memory_mb=111 * GIB)
+    stock = node((apu, {"own_mb": 96 * GIB}), memory=Pool(31 * GIB, GIB))
+    first = fit(stock, Demand(gpu_memory_mb=60 * GIB, memory_mb=20 * GIB))
+    assert (stock.free_mb(stock.gpus[0]), first.sums) == (111 * GIB, (("memory", 20 * GIB),))
+    assert fit(stock.after(first), Demand(gpu_memory_mb=40 * GIB)).sums == (("memory", 4 * GIB),)
+    assert "has 46GiB" in granted(stock.after(first), Demand(gpu_memory_mb=47 * GIB))
+
+
+def test_large_graphics_leave_a_card_free_and_lower_what_it_has():
+    stock = node((MIDDLE, {"foreign_mb": 10 * GIB, "graphics_mb": 10 * GIB}))
+    assert (granted(stock, ONE), copies_that_fit(stock, HALF, None, 9)[0]) == ((0,), 1)
+    assert "has 14GiB" in granted(stock, Demand(gpu_milli=1000, gpu_memory_mb=20 * GIB))

@@ -222,3 +222,21 @@ def test_no_input_is_a_fault(sent):
     state = TopState()
     for key in keys(sent):
         state.press(key)
+
+
+def test_it_shows_the_load_of_every_gpu_and_the_programs_on_a_busy_one():
+    state = TopState()
+    state.rows = [row("n1")]
+    node_id = state.rows[0]["node_id"]
+    state.stocks = {node_id: stock([gpu(0, "busy"), gpu(1, "free")])}
+    processes = [{"pid": pid, "user": "ann", "name": "python"} for pid in (7, 8)]
+    state.take_gpus(
+        [
+            {"node_id": node_id, "index": at, "utilisation": load, "processes": processes}
+            for at, load in enumerate((97, 4))
+        ]
+    )
+    state.press("g")
+    text = "\n".join(" ".join(line.split()) for line in shown(state, width=120))
+    assert "97% ann (python, no claim)\n" in text
+    assert "4% free\n" in text

@@ -1,5 +1,6 @@
 """Whose memory is on a GPU. The holder of the claim with the fence N is the process 100 N."""
 
+import attrs
 import pytest
 from shoal.agent.node.claims.claim import Claim
 from shoal.agent.node.claims.memory_owners import MemoryOwners
@@ -24,13 +25,13 @@ class Card:
     def __init__(self, foreign_mb=0):
         self.owners, self.foreign_mb = MemoryOwners(), foreign_mb
 
-    def see(self, claims, *processes, unlisted=0):
+    def see(self, claims, *processes, unlisted=0, elsewhere=()):
         used = unlisted + sum(each.memory_mb or 0 for each in processes)
         group = DeviceGroup(kind="gpu", vram_mb=80_000)
-        for claim in claims:
+        for claim in (*claims, *elsewhere):
             self.owners.held_by(claim, 100 * claim.fence)
         device = Device(0, group, used_mb=used, condition=Condition(processes=processes))
-        self.foreign_mb = self.owners.foreign(device, claims, self.foreign_mb).memory_mb
+        self.foreign_mb = self.owners.foreign(device, claims, self.foreign_mb, [*claims, *elsewhere]).memory_mb
         return self.foreign_mb
 
 
@@ -79,3 +80,21 @@ def test_a_restart_does_not_give_a_colleague_s_memory_to_a_claim():
 @pytest.mark.parametrize(("before", "used"), [(0, 30_000), (0, 50_000), (5000, 30_000), (5000, 2000), (5000, 0)])
 def test_without_sizes_the_formula_decides(listed, before, used):
     assert Card(before).see([A], *listed, unlisted=used) == foreign_use(used, 36_000, before)
+
+
+@pytest.mark.parametrize("gpus", [[1], []], ids=["another GPU", "no GPU"])
+def test_memory_on_a_gpu_that_a_job_was_not_given_is_charged_to_that_job(gpus):
+    card, victim, stray = Card(), attrs.evolve(A, adopted_by=ANN), attrs.evolve(B, gpus=gpus)
+    for mb in (20_000, 9000):
+        assert card.see([victim], process(2, mb, below=stray), elsewhere=[stray]) == mb
+    assert [*card.owners.strays.values()] == [{2: stray.claim_id}]
+    assert card.see([victim], process(2, 9000)) == 9000, "it has outlived its claim"
+    assert (card.owners.peak_mb(victim), card.owners.strayed(victim)) == (None, {})
+    assert (card.owners.peak_mb(stray), card.owners.strayed(stray)) == (20_000, {0: 20_000})
+
+
+def test_a_job_may_use_a_gpu_that_its_user_holds_by_hand_and_may_draw_anywhere():
+    card, job = Card(), attrs.evolve(B, gpus=[])
+    assert card.see([A], process(2, 20_000, below=job), elsewhere=[job]) == 0
+    card.see([], process(3, 30, below=job, computes=False), elsewhere=[job])
+    assert card.owners.strayed(job) == {}

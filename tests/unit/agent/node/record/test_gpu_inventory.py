@@ -31,7 +31,11 @@ def after(*looks, pause=DOUBT_SECONDS):
 
 
 def numbers(inventory):
-    return {device.identity: device.index for device in inventory.devices}
+    return {device.identity: device.index for device in inventory.devices if not device.is_lost}
+
+
+def losses(inventory):
+    return {device.index: device.condition.fault for device in inventory.devices if device.is_lost}
 
 
 def test_a_lost_gpu_is_gone_at_once_and_the_others_keep_their_numbers():
@@ -92,7 +96,7 @@ def test_a_gpu_that_fails_again_must_stay_well_before_it_gets_work():
 def test_numbers_are_unique_among_vendors_and_selectors_are_the_drivers():
     devices = after(look(A, *AMD, GRAPHICS)).devices
     assert [(device.index, device.selector) for device in devices] == [(0, "GPU-a"), (1, "0"), (2, "1")]
-    (left,) = after(look(*AMD), look(attrs.evolve(AMD[1], number=0))).devices
+    _, left = after(look(*AMD), look(attrs.evolve(AMD[1], number=0))).devices
     assert (left.identity, left.index, left.selector) == ("0000:01:00.0", 1, "0")
 
 
@@ -106,3 +110,24 @@ def test_a_hidden_gpu_stays_hidden_when_the_driver_renumbers():
     hidden = attrs.evolve(B, is_allowed=False)
     inventory = after(look(A, hidden), look(nvidia(0, "GPU-b")))
     assert (numbers(inventory), inventory.is_gone("GPU-b")) == ({}, False)
+
+
+@pytest.mark.parametrize(("fault", "words"), [(Fault.LOST, "has fallen off"), (Fault.FAILING, "does not answer")])
+@pytest.mark.parametrize("before", [(), (look(A, B),)], ids=["before the start", "later"])
+def test_a_lost_gpu_keeps_its_row_for_as_long_as_its_driver_misses_it(before, fault, words):
+    lost = [look(B, cards=2, faults=[(0, fault)])] * 4
+    inventory = after(*before, *lost, pause=5000)
+    assert (list(losses(inventory)), words in losses(inventory)[0]) == ([0], True)
+    assert inventory.devices[0].uuid == ("GPU-a" if before else None)
+    assert losses(after(*before, *lost, look(A, B))) == losses(after(*before, *lost, look(nvidia(0, "GPU-z"), B))) == {}
+
+
+def test_a_gpu_that_vanishes_without_an_error_keeps_its_row_for_an_hour_or_until_a_reload():
+    inventory = after(look(A, B), look(A), look(A))
+    assert "has disappeared" in losses(inventory)[1]
+    assert losses(inventory.after(look(A), 4000)) == losses(inventory.after(look(A), 100, pardon=True)) == {}
+
+
+def test_dividing_a_card_or_unloading_the_driver_loses_no_gpu():
+    assert losses(after(look(A), look(*slices(A, "MIG-x", "MIG-y")), look(A))) == {}
+    assert losses(after(look(A), *[look(faults=[(None, Fault.FAILING)])] * 4)) == {}

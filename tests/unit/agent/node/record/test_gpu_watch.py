@@ -118,7 +118,7 @@ async def test_a_grant_notices_a_lost_gpu(machine, nursery, autojump_clock):
     record = await machine.start(nursery, gpus(0, 0))
     machine.now = attrs.evolve(gpus(0), faults={("nvidia", 1): Fault.LOST})
     await record.measure_gpus()
-    assert (machine.changes, record.gpu_is_gone("GPU-1"), record.record.get("gpu_count")) == ([[0]], True, 1)
+    assert (machine.changes, record.gpu_is_gone("GPU-1"), record.record.get("gpu_count")) == ([[0, None]], True, 1)
 
 
 async def test_a_machine_without_gpus_looks_once_and_then_only_for_signs(machine, nursery, autojump_clock):
@@ -150,3 +150,25 @@ async def test_a_laptop_s_idle_gpu_can_fall_asleep_and_is_woken_only_for_a_reaso
     machine.now = gpus(900)
     await record.measure_gpus()
     assert (await asked(30)).count("measure") >= 4
+
+
+async def test_processor_graphics_are_measured_for_a_grant_and_while_they_compute(machine, nursery, autojump_clock):
+    idle = attrs.evolve(DetectedGpu(vendor="amd").on_chip(32_000), free_mb=31_000)
+    record = await machine.start(nursery, GpuLook(gpus=(idle,)))
+    await trio.sleep(100)
+    assert "measure" not in machine.calls
+    working = attrs.evolve(idle, free_mb=2000, condition=gpu_check.Condition(processes=(gpu_check.GpuUser(7, 29_000),)))
+    machine.now = GpuLook(gpus=(working,))
+    await record.measure_gpus()
+    assert record.gpus[0].used_mb == 30_000
+    await trio.sleep(11)
+    assert machine.calls.count("measure") == 3
+
+
+async def test_a_label_gives_a_size_only_to_a_card_whose_driver_tells_none(machine, nursery, autojump_clock):
+    arc = DetectedGpu(vendor="intel", address="0000:03:00.0").on_card(None)
+    record = await machine.start(nursery, GpuLook(gpus=(*gpus(0).gpus, arc)))
+    assert [gpu.group.memory_mb for gpu in record.gpus] == [1000, None]
+    record.set_labels({"gpu_vram_mb": 12_288})
+    assert [gpu.group.memory_mb for gpu in record.gpus] == [1000, 12_288]
+    assert {gpu.group for gpu in record.gpus} == {*record.record.devices}

@@ -1,0 +1,116 @@
+"""When a GPU is busy, as its own node and as the others see it. Amounts are in MiB."""
+
+import attrs
+import pytest
+import trio
+from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.claim import Claim
+from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.foreign_work import PAUSE_SECONDS, SETTLE_SECONDS
+from shoal.agent.node.claims.section import decode_usage, encode_usage
+from shoal.agent.node.clock import Clock
+from shoal.agent.node.gpus import Device
+from shoal.capabilities import DeviceGroup, NodeCapabilities
+from shoal.capabilities.gpu_check import Condition, GpuUser
+from shoal.placement.nodes.stocks import stock_from
+
+SMALL, LARGE = (DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=mb) for mb in (10_000, 80_000))
+UNIFIED = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=120_000)
+JOB = Claim(claim_id="a", holder="", uid=0, ttl=60, expires_at=60, fence=1, gpus=[0], gpu_milli=1000)
+
+
+def computes(mb, pid=7):
+    return GpuUser(pid, mb, line=(pid,))
+
+
+def draws(mb, pid=8, *, also_computes=False):
+    return GpuUser(pid, mb, also_computes, line=(pid,), draws=True)
+
+
+def device(group, load, *processes, unlisted=0, display=False):
+    used = unlisted + sum(each.memory_mb or 0 for each in processes)
+    return Device(0, group, used_mb=used, condition=Condition("", False, load, processes, display))
+
+
+def state(gpu, now=0.0, claims=(), books=None):
+    books, record = books or Books(Offer()), NodeCapabilities({}, [gpu.group])
+    books.update(claims, Measured(record, None, [gpu]), now)
+    (seen,) = stock_from(record, None, decode_usage(encode_usage(books.usage))["usage"]).gpus
+    assert seen == books.stock.gpus[0]
+    return seen.state
+
+
+FREE = {
+    "a desktop with browsers": device(SMALL, 0, draws(2000), draws(2500, 9), unlisted=200),
+    "a compositor that also computes, with a video": device(SMALL, 70, draws(300, also_computes=True)),
+    "a small card's desktop": device(attrs.evolve(SMALL, vram_mb=2000, memory_mb=2000), 0, draws(900)),
+    "an empty card that repeats its last load": device(LARGE, 100),
+    "a notebook that rests": device(LARGE, 0, computes(7000)),
+    "a notebook that rests beside a desktop at its lowest clock": device(SMALL, 35, computes(400), draws(1500)),
+    "unknown memory below the limit": device(LARGE, 0, unlisted=7000),
+    "AMD's desktop": device(SMALL, 20, unlisted=2500, display=True),
+    "a desktop on unified memory": device(UNIFIED, 4, draws(600)),
+}
+BUSY = {
+    "a small job at full load": device(LARGE, 100, computes(7000)),
+    "a tiny job that waits for its data": device(LARGE, 15, computes(300)),
+    "a job beside a desktop": device(SMALL, 90, computes(400), draws(1500)),
+    "a simulator that computes and draws": device(LARGE, 90, draws(3000, also_computes=True)),
+    "a job in another container": device(LARGE, 100, unlisted=7000),
+    "graphics with over half": device(SMALL, 0, draws(5100)),
+    "a loaded model beside a desktop": device(SMALL, 0, computes(1100), draws(500)),
+    "processes whose sizes exceed the total": device(SMALL, 0, computes(1100), draws(900), unlisted=-500),
+    "unknown memory at the limit": device(LARGE, 0, unlisted=8000),
+    "more than a desktop on AMD": device(SMALL, 0, unlisted=4500, display=True),
+    "a model in unified memory": device(UNIFIED, 0, computes(64_000)),
+    "a job of unknown size in unified memory": device(UNIFIED, 87, computes(None)),
+}
+
+
+@pytest.mark.parametrize("name", [*FREE, *BUSY])
+def test_free_is_what_a_user_would_call_free(name):
+    assert state((FREE | BUSY)[name]) == ("free" if name in FREE else "busy")
+
+
+WORKS, RESTS = device(LARGE, 95, computes(3000)), device(LARGE, 0, computes(3000))
+
+
+def states(*steps):
+    books = Books(Offer())
+    return [state(gpu, now, claims, books) for now, gpu, *claims in steps]
+
+
+def test_a_pause_frees_no_gpu_and_the_end_of_the_job_does_at_once():
+    pause = (0, WORKS), (1000, RESTS), (999 + PAUSE_SECONDS, RESTS)
+    assert states(*pause, (1200, WORKS), (1300, RESTS)) == ["busy"] * 5
+    assert states(*pause, (1000 + PAUSE_SECONDS, RESTS))[-1] == "free"
+    assert states(*pause[:2], (1001, device(LARGE, 95)))[-1] == "free"
+
+
+def test_the_last_load_of_a_claim_is_not_blamed_on_a_process_that_rests():
+    ended = (0, RESTS), (1, WORKS, JOB), (100, WORKS)
+    assert states(*ended, (105, RESTS), (200, RESTS)) == ["free", "claimed", "free", "free", "free"]
+    assert states(*ended, (100 + SETTLE_SECONDS, WORKS))[-1] == "busy"
+
+
+def test_a_short_claim_does_not_hide_work_that_was_there_before_it():
+    assert states((0, WORKS), (1, WORKS, JOB), (500, WORKS)) == ["busy", "claimed", "busy"]
+
+
+async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machine_with, nursery, autojump_clock):
+    machine, told = machine_with([WORKS]), []
+    claims = Claims(None, Clock(), machine)
+    claims.now, claims.changed = trio.current_time, lambda usage: told.append(usage.gpus[0].is_computing)
+    nursery.start_soon(claims.run)
+    await trio.sleep(1)
+    claims.refresh()
+    machine.gpus = [RESTS]
+    claims.refresh()
+    await trio.sleep(PAUSE_SECONDS + 10)
+    assert told == [True, False]
+
+
+def test_the_only_gpu_of_a_node_keeps_its_row_when_it_is_lost():
+    books, lost = Books(Offer()), Device(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True)
+    books.update([], Measured(NodeCapabilities(), None, [lost]))
+    assert [(gpu.name, gpu.state) for gpu in books.stock.gpus] == [("H100", "faulty")]
