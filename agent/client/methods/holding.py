@@ -186,6 +186,8 @@ class Lease(Holding):
             now, limit = time.monotonic(), answer.get("limit_s")
             self.limit = now + limit if isinstance(limit, (int, float)) else math.inf
             self.is_cancelled = answer.get("cancelled") is True
+            for claim in self._claims if self.is_cancelled else ():
+                claim["cancelled"] = True
             self._ends = now + seconds
             if "handover" in self.args and self._ends < self.limit - _LAST_READ_SECONDS:
                 self.notice_seconds = notice_seconds(seconds)

@@ -22,6 +22,13 @@ from ..resources.reserving import explained, report_refusal
 from .options import JOB_OPTIONS, parse_job, spec_of
 
 _SLURM_FIELD = re.compile(r"%[0-9]*[AajJx]")
+LOG_OPTIONS = (
+    option(
+        "--log PATTERN",
+        "file for the output, with {job}, {task}, {name}, {node}, {rank}, {attempt} [default: in ~/.local/state]",
+    ),
+    option("--error-log PATTERN", "file for the errors [default: the same as for the output]"),
+)
 _ARGUMENTS = (
     *JOB_OPTIONS,
     option(
@@ -36,11 +43,7 @@ _ARGUMENTS = (
         type=between(0, 1000),
     ),
     option("--after JOB", "start only when this job is done; repeatable, or with commas", action="append"),
-    option(
-        "--log PATTERN",
-        "file for the output, with {job}, {task}, {name}, {node}, {rank}, {attempt} [default: in ~/.local/state]",
-    ),
-    option("--error-log PATTERN", "file for the errors [default: the same as for the output]"),
+    *LOG_OPTIONS,
     flag("--wait", "does nothing, because a submitted job always waits in line; see shoal wait --job"),
 )
 
