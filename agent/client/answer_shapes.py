@@ -178,7 +178,7 @@ _ANSWERS: dict[str, Check] = {
             **dict.fromkeys(("address_why", "unreachable", "encryption", "metrics"), nullable(TEXT)),
             **dict.fromkeys(("isolated", "joined", "leaving"), FLAG),
             **dict.fromkeys(("generation", "weight", "watchers"), INT),
-            **dict.fromkeys(("seeds", "warnings", "http"), TEXTS),
+            **dict.fromkeys(("seeds", "warnings", "http", "forgotten"), TEXTS),
             **dict.fromkeys(("gossip", "calls"), by_name(NUMBER)),
             "disk_free_mb": by_name(nullable(INT)),
             "missed": many(PEER),

@@ -10,6 +10,7 @@ from ..client.checked_client import CheckedClient
 from ..client.claim import NotReserved
 from ..client.requests import given
 from ..errors import BadArgument, ShoalError, UnknownNode, UsageError
+from .values import Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -58,8 +59,21 @@ def missed_text(names: Sequence[str]) -> str:
 
 
 def waiting(seconds: float, waited: float = 0.0) -> dict[str, Any]:
-    """Returns the arguments with which a request waits that long. `waited` keeps its place in line."""
+    """Returns the arguments with which a request waits that long. `waited` keeps its age in line."""
     return {"wait_s": True if seconds == math.inf else seconds, "waited_s": waited} if seconds > 0 else {}
+
+
+class NodeAbsence(Plain):
+    """What this node's agent knows of a node that is dead, has left, or is not in the cluster.
+
+    `is_forgotten`: somebody has run `forget`. `hears_others`: this node is not the one that is cut off.
+    `successor_id`: the living node that has its `name` now, which may be the same machine.
+    """
+
+    name: str
+    is_forgotten: bool = False
+    hears_others: bool = False
+    successor_id: str = ""
 
 
 class JobClient(CheckedClient):
@@ -100,6 +114,26 @@ class JobClient(CheckedClient):
         except UnknownNode:
             return False
         return True
+
+    def absence(self, node_id: str, name: str) -> NodeAbsence | None:
+        """Returns None if the node lives. That the agent does not know a node is no sign that it was forgotten."""
+        if self._living(node_id):
+            return None
+        status = self.call("status")
+        return NodeAbsence(
+            name=name,
+            is_forgotten=node_id in status.get("forgotten", ()),
+            hears_others=not status.get("isolated") and status["members"].get("alive", 0) > 1,
+            successor_id=self._living(name),
+        )
+
+    def _living(self, wanted: str) -> str:
+        """Returns the id of the one living node with this id or name, or ""."""
+        try:
+            node = self.call("show", {"node": wanted})["node"]
+        except (UnknownNode, UsageError):
+            return ""
+        return "" if node["state"] in ("dead", "left") else node["node_id"]
 
     def missed_nodes(self) -> list[str]:
         """Returns the names of the nodes that have been down since the agent started. It knows nothing else of them."""

@@ -113,5 +113,32 @@ class LinkAlive(JobMessage, kind="alive"):
     """The far end of a link still answers."""
 
 
+class StartBarrier:
+    """Opens when all copies of a job are ready. None starts before, so a node that fails costs only a new request."""
+
+    def __init__(self, copies: int) -> None:
+        self._copies = copies
+        self._ready: dict[int, CopyReady] = {}
+
+    def arrive(self, rank: int, ready: CopyReady) -> None:
+        self._ready[rank] = ready
+
+    @property
+    def arrived(self) -> int:
+        return len(self._ready)
+
+    @property
+    def is_open(self) -> bool:
+        return self.arrived == self._copies
+
+    @property
+    def master_port(self) -> int:
+        return self._ready[0].master_port
+
+    @property
+    def warnings(self) -> list[str]:
+        return list(dict.fromkeys(ready.warning for ready in self._ready.values() if ready.warning))
+
+
 def failed(error: ShoalError, *, skip: bool = False) -> CopyEnded:
     return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

@@ -203,7 +203,9 @@ class Login:
         self._current: Ssh | None = None
         self.failure: str = "neither its name nor its address can be given to ssh"
 
-    def greeted(self, caller: SshCaller, hosts: Sequence[str | None], flag: str, python: str) -> Iterator[tuple[Ssh, bytes]]:
+    def greeted(
+        self, caller: SshCaller, hosts: Sequence[str | None], flag: str, python: str
+    ) -> Iterator[tuple[Ssh, bytes]]:
         """Yields a connection on which shoal has greeted, and what followed the greeting. Raises OSError.
 
         The caller closes that connection, and asks for the next one only if it has reached another machine.

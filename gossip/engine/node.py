@@ -25,7 +25,7 @@ from ..values.address import canonical
 from ..values.effects import ChangeKind, Effect, Outcome, Purpose, Token
 from ..values.errors import UnknownNode
 from ..values.histogram import Histogram
-from ..values.member import Address, Identity, Member
+from ..values.member import Address, Identity, Member, State
 from ..values.old_names import old_arguments, old_attributes
 from ..values.settings import Settings
 from ..values.vitals import Vitals
@@ -178,6 +178,15 @@ class Node:
         """Returns the ids of nodes that had died or left when this node first heard of them, and are not forgotten."""
         table = self._core.table
         return {entry.node_id for entry in table.entries(table.gone) if entry.is_tombstone and not entry.reaped}
+
+    def forgotten(self) -> set[bytes]:
+        """Returns the ids of the nodes on which `forget` was called, here or at any other node.
+
+        That call spreads as "left a day ago". So a node is included too if another one reports that it really did.
+        """
+        table = self._core.table
+        gone = table.entries(table.gone)
+        return {each.node_id for each in gone if each.shown is State.LEFT and each.reaped and not each.has_timed_out}
 
     def forget_address(self, address: Address) -> bool:
         """Stops contacting an address remembered from an earlier run. Returns False if it was not remembered."""

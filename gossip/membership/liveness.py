@@ -221,6 +221,7 @@ class Liveness:
             entry = core.table.edit(node_id)
             age = now - entry.ended_at
             if age >= core.settings.reap_after and not entry.reaped:
+                entry.has_timed_out = True
                 shown_state.reap(core, entry, now)
             if age >= core.settings.forget_after:
                 core.table.remove(node_id, now)

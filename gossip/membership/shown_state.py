@@ -20,6 +20,7 @@ def show(core: Core, entry: Entry, state: State, now: float) -> None:
     table, node_id = core.table, entry.node_id
     entry.shown = state
     entry.shown_at = now
+    entry.has_timed_out = False
     (table.suspects.add if state is State.SUSPECT else table.suspects.discard)(node_id)
     if entry.is_living:
         table.gone.discard(node_id)

@@ -57,6 +57,8 @@ class Entry:
     is_tombstone: bool = False
     """True if the entry is not shown: it was reaped, or its node had ended before this node heard of it."""
     reaped: bool = False
+    has_timed_out: bool = False
+    """True if this node has reaped the entry by its own clock, and not because it was told to."""
     unconfirmed: bool = False
     """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
     packed: bytes | None = None

@@ -205,7 +205,7 @@ def _facts(answer: Answer, *, wide: bool) -> Iterator[tuple[str, object]]:
     if answer.get("missed"):
         yield "missed", f"{_peers(answer['missed'])}: not seen since this agent started"
     shown = (*_FIRST_FACTS, "members", "joined", "seeds", "isolated", "unreachable", "missed", "warnings")
-    rest = {key: value for key, value in answer.items() if key not in shown}
+    rest = {key: value for key, value in answer.items() if key not in (*shown, "forgotten")}
     for key, value in rest.items():
         if hasattr(value, "items"):
             yield from ((f"{key}.{inner}", number) for inner, number in sorted(value.items()) if wide)

@@ -1,6 +1,7 @@
 """Runs the copies of a command under their claims, and passes this process's signals on to them.
 
-No copy starts before every copy is ready. So a node that cannot be reached costs nothing but a new reservation.
+A try has two phases. Until the `StartBarrier` opens, the copies log in and adopt their claims, and any fault or signal
+ends the try with nothing run. After it, the first copy that fails ends the others, and gives the exit code.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from ..messages import (
     CopyStopped,
     EndCopy,
     PassSignal,
+    StartBarrier,
     StartCopy,
     failed,
 )
@@ -81,7 +83,7 @@ class JobRun:
         self._ranks: dict[object, int] = {}
         self._copies: list[JobCopy] = []
         self._running: list[JobCopy] = []
-        self._ready: dict[int, CopyReady] = {}
+        self._barrier = StartBarrier(len(claims))
         self._is_ending = False
         self.claims: Sequence[ClaimRow] = claims
         self.ends: dict[int, CopyEnded] = {}
@@ -113,15 +115,15 @@ class JobRun:
         """Makes the copies. Returns True when all are ready, and False if one fails or a signal ends the wait."""
         # Local copies come first: a keeper that is forked while a thread starts ssh would inherit that thread's pipes.
         order = sorted(range(len(self.claims)), key=lambda rank: not _is_local(self.claims[rank]))
-        while len(self._ready) < len(order) and not self._is_ending:
-            for rank in order[len(self._copies) : len(self._ready) + _LOGINS]:
+        while not self._barrier.is_open and not self._is_ending:
+            for rank in order[len(self._copies) : self._barrier.arrived + _LOGINS]:
                 copy = self._make_copy(self._spec, self._launches[rank], self.claims[rank], self._inbox, rank)
                 self._ranks[copy] = rank
                 self._copies.append(copy)
                 self._running.append(copy)
             source, message = self._inbox.take()
             if isinstance(message, CopyReady):
-                self._ready[self._ranks[source]] = message
+                self._barrier.arrive(self._ranks[source], message)
             elif isinstance(message, CopyEnded):
                 self._handle(source, message)
             elif isinstance(message, PassSignal) and message.name in events.ENDING:
@@ -129,9 +131,9 @@ class JobRun:
         return not self._is_ending
 
     def _start(self, warn: Callable[[str], None]) -> None:
-        for warning in dict.fromkeys(ready.warning for ready in self._ready.values() if ready.warning):
+        for warning in self._barrier.warnings:
             warn(warning)
-        port = self._ready[0].master_port or next(surroundings.ports(self._launches[0], 1))
+        port = self._barrier.master_port or next(surroundings.ports(self._launches[0], 1))
         self._tell(StartCopy(measure=bool(self._spec.name), master_port=port))
         self.has_started = True
 

@@ -57,7 +57,6 @@ class JobTries:
         self._until = self._began + wait
         self._left_out = LeftOut(for_ever=not wait)
         self._is_first = True
-        self._lacking: CopyEnded | None = None
 
     def run(self, make_copy: MakeCopy) -> JobRun:
         """Returns the try that has started, or that a signal has ended.
@@ -107,9 +106,7 @@ class JobTries:
         return None
 
     def _leave_out(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
-        now = time.monotonic()
-        is_news = self._left_out.add(claim["node_id"], claim["name"], end.text, now, lacks_files=end.lacks_files)
-        self._lacking = end if end.lacks_files else self._lacking
+        is_news = self._left_out.add(claim["node_id"], claim["name"], end, time.monotonic())
         is_last_word = end.lacks_files and "node" in self._spec.request
         if is_news and not is_last_word:
             self._observer.skipped(end.text)
@@ -119,9 +116,10 @@ class JobTries:
         faults, now = self._left_out.at(asked_at), time.monotonic()
         if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._until):
             raise refusal
-        if refusal.verdict == "infeasible" and self._lacking and all(each.lacks_files for each in faults.values()):
-            hint = (self._lacking.problem or {}).get("hint")
-            raise Refused("\n".join(fault.reason for fault in faults.values()), hint=hint)
+        names_node = "node" in self._spec.request
+        lacking = [*self._left_out.all_lack_files([*faults], asked_at, names_node=names_node).values()]
+        if refusal.verdict == "infeasible" and lacking:
+            raise Refused("\n".join(fault.reason for fault in lacking), hint=lacking[-1].hint)
         if now >= self._until:
             raise NoMatch(
                 f"no other node fits; skipped: {', '.join(fault.name for fault in faults.values())}",

@@ -73,6 +73,13 @@ class FollowCopy(JobMessage, kind="follow"):
     key: str
 
 
+class FollowEarlier(JobMessage, kind="follow-earlier"):
+    """`FollowCopy` for a copy of the node `node_id`. Only the machine that had this id answers."""
+
+    key: str
+    node_id: str
+
+
 class ForgetCopy(JobMessage, kind="forget"):
     """The queue has stored the end of this copy."""
 

@@ -1,7 +1,10 @@
 """The runner: forks the keepers of one queue on this node, and reports on them over its standard input and output.
 
-It ends with its link. The keepers go on, and the next runner finds them by their files. It has no threads, because it
-forks.
+It ends with its link. The keepers go on, and the next runner finds them by their files. It reports each of these files
+without being asked. The queue then ends the copies that it has given up, and lets the runner remove what it has stored.
+
+A runner never guesses. "This copy never began" would let the task start again, so it is said only from a folder that
+can be read, and that is this machine's own. The runner has no threads, because it forks.
 """
 
 from __future__ import annotations
@@ -12,12 +15,13 @@ import os
 import re
 import select
 import signal
+import socket
 import time
 
 from ... import forks
 from ...client.client import Client
 from ...client.frames import REPLY_BYTES, FrameReader
-from ...errors import BadFrame, ShoalError, TryAgain, Unreachable
+from ...errors import BadFrame, Refused, ShoalError, TryAgain, Unreachable
 from .. import RUNNER_FLAG, events, processes
 from ..job import merged
 from ..keeper import CANCEL_SIGNAL, KeeperProcess
@@ -40,6 +44,7 @@ from .orders import (
     CopyNews,
     EndKeeper,
     FollowCopy,
+    FollowEarlier,
     ForgetCopy,
     OpenRunner,
     PrepareCopy,
@@ -58,8 +63,12 @@ if TYPE_CHECKING:
 _POLL_SECONDS = 0.2
 # Seconds of silence after which a runner without work ends. Its queue sends a ping every few seconds.
 _IDLE_SECONDS = 60.0
+# Seconds without its folder after which a runner that needs it ends. The next one makes a deleted folder anew.
+_AWAY_SECONDS = 120.0
 # Marks a runner that has started itself again in a scope of the user's systemd.
 _IN_SCOPE = "SHOAL_IN_SCOPE"
+# The file in a runner's folder that says which machine the folder is of.
+_MACHINE = "machine"
 
 
 def serve() -> int:
@@ -114,8 +123,31 @@ def _take_folder(order: OpenRunner) -> str:
         fcntl.flock(lock, fcntl.LOCK_EX)
     with contextlib.suppress(OSError):  # results must be delivered from a full disk too, so the block is never freed
         os.pwrite(lock, b"%-10d" % os.getpid(), 0)
+    if not _is_of_this_machine(folder):
+        with contextlib.suppress(OSError), open(os.path.join(folder, _MACHINE), "wb") as mark:
+            mark.write(_machine())
     _remove_old(folder)
     return folder
+
+
+def _machine() -> bytes:
+    """Returns what this machine keeps when its agent loses its state. In a shared home, other machines see it too."""
+    with contextlib.suppress(OSError), open("/etc/machine-id", "rb") as file:
+        return os.fsencode(socket.gethostname()) + b" " + file.read()
+    return os.fsencode(socket.gethostname())
+
+
+def _is_of_this_machine(folder: str) -> bool:
+    with contextlib.suppress(OSError), open(os.path.join(folder, _MACHINE), "rb") as mark:
+        return mark.read() == _machine()
+    return False
+
+
+def _keys_in(folder: str) -> list[str]:
+    """Returns the keys of all copies that have a file."""
+    with contextlib.suppress(OSError):
+        return [key for key, suffix in map(os.path.splitext, os.listdir(folder)) if suffix in SUFFIXES]
+    return []
 
 
 def _remove_old(folder: str) -> None:
@@ -149,13 +181,16 @@ class _RunnerLoop:
     def __init__(self, folder: str, escape: logout.LateEscape) -> None:
         self._folder, self._escape = folder, escape
         self._children: dict[str, _Child] = {}
-        self._followed: dict[str, CopyNews | None] = {}
+        self._followed: dict[str, CopyNews | None] = dict.fromkeys(_keys_in(folder))
         """The copies of earlier runners, with what was last reported."""
+        self._earlier_folders: dict[str, str] = {}
+        """By key, the folders of copies that began under an earlier id of this node."""
         self._to_cancel: set[str] = set()
         processes.adopt_orphans()
 
     def run(self) -> None:
-        orders, heard = FrameReader(REPLY_BYTES), time.monotonic()
+        orders = FrameReader(REPLY_BYTES)
+        heard = seen = time.monotonic()
         while self._children or self._followed or time.monotonic() < heard + _IDLE_SECONDS:
             children = {child.keeper.reports: child for child in self._children.values()}
             poll = select.poll()
@@ -173,6 +208,10 @@ class _RunnerLoop:
                     self._obey(order)
             for key in list(self._followed):
                 self._look(key)
+            if not self._followed or os.path.isdir(self._folder):
+                seen = time.monotonic()
+            elif time.monotonic() > seen + _AWAY_SECONDS:
+                return
 
     def _obey(self, order: JobMessage) -> None:
         match order:
@@ -190,8 +229,13 @@ class _RunnerLoop:
                 events.send(1, self._children[key].news)
             case FollowCopy(key=key):
                 self._followed[_file_name(key)] = None
+            case FollowEarlier(key=key):
+                folder = os.path.join(places.node_directory(_file_name(order.node_id)), os.path.basename(self._folder))
+                if _is_of_this_machine(folder):
+                    self._earlier_folders[_file_name(key)], self._followed[key] = folder, None
             case ForgetCopy(key=key):
-                remove_copy(self._folder, _file_name(key))
+                self._followed.pop(key, None)
+                remove_copy(self._earlier_folders.pop(key, self._folder), _file_name(key))
             case ReadLog():
                 events.send(1, log_part(order))
             case _:
@@ -210,6 +254,9 @@ class _RunnerLoop:
         except OSError as error:
             problem = TryAgain(f"cannot start a job on {launch.node}: {self._folder}: {error.strerror}")
             events.send(1, CopyNews(key=key, ended=failed(problem, skip=True)))
+        except Exception as error:  # noqa: BLE001 - one bad job must not end the runner of all others
+            why = error.message if isinstance(error, ShoalError) else repr(error)
+            events.send(1, CopyNews(key=key, ended=failed(Refused(f"cannot start the job on {launch.node}: {why}"))))
 
     def _hear(self, child: _Child) -> None:
         if data := _read(child.keeper.reports):
@@ -228,8 +275,11 @@ class _RunnerLoop:
             self._followed[child.news.key] = None
 
     def _look(self, key: str) -> None:
+        folder = self._earlier_folders.get(key, self._folder)
         try:
-            news = read_copy(self._folder, key)
+            if (news := read_copy(folder, key)).started is None:
+                os.stat(folder)  # a file is missing too while its file system is not mounted
+                news = read_copy(folder, key)
         except OSError:  # a file server may be away; a guess could start the job twice
             return
         if news.claim and news.ended is not None and news.ended.cause == LOST:  # its orphans went to another parent

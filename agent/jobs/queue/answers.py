@@ -87,7 +87,7 @@ class QueueAnswers:
                 return self._cancel(request)
             case RetryJob(target=target):
                 count = self._store.retry(target)
-                self._dispatcher.start_afresh(self._store.job(target)["kind"])
+                self._dispatcher.start_afresh(self._store.job(target)["kind"], target.job)
                 return {"tasks": count, "request": self._store.batch(target.job).spec.request}
             case _:
                 return self._list(call, JobReports(self._store, self._dispatcher, time.time()))

@@ -1,23 +1,58 @@
-"""`TaskAttempt`: one try of a task under its claims, and what the news of its copies mean for the task. No I/O."""
+"""`TaskAttempt`: one try of a task under its claims, as a state machine. No I/O, and no clock.
+
+An attempt has one copy for each claim, and each copy is in one stage:
+
+    UNSENT ──sent──> PREPARING ──ordered──> ORDERED ──started──> RUNNING ──ended──> ENDED
+       │                 │                     │                    │                 ^
+       └─────dropped─────┴──> ENDED            └──────given up──────┴──> GIVEN_UP ────┘
+
+The order to start is the line that matters. Before it, no command can have run. So the queue may drop a copy on a mere
+doubt, such as a silent link, and the task waits again at no cost. After it, only the copy's node knows what happened,
+and silence changes nothing: the copy ends by news from that machine. The one exception is `given_up`, for a node that
+is taken to be gone for good. Its task moves on, but the copy is remembered, to be ended if the node returns.
+
+All copies cross the line together, once each is ready. The crossing is not stored, because a write there would delay
+every start. Instead, a queue that reads an attempt from its store takes it to have crossed, and asks the nodes.
+
+The attempt *is over* when no copy is open any more. Its `state` then becomes the task's: that of the first copy that
+failed, `done` if none did, or `waiting` if no command ever began.
+"""
 
 from __future__ import annotations
 
-from ..messages import CANCELLED, LOST, TIMEOUT, CopyEnded
+from ...errors import TryAgain
+from ..messages import CANCELLED, LOST, TIMEOUT, CopyEnded, failed
 from ..values import Plain
 from .batch import DONE, FAILED, WAITING
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
+    from typing import Any, Self
 
     from ..detached.orders import CopyNews
     from ..job import JobTerms
 
+# ruff: noqa: SLF001 - each step returns a new attempt, on which the next one is taken
+
+UNSENT, PREPARING, ORDERED, RUNNING, GIVEN_UP, ENDED = "unsent", "preparing", "ordered", "running", "given up", "ended"
+# The stage that follows each event. Any other event changes nothing, because news can be late, or come twice.
+_NEXT_STAGE = {
+    UNSENT: {"sent": PREPARING, "dropped": ENDED},
+    PREPARING: {"ordered": ORDERED, "dropped": ENDED, "ended": ENDED},
+    ORDERED: {"started": RUNNING, "given up": GIVEN_UP, "ended": ENDED},
+    RUNNING: {"given up": GIVEN_UP, "ended": ENDED},
+    GIVEN_UP: {"ended": ENDED},
+    ENDED: {},
+}
+_OPEN = (UNSENT, PREPARING, ORDERED, RUNNING)
+
 
 class TaskAttempt(Plain):
-    """An attempt whose copies have not all ended. The sequences are by rank; `logs` has b"" until a copy has begun.
+    """An attempt. `node_ids`, `nodes`, `stages` and `logs` are by rank; a copy has no log until it has begun.
 
-    `verdict`: the end of the first copy that failed, or else of the last one. `failed_rank`: which copy that was.
+    `failed_rank`: the first copy that did not succeed. `verdict`: the end that its node has reported, or without such a
+    copy the latest end. `failed_before`: the ids of the nodes on which earlier attempts of the task have failed.
     """
 
     claim_id: str
@@ -25,10 +60,11 @@ class TaskAttempt(Plain):
     task: int
     node_ids: Sequence[str]
     nodes: Sequence[str]
+    stages: Sequence[str]
     logs: Sequence[bytes]
-    open_ranks: Sequence[int]
     memory_mb: int = 0
     gpu_memory_mb: int = 0
+    failed_before: Sequence[str] = ()
     started_at: float | None = None
     is_cancelled: bool = False
     verdict: CopyEnded | None = None
@@ -37,8 +73,35 @@ class TaskAttempt(Plain):
     peak_mb: int = 0
     peak_gpu_mb: int = 0
 
+    def to_map(self) -> dict[str, Any]:
+        """Adds `open_ranks`, which release 0.3 has in place of the stages."""
+        return super().to_map() | {"open_ranks": self.ranks(*_OPEN, GIVEN_UP)}
+
+    @classmethod
+    def of(cls, given: Mapping[str, Any]) -> Self:
+        """Reads a stored attempt. Each of its open copies may have been ordered to start."""
+        stages = given.get("stages") or [
+            ORDERED if rank in given["open_ranks"] else ENDED for rank in range(len(given["nodes"]))
+        ]
+        return super().of({**given, "stages": [ORDERED if each in (UNSENT, PREPARING) else each for each in stages]})
+
     def key(self, rank: int) -> str:
         return f"{self.claim_id}.{rank}"
+
+    def ranks(self, *stages: str) -> list[int]:
+        return [rank for rank, stage in enumerate(self.stages) if stage in stages]
+
+    @property
+    def open_ranks(self) -> list[int]:
+        return self.ranks(*_OPEN)
+
+    @property
+    def is_preparing(self) -> bool:
+        return UNSENT in self.stages or PREPARING in self.stages
+
+    @property
+    def is_over(self) -> bool:
+        return not self.open_ranks
 
     @property
     def has_begun(self) -> bool:
@@ -48,44 +111,102 @@ class TaskAttempt(Plain):
     def must_end(self) -> bool:
         return self.is_cancelled or self.failed_rank is not None
 
-    def after(self, rank: int, news: CopyNews) -> TaskAttempt:
-        """Returns the attempt with the news of one copy."""
-        if rank not in self.open_ranks:
+    def _step(self, rank: int, event: str) -> Self:
+        stages = [*self.stages]
+        stages[rank] = _NEXT_STAGE[stages[rank]].get(event, stages[rank])
+        return self.but(stages=stages)
+
+    def sent(self, rank: int) -> Self:
+        return self._step(rank, "sent")
+
+    def ordered(self) -> Self:
+        """Returns the attempt after the order to start, which all copies get together."""
+        return self.but(stages=[_NEXT_STAGE[stage].get("ordered", stage) for stage in self.stages])
+
+    def dropped(self, rank: int) -> Self:
+        """Returns the attempt without a copy, unless that was ordered to start."""
+        if "dropped" not in _NEXT_STAGE[self.stages[rank]]:
             return self
-        attempt, end = self, news.ended
-        if news.started is not None and not (end is not None and end.skip):
-            logs = [*self.logs]
-            logs[rank] = news.log or logs[rank] or b"/dev/null"
-            attempt = self.but(logs=logs, started_at=self.started_at or news.started.at or None)
-        if end is None:
+        return self._step(rank, "dropped")._failed(rank, None)
+
+    def given_up(self, rank: int, why: str) -> Self:
+        """Returns the attempt with a copy taken for lost. It counts as begun, because it may have."""
+        if "given up" not in _NEXT_STAGE[self.stages[rank]]:
+            return self
+        lost = failed(TryAgain(why)).but(cause=LOST)
+        return self._step(rank, "given up")._begun(rank, b"")._failed(rank, lost)
+
+    def after(self, rank: int, news: CopyNews) -> Self:
+        """Returns the attempt with the news of one copy."""
+        attempt, stage, end = self, self.stages[rank], news.ended
+        if stage in (ORDERED, RUNNING) and news.started is not None and not (end is not None and end.skip):
+            attempt = attempt._step(rank, "started")._begun(rank, news.log)
+            attempt = attempt.but(started_at=self.started_at or news.started.at or None)
+        if end is None or "ended" not in _NEXT_STAGE[stage]:
             return attempt
-        if self.failed_rank is None:
-            attempt = attempt.but(verdict=end, failed_rank=rank if end.code or end.wall_ms is None else None)
+        attempt = attempt._step(rank, "ended")
+        if stage == GIVEN_UP:  # its task has moved on
+            return attempt
+        if end.code or end.wall_ms is None:
+            attempt = attempt._failed(rank, end)
+        elif self.failed_rank is None:
+            attempt = attempt.but(verdict=end)
         return attempt.but(
-            open_ranks=[other for other in self.open_ranks if other != rank],
             wall_ms=max(self.wall_ms, end.wall_ms or 0),
             peak_mb=max(self.peak_mb, end.peak_mb),
             peak_gpu_mb=max(self.peak_gpu_mb, end.peak_gpu_mb or 0),
         )
 
-    def outcome(self, terms: JobTerms) -> tuple[str, int | None, str]:
-        """Returns the task's state, exit code and reason after the last copy. `WAITING`: no copy has begun."""
-        end, rank = self.verdict or CopyEnded(code=0), self.failed_rank
-        code = None if end.wall_ms is None or end.problem else end.code
-        if rank is None:
-            return DONE, 0, end.but(peak_gpu_mb=self.peak_gpu_mb).gpu_excess(self.gpu_memory_mb)
-        if self.is_cancelled or end.cause == CANCELLED:
-            return CANCELLED, code, "cancelled by you" if self.is_cancelled else "its claim was cancelled"
+    def _begun(self, rank: int, log: bytes) -> Self:
+        logs = [*self.logs]
+        logs[rank] = log or logs[rank] or b"/dev/null"
+        return self.but(logs=logs)
+
+    def _failed(self, rank: int, end: CopyEnded | None) -> Self:
+        return self.but(failed_rank=rank, verdict=end) if self.failed_rank is None else self
+
+    @property
+    def exit_code(self) -> int | None:
+        """The code of the verdict, if a command has ended with it."""
+        end = self.verdict
+        return None if end is None or end.wall_ms is None or end.problem else end.code
+
+    @property
+    def state(self) -> str:
+        """The state of the task, once the attempt is over."""
+        cause = self.verdict.cause if self.verdict else ""
+        if self.failed_rank is None:
+            return DONE
+        if self.is_cancelled or cause == CANCELLED:
+            return CANCELLED
         if not self.has_begun:
-            return WAITING, None, ""
+            return WAITING
+        if cause == TIMEOUT:
+            return TIMEOUT
+        return LOST if self.exit_code is None else FAILED
+
+    @property
+    def failed_on(self) -> list[str]:
+        """The ids of the nodes on which the task has failed, with this attempt."""
+        own = [self.node_ids[self.failed_rank or 0]] if self.state == FAILED else []
+        return sorted({*self.failed_before, *own})
+
+    def reason(self, terms: JobTerms) -> str:
+        """Explains `state` to the user."""
+        state, end = self.state, self.verdict
+        if state == CANCELLED:
+            return "cancelled by you" if self.is_cancelled else "its claim was cancelled"
+        if state == WAITING or end is None:
+            return ""
+        if state == DONE:
+            return end.but(peak_gpu_mb=self.peak_gpu_mb).gpu_excess(self.gpu_memory_mb)
+        if state == TIMEOUT:
+            return terms.time_up_text
+        rank = self.failed_rank or 0
         where = f"copy {rank} on {self.nodes[rank]}: " if len(self.nodes) > 1 else ""
-        if end.cause == TIMEOUT:
-            return TIMEOUT, code, terms.time_up_text
-        if code is None:
-            return LOST, None, where + (end.text or "its node has no record of it")
-        return FAILED, code, where + _why_failed(code)
+        return where + (why_failed(end.code) if state == FAILED else end.text or "its node has no record of it")
 
 
-def _why_failed(code: int) -> str:
+def why_failed(code: int) -> str:
     known = {126: "cannot be executed", 127: "command not found", 137: "SIGKILL, perhaps for want of memory"}
     return f"exit code {code}" + (f" ({known[code]})" if code in known else "")

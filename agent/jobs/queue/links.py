@@ -9,12 +9,13 @@ import math
 import os
 import time
 
-from ...client.client import Client
-from ...errors import ShoalError, UnknownNode
+from ...errors import ShoalError, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
+from ..agent_client import JobClient, NodeAbsence
 from ..detached.orders import RunnerOpened, WarningOver
 from ..events import Events, MessageWriter, in_thread
 from ..messages import LinkPing
+from ..ssh import LOGIN_SECONDS
 from ..values import JobMessage
 from .far_end import FarEnd
 
@@ -28,12 +29,9 @@ if TYPE_CHECKING:
 PING_SECONDS = 3.0
 # Pings without an answer after which a node counts as silent. They are counted, because this machine may sleep.
 _SILENT_PINGS = 3
-_LOGIN_SECONDS = 30.0
 # Seconds until the next login after a failure: at first, at most, and at most after a refused key. Many of those would
 # get this machine banned.
 _FIRST_PAUSE, _LONGEST_PAUSE, _LONGEST_DENIED_PAUSE = 1.0, 15.0, 600.0
-# Seconds after its start from which an agent knows all nodes that are not forgotten.
-_SETTLED_SECONDS = 30.0
 KEYS_VARIABLE = b"SSH_AUTH_SOCK"
 
 
@@ -50,7 +48,7 @@ class LinkEnded(JobMessage):
 
     reason: str
     is_unknown: bool = False
-    is_forgotten: bool = False
+    absence: NodeAbsence | None = None
 
 
 class RunnerSession:
@@ -66,16 +64,13 @@ class RunnerSession:
     def run(self, inbox: Events, socket: str, caller: SshCaller, queue_id: str) -> None:
         ended = LinkEnded(reason=f"the connection to {self._name} has ended")
         try:
-            with Client(socket) as agent:
+            with JobClient(socket) as agent:
                 try:
                     opened = self.far_end.open(agent, caller, RUNNER_FLAG, queue_id)
-                except UnknownNode:
-                    status = agent.status()
-                    is_missed = any(peer.get("node_id") == self.node_id for peer in status["missed"])
-                    is_sure = status["uptime_s"] > _SETTLED_SECONDS and not is_missed
-                    ended = LinkEnded(
-                        reason=f"{self._name} is not in the cluster", is_unknown=True, is_forgotten=is_sure
-                    )
+                except (UnknownNode, Unreachable) as error:
+                    ended = LinkEnded(reason=error.message, absence=agent.absence(self.node_id, self._name))
+                    if isinstance(error, UnknownNode):
+                        ended = ended.but(reason=f"{self._name} is not in the cluster", is_unknown=True)
                     return
             self.writer = MessageWriter(self.far_end.writing)
             inbox.post(self, opened)
@@ -193,7 +188,7 @@ class RunnerLinks:
             node.opening = None
         longest = _LONGEST_DENIED_PAUSE if "Permission denied" in ended.reason else _LONGEST_PAUSE
         node.failure, node.tried_at, node.pause = ended, now, min(max(2 * node.pause, _FIRST_PAUSE), longest)
-        if ended.is_forgotten and node.is_down:
+        if ended.absence is not None and ended.absence.is_forgotten and node.is_down:
             self._drop(session.node_id)
         return node.is_down
 
@@ -209,7 +204,7 @@ class RunnerLinks:
         for node_id, node in self._nodes.items():
             if is_ping_due and self.send(node_id, LinkPing()):
                 node.unanswered += 1
-            if node.opening is not None and now > node.opening.began + _LOGIN_SECONDS:
+            if node.opening is not None and now > node.opening.began + LOGIN_SECONDS:
                 node.opening.far_end.kill()
             if needed is None or node_id in needed:
                 self.want(node_id, node.name)

@@ -81,7 +81,7 @@ class JobReports:
         for attempt in self._dispatcher.attempts.values():
             is_meant = attempt.job == target.job and target.task in (None, attempt.task)
             if is_meant and self._dispatcher.silence(attempt) and self._store.is_current(attempt):
-                counts[RUNNING if attempt.has_begun else STARTING] -= 1
+                counts[self._store.tasks(JobId(job=attempt.job, task=attempt.task), 1)[0]["state"]] -= 1
                 counts[UNKNOWN] += 1
                 shown = attempt.task
         if target.task is not None or shown is not None:

@@ -223,7 +223,7 @@ class _QueueLoop:
         if isinstance(message, RunnerOpened):
             self._dispatcher.link_opened(node_id)
         elif isinstance(message, LinkEnded):
-            self._dispatcher.link_ended(node_id, is_forgotten=message.is_forgotten)
+            self._dispatcher.link_ended(node_id, message.absence)
         elif isinstance(message, CopyNews):
             self._dispatcher.heard(node_id, message)
             return message.ended is not None

@@ -9,7 +9,7 @@ from ...client.frames import decode, pack_fields
 from ...errors import BadArgument, NoMatch, Refused
 from ..detached.places import KEPT_SECONDS
 from ..messages import CANCELLED
-from .attempt import TaskAttempt
+from .attempt import GIVEN_UP, TaskAttempt
 from .batch import DONE, MAX_TASKS, RUNNING, STARTING, WAITING, Batch, JobId, job_id
 from .database import STORED_STATES, UNFINISHED, Database, open_database, transaction
 from .files import STORE
@@ -17,7 +17,7 @@ from .files import STORE
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 # ruff: noqa: S608 - only constants are put into the statements
 
@@ -41,6 +41,11 @@ def kind_of(batch: Batch) -> str:
         logs,
     ]
     return hashlib.sha256(pack_fields({"needs": needs})).hexdigest()[:16]
+
+
+def failed_on(task: sqlite3.Row) -> list[str]:
+    """Returns the ids of the nodes on which a waiting task has failed. After `retry`, it has a fresh start."""
+    return TaskAttempt.of(decode(task["run"])).failed_on if task["retried"] and task["run"] else []
 
 
 def _meant(target: JobId) -> dict[str, int | None]:
@@ -84,7 +89,7 @@ class JobStore:
         return not (counts[WAITING] or counts[STARTING] or counts[RUNNING])
 
     def is_current(self, attempt: TaskAttempt) -> bool:
-        """Returns False if the task was cancelled while the attempt's node was silent."""
+        """Returns False if the task has moved on, as after a cancel while the attempt's node was silent."""
         rows = self.tasks(JobId(job=attempt.job, task=attempt.task), 1)
         return any(row["claim_id"] == attempt.claim_id and row["state"] in (STARTING, RUNNING) for row in rows)
 
@@ -112,18 +117,33 @@ class JobStore:
         query = "SELECT * FROM tasks INDEXED BY by_state WHERE job = ? AND state = ? ORDER BY number LIMIT 1"
         return self._run(query, (job, state)).fetchone()
 
+    def first_untried(self, job: int) -> sqlite3.Row | None:
+        """Returns the first waiting task that is no retry."""
+        untried = f"state = '{WAITING}' AND retried = 0"
+        query = f"SELECT * FROM tasks INDEXED BY by_state WHERE job = ? AND {untried} ORDER BY number LIMIT 1"
+        return self._run(query, (job,)).fetchone()
+
+    def has_run(self, job: int) -> bool:
+        """Returns True if any task of the job has ever begun."""
+        return self._run("SELECT 1 FROM tasks WHERE job = ? AND attempt > 0 LIMIT 1", (job,)).fetchone() is not None
+
     def needed_by(self, job: int) -> list[JobId]:
         rows = self._run("SELECT needed, task FROM needs WHERE job = ?", (job,))
         return [JobId(job=needed, task=task) for needed, task in rows]
 
-    def ready_kinds(self, limit: int) -> list[sqlite3.Row]:
-        """Returns for each kind the oldest job that may start a task, and the number of tasks that could start."""
+    def ready_jobs(self, apart: Iterable[int]) -> list[sqlite3.Row]:
+        """Returns the jobs that may start a task, oldest first, with the number of `tasks` that could start.
+
+        A job that has started a task has a row of its own, and so has each of `apart`. Of the others, which may be very
+        many, the oldest of each kind stands for all.
+        """
         room = "coalesce(nullif(max_running, 0) - starting - running, waiting)"
+        own_row = f"has_started OR id IN ({', '.join(map(str, apart))})"
         return self._run(
-            f"""SELECT kind, min(id) AS id, name, is_array, submitted_at, sum(min(waiting, {room})) AS tasks
+            f"""SELECT kind, min(id) AS id, name, is_array, submitted_at, sum(min(waiting, {room})) AS tasks,
+            starting + running + done + failed + timeout + lost > 0 AS has_started
             FROM jobs INDEXED BY unfinished WHERE {UNFINISHED} > 0 AND waiting > 0 AND {room} > 0
-            AND id NOT IN (SELECT job FROM needs) GROUP BY kind ORDER BY 2 LIMIT ?""",
-            (limit,),
+            AND id NOT IN (SELECT job FROM needs) GROUP BY kind, CASE WHEN {own_row} THEN id END ORDER BY 2"""
         ).fetchall()
 
     def attempts(self) -> list[TaskAttempt]:
@@ -175,16 +195,16 @@ class JobStore:
             if attempt.has_begun:
                 change = f"attempt = attempt + (state = '{STARTING}'), state = '{RUNNING}', run = :run, reason = ''"
                 self._run(f"UPDATE tasks SET {change}, exit_code = NULL WHERE {mine}", own | {"run": record})
-            if attempt.open_ranks:
+            if attempt.is_over and GIVEN_UP not in attempt.stages:
+                self._run("DELETE FROM attempts WHERE claim_id = ?", (attempt.claim_id,))
+            else:
                 self._run("UPDATE attempts SET attempt = ? WHERE claim_id = ?", (record, attempt.claim_id))
-                return
-            self._run("DELETE FROM attempts WHERE claim_id = ?", (attempt.claim_id,))
-            if (task := self._run(f"SELECT * FROM tasks WHERE {mine}", own).fetchone()) is not None:
+            if attempt.is_over and (task := self._run(f"SELECT * FROM tasks WHERE {mine}", own).fetchone()):
                 self._end(task, attempt, now)
 
     def _end(self, task: sqlite3.Row, attempt: TaskAttempt, now: float) -> None:
         batch = self.batch(attempt.job)
-        state, code, reason = attempt.outcome(batch.spec.terms)
+        state, code, reason = attempt.state, attempt.exit_code, attempt.reason(batch.spec.terms)
         retried = task["retried"]
         ended_at = attempt.started_at + attempt.wall_ms / 1000 if attempt.started_at and attempt.wall_ms else now
         if state == WAITING:
@@ -218,11 +238,11 @@ class JobStore:
             self._settle([target.job], now)
         return count
 
-    def give_up(self, job: int, state: str, reason: str, now: float) -> None:
-        """Ends the waiting tasks of a job."""
+    def give_up(self, target: JobId, state: str, reason: str, now: float) -> None:
+        """Ends the waiting tasks that an id means."""
         with transaction(self._database, self._path):
-            self._give_up(JobId(job=job), state, reason, now)
-            self._settle([job], now)
+            self._give_up(target, state, reason, now)
+            self._settle([target.job], now)
 
     def _give_up(self, target: JobId, state: str, reason: str, now: float) -> int:
         query = (

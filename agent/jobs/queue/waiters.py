@@ -83,6 +83,11 @@ class QueueWaiter:
     def _hear(self, text: str, _seconds: float) -> None:
         self.text = text
 
+    @property
+    def has_no_open_node(self) -> bool:
+        """True while the nodes that fit are all down or cordoned. Agents of every release say that in these words."""
+        return self.text.endswith("open for work")
+
     def close(self) -> None:
         """Leaves the line, or releases the claims that no keeper has adopted. Does not wait."""
         self._agent.close()

@@ -21,6 +21,7 @@ DAY = 86400
 
 class Waiter:
     text, is_closed = "waiting", False
+    has_no_open_node = False
 
     def __init__(self, args):
         self.args = args
@@ -62,7 +63,7 @@ class Queue:
         if self.store is not None:
             self.store.close()
         self.store, self.links, self.waiters = JobStore(self.directory), Links(), []
-        self.dispatcher = Dispatcher(self.store, self.links, self._ask, lambda: self.now)
+        self.dispatcher = Dispatcher(self.store, self.links, self._ask, lambda: self.now, steady=lambda: self.now)
 
     def _ask(self, args):
         self.waiters.append(Waiter(args))
@@ -113,7 +114,7 @@ def test_equal_jobs_share_one_request_which_names_the_next_task_and_their_number
     queue.submit(2, max_running=1)
     assert [(each.args["job"], each.args["tasks"]) for each in queue.waiters if not each.is_closed] == [("1_0", 4)]
     queue.start()
-    assert (queue.waiters[-1].args["job"], queue.waiters[-1].args["waited_s"]) == ("1_1", 0)
+    assert (queue.waiters[-1].args["job"], queue.waiters[-1].args["waited_s"]) == ("2_0", 0)
 
 
 def test_a_failed_task_runs_again_only_as_often_as_it_may(queue):

@@ -1,0 +1,51 @@
+"""Turns a grant into the orders that prepare the copies of an attempt: command, variables and logs. No I/O."""
+
+from __future__ import annotations
+
+from ....client.frames import REPLY_BYTES, encode
+from ....client.models.engine_jobs import job_notes, job_variables
+from ...detached.orders import PrepareCopy
+from ...job import as_bytes, portable
+from ..batch import JobId
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Mapping
+    from typing import Any
+
+    from ..attempt import TaskAttempt
+    from ..batch import Batch
+
+
+def prepare_orders(
+    batch: Batch, task: sqlite3.Row, attempt: TaskAttempt, answer: Mapping[str, Any], handover: str
+) -> list[PrepareCopy]:
+    """Returns the orders by rank. `answer`: that of `reserve`. Raises BadFrame if no link could carry them."""
+    claims, number = answer["claims"], task["attempt"] + 1
+    spec, named = batch.task_spec(attempt.job, attempt.task, task["line"], number)
+    shown = JobId(job=attempt.job, task=attempt.task if batch.is_array else None)
+    orders: list[PrepareCopy] = []
+    for rank, claim in enumerate(claims):
+        launch, is_local = spec.launch(claims, rank, handover), claim["node_id"] == claim["holder"]
+        fields = {"job": attempt.job, "task": attempt.task, "rank": rank, "attempt": number}
+        fields |= {"name": spec.name or "job", "node": claim["name"]}
+        notes = job_notes(answer)
+        if number > 1:
+            notes = [f"attempt {number} on {claim['name']}", *notes]
+        default = f"{shown}{f'.{rank}' if len(claims) > 1 else ''}.log".encode()
+        order = PrepareCopy(
+            key=attempt.key(rank),
+            launch=launch.but(assigned={**launch.assigned, **named, **as_bytes(job_variables(answer))}),
+            terms=spec.terms,
+            variables=spec.variables if is_local else portable(spec.variables),
+            is_local=is_local,
+            log=batch.log_path(batch.log, fields) if batch.log else default,
+            error_log=batch.error_log and batch.log_path(batch.error_log, fields),
+            heading="".join(f"shoal: {note}\n" for note in notes),
+            script=batch.script,
+            script_at=batch.script_at,
+        )
+        encode(order.to_map(), REPLY_BYTES)  # in the link's own thread, this error would silence the node for all jobs
+        orders.append(order)
+    return orders

@@ -1,0 +1,419 @@
+"""`QueueRequests`: the requests of a queue in the nodes' line. It decides whose turn it is, and which nodes to avoid.
+
+A queue may hold 100 000 tasks, but a request in line is a thread and a connection. So all tasks that the same grant
+would serve share one request, which names the next of them. They are the tasks of one *kind* of job (`store.kind_of`)
+that avoid the same nodes. A retry that avoids a node thus has its own request, and does not keep other tasks from it.
+
+Turns: jobs that have not started a task go first, oldest first. Then comes the array whose last turn is longest ago.
+Between two requests the nodes decide, by age. So a request for a job that has not started takes over the age of the
+arrays' requests, and these go behind it. Other users notice nothing of that.
+
+A node is avoided for one of four reasons:
+
+    its link is down                        by all jobs, until a login succeeds     `RunnerLinks.problems`
+    a copy could not start there            by the kind, for up to a minute         `LeftOut`
+    tasks fail there at once                by the job, for minutes or more         `FailingNodes`
+    the task has failed there               by its retry, if another node fits      `TaskAttempt.failed_on`
+
+All pauses and ages are by the steady clock. The wall clock is read only to learn how long ago a job was submitted.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+
+from ....errors import BadFrame
+from ...agent_client import ANY_PEAK, job_request, new_secret, waiting
+from ...left_out import LeftOut
+from ...messages import CANCELLED
+from ...values import Plain
+from ..attempt import why_failed
+from ..batch import DONE, FAILED, WAITING, JobId
+from ..database import StoreUnwritable
+from ..store import failed_on
+from .failing_nodes import FailingNodes
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from typing import Any
+
+    from ...messages import CopyEnded
+    from ..attempt import TaskAttempt
+    from ..links import RunnerLinks
+    from ..store import JobStore
+    from ..waiters import ClaimsRefused, QueueWaiter
+
+    RequestKey = tuple[str, frozenset[str]]
+    """A kind, and the nodes that the job or the task avoids."""
+
+# Limit of the kinds in line, and of their requests. Younger kinds wait for their turn in the queue.
+MAX_KINDS, _MAX_REQUESTS = 64, 128
+# Seconds until a refused request is made again, and between two changes of the number of tasks that a request shows.
+_PAUSE_SECONDS = 2.0
+# Seconds for which claims are held for an attempt whose keepers do not adopt them: a login, and an adoption.
+_ADOPT_SECONDS = 60.0
+# Seconds without a grant after which a kind no longer heeds the peak memory of earlier runs. One task that has filled a
+# node's memory would keep the rest of its sweep from that node for a week.
+_PEAK_SECONDS = 300.0
+# Seconds for which the files of a job may be away, as when a share is mounted again, before they count as missing.
+_AWAY_SECONDS = 120.0
+# Seconds below which the age of a request is only the time that the queue took to make it.
+_MOMENT_SECONDS = 0.05
+# Seconds between two looks for jobs that are over.
+_PRUNE_SECONDS = 60.0
+
+
+class _NextTask(Plain):
+    """What a request is for. `tasks`: how many wait behind it, with itself. `since`: when its wait began.
+
+    `spares_retry`: it avoids nodes only because the task has failed there.
+    """
+
+    job: int
+    task: int
+    avoid: Sequence[str]
+    tasks: int
+    since: float
+    heeds_peaks: bool = False
+    spares_retry: bool = False
+
+
+class _Request:
+    """One request. It has no `waiter` after a grant or a refusal, until the next plan."""
+
+    def __init__(self, key: RequestKey, since: float) -> None:
+        self.key, self.kind, self.since = key, key[0], since
+        self.waiter: QueueWaiter | None = None
+        self.asked = _NextTask(job=0, task=0, avoid=(), tasks=0, since=since)
+        self.args: Mapping[str, Any] = {}
+        self.asked_at = self.paused_until = -math.inf
+        self.refusal = ""
+
+    def withdraw(self) -> None:
+        if self.waiter is not None:
+            self.waiter.close()
+        self.waiter = None
+
+
+class _KindRecord:
+    """The nodes on which a kind could not start, and for which job each was last tried."""
+
+    def __init__(self) -> None:
+        self.left_out = LeftOut()
+        self.tried_for: dict[str, int] = {}
+        self.peaks_until = math.inf
+        """The time from which earlier peaks exclude no node. Only a grant before it puts it off."""
+
+
+class _JobRecord:
+    """What an array or a retried job has met. `turn` counts the queue's grants; it is 0 before the job's first."""
+
+    def __init__(self) -> None:
+        self.turn = 0
+        self.failing = FailingNodes()
+        self.anywhere: set[int] = set()
+        """The tasks whose retry no other node fits."""
+
+
+class _Wish:
+    """The task that is next for a request, and the number of all for which that request stands."""
+
+    def __init__(self, job: sqlite3.Row, task: int, *, is_new: bool, spares_retry: bool) -> None:
+        self.job, self.task, self.is_new, self.spares_retry = job, task, is_new, spares_retry
+        self.tasks = 0
+
+
+class QueueGrant:
+    """A granted request. The `waiter` holds the claims. `since` and `turn` are given back if nothing comes of it."""
+
+    def __init__(self, request: _Request, waiter: QueueWaiter, turn: int) -> None:
+        self.waiter, self.key, self.args = waiter, request.key, request.args
+        self.job, self.task = request.asked.job, request.asked.task
+        self.since, self.turn = request.since, turn
+
+
+class QueueRequests:
+    """`ask` puts a request into the line. `attempts`: those that are under way, by claim id."""
+
+    def __init__(  # noqa: PLR0913 - its surroundings
+        self,
+        store: JobStore,
+        links: RunnerLinks,
+        ask: Callable[[Mapping[str, Any]], QueueWaiter],
+        attempts: Mapping[str, TaskAttempt],
+        *,
+        clock: Callable[[], float],
+        steady: Callable[[], float],
+    ) -> None:
+        self._store, self._links, self._ask, self._attempts = store, links, ask, attempts
+        self._clock, self._steady = clock, steady
+        self._requests: dict[RequestKey, _Request] = {}
+        self._kinds: dict[str, _KindRecord] = {}
+        self._jobs: dict[int, _JobRecord] = {}
+        self._grants: dict[str, QueueGrant] = {}
+        self._turns = itertools.count(1)
+        self._prune_at = steady() + _PRUNE_SECONDS
+        self.disk_problem: str = ""
+
+    @property
+    def is_asking(self) -> bool:
+        return bool(self._kinds)
+
+    def plan(self) -> None:
+        """Makes the requests in line match the tasks that may start."""
+        now = self._steady()
+        wishes = self._wishes(now)
+        for key in self._requests.keys() - wishes.keys():
+            self._requests.pop(key).withdraw()
+        for key, wish in wishes.items():
+            if key not in self._requests:
+                self._requests[key] = _Request(key, self._submitted(wish.job, now))
+        self._put_new_jobs_first(wishes, now)
+        for key, wish in wishes.items():
+            self._keep_in_line(self._requests[key], wish, now)
+        self._prune(now)
+
+    def _submitted(self, job: sqlite3.Row, now: float) -> float:
+        return now - max(0.0, self._clock() - job["submitted_at"])
+
+    def _wishes(self, now: float) -> dict[RequestKey, _Wish]:
+        """Returns the requests that should be in line, in the order of their turns."""
+        rows = self._store.ready_jobs(apart=self._jobs)
+        kinds = set(itertools.islice(dict.fromkeys(row["kind"] for row in rows), MAX_KINDS))
+        wishes: dict[RequestKey, _Wish] = {}
+        for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_of):
+            if row["id"] not in self._jobs and (plain := wishes.get((row["kind"], frozenset()))) is not None:
+                plain.tasks += row["tasks"]
+                continue
+            rest, left_out = row["tasks"], frozenset(self._failing(row["id"], now))
+            for task, spared in self._next_tasks(row["id"]):
+                key = (row["kind"], left_out | spared)
+                if key not in wishes and len(wishes) < _MAX_REQUESTS:
+                    is_new = not self._turn_of(row)[0]
+                    wishes[key] = _Wish(row, task, is_new=is_new, spares_retry=not spared <= left_out)
+                if key in wishes:
+                    wishes[key].tasks += 1 if spared else max(1, rest)
+                rest -= 1
+        return wishes
+
+    def _turn_of(self, job: sqlite3.Row) -> tuple[bool, int]:
+        """Returns whether a job has started a task, and when its last turn was."""
+        turn = self._jobs[job["id"]].turn if job["id"] in self._jobs else 0
+        return bool(turn or job["has_started"]), turn
+
+    def _next_tasks(self, job: int) -> Iterator[tuple[int, frozenset[str]]]:
+        """Yields a job's next task with the nodes that it spares itself. If there are any, one more task follows."""
+        first = self._store.first(job, WAITING)
+        spared = frozenset(failed_on(first))
+        if spared and first["number"] in self._jobs.setdefault(job, _JobRecord()).anywhere:
+            spared = frozenset[str]()
+        yield first["number"], spared
+        if spared and (untried := self._store.first_untried(job)) is not None:
+            yield untried["number"], frozenset()
+
+    def _failing(self, job: int, now: float) -> dict[str, str]:
+        if job not in self._jobs:
+            return {}
+        busy = (node_id for each in self._attempts.values() if each.job == job for node_id in each.node_ids)
+        return self._jobs[job].failing.left_out(now, busy)
+
+    def _put_new_jobs_first(self, wishes: Mapping[RequestKey, _Wish], now: float) -> None:
+        """Sets the ages so that the nodes serve the requests in turn. No request becomes older than the oldest."""
+        new = [(self._requests[key], wish) for key, wish in wishes.items() if wish.is_new]
+        if not new or len(wishes) == 1:
+            return
+        for request, wish in new:
+            # A second of tolerance, because the two clocks are not read at the same instant.
+            if (submitted := self._submitted(wish.job, now)) < request.since - 1:
+                request.since = submitted
+        youngest, first = max(request.since for request, _ in new), new[0][0]
+        for key, wish in wishes.items():
+            if not wish.is_new and (request := self._requests[key]).since < youngest:
+                first.since, request.since = min(first.since, request.since), now
+
+    def _keep_in_line(self, request: _Request, wish: _Wish, now: float) -> None:
+        """Asks, unless the same is asked already, or was refused a moment ago."""
+        job, kind = wish.job, self._kinds.setdefault(request.kind, _KindRecord())
+        kind.peaks_until = min(kind.peaks_until, now + _PEAK_SECONDS)
+        wanted = _NextTask(
+            job=job["id"],
+            task=wish.task,
+            avoid=sorted({*request.key[1], *kind.left_out.at(now), *self._links.problems()}),
+            tasks=wish.tasks,
+            since=request.since,
+            heeds_peaks=bool(job["name"]) and now < kind.peaks_until,
+            spares_retry=wish.spares_retry,
+        )
+        if wanted.but(tasks=0) == request.asked.but(tasks=0):
+            if request.waiter is None and now < request.paused_until:
+                return
+            is_count_due = wanted.tasks != request.asked.tasks and now >= request.asked_at + _PAUSE_SECONDS
+            if request.waiter is not None and not is_count_due:
+                return
+        request.withdraw()
+        try:
+            spec = self._store.batch(wanted.job).spec
+        except BadFrame as error:
+            self.give_up(JobId(job=wanted.job), FAILED, f"its definition cannot be read: {error.message}")
+            return
+        # Half of the id is the queue's, because two queues both have a job 1.
+        args = job_request(spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid])
+        shown = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
+        args |= waiting(math.inf, now - request.since if now > request.since + _MOMENT_SECONDS else 0.0)
+        args |= {"job": str(shown), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
+        if job["name"] and not wanted.heeds_peaks:
+            args |= ANY_PEAK
+        request.waiter, request.asked, request.args = self._ask(args), wanted, args
+        request.asked_at, request.paused_until = now, -math.inf
+
+    def _prune(self, now: float) -> None:
+        in_use = {request.kind for request in self._requests.values()} | {each.key[0] for each in self._grants.values()}
+        for name in self._kinds.keys() - in_use:
+            if not self._kinds[name].left_out.at(now):
+                del self._kinds[name]
+        if now >= self._prune_at and self._jobs:
+            self._prune_at = now + _PRUNE_SECONDS
+            self._jobs = {job: self._jobs[job] for job in self._store.unfinished() if job in self._jobs}
+
+    def tick(self) -> None:
+        """Lets a retry go anywhere if the other nodes that fit are all down or cordoned."""
+        for request in self._requests.values():
+            if request.asked.spares_retry and request.waiter is not None and request.waiter.has_no_open_node:
+                self._go_anywhere(request.asked)
+
+    def _go_anywhere(self, asked: _NextTask) -> None:
+        self._jobs.setdefault(asked.job, _JobRecord()).anywhere.add(asked.task)
+
+    def start_afresh(self, kind: str, job: int | None = None) -> None:
+        """Forgets the faults of nodes for a kind, and for a retried `job`. The user may have mended them."""
+        if kind in self._kinds:
+            self._kinds[kind].left_out.forget_files()
+        if job in self._jobs:
+            self._jobs[job].failing = FailingNodes()
+
+    def _request_of(self, waiter: QueueWaiter) -> _Request | None:
+        return next((request for request in self._requests.values() if request.waiter is waiter), None)
+
+    def refused(self, waiter: QueueWaiter, refusal: ClaimsRefused) -> None:
+        """Only missing files end a job. Nodes that are away, and an agent that is, may come back."""
+        if (request := self._request_of(waiter)) is None:
+            return
+        asked, kind = request.asked, self._kinds[request.kind]
+        request.withdraw()
+        request.refusal, request.paused_until = refusal.reason, self._steady() + _PAUSE_SECONDS
+        if refusal.verdict == CANCELLED:
+            self.give_up(JobId(job=asked.job), CANCELLED, "its request in line was cancelled")
+        elif not refusal.verdict:  # the agent may have forgotten a node that is avoided
+            kind.left_out = LeftOut()
+        elif asked.spares_retry:
+            self._go_anywhere(asked)
+        elif refusal.verdict == "infeasible" and asked.heeds_peaks:
+            kind.peaks_until = -math.inf
+        elif refusal.verdict == "infeasible":
+            self._fail_without_files(request, kind)
+
+    def _fail_without_files(self, request: _Request, kind: _KindRecord) -> None:
+        """Each job finds out for itself, because the fault may lie with another job of the kind, such as its log."""
+        job = request.asked.job
+        lacking = kind.left_out.all_lack_files(request.asked.avoid, request.asked_at, names_node="node" in request.args)
+        untried = [node_id for node_id in lacking if kind.tried_for[node_id] != job]
+        if lacking and not untried:
+            self.give_up(JobId(job=job), FAILED, "; ".join(fault.reason for fault in lacking.values()))
+        for node_id in untried or lacking:
+            kind.left_out.try_again(node_id, self._steady())
+
+    def give_up(self, target: JobId, state: str, reason: str) -> None:
+        """Ends the waiting tasks that an id means. If the disk refuses that, the cause will come up again."""
+        try:
+            self._store.give_up(target, state, reason, self._clock())
+        except StoreUnwritable as error:
+            self.disk_problem = error.message
+
+    def granted(self, waiter: QueueWaiter) -> QueueGrant | None:
+        """Returns None if the request was withdrawn meanwhile. Any other grant ends with `used` or `unused`."""
+        if (request := self._request_of(waiter)) is None:
+            return None
+        now, kind, turn = self._steady(), self._kinds[request.kind], 0
+        if "_" in request.args["job"]:
+            self._jobs.setdefault(request.asked.job, _JobRecord())
+        if (record := self._jobs.get(request.asked.job)) is not None:
+            record.anywhere.discard(request.asked.task)
+            turn, record.turn = record.turn, next(self._turns)
+        grant = self._grants[request.args["claim_id"]] = QueueGrant(request, waiter, turn)
+        request.waiter, request.refusal, request.since = None, "", now
+        if now < kind.peaks_until:
+            kind.peaks_until = math.inf
+        return grant
+
+    def used(self, attempt: TaskAttempt) -> None:
+        """Notes that the keepers of an attempt hold its claims, and start."""
+        grant = self._grants.pop(attempt.claim_id)
+        self._kinds[grant.key[0]].left_out.started_on(attempt.node_ids)
+        grant.waiter.close()
+
+    def unused(self, claim_id: str, *, must_pause: bool = False) -> None:
+        """Gives a grant back, if it is still open. Its job keeps its turn and its age."""
+        if (grant := self._grants.pop(claim_id, None)) is None:
+            return
+        grant.waiter.close()
+        if grant.job in self._jobs:
+            self._jobs[grant.job].turn = grant.turn
+        if (request := self._requests.get(grant.key)) is not None:
+            request.since = min(request.since, grant.since)
+            if must_pause:
+                request.paused_until = self._steady() + 5 * _PAUSE_SECONDS
+
+    def could_not_start(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
+        """Leaves a node out. Files that are missing for a job that was just submitted are most likely a mistake."""
+        job, node_id = self._store.job(JobId(job=attempt.job)), attempt.node_ids[rank]
+        has_run = self._store.has_run(attempt.job)
+        patience = _AWAY_SECONDS if has_run or self._clock() > job["submitted_at"] + _AWAY_SECONDS else 0.0
+        kind = self._kinds.setdefault(job["kind"], _KindRecord())
+        kind.left_out.add(node_id, attempt.nodes[rank], end, self._steady(), patience)
+        kind.tried_for[node_id] = attempt.job
+
+    def ended(self, attempt: TaskAttempt) -> None:
+        """Notes how an attempt has fared on its nodes."""
+        if (record := self._jobs.get(attempt.job)) is None:
+            return
+        if attempt.state == DONE:
+            for node_id in attempt.node_ids:
+                record.failing.succeeded(node_id)
+        elif attempt.state == FAILED and (end := attempt.verdict) is not None:
+            rank = attempt.failed_rank or 0
+            record.failing.failed(
+                attempt.node_ids[rank],
+                attempt.nodes[rank],
+                task=attempt.task,
+                seconds=(end.wall_ms or 0) / 1000,
+                why=why_failed(end.code),
+                now=self._steady(),
+            )
+
+    def why_waiting(self, job: sqlite3.Row) -> str:
+        """Says what the next task of a job waits for."""
+        if needed := self._store.needed_by(job["id"]):
+            return f"waiting for job {', '.join(map(str, needed))}"
+        now = self._steady()
+        failing = self._failing(job["id"], now)
+        if 0 < job["max_running"] <= job["starting"] + job["running"]:
+            return "; ".join((f"at most {job['max_running']} of its tasks may run at a time", *failing.values()))
+        if (kind := self._kinds.get(job["kind"])) is None:
+            return f"waiting behind {MAX_KINDS} other kinds of your jobs"
+        faults = [*failing.values(), *(each.reason for each in kind.left_out.at(now).values())]
+        faults += self._links.problems().values()
+        if len(faults) > 2:
+            faults[2:] = [f"and {len(faults) - 2} more nodes are left out"]
+        request = self._request_for(job, frozenset(failing))
+        text = request.waiter.text if request and request.waiter else ""
+        if not (text or faults):
+            text = (request and request.refusal) or "waiting for its turn"
+        return "; ".join(filter(None, (self.disk_problem, text, *faults)))
+
+    def _request_for(self, job: sqlite3.Row, left_out: frozenset[str]) -> _Request | None:
+        """Returns the request that names a job, or else the one behind which it waits."""
+        own = (request for request in self._requests.values() if request.asked.job == job["id"])
+        return next(own, self._requests.get((job["kind"], left_out)))
