@@ -81,7 +81,7 @@ class _NextTask(Plain):
     spares_retry: bool = False
 
 
-class _Request:
+class _OwnRequest:
     """One request. It has no `waiter` after a grant or a refusal, until the next plan."""
 
     def __init__(self, key: RequestKey, since: float) -> None:
@@ -129,7 +129,7 @@ class _Wish:
 class QueueGrant:
     """A granted request. The `waiter` holds the claims. `since` and `turn` are given back if nothing comes of it."""
 
-    def __init__(self, request: _Request, waiter: QueueWaiter, turn: int) -> None:
+    def __init__(self, request: _OwnRequest, waiter: QueueWaiter, turn: int) -> None:
         self.waiter, self.key, self.args = waiter, request.key, request.args
         self.job, self.task = request.asked.job, request.asked.task
         self.since, self.turn = request.since, turn
@@ -150,7 +150,7 @@ class QueueRequests:
     ) -> None:
         self._store, self._links, self._ask, self._attempts = store, links, ask, attempts
         self._clock, self._steady = clock, steady
-        self._requests: dict[RequestKey, _Request] = {}
+        self._requests: dict[RequestKey, _OwnRequest] = {}
         self._kinds: dict[str, _KindRecord] = {}
         self._jobs: dict[int, _JobRecord] = {}
         self._grants: dict[str, QueueGrant] = {}
@@ -170,7 +170,7 @@ class QueueRequests:
             self._requests.pop(key).withdraw()
         for key, wish in wishes.items():
             if key not in self._requests:
-                self._requests[key] = _Request(key, self._submitted(wish.job, now))
+                self._requests[key] = _OwnRequest(key, self._submitted(wish.job, now))
         self._put_new_jobs_first(wishes, now)
         for key, wish in wishes.items():
             self._keep_in_line(self._requests[key], wish, now)
@@ -234,7 +234,7 @@ class QueueRequests:
             if not wish.is_new and (request := self._requests[key]).since < youngest:
                 first.since, request.since = min(first.since, request.since), now
 
-    def _keep_in_line(self, request: _Request, wish: _Wish, now: float) -> None:
+    def _keep_in_line(self, request: _OwnRequest, wish: _Wish, now: float) -> None:
         """Asks, unless the same is asked already, or was refused a moment ago."""
         job, kind = wish.job, self._kinds.setdefault(request.kind, _KindRecord())
         kind.peaks_until = min(kind.peaks_until, now + _PEAK_SECONDS)
@@ -294,7 +294,7 @@ class QueueRequests:
         if job in self._jobs:
             self._jobs[job].failing = FailingNodes()
 
-    def _request_of(self, waiter: QueueWaiter) -> _Request | None:
+    def _request_of(self, waiter: QueueWaiter) -> _OwnRequest | None:
         return next((request for request in self._requests.values() if request.waiter is waiter), None)
 
     def refused(self, waiter: QueueWaiter, refusal: ClaimsRefused) -> None:
@@ -315,7 +315,7 @@ class QueueRequests:
         elif refusal.verdict == "infeasible":
             self._fail_without_files(request, kind)
 
-    def _fail_without_files(self, request: _Request, kind: _KindRecord) -> None:
+    def _fail_without_files(self, request: _OwnRequest, kind: _KindRecord) -> None:
         """Each job finds out for itself, because the fault may lie with another job of the kind, such as its log."""
         job = request.asked.job
         lacking = kind.left_out.all_lack_files(request.asked.avoid, request.asked_at, names_node="node" in request.args)
@@ -413,7 +413,7 @@ class QueueRequests:
             text = (request and request.refusal) or "waiting for its turn"
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))
 
-    def _request_for(self, job: sqlite3.Row, left_out: frozenset[str]) -> _Request | None:
+    def _request_for(self, job: sqlite3.Row, left_out: frozenset[str]) -> _OwnRequest | None:
         """Returns the request that names a job, or else the one behind which it waits."""
         own = (request for request in self._requests.values() if request.asked.job == job["id"])
         return next(own, self._requests.get((job["kind"], left_out)))
