@@ -17,12 +17,13 @@ import attrs
 from ...capabilities.values.values import CapValue
 from ..nodes.node_record import NodeRecord, NodeState, Schedulable
 from ..nodes.runtimes import RESTART_SECONDS, Runtime
-from ..rules.hashing import mix, text_hash
+from ..rules.hashing import text_hash
 from .bits import union
 from .view import View
 
 STATES = READY, DRAINING, SUSPECT, STARTING = "ready", "draining", "suspect", "starting"
 """The states of a worker, in the order of an answer."""
+_MASK = (1 << 64) - 1
 
 
 class Worker(NamedTuple):
@@ -59,11 +60,12 @@ class Listing:
         hashed: Sequence[tuple[int, int]] | None = self.derived.get(Listing)
         if hashed is None:
             hashed = self.derived[Listing] = [
-                (STATES.index(worker.state) << 64, text_hash(f"{worker.node_id}/{worker.instance}"))
+                (STATES.index(worker.state) << 64, text_hash(f"{worker.node_id}/{worker.instance}") | 1)
                 for worker in self.workers
             ]
         seed = text_hash(key)
-        scores = [rank | mix(seed, number) for rank, number in hashed]
+        # Both numbers are hashes already, so their product needs no further mixing. An odd factor loses no bit.
+        scores = [rank | (seed * factor & _MASK) for rank, factor in hashed]
         return sorted(range(len(scores)), key=scores.__getitem__)
 
     def seconds_left(self, now: float) -> float | None:

@@ -639,3 +639,13 @@ def test_a_node_is_reached_by_its_link(table, watch):
     table.roster.links_changed()
     found = table.roster.view.get(record.node_id)
     assert (found.network_class, found.fast_link) == ("", True)
+
+
+def test_runtimes_of_the_last_run_stay_only_while_those_of_the_next_are_awaited(table):
+    worker = Runtime(name="embed", instance="w", handle="h")
+    table.publish(SectionKind.RUNTIMES, RuntimesPayload((worker,)).encode())
+    awaited = (SectionKind.RUNTIMES,)
+    restarted = table.show(ChangeKind.REPLACED, generation=8, awaited=awaited)
+    assert restarted.runtimes == (attrs.evolve(worker, is_unconfirmed=True),)
+    assert table.show(ChangeKind.SECTION, section=SectionKind.RECORD, awaited=()).runtimes == ()
+    assert table.show(ChangeKind.REPLACED, generation=9, awaited=awaited).runtimes == ()

@@ -3,12 +3,16 @@ import contextlib
 import attrs
 import msgpack
 import pytest
+import trio
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.errors import Refused
-from shoal.agent.node.runtime_section import RuntimesPayload
-from shoal.agent.node.runtimes import MAX_RUNTIMES, Runtimes
+from shoal.agent.node.clock import Clock
+from shoal.agent.node.runtime_section import RuntimesPayload, runtime_row
+from shoal.agent.node.runtimes import MAX_RUNTIMES, Runtimes, Stage
 from shoal.agent.node.sections import PayloadError
+from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement.nodes.runtimes import Runtime
 
 RAY = Runtime(name="ray", instance="1", handle="10.0.0.7:6379", roles=("worker",), actors=("A", "B"), slots=4)
@@ -81,3 +85,93 @@ def test_rows_that_make_no_sense_are_left_out():
 def test_any_section_decodes_or_says_why(value):
     with contextlib.suppress(PayloadError):
         RuntimesPayload.decode(msgpack.packb(value))
+
+
+class Run:
+    """One run of an agent's runtimes on a state directory. `shown`: the section that it published last."""
+
+    def __init__(self, path, boot="first"):
+        self.state, self.shown = StateDirectory(path), RuntimesPayload()
+        self.runtimes = Runtimes(self._publish, self.state, Clock(boot=lambda: boot))
+        self.runtimes.announce()
+
+    def _publish(self, payload):
+        self.shown = RuntimesPayload.decode(payload)
+
+    @contextlib.asynccontextmanager
+    async def running(self):
+        """Stops as the agent does: the connections of the clients close after `close`."""
+        with contextlib.closing(self.state), contextlib.ExitStack() as connections:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.runtimes.run)
+                await trio.testing.wait_all_tasks_blocked()
+                yield lambda *args: connections.enter_context(self.runtimes.published(*args))
+                self.runtimes.close()
+                connections.close()
+                nursery.cancel_scope.cancel()
+
+
+def test_a_ready_publication_covers_the_starting_one_and_keeps_its_stamp():
+    told, now = [], [1000.0]
+    clock = Clock(wall=lambda: now[0], passed=lambda: now[0])
+    runtimes = Runtimes(lambda payload: told.append(RuntimesPayload.decode(payload)), clock=clock)
+    with runtimes.published(attrs.evolve(RAY, handle="-"), 1001, Stage.STARTING):
+        now[0] += 5
+        with pytest.raises(Refused, match="already published"):
+            runtimes.published(RAY, 1002)
+        runtimes.published(RAY, 1001).close()
+    rows = [[[(each.handle, each.started) for each in part] for part in (s.runtimes, s.starting)] for s in told]
+    starting, ready = [("-", 1_000_000)], [(RAY.handle, 1_000_000)]
+    assert rows == [[[], starting], [ready, []], [[], starting], [[], []]]
+
+
+def test_a_worker_that_fits_while_it_starts_fits_when_it_is_ready(runtimes):
+    workers = [Runtime(name="r", instance=f"{number:032}", handle="10.100.100.100:20000") for number in range(48)]
+    for stage in (Stage.STARTING, Stage.READY):
+        for worker in workers:
+            runtimes.published(attrs.evolve(worker, claim_id=worker.instance, user="ann"), 1001, stage)
+    assert len(runtimes.current) == 48
+
+
+def test_a_worker_ends_with_its_claim(runtimes):
+    with runtimes.published(attrs.evolve(RAY, claim_id="c")), runtimes.published(attrs.evolve(RAY, instance="2")):
+        runtimes.claim_ends("c")
+        assert [runtime.instance for runtime in runtimes.current] == ["2"]
+
+
+async def test_stored_runtimes_give_way_to_their_user_or_are_dropped_after_ten_seconds(tmp_path, mock_clock):
+    first = Run(tmp_path)
+    async with first.running() as publish:
+        publish(RAY, 1001)
+        publish(attrs.evolve(RAY, instance="gone"), 1001)
+        publish(attrs.evolve(RAY, instance="slow"), None, Stage.STARTING)
+        first.runtimes.published(attrs.evolve(RAY, instance="ended")).close()
+    stamped = first.shown.runtimes[0]
+
+    second = Run(tmp_path)
+    assert [(each.instance, each.is_unconfirmed) for each in second.shown.runtimes] == [("1", True), ("gone", True)]
+    assert [each.instance for each in second.shown.starting] == ["slow"]
+    async with second.running() as publish:
+        with pytest.raises(Refused, match="already published"):
+            publish(RAY, 1002)
+        publish(RAY, 1001)
+        mock_clock.jump(9.9)
+        await trio.testing.wait_all_tasks_blocked()
+        assert [each.instance for each in second.shown.runtimes] == ["gone", "1"]
+        mock_clock.jump(0.1)
+        while second.shown != RuntimesPayload((stamped,)):  # a write may still run in its thread
+            await trio.lowlevel.checkpoint()
+
+    for boot, instances in (("first", ["1"]), ("after a reboot", [])):
+        later = Run(tmp_path, boot)
+        later.state.close()
+        assert [each.instance for each in later.shown.runtimes] == instances
+
+
+@pytest.mark.parametrize("entries", [7, [["ready", None, ["no row"]]], [["asleep", None, runtime_row(RAY)]]])
+def test_a_stored_file_that_makes_no_sense_is_set_aside(tmp_path, entries):
+    with contextlib.closing(StateDirectory(tmp_path)) as state:
+        state.save("runtimes", {"boot": "first", "entries": entries})
+    run = Run(tmp_path)
+    run.state.close()
+    assert (run.shown, [event for event, _ in run.state.warnings]) == (RuntimesPayload(), ["state.damaged"])
