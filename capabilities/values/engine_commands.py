@@ -98,6 +98,9 @@ _SETTING_OF = {
     engine: {name: setting for setting, names in table.settings.items() for name in names.split()}
     for engine, table in TABLES.items()
 }
+_VLLM_FLAGS = (*_SETTING_OF[VLLM], *TABLES[VLLM].passed.split(), *TABLES[VLLM].switches.split())
+# Flags of today's or an earlier vLLM that are also the beginning of one in the table.
+_NOT_SHORTENED = ("--config", "--device")
 # The words with which a command begins -> its engine, and True if the model follows them.
 _BEGINNINGS: Mapping[tuple[str, ...], tuple[str, bool]] = {
     ("ollama", "run"): (OLLAMA, True),
@@ -197,7 +200,7 @@ def _read(
             settings[known[variable[1]]] = variable[2]
         elif word != "-m":  # that of `python -m`
             others.append(word)
-    for flag, value in _options(arguments, known, table.switches.split()):
+    for flag, value in _options(arguments, engine):
         if flag in known and value:
             settings[known[flag]] = value
         elif flag and flag not in f"{table.passed} {table.switches}".split():
@@ -209,8 +212,9 @@ def _read(
     return EngineCommand(engine, beginning, settings, tuple(dict.fromkeys(unread)), tuple(others), tuple(rest))
 
 
-def _options(words: Sequence[str], known: Mapping[str, str], switches: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _options(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
     """Yields each flag with its value, and each other word with an empty flag."""
+    known, switches = _SETTING_OF[engine], TABLES[engine].switches.split()
     at = 0
     while at < len(words):
         word, following = words[at], words[at + 1] if at + 1 < len(words) else "--end"
@@ -220,9 +224,27 @@ def _options(words: Sequence[str], known: Mapping[str, str], switches: Sequence[
             continue
         flag, equals, value = word.partition("=")
         flag = flag.replace("_", "-")  # llama.cpp and vLLM take both
+        if engine == VLLM:
+            if flag.startswith("--no-") and (switch := _vllm_flag(f"--{flag[5:]}")) in switches:
+                yield switch, "off"
+                continue
+            flag = _vllm_flag(flag)
         is_bare_flash = known.get(flag) == "flash_attention" and following not in _FLASH_VALUES
         if not equals and (is_bare_flash or flag in switches):
             value = "on"
         elif not equals and not _FLAG.fullmatch(following):
             value, at = following, at + 1
         yield flag, value
+
+
+def _vllm_flag(typed: str) -> str:
+    """Returns the flag of the table that vLLM's parser takes a word for, or else the word.
+
+    It accepts any unique beginning of a flag, and `--flag.key` for one key of a flag's JSON. A beginning that is unique
+    here but not among all of vLLM's flags does no harm, because vLLM then refuses to start.
+    """
+    flag = typed.partition(".")[0]
+    if flag in _VLLM_FLAGS:
+        return flag
+    begun = {whole for whole in _VLLM_FLAGS if whole.startswith(flag)}
+    return begun.pop() if len(begun) == 1 and flag.startswith("--") and flag not in _NOT_SHORTENED else typed

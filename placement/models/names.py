@@ -28,14 +28,17 @@ _TOTALS = {(16, 17 * BILLION): 109 * BILLION, (128, 17 * BILLION): 400 * BILLION
 # Gemma's `e2b` and `e4b` leave out tables of embeddings of about this size.
 _UNCOUNTED = 3_500_000_000
 
+# `w4a16` and `nvfp4a16` go on with the bits of the activations, which do not change the size of the weights.
+_ACTIVATIONS = r"(?:a(?:fp)?(?:4|8|16))?"
 _QUANTISATION = re.compile(
     rf"(?<![a-z0-9])(i?q[1-8](?:_[a-z0-9]{{1,3}}){{0,2}}|(?:b?f|fp)(?:16|32)|(?:mx|nv)?fp[48]|awq|gptq|(?:int|nf)[48]"
-    rf"|(?:[2-8]|16)[- ]?bits?|(?:half|full)[- ]precision|unquanti[sz]ed){_END}"
+    rf"|(?:[2-8]|16)[- ]?bits?|(?:half|full)[- ]precision|unquanti[sz]ed|w[2-8](?=a(?:fp)?[0-9])){_ACTIVATIONS}{_END}"
 )
 _OTHER_SPELLINGS = {
     "HALFPRECISION": "F16", "FULLPRECISION": "BF16", "UNQUANTISED": "BF16", "UNQUANTIZED": "BF16",
     "FP16": "F16", "FP32": "F32", "16BIT": "F16", "FP4": "NVFP4", "INT4": "4BIT", "NF4": "4BIT", "INT8": "8BIT",
     "Q1": "IQ1_M", "Q2": "Q2_K", "Q3": "Q3_K_M", "Q4": "Q4_K_M", "Q5": "Q5_K_M", "Q6": "Q6_K", "Q8": "Q8_0",
+    "MXFP8": "FP8", "NVFP8": "FP8", **{f"W{bits}": f"{bits}BIT" for bits in (2, 3, 4, 5, 6, 8)},
 }  # fmt: skip
 
 TOKENS = r"([0-9]{1,3}(?:,[0-9]{3}){1,2}|[0-9]{1,9}) ?([km]?)"
@@ -73,7 +76,9 @@ def _size(name: str) -> tuple[int, int]:
 
 def quantisation_in(text: str) -> str:
     """Returns the quantisation that a lower-case text names, as a key of `BITS`; the last if there are several."""
-    for word in reversed(_QUANTISATION.findall(text)):
+    # In `nvfp4-w4a4`, the format says more than the width.
+    words = sorted(_QUANTISATION.findall(text), key=lambda word: not word.startswith("w"))
+    for word in reversed(words):
         name = re.sub(r"[- ]|S$(?<=BITS)", "", word.upper())
         # A variant that is not listed, such as Q4_K_XL, counts as the usual one of its width.
         known = name if name in BITS else _OTHER_SPELLINGS.get(name) or _OTHER_SPELLINGS.get(name.lstrip("I")[:2])

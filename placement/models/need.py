@@ -38,7 +38,7 @@ BITS = {
     "F16": 16.0, "BF16": 16.0, "F32": 32.0,
 }  # fmt: skip
 """Bits per weight of each quantisation."""
-_WITH_PLAIN_EMBEDDINGS = ("AWQ", "GPTQ", "4BIT")
+_WITH_PLAIN_EMBEDDINGS = ("AWQ", "GPTQ", "4BIT", "NVFP4", "MXFP4")
 
 # Tokens that are computed at once, and the step in which a window's cache grows.
 _BATCH = 512
@@ -90,7 +90,7 @@ def need_of(model: Model) -> Need:
 def _weights(model: Model, shape: ModelShape) -> float:
     """Returns the bytes of weights whose files are unknown."""
     bits, embeddings = bits_of(model), 0.0
-    if model.quantisation in _WITH_PLAIN_EMBEDDINGS and not model.bits:
+    if model.quantisation in _WITH_PLAIN_EMBEDDINGS and not model.bits and bits == BITS[model.quantisation]:
         embeddings = min(model.parameters / 5, 2 * _USUAL_VOCABULARY * shape.heads * 128)
     return (model.parameters * bits + embeddings * (16 - bits)) / 8
 

@@ -32,7 +32,15 @@ _DEFAULTS: Mapping[str, Mapping[str, int]] = {
     "llama4_text": {"sliding_window_pattern": 4},
     "qwen3_next": {"full_attention_interval": 4},
 }  # fmt: skip
-_CONTEXTS = ("max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "max_sequence_length")
+_CONTEXTS = (
+    "max_position_embeddings", "n_positions", "max_seq_len", "seq_length", "max_target_positions",
+    "max_sequence_length", "max_seq_length", "seq_len",
+)  # fmt: skip
+_LONG_ROPE = ("longrope", "su")
+# With these kinds of RoPE, the context in the configuration includes the factor.
+_SCALED_ALREADY = ("llama3", "yarn", "deepseek_yarn", "deepseek_llama_scaling")
+# Limit of RoPE's factor, far above any model's. A larger one is damage.
+_MAX_FACTOR = 1 << 16
 
 
 class LayerKind(enum.Enum):
@@ -168,14 +176,16 @@ class ModelConfig(Figures):
 
     @property
     def max_context(self) -> int:
-        """The context that vLLM derives."""
+        """The context that vLLM 0.35 takes unless it is told one."""
+        limits = [limit for key in _CONTEXTS if (limit := self.one(key))]
+        context = self.one("model_max_length") or min(limits, default=0)
         rope = table(self.values, "rope_scaling") or table(self.values, "rope_parameters")
-        kind, factor, context = (
-            rope.get("rope_type", rope.get("type")),
-            Figures(rope).one("factor"),
-            self.one(*_CONTEXTS),
-        )
-        if kind == "yarn" and factor:
-            return (Figures(rope).one("original_max_position_embeddings") or context) * factor
-        is_scaled = kind in ("linear", "dynamic") and "gemma3" not in str(self.values.get("model_type"))
-        return context * (factor or 1) if is_scaled else context
+        factor = 1.0
+        # A model can have one table for each kind of layer.
+        for each in (rope, *(table(rope, name) for name in rope)):
+            kind, given = each.get("rope_type", each.get("type")), each.get("factor")
+            if kind in _LONG_ROPE:  # its long context is worse for short texts, so vLLM wants to be asked for it
+                return self.one("original_max_position_embeddings") or context
+            if kind not in _SCALED_ALREADY and isinstance(given, (int, float)) and 0 < given <= _MAX_FACTOR:
+                factor = given
+        return context if "gemma3" in str(self.values.get("model_type")) else int(context * factor)

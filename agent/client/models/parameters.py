@@ -12,7 +12,11 @@ from .folder import table
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 # Bits of each quantised weight, with its share of the scales.
 _BITS = {"FP8": 8, "MXFP4": 4.25, "NVFP4": 4.5, **{f"{bits}BIT": bits + 0.25 for bits in (2, 3, 4, 5, 6, 8)}}
-_NAMED = re.compile(r"(?<![A-Z0-9])(?:NVFP4|MXFP4|FP8)(?![A-Z0-9])")
+_NAMED = re.compile(r"(?<![A-Z0-9])(?:NVFP4|MXFP[48]|FP8)(?=A16|[^A-Z0-9]|$)")
+# W4A16 has weights of 4 bits, and activations of 16.
+_WEIGHT_BITS = re.compile(r"(?<![A-Z0-9])W([48])A")
+# MXFP4 has a scale for this many weights, and NVFP4 for half as many.
+_MX_GROUP = 32
 # A feed-forward block with one of these has two matrices. Others have a third, as a gate.
 _UNGATED = ("gelu", "gelu_new", "relu", "relu2")
 
@@ -78,11 +82,16 @@ def quantisation_of(config: ModelConfig, name: str = "") -> str:
     weights = table(table(table(method, "config_groups"), group), "weights")
     bits = Figures(weights).one("num_bits") or Figures(method).one("bits")
     bits = bits or (4 if method.get("load_in_4bit") else 8 if method.get("load_in_8bit") else 0)
+    if bits and weights.get("type") == "float":
+        return {4: "MXFP4" if weights.get("group_size") == _MX_GROUP else "NVFP4", 8: "FP8"}.get(bits, "")
     if bits:
-        return {4: "NVFP4", 8: "FP8"}.get(bits, "") if weights.get("type") == "float" else f"{bits}BIT"
+        return f"{bits}BIT"
     # NVIDIA's checkpoints say it in a file of their own, and in their name.
-    if named := _NAMED.search(f"{method.get('quant_algo')} {method.get('quant_method')} {name}".upper()):
-        return named[0]
+    words = f"{method.get('quant_algo')} {method.get('quant_method')} {name}".upper()
+    if named := _NAMED.search(words):
+        return named[0].replace("MXFP8", "FP8")
+    if named := _WEIGHT_BITS.search(words):
+        return f"{named[1]}BIT"
     return "" if method else _DTYPES.get(str(config.values.get("dtype") or config.values.get("torch_dtype")), "")
 
 

@@ -59,3 +59,24 @@ def test_the_words_mean_the_same_but_hold_no_secret(line):
     again = engine_command(command.words)
     assert (again.settings, again.unread) == (command.settings, ("--new-flag",))
     assert "secret" not in str(command.words)
+
+
+@pytest.mark.parametrize(
+    ("flags", "settings", "unread"),
+    [
+        ("--tensor-parallel 2 --gpu-mem=0.5", {"tensor_parallel": "2", "gpu_fraction": "0.5"}, ()),
+        ("--tensor_parallel 2 --max-model 8k --trust-remote", {"tensor_parallel": "2", "context": "8k"}, ()),
+        ("--no-enable-prefix-caching --no-enable-expert", {"expert_parallel": "off"}, ()),
+        ("--limit-mm-per-prompt.image 2 --tokenizer t", {}, ()),
+        ("--max 4 --config c.yaml --device cuda -t 2", {}, ("--max", "--config", "--device", "-t")),
+        ("--data-parallel-size-local 2 --hf-overrides.a 1", {}, ("--data-parallel-size-local", "--hf-overrides.a")),
+    ],
+)
+def test_flags_are_read_as_vllms_parser_reads_them(flags, settings, unread):
+    command = read(f"vllm serve {flags} m")
+    assert (command.settings, command.unread) == (settings | {"model": "m"}, unread)
+    assert engine_command(command.words).settings == command.settings
+
+
+def test_llama_cpp_takes_no_shortened_flag():
+    assert read("llama-server --ctx 8192").unread == ("--ctx",)
