@@ -22,18 +22,18 @@ from ...client.client import Client
 from ...errors import ShoalError
 from .processes import DemoCluster, DemoFailed
 
-# The simulated hardware. Amounts in MiB.
+# The simulated hardware. Amounts in MiB. As on real cards, the driver keeps some of `gpu_vram_mb` for itself.
 HARDWARE: Mapping[str, Mapping[str, bool | int | str]] = MappingProxyType(
     {
         "gpu-box": {
             "arch": "amd64", "region": "us-east", "cpu_count": 32, "ram_mb": 131072, "tool_git": True,
             "gpu_nvidia": True, "gpu_count": 2, "gpu_name": "NVIDIA GeForce RTX 4090", "gpu_vram_mb": 24564,
-            "tool_ollama": True,
+            "gpu_memory_mb": 24114, "tool_ollama": True,
         },
         "small-gpu": {
             "arch": "amd64", "region": "eu-west", "cpu_count": 8, "ram_mb": 32768, "tool_git": True,
             "gpu_nvidia": True, "gpu_count": 1, "gpu_name": "Tesla T4", "gpu_vram_mb": 15360,
-            "tool_ollama": True,
+            "gpu_memory_mb": 14912, "tool_ollama": True,
         },
         "big-memory": {
             "arch": "amd64", "region": "us-east", "cpu_count": 96, "ram_mb": 1048576, "tool_git": True,
