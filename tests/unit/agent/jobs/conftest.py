@@ -1,5 +1,12 @@
 import pytest
+from shoal.agent.jobs.detached.orders import CopyNews, PrepareCopy
 from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.messages import CopyEnded, CopyReady, CopyStarted
+from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.dispatch import Dispatcher
+from shoal.agent.jobs.queue.reports import JobReports
+from shoal.agent.jobs.queue.store import JobStore
+from shoal.agent.jobs.queue.waiters import ClaimsRefused
 
 
 @pytest.fixture
@@ -16,3 +23,118 @@ def grant():
         return held | {"name": node, "node_id": node, "addr": "10.0.0.7:1", "holder": "here", "launch": {"socket": "s"}}
 
     return lambda *nodes: {"ok": True, "claims": [claim(node, fence) for fence, node in enumerate(nodes)]}
+
+
+class Waiter:
+    text, is_closed = "waiting", False
+    is_granted = has_no_open_node = False
+
+    def __init__(self, args, now):
+        self.args, self.since = args, now - args["waited_s"]
+
+    def close(self):
+        self.is_closed = True
+
+
+class Links:
+    def __init__(self):
+        self.sent, self.down, self.wanted = [], {}, set()
+
+    def want(self, node_id, _name, **_how):
+        self.wanted.add(node_id)
+
+    def send(self, node_id, message):
+        self.sent += [message] * (node_id not in self.down)
+        return node_id not in self.down
+
+    def problem(self, node_id):
+        return self.down.get(node_id, "")
+
+    def problems(self):
+        return dict(self.down)
+
+    def is_opening(self, _node_id):
+        return False
+
+    def last(self, kind):
+        return next(message for message in reversed(self.sent) if isinstance(message, kind))
+
+
+class Queue:
+    """The dispatcher on a real store, with fake waiters and links. `now` is steady; the wall clock is `step` ahead."""
+
+    def __init__(self, directory, spec, grant):
+        self.directory, self._spec, self._grant, self.now, self.store = str(directory), spec, grant, 1000.0, None
+        self.step = 0.0
+        self.restart()
+
+    def restart(self):
+        if self.store is not None:
+            self.store.close()
+        self.store, self.links, self.waiters = JobStore(self.directory), Links(), []
+        self.dispatcher = Dispatcher(
+            self.store, self.links, self._ask, lambda: self.now + self.step, steady=lambda: self.now
+        )
+
+    def _ask(self, args):
+        self.waiters.append(Waiter(args, self.now))
+        return self.waiters[-1]
+
+    def submit(self, tasks=1, name="", gpus=1, **how):
+        batch = Batch(spec=self._spec.but(name=name, request={"gpus": gpus}), is_array=tasks > 1, **how)
+        job = self.store.add(batch, range(tasks), f"token {self.now}", self.now)
+        self.now += 5
+        self.dispatcher.plan()
+        return job
+
+    def line(self):
+        """Returns the requests in line by the tasks that they name, the oldest first, as the nodes would serve them."""
+        in_line = [each for each in self.waiters if not each.is_closed and not each.is_granted]
+        return {each.args["job"]: each for each in sorted(in_line, key=lambda each: each.since)}
+
+    def avoided(self):
+        return {task: each.args.get("options", {}).get("avoid", []) for task, each in self.line().items()}
+
+    def refuse(self, task, verdict="infeasible"):
+        self.dispatcher.refused(self.line()[task], ClaimsRefused(verdict=verdict, reason=""))
+        self.dispatcher.plan()
+
+    def wait(self, seconds):
+        self.now += seconds
+        self.dispatcher.tick()
+
+    def prepare(self, *nodes):
+        """Grants the oldest request that takes the nodes. Returns the key of the last copy."""
+        nodes, line = nodes or ("a",), self.line()
+        waiter = next(line[task] for task, avoid in self.avoided().items() if not {*nodes} & {*avoid})
+        waiter.is_granted = True
+        self.dispatcher.granted(waiter, self._grant(*nodes))
+        self.dispatcher.plan()
+        return self.links.last(PrepareCopy).key
+
+    def start(self, node="a"):
+        key = self.prepare(node)
+        self.hear(key, node, ready=CopyReady())
+        self.hear(key, node, started=CopyStarted(at=self.now))
+        return key
+
+    def hear(self, key, node="a", **news):
+        self.dispatcher.heard(node, CopyNews(key=key, log=b"/log", **news))
+        self.dispatcher.plan()
+
+    def end(self, key, code):
+        self.hear(key, started=CopyStarted(at=self.now), ended=CopyEnded(code=code, wall_ms=5))
+
+    def tasks(self, *fields):
+        reports = JobReports(self.store, self.dispatcher, self.now)
+        return [tuple(reports.task(row)[field] for field in fields) for row in self.store.tasks(None, 99)]
+
+    def states(self):
+        return [state for (state,) in self.tasks("state")]
+
+
+@pytest.fixture
+def queue(tmp_path, spec, grant):
+    queue = Queue(tmp_path, spec, grant)
+    yield queue
+    queue.store.close()

@@ -6,107 +6,14 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.errors import Refused
-from shoal.agent.jobs.detached.orders import CopyNews, EndKeeper, FollowCopy, ForgetCopy, PrepareCopy, StartKeeper
+from shoal.agent.jobs.detached.orders import EndKeeper, FollowCopy, ForgetCopy, StartKeeper
 from shoal.agent.jobs.messages import CopyEnded, CopyReady, CopyStarted, failed
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.database import StoreUnwritable
-from shoal.agent.jobs.queue.dispatch import Dispatcher
-from shoal.agent.jobs.queue.reports import JobReports
-from shoal.agent.jobs.queue.store import JobStore
 from shoal.agent.jobs.queue.waiters import ClaimsRefused
 
 FIRST = JobId(job=1)
 DAY = 86400
-
-
-class Waiter:
-    text, is_closed = "waiting", False
-    has_no_open_node = False
-
-    def __init__(self, args):
-        self.args = args
-
-    def close(self):
-        self.is_closed = True
-
-
-class Links:
-    def __init__(self):
-        self.sent, self.down = [], {}
-
-    def want(self, *_node, **_how):
-        pass
-
-    def send(self, node_id, message):
-        self.sent += [message] * (node_id not in self.down)
-        return node_id not in self.down
-
-    def problem(self, node_id):
-        return self.down.get(node_id, "")
-
-    def problems(self):
-        return dict(self.down)
-
-    def is_opening(self, _node_id):
-        return False
-
-    def last(self, kind):
-        return next(message for message in reversed(self.sent) if isinstance(message, kind))
-
-
-class Queue:
-    def __init__(self, directory, spec, grant):
-        self.directory, self._spec, self._grant, self.now, self.store = str(directory), spec, grant, 1000.0, None
-        self.restart()
-
-    def restart(self):
-        if self.store is not None:
-            self.store.close()
-        self.store, self.links, self.waiters = JobStore(self.directory), Links(), []
-        self.dispatcher = Dispatcher(self.store, self.links, self._ask, lambda: self.now, steady=lambda: self.now)
-
-    def _ask(self, args):
-        self.waiters.append(Waiter(args))
-        return self.waiters[-1]
-
-    def submit(self, tasks=1, name="", **how):
-        batch = Batch(spec=self._spec.but(name=name), is_array=tasks > 1, **how)
-        job = self.store.add(batch, range(tasks), f"token {self.now}", self.now)
-        self.now += 5
-        self.dispatcher.plan()
-        return job
-
-    def prepare(self, node="a"):
-        self.dispatcher.granted(self.waiters[-1], self._grant(node))
-        self.dispatcher.plan()
-        return self.links.last(PrepareCopy).key
-
-    def start(self, node="a"):
-        key = self.prepare(node)
-        self.hear(key, node, ready=CopyReady())
-        self.hear(key, node, started=CopyStarted(at=self.now))
-        return key
-
-    def hear(self, key, node="a", **news):
-        self.dispatcher.heard(node, CopyNews(key=key, log=b"/log", **news))
-        self.dispatcher.plan()
-
-    def end(self, key, code):
-        self.hear(key, started=CopyStarted(at=self.now), ended=CopyEnded(code=code, wall_ms=5))
-
-    def tasks(self, *fields):
-        reports = JobReports(self.store, self.dispatcher, self.now)
-        return [tuple(reports.task(row)[field] for field in fields) for row in self.store.tasks(None, 99)]
-
-    def states(self):
-        return [state for (state,) in self.tasks("state")]
-
-
-@pytest.fixture
-def queue(tmp_path, spec, grant):
-    queue = Queue(tmp_path, spec, grant)
-    yield queue
-    queue.store.close()
 
 
 def test_equal_jobs_share_one_request_which_names_the_next_task_and_their_number(queue):
@@ -121,7 +28,7 @@ def test_a_failed_task_runs_again_only_as_often_as_it_may(queue):
     queue.submit(retries=1)
     queue.end(queue.start(), 7)
     assert queue.tasks("state", "reason") == [("waiting", "waiting; attempt 1: exit code 7")]
-    queue.end(queue.start(), 8)
+    queue.end(queue.start("b"), 8)
     assert queue.tasks("state", "attempt", "exit_code") == [("failed", 2, 8)]
 
 

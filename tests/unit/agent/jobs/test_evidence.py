@@ -1,0 +1,130 @@
+"""Only evidence ends an attempt, and what was given up is ended when its node returns."""
+
+import random
+
+import pytest
+from shoal.agent.jobs.agent_client import NodeAbsence
+from shoal.agent.jobs.detached.orders import CopyNews, EndKeeper, FollowCopy, FollowEarlier, ForgetCopy, StartKeeper
+from shoal.agent.jobs.messages import LOST, CopyEnded, CopyReady, CopyStarted
+from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, TaskAttempt
+
+DAY = 86400
+SILENT, CUT_OFF = NodeAbsence(name="a", hears_others=True), NodeAbsence(name="a")
+FORGOTTEN = NodeAbsence(name="a", is_forgotten=True)
+
+
+def miss(queue, absence, seconds=0, every=60):
+    queue.links.down["a"] = "a is not in the cluster"
+    queue.dispatcher.link_ended("a", absence)
+    for _ in range(seconds // every):
+        queue.now += every
+        queue.dispatcher.link_ended("a", absence)
+    queue.dispatcher.tick()
+
+
+@pytest.mark.parametrize(
+    ("absence", "every"),
+    [(CUT_OFF, 60), (None, 60), (SILENT, DAY)],
+    ids=["this node hears nobody", "only ssh fails", "the queue did not run"],
+)
+def test_days_without_news_prove_nothing(queue, absence, every):
+    queue.submit(retries=1)
+    queue.start()
+    miss(queue, absence, 2 * DAY, every)
+    assert (queue.states(), queue.line()) == (["unknown"], {})
+
+
+def test_a_whole_day_of_silence_loses_the_task(queue):
+    queue.submit()
+    queue.start()
+    miss(queue, SILENT, DAY // 2)
+    queue.dispatcher.link_opened("a")
+    miss(queue, SILENT, DAY - 60)
+    assert queue.states() == ["unknown"]
+    miss(queue, SILENT, 60)
+    assert queue.tasks("state", "reason") == [("lost", "its node a was silent for a day")]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(queue, restarts):
+    queue.submit(retries=1)
+    old = queue.start()
+    miss(queue, FORGOTTEN)
+    queue.end(queue.start("b"), 0)
+    if restarts:
+        queue.restart()
+    queue.links.wanted.clear()
+    queue.wait(5)
+    assert (queue.links.wanted, queue.dispatcher.attempts) == ({"a"}, {})
+    queue.links.down.clear()
+    queue.dispatcher.link_opened("a")
+    assert queue.links.sent[-2:] == [FollowCopy(key=old), EndKeeper(key=old)]
+    queue.end(old, 143)
+    assert (queue.links.sent[-1], queue.store.attempts()) == (ForgetCopy(key=old), [])
+    assert queue.tasks("state", "node", "attempt") == [("done", "b", 2)]
+
+
+def test_a_forgotten_node_is_looked_for_only_while_its_job_is_kept(queue):
+    queue.submit()
+    queue.start()
+    miss(queue, FORGOTTEN)
+    queue.store.remove_old(queue.now + 31 * DAY)
+    queue.wait(5)
+    assert queue.store.attempts() == []
+
+
+def test_the_other_copies_end_before_a_task_with_a_forgotten_node_runs_again(queue):
+    queue.submit(retries=1)
+    second = queue.prepare("a", "b")
+    for key in (second[:-1] + "0", second):
+        assert not any(isinstance(each, StartKeeper) for each in queue.links.sent)
+        queue.hear(key, ready=CopyReady())
+    miss(queue, FORGOTTEN)
+    assert (queue.links.sent[-1], queue.line()) == (EndKeeper(key=second), {})
+    queue.end(second, 143)
+    assert (list(queue.line()), queue.store.attempts()[0].stages) == (["1"], [GIVEN_UP, ENDED])
+
+
+def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
+    queue.submit()
+    key = queue.start()
+    miss(queue, SILENT.but(successor_id="new"))
+    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], FollowEarlier(key=key, node_id="a"))
+    queue.hear(key, "new", started=CopyStarted(at=queue.now), ended=CopyEnded(code=0, wall_ms=5))
+    assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
+
+
+@pytest.mark.parametrize("key", ["unknown.0", "no-rank"])
+def test_a_copy_of_which_the_queue_knows_nothing_is_ended_and_forgotten(queue, key):
+    queue.hear(key, started=CopyStarted(at=1.0))
+    queue.end(key, 143)
+    assert queue.links.sent == [EndKeeper(key=key), ForgetCopy(key=key)]
+
+
+@pytest.mark.parametrize(("end", "expected"), [({"cause": LOST}, "waiting"), ({"wall_ms": 5}, "failed")])
+def test_requeues_are_for_a_lost_task_alone(queue, end, expected):
+    queue.submit(requeues=1)
+    queue.hear(queue.start(), started=CopyStarted(at=queue.now), ended=CopyEnded(code=75, **end))
+    assert queue.states() == [expected]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_doubt_ends_a_copy_that_was_ordered_to_start_and_no_event_changes_an_outcome(seed):
+    chance, started = random.Random(seed), CopyStarted(at=1.0)
+    news = [{"started": started}, {"ended": CopyEnded(code=0)}]
+    news += [{"started": started, "ended": CopyEnded(code=code, wall_ms=1)} for code in (0, 0, 3)]
+    for _ in range(100):
+        nodes = {"node_ids": "ab", "nodes": "ab", "stages": [UNSENT] * 2, "logs": [b""] * 2}
+        attempt = TaskAttempt(claim_id="c", job=1, task=0, **nodes).sent(0).sent(1).ordered()
+        for _ in range(8):
+            rank, before = chance.randrange(2), attempt
+            assert attempt.dropped(rank) == attempt == TaskAttempt.of(attempt.to_map())
+            heard = attempt.after(rank, CopyNews(key="", **chance.choice(news)))
+            attempt = chance.choice([heard, heard, attempt.given_up(rank, "gone")])
+            assert not before.is_over or (attempt.state, attempt.exit_code) == (before.state, before.exit_code)
+
+
+def test_an_attempt_that_was_stored_while_it_got_ready_may_have_started(queue):
+    queue.submit()
+    queue.prepare()
+    assert queue.store.attempts()[0].stages == [ORDERED]
