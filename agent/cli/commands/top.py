@@ -1,4 +1,4 @@
-"""`shoal top`: shows the nodes with their GPUs, claims and load, the waiting line, and events in the terminal."""
+"""`shoal top`: shows the nodes with their GPUs, claims and load, the waiting line, workers and events."""
 
 from __future__ import annotations
 
@@ -114,7 +114,9 @@ def _ask(shoal: CheckedClient, state: TopState) -> TableRow:
     state.status = shoal.call("status")
     # The last vitals of a dead or left node are out of date, so they are hidden.
     state.rows = [row if row["state"] in LIVING_STATES else {**row, "vitals": None} for row in answer["nodes"]]
-    stocks: list[TableRow] = shoal.call("capacity")["nodes"] if knows_demands(shoal.hello()) else []
+    hello = shoal.hello()
+    state.workers = shoal.call("workers")["workers"] if "workers" in hello["calls"] else []
+    stocks: list[TableRow] = shoal.call("capacity")["nodes"] if knows_demands(hello) else []
     state.stocks = {stock["node_id"]: stock for stock in stocks if stock["state"] in LIVING_STATES}
     state.problem = "; ".join(answer["warnings"])
     return answer

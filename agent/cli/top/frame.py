@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from .. import claim_texts
@@ -69,6 +70,7 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
     # The lists below the table share a third of the lines, and the lines that the table does not need.
     spare = max(min(8, middle // 3), middle - len(rows) - 2)
     below = _waiting(state, spare)
+    below += _workers(state, spare - len(below))
     below += _events(state, spare - len(below))
     table = _table(columns, rows, state.offset, (width, middle - len(below)))
     return _cut([*head, *table, *below, *foot], width)
@@ -143,6 +145,26 @@ def _whose(waiter: TableRow) -> str:
     first = " ".join(filter(None, (claim_texts.job(waiter) and f"job {claim_texts.job(waiter)}", waiter["note"])))
     more = waiter.get("count", 1) - 1
     return first if not more else f"{first} and {more} more" if first else f"{more + 1} times"
+
+
+def _workers(state: TopState, spare: int) -> list[StyledLine]:
+    """Returns a line for each name that the shown nodes have workers of, in about half of the spare lines."""
+    shown = {row["node_id"] for row in state.rows}
+    by_name: dict[str, list[TableRow]] = {}
+    for worker in state.workers:
+        if worker["node_id"] in shown:
+            by_name.setdefault(worker["name"], []).append(worker)
+    if not by_name or spare < 2:
+        return []
+    names = sorted(by_name)[: max(1, spare // 2)]
+    lines: list[StyledLine] = [(f"WORKERS: {sum(map(len, by_name.values()))}", _HEAD)]
+    width = max(map(len, names))
+    for name in names:
+        states = Counter(worker["state"] for worker in by_name[name])
+        counts = ", ".join(f"{count} {kind}" for kind, count in states.items())
+        nodes = ", ".join(sorted({worker["node"] for worker in by_name[name]}))
+        lines.append((f"{name:<{width}}  {counts} on {nodes}", "" if states.keys() == {"ready"} else _WARN))
+    return lines
 
 
 def _events(state: TopState, height: int) -> list[StyledLine]:

@@ -110,6 +110,8 @@ class TopState:
         self.activity: Mapping[tuple[str, int], TableRow] = {}
         """The rows of `gpus` by node id and number, for load and processes. They are as old as `claims`."""
         self.waiters: Sequence[TableRow] = ()
+        self.workers: Sequence[TableRow] = ()
+        """The rows of `workers`. Empty if the agent is too old."""
         self.events: list[str] = []
 
     @property

@@ -249,3 +249,18 @@ def test_it_goes_on_when_the_agent_comes_back(page, cluster):
     one.start().ready()
     page.until("document.querySelector('#link').innerText === 'live'")
     shows(page, "#map", "8 of 8 free")
+
+
+def test_it_shows_workers_while_there_are_some(page, cluster):
+    is_hidden = "document.querySelector('#workers').parentElement.hidden"
+    assert page.js(is_hidden)
+    with (
+        cluster[0].client() as here,
+        cluster[1].client() as there,
+        here.published("embed", "w1", HOSTILE),
+        there.published("embed", "w2", "h:2", state="starting"),
+    ):
+        shows(page, "#workers", "1 ready, 1 starting\non gpu-box, vm")
+        open_details(page)
+        shows(page, "#facts", HOSTILE)
+    page.until(is_hidden)

@@ -1,8 +1,8 @@
 "use strict";
 // Keeps the state of the cluster current, and derives what the views share.
 //
-// Members arrive by `watch` and amounts by `capacity`; the agent answers both from gossip. Only the owners know who holds
-// a claim, so those questions are paced by the number of nodes that they disturb.
+// Members arrive by `watch`, amounts by `capacity` and workers by `workers`; the agent answers these from gossip.
+// Only the owners know who holds a claim, so those questions are paced by the number of nodes that they disturb.
 
 const LABELS = "arch,cpu_count,ram_mb,gpu_count,gpu_name";
 const RETRY_MS = 1000,
@@ -29,6 +29,7 @@ const cluster = {
   claims: new Map(), // lists of claims by node id
   activity: new Map(), // rows of `gpus` by node id and number
   waiters: [],
+  workers: [],
   unanswered: [],
   claimsAt: 0,
   events: [],
@@ -136,6 +137,10 @@ async function readCapacity() {
   cluster.changed();
 }
 
+async function readWorkers() {
+  ({ workers: cluster.workers } = await ask("workers"));
+}
+
 // Asks owners again when the books of the nodes that `subjects` returns have changed, and now and then otherwise.
 // `fewest` returns the number of nodes that are asked in any case.
 function askOwners(subjects, read, fewest = () => 0) {
@@ -187,6 +192,7 @@ function connect() {
   const living = (ids) => [...ids].map((id) => cluster.stocks.get(id)).filter((stock) => stock && isLiving(stock));
   follow();
   repeat(readCapacity, () => Math.max(CAPACITY_MS, cluster.stocks.size * CAPACITY_NODE_MS));
+  repeat(readWorkers, () => Math.max(CAPACITY_MS, cluster.workers.length * CAPACITY_NODE_MS));
   askOwners(
     () => living(cluster.stocks.keys()).filter((stock) => hasClaims(stock) || stock.waiters),
     readClaims,

@@ -1,5 +1,5 @@
 "use strict";
-// Draws the pools of a node, and the dialog with its GPUs, claims and labels. The dialog asks that one node.
+// Draws the pools of a node, and the dialog with its GPUs, claims, workers and labels. The dialog asks that node.
 
 const DETAILS_MS = 3000;
 let detailed = null;
@@ -87,6 +87,13 @@ const CLAIM_COLUMNS = {
   "Ends in": (claim) => claim.ends_s != null && time(claim.ends_s),
   Id: (claim) => claim.claim_id,
 };
+const WORKER_COLUMNS = {
+  Worker: (worker) => worker.name,
+  State: (worker) => worker.state,
+  Handle: (worker) => worker.handle,
+  User: (worker) => worker.user && userOf(worker),
+  Instance: (worker) => worker.instance,
+};
 const MODEL_COLUMNS = { Model: (m) => m.name, Engine: (m) => m.engine, "GPU memory": (m) => size(m.vram_mb) };
 
 function drawDetails() {
@@ -107,6 +114,7 @@ function drawDetails() {
         listing("Claims", claims ?? claimsOf(n), CLAIM_COLUMNS),
         listing("Loaded models", node?.engines?.models ?? [], MODEL_COLUMNS),
       ].flat(),
+    listing("Workers", node?.workers ?? [], WORKER_COLUMNS),
   );
   fill(
     $("labels"),

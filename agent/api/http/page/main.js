@@ -57,6 +57,7 @@ function draw() {
   drawNodes(nodes);
   drawWaiters(nodes);
   drawUsers(nodes);
+  drawWorkers();
   drawEvents();
   drawDetails();
   restUntil = performance.now() + Math.max(SHORTEST_REST_MS, REST * (performance.now() - began));

@@ -1,5 +1,5 @@
 "use strict";
-// Draws what concerns the whole cluster: the header, the totals, the waiting line, the users and the events.
+// Draws what concerns the whole cluster: the header, the totals, the waiting line, users, workers and events.
 
 const STATES = ["alive", "suspect", "dead", "left"];
 const LISTED = 8;
@@ -157,6 +157,29 @@ function drawUsers(nodes) {
   );
 }
 
+const WORKER_STYLES = { ready: "good", draining: "warn", suspect: "warn", starting: "soft" };
+
+function drawWorkers() {
+  const names = [...grouped(cluster.workers, (worker) => worker.name)].sort(([a], [b]) => byName(a, b));
+  const counts = (workers) =>
+    [...grouped(workers, (worker) => worker.state)].flatMap(([state, some], at) => [
+      at > 0 && ", ",
+      h(`span.${WORKER_STYLES[state] ?? ""}`, `${number(some.length)} ${state}`),
+    ]);
+  const places = (nodes) => (nodes.length > LISTED ? counted(nodes.length, "node") : nodes.sort(byName).join(", "));
+  $("workers").parentElement.hidden = !names.length;
+  fill(
+    $("workers"),
+    listed(names, ([name, workers]) =>
+      h(
+        "li",
+        pair(h("strong.cut", name), h("span", counts(workers))),
+        h("span.soft", `on ${places(unique(workers.map((worker) => worker.node)))}`),
+      ),
+    ),
+  );
+}
+
 function drawEvents() {
   fill(
     $("events"),
@@ -176,5 +199,5 @@ function drawEvents() {
 function eventText({ kind, node }) {
   if (kind === "schedule" && node)
     return node.schedulable === "yes" ? `takes work, weight ${node.weight}` : node.schedulable;
-  return kind === "record" ? "changed its labels" : kind;
+  return { record: "changed its labels", runtimes: "changed its workers" }[kind] ?? kind;
 }

@@ -240,3 +240,16 @@ def test_it_shows_the_load_of_every_gpu_and_the_programs_on_a_busy_one():
     text = "\n".join(" ".join(line.split()) for line in shown(state, width=120))
     assert "97% ann (python, no claim)\n" in text
     assert "4% free\n" in text
+
+
+def test_the_workers_of_the_shown_nodes_are_counted_by_name(state):
+    assert not any(line.startswith("WORKERS") for line in shown(state))
+    rows = (("embed", "n2", "ready"), ("embed", "n1", "ready"), ("llm", "n1", "ready"), ("embed", "n1", "starting"))
+    state.workers = [
+        {"name": name, "node": node, "node_id": node * 4, "state": now}
+        for name, node, now in (*rows, ("embed", "filtered", "ready"))
+    ]
+    lines = shown(state)
+    at = lines.index("WORKERS: 4")
+    assert lines[at + 1 : at + 4] == ["embed  2 ready, 1 starting on n1, n2", "llm    1 ready on n1", "EVENTS"]
+    assert all(len(shown(state, height=height)) == height for height in range(8, 20))
