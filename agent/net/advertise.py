@@ -42,11 +42,11 @@ def advertised(
     host, port = bound
     if not is_wildcard(host):
         return bound, ""
+    only = own_addresses(v6=":" in host)
     for target in (*(seed[0] for seed in seeds if isinstance(seed, tuple)), *_ELSEWHERE):
         local = _source(host, target)
-        if local is not None:
+        if local is not None and not (only and _is_self_assigned(local) and not _is_self_assigned(target)):
             return (local, port), f"the address on the route to {target}"
-    only = own_addresses(v6=":" in host)
     if len(only) == 1:
         return (only[0], port), "the only address of this machine"
     for target, _port in known:
@@ -55,6 +55,11 @@ def advertised(
         if local is not None and local in only:
             return (local, port), f"the address on the route to {target}"
     raise NoRoute(host)
+
+
+def _is_self_assigned(host: str) -> bool:
+    """Returns True for an address that a machine gives itself while DHCP is silent (RFC 3927). It comes last."""
+    return host.startswith("169.254.")
 
 
 def _source(bound: str, target: str) -> str | None:

@@ -32,8 +32,8 @@ class Choice:
 def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = None) -> Choice:
     """Returns the address of this machine that a rule selects.
 
-    If several match, link-local IPv6 addresses come last, then primary wins over secondary, and IPv4 over IPv6. The
-    kernel's order breaks a tie.
+    If several match, link-local addresses come last: a machine gives itself one in 169.254/16 while DHCP is silent.
+    Then primary wins over secondary, and IPv4 over IPv6. The kernel's order breaks a tie.
 
     Raises:
         AddressUnusable: no address matches now. One may appear with DHCP, a VPN or a device.
@@ -46,7 +46,7 @@ def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = N
         raise AddressUnusable(str(setting), _why_none(setting, known), errno.EADDRNOTAVAIL)
     best = matching[0]
     of = f" of {best.interface}" if setting.network is not None else ""
-    equals = sum(_is_link_local(address) == _is_link_local(best) for address in matching)
+    equals = sum(address.host.is_link_local == best.host.is_link_local for address in matching)
     more = f", the first of {equals}" if equals > 1 else ""
     what = f"network {setting.network}" if setting.network is not None else f"interface {setting.interface}"
     return Choice(_text(best), f"the address{of} for {what}{more}")
@@ -65,16 +65,13 @@ def _matches(rule: OwnAddress, address: LocalAddress) -> bool:
 
 
 def _rank(address: LocalAddress) -> tuple[bool, bool, bool]:
-    return _is_link_local(address), address.is_secondary, address.host.version == 6
-
-
-def _is_link_local(address: LocalAddress) -> bool:
-    """Returns True for a link-local IPv6 address, which is valid only with its interface."""
-    return address.host.version == 6 and address.host.is_link_local
+    return address.host.is_link_local, address.is_secondary, address.host.version == 6
 
 
 def _text(address: LocalAddress) -> str:
-    return f"{address.host}%{address.interface}" if _is_link_local(address) else str(address.host)
+    """A link-local IPv6 address is valid only with its interface."""
+    needs_interface = address.host.version == 6 and address.host.is_link_local
+    return f"{address.host}%{address.interface}" if needs_interface else str(address.host)
 
 
 def _why_none(rule: OwnAddress, known: list[LocalAddress]) -> str:

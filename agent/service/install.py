@@ -11,6 +11,7 @@ import os
 import shlex
 import stat
 import subprocess
+import sys
 from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
 
@@ -21,6 +22,8 @@ from .contents import File, installed_paths
 _BOOTED = Path("/run/systemd/system")
 # Limit in seconds for one systemd command, so that a hung systemd does not block the installation forever.
 _COMMAND_SECONDS = 60.0
+# Limit of a #! line in Linux.
+_LINE_BYTES = 256
 _AFTER_INSTALL = (
     ("systemd-sysusers", "/etc/sysusers.d/shoal.conf"),
     ("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/shoal.conf"),
@@ -134,12 +137,22 @@ def _make_directory(path: Path) -> None:
 
 
 def check_program(program: Path) -> None:
-    """Raises Refused if the user of the service cannot run `program`."""
-    for path in (*reversed(program.resolve().parents), program.resolve()):
+    """Raises Refused if the user of the service cannot run `program`, or the Python that its first line names."""
+    _check_open(program, program, "install shoal where all users can read it, such as in /opt/shoal")
+    with program.open("rb") as file:
+        first = file.readline(_LINE_BYTES)
+    if first.startswith(b"#!") and (words := first[2:].split()):
+        hint = "make /opt/shoal with a Python that all users can run, as docs/start/install.md shows"
+        _check_open(program, Path(os.fsdecode(words[0])), hint)
+    if program.parent == Path(sys.executable).parent:  # a copied interpreter still reads its library from there
+        _check_open(program, Path(sys.base_prefix), "use a Python that all users can read; see docs/start/install.md")
+
+
+def _check_open(program: Path, needed: Path, hint: str) -> None:
+    for path in (*reversed(needed.parents), *reversed(needed.resolve().parents), needed.resolve()):
         if not path.stat().st_mode & stat.S_IXOTH:
             raise Refused(
-                f"the user of the service cannot run {program}: {path} is not accessible to other users",
-                hint="install shoal where all users can read it, for example in a virtual environment at /opt/shoal",
+                f"the user of the service cannot run {program}: {path} is not accessible to other users", hint=hint
             )
 
 

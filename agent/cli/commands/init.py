@@ -90,7 +90,7 @@ def _own_invitation(plan: Plan) -> Invitation:
 
 
 def _start(options: argparse.Namespace, plan: Plan, places: Places, invitation: Invitation | None) -> Answer:
-    from ..init.address import bound_address, same_address_hint
+    from ..init.address import bound_address, other_network_hint, same_address_hint
     from ..init.launch import await_join, count_nodes, has_systemd, problems_of, start, status_of
 
     if options.no_start or (places.is_service and not has_systemd()):
@@ -101,7 +101,7 @@ def _start(options: argparse.Namespace, plan: Plan, places: Places, invitation: 
     # A token with only this node's address may be another machine's. The first machine has no seeds, or says --bind.
     is_first = all(address_text(seed) == address for seed in seeds) and (options.bind or not plan.config.gossip.seeds)
     if seeds and not is_first:
-        hint = same_address_hint(seeds, bound_address(plan.config.gossip)[1])
+        hint = same_address_hint(seeds, bound_address(plan.config.gossip)[1]) or other_network_hint(seeds)
         nodes = await_join(plan.config, options.timeout, hint)
     else:
         nodes = count_nodes(plan.config)
@@ -115,6 +115,8 @@ def _conclude(options: argparse.Namespace, plan: Plan, places: Places, outcome: 
         return
     if address := outcome["address"] or (own and address_text(own.seeds[0])):
         _say(options, f"address    {address}")
+    if own is not None and not options.bind:
+        _name_other_networks(options, own)
     if os.geteuid() == 0 and not places.is_service and plan.config.api.socket:
         _say(options, f"users      {_who_may_ask(plan.config.api.group)}")
     if own is not None:
@@ -124,6 +126,15 @@ def _conclude(options: argparse.Namespace, plan: Plan, places: Places, outcome: 
     else:
         cluster = plan.config.gossip.cluster
         _say(options, f"not started; to start the agent of the cluster {cluster}, run: {places.start_line}")
+
+
+def _name_other_networks(options: argparse.Namespace, own: Invitation) -> None:
+    """A machine with an uplink and a private network takes the uplink, which the other machines may not reach."""
+    from ..init.address import other_addresses
+
+    for other in other_addresses(own.seeds[0][0]):
+        again = f"shoal init --force --bind {other.network or other.host}"
+        _say(options, f"not used   {other.host} on {other.interface}; if the others reach only that, run: {again}")
 
 
 def _who_may_ask(group: str) -> str:

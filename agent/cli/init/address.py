@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Sequence
 
 from ....gossip.values.address import address_text
@@ -32,7 +33,7 @@ def chosen_bind(seeds: Sequence[Address]) -> str:
     try:
         (host, _), _ = advertised(None, ("::", GOSSIP_PORT), seeds)
     except NoRoute:
-        host = _only_address(own_addresses(v6=False) or own_addresses(v6=True))
+        host = _only_address(own_addresses(v6=False) or own_addresses(v6=True) or _self_assigned())
     if not seeds and host == _PRIVATE_NAT and (others := other_addresses(host)):
         host = _only_address([str(address.host) for address in others])
     for address in local_addresses() if is_elsewhere(host) else ():
@@ -40,6 +41,11 @@ def chosen_bind(seeds: Sequence[Address]) -> str:
         if str(address.host) == host and address.network is not None and choose(rule).host == host:
             return str(rule)
     return address_text((host, GOSSIP_PORT))
+
+
+def _self_assigned() -> list[str]:
+    """Returns the addresses in 169.254/16, which are all that two machines on one cable may have."""
+    return [str(each.host) for each in local_addresses() if each.host.version == 4 and each.host.is_link_local]
 
 
 def other_addresses(host: str) -> list[LocalAddress]:
@@ -59,6 +65,23 @@ def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
         f"the token's address {host} is this machine's own too, as behind the NAT of virtual machines. Run shoal init"
         f" --force --bind {shared or 'NETWORK'} on the first machine, with a network that both share; then join here"
         f" with the new token, --force and the same --bind. On the first machine itself, add --force --bind {host}"
+    )
+
+
+def other_network_hint(seeds: Sequence[Address]) -> str | None:
+    """Says what to do if the token's addresses lie in no network of this machine; None if one does, or is a name."""
+    networks = [each.network for each in other_addresses("") if each.network is not None]
+    try:
+        hosts = [ipaddress.ip_address(host) for host, _ in seeds]
+    except ValueError:
+        return None
+    if not networks or any(host.is_loopback or host in network for host in hosts for network in networks):
+        return None
+    shared = " or ".join(map(str, networks))
+    return (
+        f"the token's address {hosts[0]} is in no network of this machine. If the first machine is in {shared} too,"
+        f" run shoal init --force --bind {networks[0]} there; then join here with the new token and --force."
+        " Meanwhile the agent keeps trying"
     )
 
 

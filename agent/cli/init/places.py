@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import pwd
 import shlex
@@ -29,7 +30,7 @@ class Places:
     @property
     def flag(self) -> str:
         """The option with which other commands find this configuration; "" if they need none."""
-        is_default = self.config == (Path(DEFAULT_DIRECTORY) if os.geteuid() == 0 else _user_config())
+        is_default = self.config == (Path(DEFAULT_DIRECTORY) if os.geteuid() == 0 else _user_places().config)
         return "" if is_default else f" --config {shlex.quote(str(self.config))}"
 
     @property
@@ -51,7 +52,7 @@ def places_for(flag: str | None) -> Places:
     given = configuration_path(flag)
     has_service = any(Path("/", paths.units, "shoal.service").exists() for paths in (LOCAL, PACKAGE))
     if given is None and os.geteuid() != 0 and not has_service:
-        return Places(config=_user_config(), state=_user_directory("XDG_STATE_HOME", ".local/state"))
+        return _user_places(is_new=_is_of_other_machine(_user_places().state))
     config = Path(os.path.abspath(os.path.expanduser(given or DEFAULT_DIRECTORY)))  # noqa: PTH100, PTH111 - keeps links
     if config == Path(DEFAULT_DIRECTORY):
         return Places(config=config, state=_SYSTEM_STATE, is_service=has_service)
@@ -61,7 +62,7 @@ def places_for(flag: str | None) -> Places:
 def path_to_read(flag: str | None) -> str | None:
     """Returns the configuration for `shoal run`: the named one, or else that of this user's `shoal init`."""
     given = configuration_path(flag)
-    if given is None and os.geteuid() != 0 and os.path.isdir(own := _user_config()):  # noqa: PTH112 - never raises
+    if given is None and os.geteuid() != 0 and os.path.isdir(own := _user_places().config):  # noqa: PTH112 - never raises
         return str(own) if configuration_files(str(own)) else None
     return given
 
@@ -74,8 +75,22 @@ def service_account() -> tuple[int, int] | None:
     return None
 
 
-def _user_config() -> Path:
-    return _user_directory("XDG_CONFIG_HOME", ".config")
+def _user_places(*, is_new: bool = False) -> Places:
+    """Returns a user's own places. In a home that machines share, `init` gives each after the first its own folders."""
+    config, state = _user_directory("XDG_CONFIG_HOME", ".config"), _user_directory("XDG_STATE_HOME", ".local/state")
+    below = Path("machines", os.uname().nodename.replace("/", "_"))
+    if is_new or os.path.isdir(config / below):  # noqa: PTH112 - never raises
+        return Places(config=config / below, state=state / below)
+    return Places(config=config, state=state)
+
+
+def _is_of_other_machine(state: Path) -> bool:
+    from ...node.identity import IDENTITY, machine_id
+
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        stored = json.loads((state / f"{IDENTITY}.json").read_bytes())["value"]["machine"]
+        return bool(stored and machine_id() and stored != machine_id())
+    return False
 
 
 def _user_directory(variable: str, in_home: str) -> Path:

@@ -106,6 +106,18 @@ def test_a_user_without_root_gets_a_node_that_the_other_commands_find(machine, u
     assert "cannot write to /var/lib" in alpha.shoal("config", "check", "--state-dir", "/var/lib/x", user=user, code=77)
 
 
+def test_a_user_s_second_machine_with_the_same_home_is_a_second_node(machine, user, directory):
+    alpha, beta = machine("alpha"), machine("beta")
+    (home := directory / "shared").mkdir()
+    os.chown(home, 65534, 65534)
+    for number, each in enumerate((alpha, beta), 1):
+        each.run("sh", "-ec", f"rm -f /etc/machine-id; printf %032x {number} >/etc/machine-id")
+    token = token_in(alpha.shoal("init", user=user, HOME=str(home)))
+    assert beta.shoal("init", "--join", token, user=user, HOME=str(home)).endswith("joined, 2 nodes\n")
+    assert "shoal/machines/beta/shoal.toml" in beta.shoal("config", "check", user=user, HOME=str(home))
+    assert ".config/shoal/shoal.toml" in alpha.shoal("config", "check", user=user, HOME=str(home))
+
+
 def test_nothing_is_replaced_without_force_and_nothing_is_lost_with_it(machine, network):
     alpha = machine("alpha")
     assert "on a new machine: `shoal init`" in alpha.shoal("members", code=69)
@@ -149,6 +161,8 @@ def test_a_join_that_fails_says_why_and_can_be_corrected(machine):
 def test_the_address_is_chosen_only_where_it_is_clear(machine):
     alpha = machine("alpha", v4=False)
     assert "no address" in alpha.shoal("init", code=2)
+    alpha.run("ip", "address", "add", "169.254.7.7/16", "dev", "eth0", "scope", "link")
+    assert "address    169.254.7.7:7931" in alpha.shoal("init", "--no-start", "--config", "/var/lib/cable")
     for host in ("10.79.0.1/16", "172.17.0.1/16"):
         alpha.run("ip", "address", "add", host, "dev", "eth0")
     assert "10.79.0.1, 172.17.0.1" in alpha.shoal("init", code=2)
@@ -182,6 +196,17 @@ def test_a_token_with_the_own_address_fails_and_names_the_shared_network(machine
     assert alpha.shoal("init", "--join", token).endswith("started, 1 node\n")
     token = token_in(alpha.shoal("init", "--force", "--bind", "10.79.0.0/16"))
     assert beta.shoal("init", "--join", token, "--force", "--bind", "10.79.0.0/16").endswith("joined, 2 nodes\n")
+
+
+def test_a_token_with_only_the_uplink_names_the_private_network_on_both_machines(machine):
+    alpha, beta = machine("alpha"), machine("beta")
+    link = "ip link add up0 type veth peer name end; ip link set up0 up; ip link set end up"
+    alpha.run("sh", "-ec", f"{link}; ip address add 172.30.0.5/24 dev up0; ip route add default via 172.30.0.1")
+    printed, advice = alpha.shoal("init", "--no-start"), "shoal init --force --bind 10.79.0.0/16"
+    assert advice in printed
+    assert advice in beta.shoal("init", "--join", token_in(printed), "--timeout", "0.1s", code=75)
+    token = token_in(alpha.shoal(*advice.split()[1:]))
+    assert beta.shoal("init", "--join", token, "--force").endswith("joined, 2 nodes\n")
 
 
 def test_a_service_that_is_installed_later_can_read_the_key(machine):

@@ -42,6 +42,14 @@ def test_of_all_addresses_the_one_on_the_way_to_the_seeds(routes, everything):
     assert advertised(None, (everything, 7931), [("seed.example", 1)])[0] == ("198.51.100.2", 7931)
 
 
+def test_a_self_assigned_address_comes_last_unless_the_seed_has_one(routes):
+    routes |= {"192.0.2.1": "169.254.7.7", "169.254.1.1": "169.254.7.7"}
+    assert advertised(None, ("0.0.0.0", 7931), [])[0] == ("169.254.7.7", 7931)
+    routes["own"] = ["10.0.0.7"]
+    assert advertised(None, ("0.0.0.0", 7931), [])[0] == ("10.0.0.7", 7931)
+    assert advertised(None, ("0.0.0.0", 7931), [("169.254.1.1", 7931)])[0] == ("169.254.7.7", 7931)
+
+
 def test_without_any_route_it_must_be_said(routes):
     routes["own"] = ["10.0.0.7", "192.168.1.7"]
     with pytest.raises(BadConfiguration, match=r"bound to 0\.0\.0\.0") as caught:

@@ -21,6 +21,9 @@ MACHINE = [
     at("10.0.0.7", "eth0"),
     at("fe80::7", "eth0"),
     at("2001:db8::7", "eth0"),
+    at("169.254.7.7", "eth1"),
+    at("169.254.8.8", "eth2"),
+    at("fe80::9", "eth2"),
     at("192.168.1.7", "eth1"),
     at("fe80::8", "usb0"),
 ]
@@ -35,6 +38,7 @@ MACHINE = [
         ("10.0.0.0/8", "10.0.0.7", "the address of eth0 for network 10.0.0.0/8, the first of 2"),
         ("172.16.0.0/12", "172.17.0.1", "the address of docker0 for network 172.16.0.0/12"),
         ("2001:db8::/32", "2001:db8::7", "the address of eth0 for network 2001:db8::/32"),
+        ("eth2", "169.254.8.8", "the address for interface eth2, the first of 2"),
         ("usb0", "fe80::8%usb0", "the address for interface usb0"),
     ],
 )
@@ -45,7 +49,7 @@ def test_the_address_that_is_meant(rule, host, why):
 @pytest.mark.parametrize(
     ("rule", "says"),
     [
-        ("eht0", r"eht0:7931 .*interfaces with an address: lo, docker0, eth0, eth1, usb0; did you mean eth0\?"),
+        ("eht0", r"eht0:7931 .*interfaces with an address: lo, docker0, eth0, eth1, eth2, usb0; did you mean eth0\?"),
         ("203.0.113.0/24", "no address in this network now; it has 127.0.0.1, 172.17.0.1"),
     ],
 )

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -97,6 +98,21 @@ def test_what_the_units_user_cannot_run_is_refused(tmp_path):
     with pytest.raises(Refused, match=r"cannot run .* is not accessible to other users") as caught:
         check_program(program)
     assert "/opt/shoal" in caught.value.hint
+
+
+def test_a_python_in_a_private_folder_is_refused():
+    with tempfile.TemporaryDirectory() as folder:
+        top = Path(folder)
+        top.chmod(0o755)
+        (top / "home").mkdir(0o700)
+        (top / "home/python").touch(0o755)
+        (top / "python").symlink_to(top / "home/python")
+        (top / "shoal").write_text(f"#!{top}/python -I\n")
+        (top / "shoal").chmod(0o755)
+        with pytest.raises(Refused, match=f"{top}/home is not accessible"):
+            check_program(top / "shoal")
+        (top / "home").chmod(0o755)
+        check_program(top / "shoal")
 
 
 def test_commands_of_systemd_are_run_on_this_machine_only(monkeypatch, tmp_path, lines):

@@ -1,0 +1,64 @@
+"""A machine whose `python3` is 3.10, as that of Ubuntu 22.04 is, gets the service by the lines of the manual."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from debian_container import booted
+
+ROOT = Path(__file__).parents[3]
+
+pytestmark = [pytest.mark.root, pytest.mark.big]
+
+
+def conda_line(prefix, python):
+    if (program := shutil.which("micromamba")) is None:
+        pytest.skip("needs micromamba")
+    return [program, "create", "-qy", "-p", str(prefix), "--override-channels", "-c", "conda-forge", f"python={python}"]
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    """The folder of programs of a Python 3.10."""
+    prefix = tmp_path_factory.mktemp("python") / "old"
+    subprocess.run(conda_line(prefix, "3.10"), check=True, timeout=600)
+    return prefix / "bin"
+
+
+@pytest.fixture
+def clone(tmp_path):
+    ignored = shutil.ignore_patterns(".venv", ".git", "build", "dist", "__pycache__", "*.egg-info")
+    return shutil.copytree(ROOT, tmp_path / "clone", ignore=ignored)
+
+
+def test_the_demo_says_how_to_get_a_newer_python_and_finds_one_that_is_there(old, clone, tmp_path):
+    (programs := tmp_path / "bin").mkdir()
+    for name in ("dirname", "cat", "rm"):
+        (programs / name).symlink_to(shutil.which(name))
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHON"} | {"PATH": f"{old}:{programs}"}
+    done = subprocess.run([clone / "deploy/demo"], env=variables, capture_output=True, text=True, check=False)
+    assert (done.returncode, "is Python 3.10" in done.stderr, "micromamba create" in done.stderr) == (1, True, True)
+    (programs / f"python3.{sys.version_info[1]}").symlink_to(Path(sys.executable).resolve())
+    subprocess.run([clone / "deploy/demo", "--help"], env=variables, check=True, timeout=600)
+
+
+def test_the_service_runs_on_a_python_from_conda_forge(old, clone, debian_tree, tmp_path):
+    # The container has no network. So its /opt/shoal is made here, in a mount namespace.
+    for name in ("upper", "work"):
+        (tmp_path / name).mkdir()
+    mount = f"mount -t overlay -o lowerdir=/opt,upperdir={tmp_path}/upper,workdir={tmp_path}/work none /opt"
+    lines = f'{mount}; "$@" pip; /opt/shoal/bin/pip install -q .'
+    making = ["unshare", "--mount", "sh", "-ec", lines, "sh", *conda_line("/opt/shoal", "3.13")]
+    subprocess.run(making, cwd=clone, check=True, timeout=900)
+    binds = (f"--bind-ro={tmp_path}/upper/shoal:/opt/shoal", f"--bind-ro={old.parent}:/opt/old")
+    with booted(debian_tree, tmp_path / "log", "--private-network", *binds) as debian:
+        debian.run("ln", "-sf", "/opt/old/bin/python3.10", "/usr/bin/python3")
+        assert debian.run("python3", "--version").startswith("Python 3.10")
+        debian.run("ln", "-s", "/opt/shoal/bin/shoal", "/usr/local/bin/")
+        debian.shoal("system", "install")
+        assert debian.shoal("init", "--bind", "127.0.0.1").endswith("started, 1 node\n")
+        debian.run("useradd", "-mG", "shoal", "ann")
+        assert debian.run("su", "-l", "ann", "-c", "shoal exec -- python3 --version").startswith("Python 3.10")
