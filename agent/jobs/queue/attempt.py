@@ -21,7 +21,7 @@ failed, `done` if none did, or `waiting` if no command ever began.
 from __future__ import annotations
 
 from ...errors import TryAgain
-from ..messages import CANCELLED, LOST, TIMEOUT, CopyEnded, failed
+from ..messages import CANCELLED, LOST, TIMEOUT, CopyEnded, LogSpan, failed
 from ..values import Plain
 from .batch import DONE, FAILED, WAITING
 
@@ -53,6 +53,7 @@ class TaskAttempt(Plain):
 
     `failed_rank`: the first copy that did not succeed. `verdict`: the end that its node has reported, or without such a
     copy the latest end. `failed_before`: the ids of the nodes on which earlier attempts of the task have failed.
+    `log_spans`: by rank, the map of a `LogSpan`, or None. `shares_log`: another task has had one of its logs meanwhile.
     """
 
     claim_id: str
@@ -62,6 +63,8 @@ class TaskAttempt(Plain):
     nodes: Sequence[str]
     stages: Sequence[str]
     logs: Sequence[bytes]
+    log_spans: Sequence[Mapping[str, Any] | None] = ()
+    shares_log: bool = False
     memory_mb: int = 0
     gpu_memory_mb: int = 0
     failed_before: Sequence[str] = ()
@@ -142,6 +145,9 @@ class TaskAttempt(Plain):
         if stage in (ORDERED, RUNNING) and news.started is not None and not (end is not None and end.skip):
             attempt = attempt._step(rank, "started")._begun(rank, news.log)
             attempt = attempt.but(started_at=self.started_at or news.started.at or None)
+            if (span := (end and end.log) or news.started.log) is not None:
+                spans = [*self.log_spans] or [None] * len(self.logs)
+                attempt = attempt.but(log_spans=[*spans[:rank], span.to_map(), *spans[rank + 1 :]])
         if end is None or "ended" not in _NEXT_STAGE[stage]:
             return attempt
         attempt = attempt._step(rank, "ended")
@@ -156,6 +162,11 @@ class TaskAttempt(Plain):
             peak_mb=max(self.peak_mb, end.peak_mb),
             peak_gpu_mb=max(self.peak_gpu_mb, end.peak_gpu_mb or 0),
         )
+
+    def log_span(self, rank: int) -> dict[str, Any]:
+        """Returns the part of a log that belongs to this attempt. A keeper of release 0.3 does not tell it."""
+        span = LogSpan.of(self.log_spans[rank] or {}) if self.log_spans else LogSpan()
+        return {"start": span.start, "end": span.end, "is_mixed": span.is_mixed or self.shares_log}
 
     def _begun(self, rank: int, log: bytes) -> Self:
         logs = [*self.logs]

@@ -40,8 +40,7 @@ class JobReports:
             state, reason = self._active(self._dispatcher.attempts[row["claim_id"]])
         run = last if row["state"] not in (WAITING, STARTING) else None
         began = run.started_at if run else None
-        places = zip(last.node_ids, last.nodes, last.logs, strict=True) if last else ()
-        logs = [{"node_id": node_id, "node": node, "path": path} for node_id, node, path in places if path]
+        logs = _logs_of(last) if last else []
         return {
             "id": str(JobId(job=row["job"], task=row["number"] if job["is_array"] else None)),
             "job": row["job"],
@@ -99,3 +98,11 @@ class JobReports:
             "ended_at": job["ended_at"] if is_over else None,
             "shown": self.task(row),
         }
+
+
+def _logs_of(attempt: TaskAttempt) -> list[dict[str, Any]]:
+    return [
+        {"node_id": attempt.node_ids[rank], "node": attempt.nodes[rank], "path": path, **attempt.log_span(rank)}
+        for rank, path in enumerate(attempt.logs)
+        if path
+    ]

@@ -249,7 +249,16 @@ class Dispatcher:
         changed = attempt.after(rank, news)
         if news.ended is not None and news.ended.problem is not None and not changed.logs[rank]:
             self._requests.could_not_start(attempt, rank, news.ended)
+        if changed.logs[rank] and not attempt.logs[rank] and news.started is not None and news.started.log is not None:
+            changed = self._noting_shared_log(changed, changed.logs[rank])
         self._change(changed if attempt.started_at else self._with_possible_start(changed))
+
+    def _noting_shared_log(self, attempt: TaskAttempt, log: bytes) -> TaskAttempt:
+        """Marks the attempts that write to one file at a time. A keeper looks only at intervals, and could miss it."""
+        others = [each for each in self.attempts.values() if log in each.logs and each.claim_id != attempt.claim_id]
+        for other in others:
+            self._change(other.but(shares_log=True))
+        return attempt.but(shares_log=True) if others else attempt
 
     def _get_ready(self, attempt: TaskAttempt, rank: int, ready: CopyReady) -> None:
         barrier = self._preparing[attempt.claim_id].barrier

@@ -1,0 +1,93 @@
+"""`LogReader`: reads what the tasks of a queue have written. The command `logs` and `Job.log` share it.
+
+A log is only ever appended to, and several jobs and attempts may use one file. So each entry of a task's `logs` has the
+`start` and the `end` of its last attempt in that file. An earlier release knows neither, and the whole file counts.
+"""
+
+from __future__ import annotations
+
+import math
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from typing import Any
+
+    from .client import AnyQueue
+
+    TaskLog = Mapping[str, Any]
+
+# Bytes that are searched for lines at a time: as many as one request brings.
+_BLOCK_BYTES = 1 << 20
+
+
+def file_of(log: TaskLog) -> tuple[str, str]:
+    return log["node_id"], log["path"]
+
+
+def _bounds(log: TaskLog) -> tuple[int, float]:
+    return log.get("start") or 0, math.inf if log.get("end") is None else log["end"]
+
+
+class LogReader:
+    """Reads each byte once, also where the parts of tasks in one file overlap. Its methods raise ShoalError."""
+
+    def __init__(self, queue: AnyQueue) -> None:
+        self._queue = queue
+        self._done: dict[tuple[str, str], list[tuple[int, int]]] = {}
+        """The ranges of each file that have been read or skipped: in order, and apart from each other."""
+
+    def new_parts(self, log: TaskLog) -> Iterator[bytes]:
+        """Yields what has not been read of a log, in parts of limited size."""
+        at, end = _bounds(log)
+        for first, last in [*self._done.get(file_of(log), ()), (end, 0)]:
+            for part in self._parts(log, at, min(first, end)):
+                self._note(log, at, at + len(part))
+                at += len(part)
+                yield part
+            at = max(at, last)
+
+    def skip_to_tail(self, log: TaskLog, lines: int) -> None:
+        """Lets all but the last lines of a log count as read. It reads little more than those, however long the log."""
+        start, end = _bounds(log)
+        at = self._end_of_file(log, start) if end == math.inf else int(end)
+        is_last = True
+        while lines and at > start:
+            first = max(start, at - _BLOCK_BYTES)
+            block = b"".join(self._parts(log, first, at))
+            if block and is_last:
+                block, is_last = block.removesuffix(b"\n"), False
+            if (found := block.count(b"\n")) >= lines:
+                at = first + len(block.rsplit(b"\n", lines)[0]) + 1
+                break
+            at, lines = first, lines - found
+        self._note(log, start, at)
+
+    def _end_of_file(self, log: TaskLog, start: int) -> int:
+        """Finds the end by steps that double and then halve, because no request tells the size of a file."""
+        at, step = start, _BLOCK_BYTES
+        while any(self._parts(log, at + step, at + step + 1)):
+            at, step = at + step, step * 2
+        while (step := step // 2) >= _BLOCK_BYTES:
+            if any(self._parts(log, at + step, at + step + 1)):
+                at += step
+        return at + sum(map(len, self._parts(log, at, at + _BLOCK_BYTES)))
+
+    def _parts(self, log: TaskLog, at: int, end: float) -> Iterator[bytes]:
+        if at >= end:
+            return
+        for part in self._queue.read_log(log, at):
+            if at + len(part) >= end:
+                yield part[: int(end) - at]
+                return
+            at += len(part)
+            yield part
+
+    def _note(self, log: TaskLog, first: int, last: int) -> None:
+        apart: list[tuple[int, int]] = []
+        for other in self._done.get(file_of(log), ()):
+            if other[1] < first or other[0] > last:
+                apart.append(other)
+            else:
+                first, last = min(first, other[0]), max(last, other[1])
+        self._done[file_of(log)] = sorted([*apart, (first, last)])

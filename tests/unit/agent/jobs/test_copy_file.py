@@ -1,0 +1,49 @@
+"""The file of a copy, when its file system goes away and comes back."""
+
+import os
+import shutil
+import sys
+
+import pytest
+from shoal.agent.jobs import processes
+from shoal.agent.jobs.detached.copy_file import CopyFile, read_copy, remove_copy
+from shoal.agent.jobs.detached.orders import PrepareCopy
+from shoal.agent.jobs.job import Launch
+from shoal.agent.jobs.messages import LOST, CopyEnded, CopyStarted
+
+
+def remounted(folder, keeper):
+    """Returns the file of a started copy whose descriptor has lost its lock, and takes no more writes."""
+    file = CopyFile(str(folder), PrepareCopy(key="a", log=b"a.log", launch=Launch(claim={"claim_id": "c"})))
+    file.record(CopyStarted(at=1.0, keeper=keeper))
+    with open(os.devnull) as unwritable:  # noqa: PTH123
+        os.dup2(unwritable.fileno(), file._descriptor)
+    return file
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_keeper_that_has_lost_its_lock_still_counts_and_its_result_arrives(tmp_path):
+    file = remounted(tmp_path, processes.fingerprint(os.getpid()))
+    assert read_copy(str(tmp_path), "a").ended is None
+    file.record(CopyEnded(code=7))
+    file.close()
+    assert read_copy(str(tmp_path), "a").ended.code == 7
+
+
+def test_another_process_with_the_keepers_pid_does_not_count(tmp_path):
+    remounted(tmp_path, f"an-earlier-boot {os.getpid()} 1").close()
+    assert read_copy(str(tmp_path), "a").ended.cause == LOST
+
+
+def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_removed(tmp_path):
+    (folder := tmp_path / "home").mkdir()
+    file = remounted(folder, "")
+    shutil.move(folder, tmp_path / "away")
+    with pytest.raises(FileNotFoundError):
+        file.record(CopyEnded(code=7))
+    shutil.move(tmp_path / "away", folder)
+    remove_copy(str(folder), "a")
+    file.record(CopyEnded(code=7))
+    file.sync()
+    file.close()
+    assert list(folder.iterdir()) == []
