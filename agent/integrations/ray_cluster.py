@@ -23,8 +23,7 @@ from importlib.util import find_spec
 
 from ..client.client import Client
 from ..errors import ShoalError, Unreachable, UsageError, missing_extra
-from ..jobs import processes
-from ..jobs.messages import SIGNALLED
+from ..jobs import SIGNALLED, adopt_orphans, kill_orphans
 
 # Limit in seconds for each step of the start. Importing Ray from a file server can take a minute.
 _START_SECONDS = 300.0
@@ -119,14 +118,14 @@ def _run(command: list[str]) -> int:
     has_claims_threads = os.environ.get("OMP_NUM_THREADS") == os.environ.get("SHOAL_THREADS")
     for name in (*_OF_TORCH, "RAY_ADDRESS", *["OMP_NUM_THREADS"] * has_claims_threads):
         os.environ.pop(name, None)
-    processes.adopt_orphans()
+    adopt_orphans()
     _at_request_to_end(lambda number: sys.exit(SIGNALLED + number))
     # In Ray's usual folder, each later `ray.init()` on this machine would find the address of this cluster.
     folder = tempfile.mkdtemp(prefix="ray-", dir=os.environ.get("RAY_TMPDIR"))
     try:
         code = _follow(meeting, hosts[rank], folder) if rank else _lead(meeting, len(hosts) - 1, folder, command)
     finally:
-        processes.kill_orphans()
+        kill_orphans()
     if code == 0 or code > SIGNALLED:
         shutil.rmtree(folder, ignore_errors=True)
     else:

@@ -2,13 +2,37 @@
 
     exec, here:       attached/run -- keeper -- command
     exec, elsewhere:  attached/run -- ssh ~~ sshd -- attached/relay -- keeper -- command
-    submit:           queue/server -- ssh ~~ sshd -- queue/runner -- keeper -- command
+    submit:           queue/server -- ssh ~~ sshd -- detached/runner -- keeper -- command
 
 The keeper holds the claim, is the parent of the command, and outlives it. Every other process of a chain can die at any
 time. Under exec the keeper then ends the command; under a runner it goes on, and leaves its result in a file.
 
-Like the clients, this package imports no attrs, trio or structlog on the way of an ordinary job.
+This package stands on the client alone, and so imports no attrs, trio or structlog. The names in `__all__` are its door
+for `integrations`, which imports none of its modules. They are loaded at their first use.
 """
+
+from ...capabilities.values.lazy_names import lazy_names
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .agent_client import JobClient
+    from .job import as_bytes, host_of
+    from .messages import SIGNALLED
+    from .processes import adopt_orphans, kill_orphans
+    from .queue.batch import Batch
+    from .queue.client import AnyQueue, JobQueues
+    from .specify import job_spec
+    from .submitting import AGENT_SECONDS, Job, check_request, hand_in, request_of
+
+__all__ = [
+    "AGENT_SECONDS", "SIGNALLED", "AnyQueue", "Batch", "Job", "JobClient", "JobQueues", "adopt_orphans", "as_bytes",
+    "check_request", "hand_in", "host_of", "job_spec", "kill_orphans", "request_of",
+]  # fmt: skip
+# The light ones come first.
+_MODULES = (".processes", ".messages", ".job", ".agent_client", ".specify", ".submitting", ".queue.client")
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+    __getattr__ = lazy_names(globals(), lambda _: _MODULES)
 
 # The arguments of `shoal exec` that make it the far end of an ssh connection: of exec, of a queue, of a job command.
 RELAY_FLAG, RUNNER_FLAG, BRIDGE_FLAG = "--relay", "--runner", "--bridge"

@@ -148,9 +148,31 @@ def network_variables(launch: Launch, inherited: Variables, master_port: int) ->
 
 
 def _interface_of(host: str) -> bytes:
+    """Returns the name of the interface with this address, or b"". It asks getifaddrs(3), as gloo and NCCL do."""
     if sys.platform != "linux":
         return b""
-    from ..net.interfaces import local_addresses
+    # An IPv4 address lies at byte 4 of its sockaddr, and an IPv6 address at byte 8.
+    family, offset = (socket.AF_INET6, 8) if ":" in host else (socket.AF_INET, 4)
+    try:
+        wanted = socket.inet_pton(family, host.partition("%")[0])
+        import ctypes
+    except (OSError, ImportError):  # Python can be built without ctypes
+        return b""
 
-    wanted = host.partition("%")[0]
-    return next((os.fsencode(each.interface) for each in local_addresses() if str(each.host) == wanted), b"")
+    class InterfaceAddress(ctypes.Structure):
+        _fields_ = (
+            ("next", ctypes.c_void_p), ("name", ctypes.c_char_p), ("flags", ctypes.c_uint), ("address", ctypes.c_void_p)
+        )  # fmt: skip
+
+    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)):
+        return b""
+    name, at = b"", first.value
+    while at and not name:
+        entry = InterfaceAddress.from_address(at)
+        is_of_family = entry.address and ctypes.c_ushort.from_address(entry.address).value == family
+        if is_of_family and ctypes.string_at(entry.address + offset, len(wanted)) == wanted:
+            name = entry.name
+        at = entry.next
+    libc.freeifaddrs(first)
+    return name

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import sys
 
 import pytest
 from shoal.agent.errors import Refused, TryAgain
@@ -41,3 +42,9 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
     assert " ".join((*logout._own_scope(), "true")) == made[0]
     assert logout._move_to_new_scope()
     assert ["OOMPolicy" in line for line in made] == [has_policy] * 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only there")
+@pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", b"lo"), ("192.0.2.9", b""), ("2001:db8::9", b"")])
+def test_the_interface_of_an_address_is_found(host, expected):
+    assert surroundings._interface_of(host) == expected

@@ -158,6 +158,7 @@ def test_dead_members_are_removed_and_later_forgotten_and_never_return_by_themse
     probe = next(e for e in node._core.take_effects() or kit.node(3).start(0.0) if isinstance(e, Wake)).token
     assert events(node.wake(probe, 2.0 + DAY)) == [ChangeKind.FORGOTTEN]
     assert shown(kit, node) is None
+    assert node.forgotten() == set(), "nobody has called forget"
     assert events(told(node, kit.row(2), now=3.0 + DAY)) == []
     node.wake(probe, 2.0 + 7 * DAY)
     assert node._core.table.get(kit.id(2)) is None
@@ -188,6 +189,7 @@ def test_forgetting_is_at_once_and_travels(kit, told, node):
     told(other, kit.row(2))
     packed = node._core.table.packed(node._core.table.get(kit.id(2)))
     assert events(other.receive(kit.gossip(9, packed), kit.address(9), 1.0)) == [ChangeKind.LEFT, ChangeKind.FORGOTTEN]
+    assert node.forgotten() == other.forgotten() == {kit.id(2)}
 
 
 def test_a_forgotten_member_is_reaped_also_by_a_node_that_never_knew_it(kit, node):
