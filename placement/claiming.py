@@ -34,7 +34,7 @@ from .rules.select import Decision
 
 # Limit of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is out of date.
 TRIES = 8
-# Limit of nodes at which a place waits, unless its group needs more. Each of them costs renewals.
+# Limit of nodes at which a wait group waits, unless its copies need more. Each of them costs renewals.
 MAX_LINES = 64
 
 
@@ -128,18 +128,18 @@ def room_at_best(decision: Decision, copies: int) -> list[Part]:
 
 
 def candidates_for(
-    decision: Decision, view: View, copies: int, strategy: Strategy, kept: Collection[str]
+    decision: Decision, view: View, copies: int, strategy: Strategy, reserved: Collection[str]
 ) -> list[CandidateNode]:
     """Returns the nodes at which to wait: those with room, best first, then the others; none if no group fits them.
 
-    Of too many, those stay that have room, whose ids are `kept`, or that an idle layout of the group would use.
+    Of too many, those stay that have room, whose ids are `reserved`, or that an idle layout of the group would use.
     """
     free = [part_on(decision, node) for node in decision.eligible]
     room = {part.node.node_id: _with_room(decision, part, copies).copies for part in free[: max(copies, MAX_LINES)]}
     if copies == 1:
         parts = (
             *free[: MAX_LINES // 2],
-            *islice(looking_full(decision, view, kept), MAX_LINES),
+            *islice(looking_full(decision, view, reserved), MAX_LINES),
             *free[MAX_LINES // 2 :],
         )
         return [CandidateNode(part, room.get(part.node.node_id, 0)) for part in parts[:MAX_LINES]]
@@ -147,7 +147,7 @@ def candidates_for(
     idle = [part for part in room_if_idle(decision, view, copies) if part.copies >= least]
     if not (layout := lay_out(idle, copies, strategy, decision.situation.now)):
         return []
-    needed = {*kept, *(part.node.node_id for part in layout)}
+    needed = {*reserved, *(part.node.node_id for part in layout)}
     chosen = (part for at, part in enumerate(idle) if at < MAX_LINES or part.node.node_id in needed)
     return [CandidateNode(part, room.get(part.node.node_id, 0)) for part in chosen]
 

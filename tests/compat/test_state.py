@@ -15,6 +15,8 @@ from shoal.agent.node.identity import machine_id
 from tests.system.conftest import PATIENCE
 
 _MONTH = 30 * 86400
+# The runs of these jobs of `commands.txt` are in the history too.
+_NAMED_JOBS = ("check", "sweep")
 
 
 def as_if_just_written(value, here, written):
@@ -68,7 +70,7 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
     assert row["generation"] > identity["generation"]
     assert (row["labels"]["rack"], row["labels"]["burst"]) == (7, True)
     assert {key["id"] for key in agent.call("keys_list")["keys"]} == {"29a4e8b3", "958d4b85"}
-    history = {row["what"]: row for row in agent.call("history")["history"] if row["workload_class"] != "sweep"}
+    history = {row["what"]: row for row in agent.call("history")["history"] if row["workload_class"] not in _NAMED_JOBS}
     assert (history["run"]["workload_class"], history["run"]["peak_ram_mb"]) == ("local-llm-inference", 6144)
     assert (history["failure"]["failure_class"], history["failure"]["active"]) == ("exec-crash", True)
     assert list(agent.state.glob("*.damaged")) == []

@@ -75,7 +75,7 @@ CLAIM_ARGUMENTS = (
     JOB,
 )
 TICKET = Argument("ticket", new_id, default="")
-PLACE = Argument("place", summary_from_plain, default=None)
+WAIT_GROUP = Argument("place", summary_from_plain, default=None)
 
 
 @command(
@@ -84,7 +84,7 @@ PLACE = Argument("place", summary_from_plain, default=None)
     ADOPT,
     ATTACHED,
     TICKET,
-    PLACE,
+    WAIT_GROUP,
     Argument("more_ids", list_of(new_id, max_items=MAX_BATCH), default=()),
     level=Level.WRITE,
     reach=Reach.CLUSTER,
@@ -144,7 +144,7 @@ def claim_request(request: Request) -> ClaimRequest:
         note=arguments["note"],
         attempt=caller.attempt,
         ticket=arguments["ticket"],
-        place=arguments["place"],
+        wait_group=arguments["place"],
         handover=arguments.get("handover", ""),
         **{term.name: arguments[term.name] for term in OF_JOB if term.name in arguments},
     )

@@ -9,20 +9,20 @@ from ....capabilities.values.checks import flag, integer
 from ....placement.request.options import MAX_COUNT
 from ...node.claims.claim import ClaimRequest, Denied
 from ...node.claims.fairness import share_in
-from ...node.claims.tickets import PlaceSummary, Standing
+from ...node.claims.tickets import WaitGroupSummary, Standing
 from ..arguments import Argument
 from ..caller import Level
 from ..claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, target
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from ..task_arguments import REQUIREMENT
-from .claims import PLACE, TICKET, claim_request, reason_to_deny
+from .claims import TICKET, WAIT_GROUP, claim_request, reason_to_deny
 
 
 @command(
     OPTIONAL_NODE,
     TICKET,
-    PLACE,
+    WAIT_GROUP,
     *NAMING_DEMAND,
     REQUIREMENT,
     NOTE,
@@ -36,10 +36,10 @@ from .claims import PLACE, TICKET, claim_request, reason_to_deny
     reach=Reach.CLUSTER,
 )
 async def ticket(request: Request) -> Answer:
-    """Leaves or renews the `ticket` of a `place`, and returns its `standing`. Without a place, it is withdrawn.
+    """Leaves or renews the `ticket` of the wait group in `place`, and returns its `standing`; or else withdraws it.
 
     Without a ticket, the node only measures. Release 0.2 sends `copies`, `keeps`, `waited_ms` and `since_us` instead of
-    a place, and gets the answer that it knows.
+    `place`, and gets the answer that it knows.
     """
     node, claims = target(request), request.agent.claims
     if node.node_id != request.agent.node_id:
@@ -49,7 +49,7 @@ async def ticket(request: Request) -> Answer:
     if not asked.ticket:
         await claims.measure()
         return answer
-    summary = asked.place or _old_summary(request, asked)
+    summary = asked.wait_group or _old_summary(request, asked)
     if summary is None:
         claims.leave_line(asked, is_final=True)
         return answer
@@ -61,7 +61,7 @@ async def ticket(request: Request) -> Answer:
             standing = claims.wait(asked, summary)
         except Denied as denied:  # the withdrawal travels on another connection, and can overtake a renewal
             standing = Standing(reason=str(denied))
-    if asked.place is not None:
+    if asked.wait_group is not None:
         return {**answer, "standing": standing.to_plain()}
     is_servable = any(start.copies >= summary.size for start in standing.starts)
     answer |= {"turn": standing.room >= summary.size, "hopeful": is_servable, "ahead": standing.ahead}
@@ -69,17 +69,17 @@ async def ticket(request: Request) -> Answer:
     return {**answer, "by_age": by_age, "reason": standing.reason}
 
 
-def _old_summary(request: Request, asked: ClaimRequest) -> PlaceSummary | None:
+def _old_summary(request: Request, asked: ClaimRequest) -> WaitGroupSummary | None:
     """Returns the ticket of a waiter of release 0.2 as a summary. This agent's view says what its user holds."""
     arguments, agent = request.arguments, request.agent
     if not (copies := arguments["copies"]):
         return None
-    return PlaceSummary(
+    return WaitGroupSummary(
         claim_id=asked.ticket,
         waited=arguments["waited_ms"] / 1e3,
         stamp=arguments["since_us"] / 1e6,
         size=copies,
-        keeps=copies if arguments["keeps"] else 0,
+        reserves=copies if arguments["keeps"] else 0,
         share=share_in(agent.view, agent.claims.line.user_of(asked), asked.demand).seen_from(agent.node_id),
     )
 

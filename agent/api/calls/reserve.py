@@ -95,8 +95,8 @@ _TERMS = (TTL, NOTE, HANDOVER, *OF_JOB)
 async def reserve(request: Request) -> Answer:
     """Chooses nodes that have a demand free, and claims it for `ttl_s` seconds. A `task` may say the demand instead.
 
-    With `wait_s` (seconds, or true for ever), a busy cluster means a place in line. `copies` asks for the demand that
-    many times, all or nothing, laid out by the `strategy`. If nothing is granted, `ok` is false, and `verdict`,
+    With `wait_s` (seconds, or true for ever), the request waits while the cluster is busy. `copies` asks for the demand
+    that many times, all or nothing, laid out by the `strategy`. If nothing is granted, `ok` is false, and `verdict`,
     `reason` and `explanation` say why. It is safe to repeat a request with the same `claim_id`.
 
     `time_s` and `grace_s`: as in `claim`. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that

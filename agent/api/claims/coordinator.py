@@ -108,7 +108,7 @@ class Coordinator:
         kind = request.kind if may_wait else None
         # Only a search says that a group can never fit, and how a model is to be run.
         is_plain = request.copies == 1 and request.task.as_read().model is None
-        if not (may_wait and (kind in self.waitlist.places or (kind in self._searching and is_plain))):
+        if not (may_wait and (kind in self.waitlist.wait_groups or (kind in self._searching and is_plain))):
             self._searching.add(kind)
             try:
                 outcome = await self._search(

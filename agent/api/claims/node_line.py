@@ -1,4 +1,4 @@
-"""`NodeLine`: what a place knows of the line of one node, and when it renews its ticket there. Pure."""
+"""`NodeLine`: what a wait group knows of the line of one node, and when it renews its ticket there. Pure."""
 
 from __future__ import annotations
 
@@ -9,8 +9,15 @@ import attrs
 
 from ....placement.claiming import CandidateNode, Part
 from ...node.claims.line import TURN_SECONDS
-from ...node.claims.tickets import LONGEST_TICKET_SECONDS, MAX_TURNS, TICKET_SECONDS, PlaceSummary, Standing, UserShare
-from .keeping import Outlook
+from ...node.claims.tickets import (
+    LONGEST_TICKET_SECONDS,
+    MAX_TURNS,
+    TICKET_SECONDS,
+    WaitGroupSummary,
+    Standing,
+    UserShare,
+)
+from .reservation import Outlook
 
 # A ticket lasts this many times the pause between its renewals, so that two may fail.
 LEASE_FACTOR = 3.2
@@ -35,21 +42,21 @@ class Pace(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """The fields of a `PlaceSummary` whose change is news for a node. The others wait for the next renewal."""
+    """The fields of a `WaitGroupSummary` whose change is news for a node. The others wait for the next renewal."""
 
     tasks: int
-    keeps: int
+    reserves: int
     limit: float
     share: UserShare
 
 
 @attrs.define(eq=False)
 class NodeLine:
-    """`told`: the summary of the place's ticket on this node; None without a ticket. `serial`: that ticket's number."""
+    """`told`: the summary in the ticket on this node; None without a ticket. `serial`: that ticket's number."""
 
     candidate: CandidateNode
     serial: int
-    told: PlaceSummary | None = None
+    told: WaitGroupSummary | None = None
     sent_at: float = -math.inf
     renew_at: float = -math.inf
     standing: Standing = attrs.field(factory=Standing)
@@ -94,7 +101,7 @@ class NodeLine:
     def due(self, wanted: Wanted, pace: Pace, now: float) -> float:
         """Returns the time for the next renewal."""
         told = self.told
-        if told is None or told.keeps != wanted.keeps or bool(told.tasks) != bool(wanted.tasks):
+        if told is None or told.reserves != wanted.reserves or bool(told.tasks) != bool(wanted.tasks):
             return now
         due = min(self.renew_at, math.inf if wanted.tasks else self.paused_until)
         if self.standing.room and told.size == 1:  # a turn that no waiter takes holds others up

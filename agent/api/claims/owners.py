@@ -17,7 +17,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.resources.demand import Demand
 from ....placement.wire.demands import demand_map
 from ...errors import BadFrame, ShoalError, TryAgain
-from ...node.claims.tickets import Blocker, PlaceSummary, Standing, Start, standing_from_plain
+from ...node.claims.tickets import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
 from ..caller import Caller
@@ -91,8 +91,8 @@ class Owners:
         claims = [answer, *answer.pop("copies", ())]
         return claims if len(claims) == len(ids) else "its answer has the wrong number of claims"
 
-    async def ticket(self, request: ReserveRequest, part: Part, summary: PlaceSummary | None) -> Standing:
-        """Leaves or renews the ticket of a place on a node; without a summary, withdraws it. Raises as `ask` does."""
+    async def ticket(self, request: ReserveRequest, part: Part, summary: WaitGroupSummary | None) -> Standing:
+        """Leaves or renews the ticket of a wait group on a node, or without a summary withdraws it. Raises as `ask`."""
         node, terms = part.node, request.terms
         arguments = {**self.demand_arguments(request, part), "ticket": request.ticket, "note": terms.get("note", "")}
         if summary is not None and node.is_before_0_3:
@@ -104,7 +104,7 @@ class Owners:
             return Standing()
         try:
             return (
-                _from_0_2(answer, summary.keeps or 1)
+                _from_0_2(answer, summary.reserves or 1)
                 if node.is_before_0_3
                 else standing_from_plain(answer.get("standing"), "standing")
             )
@@ -176,9 +176,9 @@ async def insist(undo: Callable[[], Awaitable[object]]) -> None:
             await trio.sleep(_RETRY_SECONDS)
 
 
-def _as_in_0_2(summary: PlaceSummary) -> dict[str, Any]:
+def _as_in_0_2(summary: WaitGroupSummary) -> dict[str, Any]:
     age = {"waited_ms": int(1e3 * summary.waited), "since_us": int(1e6 * summary.stamp)}
-    return {"copies": summary.keeps or 1, "keeps": bool(summary.keeps), **age}
+    return {"copies": summary.reserves or 1, "keeps": bool(summary.reserves), **age}
 
 
 def _from_0_2(answer: Answer, copies: int) -> Standing:

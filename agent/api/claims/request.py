@@ -17,7 +17,7 @@ from ....placement.request.options import Options
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.rules.select import Decision
-from ...node.claims.tickets import PlaceSummary
+from ...node.claims.tickets import WaitGroupSummary
 from ..answer_forms import Answer
 from ..caller import Caller
 
@@ -42,13 +42,13 @@ class ReserveRequest:
     named_node: tuple[str, str] | None = None
     """The word by which the caller has named a node, and that node's id."""
     ticket: str = ""
-    """The id of the place whose turn this request takes."""
-    summaries: Mapping[str, PlaceSummary] = attrs.field(factory=dict[str, PlaceSummary])
-    """That place as each node should know it, by node id."""
+    """The id of the wait group whose turn this request takes."""
+    summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
+    """That wait group as each node should know it, by node id."""
 
     @cached_property
     def kind(self) -> Hashable:
-        """The same for requests that share a place in line: one user, and the same answer from every node."""
+        """The same for requests that share a wait group: one user, and the same answer from every node."""
         what = self.task, attrs.evolve(self.options, seed=0), self.policy, self.least_mb, self.named_gpus
         terms = self.terms.get("ttl_s"), "handover" in self.terms
         return self.caller.uid, self.caller.level, what, terms, self.copies, self.strategy, self.named_node

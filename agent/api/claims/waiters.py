@@ -1,4 +1,4 @@
-"""`Waiters`: the waiters of one place, oldest first, with the sums that its tickets carry. Pure."""
+"""`Waiters`: the waiters of one wait group, oldest first, with the sums that its tickets carry. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import islice
 
 import attrs
 
-# Seconds for which a place waits for the next request after a grant to a waiter with more tasks. Its turns idle then.
+# Seconds for which the next request is awaited after a grant to a waiter with more tasks. The turns idle then.
 _GAP_SECONDS = 0.5
 
 
@@ -25,7 +25,7 @@ class Waiter:
 
 
 class Waiters:
-    """The open requests of a place. Between the tasks of a queue there is none, and the next one is `expected`."""
+    """The open requests of a wait group. Between the tasks of a queue there is none, and the next one is `expected`."""
 
     def __init__(self) -> None:
         self._waiters: list[Waiter] = []
@@ -43,7 +43,7 @@ class Waiters:
 
     @property
     def first(self) -> Waiter | None:
-        """The oldest waiter, or else the expected one. Without either, the place is over."""
+        """The oldest waiter, or else the expected one. Without either, the wait group is over."""
         return self._waiters[0] if self._waiters else self._expected
 
     @property

@@ -1,7 +1,7 @@
 """The rows that show who waits.
 
-A waiter's own agent knows it exactly. Owners know only one ticket for each place in line, and a few seconds late. So
-tickets give only the nodes of a place, and stand in for an agent that is older or does not answer.
+A waiter's own agent knows it exactly. Owners know only one ticket for each wait group, and a few seconds late. So
+tickets give only the nodes of a wait group, and stand in for an agent that is older or does not answer.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ def request_of(waiter: Waiting, here: str) -> ClaimRequest:
         ttl=0,
         note=waiter.note,
         job=waiter.job,
-        ticket=waiter.place_id,
+        ticket=waiter.wait_group_id,
     )
 
 
 def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
-    """Returns the oldest waiter of each place and job, with the tasks of all. It spares `folded` thousands of rows."""
+    """Returns the oldest waiter of each wait group and job, with the tasks of all. It spares `folded` many rows."""
     found: dict[object, tuple[Waiting, int]] = {}
     for waiter in waiters:
-        oldest, count = found.get(key := (waiter.place_id, _array(waiter.job)), (waiter, 0))
+        oldest, count = found.get(key := (waiter.wait_group_id, _array(waiter.job)), (waiter, 0))
         found[key] = oldest, count + waiter.tasks
     return list(found.values())
 
@@ -43,10 +43,10 @@ def folded(rows: Iterable[Answer]) -> list[Answer]:
 
 def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collection[str]) -> list[Answer]:
     """Returns the waiters with the nodes of their tickets. `told`: the names of the nodes that gave `waiters`."""
-    places = _merged(({"job": None, "count": 1, **row} for row in tickets), _place, lambda _first, _row: {})
-    nodes = {_place(row): row["nodes"] for row in places}
-    rows = [row | {"nodes": nodes.get(_place(row), [])} for row in waiters]
-    return _oldest_first([*rows, *(row for row in places if row["holder_name"] not in told)])
+    groups = _merged(({"job": None, "count": 1, **row} for row in tickets), _wait_group, lambda _first, _row: {})
+    nodes = {_wait_group(row): row["nodes"] for row in groups}
+    rows = [row | {"nodes": nodes.get(_wait_group(row), [])} for row in waiters]
+    return _oldest_first([*rows, *(row for row in groups if row["holder_name"] not in told)])
 
 
 def _merged(
@@ -65,8 +65,8 @@ def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
     return sorted(rows, key=lambda row: -row["waited_s"])
 
 
-def _place(row: Answer) -> object:
-    """Before release 0.3, each waiter has a place of its own."""
+def _wait_group(row: Answer) -> object:
+    """Before release 0.3, each waiter has a wait group of its own."""
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 

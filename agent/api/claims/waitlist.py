@@ -1,4 +1,4 @@
-"""`Waitlist`: the waiters of this agent's callers. It runs a task for each `Place`, which does what the place decides.
+"""`Waitlist`: the waiters of this agent's callers. It runs a task for each `WaitGroup`, which carries out its effects.
 
 A waiter's own task sleeps until its turn, so thousands of them cost no time. It then makes the claims itself, so that
 they are given back if it is cancelled.
@@ -23,18 +23,18 @@ from ..caller import Caller
 from ..shares import Shares
 from .node_line import RENEW_SECONDS, Pace
 from .owners import WITHDRAW_SECONDS, Owners, for_each
-from .place import Acquire, Effect, Place, Renew, Withdraw
+from .wait_group import Acquire, Effect, WaitGroup, Renew, Withdraw
 from .request import Outcome, ReserveRequest
 from .search import Search
 from .signals import Signals
 from .waiters import Waiter
 
-# Limits of an agent's waiters, for their memory, and of its places, for their calls. A user gets half of what is free.
+# Limits of an agent's waiters (for their memory) and wait groups (for their calls). A user gets half of what is free.
 MAX_WAITERS = 20_000
-MAX_PLACES = 512
+MAX_WAIT_GROUPS = 512
 # Seconds between two looks at the view, for nodes that have joined or were uncordoned. They grow with the `Pace`.
 _LOOK_SECONDS = 1.0
-# Seconds after which a place tries other nodes, if there are more than it has tickets.
+# Seconds after which a wait group tries other nodes, if there are more than it has tickets.
 _ROTATE_SECONDS = 60.0
 _PROGRESS_SECONDS = 1.0
 
@@ -48,7 +48,7 @@ class Waiting(NamedTuple):
 
     claim_id: str
     caller: Caller
-    place_id: str
+    wait_group_id: str
     job: str
     note: str
     tasks: int
@@ -72,38 +72,41 @@ class _Call:
 
 
 class Waitlist:
-    """The places of one agent. `can_wait` returns False if no known node can ever fit a request."""
+    """The wait groups of one agent. `can_wait` returns False if no known node can ever fit a request."""
 
     def __init__(self, owners: Owners, signals: Signals, can_wait: CanWait) -> None:
         self.owners: Owners = owners
         self.signals: Signals = signals
         self.can_wait: CanWait = can_wait
-        self.places: dict[Hashable, _PlaceTask] = {}
-        self.place_shares: Shares = Shares(MAX_PLACES)
+        self.wait_groups: dict[Hashable, _WaitGroupTask] = {}
+        self.wait_group_shares: Shares = Shares(MAX_WAIT_GROUPS)
         self._waiter_shares = Shares(MAX_WAITERS)
 
     @property
     def pace(self) -> Pace:
-        return Pace.of(sum(task.place.tickets for task in self.places.values()))
+        return Pace.of(sum(task.wait_group.tickets for task in self.wait_groups.values()))
 
     def oldest_since(self, uid: int) -> float:
-        firsts = (task.place.waiters.first for task in self.places.values() if task.request.caller.uid == uid)
+        firsts = (task.wait_group.waiters.first for task in self.wait_groups.values() if task.request.caller.uid == uid)
         return min((first.since for first in firsts if first is not None), default=math.inf)
 
     def waiting(self) -> Iterator[Waiting]:
-        """Yields all waiters; those of one place together, oldest first."""
+        """Yields all waiters; those of one wait group together, oldest first."""
         now = trio.current_time()
-        for task in self.places.values():
+        for task in self.wait_groups.values():
             demand = task.demand
-            for waiter in task.place.waiters:
+            for waiter in task.wait_group.waiters:
                 request = task.calls[waiter].request
                 job, note = request.terms.get("job", ""), request.terms.get("note", "")
                 about = job, note, waiter.tasks, request.copies, demand, now - waiter.since
-                yield Waiting(waiter.claim_id, request.caller, task.place_id, *about)
+                yield Waiting(waiter.claim_id, request.caller, task.wait_group_id, *about)
 
     def cancel(self, waiting: Waiting) -> None:
         calls = (
-            call for task in self.places.values() if task.place_id == waiting.place_id for call in task.calls.values()
+            call
+            for task in self.wait_groups.values()
+            if task.wait_group_id == waiting.wait_group_id
+            for call in task.calls.values()
         )
         for call in calls:
             if call.request.claim_id == waiting.claim_id:
@@ -117,10 +120,10 @@ class Waitlist:
         if not self._waiter_shares.take(uid):
             return _too_many("requests", self._waiter_shares, uid, "shoal submit queues any number of jobs")
         try:
-            if (task := self.places.get(request.kind)) is None:
-                if not self.place_shares.take(uid):
-                    return _too_many("different requests", self.place_shares, uid, "equal requests count as one")
-                task = self.places[request.kind] = _PlaceTask(self, request)
+            if (task := self.wait_groups.get(request.kind)) is None:
+                if not self.wait_group_shares.take(uid):
+                    return _too_many("different requests", self.wait_group_shares, uid, "equal requests count as one")
+                task = self.wait_groups[request.kind] = _WaitGroupTask(self, request)
                 self.owners.later(task.run)
             return await task.wait(request, waiter, deadline, progress)
         finally:
@@ -129,21 +132,21 @@ class Waitlist:
 
 def _too_many(what: str, shares: Shares, uid: int, hint: str) -> Outcome:
     own = shares.users.get(uid, 0)
-    return Outcome(reason=f"no place in line: {own} {what} of this user wait at this agent, which is the limit; {hint}")
+    return Outcome(reason=f"cannot wait: {own} {what} of this user wait at this agent, which is the limit; {hint}")
 
 
-class _PlaceTask:
-    """One place, with the `calls` of its waiters. `request`: that of the first one, which stands for all."""
+class _WaitGroupTask:
+    """One wait group, with the `calls` of its waiters. `request`: that of the first one, which stands for all."""
 
     def __init__(self, waitlist: Waitlist, request: ReserveRequest) -> None:
         self._waitlist, self._owners, self._agent = waitlist, waitlist.owners, waitlist.owners.agent
         self.request = request
-        self.place = Place(request.copies, request.strategy, self._agent.claims.now() - trio.current_time())
+        self.wait_group = WaitGroup(request.copies, request.strategy, self._agent.claims.now() - trio.current_time())
         self.calls: dict[Waiter, _Call] = {}
         # The same id after a restart of this agent lets the new tickets replace the old ones.
-        self.place_id = request.kind_id
-        while any(other.place_id == self.place_id for other in waitlist.places.values()):
-            self.place_id = secrets.token_hex(8)
+        self.wait_group_id = request.kind_id
+        while any(other.wait_group_id == self.wait_group_id for other in waitlist.wait_groups.values()):
+            self.wait_group_id = secrets.token_hex(8)
         caller = request.caller
         self._user = user_key(self._agent.node_id, caller.uid, caller.name, by_name=self._agent.keys is not None)
         self._attempts = secrets.token_hex(12)
@@ -152,17 +155,17 @@ class _PlaceTask:
 
     @property
     def demand(self) -> Demand:
-        nearest = self.place.nearest()
+        nearest = self.wait_group.nearest()
         return nearest[0].demand if nearest else self.request.task.demand or Demand()
 
     def _text(self, waiter: Waiter) -> str:
         """Returns what a waiter waits for, and why it is not served yet."""
         demand, copies = self.demand or "a node", self.request.copies
         what = f"{demand}" if copies == 1 else f"{copies} x ({demand})"
-        if (nearest := self.place.nearest()) is None:
+        if (nearest := self.wait_group.nearest()) is None:
             closed = "no node that could take it is" if copies == 1 else "too few nodes that could take it are"
             return f"{what}; {closed} open for work"
-        self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.place.waiters)}
+        self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.wait_group.waiters)}
         part, ahead, reason = nearest
         ahead += self._ranks.get(waiter, len(self.calls) - 1)
         return f"{what}; {part.node.name}{f', {ahead} ahead' if ahead else ''}: {reason}" if reason else what
@@ -171,7 +174,7 @@ class _PlaceTask:
         self, request: ReserveRequest, waiter: Waiter, deadline: float, progress: Progress | None
     ) -> Outcome:
         call = self.calls[waiter] = _Call(request)
-        self.place.waiters.add(waiter)
+        self.wait_group.waiters.add(waiter)
         self._woken.set()
         outcome = Outcome()
         async with self._owners.unless_delivered(request.caller) as granted:
@@ -208,14 +211,14 @@ class _PlaceTask:
     async def _take(self, turn: Acquire, call: _Call) -> Outcome:
         # A node may have been restarted since the last look.
         parts = [part._replace(node=self._agent.view.get(part.node.node_id) or part.node) for part in turn.parts]
-        search = Search(self._owners, attrs.evolve(call.request, ticket=self.place_id, summaries=turn.summaries))
+        search = Search(self._owners, attrs.evolve(call.request, ticket=self.wait_group_id, summaries=turn.summaries))
         claims = await search.acquire(parts)
         if claims and call.end is None:
             return Outcome(claims, tuple(parts))
         if claims:
             await self._owners.give_back(claims, call.request.caller)
         reasons = {node_id: refusal.reason for node_id, refusal in search.refusals.items()}
-        self.place.refused(turn.waiter, reasons, trio.current_time())
+        self.wait_group.refused(turn.waiter, reasons, trio.current_time())
         self._woken.set()
         return Outcome()
 
@@ -223,35 +226,35 @@ class _PlaceTask:
         """Removes a waiter. The last one waits until the tickets are gone: they would hinder its next request."""
         del self.calls[waiter]
         if is_served:
-            self.place.granted(waiter, trio.current_time())
+            self.wait_group.granted(waiter, trio.current_time())
         else:
-            self.place.leave(waiter)
+            self.wait_group.leave(waiter)
         self._woken.set()
-        if self.place.is_over:
+        if self.wait_group.is_over:
             self._retire()
             with trio.move_on_after(WITHDRAW_SECONDS / 2, shield=True):
                 await self._has_ended.wait()
 
     def _retire(self) -> None:
-        if self._waitlist.places.get(self.request.kind) is self:
-            del self._waitlist.places[self.request.kind]
-            self._waitlist.place_shares.give_back(self.request.caller.uid)
+        if self._waitlist.wait_groups.get(self.request.kind) is self:
+            del self._waitlist.wait_groups[self.request.kind]
+            self._waitlist.wait_group_shares.give_back(self.request.caller.uid)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         try:
-            with self._waitlist.signals.listening(self.place_id, self._on_signal):
+            with self._waitlist.signals.listening(self.wait_group_id, self._on_signal):
                 async with trio.open_nursery() as nursery:
                     await self._serve(nursery)
                     self._retire()
-                    await for_each(self.place.close(), self._do)
+                    await for_each(self.wait_group.close(), self._do)
                     nursery.cancel_scope.cancel()
         except Exception as error:  # noqa: BLE001 - the calls of its waiters report it, and the agent goes on
             self._stop_all(error)
         finally:
             self._retire()
             with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
-                await for_each(self.place.close(), self._do)
+                await for_each(self.wait_group.close(), self._do)
             self._has_ended.set()
 
     def _stop_all(self, end: Outcome | Exception) -> None:
@@ -260,19 +263,19 @@ class _PlaceTask:
             call.stop(end)
 
     def _on_signal(self, node_id: str) -> None:
-        self.place.signalled(node_id, trio.current_time())
+        self.wait_group.signalled(node_id, trio.current_time())
         self._woken.set()
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         look_at = 0.0
         while True:
             self._woken = trio.Event()
-            if trio.current_time() >= look_at and not self.place.is_over:
+            if trio.current_time() >= look_at and not self.wait_group.is_over:
                 await self._look()
                 look_at = trio.current_time() + _LOOK_SECONDS * self._waitlist.pace.renew / RENEW_SECONDS
             share = share_in(self._agent.view, self._user, self.demand)
-            effects = self.place.step(trio.current_time(), share, self._waitlist.pace)
-            if self.place.is_over:
+            effects = self.wait_group.step(trio.current_time(), share, self._waitlist.pace)
+            if self.wait_group.is_over:
                 return
             for effect in effects:
                 if isinstance(effect, Acquire):
@@ -280,18 +283,18 @@ class _PlaceTask:
                     self.calls[effect.waiter].woken.set()
                 else:
                     nursery.start_soon(self._do, effect)
-            with trio.move_on_at(min(look_at, self.place.wake_at)):
+            with trio.move_on_at(min(look_at, self.wait_group.wake_at)):
                 await self._woken.wait()
 
     async def _look(self) -> None:
-        request, keeps_on = self.request, self.place.keeps_on
+        request, reserves_on = self.request, self.wait_group.reserves_on
         seed = mix(request.options.seed, int(trio.current_time() / _ROTATE_SECONDS))
         try:
             candidates = await Search(self._owners, request).decide(
-                lambda decision, view: candidates_for(decision, view, request.copies, request.strategy, keeps_on),
+                lambda decision, view: candidates_for(decision, view, request.copies, request.strategy, reserves_on),
                 attrs.evolve(request.options, seed=seed),
             )
-            self.place.look(candidates, trio.current_time())
+            self.wait_group.look(candidates, trio.current_time())
             if request.names_other_node(self._agent.view):
                 self._stop_all(Outcome(is_outdated=True))
             elif not candidates and not await self._waitlist.can_wait(request):
@@ -304,17 +307,17 @@ class _PlaceTask:
     @trio.lowlevel.enable_ki_protection
     async def _do(self, effect: Effect) -> None:
         assert isinstance(effect, Renew | Withdraw)  # noqa: S101 - waiters acquire in their own tasks
-        first = self.place.waiters.first
+        first = self.wait_group.waiters.first
         request = self.calls[first].request if first in self.calls else self.request
         caller = attrs.evolve(request.caller, attempt=f"{self._attempts}{effect.serial:08x}")
-        request = attrs.evolve(request, caller=caller, ticket=self.place_id)
+        request = attrs.evolve(request, caller=caller, ticket=self.wait_group_id)
         summary = effect.summary if isinstance(effect, Renew) else None
         try:
             standing = await self._owners.ticket(request, effect.part, summary)
         except ShoalError as error:
             if isinstance(effect, Renew):
-                self.place.failed(effect, error.message, trio.current_time())
+                self.wait_group.failed(effect, error.message, trio.current_time())
         else:
             if isinstance(effect, Renew):
-                self.place.answered(effect, standing, trio.current_time())
+                self.wait_group.answered(effect, standing, trio.current_time())
         self._woken.set()

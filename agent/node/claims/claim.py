@@ -16,7 +16,7 @@ import attrs
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of, units
 from ..gpus import Device
-from .tickets import PlaceSummary
+from .tickets import WaitGroupSummary
 
 # Seconds after which a claim with `hold` expires unless renewed. Frees the claim of a caller that dies early.
 HOLD_SECONDS = 15.0
@@ -56,9 +56,9 @@ class ClaimRequest:
     attempt: str = ""
     """Random id of the forwarding call, if another agent forwarded this request (see `Attempts`)."""
     ticket: str = ""
-    """The id of the place in which the caller waits."""
-    place: PlaceSummary | None = None
-    """The latest news of that place; None from release 0.2."""
+    """The id of the wait group in which the caller waits."""
+    wait_group: WaitGroupSummary | None = None
+    """The latest news of that wait group; None from release 0.2."""
     handover: str = ""
     """A secret with which a process on this node can adopt the claim."""
     adopt_s: float | None = None

@@ -31,7 +31,7 @@ from .idleness import Idleness
 from .ledger import MAX_CLAIMS, Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
 from .store import Store, Stored
-from .tickets import PlaceSummary, Standing
+from .tickets import Standing, WaitGroupSummary
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
 
@@ -210,7 +210,7 @@ class Claims:
         await self._machine.measure_gpus()
         self.refresh()
 
-    def wait(self, request: ClaimRequest, summary: PlaceSummary) -> Standing:
+    def wait(self, request: ClaimRequest, summary: WaitGroupSummary) -> Standing:
         """Leaves or renews a ticket, and returns its standing. Raises Denied if it was withdrawn already."""
         self._attempts.check(request.attempt)
         if self.line.put(request, summary, self.now()):

@@ -1,4 +1,4 @@
-"""Says when a demand will fit on a node, and what it will get then. Pure; `line` keeps and backfills by it."""
+"""Says when a demand will fit on a node, and what it will get then. Pure; `plan` reserves and backfills by it."""
 
 from __future__ import annotations
 

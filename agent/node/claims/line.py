@@ -1,9 +1,9 @@
 """The waiting line of this node: its tickets, their fair order, and whom to signal.
 
 The next turn goes to the user who holds the smallest part of the cluster, and then to the oldest waiter. `plan` has the
-rules for turns, keeping and backfill. The other side is `api/claims/place`.
+rules for turns, reservations and backfill. The other side is `api/claims/wait_group`.
 
-Pure: the time is an argument. Tickets are not stored, because their places renew them every few seconds.
+Pure: the time is an argument. Tickets are not stored, because their wait groups renew them every few seconds.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .fairness import Held, as_gossiped, held_by, user_key
 from .forecast import RunTimes
 from .ledger import Ledger, by_number
 from .plan import LinePlan, Ticket
-from .tickets import Blocker, PlaceSummary, Standing
+from .tickets import Blocker, WaitGroupSummary, Standing
 
 # Limit of tickets on a node, because each change looks at all of them. One user gets half of the free entries.
 MAX_TICKETS = 512
@@ -32,7 +32,7 @@ TURN_SECONDS = 3.0
 _SKEW_SECONDS = 2.0
 
 Key = tuple[str, int, str]
-"""The node of a place, its user, and its id."""
+"""The node of a wait group, its user, and its id."""
 
 
 def key_of(request: ClaimRequest) -> Key:
@@ -86,7 +86,7 @@ class WaitingLine:
     def user_of(self, request: ClaimRequest) -> str:
         return user_key(request.holder, request.uid, request.user, by_name=self._by_name)
 
-    def put(self, request: ClaimRequest, summary: PlaceSummary, now: float) -> bool:
+    def put(self, request: ClaimRequest, summary: WaitGroupSummary, now: float) -> bool:
         """Adds or renews a ticket, if the line has an entry for it. Returns False if that changes no plan."""
         key, request = key_of(request), attrs.evolve(request, claim_id=summary.claim_id)
         by_number(request.demand, self._books.measured.devices)  # raises Denied now, and not in each plan
@@ -102,11 +102,11 @@ class WaitingLine:
         ticket.request = request
         return self._note(ticket, summary, now) or not is_same
 
-    def _ticket(self, request: ClaimRequest, summary: PlaceSummary, now: float) -> Ticket:
+    def _ticket(self, request: ClaimRequest, summary: WaitGroupSummary, now: float) -> Ticket:
         user, since = self.user_of(request), self._since(summary, now)
-        return Ticket(request=request, summary=summary, user=user, since=since, is_old=request.place is None)
+        return Ticket(request=request, summary=summary, user=user, since=since, is_old=request.wait_group is None)
 
-    def believes(self, summary: PlaceSummary, now: float) -> bool:
+    def believes(self, summary: WaitGroupSummary, now: float) -> bool:
         """Returns True if the age of a waiter confirms its stamp, the time at which it began by its own clock.
 
         Ages arrive with different delays, so two nodes could order two waiters differently. A stamp is the same at all
@@ -114,11 +114,11 @@ class WaitingLine:
         """
         return abs(now - summary.waited - summary.stamp) < _SKEW_SECONDS
 
-    def _since(self, summary: PlaceSummary, now: float) -> float:
+    def _since(self, summary: WaitGroupSummary, now: float) -> float:
         return summary.stamp if self.believes(summary, now) else now - summary.waited
 
-    def _note(self, ticket: Ticket, summary: PlaceSummary, now: float) -> bool:
-        """Takes the news of a place. Returns True if they can change the plan."""
+    def _note(self, ticket: Ticket, summary: WaitGroupSummary, now: float) -> bool:
+        """Takes the news of a wait group. Returns True if they can change the plan."""
         before, (pool, elsewhere, total) = ticket.summary, summary.share
         is_new = summary._replace(waited=before.waited, lease=before.lease, share=before.share) != before
         is_new |= pool != before.share.pool or self._elsewhere.get((ticket.user, pool)) != elsewhere
@@ -134,7 +134,7 @@ class WaitingLine:
         return is_new
 
     def remove(self, key: Key, attempt: str = "") -> bool:
-        """Removes a ticket; with `attempt`, not a later one of its place. Returns False if the next plan can wait."""
+        """Removes a ticket; with `attempt`, not a later one of its wait group. Returns False if no plan changes."""
         ticket = self._tickets.get(key)
         if ticket is None or attempt not in ("", ticket.request.attempt):
             return False
@@ -178,7 +178,7 @@ class WaitingLine:
         """Orders by the user's part of the cluster, and then by age.
 
         Between users, the age counts from the end of the user's last claim here. Otherwise an old sweep would win each
-        time that its last task ends, and a large waiter would keep GPUs idle until the whole sweep is over.
+        time that its last task ends, and a large waiter would leave GPUs idle until the whole sweep is over.
         """
         key = ticket.user, ticket.summary.share.pool
         share = (self._elsewhere[key] + self._here.get(key, 0) + more) / self._totals[key[1]]
@@ -192,7 +192,7 @@ class WaitingLine:
         told.turn_since = min(told.turn_since, now) if has_turn else math.inf
         return has_news
 
-    def standing(self, request: ClaimRequest, summary: PlaceSummary, now: float) -> Standing:
+    def standing(self, request: ClaimRequest, summary: WaitGroupSummary, now: float) -> Standing:
         """Returns the answer to a ticket. If the line was too full for it, it stands behind all others."""
         if (ticket := self._tickets.get(key_of(request))) is None:
             return self._plan.standing(self._ticket(request, summary, now), now)
@@ -203,24 +203,24 @@ class WaitingLine:
     def grant(self, requests: Sequence[ClaimRequest], now: float) -> list[Claim]:
         """Grants the requests of one caller, if the line leaves room for them. Raises Denied.
 
-        A request from a place brings its latest summary, because its user may have been served elsewhere meanwhile.
+        A request from a wait group brings its latest summary, because its user may have been served elsewhere since.
         """
         first, books = requests[0], self._books
         if not self._tickets:
             return self._ledger.grant(requests, books.stock, books.measured, now)
         ticket = self._tickets.get(key_of(first))
-        if ticket is not None and first.place is not None:
-            self._note(ticket, first.place, now)
+        if ticket is not None and first.wait_group is not None:
+            self._note(ticket, first.wait_group, now)
         self._replan(now)
         stock = self._plan.position(ticket).stock_until(math.inf)
         if not self._plan.fits(stock, first, len(requests)) and first.limit_s is not None:
             stock = self._plan.position(ticket).stock_until(now + first.limit_s)
         if not self._plan.fits(stock, first, len(requests)):
             if self._plan.fits(books.stock, first, len(requests)):
-                raise Denied(self._plan.kept_text(ticket))
+                raise Denied(self._plan.reserved_text(ticket))
             stock = books.stock  # the ledger refuses, and names the claims that are in the way
         claims = self._ledger.grant(requests, stock, books.measured, now)
-        if ticket is not None and not first.hold:  # a tentative claim may be given back, and its group keeps its place
+        if ticket is not None and not first.hold:  # a tentative claim may be given back, and its group stays in line
             self._served(ticket)
         return claims
 

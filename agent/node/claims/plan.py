@@ -1,8 +1,8 @@
-"""`LinePlan`: one pass over a node's tickets in the fair order. It says who has a turn, and what is kept for whom.
+"""`LinePlan`: one pass over a node's tickets in the fair order. It says who has a turn, and what is reserved for whom.
 
-A ticket that fits gets a turn. One that does not fit may be passed, unless its place `keeps` on this node. Then it
-keeps what it would get at its earliest start. Those behind it may use that only if their time limit ends before this
-start (EASY backfill).
+A ticket that fits gets a turn. One that does not fit may be passed, unless its wait group `reserves` on this node. Then
+it has a backfill reservation of what it would get at its earliest start. Those behind it may use that only if their
+time limit ends before this start (EASY backfill).
 
 Pure. `line` makes a new plan at each change.
 """
@@ -28,36 +28,36 @@ from .books import Books
 from .claim import ClaimRequest
 from .forecast import RunTimes, TimedAmounts, end_of, forecast, without_foreign_use
 from .ledger import by_number
-from .tickets import MAX_TURNS, Blocker, PlaceSummary, Standing, Start
+from .tickets import MAX_TURNS, Blocker, WaitGroupSummary, Standing, Start
 
-# Limit of the tickets that keep on one node. Each costs a forecast, and only the first needs to keep to be served.
-_MAX_KEEPING = 16
-# Seconds for which a ticket goes on keeping when work without a claim is in its way. The memory of a job that has just
-# ended looks like that for a moment. If it lasts, keeping would only leave the rest of the node idle.
+# Limit of the reservations on one node. Each costs a forecast, and only the first ticket needs one to be served.
+_MAX_RESERVATIONS = 16
+# Seconds for which a ticket goes on reserving when work without a claim is in its way. The memory of a job that has
+# just ended looks like that for a moment. If it lasts, reserving would only leave the rest of the node idle.
 _PATIENCE_SECONDS = 30.0
 # Limit in seconds of the time for which a turn is taken to occupy the node, if its work has no shorter limit.
 _TURN_GUESS_SECONDS = 3600.0
 # The waiters of release 0.2 compare a reason with these words.
 _KEPT_FOR_OLDER = "what is free is kept for an older waiter"
-_KEPT_FOR_AHEAD = "what is free is kept for a waiter ahead"
+_RESERVED_FOR_AHEAD = "what is free is reserved for a waiter ahead"
 
 
 @attrs.define(kw_only=True, eq=False)
 class Ticket:
-    """A place's entry in the line of this node. `user`: see `user_key`. `since`: when its oldest waiter began.
+    """A wait group's entry in the line of this node. `user`: see `user_key`. `since`: when its oldest waiter began.
 
     `is_old`: it comes from release 0.2. Then it stands for one waiter, and its `size` is the copies on this node.
     """
 
     request: ClaimRequest
-    summary: PlaceSummary
+    summary: WaitGroupSummary
     user: str
     since: float
     is_old: bool = False
     others_start: float = 0.0
     expires_at: float = math.inf
     patient_until: float = -math.inf
-    """Until this time, the ticket keeps although foreign use is in its way."""
+    """Until this time, the ticket reserves although foreign use is in its way."""
 
     @property
     def waiters(self) -> int:
@@ -73,12 +73,12 @@ class Ticket:
 
     @property
     def is_group(self) -> bool:
-        """True if its agent decides when it starts, by the room on all nodes. It gets no turns, and only keeps."""
+        """True if its agent decides when it starts, by the room on all nodes. It gets no turns, and only reserves."""
         return self.size > 1 and not self.is_old
 
 
-class _Kept(NamedTuple):
-    """What a ticket keeps until it can start."""
+class _Reservation(NamedTuple):
+    """The backfill reservation of a ticket: what it holds back until it can start."""
 
     ticket: Ticket
     start: float
@@ -87,16 +87,16 @@ class _Kept(NamedTuple):
 
 
 class Position(NamedTuple):
-    """What the tickets `ahead` leave: the `stock` after their `turns`, of which parts are `kept`."""
+    """What the tickets `ahead` leave: the `stock` after their `turns`, with their `reservations` in it."""
 
     stock: Stock
     ahead: int = 0
     turns: tuple[tuple[Ticket, TimedAmounts], ...] = ()
-    kept: tuple[_Kept, ...] = ()
+    reservations: tuple[_Reservation, ...] = ()
 
     def stock_until(self, end: float) -> Stock:
         """Returns the stock for work that ends by this time."""
-        copies = (taken for kept in self.kept if kept.start < end for taken in kept.copies)
+        copies = (taken for held in self.reservations if held.start < end for taken in held.copies)
         return reduce(Stock.after, copies, self.stock)
 
 
@@ -139,7 +139,7 @@ class LinePlan:
                 heapq.heappush(waiting, (rank(ticket), at))
 
     def _visit(self, ticket: Ticket) -> bool:
-        """Gives a ticket a turn, or lets it keep. Returns True if it wants another turn."""
+        """Gives a ticket a turn, or a reservation. Returns True if it wants another turn."""
         last, summary = self._last, ticket.summary
         if ticket not in self._positions:
             self._positions[ticket], self._last = last, last._replace(ahead=last.ahead + 1)
@@ -150,15 +150,15 @@ class LinePlan:
             self._give_turn(ticket, room.copies)
             # Only one waiter is known to be short enough for backfill.
             return not ticket.is_old and room.until == math.inf and self.room[ticket] < min(summary.tasks, MAX_TURNS)
-        if summary.keeps and len(last.kept) < _MAX_KEEPING:
-            self._keep(ticket, last)
+        if summary.reserves and len(last.reservations) < _MAX_RESERVATIONS:
+            self._reserve(ticket, last)
         return False
 
     def _room(self, ticket: Ticket, position: Position) -> _Fitting:
         """Returns the most copies that fit, with as little backfill as that allows."""
         (demand, binding), best = self._wanted(ticket.request), _Fitting()
         soonest_end = self.now + ticket.summary.limit
-        ends = sorted({kept.start for kept in position.kept if kept.start >= soonest_end}, reverse=True)
+        ends = sorted({held.start for held in position.reservations if held.start >= soonest_end}, reverse=True)
         for end in (math.inf, *ends):
             starts = islice(forecast(position.stock_until(end), (), demand, binding, self.now), ticket.size)
             if len(copies := [start.amounts for start in starts]) > len(best.copies):
@@ -177,25 +177,29 @@ class LinePlan:
             for pool, amount in (*taken.sums, (GPUS, taken.gpu_milli * len(taken.gpus))):
                 self._given[ticket.user, pool] += amount
 
-    def _keep(self, ticket: Ticket, position: Position) -> None:
-        starts = self._starts(ticket, position, ticket.summary.keeps, self._ends)
-        if len(starts) == ticket.summary.keeps:
+    def _reserve(self, ticket: Ticket, position: Position) -> None:
+        starts = self._starts(ticket, position, ticket.summary.reserves, self._ends)
+        if len(starts) == ticket.summary.reserves:
             start, copies = max(starts[-1].at, ticket.others_start), tuple(start.amounts for start in starts)
-            self._last = self._last._replace(kept=(*position.kept, _Kept(ticket, start, starts[-1].is_certain, copies)))
+            self._last = self._last._replace(
+                reservations=(*position.reservations, _Reservation(ticket, start, starts[-1].is_certain, copies))
+            )
 
     def _starts(
         self, ticket: Ticket, position: Position, most: int, claims: Sequence[TimedAmounts]
     ) -> list[TimedAmounts]:
         """Returns the starts of up to `most` copies, if the `claims` end at these times.
 
-        What is kept ahead counts as free again from its start on. So large waiters line up on the node that is empty
-        soonest, and do not drain one node each.
+        What is reserved ahead counts as free again from its start on. So large waiters line up on the node that is
+        empty soonest, and do not drain one node each.
         """
         (demand, binding), stock = self._wanted(ticket.request), position.stock_until(math.inf)
         ends = [*claims, *(end for _, end in position.turns)]
-        ends += [TimedAmounts(kept.start, kept.is_certain, taken) for kept in position.kept for taken in kept.copies]
+        ends += [
+            TimedAmounts(held.start, held.is_certain, taken) for held in position.reservations for taken in held.copies
+        ]
         starts = list(islice(forecast(stock, ends, demand, binding, self.now), most))
-        if len(starts) >= (ticket.summary.keeps or 1):
+        if len(starts) >= (ticket.summary.reserves or 1):
             ticket.patient_until = self.now + _PATIENCE_SECONDS
         elif ticket.patient_until > self.now:
             return list(islice(forecast(without_foreign_use(stock), ends, demand, binding, self.now), most))
@@ -207,7 +211,7 @@ class LinePlan:
 
     @cached_property
     def _late_ends(self) -> list[TimedAmounts]:
-        """The ends by which a place chooses a node. Backfill does not go by them: a late guess would do harm."""
+        """The ends by which a wait group chooses a node. Backfill does not go by them: a late guess would do harm."""
         running = self._running
         return sorted(end_of(claim, self._node.devices, self.now, running.last_like(claim)) for claim in running.claims)
 
@@ -237,16 +241,16 @@ class LinePlan:
 
     def _reason(self, ticket: Ticket, room: int) -> str:
         demand, binding = self._wanted(ticket.request)
-        needed = ticket.size if ticket.is_old else max(room + 1, ticket.summary.keeps)
+        needed = ticket.size if ticket.is_old else max(room + 1, ticket.summary.reserves)
         fitting, left = copies_that_fit(self._stock, demand, binding, needed)
         if fitting < needed and isinstance(shortage := fit(left, demand, binding), Shortage):
             return shortage_text(shortage)
-        return self.kept_text(ticket)
+        return self.reserved_text(ticket)
 
-    def kept_text(self, ticket: Ticket | None) -> str:
+    def reserved_text(self, ticket: Ticket | None) -> str:
         """Returns the reason for a request that would fit without the line."""
         first = next(self._in_the_way(ticket), None)
-        words = _KEPT_FOR_OLDER if ticket is None or ticket.is_old else _KEPT_FOR_AHEAD
+        words = _KEPT_FOR_OLDER if ticket is None or ticket.is_old else _RESERVED_FOR_AHEAD
         if first is None:
             return words
         copies = f"{first.size} x " if first.size > 1 else ""
@@ -254,7 +258,7 @@ class LinePlan:
 
     def _in_the_way(self, ticket: Ticket | None) -> Iterator[Ticket]:
         position = self.position(ticket)
-        yield from (kept.ticket for kept in position.kept)
+        yield from (held.ticket for held in position.reservations)
         yield from (other for other, _ in position.turns)
 
     def is_in_the_way(self, ticket: Ticket) -> bool:
@@ -274,11 +278,11 @@ class LinePlan:
         return copies_that_fit(stock, *self._wanted(request), copies)[0] == copies
 
     def kept_gpus(self) -> dict[int, Ticket]:
-        """Returns the numbers of the GPUs of which a free part is kept, each with the first ticket that keeps it."""
+        """Returns the numbers of the GPUs with a reserved free part (the state `kept`), each with its first ticket."""
         free = {gpu.number for gpu in self._stock.gpus if gpu.claimed_milli < WHOLE}
         return {
-            number: kept.ticket
-            for kept in reversed(self._last.kept)
-            for taken in kept.copies
+            number: held.ticket
+            for held in reversed(self._last.reservations)
+            for taken in held.copies
             for number in free.intersection(taken.gpus)
         }

@@ -1,4 +1,4 @@
-"""The two messages of the line: a place's `PlaceSummary`, which its tickets carry, and a node's answer, the `Standing`.
+"""The two messages of the line: the `WaitGroupSummary`, which a ticket carries, and a node's answer, the `Standing`.
 
 No two clocks need to agree: all times but `stamp` are durations. Later releases may extend their plain lists.
 """
@@ -16,7 +16,7 @@ from ....placement.resources.usage import NAME_BYTES
 
 # Seconds that a ticket lasts without a renewal, unless it asks for more. Release 0.2 knows no other duration.
 TICKET_SECONDS = 8.0
-# Limit of that duration in seconds. A place whose agent has died keeps what becomes free at most this long.
+# Limit of that duration in seconds. A wait group whose agent has died holds its reservation at most this long.
 LONGEST_TICKET_SECONDS = 64.0
 # Limit of the turns that one ticket has at a time. Each costs a `fit` whenever the line changes.
 MAX_TURNS = 64
@@ -32,11 +32,11 @@ class UserShare(NamedTuple):
     total: int = 1
 
 
-class PlaceSummary(NamedTuple):
-    """A place as one node should know it. Its oldest waiter has the `claim_id`, and has `waited` since `stamp`.
+class WaitGroupSummary(NamedTuple):
+    """A wait group as one node should know it. Its oldest waiter has the `claim_id`, and has `waited` since `stamp`.
 
-    `tasks`: the turns that the place could use. `size`: the copies that one waiter needs on all nodes together.
-    `keeps`: the copies for which this node keeps what becomes free. `limit`: the shortest time limit of a waiter.
+    `tasks`: the turns that the wait group could use. `size`: the copies that one waiter needs on all nodes together.
+    `reserves`: the copies of its backfill reservation on this node. `limit`: the shortest time limit of a waiter.
     `others_start`: the seconds until a group's other nodes have room by time limits. `lease`: the ticket's time.
     """
 
@@ -46,7 +46,7 @@ class PlaceSummary(NamedTuple):
     waiters: int = 1
     tasks: int = 1
     size: int = 1
-    keeps: int = 0
+    reserves: int = 0
     limit: float = math.inf
     others_start: float = 0.0
     share: UserShare = UserShare()
@@ -120,14 +120,14 @@ _SECONDS = _as(_seconds, _COUNT)
 _LIMIT = _as(_seconds, maybe(_COUNT))
 
 summary_from_plain: Check = _row(
-    PlaceSummary,
+    WaitGroupSummary,
     claim_id=text(128, empty=True).where(str.isprintable, "printable text"),
     waited=_SECONDS,
     stamp=_as(_seconds, integer(-_LARGE, _LARGE)),
     waiters=integer(0, 1 << 24),
     tasks=_COUNT,
     size=integer(1, MAX_COUNT),
-    keeps=_COPIES,
+    reserves=_COPIES,
     limit=_LIMIT,
     others_start=_SECONDS,
     share=_row(UserShare, pool=text(NAME_BYTES), elsewhere=_COUNT, total=integer(1, _LARGE)),

@@ -83,12 +83,12 @@ class Lab:
         return {name: ids for name, ids in held.items() if ids}
 
     def waiting(self):
-        """Returns the ids of the waiters whose place has a ticket at some node, and those that tickets name."""
+        """Returns the ids of the waiters whose wait group has a ticket at some node, and those that tickets name."""
         tickets = [ticket.request for name in self._agents for ticket in self.books(name).line]
-        places = {ticket.ticket for ticket in tickets}
+        groups = {ticket.ticket for ticket in tickets}
         waiters = [each for agent in self._agents.values() for each in agent._agent.api.coordinator.waitlist.waiting()]
-        placed = [waiter for waiter in waiters if waiter.place_id in places]
-        left_behind = [ticket for ticket in tickets if all(ticket.ticket != waiter.place_id for waiter in placed)]
+        placed = [waiter for waiter in waiters if waiter.wait_group_id in groups]
+        left_behind = [ticket for ticket in tickets if all(ticket.ticket != waiter.wait_group_id for waiter in placed)]
         return {each.claim_id for each in (*placed, *left_behind)}
 
     async def until(self, holds):

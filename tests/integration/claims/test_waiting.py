@@ -8,7 +8,7 @@ import shutil
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import coordinator, node_line, owners, place, waitlist
+from shoal.agent.api.claims import coordinator, node_line, owners, wait_group, waitlist
 from shoal.agent.errors import AgentClosed
 from shoal.agent.node.claims import line, tickets
 
@@ -27,9 +27,11 @@ def _only_signals(monkeypatch):
     """Stops all polling, so that a waiter is served by the node's signal or never. No test then needs a stopwatch."""
     monkeypatch.setattr(waitlist.Waitlist, "pace", node_line.Pace(renew=19))
     monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 3600)
-    monkeypatch.setattr(place, "LEASE_FACTOR", 1e-3)
+    monkeypatch.setattr(wait_group, "LEASE_FACTOR", 1e-3)
     monkeypatch.setattr(
-        place.Place, "_summary", lambda *given, own=place.Place._summary: own(*given)._replace(lease=60.0)
+        wait_group.WaitGroup,
+        "_summary",
+        lambda *given, own=wait_group.WaitGroup._summary: own(*given)._replace(lease=60.0),
     )
     monkeypatch.setattr(line, "PLAN_SECONDS", 3600)
 
@@ -161,7 +163,7 @@ async def test_a_large_waiter_keeps_gpus_at_only_one_node(open_lab):
         for name in "abc":
             await lab.call(name, "claim", claim_id=f"on-{name}", gpus=1)
         await stand_in_line(lab, nursery, "a", "large", answers, gpus=2)
-        await lab.until(lambda: any(ticket.summary.keeps for name in "abc" for ticket in lab.books(name).line))
+        await lab.until(lambda: any(ticket.summary.reserves for name in "abc" for ticket in lab.books(name).line))
         small = [await lab.call("b", "reserve", claim_id=f"small-{number}", gpus=1) for number in range(3)]
         assert [answer["ok"] for answer in small] == [True, True, False]
         assert "kept for an older waiter" in small[2]["reason"]
@@ -217,7 +219,7 @@ async def test_what_can_never_fit_fails_without_waiting(open_lab, wanted, reason
 
 @pytest.mark.parametrize(
     ("limit", "amounts", "words"),
-    [("MAX_WAITERS", (1, 1, 1), "2 requests"), ("MAX_PLACES", (1, 0.5, 0.25), "2 different requests")],
+    [("MAX_WAITERS", (1, 1, 1), "2 requests"), ("MAX_WAIT_GROUPS", (1, 0.5, 0.25), "2 different requests")],
 )
 async def test_a_waiter_past_a_limit_is_refused_and_told_why(open_lab, monkeypatch, limit, amounts, words):
     monkeypatch.setattr(waitlist, limit, 4)
@@ -227,7 +229,7 @@ async def test_a_waiter_past_a_limit_is_refused_and_told_why(open_lab, monkeypat
             await stand_in_line(lab, nursery, "desk", claim_id, {}, gpus=gpus)
         refused = await lab.call("desk", "reserve", claim_id="c", gpus=amounts[2], wait_s=True)
         assert refused["verdict"] == "busy"
-        assert f"no place in line: {words} of this user wait at this agent" in refused["reason"]
+        assert f"cannot wait: {words} of this user wait at this agent" in refused["reason"]
         await stand_in_line(lab, nursery, "box", "other-user", {}, gpus=1)
         nursery.cancel_scope.cancel()
 

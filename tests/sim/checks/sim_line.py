@@ -1,4 +1,4 @@
-"""A cluster in virtual time that runs the real places, lines, ledgers and books, with delay, loss and restarts.
+"""A cluster in virtual time that runs the real wait groups, lines, ledgers and books, with delay, loss and restarts.
 
 It stands in for what has I/O: `waitlist`, the calls between agents, gossip, and the jobs. A seed decides everything.
 """
@@ -12,7 +12,7 @@ from collections import Counter
 
 import attrs
 from shoal.agent.api.claims.node_line import RENEW_SECONDS, Pace
-from shoal.agent.api.claims.place import Acquire, Place, Renew
+from shoal.agent.api.claims.wait_group import Acquire, WaitGroup, Renew
 from shoal.agent.api.claims.waiters import Waiter
 from shoal.agent.cluster.section_fields import usage_fields
 from shoal.agent.node.claims.books import Books, Measured, Offer
@@ -158,7 +158,7 @@ class Lab:
 
 
 class Node:
-    """An agent: the owner of its GPUs, and the home of some places."""
+    """An agent: the owner of its GPUs, and the home of some wait groups."""
 
     def __init__(self, lab, number, gpus, cpus):
         self.lab, self.node_id, self.generation = lab, f"n{number:04}", 1
@@ -169,7 +169,7 @@ class Node:
         self.record = NodeRecord(
             node_id=self.node_id, name=self.node_id, capabilities=have, vitals=vitals, vitals_at=FOR_EVER
         )
-        self.gossiped, self.places, self._serials = self.record, {}, itertools.count(1)
+        self.gossiped, self.wait_groups, self._serials = self.record, {}, itertools.count(1)
         self._boot()
 
     def _boot(self):
@@ -181,8 +181,8 @@ class Node:
 
     def restart(self):
         """Loses all but the ledger. The callers ask again, with their age."""
-        jobs = [job for task in self.places.values() for job in task.jobs.values()]
-        self.generation, self.places = self.generation + 1, {}
+        jobs = [job for task in self.wait_groups.values() for job in task.jobs.values()]
+        self.generation, self.wait_groups = self.generation + 1, {}
         self._boot()
         for job in jobs:
             self.wait(job)
@@ -258,20 +258,20 @@ class Node:
         return self._view
 
     def wait(self, job):
-        task = self.places.get(job.kind) or self.places.setdefault(job.kind, PlaceTask(self, job))
+        task = self.wait_groups.get(job.kind) or self.wait_groups.setdefault(job.kind, WaitGroupTask(self, job))
         waiter = Waiter(job.name, job.submitted, job.seconds if job.is_limited else math.inf, job.tasks)
         task.jobs[waiter] = job
-        task.place.waiters.add(waiter)
+        task.wait_group.waiters.add(waiter)
         task.wake()
 
     def signal(self, kind, node_id):
-        if task := self.places.get(kind):
-            task.place.signalled(node_id, self.lab.now)
+        if task := self.wait_groups.get(kind):
+            task.wait_group.signalled(node_id, self.lab.now)
             task.wake()
 
     @property
     def pace(self):
-        pace = Pace.of(sum(task.place.tickets for task in self.places.values()))
+        pace = Pace.of(sum(task.wait_group.tickets for task in self.wait_groups.values()))
         return Pace(pace.renew * self.lab.slow, pace.news)
 
 
@@ -279,12 +279,12 @@ def _newer(one, other):
     return max(one, other, key=lambda record: -1 if record.usage is None else record.usage.serial)
 
 
-class PlaceTask:
-    """Does for one place what `waitlist` does in an agent."""
+class WaitGroupTask:
+    """Does for one wait group what `waitlist` does in an agent."""
 
     def __init__(self, home, job):
         self.home, self.lab, self.sample, self.jobs = home, home.lab, job, {}
-        self.place, self.demand = Place(job.copies, job.strategy), job.demand
+        self.wait_group, self.demand = WaitGroup(job.copies, job.strategy), job.demand
         self._look_at, self._wake_at, self._name = 0.0, math.inf, self.lab.chance.getrandbits(48)
         self._tries = itertools.count()
 
@@ -296,25 +296,25 @@ class PlaceTask:
 
     def _step(self, at):
         home, job = self.home, self.sample
-        if at != self._wake_at or home.places.get(job.kind) is not self:
+        if at != self._wake_at or home.wait_groups.get(job.kind) is not self:
             return
         now, self._wake_at = max(at, self.lab.now), math.inf
         if now >= self._look_at:
             view, options = home.view(), Options(pick=Pick.PACK, seed=self._name)
             decision = place(view, Task(demand=self.demand), policy=Policy.agent, now=now, options=options)
-            self.place.look(candidates_for(decision, view, job.copies, job.strategy, self.place.keeps_on), now)
+            self.wait_group.look(candidates_for(decision, view, job.copies, job.strategy, self.wait_group.reserves_on), now)
             self._look_at = now + home.pace.renew / RENEW_SECONDS
-        for effect in self.place.step(now, share_in(home.records(), job.user, self.demand), home.pace):
+        for effect in self.wait_group.step(now, share_in(home.records(), job.user, self.demand), home.pace):
             if isinstance(effect, Acquire):
                 self._acquire(effect, list(effect.parts), [])
             else:
                 self._ask(effect)
-        if self.place.is_over:
-            for effect in self.place.close():
+        if self.wait_group.is_over:
+            for effect in self.wait_group.close():
                 self._ask(effect)
-            del home.places[job.kind]
+            del home.wait_groups[job.kind]
         else:
-            self.wake(min(self._look_at, self.place.wake_at))
+            self.wake(min(self._look_at, self.wait_group.wake_at))
 
     def _request(self, **more):
         job, holder = self.sample, self.home.node_id
@@ -324,16 +324,16 @@ class PlaceTask:
 
     def _ask(self, effect):
         owner, summary = self.lab.by_id[effect.part.node.node_id], getattr(effect, "summary", None)
-        request = self._request(claim_id="", attempt=f"{self._name}/{effect.serial}", place=summary)
+        request = self._request(claim_id="", attempt=f"{self._name}/{effect.serial}", wait_group=summary)
         if not isinstance(effect, Renew):
             self.lab.call(self.home, owner, lambda: owner.withdraw(request))
             return
 
         def answered(standing=None):
             if standing is None:
-                self.place.failed(effect, "no answer", self.lab.now)
+                self.wait_group.failed(effect, "no answer", self.lab.now)
             else:
-                self.place.answered(effect, standing, self.lab.now)
+                self.wait_group.answered(effect, standing, self.lab.now)
             self.wake()
 
         self.lab.call(self.home, owner, lambda: owner.ticket(request, summary), answered, answered)
@@ -345,7 +345,7 @@ class PlaceTask:
             self._finish(turn, claims, {} if parts else None)
             return
         owner = lab.by_id[parts[0].node.node_id]
-        terms = {"hold": len(turn.parts) > 1, "place": turn.summaries.get(owner.node_id)}
+        terms = {"hold": len(turn.parts) > 1, "wait_group": turn.summaries.get(owner.node_id)}
         terms |= {"time_s": job.seconds} if job.is_limited else {}
         ids = (f"{job.name}.{self._name}.{next(self._tries)}" for _ in range(parts[0].copies))
         requests = [self._request(claim_id=claim_id, **terms) for claim_id in ids]
@@ -360,10 +360,10 @@ class PlaceTask:
 
     def _finish(self, turn, claims, refusals):
         if refusals is None:
-            self.place.granted(turn.waiter, self.lab.now)
+            self.wait_group.granted(turn.waiter, self.lab.now)
             self.lab.start(self.jobs.pop(turn.waiter), claims)
         else:
-            self.place.refused(turn.waiter, refusals, self.lab.now)
+            self.wait_group.refused(turn.waiter, refusals, self.lab.now)
             for node, claim in claims:
                 self.lab.call(self.home, node, lambda node=node, claim=claim: node.release(claim))
         self.wake()

@@ -51,7 +51,7 @@ def test_under_loss_and_restarts_each_job_runs_once_and_no_gpu_is_granted_twice(
         lab.after(chance.uniform(0, 30), chance.choice(lab.nodes[:5]).restart)
     lab.run(21)
     assert lab.run(900, until=lambda: not lab.waiting())
-    assert lab.run(100, until=lambda: not any(node.line or node.places for node in lab.nodes))
+    assert lab.run(100, until=lambda: not any(node.line or node.wait_groups for node in lab.nodes))
     lab.run(30)
     assert {claim.user for node in lab.nodes for claim in node.ledger} <= {"notebooks"}
 
@@ -85,13 +85,13 @@ def test_no_gpu_idles_while_a_waiter_fits_it_unless_it_is_kept(nodes, seed):
         idle = {(job, node) for job in waiting for node in lab.nodes if job.gpus <= free[node]}
         assert not idle & before
         before, busy = idle, busy + bool(waiting)
-        # A place keeps one demand, and a second one while it moves.
-        places = Counter(
+        # A wait group reserves one demand, and a second one while it moves.
+        groups = Counter(
             (it.request.holder, it.request.ticket, it.size * it.request.demand.gpu_count)
             for gpus in kept.values()
             for it in gpus.values()
         )
-        assert all(count <= 2 * most for (*_, most), count in places.items())
+        assert all(count <= 2 * most for (*_, most), count in groups.items())
     assert busy > 20
 
 
@@ -106,7 +106,7 @@ def test_backfill_never_delays_the_first_waiter_if_all_limits_are_known(nodes, s
             lab.occupy(node, Job("others", seconds, is_limited=True))
     first = lab.submit(Job("first", 1, gpus=4, copies=copies, home=nodes - 1, is_limited=True))
     lab.run(0.5)
-    kept = [node for node in lab.nodes if any(ticket.summary.keeps for ticket in node.line)]
+    kept = [node for node in lab.nodes if any(ticket.summary.reserves for ticket in node.line)]
     stream(lab, 30, lambda: Job("others", chance.choice((3, 5, 8, 30, 60)), is_limited=True))
     assert lab.run(60, until=lambda: first.started)
     assert first.started == pytest.approx(sorted(ends)[copies - 1], abs=0.1)
@@ -143,7 +143,7 @@ def test_a_waiter_moves_on_when_its_guess_proves_wrong(shape):
     stream(lab, 6, lambda: Job("sweep", 5))
     large = lab.submit(Job("light", 1, **shape))
     lab.run(0.5)
-    assert [ticket.user for ticket in lab.nodes[0].line if ticket.summary.keeps and ticket.user == "light"]
+    assert [ticket.user for ticket in lab.nodes[0].line if ticket.summary.reserves and ticket.user == "light"]
     assert lab.run(25, until=lambda: large.started)
 
 

@@ -10,7 +10,7 @@ from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.claims.line import MAX_TICKETS, PLAN_SECONDS, TURN_SECONDS, WaitingLine, key_of
 from shoal.agent.node.claims.tickets import (
     Blocker,
-    PlaceSummary,
+    WaitGroupSummary,
     Standing,
     Start,
     UserShare,
@@ -37,10 +37,10 @@ class Box:
         return [key[2] for key in self.line.update(self.now)]
 
     def wait(self, name, age=0.0, gpus=1, cpus=0, held=0, *, is_old=False, holder="n", attempt="", **summary):
-        summary = PlaceSummary(
+        summary = WaitGroupSummary(
             name, age, self.now - age, share=UserShare("gpus", 1000 * held, 100_000), **{"lease": 60, **summary}
         )
-        asked = request(name, gpus, cpus, holder, ticket=name, attempt=attempt, place=None if is_old else summary)
+        asked = request(name, gpus, cpus, holder, ticket=name, attempt=attempt, wait_group=None if is_old else summary)
         self.tickets[name] = asked, summary
         self.line.put(asked, summary, self.now)
         return self.signals()
@@ -106,8 +106,8 @@ def test_a_claim_that_tells_of_a_grant_elsewhere_loses_its_turn():
     box.wait("a", age=9, tasks=2)
     box.wait("b", age=1)
     news = box.tickets["a"][1]._replace(share=UserShare("gpus", 1000, 100_000))
-    with pytest.raises(Denied, match="kept for a waiter ahead: b waits for 1 GPU"):
-        box.claim("a-next", ticket="a", place=news)
+    with pytest.raises(Denied, match="reserved for a waiter ahead: b waits for 1 GPU"):
+        box.claim("a-next", ticket="a", wait_group=news)
     assert box.signals() == ["b"]
 
 
@@ -130,20 +130,20 @@ def test_tickets_of_release_0_2_keep_their_order_of_age():
 
 
 @pytest.mark.parametrize("large", [{"gpus": 2}, {"size": 2, "is_old": True}])
-@pytest.mark.parametrize("keeps", [True, False])
-def test_only_a_ticket_that_keeps_is_not_passed(large, keeps):
+@pytest.mark.parametrize("reserves", [True, False])
+def test_only_a_ticket_that_reserves_is_not_passed(large, reserves):
     box = Box(2)
     box.claim("x")
-    box.wait("large", age=9, keeps=keeps * large.get("size", 1), **large)
+    box.wait("large", age=9, reserves=reserves * large.get("size", 1), **large)
     box.wait("small")
-    assert box.turns() == ({} if keeps else {"small": 1})
-    assert list(box.line.kept_gpus()) == [1] * keeps
+    assert box.turns() == ({} if reserves else {"small": 1})
+    assert list(box.line.kept_gpus()) == [1] * reserves
 
 
 def test_a_ticket_keeps_no_more_than_its_demand():
     box = Box(1)
     box.claim("x")
-    box.wait("gpu", age=9, cpus=6, keeps=1)
+    box.wait("gpu", age=9, cpus=6, reserves=1)
     box.wait("four", age=2, gpus=0, cpus=4)
     box.wait("two", age=1, gpus=0, cpus=2)
     assert box.turns() == {"two": 1}
@@ -164,7 +164,7 @@ def test_a_claim_without_a_limit_is_guessed_to_last_as_long_again():
 def test_what_is_kept_goes_only_to_work_that_ends_before_the_start(terms, fits):
     box = Box(2)
     box.claim("x", time_s=100)
-    box.wait("large", age=9, gpus=2, keeps=1)
+    box.wait("large", age=9, gpus=2, reserves=1)
     box.wait("small", limit=request("small", 1, 0, **terms).limit_s or math.inf)
     assert box.standing("small")[:2] == ((1, 100) if fits else (0, math.inf))
     if fits:
@@ -176,8 +176,8 @@ def test_what_is_kept_goes_only_to_work_that_ends_before_the_start(terms, fits):
 
 def test_a_group_lends_its_room_until_its_other_nodes_have_theirs():
     box = Box(1)
-    box.wait("group", age=9, size=2, keeps=1, others_start=100.0)
-    box.wait("other", size=2, keeps=1)
+    box.wait("group", age=9, size=2, reserves=1, others_start=100.0)
+    box.wait("other", size=2, reserves=1)
     assert (box.turns(), box.standing("other").blocker) == ({"group": 1}, Blocker.GROUP)
     assert box.claim("y", time_s=99).gpus == (0,)
 
@@ -185,7 +185,7 @@ def test_a_group_lends_its_room_until_its_other_nodes_have_theirs():
 def test_work_without_a_claim_ends_the_keeping_after_a_while():
     box = Box(2)
     box.claim("x")
-    box.wait("large", age=9, gpus=2, keeps=1)
+    box.wait("large", age=9, gpus=2, reserves=1)
     box.wait("small")
     box.ledger.release("x")
     box.measured = box.measured._replace(
@@ -222,7 +222,7 @@ def test_a_ticket_ends_by_its_own_withdrawal_or_its_lease():
 def test_one_user_gets_half_of_the_line_and_the_rest_stand_behind_it():
     box = Box(1)
     for number in range(MAX_TICKETS // 2):
-        box.line.put(request(f"a{number}", 2, 0, ticket=str(number)), PlaceSummary(), box.now)
+        box.line.put(request(f"a{number}", 2, 0, ticket=str(number)), WaitGroupSummary(), box.now)
     box.wait("a-more")
     assert (len(box.line), box.standing("a-more").room) == (MAX_TICKETS // 2, 1)
     box.wait("b")
@@ -232,12 +232,12 @@ def test_one_user_gets_half_of_the_line_and_the_rest_stand_behind_it():
 @pytest.mark.parametrize(("stamp", "since"), [(989.5, 989.5), (991, 991), (0, 990), (5000, 990)])
 def test_a_stamp_counts_only_if_the_age_confirms_it(stamp, since):
     box = Box(1)
-    box.line.put(request("a", 1, 0, ticket="a"), PlaceSummary(waited=10, stamp=stamp), box.now)
+    box.line.put(request("a", 1, 0, ticket="a"), WaitGroupSummary(waited=10, stamp=stamp), box.now)
     assert [ticket.since for ticket in box.line] == [since]
 
 
 def test_the_messages_are_read_as_written_also_with_fields_of_a_later_release():
-    summary = PlaceSummary("a", 1.5, -2.25, 3, 4, 5, 2, 60.0, 7.0, UserShare("matlab", 1, 2), 8.0)
+    summary = WaitGroupSummary("a", 1.5, -2.25, 3, 4, 5, 2, 60.0, 7.0, UserShare("matlab", 1, 2), 8.0)
     standing = Standing(1, math.inf, (Start(0.5, 2, True),), 3, "why", Blocker.GROUP)
     assert summary_from_plain([*summary.to_plain(), "more"], "") == summary
     assert standing_from_plain([*standing.to_plain(), "more"], "") == standing

@@ -1,7 +1,36 @@
-"""`Place`: the equal waiters of one user at this agent, and their tickets at the nodes that could serve them.
+"""`WaitGroup`: the equal waiters of one user at this agent, and their tickets at the nodes that could serve them.
 
-The nodes keep the order (`node/claims/line`), and signal a turn. The place takes the turn for its oldest waiter that
-fits it (late binding). A group gets no turns: it starts when the room that its nodes name is enough.
+The problem
+    No node is in charge of the cluster, so there is no single line. Each node orders those who wait for it
+    (`node/claims/line`). A waiter must therefore stand in the lines of all nodes that could serve it. With one ticket
+    for each waiter, a sweep of 1000 tasks on 50 nodes would renew 50 000 tickets.
+
+Wait groups
+    Waiters of one user who ask for the same are interchangeable, so they share one ticket on each node. A node offers a
+    turn to the ticket, and only then does the wait group choose its oldest waiter that fits the turn (late binding).
+
+One ticket
+    Each node has a `NodeLine` here. At most one call to a node is on its way, so its answers come in order.
+
+        no ticket --Renew--> asked --answered, failed--> standing --Renew, when it is due or has news--> asked
+                               ^                            |
+                               +---Acquire, if it has room--+     (ends with `granted` or `refused`)
+
+    A signal from the node gives a standing ticket room. One that comes while the node is asked is remembered, because
+    it may be newer than the answer. `Withdraw` leads to "no ticket" from each state. It changes the `serial`, by which
+    a late answer is ignored. A ticket is a lease, so a lost message or a dead agent holds a node up only briefly.
+
+Backfill reservations
+    Small jobs could take each GPU that becomes free, and a large waiter would starve. So a wait group asks the nodes
+    where it can start soonest to hold back what becomes free (`reservation` chooses them). Other work may use that
+    room only if its time limit ends before this start.
+
+Waiters with several copies
+    These need room on several nodes at once, so no node can give them a turn. The nodes name their room, and the wait
+    group acquires all copies or none when the sum is enough. Two such waiters could each reserve what the other needs;
+    `_giving_way` prevents that deadlock.
+
+Only a node grants. Whatever is believed here can cost a refusal, but never gives one GPU to two claims.
 
 Pure: typed answers and the time go in, and `step` returns effects. `waitlist` runs it, and so does a simulator.
 """
@@ -14,12 +43,12 @@ from typing import NamedTuple
 
 from ....placement.claiming import CandidateNode, Part, Strategy, lay_out
 from ...node.claims.fairness import ClusterShare
-from ...node.claims.tickets import TICKET_SECONDS, Blocker, PlaceSummary, Standing, Start
-from .keeping import Keeping, Outlook
+from ...node.claims.tickets import TICKET_SECONDS, Blocker, WaitGroupSummary, Standing, Start
+from .reservation import BackfillReservation, Outlook
 from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
 from .waiters import Waiter, Waiters
 
-# Seconds for which a place waits for the answer of one node, before it goes on with others.
+# Seconds for which a wait group waits for the answer of one node, before it goes on with others.
 _ANSWER_SECONDS = 0.05
 # A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
 _OLD_START_PART = 0.25
@@ -30,7 +59,7 @@ class Renew(NamedTuple):
 
     part: Part
     serial: int
-    summary: PlaceSummary
+    summary: WaitGroupSummary
 
 
 class Withdraw(NamedTuple):
@@ -45,14 +74,14 @@ class Acquire(NamedTuple):
 
     waiter: Waiter
     parts: tuple[Part, ...]
-    summaries: Mapping[str, PlaceSummary]
+    summaries: Mapping[str, WaitGroupSummary]
 
 
 Effect = Renew | Withdraw | Acquire
 
 
-class Place:
-    """A place whose waiters each need `size` copies. `to_unix`: the seconds to add to a time to get the wall clock."""
+class WaitGroup:
+    """Waiters that each need `size` copies. `to_unix`: the seconds to add to a time to get the wall clock."""
 
     def __init__(self, size: int = 1, strategy: Strategy = Strategy.PACK, to_unix: float = 0.0) -> None:
         self.waiters: Waiters = Waiters()
@@ -60,7 +89,7 @@ class Place:
         """The time for the next `step`, if no input comes before."""
         self._size, self._strategy, self._to_unix = size, strategy, to_unix
         self._lines: dict[str, NodeLine] = {}
-        self._keeping = Keeping(size, strategy)
+        self._reservation = BackfillReservation(size, strategy)
         self._acquiring: dict[Waiter, tuple[float, Sequence[NodeLine]]] = {}
         self._withdrawn: list[Effect] = []
         self._serial = 0
@@ -71,8 +100,8 @@ class Place:
         return len(self._lines)
 
     @property
-    def keeps_on(self) -> list[str]:
-        return [*self._keeping.layout, *self._keeping.trial]
+    def reserves_on(self) -> list[str]:
+        return [*self._reservation.layout, *self._reservation.trial]
 
     @property
     def is_over(self) -> bool:
@@ -84,7 +113,7 @@ class Place:
         self.waiters.remove(waiter)
 
     def look(self, candidates: Sequence[CandidateNode], now: float) -> None:
-        """Takes the nodes that could serve the place by the latest view, best first."""
+        """Takes the nodes that could serve the wait group by the latest view, best first."""
         before, self._lines, self._must_judge = self._lines, {}, True
         for candidate in candidates:
             node = candidate.part.node
@@ -103,14 +132,14 @@ class Place:
     def _go_by_view(self, line: NodeLine, now: float) -> None:
         line.standing = Standing(room=line.candidate.room)
         guess = Start(now + self._old_start(now), line.part.copies, is_certain=False)
-        line.outlook = Outlook(line.part, () if line.part.node.is_basic else (guess,), keeps=0)
+        line.outlook = Outlook(line.part, () if line.part.node.is_basic else (guess,), reserves=0)
 
     def _old_start(self, now: float) -> float:
         return 0.0 if self.waiters.first is None else _OLD_START_PART * (now - self.waiters.first.since)
 
     def _needs_ticket(self, line: NodeLine) -> bool:
-        """Release 0.1 has no line. Release 0.2 holds room for each ticket, so a group leaves only those that keep."""
-        is_spared = line.is_old and self._size > 1 and not self._keeping.copies_on(line.node_id)
+        """Release 0.1 has no line. Release 0.2 holds room for each ticket, so a group has only reserving ones."""
+        is_spared = line.is_old and self._size > 1 and not self._reservation.copies_on(line.node_id)
         return not (line.part.node.is_basic or is_spared)
 
     def signalled(self, node_id: str, now: float) -> None:
@@ -128,15 +157,15 @@ class Place:
             return
         later = self._old_start(now) if line.is_old else 0.0
         starts = [start._replace(at=line.sent_at + later + start.at) for start in standing.starts]
-        if line.is_old and starts and self._size > 1:  # it has answered only for the kept copies
+        if line.is_old and starts and self._size > 1:  # it has answered only for the reserved copies
             starts.append(Start(line.sent_at + later, line.part.copies, is_certain=False))
-        line.standing, line.outlook, line.heard_at = standing, Outlook(line.part, starts, renew.summary.keeps), now
+        line.standing, line.outlook, line.heard_at = standing, Outlook(line.part, starts, renew.summary.reserves), now
         line.refusals = line.refusals if standing.room or not renew.summary.tasks else 0
-        self._must_judge |= bool(self._keeping.trial) or not self._keeping.layout
+        self._must_judge |= bool(self._reservation.trial) or not self._reservation.layout
         self._settle(line, now)
 
     def failed(self, renew: Renew, reason: str, now: float) -> None:
-        """Notes that a node has not answered. Its ticket may still keep there, until it ends."""
+        """Notes that a node has not answered. Its ticket may still reserve there, until it ends."""
         if (line := self._line_of(renew)) is None:
             return
         line.standing, line.renew_at = Standing(reason=reason), min(line.renew_at, now + RENEW_SECONDS)
@@ -165,7 +194,7 @@ class Place:
             self._settle(line, now)
         self.waiters.remove(waiter)
         self.waiters.expect_after(waiter, now)
-        self._keeping.served()
+        self._reservation.served()
 
     def refused(self, waiter: Waiter, reasons: Mapping[str, str], now: float) -> None:
         """Notes that the waiter got nothing. `reasons`: by the id of the node that refused."""
@@ -176,7 +205,7 @@ class Place:
                 line.refuse(reasons[line.node_id], now)
 
     def step(self, now: float, share: ClusterShare, pace: Pace) -> list[Effect]:
-        """Returns what is to be done now. If the place `is_over` then, `close` it."""
+        """Returns what is to be done now. If the wait group `is_over` then, `close` it."""
         self.waiters.expire(now)
         self.wake_at = self.waiters.expected_until
         if (first := self.waiters.first) is None:
@@ -189,7 +218,7 @@ class Place:
                 self._withdraw(line)
             elif not line.is_asked:
                 wanted = self._wanted(
-                    line, 0 if line in giving_way else self._keeping.copies_on(line.node_id), share, now
+                    line, 0 if line in giving_way else self._reservation.copies_on(line.node_id), share, now
                 )
                 if self._is_due(line.due(wanted, pace, now), now):
                     effects.append(self._renew(line, self._summary(line, first, wanted, pace, now), now))
@@ -203,7 +232,7 @@ class Place:
         return withdrawn
 
     def _is_due(self, time: float, now: float) -> bool:
-        """Returns True if the time has come. Otherwise the place wakes up then."""
+        """Returns True if the time has come. Otherwise the wait group wakes up then."""
         if time > now:
             self.wake_at = min(self.wake_at, time)
         return time <= now
@@ -216,27 +245,28 @@ class Place:
             return
         self._must_judge, lines = False, list(self._lines.values())
         if len(lines) == 1:
-            self._keeping.layout, self._keeping.trial = {lines[0].node_id: self._size}, {}
+            self._reservation.layout, self._reservation.trial = {lines[0].node_id: self._size}, {}
         else:
-            self._keeping.judge({line.node_id: line.outlook for line in lines if line.outlook is not None}, now)
+            self._reservation.judge({line.node_id: line.outlook for line in lines if line.outlook is not None}, now)
 
     def _giving_way(self) -> list[NodeLine]:
-        """Returns the lines in which a group does not keep now, because another group is in its way on some node.
+        """Returns the lines in which a group does not reserve now, because another group is in its way on some node.
 
-        Two nodes may order two groups differently, and each group would keep what the other needs. So a group keeps
-        only on nodes before the first one, by id, at which it is blocked: the order of locks that prevents a deadlock.
+        Two nodes may order two groups differently, and each group would hold what the other needs. So a group
+        reserves only on nodes before the first one, by id, at which it is blocked. As with locks, one order prevents
+        a deadlock.
         """
         if self._size == 1:
             return []
-        kept = [line for line in self._lines.values() if self._keeping.copies_on(line.node_id)]
+        reserved = [line for line in self._lines.values() if self._reservation.copies_on(line.node_id)]
         blocked = [
             line
-            for line in kept
-            if line.standing.blocker and line.standing.room < self._keeping.copies_on(line.node_id)
+            for line in reserved
+            if line.standing.blocker and line.standing.room < self._reservation.copies_on(line.node_id)
         ]
         return [
             line
-            for line in kept
+            for line in reserved
             if not line.is_old
             and any(
                 it is not line and (it.node_id < line.node_id or it.standing.blocker is Blocker.OLD_TICKET)
@@ -251,12 +281,12 @@ class Place:
         waiter, parts = self._turn(now) if self._size == 1 else self._room_for_group(now)
         if waiter is None or not parts:
             return []
-        lines, summaries = [self._lines[part.node.node_id] for part in parts], dict[str, PlaceSummary]()
+        lines, summaries = [self._lines[part.node.node_id] for part in parts], dict[str, WaitGroupSummary]()
         self._acquiring[waiter] = now, lines
         for line in lines:
             line.is_asked, line.sent_at = True, now
             if line.told is not None and not line.is_old:
-                wanted = self._wanted(line, line.told.keeps, share, now)
+                wanted = self._wanted(line, line.told.reserves, share, now)
                 line.told = summaries[line.node_id] = self._summary(line, first, wanted, pace, now)
         return [Acquire(waiter, tuple(parts), summaries)]
 
@@ -279,12 +309,12 @@ class Place:
         within, refusals = min(line.within(now) for line in lines), max(line.refusals for line in lines)
         return self.waiters.oldest(within, (), max(0, refusals - 1)), parts
 
-    def _wanted(self, line: NodeLine, keeps: int, share: ClusterShare, now: float) -> Wanted:
+    def _wanted(self, line: NodeLine, reserves: int, share: ClusterShare, now: float) -> Wanted:
         tasks = 0 if now < line.paused_until and not line.is_old else self.waiters.tasks
-        return Wanted(tasks, keeps, self.waiters.shortest_limit, share.seen_from(line.node_id))
+        return Wanted(tasks, reserves, self.waiters.shortest_limit, share.seen_from(line.node_id))
 
-    def _summary(self, line: NodeLine, first: Waiter, wanted: Wanted, pace: Pace, now: float) -> PlaceSummary:
-        return PlaceSummary(
+    def _summary(self, line: NodeLine, first: Waiter, wanted: Wanted, pace: Pace, now: float) -> WaitGroupSummary:
+        return WaitGroupSummary(
             claim_id=first.claim_id,
             waited=max(0.0, now - first.since),
             stamp=first.since + self._to_unix,
@@ -296,12 +326,12 @@ class Place:
         )
 
     def _others_start(self, line: NodeLine, now: float) -> float:
-        layout = self._keeping.layout
+        layout = self._reservation.layout
         others = (self._lines.get(node_id) for node_id in layout if node_id != line.node_id and line.node_id in layout)
         starts = (other.outlook.start_of(layout[other.node_id]) for other in others if other and other.outlook)
         return max([0.0, *(start.at - now for start in starts if start is not None and start.is_certain)])
 
-    def _renew(self, line: NodeLine, summary: PlaceSummary, now: float) -> Renew:
+    def _renew(self, line: NodeLine, summary: WaitGroupSummary, now: float) -> Renew:
         line.told, line.is_asked, line.sent_at, line.renew_at = summary, True, now, now + summary.lease / LEASE_FACTOR
         return Renew(line.part, line.serial, summary)
 
@@ -315,7 +345,9 @@ class Place:
         return self._serial
 
     def nearest(self) -> tuple[Part, int, str] | None:
-        """Returns the node that says most about the wait, with the places ahead there and its reason."""
+        """Returns the node that says most about the wait, with the tickets ahead there and its reason."""
         lines = (line for line in self._lines.values() if not line.part.node.is_basic or len(self._lines) == 1)
-        line = min(lines, key=lambda it: (not it.standing.reason, it.node_id not in self._keeping.layout), default=None)
+        line = min(
+            lines, key=lambda it: (not it.standing.reason, it.node_id not in self._reservation.layout), default=None
+        )
         return None if line is None else (line.part, line.standing.ahead, line.standing.reason or line.refusal)

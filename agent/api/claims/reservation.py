@@ -1,13 +1,13 @@
-"""`Keeping`: chooses the nodes on which a place keeps what becomes free. They are those where it can start soonest.
+"""`BackfillReservation`: chooses the nodes that hold back what becomes free for a wait group: where it starts soonest.
 
-Keeping everywhere would leave GPUs idle on all nodes, and keeping nowhere would let small work starve large work. The
-choice is judged again as claims end. Two rules make sure that moving does not starve the place either:
+Reserving everywhere would leave GPUs idle on all nodes, and reserving nowhere would let small work starve large work.
+The choice is judged again as claims end. Two rules make sure that moving does not starve the wait group either:
 
-- It gives up its nodes only after the new ones, which keep on trial, have confirmed the earlier start.
+- It gives up its nodes only after the new ones, which reserve on trial, have confirmed the earlier start.
 - Most starts are guesses, and a node with young jobs always looks good. So each move for a guess doubles the time for
-  which the place must stay. In the end it stays longer than the jobs last.
+  which the reservation must stay. In the end it stays longer than the jobs last.
 
-Pure. `place` uses it.
+Pure. `wait_group` uses it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ...node.claims.tickets import Start
 
 # Seconds by which a start must be earlier to be worth a move.
 _MARGIN_SECONDS = 1.0
-# Seconds that a place stays after its first move.
+# Seconds that a reservation stays after its first move.
 _FIRST_STAY_SECONDS = 1.0
 # A guess counts as earlier if the remaining wait is shorter by this factor.
 _GUESS_FACTOR = 2
@@ -31,11 +31,11 @@ Layout = Mapping[str, int]
 
 
 class Outlook(NamedTuple):
-    """The `starts` that a node has named, by this agent's clock. `keeps`: the copies for which it kept then."""
+    """The `starts` that a node has named, by this agent's clock. `reserves`: the copies that it reserved then."""
 
     part: Part
     starts: Sequence[Start]
-    keeps: int
+    reserves: int
 
     def start_of(self, copies: int) -> Start | None:
         return next((start for start in self.starts if start.copies >= copies), None)
@@ -44,8 +44,8 @@ class Outlook(NamedTuple):
         return self.part._replace(copies=max((start.copies for start in self.starts if start.at <= time), default=0))
 
 
-class Keeping:
-    """The `layout` for which a place of `size` copies keeps, and another one on `trial`."""
+class BackfillReservation:
+    """The `layout` for which a wait group of `size` copies reserves, and another one on `trial`."""
 
     def __init__(self, size: int, strategy: Strategy) -> None:
         self._size, self._strategy = size, strategy
@@ -58,7 +58,7 @@ class Keeping:
         return max(self.layout.get(node_id, 0), self.trial.get(node_id, 0))
 
     def served(self) -> None:
-        """Lets the next waiter of the place choose freely."""
+        """Lets the next waiter of the wait group choose freely."""
         self._stay = self._stay_until = 0.0
 
     def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
@@ -69,7 +69,7 @@ class Keeping:
         elif not self.trial:
             soonest = self._soonest(outlooks, now)
             self.trial = soonest if self._is_earlier(_start_of(soonest, outlooks), start, now) else {}
-        elif all(node not in outlooks or outlooks[node].keeps >= copies for node, copies in self.trial.items()):
+        elif all(node not in outlooks or outlooks[node].reserves >= copies for node, copies in self.trial.items()):
             new = _start_of(self.trial, outlooks)
             if new is not None and self._is_earlier(new, start, now):
                 self.layout = self.trial
