@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 
+from ..client.held_code import load_code_soon
 from ..errors import ShoalError, TryAgain, UsageError
 from .output import aligned, report
 from .table import COMMANDS, EVERYDAY, SECTIONS
@@ -75,6 +76,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if reconfigure := getattr(stream, "reconfigure", None):
             reconfigure(errors="backslashreplace")
     words = list(sys.argv[1:] if arguments is None else arguments)
+    if arguments is None and split_leading(words)[1][:1] != ["run"]:  # the agent does it when it is ready
+        load_code_soon()
     try:
         return _run_and_flush(words)
     except ShoalError as error:

@@ -33,6 +33,7 @@ from abc import ABC, abstractmethod
 
 from .. import forks
 from ..client.claim import Claim
+from ..client.held_code import load_code_soon
 from ..client.methods.holding import Lease
 from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
 from . import events, processes, surroundings
@@ -123,6 +124,7 @@ def _keep(keeper: _CommandKeeper, orders: int, reports: int, node: str) -> NoRet
     """Runs the keeper in a forked child, which must never return into its parent's code."""
     try:
         signal.set_wakeup_fd(-1)  # the parent's, which is closed here
+        load_code_soon()
         keeper.run(orders)
     except ShoalError as error:
         events.send(reports, failed(error, skip=not isinstance(error, Refused)))
