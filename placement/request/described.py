@@ -183,6 +183,9 @@ def _used(model: Model, given: Task, context: int, parts: _Parts) -> Model:
     sentence, is_given = parts.text.lower(), model is given.model
     if is_given:
         model = quantised_as_in(model, _beside(parts))
+        if parts.command is not None and not (model.quantisation or model.weights_mb):
+            # `--model qwen2.5:14b` leaves open which files run, and `vllm serve Qwen/Qwen2.5-14B-AWQ` says it.
+            model = quantised_as_in(model, parts.command.model.lower().rstrip("/").rpartition("/")[2])
     has_flash = model.flash_attention and _NO_FLASH.isdisjoint(parts.negated)
     model = used_as_in(sentence, model, None if parts.command is None else ENGINES[parts.command.engine])
     return attrs.evolve(model, context=context, is_given=is_given, flash_attention=has_flash)

@@ -241,3 +241,16 @@ def test_another_quantisation_in_the_words_replaces_the_size_of_the_files(of_fil
     model = read(words, model=files).model
     assert round(need_of(model).weights_mb / K) == gib
     assert bool(model.weights_mb) == (gib * K == weights_mb)
+
+
+@pytest.mark.parametrize(
+    ("given", "served", "quantisation"),
+    [
+        ("qwen2.5:32b", f"{QWEN}-AWQ", "AWQ"),
+        ("qwen2.5:32b", QWEN, "BF16"),
+        ("qwen2.5:32b", "/awq/weights/", "BF16"),
+        ("qwen2.5:32b-q8_0", f"{QWEN}-AWQ", "Q8_0"),
+    ],
+)
+def test_the_command_says_the_quantisation_that_the_given_model_leaves_open(given, served, quantisation):
+    assert_model(read("", model=given, command=["vllm", "serve", served]), quantisation=quantisation)
