@@ -16,7 +16,7 @@ from .index.bits import mask_of
 from .index.facets import Preselection
 from .index.index import Index
 from .index.orders import IndexedNode, load_eighths
-from .index.preselect import may_satisfy, preselected, satisfying, with_demand_free, with_gpus_taken
+from .index.preselect import against_terms, may_satisfy, preselected, satisfying, with_demand_free, with_gpus_taken
 from .index.view import View
 from .nodes.node_labels import meets, preference_points
 from .nodes.node_record import NodeRecord
@@ -167,6 +167,7 @@ class _Matches:
         if not exact or situation.options.names_nodes:
             nodes = index.indexed_nodes.chosen(self._mask)
             self._mask = mask_of(node.slot for node in nodes if not standing_against(node.record, situation))
+        self._mask &= ~against_terms(index, self._mask, situation.time_s, situation.options.features)
         requirement, demand = situation.task.requirement, situation.task.demand
         if demand:
             self._mask = with_demand_free(index, self._mask & index.facets.everyone, demand, requirement)

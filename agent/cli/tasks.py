@@ -15,7 +15,7 @@ from ..errors import UsageError
 from .command import present, read_input, text_of
 from .demand import DEMAND, demand_arguments, memory_as_released
 from .output import warn
-from .parser import Argument, flag, option, positional, positive, whole
+from .parser import Argument, duration, flag, option, positional, positive, whole
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -108,6 +108,7 @@ def selection(*, placing: bool) -> tuple[Argument, ...]:
         option("--count N", f"number of nodes to choose; fails if fewer fit [default: {count}]", type=positive),
         flag("--strict", "leave out suspected nodes"),
         option("--avoid NODE", "leave out these nodes; repeatable, or with commas", action="append"),
+        option("--time TIME", "time limit of the work; leaves out nodes with a shorter max_time", type=duration),
         option("--spread LABEL[:SKEW]", spread),
         option("--anti-affinity LABEL", "choose nodes that all have different values of this label"),
         option("--placed NODE", placed, action="append"),
@@ -162,6 +163,7 @@ def option_arguments(options: argparse.Namespace) -> dict[str, Any]:
     """Builds the `options` argument of the calls `find`, `explain` and `place`."""
     names = ("count", "avoid", "prefer_local", "pick", "seed", "key")
     chosen = present(strict=options.strict or None, **{name: getattr(options, name, None) for name in names})
+    chosen |= present(time_s=getattr(options, "time", None))
     if "avoid" in chosen:
         chosen["avoid"] = [name.strip() for names in chosen["avoid"] for name in names.split(",")]
     if options.spread is not None:

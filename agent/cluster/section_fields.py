@@ -6,6 +6,7 @@ are converted to this node's clock. `node.clock` explains why no wall clocks are
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any
@@ -170,6 +171,7 @@ def _record_fields(payload: bytes) -> dict[str, Any]:
         "bad_name": record.bad_name,
         "clock": record.clock,
         "sources": record.sources,
+        "version": sys.intern(record.agent_version),
         "is_basic": record.agent_version.startswith(_BASIC_RELEASE),
         "is_before_0_3": record.agent_version.startswith((_BASIC_RELEASE, "0.2.")),
     }

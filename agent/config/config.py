@@ -34,6 +34,7 @@ from .settings import (
     SECTIONS,
     SETTINGS,
     ApiConfig,
+    ClaimsConfig,
     DetectConfig,
     GossipConfig,
     LogConfig,
@@ -84,6 +85,7 @@ class Config:
     log: LogConfig = attrs.field(factory=LogConfig)
     detect: DetectConfig = attrs.field(factory=DetectConfig)
     reserve: ReserveConfig = attrs.field(factory=ReserveConfig)
+    claims: ClaimsConfig = attrs.field(factory=ClaimsConfig)
     resources: Mapping[str, int] = attrs.field(factory=dict[str, int], converter=_frozen_counters)
     labels: Mapping[str, CapValue] = attrs.field(factory=dict[str, CapValue], converter=_frozen)
     origins: Mapping[str, Origin] = attrs.field(factory=dict[str, Origin], eq=False)

@@ -16,6 +16,7 @@ from typing import Any
 import attrs
 
 from ...capabilities.values import amounts, checks
+from ...capabilities.values.phrases import exact_time
 from ...gossip.values.member import Address
 from ..client.socket_path import http_beside, serving_path
 from . import values as kinds
@@ -225,6 +226,20 @@ class ReserveConfig:
     gpus: tuple[int | str, ...] = _list((), kinds.gpus, "numbers or uuids of GPUs that no claim gets", "--reserve-gpus")
 
 
+@attrs.frozen(kw_only=True)
+class ClaimsConfig:
+    """The `[claims]` section. `max_time` is in seconds."""
+
+    max_time: int = _field(
+        0,
+        Setting(
+            kinds.seconds,
+            help="take only work with a time limit up to this, such as 2h; 0: take any work",
+            to_file=exact_time,
+        ),
+    )
+
+
 SECTIONS: Mapping[str, type[Any]] = {
     "node": NodeConfig,
     "gossip": GossipConfig,
@@ -232,6 +247,7 @@ SECTIONS: Mapping[str, type[Any]] = {
     "log": LogConfig,
     "detect": DetectConfig,
     "reserve": ReserveConfig,
+    "claims": ClaimsConfig,
 }
 SETTINGS: Mapping[str, Mapping[str, Setting]] = {
     name: {field.name: field.metadata[Setting] for field in attrs.fields(section)} for name, section in SECTIONS.items()

@@ -8,6 +8,7 @@ not add the value, which may be a secret pasted into the wrong line. Checks of a
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any
 
 from ...capabilities.values.amounts import label_value, mebibytes
 from ...capabilities.values.checks import Check, close_to, integer, of_kind
+from ...capabilities.values.durations import read_seconds
 from ...capabilities.values.errors import ValueRefused, shown
 from ...capabilities.values.labels import check_label_key
 from ...capabilities.values.typed_labels import TRUTH, without_quotes
@@ -36,6 +38,7 @@ COUNTER_MAX = 1_000_000_000
 # Names of the pools that every node has; no counter may take one.
 _BUILT_IN_POOLS = ("cpus", "memory", "memory_mb", "gpus", "gpu_memory", "gpu_memory_mb")
 # A uuid as NVML or KFD reports it, or a PCI address.
+_LONGEST_SECONDS = 1 << 31
 _GPU_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./_-]{0,127}")
 
 
@@ -131,6 +134,16 @@ def memory(value: object) -> int:
     if 0 < amount < BARE_MB and str(value).strip()[-1].isdigit():
         raise ValueRefused("", f"an amount with its unit, such as {amount}GiB or {amount}MiB", value)
     return amount
+
+
+def seconds(value: object) -> int:
+    """Checks a duration, and returns whole seconds. It needs its unit: Slurm's users mean minutes by 30."""
+    wanted = 'a time with its unit, such as "2h" or "30m"'
+    if type(value) not in (str, int) or (str(value).strip().isdigit() and str(value).strip() != "0"):
+        raise ValueRefused("", wanted, value)
+    if (found := read_seconds(str(value))) > _LONGEST_SECONDS:
+        raise ValueRefused("", f"a time of at most {_LONGEST_SECONDS} s", value)
+    return math.ceil(found)
 
 
 def counter(key: str, value: object) -> int:

@@ -122,7 +122,8 @@ class AgentParts:
 
         reserve, counters = self._config.reserve, tuple(sorted(self._config.resources.items()))
         reserved = {CPUS: reserve.cpus, MEMORY: reserve.memory}
-        offer = Offer(counters=counters, reserved=reserved, reserved_gpus=reserve.gpus)
+        max_time_s = self._config.claims.max_time
+        offer = Offer(counters=counters, reserved=reserved, reserved_gpus=reserve.gpus, max_time_s=max_time_s)
         claims = self._claims = Claims(self.state, self.clock, self.own_record, offer, by_name=self.keys is not None)
         claims.changed = self.usage_changed
         claims.lost = lambda claim_id: self.roster.claim_lost(claim_id, self.roster.view.here)
@@ -134,7 +135,8 @@ class AgentParts:
         """Brings the books up to date, if they have anything to tell other nodes."""
         config, record = self._config, self.own_record
         has_gpus = record.gpus or any(group.kind == "gpu" for group in record.record.devices)
-        if self._claims is not None or has_gpus or config.resources or config.reserve != ReserveConfig():
+        has_settings = config.resources or config.reserve != ReserveConfig() or config.claims.max_time
+        if self._claims is not None or has_gpus or has_settings:
             self.claims.refresh()
 
     def close_claims(self) -> None:

@@ -106,6 +106,7 @@ class ShoalCluster(SpecCluster):
         node: str | None = None,
         avoid: str | Iterable[str] = (),
         time: str | float | timedelta | None = None,
+        ttl: str | float | timedelta | None = None,
         name: str = "dask-worker",
         security: Security | bool = True,
         scheduler_options: Mapping[str, Any] | None = None,
@@ -118,7 +119,7 @@ class ShoalCluster(SpecCluster):
             spec = job_spec(
                 agent,
                 [sys.executable, "-m", "distributed.cli.dask_spec"],
-                request_of(demand, require, node, avoid),
+                request_of(demand, require, node, avoid, ttl),
                 name=name,
                 time_s=duration(time, "time"),
                 variables=as_bytes(os.environ | _variables_of(keys)),

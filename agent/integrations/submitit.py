@@ -45,7 +45,7 @@ _STATES = {
     "cancelled": "CANCELLED", "lost": "NODE_FAIL",
 }  # fmt: skip
 # No name here may be a parameter of submitit's own executors: AutoExecutor would pass it to shoal instead of to them.
-_PLACING = ("require", "node", "avoid")
+_OF_REQUEST = ("require", "node", "avoid", "ttl")
 _AMOUNTS = ("gpus", "gpu_memory", "resources")
 _OTHERS = ("grace", "max_running")
 _SHARED = ("name", "timeout_min", "mem_gb", "nodes", "cpus_per_task", "gpus_per_node", "tasks_per_node")
@@ -192,7 +192,7 @@ class ShoalExecutor(core.Executor):
 
     @classmethod
     def _valid_parameters(cls) -> set[str]:
-        return {*_SHARED, "stderr_to_stdout", *_PLACING, *_AMOUNTS, *_OTHERS}
+        return {*_SHARED, "stderr_to_stdout", *_OF_REQUEST, *_AMOUNTS, *_OTHERS}
 
     def _internal_update_parameters(self, **kwargs: Any) -> None:
         if unknown := sorted(kwargs.keys() - self._valid_parameters()):
@@ -268,7 +268,7 @@ def _request(parameters: dict[str, Any]) -> dict[str, Any]:
         "gpus": gpus // tasks or (1000 * gpus // tasks) / 1000 or None,
     }
     demand |= {name: parameters[name] for name in _AMOUNTS if name in parameters}
-    request = request_of(demand, **{name: parameters[name] for name in _PLACING if name in parameters})
+    request = request_of(demand, **{name: parameters[name] for name in _OF_REQUEST if name in parameters})
     if nodes * tasks > 1:
         strategy = "strict_pack" if nodes == 1 else "strict_spread" if tasks == 1 else "pack"
         request |= {"copies": nodes * tasks, "strategy": strategy}

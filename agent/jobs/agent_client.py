@@ -6,10 +6,11 @@ import contextlib
 import math
 import os
 
+from ...capabilities.values.features import lacking, lacks
 from ..client.checked_client import CheckedClient
 from ..client.claim import NotReserved
 from ..client.requests import given
-from ..errors import BadArgument, ShoalError, UnknownNode, UsageError
+from ..errors import BadArgument, Refused, ShoalError, UnknownNode, UsageError
 from .values import Plain
 
 TYPE_CHECKING = False
@@ -34,12 +35,13 @@ def new_secret() -> str:
     return os.urandom(16).hex()
 
 
-def job_request(spec: JobSpec, claim_id: str, avoid: list[str]) -> dict[str, Any]:
+def job_request(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted: bool = False) -> dict[str, Any]:
     """Returns the arguments of `reserve_held` for one try of a job, except those about waiting."""
     options = dict(spec.request.get("options", {}))
     if avoid:
         options["avoid"] = [*options.get("avoid", ()), *avoid]
     limit = given(time_s=spec.terms.time_s, grace_s=spec.terms.grace_s, options=options or None)
+    limit |= given(features=([*spec.features, "submit"] if is_submitted else spec.features) or None)
     return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
 
 
@@ -100,12 +102,30 @@ class JobClient(CheckedClient):
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
-            if "handover" not in args or error.details.get("path") not in _NEWER or not self._is_older():
+            if "handover" not in args or error.details.get("path") not in (*_NEWER, "features"):
                 raise
-        return self._granted({name: value for name, value in args.items() if name not in _NEWER}, on_wait)
+            if (known := self._known_to_agent(args)) == args:
+                raise
+        return self._granted(known, on_wait)
 
-    def _is_older(self) -> bool:
-        return self.version().startswith("0.2.")
+    def _known_to_agent(self, args: Mapping[str, Any]) -> dict[str, Any]:
+        """Leaves out what an older agent refuses. Raises Refused if the job cannot do without it."""
+        version = self.version()
+        if not lacks(version, "features"):
+            return dict(args)
+        for name in args.get("features", ()):
+            # The jobs of release 0.3 ran through these agents too, only without leaving older nodes out.
+            if lacks("0.3.0", name):
+                raise Refused(lacking(version, name, "the agent of this node"))
+        unknown = ("features", *_NEWER) if version.startswith("0.2.") else ("features",)
+        return {name: value for name, value in args.items() if name not in unknown}
+
+    def check(self, args: Mapping[str, Any]) -> None:
+        """Lets the agent judge a request, and takes nothing. Raises NotReserved unless it would be granted now."""
+        if lacks(self.version(), "check"):  # such an agent can only try
+            self.wait_in_line(args)[0].close()
+        elif (answer := self.call("reserve", {**args, "check": True}))["verdict"] != "fits":
+            raise NotReserved.of(answer)
 
     def knows(self, node: str) -> bool:
         try:

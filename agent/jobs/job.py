@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 
+from ...capabilities.values.phrases import exact_time
 from ..client.environment import set_by_claim, without_claim
 from .values import Plain
 
@@ -57,9 +58,7 @@ class JobTerms(Plain):
 
     @property
     def time_up_text(self) -> str:
-        minutes, seconds = divmod(self.time_s or 0, 60)
-        parts = ((minutes // 60, "h"), (minutes % 60, "m"), (seconds, "s"))
-        return f"the job reached its time limit of {''.join(f'{count:g}{unit}' for count, unit in parts if count)}"
+        return f"the job reached its time limit of {exact_time(self.time_s or 0)}"
 
 
 class JobSpec(Plain):
@@ -72,6 +71,16 @@ class JobSpec(Plain):
     terms: JobTerms = JobTerms()
     name: str = ""
     is_distributed: bool = False
+
+    @property
+    def features(self) -> list[str]:
+        """The names in `FEATURES` that the release of each node must have. An older keeper ignores unknown terms."""
+        names: list[str] = []
+        if self.is_distributed:
+            names.append("distributed")
+        if self.terms.warning_signal:
+            names.append("signal")
+        return names
 
     def launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> Launch:
         """Returns the copy that runs under `claims[rank]`."""

@@ -120,6 +120,7 @@ def submit(  # noqa: PLR0913 - the options of the command
     context: int | str | None = None,
     time: AnyTime | None = None,
     grace: AnyTime | None = None,
+    ttl: AnyTime | None = None,
     cwd: AnyPath | None = None,
     env: Mapping[str, str] | None = None,
     socket_path: AnyPath | None = None,
@@ -137,7 +138,7 @@ def submit(  # noqa: PLR0913 - the options of the command
     if isinstance(command, str | bytes) or isinstance(each_line, str | os.PathLike):
         which = "each_line" if isinstance(each_line, str | os.PathLike) else "command"
         raise BadArgument(f"argument {which}: expected a list of texts, got one text", path=which)
-    request = request_of(demand, require, node, avoid) | requests.given(copies=copies, strategy=strategy)
+    request = request_of(demand, require, node, avoid, ttl) | requests.given(copies=copies, strategy=strategy)
     with JobClient(socket_path, AGENT_SECONDS) as agent:
         spec = job_spec(
             agent,
@@ -160,11 +161,17 @@ def submit(  # noqa: PLR0913 - the options of the command
 
 
 def request_of(
-    demand: Mapping[str, Any], require: object = None, node: str | None = None, avoid: str | Iterable[str] = ()
+    demand: Mapping[str, Any],
+    require: object = None,
+    node: str | None = None,
+    avoid: str | Iterable[str] = (),
+    ttl: AnyTime | None = None,
 ) -> dict[str, Any]:
     """Returns these keywords of `submit` as arguments of `reserve`."""
     names = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
+    ttl_s = requests.duration(ttl, "ttl")
     return requests.demand(demand) | requests.given(
+        ttl_s=None if ttl_s is None else math.ceil(ttl_s),
         requirement=None if require is None else requests.requirement_text(require),
         node=node,
         options={"avoid": names} if names else None,
@@ -218,10 +225,11 @@ def _is_own(queues: JobQueues, needed: JobId) -> bool:
 
 
 def check_request(agent: JobClient, batch: Batch) -> None:
-    """Makes the job's request once, without waiting, so that the agent finds every mistake now and not at night."""
-    request = _without_missed(agent, job_request(batch.spec, new_id(), []) | (ANY_PEAK if batch.spec.name else {}))
+    """Shows the job's request to the agent, so that it finds every mistake now and not at night."""
+    request = job_request(batch.spec, new_id(), [], is_submitted=True)
+    request = _without_missed(agent, request | (ANY_PEAK if batch.spec.name else {}))
     try:
-        agent.wait_in_line(request)[0].close()
+        agent.check(request)
     except NotReserved as refusal:
         if refusal.verdict != "infeasible" or request.get("node") != batch.spec.request.get("node"):
             return

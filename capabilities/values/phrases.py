@@ -36,3 +36,10 @@ def and_more(first: Sequence[str], total: int) -> str:
 
 def short_id(node_id: str) -> str:
     return node_id[:SHORT_ID]
+
+
+def exact_time(seconds: float) -> str:
+    """Returns a duration as a flag takes it: `2h`, `1h30m`, `45s`."""
+    minutes, rest = divmod(round(seconds, 3), 60)
+    parts = ((minutes // 60, "h"), (minutes % 60, "m"), (rest, "s"))
+    return "".join(f"{count:g}{unit}" for count, unit in parts if count) or "0s"

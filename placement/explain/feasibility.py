@@ -51,6 +51,8 @@ _NEVER = frozenset(
         ReasonKind.ANTI_AFFINITY,
         ReasonKind.LABEL_NEEDED,
         ReasonKind.MISSING_TOOLS,
+        ReasonKind.AGENT_VERSION,
+        ReasonKind.MAX_TIME,
         ReasonKind.MODEL_UNKNOWN,
     )
 )
@@ -222,6 +224,7 @@ _NAMES = {
     ReasonKind.GPUS: "the demand for GPUs",
     ReasonKind.COUNTER: "the demand for a named resource",
     ReasonKind.AGENT_VERSION: "the need for a newer agent",
+    ReasonKind.MAX_TIME: "the node's max_time",
     ReasonKind.MODEL: "the memory of the model",
     ReasonKind.MODEL_UNKNOWN: "the unknown size of the model",
 }

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ...capabilities.requirement.failing import FailingTerm
-from ...capabilities.values.phrases import counted
+from ...capabilities.values.features import lacking
+from ...capabilities.values.phrases import counted, exact_time
 from ..experience.failures import FailureRecord
 from ..nodes.facts import Status
 from ..resources.demand import gib
@@ -143,6 +144,8 @@ _TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
     ReasonKind.MIN_FREE_RAM: _amount("free memory"),
     ReasonKind.EMPIRICAL_PEAK_RAM: _amount("peak memory of earlier runs"),
     ReasonKind.MISSING_TOOLS: _tools,
+    ReasonKind.AGENT_VERSION: lambda reason: lacking(str(reason.actual), str(reason.wanted)),
+    ReasonKind.MAX_TIME: lambda reason: f"takes only work with a --time of at most {exact_time(_int(reason.actual))}",
     ReasonKind.MODEL: _no_room,
     ReasonKind.MODEL_UNKNOWN: lambda reason: f"the size of the model {reason.wanted} is unknown",
 }

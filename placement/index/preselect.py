@@ -19,7 +19,8 @@ from ..nodes.runtimes import matching_runtimes
 from ..nodes.stocks import fits_on, has_gpus_free
 from ..resources.binding import gpus_implied
 from ..resources.demand import Demand
-from .bits import union
+from ..rules.filter import terms_against
+from .bits import mask_of, union
 from .facets import Facets, Preselection
 from .index import Index
 from .label_facet import Facet
@@ -106,6 +107,18 @@ def with_demand_free(index: Index, mask: int, demand: Demand, requirement: Place
     """Returns the nodes of `mask` that have the demand free now."""
     bound = requirement if demand.gpu_count else None
     return index.where(mask, (demand, bound), partial(fits_on, demand, bound))
+
+
+def with_max_time(index: Index, mask: int) -> int:
+    return index.where(mask, "max_time", lambda record: bool(record.max_time_s))
+
+
+def against_terms(index: Index, mask: int, time_s: float | None, features: tuple[str, ...]) -> int:
+    """Returns the nodes of `mask` whose release lacks one of the features, or whose `max_time` is too short."""
+    found = index.where(mask, features, lambda record: bool(terms_against(record, None, features))) if features else 0
+    if time_s is not None and (limited := with_max_time(index, mask)):
+        found |= mask_of(node.slot for node in index.indexed_nodes.chosen(limited) if node.record.max_time_s < time_s)
+    return found
 
 
 def with_gpus_taken(index: Index, mask: int, requirement: PlacementRequirement | None) -> int:

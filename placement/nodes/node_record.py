@@ -134,6 +134,8 @@ class NodeRecord:
     """Indices of the GPUs that claims hold."""
     usage: Usage | None = None
     """The node's claims and devices; None if it has nothing to tell (see `stocks`)."""
+    version: str = ""
+    """The version of the node's agent; empty until its record has arrived."""
     is_basic: bool = False
     """True if the node's agent is of release 0.1, which grants only memory and whole GPUs."""
     is_before_0_3: bool = False
@@ -166,6 +168,11 @@ class NodeRecord:
     def takes_work(self) -> bool:
         """False for an unreachable node, and for one that is cordoned, draining, or has weight 0."""
         return self.schedulable is Schedulable.YES and self.weight > 0 and not self.unreachable
+
+    @property
+    def max_time_s(self) -> int:
+        """The node's setting `claims.max_time`; 0 without one."""
+        return 0 if self.usage is None else self.usage.max_time_s
 
     @property
     def has_gpus_in_use(self) -> bool:

@@ -128,6 +128,10 @@ class Options:
     key: str = ""
     sample: int = SAMPLE
     """The number of fitting nodes that `pack` and `spread` compare for a demand."""
+    time_s: float | None = None
+    """The time limit of the work, for nodes with a `max_time`; infinity if it has none."""
+    features: tuple[str, ...] = ()
+    """The names in `FEATURES` that a node's release must have."""
 
     def __attrs_post_init__(self) -> None:
         if isinstance(sticky := self.pick, StickyPick):  # it never regarded preferences

@@ -76,6 +76,8 @@ class Usage(NamedTuple):
     """What each user holds, for the fair order of the line."""
     kept: tuple[int, ...] = ()
     """The numbers of the GPUs whose free part is kept for a waiter."""
+    max_time_s: int = 0
+    """The longest time limit of work that the node takes; 0 if it also takes work without one."""
 
     @property
     def gpus_taken(self) -> tuple[int, ...]:
@@ -174,5 +176,6 @@ usage_from_plain: Check = _row(
     links=text(MAX_LINKED * MAX_LINKED // 2, empty=True),
     held=list_of(_pair(_NAME, _AMOUNTS), max_items=MAX_USERS),
     kept=list_of(_AMOUNT, max_items=MAX_GPUS),
+    max_time_s=_AMOUNT,
 )
 """Checks the result of `Usage.to_plain`, and returns the `Usage`. Further fields of later versions are ignored."""

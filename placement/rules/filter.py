@@ -7,11 +7,13 @@ rules are checked, and their reasons are returned in the order of `ReasonKind`.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 import attrs
 
+from ...capabilities.values.features import FEATURES, lacks
 from ..experience.failures import FailureRecord
 from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status
 from ..nodes.node_labels import capabilities_for
@@ -70,6 +72,7 @@ class ReasonKind(enum.StrEnum):
     GPUS = "gpus"
     COUNTER = "counter"
     AGENT_VERSION = "agent_version"
+    MAX_TIME = "max_time"
     MODEL = "model"
     MODEL_UNKNOWN = "model_unknown"
 
@@ -146,7 +149,20 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
         reasons.append(Reason(ReasonKind.MISSING_TOOLS, tuple(missing)))
     if node.status == Status.COMPLETE and (task.demand or task.model is not None):
         reasons += _amount_reasons(node, situation)
+    if node.record is not None and (node.record.max_time_s or situation.options.features):
+        reasons += terms_against(node.record, situation.time_s, situation.options.features)
     return tuple(reasons)
+
+
+def terms_against(node: NodeRecord, time_s: float | None, features: Iterable[str] = ()) -> list[Reason]:
+    """Returns the reasons of a node whose release lacks one of the features, or whose `max_time` is too short."""
+    reasons: list[Reason] = []
+    if missing := [name for name in features if lacks(node.version, name)]:
+        latest = max(missing, key=lambda name: FEATURES[name])
+        reasons.append(Reason(ReasonKind.AGENT_VERSION, latest, node.version))
+    if time_s is not None and 0 < node.max_time_s < time_s:
+        reasons.append(Reason(ReasonKind.MAX_TIME, None if time_s == math.inf else time_s, node.max_time_s))
+    return reasons
 
 
 def _amount_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:

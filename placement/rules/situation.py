@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -89,6 +90,14 @@ class Situation:
         if state.failures:
             self.deciding = state.failures.deciding(self.task.recorded_class, then) or None
         self._read_task()
+
+    @property
+    def time_s(self) -> float | None:
+        """The time limit to compare with a node's `max_time`. None if nothing is to be claimed."""
+        if self.options.time_s is not None or self.query:
+            return self.options.time_s
+        task = self.task
+        return math.inf if task.demand or task.model is not None or task.memory_request_mb else None
 
     def _read_task(self) -> None:
         is_by_need, read = self.policy.rank.is_by_need, self.task.reading

@@ -149,6 +149,15 @@ def _constructing(kind: Callable[..., Any], check: Check) -> Check:
 _PICK = one_of(*Pick)
 _WEIGHT = integer(-options.MAX_WEIGHT, options.MAX_WEIGHT)
 _PREFERENCE = fields({"requirement": requirement_of, "weight": _WEIGHT}, "requirement")
+
+
+@checked({"type": "number", "exclusiveMinimum": 0})
+def _time_limit(value: Any, path: str) -> float:
+    if type(value) not in (int, float) or not 0 < value <= 1 << 31:
+        raise ValueRefused(path, "a number of seconds above 0", value)
+    return float(value)
+
+
 _OPTIONS = {
     "count": integer(1, options.MAX_COUNT),
     "strict": flag.described("exclude nodes that are suspected to be down"),
@@ -163,6 +172,7 @@ _OPTIONS = {
     "seed": integer(0, (1 << options.SEED_BITS) - 1),
     "pick": Check(lambda value, path: sticky_pick(value) or Pick(_PICK(value, path)), _PICK.schema),
     "key": _name.described("identity of the work, such as an actor id; the same key gives the same order of nodes"),
+    "time_s": _time_limit.described("time limit of the work; nodes with a shorter max_time are left out"),
 }
 _GIVEN_OPTIONS = fields(_OPTIONS)
 

@@ -36,7 +36,8 @@ def reasons() -> str:
         "cpus": "fewer CPUs are unclaimed than the demand asks for",
         "gpus": "the GPUs, share or GPU memory of the demand are not free on devices that the requirement allows",
         "counter": "a named resource of the demand is missing or used up",
-        "agent_version": "its agent is of release 0.1, and the demand has more than memory and whole GPUs",
+        "agent_version": "its agent's release lacks a feature that the work needs",
+        "max_time": "it has the setting `claims.max_time`, and the work has no time limit or a longer one",
         "model": "the model has no [way to run](models.md#ways-to-run) on it",
         "model_unknown": "the size of the model of `--model` is unknown",
     }

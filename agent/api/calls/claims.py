@@ -24,7 +24,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.task import Task
 from ....placement.resources.demand import Demand
 from ....placement.resources.wording import TOO_OLD
-from ....placement.rules.filter import standing_against
+from ....placement.rules.filter import standing_against, terms_against
 from ....placement.rules.situation import Situation
 from ...errors import BadFrame, Internal, ShoalError, TryAgain
 from ...node.claims.claim import Claim, ClaimRequest, Denied
@@ -113,8 +113,9 @@ async def claim(request: Request) -> Answer:
     copies = [
         attrs.evolve(asked, claim_id=more) for more in dict.fromkeys(arguments["more_ids"]) if more != asked.claim_id
     ]
+    time_s = asked.time_s or math.inf
     try:
-        granted = await agent.claims.claim((asked, *copies), lambda: reason_to_deny(agent, asked.requirement))
+        granted = await agent.claims.claim((asked, *copies), lambda: reason_to_deny(agent, asked.requirement, time_s))
     except Denied as why:
         return _denied(agent, node, str(why))
     for held in granted:
@@ -184,8 +185,8 @@ def note_process(request: Request, held: Claim) -> None:
     request.agent.claims.books.owners.held_by(held, request.caller.pid)
 
 
-def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None) -> str:
-    """Returns the reason why this node takes no work with this requirement now; empty if it does."""
+def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None, time_s: float | None) -> str:
+    """Returns why this node takes no work with this requirement and time limit now; empty if it does."""
     here = agent.view.get(agent.node_id)
     if here is None:
         return "this node is not in its own member list yet"
@@ -194,7 +195,7 @@ def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None)
     if (paused := agent.claims.paused_until - agent.claims.now()) > 0:
         return f"its agent has lost stored claims, whose jobs may still run; it grants again in {math.ceil(paused)} s"
     situation = Situation(Task(requirement=requirement), now=agent.now(), query=True)
-    return "; ".join(map(reason_text, standing_against(here, situation)))
+    return "; ".join(map(reason_text, (*standing_against(here, situation), *terms_against(here, time_s))))
 
 
 def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:

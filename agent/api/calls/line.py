@@ -6,10 +6,11 @@ The registry loads these calls through `table`.
 from __future__ import annotations
 
 from ....capabilities.values.checks import flag, integer
+from ....capabilities.values.features import lacks
 from ....placement.request.options import MAX_COUNT
 from ...node.claims.claim import ClaimRequest, Denied
 from ...node.claims.fairness import share_in
-from ...node.claims.tickets import WaitGroupSummary, Standing
+from ...node.claims.tickets import Standing, WaitGroupSummary
 from ..arguments import Argument
 from ..caller import Level
 from ..claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, target
@@ -17,6 +18,9 @@ from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from ..task_arguments import REQUIREMENT
 from .claims import TICKET, WAIT_GROUP, claim_request, reason_to_deny
+
+# A ticket's limit includes the grace, which `max_time` does not count.
+_USUAL_GRACE_SECONDS = 30.0
 
 
 @command(
@@ -53,7 +57,7 @@ async def ticket(request: Request) -> Answer:
     if summary is None:
         claims.leave_line(asked, is_final=True)
         return answer
-    if why := reason_to_deny(request.agent, asked.requirement):
+    if why := reason_to_deny(request.agent, asked.requirement, _time_of(request, asked, summary)):
         claims.leave_line(asked, is_final=False)
         standing = Standing(reason=why)
     else:
@@ -67,6 +71,12 @@ async def ticket(request: Request) -> Answer:
     answer |= {"turn": standing.room >= summary.size, "hopeful": is_servable, "ahead": standing.ahead}
     by_age = not claims.line.believes(summary, claims.now())
     return {**answer, "by_age": by_age, "reason": standing.reason}
+
+
+def _time_of(request: Request, asked: ClaimRequest, summary: WaitGroupSummary) -> float | None:
+    """Returns the time limit of a ticket whose agent does not know `max_time`. It would reserve here in vain."""
+    holder = request.agent.view.get(asked.holder)
+    return summary.limit - _USUAL_GRACE_SECONDS if holder is not None and lacks(holder.version, "max_time") else None
 
 
 def _old_summary(request: Request, asked: ClaimRequest) -> WaitGroupSummary | None:

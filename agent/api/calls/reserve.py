@@ -11,11 +11,13 @@ from typing import Any
 import attrs
 import trio
 
-from ....capabilities.values.checks import checked, integer, one_of
+from ....capabilities.values.checks import checked, flag, integer, list_of, one_of
 from ....capabilities.values.errors import ValueRefused
+from ....capabilities.values.features import FEATURES
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay
+from ....placement.index.preselect import with_max_time
 from ....placement.index.view import View
 from ....placement.nodes.derive import facts_of
 from ....placement.nodes.node_record import NodeRecord
@@ -58,8 +60,6 @@ _MARGIN_MB = 1024
 # Fields of the answer of `place_claim` that are None without a granted claim.
 _GRANT_FIELDS = ("node", "claim", "fit_score", "is_local", "tool", "runner_up", "decided_by")
 _LONGEST_WAIT = 1 << 31
-# Limit of the nodes that a reason names.
-_NAMED = 3
 
 
 @checked({"anyOf": [{"type": "number", "minimum": 0}, {"type": "boolean"}]})
@@ -87,11 +87,12 @@ RESERVE_ARGUMENTS = (
     Argument("strategy", one_of(*Strategy), default=Strategy.PACK),
     HANDOVER,
     *OF_JOB,
+    Argument("features", list_of(one_of(*FEATURES), max_items=len(FEATURES)), default=()),
 )
 _TERMS = (TTL, NOTE, HANDOVER, *OF_JOB)
 
 
-@command(*RESERVE_ARGUMENTS, level=Level.WRITE)
+@command(*RESERVE_ARGUMENTS, Argument("check", flag, default=False), level=Level.WRITE)
 async def reserve(request: Request) -> Answer:
     """Chooses nodes that have a demand free, and claims it for `ttl_s` seconds. A `task` may say the demand instead.
 
@@ -100,7 +101,8 @@ async def reserve(request: Request) -> Answer:
     `reason` and `explanation` say why. It is safe to repeat a request with the same `claim_id`.
 
     `time_s` and `grace_s`: as in `claim`. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
-    many seconds after the grant.
+    many seconds after the grant. `features` leaves out the nodes whose release lacks one of them. With `check`, nothing
+    is claimed or awaited, and the `verdict` says whether the request could be granted.
     """
     return await answer_to_reserve(request)
 
@@ -124,13 +126,13 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None) 
     snapshot = Snapshot.of(request.agent)
 
     def explain(decision: Decision, view: View) -> Answer:
+        if arguments.get("check") and decision.ok and not outcome.reason:
+            return {"verdict": Verdict.FITS.value, "reason": None, "explanation": None}
         found = Verdict.INFEASIBLE if outcome.is_infeasible else verdict(decision)
         explanation = _with_refusals(snapshot._replace(view=view).explain_decision(decision), outcome, found)
         reason = _reason(decision.situation.task, outcome, explanation, view)
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
-    if arguments["handover"] and (reason := await _only_too_old(search)):
-        outcome = outcome._replace(reason=reason)
     return answer | await search.decide(explain)
 
 
@@ -160,21 +162,13 @@ async def _outcome(request: Request, progress: Progress | None) -> tuple[Reserve
         )
         if asked.task.demand and not (seconds and coordinator.is_starting):
             check_counters(asked.task.demand, request.agent.view)
+        if arguments.get("check"):
+            return asked, await coordinator.check(asked)
         outcome = await coordinator.reserve(asked, Patience(seconds, waited, progress, arguments.get("tasks", 1)))
         if not outcome.is_outdated:
             return asked, outcome
         passed = trio.current_time() - began
         seconds, waited = max(0.0, seconds - passed), waited + passed
-
-
-async def _only_too_old(search: Search) -> str:
-    """Returns a reason if only nodes of release 0.1 could ever fit. A request with `handover` leaves those out."""
-    if await search.room_if_idle():
-        return ""
-    parts = await Search(search.owners, attrs.evolve(search.request, terms={})).room_if_idle()
-    names = sorted(part.node.name for part in parts)
-    listed = ", ".join(names[:_NAMED]) + (", ..." if len(names) > _NAMED else "")
-    return listed and f"only nodes with an older release of shoal fit, which cannot run jobs; upgrade {listed}"
 
 
 def _asked(request: Request) -> ReserveRequest:
@@ -208,7 +202,12 @@ def _asked(request: Request) -> ReserveRequest:
         copies=arguments["copies"],
         strategy=Strategy(arguments["strategy"]),
         named_node=named,
+        too_long_for=frozenset(node.max_time_s for node in _limited(view) if node.max_time_s < (options.time_s or 0)),
     )
+
+
+def _limited(view: View) -> list[NodeRecord]:
+    return [node.record for node in view.index.indexed_nodes.chosen(with_max_time(view.index, view.index.present))]
 
 
 def _own(request: Request, task: Task) -> Task:
@@ -224,7 +223,9 @@ def _options(request: Request, task: Task) -> Options:
     asked = with_default_pick(request.arguments["options"], task, request.arguments["policy"])
     if (count := asked.options.count) != 1:
         raise refuse("options.count", f"expected 1, got {count}", "for several claims at once, use copies of reserve")
-    return placement_options(request.agent.view, asked, request.agent.next_seed)
+    options = placement_options(request.agent.view, asked, request.agent.next_seed)
+    features = {*request.arguments.get("features", ()), *(["jobs"] if request.arguments.get("handover") else [])}
+    return attrs.evolve(options, time_s=request.arguments.get("time_s") or math.inf, features=tuple(sorted(features)))
 
 
 def _with_refusals(explanation: Answer, outcome: Outcome, found: Verdict) -> Answer:

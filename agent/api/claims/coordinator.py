@@ -89,6 +89,11 @@ class Coordinator:
                 self._agent.claims.ended.append(request.claim_id)
             return outcome
 
+    async def check(self, request: ReserveRequest) -> Outcome:
+        """Judges a request by the view alone, so that it takes nothing from anybody."""
+        await self.settle()
+        return await Search(self.owners, request).check_group() if request.copies > 1 else Outcome()
+
     async def _since(self, request: ReserveRequest, began: float, patience: Patience) -> float:
         """Returns when a wait began. An age counts only if this agent's memory or its restart explains it."""
         if not patience.waited:

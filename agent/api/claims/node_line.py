@@ -13,9 +13,9 @@ from ...node.claims.tickets import (
     LONGEST_TICKET_SECONDS,
     MAX_TURNS,
     TICKET_SECONDS,
-    WaitGroupSummary,
     Standing,
     UserShare,
+    WaitGroupSummary,
 )
 from .reservation import Outlook
 

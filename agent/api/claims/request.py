@@ -41,6 +41,8 @@ class ReserveRequest:
     strategy: Strategy = Strategy.PACK
     named_node: tuple[str, str] | None = None
     """The word by which the caller has named a node, and that node's id."""
+    too_long_for: frozenset[int] = frozenset()
+    """The values of `max_time` in the cluster that the time limit exceeds. Only these divide a wait group by time."""
     ticket: str = ""
     """The id of the wait group whose turn this request takes."""
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
@@ -49,8 +51,9 @@ class ReserveRequest:
     @cached_property
     def kind(self) -> Hashable:
         """The same for requests that share a wait group: one user, and the same answer from every node."""
-        what = self.task, attrs.evolve(self.options, seed=0), self.policy, self.least_mb, self.named_gpus
-        terms = self.terms.get("ttl_s"), "handover" in self.terms
+        options = attrs.evolve(self.options, seed=0, time_s=None)
+        what = self.task, options, self.policy, self.least_mb, self.named_gpus
+        terms = self.terms.get("ttl_s"), "handover" in self.terms, tuple(sorted(self.too_long_for))
         return self.caller.uid, self.caller.level, what, terms, self.copies, self.strategy, self.named_node
 
     @property

@@ -13,7 +13,6 @@ from ....placement.claiming import (
     TRIES,
     Part,
     after_refusals,
-    avoiding,
     lay_out,
     most_copies,
     room_at_best,
@@ -57,8 +56,6 @@ class Search:
         view, now = agent.view, agent.now()
         state = agent.histories.state(now, agent.unix())
         options = options or request.options
-        if "handover" in request.terms and (too_old := [node.node_id for node in view if node.is_basic]):
-            options = avoiding(options, too_old)
 
         def work() -> _Result:
             return then(known or place(view, request.task, state, request.policy, now=now, options=options), view)
@@ -116,6 +113,15 @@ class Search:
         last = "".join(f"; {node.name}: {why}" for node, why in self.refusals.values())
         reason = f"there is room for {most} of {whole} now{last}"
         return self.refused()._replace(reason=reason)
+
+    async def check_group(self) -> Outcome:
+        """Returns why a group does not fit by the view; an empty outcome if it does, or if no node fits at all."""
+        copies, strategy = self.request.copies, self.request.strategy
+        if 0 < (most := most_copies(await self.room_if_idle(), strategy)) < copies:
+            return await self._too_few(most)
+        if 0 < (most := most_copies(await self._room(self.request.options, {}), strategy)) < copies:
+            return Outcome(reason=f"there is room for {most} of {copies} copies ({strategy}) now")
+        return Outcome()
 
     async def _too_few(self, most: int) -> Outcome:
         """Returns the outcome for a group of which the nodes that take work now can hold only `most` copies."""

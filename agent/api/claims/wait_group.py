@@ -43,9 +43,9 @@ from typing import NamedTuple
 
 from ....placement.claiming import CandidateNode, Part, Strategy, lay_out
 from ...node.claims.fairness import ClusterShare
-from ...node.claims.tickets import TICKET_SECONDS, Blocker, WaitGroupSummary, Standing, Start
-from .reservation import BackfillReservation, Outlook
+from ...node.claims.tickets import TICKET_SECONDS, Blocker, Standing, Start, WaitGroupSummary
 from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
+from .reservation import BackfillReservation, Outlook
 from .waiters import Waiter, Waiters
 
 # Seconds for which a wait group waits for the answer of one node, before it goes on with others.

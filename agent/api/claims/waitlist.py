@@ -23,10 +23,10 @@ from ..caller import Caller
 from ..shares import Shares
 from .node_line import RENEW_SECONDS, Pace
 from .owners import WITHDRAW_SECONDS, Owners, for_each
-from .wait_group import Acquire, Effect, WaitGroup, Renew, Withdraw
 from .request import Outcome, ReserveRequest
 from .search import Search
 from .signals import Signals
+from .wait_group import Acquire, Effect, Renew, WaitGroup, Withdraw
 from .waiters import Waiter
 
 # Limits of an agent's waiters (for their memory) and wait groups (for their calls). A user gets half of what is free.

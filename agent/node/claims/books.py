@@ -38,11 +38,12 @@ class Measured(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class Offer:
-    """The settings on what a node offers: its named counters, and what is set aside for its owner."""
+    """The settings on what a node offers: its named counters, what is set aside for its owner, and for how long."""
 
     counters: Amounts = ()
     reserved: Amounts = attrs.field(default=(), converter=amounts_of)
     reserved_gpus: tuple[int | str, ...] = ()
+    max_time_s: int = 0
 
 
 class Books:
@@ -93,6 +94,7 @@ class Books:
             reserved=self._offer.reserved,
             counters=self._offer.counters,
             links=self._links,
+            max_time_s=self._offer.max_time_s,
         )
         self.stock = stock_from(record, measured.free_mb, self.usage)
         return True

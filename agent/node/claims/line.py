@@ -20,7 +20,7 @@ from .fairness import Held, as_gossiped, held_by, user_key
 from .forecast import RunTimes
 from .ledger import Ledger, by_number
 from .plan import LinePlan, Ticket
-from .tickets import Blocker, WaitGroupSummary, Standing
+from .tickets import Blocker, Standing, WaitGroupSummary
 
 # Limit of tickets on a node, because each change looks at all of them. One user gets half of the free entries.
 MAX_TICKETS = 512

@@ -28,7 +28,7 @@ from .books import Books
 from .claim import ClaimRequest
 from .forecast import RunTimes, TimedAmounts, end_of, forecast, without_foreign_use
 from .ledger import by_number
-from .tickets import MAX_TURNS, Blocker, WaitGroupSummary, Standing, Start
+from .tickets import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
 
 # Limit of the reservations on one node. Each costs a forecast, and only the first ticket needs one to be served.
 _MAX_RESERVATIONS = 16

@@ -12,7 +12,7 @@ from collections import Counter
 
 import attrs
 from shoal.agent.api.claims.node_line import RENEW_SECONDS, Pace
-from shoal.agent.api.claims.wait_group import Acquire, WaitGroup, Renew
+from shoal.agent.api.claims.wait_group import Acquire, Renew, WaitGroup
 from shoal.agent.api.claims.waiters import Waiter
 from shoal.agent.cluster.section_fields import usage_fields
 from shoal.agent.node.claims.books import Books, Measured, Offer
@@ -302,7 +302,9 @@ class WaitGroupTask:
         if now >= self._look_at:
             view, options = home.view(), Options(pick=Pick.PACK, seed=self._name)
             decision = place(view, Task(demand=self.demand), policy=Policy.agent, now=now, options=options)
-            self.wait_group.look(candidates_for(decision, view, job.copies, job.strategy, self.wait_group.reserves_on), now)
+            self.wait_group.look(
+                candidates_for(decision, view, job.copies, job.strategy, self.wait_group.reserves_on), now
+            )
             self._look_at = now + home.pace.renew / RENEW_SECONDS
         for effect in self.wait_group.step(now, share_in(home.records(), job.user, self.demand), home.pace):
             if isinstance(effect, Acquire):

@@ -10,10 +10,10 @@ from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.claims.line import MAX_TICKETS, PLAN_SECONDS, TURN_SECONDS, WaitingLine, key_of
 from shoal.agent.node.claims.tickets import (
     Blocker,
-    WaitGroupSummary,
     Standing,
     Start,
     UserShare,
+    WaitGroupSummary,
     standing_from_plain,
     summary_from_plain,
 )

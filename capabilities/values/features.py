@@ -1,0 +1,40 @@
+"""The features that came with a release, so that a node of an earlier one is left out, or refused with the reason.
+
+A request names what it needs, and placement compares that with the version in each node's record. Clients ask the same
+of their own agent and queue. They import this module, so it does not import attrs.
+"""
+
+import re
+
+# Name -> the first release that has it, and what a user calls it.
+FEATURES = {
+    "jobs": ("0.2.0", "running jobs"),
+    "distributed": ("0.3.0", "--distributed"),
+    "submit": ("0.3.0", "shoal submit"),
+    "check": ("0.4.0", "checking a request"),
+    "extend": ("0.4.0", "shoal extend"),
+    "features": ("0.4.0", "leaving out older nodes"),
+    "max_time": ("0.4.0", "max_time"),
+    "publish": ("0.4.0", "--publish"),
+    "signal": ("0.4.0", "--signal"),
+}
+_RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
+
+
+def lacks(version: str, feature: str) -> bool:
+    """Returns True if this version is known to be older than the feature."""
+    has, needs = _numbers(version), _numbers(FEATURES[feature][0])
+    return bool(has) and has < needs
+
+
+def lacking(version: str, feature: str, who: str = "its agent") -> str:
+    """Returns why this version cannot serve the feature; empty if it can."""
+    if not lacks(version, feature):
+        return ""
+    since, words = FEATURES[feature]
+    return f"{who} has the older release {'.'.join(map(str, _numbers(version)))}; upgrade it to {since} for {words}"
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    found = _RELEASE.match(version)
+    return tuple(map(int, found.groups())) if found else ()

@@ -1,0 +1,43 @@
+"""A feature that a node's release lacks leaves that node out, or is refused with the reason."""
+
+import pytest
+import scene
+from releases import TODAY
+from shoal.capabilities.values.features import lacks
+
+
+@pytest.mark.parametrize(
+    ("version", "is_lacking"),
+    [("0.3.0", True), ("0.3.9+lab", True), ("0.4.0", False), ("0.10.0", False), ("1.0.0", False), ("", False)],
+)
+def test_versions_are_compared_as_numbers(version, is_lacking):
+    assert lacks(version, "extend") is is_lacking
+
+
+def test_jobs_leave_out_a_node_that_is_too_old_for_them(agents, directory):
+    new, old = scene.start(agents, directory, new=(TODAY, scene.GPU_BOX), old=("78ccd073", scene.GPU_BOX))
+    both, named, submitted, left_out = scene.run(
+        TODAY,
+        new,
+        [
+            "exec --gpus 2 --copies 2 --distributed -- true",
+            "exec --on old --distributed -- true",
+            "submit --on old -- true",
+            "exec --gpus 1 --copies 2 --strategy spread --distributed -- sh -c 'echo $SHOAL_NODE $MASTER_PORT >>ports'",
+        ],
+        "table",
+    )
+    for outcome, feature in ((both, "--distributed"), (named, "--distributed"), (submitted, "shoal submit")):
+        assert outcome["code"] == 3
+        assert f"its agent has the older release 0.2.0; upgrade it to 0.3.0 for {feature}" in outcome["err"]
+    assert left_out["code"] == 0, left_out["err"]
+    ((node, port),) = {tuple(line.split()) for line in (directory / "ports").read_text().splitlines()}
+    assert (node, port.isdigit()) == ("new", True)
+    assert "claim.granted" not in old.output()
+
+
+def test_an_own_agent_that_is_too_old_is_named(agent_of, tmp_path):
+    (tmp_path / "job.sh").write_text("#!/bin/sh\n#SBATCH --time=10 --signal=USR1@60\ntrue\n")
+    (outcome,) = scene.run(TODAY, agent_of("9aaedb20"), [f"submit -- {tmp_path}/job.sh"], "table")
+    assert outcome["code"] == 5
+    assert "the agent of this node has the older release 0.3.0; upgrade it to 0.4.0 for --signal" in outcome["err"]
