@@ -7,6 +7,7 @@ ever parses it, and `ps` does not show it.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import shlex
@@ -43,6 +44,20 @@ _OPTIONS = (
 _NAME, _ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*"), re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
 # OpenSSH's words for a name that is neither in the user's configuration nor in DNS.
 _UNRESOLVED = b"Could not resolve hostname"
+# OpenSSH's words for a login that a server has counted against this machine. A connection that is closed without a
+# word after the key exchange is one too: so ends an expired account, or one that PAM denies.
+_REFUSAL = re.compile(
+    r"Permission denied|Too many authentication failures|Authentication failed|Host key verification failed"
+    r"|Unable to negotiate|account has expired|Password change required|Connection closed by (?!UNKNOWN)\S+ port"
+)
+# The SSH_ASKPASS of a login in the background. BatchMode does not reach the ssh that ProxyJump or ProxyCommand starts,
+# and that one takes a failing SSH_ASKPASS for an empty password, which it sends. So the script ends its ssh, except at
+# the questions for which no answer is a harmless one: ssh then tries its next key, or refuses the host.
+_NO_PROMPTS = b"""#!/bin/sh
+case $SSH_ASKPASS_PROMPT$1 in none* | confirm* | "Enter passphrase"* | "Enter PIN"* | *"(yes/no"*) exit 1 ;; esac
+echo "Permission denied: a jump host has refused the key, and asks for a password" >&2
+kill -KILL $PPID
+"""
 # Finds shoal on the node. The agent's own interpreter comes first, because a login's PATH often has no shoal, or an
 # older one. But an agent must not choose what this user runs. So the script reads an interpreter, and the part of its
 # path to check: that must belong to root or to the user.
@@ -89,6 +104,39 @@ def program(variables: Variables) -> list[str]:
     return words
 
 
+def is_refusal(failure: str) -> bool:
+    """Returns True if a login that failed so should not be repeated soon, because labs ban addresses for that."""
+    return _REFUSAL.search(failure) is not None
+
+
+def _without_prompts(variables: Variables) -> Variables:
+    """Before OpenSSH 8.4, only a DISPLAY makes an ssh without a terminal use SSH_ASKPASS."""
+    kept = {name: value for name, value in variables.items() if not name.startswith(b"SSH_ASKPASS")}
+    return kept | {b"SSH_ASKPASS": _askpass(os.getpid()), b"DISPLAY": kept.get(b"DISPLAY") or b"none"}
+
+
+@functools.cache
+def _askpass(pid: int) -> bytes:
+    """Returns the path of `_NO_PROMPTS`. On Linux it is in memory, which no full disk or `noexec` can spoil."""
+    if sys.platform == "linux":
+        with contextlib.suppress(AttributeError, OSError):
+            os.write(descriptor := os.memfd_create("askpass"), _NO_PROMPTS)
+            # A file that is open for writing cannot be executed.
+            path = b"/proc/%d/fd/%d" % (pid, os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY))
+            os.close(descriptor)
+            if os.access(path, os.X_OK):
+                return path
+    import atexit
+    import tempfile
+
+    descriptor, name = tempfile.mkstemp(prefix="shoal-askpass-")
+    with open(descriptor, "wb") as script:
+        script.write(_NO_PROMPTS)
+    os.chmod(name, 0o700)
+    atexit.register(os.unlink, name)
+    return os.fsencode(name)
+
+
 def hosts(claim: Mapping[str, Any]) -> list[str]:
     """Returns the HOSTs to try: first the node's name, which ~/.ssh/config and known_hosts know, then its address."""
     candidates = ((_NAME, claim["name"]), (_ADDRESS, host_of(claim["addr"])))
@@ -125,13 +173,18 @@ class Ssh:
         may_ask: bool = False,
         show: Callable[[bytes], None] | None = None,
     ) -> None:
-        if host is None:
-            line = own_command("exec", flag)
-        else:
-            words = program(caller.variables)
-            line = [*_IGNORING_KEYS, *words, *_OPTIONS] if may_ask else [*words, *_OPTIONS, "-oBatchMode=yes"]
-            line += [host, command(flag)]
-        self._is_login = host is not None
+        variables, self._finds_shoal = caller.variables, True
+        if host is not None and may_ask:
+            line = [*_IGNORING_KEYS, *program(variables), *_OPTIONS, host, command(flag)]
+        elif host is not None:
+            options = [*_OPTIONS, "-oBatchMode=yes"]
+            if not variables.get(b"DISPLAY"):
+                options.append("-oForwardX11=no")
+            line, variables = [*program(variables), *options, host, command(flag)], _without_prompts(variables)
+        elif os.path.exists(sys.executable) and os.path.exists(__file__):
+            line, self._finds_shoal = own_command("exec", flag), False
+        else:  # this process has outlived its virtual environment
+            line = ["/bin/sh", "-c", command(flag)]
         (stdin, writing), (reading, stdout), (errors, stderr) = events.pipe(), events.pipe(), events.pipe()
         self.writing: int = writing
         self.reading: int = reading
@@ -141,7 +194,7 @@ class Ssh:
                 stdin=stdin,
                 stdout=stdout,
                 stderr=stderr,
-                env=caller.variables,
+                env=variables,
                 cwd=caller.directory if os.path.isdir(caller.directory) else None,
                 start_new_session=not may_ask,
             )
@@ -157,6 +210,7 @@ class Ssh:
 
     def _pass_errors(self, descriptor: int) -> None:
         """Shows what ssh says. It gets no direct access, because it would make the shared descriptor non-blocking."""
+        is_explained = False
         with open(descriptor, "rb", closefd=False) as lines:
             for line in lines:
                 if _UNRESOLVED in line and not self.is_unresolved:
@@ -164,14 +218,17 @@ class Ssh:
                 elif self._show is not None:
                     with contextlib.suppress(OSError):
                         self._show(line)
-                elif line.strip() and not self.is_unresolved:
-                    self._noise = line[-_NOISE_BYTES:]
+                elif line.strip() and not (self.is_unresolved or is_explained):
+                    # After a refusal, or a jump host's own error, ssh only adds that the connection was closed.
+                    is_early = line.startswith(b"kex_exchange_identification")
+                    is_explained = is_early or is_refusal(line.decode(errors="replace"))
+                    self._noise = self._noise if is_early and self._noise else line[-_NOISE_BYTES:]
         events.close(descriptor)
 
     def greet(self, python: str) -> bytes | None:
         """Starts the far end, and skips the login's output. Returns what follows the greeting; None if none came."""
         with contextlib.suppress(OSError):
-            events.write(self.writing, launch_lines(python) if self._is_login else b"")
+            events.write(self.writing, launch_lines(python) if self._finds_shoal else b"")
         seen = b""
         while data := events.read(self.reading):
             seen = seen[-_NOISE_BYTES:] + data

@@ -15,7 +15,7 @@ from ..agent_client import JobClient, NodeAbsence
 from ..detached.orders import RunnerOpened, WarningOver
 from ..events import Events, MessageWriter, in_thread
 from ..messages import LinkPing
-from ..ssh import LOGIN_SECONDS
+from ..ssh import LOGIN_SECONDS, is_refusal
 from ..values import JobMessage
 from .far_end import FarEnd
 
@@ -29,9 +29,12 @@ if TYPE_CHECKING:
 PING_SECONDS = 3.0
 # Pings without an answer after which a node counts as silent. They are counted, because this machine may sleep.
 _SILENT_PINGS = 3
-# Seconds until the next login after a failure: at first, at most, and at most after a refused key. Many of those would
-# get this machine banned.
-_FIRST_PAUSE, _LONGEST_PAUSE, _LONGEST_DENIED_PAUSE = 1.0, 15.0, 600.0
+# Seconds until the next login after a failure: at first, and at most. Each pause is twice the last.
+_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 15.0
+# The same after each refusal in a row. The first may be a home that was away. fail2ban bans for five in ten minutes.
+_DENIED_PAUSES = (5.0, 40.0, 300.0, 600.0)
+# Seconds between two logins that commands bring about before such a pause is over, as a loop of `submit` would.
+_URGED_SECONDS = 120.0
 KEYS_VARIABLE = b"SSH_AUTH_SOCK"
 
 
@@ -92,8 +95,8 @@ class _NodeLink:
         self.opening: RunnerSession | None = None
         self.failure: LinkEnded | None = None
         self.warning = ""
-        self.unanswered = 0
-        self.pause, self.tried_at = 0.0, -math.inf
+        self.unanswered = self.refusals = 0
+        self.pause, self.tried_at, self.urged_at = 0.0, -math.inf, -math.inf
 
     @property
     def is_down(self) -> bool:
@@ -121,8 +124,14 @@ class RunnerLinks:
     def want(self, node_id: str, name: str, *, patience: float = math.inf) -> None:
         """Opens a link, unless there is one. After a failure, it tries at once if that is `patience` seconds old."""
         node = self._nodes.setdefault(node_id, _NodeLink(name))
-        if node.is_down and time.monotonic() >= node.tried_at + min(patience, node.pause):
-            self._open(node_id, node)
+        now = time.monotonic()
+        if not node.is_down or now < node.tried_at + min(patience, node.pause):
+            return
+        if node.refusals and now < node.tried_at + node.pause:
+            if now < node.urged_at + _URGED_SECONDS:
+                return
+            node.urged_at = now
+        self._open(node_id, node)
 
     def _open(self, node_id: str, node: _NodeLink) -> None:
         if node.opening is None:
@@ -169,6 +178,7 @@ class RunnerLinks:
             if node.open is not None:
                 node.open.far_end.kill()
             node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
+            node.refusals = 0
         elif isinstance(message, WarningOver):
             node.warning = ""
         elif isinstance(message, LinkEnded):
@@ -186,8 +196,12 @@ class RunnerLinks:
                 return True
         else:
             node.opening = None
-        longest = _LONGEST_DENIED_PAUSE if "Permission denied" in ended.reason else _LONGEST_PAUSE
-        node.failure, node.tried_at, node.pause = ended, now, min(max(2 * node.pause, _FIRST_PAUSE), longest)
+        node.failure, node.tried_at = ended, now
+        if is_refusal(ended.reason):
+            node.pause = _DENIED_PAUSES[min(node.refusals, len(_DENIED_PAUSES) - 1)]
+            node.refusals += 1
+        else:
+            node.pause = min(max(2 * node.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
         if ended.absence is not None and ended.absence.is_forgotten and node.is_down:
             self._drop(session.node_id)
         return node.is_down

@@ -1,19 +1,73 @@
 """When a queue logs in again. No login is made: the tests end each one themselves."""
 
+from types import SimpleNamespace
+
 import pytest
 from shoal.agent.jobs.queue import links
 from shoal.agent.jobs.ssh import SshCaller
 
+DENIED = "Permission denied (publickey)."
+
 
 @pytest.fixture
-def denied(monkeypatch):
-    """Links whose key a node has refused so often that the next login is minutes away."""
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(links, "time", clock)
     monkeypatch.setattr(links, "in_thread", lambda _work: None)
-    made = links.RunnerLinks(None, "", "", SshCaller(variables={}, directory=b"/"))
-    for _ in range(12):
-        made.want("a", "alpha", patience=0.0)
-        made.take(made._nodes["a"].opening, links.LinkEnded(reason="Permission denied (publickey)."))
-    return made
+    return clock
+
+
+def logins(made, clock, reason, seconds, **how):
+    """Returns the times of the logins at a node that is wanted each second, and that fails each for this reason."""
+    times = []
+    for _ in range(seconds):
+        made.want("a", "alpha", **how)
+        if made.is_opening():
+            times.append(clock.now)
+            made.take(made._nodes["a"].opening, links.LinkEnded(reason=reason))
+        clock.now += 1
+    return times
+
+
+@pytest.fixture
+def fresh(clock):
+    return links.RunnerLinks(None, "", "", SshCaller(variables={}, directory=b"/"))
+
+
+@pytest.fixture
+def denied(fresh, clock):
+    """Links whose key a node has refused so often that the next login is minutes away."""
+    logins(fresh, clock, DENIED, 400)
+    return fresh
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        DENIED,
+        "Received disconnect from 10.0.0.2 port 22:2: Too many authentication failures",
+        "Host key verification failed.",
+        "Connection closed by 10.0.0.2 port 22",
+    ],
+)
+def test_each_kind_of_refusal_backs_off_to_the_long_pause(fresh, clock, reason):
+    assert logins(fresh, clock, reason, 1600) == [0, 5, 45, 345, 945, 1545]
+
+
+def test_a_node_that_is_down_is_tried_often(fresh, clock):
+    assert logins(fresh, clock, "ssh: connect to host alpha port 22: Connection refused", 50) == [
+        0,
+        1,
+        3,
+        7,
+        15,
+        30,
+        45,
+    ]
+
+
+def test_a_command_tries_a_refused_key_at_once_but_a_loop_of_commands_does_not(denied, clock):
+    assert logins(denied, clock, DENIED, 200, patience=0.0) == [400, 520]
 
 
 def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_path):
