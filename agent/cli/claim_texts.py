@@ -16,7 +16,8 @@ def share(claim: TableRow) -> str:
 
 def job(row: TableRow) -> str:
     """Returns the id of the job of a claim or waiter, in the form that every node takes: `17_3@gpu1`."""
-    return f"{row['job']}@{row['holder_name']}" if row.get("job") else ""
+    own = row.get("job") or ""
+    return f"{own}@{row['holder_name']}" if own and "@" not in own else own  # after a takeover it has its node
 
 
 def wanted(waiter: TableRow) -> str:

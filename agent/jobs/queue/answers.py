@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ..detached.orders import LogPart
     from ..values import JobMessage
     from .attempt import TaskAttempt
+    from .batch import Batch
     from .dispatch import Dispatcher
     from .links import RunnerLinks
     from .store import JobStore
@@ -60,12 +61,40 @@ class OpenRequest:
         return time.monotonic() - self.began
 
 
+def listing(request: JobMessage, store: JobStore, reports: JobReports, waited: float) -> dict[str, Any] | None:
+    """Answers a request that changes nothing. Returns None if it is to wait longer."""
+    match request:
+        case ListJobs():
+            rows, total = store.jobs(request.limit)
+            return {"jobs": [reports.summary(JobId(job=row["id"])) for row in rows], "total": total}
+        case AwaitJob():
+            is_due = waited >= request.seconds or store.is_over(request.target)
+            return reports.summary(request.target) if is_due else None
+        case ListTasks():
+            if request.target is not None:
+                store.job(request.target)
+            rows = store.tasks(request.target, _PAGE_TASKS, request.after)
+            following = [rows[-1]["job"], rows[-1]["number"]] if len(rows) == _PAGE_TASKS else None
+            return {"tasks": [reports.task(row) for row in rows], "next": following}
+        case _:
+            raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
+
+
 class QueueAnswers:
-    """`cancel_claims` ends an attempt through the agents, whose gossip may reach a node that ssh does not."""
+    """`cancel_claims` ends an attempt through the agents, whose gossip may reach a node that ssh does not.
+
+    `new_id` returns the id for a job.
+    """
 
     def __init__(
-        self, store: JobStore, dispatcher: Dispatcher, links: RunnerLinks, cancel_claims: Callable[[TaskAttempt], None]
+        self,
+        store: JobStore,
+        dispatcher: Dispatcher,
+        links: RunnerLinks,
+        cancel_claims: Callable[[TaskAttempt], None],
+        new_id: Callable[[Batch], int],
     ) -> None:
+        self._new_id = new_id
         self._store, self._dispatcher, self._links, self._cancel_claims = store, dispatcher, links, cancel_claims
         self._catch_up_until = time.monotonic() + _CATCH_UP_SECONDS
 
@@ -74,7 +103,7 @@ class QueueAnswers:
         request = call.request
         match request:
             case SubmitBatch():
-                job = self._store.add(request.batch, request.tasks, request.token, time.time())
+                job = self._store.add(request.batch, request.tasks, request.token, time.time(), self._new_id)
                 self._dispatcher.start_afresh(kind_of(request.batch))
                 return {"id": job}
             case OpenLinks():
@@ -90,24 +119,7 @@ class QueueAnswers:
                 self._dispatcher.start_afresh(self._store.job(target)["kind"], target.job)
                 return {"tasks": count, "request": self._store.batch(target.job).spec.request}
             case _:
-                return self._list(call, JobReports(self._store, self._dispatcher, time.time()))
-
-    def _list(self, call: OpenRequest, reports: JobReports) -> dict[str, Any] | None:
-        match request := call.request:
-            case ListJobs():
-                rows, total = self._store.jobs(request.limit)
-                return {"jobs": [reports.summary(JobId(job=row["id"])) for row in rows], "total": total}
-            case AwaitJob():
-                is_due = call.age >= request.seconds or self._store.is_over(request.target)
-                return reports.summary(request.target) if is_due else None
-            case ListTasks():
-                if request.target is not None:
-                    self._store.job(request.target)
-                rows = self._store.tasks(request.target, _PAGE_TASKS, request.after)
-                following = [rows[-1]["job"], rows[-1]["number"]] if len(rows) == _PAGE_TASKS else None
-                return {"tasks": [reports.task(row) for row in rows], "next": following}
-            case _:
-                raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
+                return listing(request, self._store, JobReports(self._store, self._dispatcher, time.time()), call.age)
 
     def _cancel(self, request: CancelJobs) -> dict[str, Any]:
         if request.target is not None:

@@ -2,22 +2,41 @@
 
 from __future__ import annotations
 
+import os
+
 from ...errors import ShoalError
 from .. import events
 from ..detached.orders import RunnerOpened
 from ..detached.runner import greet
-from .calls import QueueAnswer, QueueCall
-from .client import OwnQueue
+from ..job import merged, portable
+from .calls import KeyedCall, QueueAnswer, QueueCall
+from .everywhere.connections import OwnQueue
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Any
 
 
 def serve() -> int:
     if (order := greet()) is None:
         return 0
     events.send(1, RunnerOpened())
-    queue = OwnQueue(order.socket, order.node_id)
     for call in events.messages(0):
         try:
-            events.send(1, queue.exchange(call.request) if isinstance(call, QueueCall) else QueueAnswer())
+            if isinstance(call, QueueCall | KeyedCall):
+                key = os.path.basename(call.key) if isinstance(call, KeyedCall) else ""
+                events.send(1, OwnQueue(order.socket, order.node_id, key).exchange(_as_of_this_login(call.request)))
+            else:
+                events.send(1, QueueAnswer())
         except ShoalError as error:
             events.send(1, QueueAnswer(error=error.to_wire()))
     return 0
+
+
+def _as_of_this_login(request: Mapping[str, Any]) -> Mapping[str, Any]:
+    """A queue takes the variables of a new job for those of its own machine. Unknown fields must stay."""
+    if request.get("kind") == "submit":
+        spec = request["batch"]["spec"]
+        spec["variables"] = merged(os.environb, portable(spec["variables"]))
+    return request

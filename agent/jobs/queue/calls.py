@@ -38,6 +38,16 @@ class QueueCall(JobMessage, kind="call"):
     inheritance: Inheritance | None = None
 
 
+class KeyedCall(JobMessage, kind="keyed-call"):
+    """Asks a bridge to pass a `request` to the queue in the directory `key`.
+
+    It is a kind of its own, because a bridge of release 0.3 would ignore a field and ask its node's own queue.
+    """
+
+    request: Mapping[str, Any]
+    key: str
+
+
 class QueueAnswer(JobMessage, kind="answer"):
     """The `result` of a request, or an `error` as on the agent's socket."""
 

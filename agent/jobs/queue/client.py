@@ -1,195 +1,175 @@
-"""The clients of a queue: of this node's, which is started on demand, and of another node's, through ssh."""
+"""`JobQueues`: finds the queue that an id means, and the user's queues on other nodes.
+
+A shared home shows all of them, also those of dead nodes. Without one, the cluster's claims and waiters show the nodes
+on which the user has unfinished jobs.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
-import socket
-import time
-import weakref
-from abc import ABC, abstractmethod
+import pwd
 
-from ...errors import Refused, ShoalError, Unreachable, from_wire
-from .. import BRIDGE_FLAG, events
+from ...errors import NoMatch, ShoalError, UsageError
+from ..agent_client import JobClient
 from ..detached import places
-from ..detached.orders import ReadLog, log_part
-from ..ssh import SshCaller
-from .calls import FetchLog, ListTasks, QueueAnswer, QueueCall
-from .files import LOG, STORE, connect, other_stores
-from .process.inheritance import own_inheritance
-from .process.launch import QueueDied, launch
+from .batch import JobId
+from .calls import AwaitJob
+from .everywhere.connections import AnyQueue, FarQueue, OwnQueue
+from .everywhere.home_queue import ID_DIGITS, HomeQueue, node_row
+from .everywhere.stores import home_stores
+from .files import TAKEN_OVER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping, Sequence
     from typing import Any
 
     from ...client.client import Client
-    from ..values import JobMessage
-    from .batch import JobId
 
-# Limit in seconds to reach a queue. One that is ending holds its lock for a moment, and a new one checks its store.
-_START_SECONDS = 30.0
-_PAUSE_SECONDS = 0.05
-# Limit in seconds for an answer, beyond what a request itself waits.
-_ANSWER_SECONDS = 120.0
-# Limit of queues that one request may see die.
-_MAX_CRASHES = 5
-# Limit of queues that may die at their start. One alone may have been killed.
-_MAX_DEATHS = 3
-# Limit of queues that may give way to one `submit`, and the seconds for which other clients let it start the next.
-_MAX_SUCCESSORS, _SUCCESSOR_SECONDS = 2, 0.5
+__all__ = ["AnyQueue", "FarQueue", "JobQueues", "OwnQueue", "is_own"]
 
-
-class AnyQueue(ABC):
-    """A queue. `suffix`: what its ids end with for this caller."""
-
-    suffix: str = ""
-
-    @property
-    def exists(self) -> bool:
-        """False if the user has never submitted here, so that a listing need not start a queue."""
-        return True
-
-    def warnings(self) -> list[str]:
-        return []
-
-    def ask(self, request: JobMessage) -> Mapping[str, Any]:
-        """Returns the result of a request of `calls`. Raises ShoalError."""
-        answer = self.exchange(request.to_map())
-        if answer.error is not None:
-            raise from_wire(answer.error)
-        return answer.result or {}
-
-    @abstractmethod
-    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer: ...
-
-    def tasks(self, target: JobId | None) -> Iterator[dict[str, Any]]:
-        """Yields the tasks of an id, or all, with their paths and lines as text."""
-        request = ListTasks(target=target)
-        while True:
-            page = self.ask(request)
-            yield from map(self._readable, page["tasks"])
-            if page["next"] is None:
-                return
-            request = request.but(after=page["next"])
-
-    def read_log(self, log: Mapping[str, str], offset: int = 0) -> Iterator[bytes]:
-        """Yields the rest of one of a task's `logs`. If its node is away, a shared file system may have it."""
-        request = FetchLog(node_id=log["node_id"], node=log["node"], path=os.fsencode(log["path"]), offset=offset)
-        while True:
-            try:
-                part = self.ask(request)
-            except Unreachable:
-                if (part := log_part(ReadLog(path=request.path, offset=request.offset)).to_map())["problem"]:
-                    raise
-            if part["problem"]:
-                raise Refused(f"{part['problem']} on {log['node']}")
-            if not part["data"]:
-                return
-            yield part["data"]
-            request = request.but(offset=request.offset + len(part["data"]))
-
-    def _readable(self, task: Mapping[str, Any]) -> dict[str, Any]:
-        texts = {name: task[name] and os.fsdecode(task[name]) for name in ("line", "log")}
-        logs = [{**log, "path": os.fsdecode(log["path"])} for log in task["logs"]]
-        return {**task, **texts, "logs": logs, "id": task["id"] + self.suffix}
-
-
-class OwnQueue(AnyQueue):
-    """This user's queue at the node of an agent."""
-
-    def __init__(self, agent_socket: str, node_id: str) -> None:
-        self.agent_socket: str = os.path.abspath(agent_socket)
-        self.node_id: str = node_id
-        self._directory = places.node_directory(node_id)
-
-    @property
-    def exists(self) -> bool:
-        return os.path.exists(os.path.join(self._directory, STORE))
-
-    def warnings(self) -> list[str]:
-        return list(other_stores(self._directory, self.agent_socket))
-
-    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
-        directory = b"/"
-        with contextlib.suppress(OSError):
-            directory = os.getcwdb()
-        call = QueueCall(request=request, caller=SshCaller(variables=dict(os.environb), directory=directory))
-        for tried in range(_MAX_CRASHES):
-            if request.get("kind") == "submit":
-                call = call.but(inheritance=own_inheritance() if tried < _MAX_SUCCESSORS else None)
-            elif tried:
-                time.sleep(_SUCCESSOR_SECONDS)
-            with self._connect() as connection:
-                events.send(connection.fileno(), call)
-                connection.settimeout(_ANSWER_SECONDS + request.get("seconds", 0))
-                try:
-                    connection.recv(1, socket.MSG_PEEK)
-                except TimeoutError:
-                    raise Unreachable("your queue does not answer", hint=f"see {self._directory}/{LOG}") from None
-                except OSError:
-                    continue
-                if isinstance(answer := next(events.messages(connection.fileno()), None), QueueAnswer):
-                    return answer
-        raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG}")
-
-    def _connect(self) -> socket.socket:
-        give_up, deaths = time.monotonic() + _START_SECONDS, 0
-        while True:
-            try:
-                return connect(self._directory)
-            except OSError as error:
-                if time.monotonic() > give_up:
-                    what = f"cannot reach your queue in {self._directory}: {error}"
-                    raise Unreachable(what, hint=f"see {self._directory}/{LOG}") from None
-            places.make_private(self._directory)
-            try:
-                if not launch(self._directory, self.agent_socket):
-                    time.sleep(_PAUSE_SECONDS)
-            except QueueDied:
-                if (deaths := deaths + 1) == _MAX_DEATHS:
-                    raise
-
-
-class FarQueue(AnyQueue):
-    """This user's queue at another node."""
-
-    def __init__(self, agent: Client, node: str) -> None:
-        from .far_end import FarEnd
-
-        self.suffix: str = f"@{node}"
-        self._node, self._far_end = node, FarEnd(node)
-        self._far_end.open(agent, SshCaller(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG)
-        weakref.finalize(self, _hang_up, self._far_end.writing, self._far_end.messages)
-
-    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
-        events.send(self._far_end.writing, QueueCall(request=request))
-        if not isinstance(answer := next(self._far_end.messages, None), QueueAnswer):
-            raise Unreachable(f"lost the connection to {self._node}")
-        return answer
-
-
-def _hang_up(writing: int, messages: Iterator[JobMessage]) -> None:
-    """The bridge ends with its input, and ssh with the bridge. A cut link must not hold up the caller."""
-    events.close(writing)
-    with contextlib.suppress(ShoalError, RuntimeError):  # no thread starts while Python ends
-        events.in_thread(lambda: list(messages))
+# Limit in seconds for the claims of all nodes, where they only add a remark.
+_SURVEY_SECONDS = 3.0
 
 
 class JobQueues:
-    """The queues that ids name, for the user of an agent."""
+    """The queues of the user of an agent."""
 
     def __init__(self, agent: Client) -> None:
         self._agent, self._node_id = agent, agent.hello()["node_id"]
-        self._known: dict[str, AnyQueue] = {}
+        self._meant: dict[tuple[int, str], AnyQueue] = {}
+        self._nodes: dict[str, Mapping[str, Any] | None] = {}
+        self._far: dict[str, FarQueue] = {}
         self.own: OwnQueue = OwnQueue(agent.socket_path, self._node_id)
 
+    @functools.cached_property
+    def in_home(self) -> Sequence[HomeQueue]:
+        """The other queues of this cluster whose stores lie in the home."""
+        stores = [store for store in home_stores(places.jobs_directory()) if store.key != self._node_id]
+        cluster = self._agent.call("status").get("cluster", "") if stores else ""
+        queues: list[HomeQueue] = []
+        for store in (store for store in stores if store.origin.cluster in ("", cluster)):
+            name = (self._node(store.origin.node_id) or {}).get("name", store.origin.name)
+            queues.append(HomeQueue(self.own.agent_socket, self._node_id, store, name))
+        return queues
+
+    def _node(self, node: str) -> Mapping[str, Any] | None:
+        if node not in self._nodes:
+            self._nodes[node] = node_row(self._agent, node)
+        return self._nodes[node]
+
+    def id_of(self, node: str) -> str | None:
+        """Returns the id that a node has now; None if the agent does not know it."""
+        return (self._node(node) or {}).get("node_id")
+
     def is_here(self, node: str) -> bool:
-        return not node or self._agent.call("show", {"node": node})["node"]["node_id"] == self._node_id
+        return not node or self.id_of(node) == self._node_id
 
     def at(self, node: str) -> AnyQueue:
-        """Returns the queue of a node; this one's for "". Raises ShoalError."""
-        if node not in self._known:
-            self._known[node] = self.own if self.is_here(node) else FarQueue(self._agent, node)
-        return self._known[node]
+        """Returns the queue that a node has now; this one's for "". Raises ShoalError."""
+        node_id = (self._node(node) or self._agent.call("show", {"node": node})["node"])["node_id"] if node else ""
+        if node_id in ("", self._node_id):
+            return self.own
+        if queue := next((queue for queue in self.in_home if queue.store.key == node_id), None):
+            return queue
+        if node_id not in self._far:
+            self._far[node_id] = FarQueue(self._agent, node)
+        return self._far[node_id]
+
+    def earlier_at(self, node: str) -> list[HomeQueue]:
+        """Returns the queues whose ids end with this node too: those of its earlier ids, and those taken over."""
+        present = self.id_of(node)
+        return [queue for queue in self.in_home if queue.store.key != present and queue.is_named(node)]
+
+    def all_at(self, node: str) -> list[AnyQueue]:
+        """Returns the queues that `@NODE` means. Raises ShoalError."""
+        earlier = self.earlier_at(node)
+        return [*earlier] if earlier and self._node(node) is None else [self.at(node), *earlier]
+
+    def of(self, target: JobId) -> AnyQueue:
+        """Returns the queue of a job; if none has it, one that says so. Raises ShoalError."""
+        key = target.job, target.node
+        if key not in self._meant:
+            self._meant[key] = self._of_name(*key) if target.node else self._of_number(target.job)
+        return self._meant[key]
+
+    def remember(self, target: JobId, queue: AnyQueue) -> None:
+        """Notes the queue that has just named this id, so that it need not be looked up."""
+        self._meant[target.job, target.node] = queue
+
+    def _of_name(self, job: int, node: str) -> AnyQueue:
+        earlier = self.earlier_at(node)
+        having = [queue for queue in earlier if _has(queue, job)]
+        if earlier and self._node(node) is None:
+            return (having or earlier)[0]
+        if not having:
+            return self.at(node)
+        present_id = self.id_of(node)
+        present = [queue for queue in self.in_home if queue.store.key == present_id]
+        present = [self.own] if present_id == self._node_id else present
+        return next(queue for queue in (*present, *having) if _has(queue, job))
+
+    def _of_number(self, job: int) -> AnyQueue:
+        if os.environ.get("SHOAL_JOB") == str(job) and (queue := self._of_running_job(job)):
+            return queue
+        if not self.in_home or _has(self.own, job):
+            return self.own
+        having = [queue for queue in self.in_home if _has(queue, job)]
+        if len(having) > 1:  # release 0.3 counts on each node from 1
+            ids = " or ".join(f"{job}{self.suffix_of(queue, job)}" for queue in having)
+            raise UsageError(f"you have a job {job} on several nodes", hint=f"write {ids}")
+        return having[0] if having else self.own
+
+    def _of_running_job(self, job: int) -> AnyQueue | None:
+        """Returns the queue of the job that this process is part of. Its claim names the node that asked for it."""
+        if not (claim_id := os.environ.get("SHOAL_CLAIM")):
+            return None
+        claims = self._agent.call("claims", {"claim_id": claim_id})["claims"]
+        if (claim := next((row for row in claims if row["claim_id"] == claim_id), None)) is None:
+            return None
+        for queue in self.in_home:  # a claim's id ends with that of its queue
+            if queue.store.is_taken_over and claim_id.partition(".")[0].endswith(queue.store.key.split(TAKEN_OVER)[1]):
+                return queue
+        return self.of(JobId(job=job, node=claim["holder"]))
+
+    def suffix_of(self, queue: AnyQueue, job: int) -> str:
+        """Returns the end of a job's id. That is the old id of its node, if the name would lead to another job."""
+        if not isinstance(queue, HomeQueue) or queue.store.key == self.id_of(queue.name):
+            return queue.suffix
+        meant = self.of(JobId(job=job, node=queue.name))
+        if isinstance(meant, HomeQueue) and meant.store == queue.store:
+            return queue.suffix
+        return f"@{queue.store.origin.node_id[:ID_DIGITS]}"
+
+    def out_of_sight(self) -> dict[str, list[Mapping[str, Any]]]:
+        """Returns the claims and waiters of the user's jobs whose stores are not in this home, by their nodes."""
+        stores = [queue.store for queue in self.in_home]
+        seen = {self._node_id, *(store.host_id for store in stores), *(store.origin.node_id for store in stores)}
+        found: dict[str, list[Mapping[str, Any]]] = {}
+        with contextlib.suppress(ShoalError), JobClient(self.own.agent_socket, _SURVEY_SECONDS) as agent:
+            answer = agent.call("claims", {"all": True})
+            for row in (*answer["claims"], *answer.get("waiters", ())):
+                if row.get("job") and is_own(row) and row.get("holder", self._node_id) not in seen:
+                    found.setdefault(row["holder_name"], []).append(row)
+        return found
+
+
+def is_own(row: Mapping[str, Any]) -> bool:
+    """Returns True if a claim or waiter is this user's. Between nodes the name counts, not the number."""
+    try:
+        return row["user"] == pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return row["user"] == str(os.getuid())
+
+
+def _has(queue: AnyQueue, job: int) -> bool:
+    if isinstance(queue, HomeQueue):
+        with contextlib.suppress(ShoalError):  # one store that cannot be read must not hide the others
+            return queue.has(job)
+        return False
+    try:
+        return queue.exists and bool(queue.ask(AwaitJob(target=JobId(job=job))))
+    except NoMatch:
+        return False

@@ -222,13 +222,13 @@ def read_database(directory: str) -> Database:
     """
     path = os.path.join(directory, STORE)
     try:
-        if _exists(f"{path}-wal"):
+        if f"{STORE}-wal" in os.listdir(directory):  # unlike a look-up, a listing is never from NFS's cache
             with _copied(path) as copy:
-                connection = _connect(copy)
+                connection = _prepared(sqlite3.connect(copy, isolation_level=None, check_same_thread=False))
                 connection.execute("PRAGMA query_only = ON")
         else:  # it was closed in order, and a queue that opens it now writes to the log first
             escaped = "".join(f"%{byte:02x}" for byte in os.fsencode(path))
-            connection = sqlite3.connect(f"file:{escaped}?immutable=1", uri=True, isolation_level=None)
+            connection = sqlite3.connect(f"file:{escaped}?immutable=1", uri=True, check_same_thread=False)
             connection.row_factory = sqlite3.Row
         _format_of(connection, path)
         return Database(path, connection)

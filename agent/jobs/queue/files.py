@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 STORE, SOCKET, LOCK, LOG = "jobs.sqlite", "queue.sock", "queue.lock", "queue.log"
 DAMAGED = f"{STORE}.damaged-"
-_MACHINE = "machine"
+# Joins the ids of a node and of a queue that it has taken over, in the name of that queue's directory.
+TAKEN_OVER = "+"
 
 
 @contextlib.contextmanager
@@ -77,33 +78,42 @@ def _machine(agent_socket: str) -> bytes:
 
 
 def mark_machine(directory: str, agent_socket: str) -> None:
-    """Notes whose directory this is, so that it is found when the node gets a new id."""
-    if _read(directory) != _machine(agent_socket):
-        with contextlib.suppress(OSError), open(os.path.join(directory, _MACHINE), "wb") as file:
+    """Notes where the queue of a directory runs, so that it is found when the node gets a new id."""
+    if not is_of_this_machine(directory, agent_socket):
+        with contextlib.suppress(OSError), open(os.path.join(directory, _mark_name(directory)), "wb") as file:
             file.write(_machine(agent_socket))
 
 
-def _read(directory: str) -> bytes:
-    with contextlib.suppress(OSError), open(os.path.join(directory, _MACHINE), "rb") as file:
+def _mark_name(directory: str) -> str:
+    """Release 0.3 would advise its user to move a store that was taken over, if that had the usual mark."""
+    return "host" if TAKEN_OVER in os.path.basename(directory) else "machine"
+
+
+def machine_of(directory: str) -> bytes:
+    """Returns the host name and the agent's socket, with a space between; b"" if they are not known."""
+    with contextlib.suppress(OSError), open(os.path.join(directory, _mark_name(directory)), "rb") as file:
         return file.read()
     return b""
 
 
-def other_stores(directory: str, agent_socket: str) -> Iterator[str]:
-    """Yields a warning for each store that is set aside, or belongs to an earlier id of this node."""
-    for name in _names(directory):
+def is_of_this_machine(directory: str, agent_socket: str) -> bool:
+    return machine_of(directory) == _machine(agent_socket)
+
+
+def unmark_machine(directory: str) -> None:
+    for name in ("machine", "host"):
+        with contextlib.suppress(OSError):
+            os.unlink(os.path.join(directory, name))
+
+
+def damaged_stores(directory: str) -> Iterator[str]:
+    """Yields a warning for each store that is set aside."""
+    for name in names_in(directory):
         if name.startswith(DAMAGED) and not name.endswith("-wal"):
             yield f"a damaged store of jobs was set aside as {directory}/{name}; its jobs are neither shown nor started"
-    parent = os.path.dirname(directory)
-    for other in (os.path.join(parent, name) for name in _names(parent)):
-        if other != directory and _read(other) == _machine(agent_socket) and os.path.exists(f"{other}/{STORE}"):
-            yield (
-                f"{other} has your jobs from an earlier id of this node; to go on with them, move its {STORE}* to"
-                f" {directory} while no queue runs, or else delete it"
-            )
 
 
-def _names(directory: str) -> list[str]:
+def names_in(directory: str) -> list[str]:
     with contextlib.suppress(OSError):
         return sorted(os.listdir(directory))
     return []

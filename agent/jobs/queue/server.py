@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import time
@@ -20,6 +21,8 @@ from .answers import OpenRequest, QueueAnswers
 from .calls import FetchLog, QueueAnswer, QueueCall
 from .database import Database, StoreChanged, StoreUnwritable, open_database
 from .dispatch import Dispatcher
+from .everywhere.ids import JobNumbers
+from .everywhere.stores import StoreOrigin, home_store, write_origin
 from .files import mark_machine, open_log
 from .links import KEYS_VARIABLE, LinkEnded, RunnerLinks, RunnerSession, keys_since
 from .process.inheritance import own_inheritance, shed, should_give_way
@@ -31,9 +34,11 @@ from .waiters import ClaimsGranted, ClaimsRefused, QueueWaiter
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
+    from typing import Any
 
     from .attempt import TaskAttempt
+    from .batch import Batch
     from .process.watcher import QueueWatcher
 
 _TICK_SECONDS = 1.0
@@ -44,6 +49,8 @@ _PRUNE_SECONDS = 86400.0
 _OUTAGE_SECONDS = 10.0
 # Seconds for which the watcher leaves it to a client to start the next queue.
 _SUCCESSOR_SECONDS = 10
+# Limit in bytes of the node in the id of a job that a claim carries, which has 64 in all.
+_NAME_BYTES = 30
 
 
 class _QueueEnds(BaseException):
@@ -103,10 +110,10 @@ class _QueueLoop:
         self._agent = JobClient(agent_socket)
         self._chores: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._links = RunnerLinks(self._inbox, agent_socket, store.queue_id, caller)
-        self._dispatcher = Dispatcher(
-            store, self._links, lambda args: QueueWaiter(agent_socket, self._inbox, args), time.time, self._record
-        )
-        self._answers = QueueAnswers(store, self._dispatcher, self._links, self._cancel_claims)
+        self._dispatcher = Dispatcher(store, self._links, self._ask, time.time, self._record)
+        self._answers = QueueAnswers(store, self._dispatcher, self._links, self._cancel_claims, self._new_id)
+        self._numbers, self._home = JobNumbers(directory), home_store(directory)
+        self._chores.put(functools.partial(self._note_origin, store.highest_id()))
         self._open: list[OpenRequest] = []
         self._escape = logout.LateEscape(logout.way_to_outlive()[1])
         self._busy_at = time.monotonic()
@@ -272,6 +279,28 @@ class _QueueLoop:
         while True:
             with contextlib.suppress(ShoalError):
                 self._chores.get()()
+
+    def _note_origin(self, highest_id: int) -> None:
+        """Tells the user's other nodes whose store this is, and that they need not read it for a new id."""
+        status = self._agent.call("status")
+        origin = StoreOrigin(node_id=status["node_id"], name=status["name"], cluster=status.get("cluster", ""))
+        if origin.node_id == self._home.key and origin != self._home.origin:
+            with contextlib.suppress(OSError):
+                self._numbers.note(highest_id)
+                write_origin(self._directory, origin)
+
+    def _new_id(self, batch: Batch) -> int:
+        """A job from another node may submit one here. If that got its number, it could not be named there."""
+        submitter = batch.spec.variables.get(b"SHOAL_JOB", b"")
+        return self._numbers.take(self._store.highest_id(), unlike=int(submitter) if submitter.isdigit() else 0)
+
+    def _ask(self, args: Mapping[str, Any]) -> QueueWaiter:
+        """The cluster shows a job with the node that asks for it, unless its id has one already."""
+        if self._home.is_taken_over:
+            origin = self._home.origin
+            node = origin.name if len(origin.name.encode()) <= _NAME_BYTES else origin.node_id[:_NAME_BYTES]
+            args = {**args, "job": f"{args['job']}@{node}"}
+        return QueueWaiter(self._agent.socket_path, self._inbox, args)
 
     def _record(self, attempt: TaskAttempt) -> None:
         end = attempt.verdict

@@ -17,7 +17,7 @@ from .files import STORE
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
 # ruff: noqa: S608 - only constants are put into the statements
 
@@ -78,8 +78,16 @@ class JobStore:
         return sorted(rows, key=lambda row: row["id"]), self._run("SELECT count(*) FROM jobs").fetchone()[0]
 
     def unfinished(self, name: str | None = None) -> list[int]:
-        query = f"SELECT id FROM jobs WHERE {UNFINISHED} > 0 AND name = coalesce(?, name)"
+        """Returns the unfinished jobs, or those that are shown with this name."""
+        query = f"SELECT id FROM jobs WHERE {UNFINISHED} > 0 AND coalesce(coalesce(nullif(name, ''), note) = ?, 1)"
         return [row[0] for row in self._run(query, (name,))]
+
+    def highest_id(self) -> int:
+        """Counts the jobs that were removed too."""
+        return self._run("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()[0]
+
+    def last_end(self) -> float:
+        return self._run("SELECT coalesce(max(ended_at), 0) FROM jobs").fetchone()[0]
 
     def has_unfinished(self) -> bool:
         return self._run(f"SELECT 1 FROM jobs WHERE {UNFINISHED} > 0 LIMIT 1").fetchone() is not None
@@ -149,7 +157,14 @@ class JobStore:
     def attempts(self) -> list[TaskAttempt]:
         return [TaskAttempt.of(decode(row[0])) for row in self._run("SELECT attempt FROM attempts")]
 
-    def add(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes], token: str, now: float) -> int:
+    def add(
+        self,
+        batch: Batch,
+        tasks: Sequence[int] | Sequence[bytes],
+        token: str,
+        now: float,
+        new_id: Callable[[Batch], int] | None = None,
+    ) -> int:
         """Stores a job, and returns its id. `tasks`: indices or lines. The same `token` again gives the same id."""
         if (known := self._run("SELECT id FROM jobs WHERE token = ?", (token,)).fetchone()) is not None:
             return known[0]
@@ -160,11 +175,11 @@ class JobStore:
                 self.job(needed)
             except NoMatch as error:
                 raise BadArgument(f"cannot wait for {needed}: {error.message}", hint=error.hint, path="after") from None
-        names = (token, batch.spec.name, batch.spec.request.get("note", ""), kind_of(batch))
-        columns = "token, name, note, kind, is_array, max_running, submitted_at, waiting"
+        names = (new_id and new_id(batch), token, batch.spec.name, batch.spec.request.get("note", ""), kind_of(batch))
+        columns = "id, token, name, note, kind, is_array, max_running, submitted_at, waiting"
         with transaction(self._database, self._path):
             values = (*names, batch.is_array, batch.max_running, now, len(tasks))
-            job = self._run(f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values).lastrowid or 0
+            job = self._run(f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values).lastrowid or 0
             self._run("INSERT INTO definitions VALUES (?, ?)", (job, pack_fields(batch.to_map())))
             rows = ((job, each, None) if isinstance(each, int) else (job, at, each) for at, each in enumerate(tasks))
             self._database.executemany("INSERT INTO tasks (job, number, line) VALUES (?, ?, ?)", rows)

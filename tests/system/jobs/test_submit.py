@@ -198,7 +198,7 @@ def test_python_submits_waits_reads_and_cancels(shoal, lab):
     assert {stat.S_IMODE(path.stat().st_mode) & 0o077 for path in private} == {0}
 
 
-def test_a_damaged_store_is_reported_and_kept_and_that_of_an_earlier_id_is_named(shoal, lab, monkeypatch, tmp_path):
+def test_a_damaged_store_is_reported_and_kept(shoal, lab, monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     own = tmp_path / "shoal/jobs" / lab.home.call("hello")["node_id"]
     own.mkdir(parents=True)
@@ -206,5 +206,3 @@ def test_a_damaged_store_is_reported_and_kept_and_that_of_an_earlier_id_is_named
     code, _, err = shoal("jobs")
     assert (code, "a damaged store of jobs was set aside" in err) == (0, True)
     assert [path.read_bytes() for path in own.glob("jobs.sqlite.damaged-*")] == [b"precious"]
-    own.rename(own.with_name("earlier"))
-    assert "earlier has your jobs from an earlier id of this node" in shoal("jobs")[2]

@@ -7,9 +7,10 @@ import contextlib
 import math
 import sys
 import time
+from collections.abc import Sequence
 
 from .....capabilities.values.phrases import counted
-from ....errors import NoMatch, ShoalError, TryAgain, UsageError
+from ....errors import NoMatch, ShoalError, TryAgain, Unreachable, UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import DONE, JobId, job_id
 from ....jobs.queue.calls import AwaitJob, CancelJobs, RetryJob
@@ -21,7 +22,9 @@ from ...demand import knows_limits
 from ...output import Answer, TableRow
 from ...parser import flag, option, positional
 from ..resources.reserving import LiveLine
-from .listing import counts_text, queues_of, reason_text
+from .elsewhere import listed, unfinished_elsewhere
+from .listing import counts_text, job_ids, queues_of, reason_text
+from .of_others import cancel_shown, is_only_of_others
 
 # Seconds for which `cancel` waits for running tasks to end, so that the next command mostly finds them gone.
 _ENDING_SECONDS = 2.0
@@ -33,51 +36,100 @@ _UNFINISHED = ("waiting", "running", "unknown")
 
 @command(
     positional("ids", "a job, a task, or a claim or waiter that shoal claims --all shows", nargs="*", metavar="JOB"),
-    option("--name NAME", "cancel your unfinished jobs of this name"),
+    option("--name NAME", "cancel your unfinished jobs of this name that you have submitted on this node"),
     flag("--all", "cancel all unfinished jobs that you have submitted on this node"),
+    flag("--everywhere", "with --all or --name: also the jobs that you have submitted on other nodes"),
+    option("--user USER", "for an administrator: whose job an id such as 17@NODE means, if several users have it"),
 )
 def cancel(options: argparse.Namespace) -> int:
     if [bool(options.ids), options.name is not None, options.all].count(True) != 1:
         raise UsageError("give ids, or --name, or --all", hint="shoal jobs lists your jobs")
+    if options.user is not None and not options.ids:
+        raise UsageError("--user goes with ids such as 17@NODE", hint="shoal claims --all lists them")
     agent = JobClient(options.socket or None, TIMEOUT_S)
     queues, rows, code = JobQueues(agent), list[Answer](), 0
-    ending_by = time.monotonic() + _ENDING_SECONDS
     if not options.ids:
-        found: Answer = {**queues.own.ask(CancelJobs(name=options.name))["cancelled"]} if queues.own.exists else {}
-        if options.name is not None and not found:
-            raise NoMatch(
-                f"you have no unfinished job with the name {options.name!r}", hint="shoal jobs lists your jobs"
-            )
-        rows = [{"id": each, "was": "job", "tasks": count} for each, count in found.items()]
-    for word in options.ids:
+        rows, code = _cancel_many(queues, options)
+    for word in (words := _split_at_commas(options.ids)):
         try:
-            rows.append(_cancel_job(queues, word) or _cancel_claim(agent, word))
+            rows.append(_cancel_one(agent, queues, word, options.user))
         except ShoalError as error:
-            if len(options.ids) == 1:
+            if len(words) == 1:
                 raise
             code = output.report(error)
+    ending_by = time.monotonic() + _ENDING_SECONDS
     for row in rows:
-        if row["was"] == "job" and row["tasks"]:
+        if row["was"] == "job" and row["tasks"] and "is_ending" not in row:
             target, seconds = job_id(row["id"]), max(0.0, ending_by - time.monotonic())
-            row["is_ending"] = not queues.at(target.node).ask(AwaitJob(target=target, seconds=seconds))["is_over"]
+            row["is_ending"] = not queues.of(target).ask(AwaitJob(target=target, seconds=seconds))["is_over"]
     output.write_outcome(options.output, {"cancelled": rows}, *map(_cancelled_text, rows))
     return code
 
 
-def _cancel_job(queues: JobQueues, word: str) -> Answer | None:
-    """Returns None if the word is no job of this user, and so may be a claim."""
+def _split_at_commas(words: Sequence[str]) -> list[str]:
+    """The id of a claim may have a comma."""
+    split: list[str] = []
+    for word in words:
+        try:
+            split += map(str, job_ids([word])) if "," in word else [word]
+        except UsageError:
+            split.append(word)
+    return split
+
+
+def _cancel_many(queues: JobQueues, options: argparse.Namespace) -> tuple[list[Answer], int]:
+    """Cancels all jobs, or those of a name. Returns their rows, and an error's exit code if a queue was not reached."""
+    rows, code, request = list[Answer](), 0, CancelJobs(name=options.name)
+
+    def cancel_in(queue: AnyQueue) -> None:
+        for each, count in queue.ask(request)["cancelled"].items():
+            queues.remember(job_id(shown := each + queues.suffix_of(queue, int(each))), queue)
+            rows.append({"id": shown, "was": "job", "tasks": count})
+
+    if queues.own.exists:
+        cancel_in(queues.own)
+    going_on = unfinished_elsewhere(queues, options.name)
+    for ids, reach in going_on if options.everywhere else ():
+        try:
+            cancel_in(reach())
+        except ShoalError as error:
+            code = output.report(Unreachable(f"cannot cancel {listed(ids)}: {error.message}", hint=error.hint))
+    others = [] if options.everywhere else [each for ids, _ in going_on for each in ids]
+    remark = f"your jobs from other nodes go on: {listed(others)}; to cancel them too, add --everywhere"
+    if options.name is not None and not rows and not code:
+        what = f"you have no unfinished job with the name {options.name!r}"
+        raise (
+            NoMatch(f"{what} on this node", hint=remark) if others else NoMatch(what, hint="shoal jobs lists your jobs")
+        )
+    if others:
+        output.warn(remark)
+    return rows, code
+
+
+def _cancel_one(agent: JobClient, queues: JobQueues, word: str, user: str | None) -> Answer:
+    """A word is first the caller's own job, then another user's job as the cluster shows it, and at last a claim."""
     try:
         target = job_id(word)
     except UsageError:
-        return None
-    try:
-        queue = queues.at(target.node)
-        counts = queue.ask(CancelJobs(target=target))["cancelled"] if queue.exists else None
-    except NoMatch:
-        if target.node:
+        if user is not None:
             raise
-        return None
-    return counts and {"id": str(target), "was": "job", "tasks": sum(counts.values())}
+        return _cancel_claim(agent, word)
+    if user is not None:
+        return cancel_shown(agent, target, user)
+    try:
+        queue = queues.of(target)
+        if not queue.exists:
+            raise NoMatch(f"there is no job {target} of yours", hint="shoal jobs lists your jobs")  # noqa: TRY301
+        count = sum(queue.ask(CancelJobs(target=target))["cancelled"].values())
+    except (NoMatch, Unreachable) as error:
+        if target.node and is_only_of_others(agent, target):
+            return cancel_shown(agent, target, None)
+        if target.node or isinstance(error, Unreachable):
+            raise
+        return _cancel_claim(agent, word)
+    if not count and target.node and is_only_of_others(agent, target):
+        output.warn(f"another user has an unfinished job {target}; to cancel that one, add --user")
+    return {"id": str(target), "was": "job", "tasks": count}
 
 
 def _cancel_claim(agent: JobClient, word: str) -> Answer:
@@ -100,8 +152,8 @@ def _cancelled_text(row: TableRow) -> str:
 def retry(options: argparse.Namespace) -> None:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     queues, rows = JobQueues(agent), list[Answer]()
-    for target in sorted(map(job_id, options.ids), key=lambda each: each.job):  # a job needs only older ones
-        queue = queues.at(target.node)
+    for target in sorted(job_ids(options.ids), key=lambda each: each.job):  # a job needs only older ones
+        queue = queues.of(target)
         answer = queue.ask(RetryJob(target=target))
         rows.append({"id": str(target), "tasks": (count := answer["tasks"])})
         if options.output != "json":
@@ -116,10 +168,10 @@ def retry(options: argparse.Namespace) -> None:
 def wait_for_jobs(options: argparse.Namespace) -> int:
     """Waits for the ids of `--job`. Returns 0 if all their tasks are done, and otherwise 1."""
     queues, until = queues_of(options), time.monotonic() + (options.timeout or math.inf)
-    targets = [job_id(each) for ids in options.job for each in ids.split(",")]
+    targets = job_ids(options.job)
     for target in targets:  # a wrong id must not show only after hours
-        queues.at(target.node).ask(AwaitJob(target=target))
-    summaries = [_wait_for(queues.at(target.node), target, until) for target in targets]
+        queues.of(target).ask(AwaitJob(target=target))
+    summaries = [_wait_for(queues.of(target), target, until) for target in targets]
     texts = ("; ".join(filter(None, (f"{each['id']}: {counts_text(each)}", reason_text(each)))) for each in summaries)
     answer = {"jobs": [{name: each[name] for name in ("id", "counts")} for each in summaries]}
     output.write_outcome(options.output, answer, *map(output.escaped, texts))

@@ -1,4 +1,4 @@
-"""The command `jobs`: shows the user's submitted jobs. With a hidden flag, it is the queue itself."""
+"""The command `jobs`: shows the user's submitted jobs, also those of other nodes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import argparse
 import time
 from collections.abc import Iterator, Sequence
 
+from ....errors import UsageError
 from ....jobs import QUEUE_FLAG
 from ....jobs.agent_client import JobClient
-from ....jobs.queue.batch import MAX_TASKS, job_id
+from ....jobs.queue.batch import MAX_TASKS, JobId, job_id
 from ....jobs.queue.calls import ListJobs
 from ....jobs.queue.client import AnyQueue, JobQueues
 from ... import output
@@ -16,6 +17,7 @@ from ...command import FORMATS, TIMEOUT_S, command
 from ...output import Answer, Column, TableRow
 from ...parser import flag, option, positional
 from ..resources.reserving import clock_text
+from .elsewhere import from_each, other_queues, take_over_from, warn_of_problems
 
 # Limit of finished jobs in the table, and of unfinished ones.
 _SHOWN_JOBS = 50
@@ -31,6 +33,8 @@ def queues_of(options: argparse.Namespace) -> JobQueues:
         "jobs", "show the tasks of these jobs: 17, 17_3, 17@NODE; @NODE is that node's queue", nargs="*", metavar="JOB"
     ),
     flag("--all", f"show all jobs, not only the last {_SHOWN_JOBS} finished and the first {_SHOWN_JOBS} others"),
+    flag("--everywhere", "also show your jobs of other nodes as JSON or names, and those outside a shared home"),
+    option("--take-over NODE", "go on here with your jobs of a node that was forgotten or has a new id"),
     option(
         f"{QUEUE_FLAG} NODE_ID",
         argparse.SUPPRESS,  # be the queue, as the unit shoal-queue and the job commands ask
@@ -46,11 +50,18 @@ def jobs(options: argparse.Namespace) -> int:
 
         return run_queue(options)
     queues = queues_of(options)
-    whole_queue = next((word[1:] for word in options.jobs if word.startswith("@") and len(options.jobs) == 1), "")
-    queue, targets = queues.at(whole_queue), [] if whole_queue else [job_id(word) for word in options.jobs]
-    rows: list[Answer] = [task for target in targets for task in queues.at(target.node).tasks(target)]
-    if not targets and queue.exists:
-        rows = list(queue.tasks(None)) if options.output in ("json", "jsonl") else _summaries(queue, options)
+    whole_node = next((word[1:] for word in options.jobs if word.startswith("@") and len(options.jobs) == 1), "")
+    targets = [] if whole_node else job_ids(options.jobs)
+    if options.take_over is not None:
+        if options.jobs:
+            raise UsageError("--take-over takes all jobs of a node, and no ids")
+        whole_node = take_over_from(options.take_over, queues, options)
+        queues = queues_of(options)
+    if targets:
+        rows: list[Answer] = [task for target in targets for task in queues.of(target).tasks(target)]
+        warn_of_problems(dict.fromkeys(map(queues.of, targets)))
+    else:
+        rows = _of_queues(queues, whole_node, options)
     if options.output == "name":
         output.write(*(row["id"] for row in rows))
     else:
@@ -60,11 +71,42 @@ def jobs(options: argparse.Namespace) -> int:
     return 0
 
 
-def _summaries(queue: AnyQueue, options: argparse.Namespace) -> list[Answer]:
-    answer = queue.ask(ListJobs(limit=MAX_TASKS if options.all or options.output == "name" else _SHOWN_JOBS))
-    if hidden := answer["total"] - len(answer["jobs"]):
+def job_ids(words: Sequence[str]) -> list[JobId]:
+    """Reads ids, which commas may separate too. Raises UsageError."""
+    return [job_id(each) for word in words for each in word.strip(",").split(",")]
+
+
+def _of_queues(queues: JobQueues, node: str, options: argparse.Namespace) -> list[Answer]:
+    """Returns the tasks for JSON, and otherwise a summary of each job. Programs get other nodes' only if they ask."""
+    has_tasks, is_table = options.output in ("json", "jsonl"), options.output in ("table", "wide")
+    limit = MAX_TASKS if options.all or not is_table else _SHOWN_JOBS
+
+    def read(queue: AnyQueue) -> tuple[list[Answer], int]:
+        if has_tasks:
+            return list(queue.tasks(None)), 0
+        answer = queue.ask(ListJobs(limit=limit))
+        return answer["jobs"], answer["total"] - len(answer["jobs"])
+
+    first, *others = queues.all_at(node) if node else [queues.own]
+    if not node and (is_table or options.everywhere):
+        others = other_queues(queues, logs_in=options.everywhere)
+    found = [(first, read(first))] if first.exists else []
+    warn_of_problems([first])
+    found += from_each(others, read)
+    rows: list[Answer] = []
+    for queue, (own_rows, _) in found:
+        for row in own_rows:
+            target = job_id(row["id"]).but(node="")
+            rows.append(row | {"id": f"{target}{queues.suffix_of(queue, target.job)}"})
+    hidden = sum(count for _, (_, count) in found)
+    if len(found) > 1 and not has_tasks:
+        rows.sort(key=lambda row: row["shown"]["submitted_at"])
+        finished, unfinished = ([row["id"] for row in rows if row["is_over"] is is_over] for is_over in (True, False))
+        dropped = {*finished[:-limit], *unfinished[limit:]}
+        rows, hidden = [row for row in rows if row["id"] not in dropped], hidden + len(dropped)
+    if hidden:
         output.warn(f"{hidden} more jobs are not shown; add --all")
-    return [row | {"id": row["id"] + queue.suffix} for row in answer["jobs"]]
+    return rows
 
 
 def counts_text(summary: TableRow) -> str:

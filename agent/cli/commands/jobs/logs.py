@@ -10,14 +10,14 @@ import time
 
 from ....errors import ShoalError, Unreachable
 from ....jobs.messages import CANCELLED, LOST, TIMEOUT
-from ....jobs.queue.batch import FAILED, JobId, job_id
+from ....jobs.queue.batch import FAILED, JobId
 from ....jobs.queue.client import AnyQueue
 from ....jobs.queue.task_logs import LogReader, file_of
 from ... import output
 from ...command import command
 from ...output import TableRow
 from ...parser import between, flag, option, positional
-from .listing import queues_of
+from .listing import job_ids, queues_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,27 +28,29 @@ _UNFINISHED = ("waiting", "running", "unknown")
 
 
 @command(
-    positional("job", "a job, or a task of an array such as 17_3", metavar="JOB"),
+    positional("job", "a job, or a task of an array such as 17_3; several with commas", metavar="JOB"),
     flag("-f --follow", "go on printing until the job has ended; the tasks of an array come one after the other"),
     option("--tail N", "begin with the last N lines of each log [default: all]", type=between(0, 10**9)),
 )
 def logs(options: argparse.Namespace) -> int:
-    target = job_id(options.job)
-    queue = queues_of(options).at(target.node)
-    tasks = list(queue.tasks(target))
+    queues, code = queues_of(options), 0
+    jobs = [(target, list(queues.of(target).tasks(target))) for target in job_ids([options.job])]
     with _as_json() if options.output == "json" else contextlib.nullcontext(_write_bytes) as write:
-        printer = _LogPrinter(queue, write, has_headings=len(tasks) > 1)
-        for task in tasks:
-            if options.tail is not None:
-                printer.skip_to_tail(task, options.tail)
-            if options.follow:
-                printer.follow(target.but(task=task["task"]))
-            else:
-                printer.print_new(task)
-                printer.print_notes(task)
-    if not options.follow and not any(task["logs"] for task in tasks):
-        output.warn(f"job {target} has no log: {tasks[0]['reason'] or tasks[0]['state']}")
-    return printer.code
+        for target, tasks in jobs:
+            printer = _LogPrinter(queues.of(target), write, has_headings=len(tasks) > 1 or len(jobs) > 1)
+            for task in tasks:
+                if options.tail is not None:
+                    printer.skip_to_tail(task, options.tail)
+                if options.follow:
+                    printer.follow(target.but(task=task["task"]))
+                else:
+                    printer.print_new(task)
+                    printer.print_notes(task)
+            code = code or printer.code
+    for target, tasks in jobs:
+        if not options.follow and not any(task["logs"] for task in tasks):
+            output.warn(f"job {target} has no log: {tasks[0]['reason'] or tasks[0]['state']}")
+    return code
 
 
 def _write_bytes(part: bytes) -> None:

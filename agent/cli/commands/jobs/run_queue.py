@@ -15,7 +15,7 @@ from ....jobs.detached import places
 from ....jobs.queue.calls import QueueAnswer
 from ....jobs.queue.client import JobQueues
 from ....jobs.queue.files import is_listening, open_log
-from ....jobs.queue.process.launch import queue_arguments
+from ....jobs.queue.process.launch import launch, queue_arguments
 from ....jobs.queue.process.lock import is_gone
 from ....jobs.queue.process.watcher import PAUSE_VARIABLE, QueueWatcher
 from ....jobs.queue.server import serve
@@ -59,10 +59,15 @@ def _for_watcher(directory: str, agent_socket: str, watcher: QueueWatcher) -> No
 def _as_unit(options: argparse.Namespace) -> int:
     while True:
         try:
-            own = JobQueues(JobClient(options.socket or None, TIMEOUT_S)).own
+            queues = JobQueues(JobClient(options.socket or None, TIMEOUT_S))
+            own, others = queues.own, queues.in_home
             break
         except Unreachable:
             time.sleep(1.0)
+    for queue in others:
+        with contextlib.suppress(ShoalError):
+            if queue.store.host_id == own.node_id and queue.has_unfinished():
+                launch(queue.store.directory, own.agent_socket)
     with contextlib.suppress(StateInUse):
         if own.exists:
             serve(own.agent_socket, places.node_directory(own.node_id), lambda: None, None)

@@ -1,0 +1,129 @@
+"""What `jobs` and `cancel` do about the user's queues on other nodes."""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+from ....errors import NoMatch, Refused, ShoalError, Unreachable
+from ....jobs.agent_client import JobClient
+from ....jobs.events import in_thread
+from ....jobs.queue.batch import job_id
+from ....jobs.queue.client import AnyQueue, JobQueues
+from ....jobs.queue.everywhere.home_queue import HomeQueue
+from ... import output
+from ...command import TIMEOUT_S
+
+T = TypeVar("T")
+# Limit in seconds for the queues of other nodes to answer. A queue that has just started takes up to 5 s.
+_ANSWER_SECONDS = 12.0
+# Limit of the ids that a message names.
+_NAMED = 8
+
+
+def listed(ids: Sequence[str]) -> str:
+    more = f" and {len(ids) - _NAMED} more" if len(ids) > _NAMED else ""
+    return ", ".join(ids[:_NAMED]) + more
+
+
+def _readable(queues: JobQueues) -> list[HomeQueue]:
+    """Returns the other queues of the home that may still have jobs, and warns of those that cannot be read."""
+    found: list[HomeQueue] = []
+    for queue in queues.in_home:
+        try:
+            if not queue.is_expired:
+                found.append(queue)
+        except ShoalError as error:
+            output.warn(f"your jobs of {queue.name} are left out: {error.message}")
+    return found
+
+
+def other_queues(queues: JobQueues, *, logs_in: bool) -> list[AnyQueue]:
+    """Returns the queues to list besides this node's. Without `logs_in`, it only names those outside the home."""
+    found: list[AnyQueue] = [queue if queue.has_unfinished() else queue.as_stored("") for queue in _readable(queues)]
+    nodes = sorted(queues.out_of_sight())
+    if nodes and not logs_in:
+        output.warn(f"you also have jobs that were submitted on {listed(nodes)}; to list them, add --everywhere")
+        return found
+    for node in nodes:
+        try:
+            found.append(queues.at(node))
+        except ShoalError as error:
+            output.warn(f"your jobs of {node} are left out: {error.message}")
+    return found
+
+
+def from_each(queues: Sequence[AnyQueue], read: Callable[[AnyQueue], T]) -> list[tuple[AnyQueue, T]]:
+    """Reads all queues side by side. A node that is slow or fails gets a warning, and its store answers if it can."""
+    outcomes: dict[AnyQueue, tuple[T] | ShoalError] = {}
+
+    def work(queue: AnyQueue) -> None:
+        try:
+            outcomes[queue] = (read(queue),)
+        except ShoalError as error:
+            outcomes[queue] = error
+
+    until = time.monotonic() + _ANSWER_SECONDS
+    for thread in [in_thread(functools.partial(work, queue)) for queue in queues]:
+        thread.join(max(0.0, until - time.monotonic()))
+    found: list[tuple[AnyQueue, T]] = []
+    for asked in queues:
+        queue, node = asked, asked.suffix.removeprefix("@")
+        if queue not in outcomes and isinstance(queue, HomeQueue):
+            work(queue := queue.as_stored(f"{node} does not answer"))
+        outcome = outcomes.get(queue, Unreachable("it does not answer"))
+        if isinstance(outcome, ShoalError):
+            output.warn(f"your jobs of {node} are left out: {outcome.message}")
+        else:
+            found.append((queue, outcome[0]))
+    warn_of_problems(queue for queue, _ in found)
+    return found
+
+
+def warn_of_problems(queues: Iterable[AnyQueue]) -> None:
+    """Says which unfinished jobs are shown without their queue, and what to do."""
+    for queue in queues:
+        if isinstance(queue, HomeQueue) and (problem := queue.problem) is not None and queue.has_unfinished():
+            hint = f"; {problem.hint}" if problem.hint else ""
+            output.warn(f"your jobs of {queue.name} are shown as they were last stored: {problem.message}{hint}")
+
+
+def unfinished_elsewhere(queues: JobQueues, name: str | None) -> list[tuple[list[str], Callable[[], AnyQueue]]]:
+    """Returns for each other queue the ids of its unfinished jobs, or of those with a name, and a way to reach it."""
+    found: list[tuple[list[str], Callable[[], AnyQueue]]] = []
+    for queue in _readable(queues):
+        ids = [f"{job}{queues.suffix_of(queue, job)}" for job in queue.stored.store.unfinished(name)]
+        if ids:
+            found.append((ids, lambda queue=queue: queue))
+    for node, rows in sorted(queues.out_of_sight().items()):
+        if jobs := sorted({job_id(row["job"]).job for row in rows if name in (None, row["note"])}):
+            found.append(([f"{job}@{node}" for job in jobs], functools.partial(queues.at, node)))
+    return found
+
+
+def take_over_from(node: str, queues: JobQueues, options: argparse.Namespace) -> str:
+    """Takes over each store whose ids end with the node, or whose queue that node ran. Returns the name in the ids."""
+    from ....jobs.queue.everywhere.takeover import take_over
+
+    node = node.removeprefix("@")
+    meant = [queue for queue in queues.in_home if queue.is_named(node) or queue.store.host_id == queues.id_of(node)]
+    if not meant:
+        hint = "a takeover needs a home that both nodes share; shoal jobs lists the jobs in yours"
+        raise NoMatch(f"your home has no jobs of {node} that this node could take over", hint=hint)
+    taken = [queue for queue in meant if queue.store.host_id == queues.own.node_id]
+    errors: list[ShoalError] = []
+    with JobClient(options.socket or None, TIMEOUT_S) as agent:
+        for queue in (queue for queue in meant if queue not in taken):
+            try:
+                take_over(agent, queues.own.node_id, queue)
+                taken.append(queue)
+            except ShoalError as error:
+                errors.append(error)
+    # A node that came back with a new id may have a new store too, which is refused and needs no word.
+    errors.sort(key=lambda error: isinstance(error, Refused))
+    if errors and not (taken and isinstance(errors[0], Refused)):
+        raise errors[0]
+    return taken[0].name

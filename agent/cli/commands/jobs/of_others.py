@@ -1,0 +1,73 @@
+"""An administrator's `cancel` of another user's job, by the id that `shoal gpus` shows.
+
+That user's queue is out of reach. So the job is ended through the agents, by its waiter and its claims.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+from ....errors import NoMatch, ShoalError, UsageError
+from ....jobs.agent_client import JobClient
+from ....jobs.queue.batch import JobId, job_id
+from ....jobs.queue.client import is_own
+from ... import claim_texts
+from ...output import Answer, TableRow
+
+# Seconds for which the next task of an array is awaited, after the last one that was cancelled, and between two looks.
+_QUIET_SECONDS, _PAUSE_SECONDS = 2.0, 0.25
+# Limit in seconds of all that. A queue could put tasks into the line as fast as they are cancelled.
+_LONGEST_SECONDS = 30.0
+
+
+def _shown_as(agent: JobClient, target: JobId) -> list[TableRow]:
+    """Returns the waiters and then the claims of all users that have this id, or that of one of its tasks."""
+    answer, rows = agent.call("claims", {"all": True}), list[TableRow]()
+    for row in (*answer.get("waiters", ()), *answer["claims"]):
+        with contextlib.suppress(UsageError):  # any program may give its claim a text as `job`
+            shown = job_id(claim_texts.job(row))
+            if target in (shown, shown.but(task=None)):
+                rows.append(row)
+    return rows
+
+
+def is_only_of_others(agent: JobClient, target: JobId) -> bool:
+    """Returns True if the caller is an administrator, and the cluster shows this id for other users alone."""
+    with contextlib.suppress(ShoalError):
+        rows = _shown_as(agent, target) if agent.hello()["level"] == "admin" else []
+        return bool(rows) and not any(map(is_own, rows))
+    return False
+
+
+def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:
+    """Cancels the job of `user`, or of the only user who has this id. Returns its row for `cancel`."""
+    rows = [row for row in _shown_as(agent, target) if user in (None, row["user"])]
+    if not (users := sorted({row["user"] for row in rows})):
+        raise NoMatch(f"{user} has no job {target} that runs or waits in line", hint="shoal claims --all lists the ids")
+    if len(users) > 1:
+        raise UsageError(f"{' and '.join(users)} each have a job {target}", hint=f"add --user {users[0]}, or another")
+    if target.task is not None and any(row.get("count", 1) > 1 for row in rows):
+        whole = target.but(task=None)
+        raise UsageError(f"{target} waits for its whole array", hint=f"to cancel all its tasks, write {whole}")
+    tasks: dict[str, int] = {}
+    seen, is_ending = set[str](), False
+    give_up, quiet_at = time.monotonic() + _LONGEST_SECONDS, 0.0
+    while True:
+        for row in (row for row in rows if row["user"] == users[0] and row["claim_id"] not in seen):
+            seen.add(row["claim_id"])
+            with contextlib.suppress(NoMatch):  # it has ended meanwhile
+                is_ending |= bool(agent.call("cancel", {"claim_id": row["claim_id"]})["limit_s"])
+                tasks[row["job"]] = row.get("count", 1)
+            if target.task is None and "_" in row["job"].partition("@")[0]:
+                quiet_at = time.monotonic() + _QUIET_SECONDS
+        if time.monotonic() >= min(quiet_at, give_up):
+            return {
+                "id": str(target),
+                "was": "job",
+                "user": users[0],
+                "tasks": sum(tasks.values()),
+                "is_ending": is_ending,
+            }
+        time.sleep(_PAUSE_SECONDS)
+        rows = _shown_as(agent, target)

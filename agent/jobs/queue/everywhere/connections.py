@@ -1,0 +1,187 @@
+"""The connections to a queue: to one on this node, which is started on demand, and to another node's, through ssh."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import time
+import weakref
+from abc import ABC, abstractmethod
+
+from ....errors import Refused, ShoalError, Unreachable, from_wire
+from ... import BRIDGE_FLAG, events
+from ...detached import places
+from ...detached.orders import ReadLog, log_part
+from ...ssh import SshCaller
+from ..calls import FetchLog, KeyedCall, ListTasks, QueueAnswer, QueueCall
+from ..files import LOG, STORE, TAKEN_OVER, connect, damaged_stores
+from ..process.inheritance import own_inheritance
+from ..process.launch import QueueDied, launch
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from typing import Any
+
+    from ....client.client import Client
+    from ...values import JobMessage
+    from ..batch import JobId
+
+# Limit in seconds to reach a queue. One that is ending holds its lock for a moment, and a new one checks its store.
+_START_SECONDS = 30.0
+_PAUSE_SECONDS = 0.05
+# Limit in seconds for an answer, beyond what a request itself waits.
+_ANSWER_SECONDS = 120.0
+# Limit of queues that one request may see die.
+_MAX_CRASHES = 5
+# Limit of queues that may die at their start. One alone may have been killed.
+_MAX_DEATHS = 3
+# Limit of queues that may give way to one `submit`, and the seconds for which other clients let it start the next.
+_MAX_SUCCESSORS, _SUCCESSOR_SECONDS = 2, 0.5
+
+
+class AnyQueue(ABC):
+    """A queue. `suffix`: what its ids end with for this caller."""
+
+    suffix: str = ""
+
+    @property
+    def exists(self) -> bool:
+        """False if the user has never submitted here, so that a listing need not start a queue."""
+        return True
+
+    def warnings(self) -> list[str]:
+        return []
+
+    def ask(self, request: JobMessage) -> Mapping[str, Any]:
+        """Returns the result of a request of `calls`. Raises ShoalError."""
+        answer = self.exchange(request.to_map())
+        if answer.error is not None:
+            raise from_wire(answer.error)
+        return answer.result or {}
+
+    @abstractmethod
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer: ...
+
+    def tasks(self, target: JobId | None) -> Iterator[dict[str, Any]]:
+        """Yields the tasks of an id, or all, with their paths and lines as text."""
+        request = ListTasks(target=target)
+        while True:
+            page = self.ask(request)
+            yield from map(self._readable, page["tasks"])
+            if page["next"] is None:
+                return
+            request = request.but(after=page["next"])
+
+    def read_log(self, log: Mapping[str, str], offset: int = 0) -> Iterator[bytes]:
+        """Yields the rest of one of a task's `logs`. If its node is away, a shared file system may have it."""
+        request = FetchLog(node_id=log["node_id"], node=log["node"], path=os.fsencode(log["path"]), offset=offset)
+        while True:
+            try:
+                part = self.ask(request)
+            except Unreachable:
+                if (part := log_part(ReadLog(path=request.path, offset=request.offset)).to_map())["problem"]:
+                    raise
+            if part["problem"]:
+                raise Refused(f"{part['problem']} on {log['node']}")
+            if not part["data"]:
+                return
+            yield part["data"]
+            request = request.but(offset=request.offset + len(part["data"]))
+
+    def _readable(self, task: Mapping[str, Any]) -> dict[str, Any]:
+        texts = {name: task[name] and os.fsdecode(task[name]) for name in ("line", "log")}
+        logs = [{**log, "path": os.fsdecode(log["path"])} for log in task["logs"]]
+        return {**task, **texts, "logs": logs, "id": task["id"] + self.suffix}
+
+
+class OwnQueue(AnyQueue):
+    """This user's queue at the node of an agent. `key` names the directory of another queue on this machine.
+
+    Only its host starts a queue. One of an earlier id of this node can be reached while it runs.
+    """
+
+    def __init__(self, agent_socket: str, node_id: str, key: str = "") -> None:
+        self.agent_socket: str = os.path.abspath(agent_socket)
+        self.node_id: str = node_id
+        self._key, self._directory = key, places.node_directory(key or node_id)
+
+    @property
+    def exists(self) -> bool:
+        return os.path.exists(os.path.join(self._directory, STORE))
+
+    def warnings(self) -> list[str]:
+        return list(damaged_stores(self._directory))
+
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
+        directory = b"/"
+        with contextlib.suppress(OSError):
+            directory = os.getcwdb()
+        call = QueueCall(request=request, caller=SshCaller(variables=dict(os.environb), directory=directory))
+        for tried in range(_MAX_CRASHES):
+            if request.get("kind") == "submit":
+                call = call.but(inheritance=own_inheritance() if tried < _MAX_SUCCESSORS else None)
+            elif tried:
+                time.sleep(_SUCCESSOR_SECONDS)
+            with self._connect() as connection:
+                events.send(connection.fileno(), call)
+                connection.settimeout(_ANSWER_SECONDS + request.get("seconds", 0))
+                try:
+                    connection.recv(1, socket.MSG_PEEK)
+                except TimeoutError:
+                    raise Unreachable("your queue does not answer", hint=f"see {self._directory}/{LOG}") from None
+                except OSError:
+                    continue
+                if isinstance(answer := next(events.messages(connection.fileno()), None), QueueAnswer):
+                    return answer
+        raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG}")
+
+    def _connect(self) -> socket.socket:
+        give_up, deaths = time.monotonic() + _START_SECONDS, 0
+        while True:
+            try:
+                return connect(self._directory)
+            except OSError as error:
+                if time.monotonic() > give_up:
+                    what = f"cannot reach your queue in {self._directory}: {error}"
+                    raise Unreachable(what, hint=f"see {self._directory}/{LOG}") from None
+            if not self._key:
+                places.make_private(self._directory)
+            elif not (self.exists and self._key.startswith(self.node_id + TAKEN_OVER)):
+                raise Unreachable(f"the queue of {self._directory} does not run")
+            try:
+                if not launch(self._directory, self.agent_socket):
+                    time.sleep(_PAUSE_SECONDS)
+            except QueueDied:
+                if (deaths := deaths + 1) == _MAX_DEATHS:
+                    raise
+
+
+class FarQueue(AnyQueue):
+    """This user's queue at another node. `key`: as for `OwnQueue`."""
+
+    def __init__(self, agent: Client, node: str, key: str = "") -> None:
+        from ..far_end import FarEnd
+
+        row = agent.call("show", {"node": node})["node"]
+        self._node, self._key, self._far_end = row["name"], key, FarEnd(node)
+        self.suffix: str = f"@{row['name'] if node == row['node_id'] else node}"
+        self._far_end.open(agent, SshCaller(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG)
+        weakref.finalize(self, _hang_up, self._far_end.writing, self._far_end.messages)
+
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
+        call = KeyedCall(request=request, key=self._key) if self._key else QueueCall(request=request)
+        events.send(self._far_end.writing, call)
+        if not isinstance(answer := next(self._far_end.messages, None), QueueAnswer):
+            raise Unreachable(f"lost the connection to {self._node}")
+        if answer.result is None and answer.error is None:
+            raise Unreachable(f"shoal on {self._node} is too old to reach a second queue")
+        return answer
+
+
+def _hang_up(writing: int, messages: Iterator[JobMessage]) -> None:
+    """The bridge ends with its input, and ssh with the bridge. A cut link must not hold up the caller."""
+    events.close(writing)
+    with contextlib.suppress(ShoalError, RuntimeError):  # no thread starts while Python ends
+        events.in_thread(lambda: list(messages))

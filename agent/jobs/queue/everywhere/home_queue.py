@@ -1,0 +1,153 @@
+"""`HomeQueue`: a queue whose store lies in this user's home, but is not this node's own."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import math
+import time
+
+from ....errors import ShoalError, UnknownNode, Unreachable
+from ...agent_client import JobClient
+from ...detached.places import KEPT_SECONDS
+from ...values import read_message
+from ..calls import FetchLog, ListJobs, QueueAnswer
+from ..files import is_listening, is_of_this_machine
+from .connections import AnyQueue, FarQueue, OwnQueue
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Any
+
+    from ....client.client import Client
+    from .stored import StoredJobs
+    from .stores import HomeStore
+
+# Seconds after a failure for which listings come from the store without another login.
+_RETRY_SECONDS = 60.0
+_AGENT_SECONDS = 10.0
+# Least number of digits that stand for the id of a node that the agent no longer knows.
+ID_DIGITS = 8
+
+
+def node_row(agent: Client, node: str) -> Mapping[str, Any] | None:
+    try:
+        return agent.call("show", {"node": node})["node"]
+    except UnknownNode:
+        return None
+
+
+def is_living(node: Mapping[str, Any] | None) -> bool:
+    return node is not None and node["state"] not in ("dead", "left")
+
+
+class HomeQueue(AnyQueue):
+    """It asks the queue where that can be reached. Otherwise it answers what the store can, and notes the `problem`.
+
+    `name`: that of the node in its ids.
+    """
+
+    def __init__(self, agent_socket: str, own_id: str, store: HomeStore, name: str) -> None:
+        self._agent_socket, self._own_id = agent_socket, own_id
+        self.store: HomeStore = store
+        self.name: str = name
+        self.suffix: str = f"@{name}"
+        self.problem: Unreachable | None = None
+        self._live: AnyQueue | None = None
+        self._failed_at = -math.inf
+
+    @functools.cached_property
+    def stored(self) -> StoredJobs:
+        from .stored import StoredJobs  # sqlite3 is slow to import
+
+        return StoredJobs(self.store.directory)
+
+    def has(self, job: int) -> bool:
+        return self.stored.has(job)
+
+    def has_unfinished(self) -> bool:
+        return self.stored.store.has_unfinished()
+
+    def is_named(self, node: str) -> bool:
+        """Returns True if `@NODE` in an id can mean this queue."""
+        return node == self.name or (len(node) >= ID_DIGITS and self.store.origin.node_id.startswith(node))
+
+    def as_stored(self, problem: str) -> HomeQueue:
+        """Returns this queue for a listing that logs in nowhere."""
+        twin = copy.copy(self)
+        twin.problem, twin._failed_at = Unreachable(problem), math.inf  # noqa: SLF001
+        return twin
+
+    @property
+    def is_expired(self) -> bool:
+        """True if a queue would have removed all its jobs by now. Raises ShoalError if the store cannot be read."""
+        return not self.has_unfinished() and self.stored.store.last_end() < time.time() - KEPT_SECONDS
+
+    def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
+        is_recent = time.monotonic() < self._failed_at + _RETRY_SECONDS
+        if self.problem is not None and is_recent:
+            if (answer := self._from_store(request, self.problem.message)) is not None:
+                return answer
+            if isinstance(read_message(request), FetchLog):
+                raise self.problem
+        try:
+            self._live = self._live or self._reach()
+            answer = self._live.exchange(request)
+        except ShoalError as error:
+            hint = error.hint if isinstance(error, Unreachable) else None
+            self.problem, self._live = Unreachable(error.message, hint=hint), None
+            self._failed_at = time.monotonic()
+            vars(self).pop("stored", None)
+            if (answer := self._from_store(request, error.message)) is None:
+                raise self.problem from None
+            return answer
+        except KeyboardInterrupt:  # in the middle of an answer
+            self._live = None
+            raise
+        self.problem = None
+        return answer
+
+    def _from_store(self, request: Mapping[str, Any], problem: str) -> QueueAnswer | None:
+        result = self.stored.answer(read_message(request), problem)
+        return None if result is None else QueueAnswer(result=result)
+
+    def _reach(self) -> AnyQueue:
+        """A node that came back with a new id may still run the queue of its old one."""
+        store = self.store
+        if store.host_id == self._own_id:
+            return OwnQueue(self._agent_socket, self._own_id, store.key)
+        with JobClient(self._agent_socket, _AGENT_SECONDS) as agent:
+            if is_living(host := node_row(agent, store.host_id)):
+                return FarQueue(agent, store.host_id, store.key if store.is_taken_over else "")
+            if is_of_this_machine(store.directory, self._agent_socket):
+                if is_listening(store.directory):
+                    return OwnQueue(self._agent_socket, self._own_id, store.key)
+            elif not store.is_taken_over and is_living(heir := node_row(agent, self.name)) and heir:
+                with contextlib.suppress(ShoalError):
+                    (queue := FarQueue(agent, heir["node_id"], store.key)).ask(ListJobs(limit=0))
+                    return queue
+            why, may_take_over = absence(agent, store, self.name, host)
+        take_over = f"shoal jobs --take-over {self.name}"
+        if may_take_over:
+            raise Unreachable(why, hint=f"to go on with its jobs here, run: {take_over}")
+        forget = f"shoal forget {host['name'] if host else self.name}"
+        raise Unreachable(why, hint=f"if it is gone for good, an administrator runs `{forget}`, and you `{take_over}`")
+
+
+def absence(agent: JobClient, store: HomeStore, name: str, host: Mapping[str, Any] | None) -> tuple[str, bool]:
+    """Says what became of a store's host that is not living, and whether that allows a takeover."""
+    status = agent.call("status")
+    missed = next((peer for peer in status.get("missed", ()) if peer.get("node_id") == store.host_id), None)
+    known = host or missed
+    if known is not None and known.get("name"):
+        name = known["name"]
+    elif store.is_taken_over:
+        name = f"the node that took over from {name}"
+    if is_of_this_machine(store.directory, agent.socket_path) or is_living(node_row(agent, name)):
+        return f"{name} has come back with a new id", True
+    if known is None:
+        is_forgotten = store.host_id in status.get("forgotten", ())  # an agent knows that only for some time
+        return f"{name} {'was forgotten' if is_forgotten else 'is not in the cluster'}", True
+    return f"{name} {'has left' if known.get('state') == 'left' else 'is down'}", False

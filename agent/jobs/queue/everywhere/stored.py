@@ -1,0 +1,61 @@
+"""`StoredJobs`: the jobs of another node's queue, read from a shared home without that queue.
+
+It is all that is left of a dead node's jobs, and spares a login at a node whose jobs have all ended.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import cast
+
+from ....errors import NoMatch
+from ..answers import listing
+from ..batch import JobId
+from ..calls import AwaitJob, ListJobs, ListTasks
+from ..database import read_database
+from ..reports import JobReports
+from ..store import JobStore
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from ...values import JobMessage
+    from ..dispatch import Dispatcher
+
+
+class _NoDispatcher:
+    """What `JobReports` asks a dispatcher, for a queue that cannot be asked: nobody knows what its attempts do."""
+
+    disk_problem = ""
+
+    def __init__(self, store: JobStore, problem: str) -> None:
+        self._problem = problem
+        self.attempts = {attempt.claim_id: attempt for attempt in store.attempts()}
+
+    def silence(self, _attempt: object) -> str:
+        return self._problem
+
+    def why_waiting(self, _job: object) -> str:
+        return self._problem
+
+
+class StoredJobs:
+    """The store of a directory as it is now. Raises ShoalError if it cannot be read."""
+
+    def __init__(self, directory: str) -> None:
+        self.store: JobStore = JobStore(directory, read_database(directory))
+
+    def has(self, job: int) -> bool:
+        try:
+            self.store.job(JobId(job=job))
+        except NoMatch:
+            return False
+        return True
+
+    def answer(self, request: JobMessage, problem: str) -> dict[str, Any] | None:
+        """Returns None if only the queue can answer. `problem` becomes the reason of each unfinished task."""
+        if not isinstance(request, ListJobs | ListTasks | AwaitJob):
+            return None
+        reports = JobReports(self.store, cast("Dispatcher", _NoDispatcher(self.store, problem)), time.time())
+        return listing(request, self.store, reports, waited=0.0)

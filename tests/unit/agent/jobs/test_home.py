@@ -1,0 +1,191 @@
+"""A store in a home that fails, is shared with other nodes, or can hold no socket. The I/O errors are real ones."""
+
+import contextlib
+import errno
+import os
+import socket
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from shoal.agent.errors import StateInUse
+from shoal.agent.jobs.queue import database, files
+from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.calls import ListTasks
+from shoal.agent.jobs.queue.database import StoreChanged, StoreUnwritable
+from shoal.agent.jobs.queue.everywhere.ids import JobNumbers
+from shoal.agent.jobs.queue.everywhere.stored import StoredJobs
+from shoal.agent.jobs.queue.process import listener
+from shoal.agent.jobs.queue.process.lock import QueueLock, is_gone
+from shoal.agent.jobs.queue.store import JobStore
+
+DAY = 86400
+
+
+def make_stale(directory):
+    """Lets each read and write on the store's open descriptors fail, as after its home was mounted again."""
+    if not Path("/proc/self/fd").is_dir():
+        pytest.skip("needs /proc")
+    useless = os.open(directory, os.O_RDONLY)
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if str(link.readlink()).startswith(f"{directory}/jobs.sqlite"):
+                os.dup2(useless, int(link.name))
+    os.close(useless)
+
+
+def test_a_write_that_fails_is_not_stored_and_the_next_one_is(queue):
+    queue.submit(3)
+    make_stale(queue.directory)
+    with pytest.raises(StoreUnwritable):
+        queue.submit()
+    assert queue.submit() == 2
+    queue.restart()
+    assert queue.states() == ["waiting"] * 4
+
+
+def test_a_read_waits_until_the_home_is_back(queue):
+    queue.submit(3)
+    problems = []
+
+    def regain(problem):
+        problems.append(problem)
+        if len(problems) < 3:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+    queue.store._database.regain = regain
+    queue.store._database.execute("PRAGMA shrink_memory")
+    make_stale(queue.directory)
+    assert queue.states() == ["waiting"] * 3
+    assert ["Stale" in problem for problem in problems] == [False, True, True]
+
+
+def test_a_commit_that_reports_an_error_but_is_stored_counts(queue, monkeypatch):
+    class LosesTheReply(sqlite3.Connection):
+        def __exit__(self, *error):
+            super().__exit__(*error)
+            lost = sqlite3.OperationalError("disk I/O error")
+            lost.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
+            raise lost
+
+    connect = sqlite3.connect
+    with monkeypatch.context() as patch:
+        patch.setattr(sqlite3, "connect", lambda *args, **how: connect(*args, **how, factory=LosesTheReply))
+        queue.restart()
+    assert (queue.submit(), queue.submit()) == (1, 2)
+
+
+def test_a_queue_does_not_go_on_with_a_store_that_another_has_written(queue, spec):
+    def other_queue(_problem):
+        queue.store.close()
+        with contextlib.closing(JobStore(queue.directory)) as other:
+            other.add(Batch(spec=spec), [0], "other", 0)
+
+    queue.store._database.regain = other_queue
+    with pytest.raises(StoreChanged):
+        queue.store._database.reopen()
+
+
+@pytest.mark.parametrize("failures", [1, 99])
+def test_a_store_that_cannot_be_read_is_not_set_aside(queue, monkeypatch, failures):
+    """SQLite reports EIO as a corrupt file."""
+    queue.submit()
+    sound, left = database._open_if_sound, [None] * failures
+    with monkeypatch.context() as patch, contextlib.suppress(StoreUnwritable):
+        patch.setattr(
+            database,
+            "_open_if_sound",
+            lambda path, **how: left.pop() if left and path.startswith(queue.directory) else sound(path, **how),
+        )
+        queue.restart()
+    queue.restart()
+    assert (queue.states(), list(Path(queue.directory).glob("*damaged*"))) == (["waiting"], [])
+
+
+def test_a_lock_counts_only_at_its_path_and_a_home_that_is_away_is_not_a_moved_store(tmp_path):
+    directory = tmp_path / "home/jobs/node"
+    directory.mkdir(parents=True)
+    (directory / files.STORE).touch()
+    with contextlib.closing(QueueLock(str(directory))) as lock, contextlib.closing(QueueLock(str(directory))) as other:
+        lock.take()
+        with pytest.raises(StateInUse):
+            other.take()
+        (tmp_path / "home").rename(tmp_path / "unmounted")
+        assert not lock.is_intact
+        with pytest.raises(FileNotFoundError):
+            is_gone(str(directory), lock.descriptor)
+        (tmp_path / "unmounted").rename(tmp_path / "home")
+        lock.take()
+        assert (lock.is_intact, is_gone(str(directory), lock.descriptor)) == (True, False)
+        directory.rename(directory.with_name("taken"))
+        assert (lock.is_intact, is_gone(str(directory), lock.descriptor)) == (False, True)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_home_that_holds_no_socket_leads_to_one_elsewhere(tmp_path, monkeypatch, has_links):
+    def refuse(*_args):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    bound, reached = listener._bound, threading.Semaphore(0)
+    monkeypatch.setattr(listener, "_bound", lambda path: bound(path) if "/shoal-queue-" in path else refuse())
+    if not has_links:
+        monkeypatch.setattr(os, "symlink", refuse)
+    with contextlib.closing(
+        listener.QueueListener(str(tmp_path), lambda each: (each.close(), reached.release()))
+    ) as own:
+        own.listen()
+        assert (files.is_listening(str(tmp_path)), reached.acquire(timeout=30), own.is_intact) == (True, True, True)
+        if has_links:  # as a client of release 0.3
+            with socket.socket(socket.AF_UNIX) as client, contextlib.chdir(tmp_path):
+                client.connect(files.SOCKET)
+        with files.socket_address(str(tmp_path)) as address:
+            Path(address).unlink()  # by a cleaner of /tmp
+        assert not own.is_intact
+        own.listen()
+        assert files.is_listening(str(tmp_path))
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getuid", lambda: -1)
+            assert not files.is_listening(str(tmp_path))
+
+
+def test_queues_that_share_a_home_never_take_the_same_id(tmp_path):
+    def hundred(node):
+        numbers = JobNumbers(str(tmp_path / node))
+        return [numbers.take(0) for _ in range(100)]
+
+    with ThreadPoolExecutor() as pool:
+        assert sorted(number for each in pool.map(hundred, "abcd") for number in each) == list(range(1, 401))
+
+
+def test_a_new_id_is_above_those_of_a_running_queue_of_an_earlier_release(tmp_path, spec):
+    (tmp_path / "old").mkdir()
+    numbers = JobNumbers(str(tmp_path / "new"))
+    with contextlib.closing(JobStore(str(tmp_path / "old"))) as old:
+        for expected in (4, 7):
+            for token in range(3):
+                old.add(Batch(spec=spec), [0], f"{expected} {token}", 0)
+            assert numbers.take(0) == expected
+    assert numbers.take(0, unlike=8) == 9
+
+
+def test_the_files_of_old_ids_go_but_their_numbers_never_return(tmp_path):
+    for number in range(1, 6):
+        assert JobNumbers(str(tmp_path / "a")).take(0) == number
+        os.utime(tmp_path / "ids" / str(number), (0, 2 * DAY * number))
+    assert sorted(path.name for path in (tmp_path / "ids").iterdir()) == ["4", "5"]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_the_store_of_another_node_is_read_without_a_change(queue, is_running):
+    queue.submit(3)
+    queue.end(queue.start(), 0)
+    queue.start()
+    if not is_running:
+        queue.store.close()
+    before = {path: path.read_bytes() for path in Path(queue.directory).iterdir()}
+    tasks = StoredJobs(queue.directory).answer(ListTasks(), "alpha is down")["tasks"]
+    expected = [("done", None), ("unknown", "alpha is down"), ("waiting", "alpha is down")]
+    assert [(task["state"], task["reason"]) for task in tasks] == expected
+    assert {path: path.read_bytes() for path in Path(queue.directory).iterdir()} == before
