@@ -30,7 +30,7 @@ except ModuleNotFoundError as _error:
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from ..jobs.queue.client import AnyQueue
+    from ..jobs import JobQueues
     from ..jobs.submitting import Job
 
 __all__ = ["ShoalExecutor"]
@@ -54,13 +54,14 @@ _QUEUE = "SHOAL_SUBMITIT_QUEUE"
 
 
 @functools.cache
-def _queue(node: str, _thread: int) -> AnyQueue:
+def _queues(node: str, _thread: int) -> JobQueues:
     """The queue of another node is an ssh connection. So the jobs of a thread share it."""
-    from ..jobs.agent_client import JobClient
-    from ..jobs.queue.client import JobQueues
+    from ..jobs import JobClient, JobQueues
 
     with JobClient(None) as agent:
-        return JobQueues(agent).at(node)
+        queues = JobQueues(agent)
+        queues.all_at(node)  # now they need the agent no more
+    return queues
 
 
 @contextlib.contextmanager
@@ -68,11 +69,11 @@ def _job(job_id: str) -> Generator[Job]:
     from ..jobs.submitting import Job
 
     job = Job(job_id)
-    job._known = _queue(job_id.partition("@")[2], threading.get_ident())
+    job._known = _queues(job_id.partition("@")[2], threading.get_ident()).of(job._target)
     try:
         yield job
     except (Unreachable, KeyboardInterrupt):  # the connection is lost, or in the middle of an answer
-        _queue.cache_clear()
+        _queues.cache_clear()
         raise
 
 

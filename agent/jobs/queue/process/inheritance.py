@@ -26,7 +26,7 @@ _OF_INSTALLATION = frozenset(
 # A job may start a queue, which must not count among the processes of that job.
 _OF_JOB = (b"SHOAL_CLAIM", b"SHOAL_JOB")
 # The packages that the queue, a runner or a keeper imports.
-_NEEDED = ("shoal", "msgpack", "psutil")
+_NEEDED = ("shoal.agent", "msgpack", "psutil")
 _RAISED = ("NOFILE", "AS", "CPU", "FSIZE", "DATA", "NPROC")
 _NO_LIMIT = (1 << 63) - 1
 
@@ -52,7 +52,7 @@ def queue_variables() -> dict[bytes, bytes]:
         if name not in _OF_JOB and (not name.startswith(b"PYTHON") or name in _OF_INSTALLATION)
     }
     homes = {
-        os.path.dirname(os.path.abspath(location))
+        os.path.abspath(location).removesuffix(os.sep + spec.name.replace(".", os.sep))
         for spec in filter(None, map(find_spec, _NEEDED))
         for location in spec.submodule_search_locations or ()
     }
