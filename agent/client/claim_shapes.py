@@ -29,7 +29,8 @@ _WHO = {"claim_id": TEXT, "user": TEXT, "holder_name": TEXT, "note": TEXT}
 _SHARE = {"since_s": nullable(NUMBER), "gpu_share": NUMBER, "gpu_memory_mb": INT}
 _OF_JOB = {"limit_s": nullable(NUMBER), "ends_s": nullable(NUMBER), "cancelled": FLAG, "job": nullable(TEXT)}
 _IDLE = {"idle_s": nullable(NUMBER)}
-_PEAK = {"peak_gpu_memory_mb": nullable(INT), "stray_gpus": nullable(many(Fields({"index": INT, "memory_mb": INT})))}
+_STRAY = {"stray_gpus": nullable(many(Fields({"index": INT, "memory_mb": INT})))}
+_PEAK = {"peak_gpu_memory_mb": nullable(INT), **_STRAY}
 _OF_CLAIM = {
     "claim_id": TEXT,
     "fence": INT,
@@ -89,7 +90,7 @@ _RESERVED = Fields(
     {"need": nullable(NEED), "served": nullable(SERVED), "warnings": TEXTS},
 )
 _KEPT = (
-    Fields({"renewed_s": NUMBER}, {"limit_s": nullable(NUMBER), "cancelled": FLAG}),
+    Fields({"renewed_s": NUMBER}, {**_STRAY, "limit_s": nullable(NUMBER), "cancelled": FLAG}),
     Fields({"lost": TEXT, "claim_id": TEXT}),
 )
 _WAITER = Fields(

@@ -54,6 +54,7 @@ from .messages import (
     PassSignal,
     StartCopy,
     failed,
+    stray_text,
 )
 from .values import JobMessage
 
@@ -134,6 +135,12 @@ def _keep(keeper: _CommandKeeper, orders: int, reports: int, node: str) -> NoRet
         os._exit(0)
 
 
+def _warn(text: str) -> None:
+    """Writes to the standard error of the job, which the keeper shares."""
+    with contextlib.suppress(OSError):
+        os.write(2, f"shoal: warning: {text}\n".encode())
+
+
 class _ParentGone(JobMessage):
     pass
 
@@ -163,7 +170,7 @@ class _CommandKeeper:
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake)
         self._command: RunningCommand | None = None
         self._deadlines = Deadlines(terms, time.monotonic(), is_detached=site.is_detached)
-        self._is_ready = self._has_other_agent = False
+        self._is_ready = self._is_warned = self._has_other_agent = False
         self._warning, self._tmpdir = "", b""
 
     def run(self, orders: int) -> None:
@@ -240,6 +247,9 @@ class _CommandKeeper:
     def _follow_lease(self, now: float) -> None:
         lease, deadlines = self._lease, self._deadlines
         deadlines.claim_limit = lease.limit
+        if lease.stray_gpus and not self._is_warned:
+            self._is_warned = True
+            in_thread(lambda: _warn(stray_text(lease.stray_gpus)))  # the reader of a pipe may not read
         if lease.is_cancelled:
             deadlines.end(now, CANCELLED)
         if self._claim.lost.is_set():
@@ -328,7 +338,10 @@ class _CommandKeeper:
         if not self._has_other_agent:
             with contextlib.suppress(ShoalError):  # the lease then runs out
                 about = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
-                end = end.but(peak_gpu_mb=self._agent.call("release", about).get("peak_gpu_memory_mb"))
+                released = self._agent.call("release", about)
+                end = end.but(
+                    peak_gpu_mb=released.get("peak_gpu_memory_mb"), strayed=stray_text(released.get("stray_gpus") or ())
+                )
         is_stored = self._store(end)
         if self._tmpdir:
             surroundings.remove_tmpdir(self._tmpdir)

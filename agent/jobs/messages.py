@@ -10,6 +10,7 @@ from .values import JobMessage, Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
     from typing import Any
 
     from ..errors import ShoalError
@@ -87,6 +88,8 @@ class CopyEnded(JobMessage, kind="ended"):
     wall_ms: int | None = None
     peak_mb: int = 0
     peak_gpu_mb: int | None = None
+    strayed: str = ""
+    """What the command took of GPUs that it was not given, in words."""
     log: LogSpan | None = None
 
     @property
@@ -100,9 +103,19 @@ class CopyEnded(JobMessage, kind="ended"):
 
     def gpu_excess(self, claimed_mb: int) -> str:
         """Returns a warning if the command took more memory of a GPU than its claim had; otherwise ""."""
+        if self.strayed:
+            return self.strayed
         if not 0 < claimed_mb < (self.peak_gpu_mb or 0):
             return ""
         return f"the job took {self.peak_gpu_mb}MiB of a GPU, but had claimed {claimed_mb}MiB; raise --gpu-memory"
+
+
+def stray_text(stray_gpus: Sequence[Mapping[str, int]]) -> str:
+    """Returns the warning for the field `stray_gpus` of a claim; empty if it has none."""
+    taken = " and ".join(
+        (f"{gpu['memory_mb']}MiB of " if gpu["memory_mb"] else "") + f"GPU {gpu['index']}" for gpu in stray_gpus
+    )
+    return taken and f"the job took {taken}, which it was not given; it should not choose GPUs by itself"
 
 
 class LinkPing(JobMessage, kind="ping"):

@@ -109,8 +109,10 @@ def _coded(amounts: Amounts) -> tuple[tuple[int | str, int], ...]:
 
 
 def _trimmed(row: Usage | GpuUsage) -> list[Any]:
-    fields, defaults = list(row), type(row)._field_defaults
-    while fields and fields[-1] == defaults.get(row._fields[len(fields) - 1], ...):
+    fields = list(row)
+    for default in reversed(type(row)._field_defaults.values()):
+        if fields[-1] != default:
+            break
         fields.pop()
     return fields
 

@@ -2,8 +2,9 @@
 
     gpus.py [GRANTS] [IDLE_SECONDS]
 
-Prints as JSON: a grant of 4 of 16 GPUs with links against one without, each in another state of the node; and an idle
-agent with 8 linked GPUs and one peer against the same of release 0.2.0. Each two run at the same time.
+Prints as JSON: a grant of 4 of 16 GPUs with links, each time in another state of the node, against one without links
+and against the same of release 0.3.0; and an idle agent with 8 linked GPUs and one peer against the same of that
+release. The agents that are compared run at the same time.
 """
 
 import contextlib
@@ -27,12 +28,13 @@ from fake_nvidia import FakeDriver, gpu
 
 # The first looks at the GPUs are more frequent.
 SETTLE_SECONDS = 35
+EARLIER = "9aaedb20"
 
 
 def cards(count, *, linked):
-    """Pairs with NVLink, and two pairs on each PCIe switch. An empty card has a few MiB in use."""
+    """Pairs with NVLink, and two pairs on each PCIe switch. Each has a few MiB in use, and a fabric."""
     return [
-        gpu(at, used=4, utilisation=0, **({"links": [at ^ 1] * 12, "switch": 1 + at // 4} if linked else {}))
+        gpu(at, used=4, utilisation=0, fabric=3, **({"links": [at ^ 1] * 12, "switch": 1 + at // 4} if linked else {}))
         for at in range(count)
     ]
 
@@ -63,9 +65,13 @@ def cpu_seconds(pid):
 
 
 def grants(count):
-    chance, spent = random.Random(1), {"linked": [], "plain": []}
+    chance, spent = random.Random(1), {"linked": [], "plain": [], "earlier": []}
     with contextlib.ExitStack() as stack:
-        agents = {name: start(stack, cards(16, linked=name == "linked")) for name in spent}
+        agents = {
+            "linked": start(stack, cards(16, linked=True)),
+            "plain": start(stack, cards(16, linked=False)),
+            "earlier": start(stack, cards(16, linked=True), release=EARLIER),
+        }
         for _ in range(count):
             taken = chance.sample(range(16), chance.randint(2, 6))  # so that few choices come from the cache
             for name, (pid, client) in agents.items():
@@ -76,7 +82,10 @@ def grants(count):
                 assert client.release("job")
                 assert client.release("other")
     return {
-        what: compared(*(1000 * statistics.median(pair[at] for pair in spent[name]) for name in ("linked", "plain")))
+        f"{what}_to_{peer}": compared(
+            *(1000 * statistics.median(pair[at] for pair in spent[name]) for name in ("linked", peer))
+        )
+        for peer in ("plain", "earlier")
         for at, what in enumerate(("grant_ms", "grant_cpu_ms"))
     }
 
@@ -92,7 +101,7 @@ def gossip_bytes(client):
 def idle(seconds):
     with contextlib.ExitStack() as stack:
         agents = []
-        for release in (releases.TODAY, "78ccd073"):
+        for release in (releases.TODAY, EARLIER):
             agents.append(start(stack, cards(8, linked=True), release=release))
             start(stack, (), "--join", agents[-1][1].status()["addr"], release=release)
         time.sleep(SETTLE_SECONDS)

@@ -71,6 +71,9 @@ class FakeBackend:
     async def measure_gpus(self):
         pass
 
+    async def gpus_sleep(self):
+        return False
+
     async def gpu_activity(self):
         return {}
 

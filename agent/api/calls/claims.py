@@ -59,7 +59,9 @@ from ..remote import ATTEMPT_LENGTH
 from ..task_arguments import REQUIREMENT, parse
 
 _NO_CLAIM = Claim(claim_id="", holder="", uid=0, fence=0, ttl=0, expires_at=0)
-_BEFORE_0_3 = dict.fromkeys(("limit_s", "job", "idle_s", "cuda_numbers", "peak_gpu_memory_mb")) | {"cancelled": False}
+_BEFORE_0_3 = dict.fromkeys(("limit_s", "job", "idle_s", "cuda_numbers", "peak_gpu_memory_mb", "stray_gpus")) | {
+    "cancelled": False
+}
 
 CLAIM_ARGUMENTS = (
     OPTIONAL_NODE,

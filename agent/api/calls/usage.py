@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from ....capabilities.gpu_check import Activity
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import flag, integer
 from ....placement.find import nodes_that_satisfy
@@ -228,8 +229,12 @@ async def _gpus_of_cluster(request: Request, wanted: PlacementRequirement) -> An
 
 async def _own_gpus(request: Request, node: NodeRecord, wanted: PlacementRequirement) -> list[Answer]:
     agent = request.agent
-    activity = await agent.gpu_activity()
-    await agent.claims.measure()
+    activity: Mapping[str, Activity] = {}
+    if await agent.gpus_sleep():  # the page and `top` ask again and again, and would keep a laptop's GPU awake
+        agent.claims.refresh()
+    else:
+        activity = await agent.gpu_activity()
+        await agent.claims.measure()
     books = agent.claims.books
     devices = {device.index: device for device in books.measured.devices}
     node, kept = agent.view.get(node.node_id) or node, agent.claims.line.kept_gpus()
@@ -246,7 +251,11 @@ async def _own_gpus(request: Request, node: NodeRecord, wanted: PlacementRequire
             "kept_for": _ticket_row(request, kept[device.index]) if device.index in kept else None,
         }
         if (active := activity.get(device.identity)) is not None:
-            row |= {"utilisation": active.utilisation, "processes": [*map(attrs.asdict, active.processes[:_PER_GPU])]}
+            strays = books.owners.strays.get(device.identity, {})
+            processes = [
+                attrs.asdict(each) | {"stray_of": strays.get(each.pid)} for each in active.processes[:_PER_GPU]
+            ]
+            row |= {"utilisation": active.utilisation, "processes": processes}
     return rows
 
 

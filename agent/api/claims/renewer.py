@@ -50,6 +50,7 @@ class Renewer:
         self._ends: dict[str, float] = {}
         self._limits: dict[str, float] = {}
         self._is_cancelled = False
+        self._stray_gpus: list[Answer] = []
         self._loss: Loss | None = None
         self._released: set[str] = set()
 
@@ -59,7 +60,9 @@ class Renewer:
 
     def news(self) -> Answer:
         """Returns the seconds that all claims last without another renewal, and at most; and if one is cancelled."""
-        news = {"renewed_s": _seconds_to_first(self._ends), "limit_s": _seconds_to_first(self._limits)}
+        news: Answer = {"renewed_s": _seconds_to_first(self._ends), "limit_s": _seconds_to_first(self._limits)}
+        if self._stray_gpus:
+            news["stray_gpus"] = self._stray_gpus
         return {**news, "cancelled": True} if self._is_cancelled else news
 
     def granted(self, sent: float) -> None:
@@ -70,6 +73,7 @@ class Renewer:
     def _note(self, claim_id: str, answer: Mapping[str, Any], sent: float) -> None:
         self._ends[claim_id] = sent + answer["expires_s"]
         self._is_cancelled |= answer.get("cancelled") is True
+        self._stray_gpus = answer.get("stray_gpus") or self._stray_gpus
         if answer.get("limit_s") is not None:
             self._limits[claim_id] = sent + answer["limit_s"]
 

@@ -173,6 +173,7 @@ class Lease(Holding):
         self.notice_seconds: float = _NOTICE_SECONDS
         self.is_renewed: bool = False
         self.is_cancelled: bool = False
+        self.stray_gpus: Sequence[Mapping[str, int]] = ()
         for claim in claims:
             vars(claim)["lost"] = lost
 
@@ -186,6 +187,7 @@ class Lease(Holding):
             now, limit = time.monotonic(), answer.get("limit_s")
             self.limit = now + limit if isinstance(limit, (int, float)) else math.inf
             self.is_cancelled = answer.get("cancelled") is True
+            self.stray_gpus = answer.get("stray_gpus") or ()
             for claim in self._claims if self.is_cancelled else ():
                 claim["cancelled"] = True
             self._ends = now + seconds

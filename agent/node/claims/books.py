@@ -133,6 +133,8 @@ class Books:
             elif device.identity in claim.parents or device.parent in claim.identities:
                 is_reserved = True  # a card and its slices are the same hardware
         use = self.owners.foreign(device, held, self.foreign.get(device.identity, 0), self._claims or (), now)
+        if not (held or any(use)) and is_reserved == gpu.is_reserved:
+            return gpu
         milli = min(WHOLE, milli)
         return gpu._replace(
             claimed_milli=milli,

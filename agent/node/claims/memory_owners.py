@@ -84,13 +84,17 @@ class MemoryOwners:
 
         `before_mb`: the previous result. `others`: the claims of the node; those on this GPU may be among them.
         """
-        condition, used_mb, work = device.condition, device.used_mb, self._work[device.identity]
+        condition, used_mb = device.condition, device.used_mb
         processes = condition.processes
         if not processes and not used_mb:
             self._candidates[device.identity], self.strays[device.identity] = {}, {}
-            work.observe(condition, (), 0, now, is_claimed=bool(claims))
+            if claims:
+                self._work[device.identity].observe(condition, (), 0, now, is_claimed=True)
+            else:
+                self._work.pop(device.identity, None)
             return ForeignUse(before_mb if used_mb is None and not device.is_lost else 0)
-        strays = self._charge_strays(device, claims, others)
+        work = self._work[device.identity]
+        strays = self.strays[device.identity] = self._charge_strays(device, claims, others)
         sizes = {claim.fence: _size_mb(claim, device) for claim in claims}
         is_restart = device.identity not in self._candidates and before_mb > 0
         taken: Counter[int] = Counter()
@@ -141,7 +145,6 @@ class MemoryOwners:
             _remember(self._strayed, fence, strayed | {device.index: max(size, strayed.get(device.index, 0))})
             if size:
                 _remember(self._peaks, fence, max(size, self._peaks.get(fence, 0)))
-        self.strays[device.identity] = strays
         return strays
 
     def _owners(

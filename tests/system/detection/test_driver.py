@@ -170,3 +170,20 @@ def test_a_card_outside_its_fabric_gets_no_work_until_it_has_joined(machine, sho
     cards[4] |= {"fabric": 3}
     driver.set(*cards, nvmlDeviceGetGpuFabricInfoV=NO_FUNCTION)
     eventually(lambda: [row["state"] for row in rows(agent)[3:]] == ["faulty", "free", "faulty"], "the older call")
+
+
+def test_a_job_on_a_gpu_that_it_was_not_given_is_charged_and_told(machine, shoal, eventually):
+    agent, driver = machine(gpu(0), gpu(1))
+    line = [sys.executable, "-m", "shoal.agent", "--socket", agent.socket, "exec", "--gpus", "1"]
+    line += ["--ttl", "15", "--", "sh", "-c", "echo $$; read x"]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(line, **pipes, text=True) as victim:
+        victim.stdout.readline()
+        with subprocess.Popen(line, **pipes, text=True) as stray:
+            driver.set(gpu(0, used=20_000, processes=[[int(stray.stdout.readline()), 20_000]]), gpu(1))
+            eventually(lambda: "was not given this GPU" in shoal("gpus", agent=agent).stdout, "the stray")
+            assert [each["peak_gpu_memory_mb"] for each in agent.call("claims")["claims"]] == [None, 20_000]
+            warning = "the job took 20000MiB of GPU 0, which it was not given"
+            assert warning in stray.stderr.readline(), "while it runs"
+            assert warning in stray.communicate("\n")[1], "and at its end"
+        assert victim.communicate("\n")[1] == ""
