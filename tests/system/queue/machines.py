@@ -110,6 +110,10 @@ class Machine:
         self._site.wait_until(lambda: self.kill("agent"), f"the agent of {self.name}")
         self._agent.wait(PATIENCE)
 
+    def wipe_state(self):
+        """The next agent gets a new id."""
+        shutil.rmtree(self._own / "state")
+
     def call(self, name, args=None):
         with Client(str(self._own / "run/shoal/api.sock"), 5) as client:
             return client.call(name, args)
@@ -160,6 +164,16 @@ class Machine:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         return chosen
+
+    def limit_files(self, processes, size):
+        """Lets each user set the soft limit of file size for their own among these processes."""
+        pids = {uid: [] for uid in USERS.values()}
+        for process in processes:
+            with contextlib.suppress(psutil.Error, OSError):
+                status = Path(f"/proc/{process.pid}/status").read_text()
+                pids[process.uids().real].append(status.partition("NSpid:")[2].partition("\n")[0].split()[-1])
+        for user, uid in USERS.items():
+            self.run(f"for pid in {' '.join(pids[uid])}; do prlimit --pid $pid --fsize={size}: || :; done", user)
 
     def logs(self):
         return (self._own / "agent.log").read_text()

@@ -20,18 +20,23 @@ from shoal.agent.errors import ShoalError
 
 pytestmark = pytest.mark.root
 
-# Writes its start, a line for each 50 ms of its life, and its exit code. Each seventh task fails.
+# Writes its start, a line for each 50 ms of its life, and its exit code. Each seventh task fails, and so does each on a
+# broken node, at once. Every other task leaves the lines to a worker in a session of its own, as torchrun does.
 RECORDER = """
 name=$1 beats=$(($2 + ${SHOAL_TASK} % 5 * 2)) code=$((SHOAL_TASK % 7 == 3 ? 3 : 0))
+[ -e "$HOME/../$SHOAL_NODE.broken" ] && beats=0 code=3
 exec >>"$(mktemp "$HOME/records/XXXXXXXX")"
 echo "$name ${SHOAL_TASK} $SHOAL_ATTEMPT ${SHOAL_RANK-0} $SHOAL_NODE $CUDA_VISIBLE_DEVICES $SHOAL_CLAIM $EPOCHREALTIME"
-for ((; beats > 0; beats--)); do sleep 0.05; echo "$EPOCHREALTIME"; done
+work='for ((; beats > 0; beats--)); do sleep 0.05; echo "$EPOCHREALTIME"; done'
+if ((SHOAL_TASK % 2)); then beats=$beats setsid bash -c "$work" || exit; else eval "$work"; fi
 echo "$EPOCHREALTIME $code"
 exit $code
 """
-FAULTS = ("queue", "runner", "keeper", "agent", "ssh", "sshd", "reboot", "cut")
-# The faults that may cost a running command its life.
-DEADLY = ("keeper", "reboot")
+KILLS = ("queue", "runner", "keeper", "agent", "ssh", "sshd")
+FAULTS = (*KILLS, "reboot", "cut", "orphans", "home", "directory", "broken node", "bad job")
+SLOW_FAULTS = ("lone queue", "wiped state", "forget", "offline restart")
+# The faults that may cost a running command its life, or its result.
+DEADLY = ("keeper", "reboot", "orphans", "wiped state", "forget")
 # Seconds by which a fault may miss the recorded life of a command, and still have hit its keeper.
 SLACK = 5.0
 FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-3").split("-"))
@@ -105,7 +110,8 @@ class Storm:
         self._site, self._random = site, random.Random(seed)
         self._longest_pause, self._cut_seconds = longest_pause, cut_seconds
         self._submitters = {"ann": site.alpha, "bob": site.beta}
-        self.sweeps, self.faults = [], []
+        self.sweeps, self.bad_jobs, self.faults = [], [], []
+        (site.directory / "project").mkdir()
         (site.directory / "recorder").write_text(RECORDER)
         for user, machine in self._submitters.items():
             machine.run("mkdir records", user)
@@ -116,7 +122,10 @@ class Storm:
         retries, tasks = choice([0, 0, 1]), max(4, tasks // (gpus * copies * (4 if beats > 10 else 1)))
         options = f"--gpus {gpus} --retries {retries} --array 0-{tasks - 1}" + f" --copies {copies}" * (copies > 1)
         self._site.wait_until(lambda: machine.known_nodes() > 1, "two nodes that fit")
-        job = machine.submit(f"{options} -- bash {self._site.directory}/recorder {name} {beats}", user)
+        command = f"bash {self._site.directory}/recorder {name} {beats}"
+        job = machine.run(
+            f"cd {self._site.directory}/project; shoal submit {options} -- {command}", user
+        ).stdout.strip()
         self.sweeps.append(Sweep(name, user, machine, job, tasks, copies, retries))
 
     def blow(self, kinds):
@@ -134,29 +143,115 @@ class Storm:
             self.submit(user, 24)
 
     def _strike(self, kind, machines, chance):
+        if kind in KILLS:
+            self._kill(kind, machines, chance)
+            return
         machine = machines[0]
-        if kind == "reboot":
-            self._note(kind, machine)
-            machine.switch_off()
-            time.sleep(chance.uniform(0, 2))
-            machine.boot()
-        elif kind == "agent":
-            self._note(kind, machine)
+        if kind in ("wiped state", "forget"):  # a submitter's queue would need a takeover
+            machine = self._site.gamma
+        elif kind in ("lone queue", "offline restart"):
+            machine = chance.choice(list(self._submitters.values()))
+        self._note(kind, machine)
+        getattr(self, f"_{kind.replace(' ', '_')}")(machine, chance)
+
+    def _reboot(self, machine, chance):
+        machine.switch_off()
+        time.sleep(chance.uniform(0, 2))
+        machine.boot()
+
+    @contextlib.contextmanager
+    def _cut_off(self, machine):
+        self._site.network.cut([machine.name], [other.name for other in self._site.machines if other is not machine])
+        yield
+        self._site.network.heal()
+
+    def _cut(self, machine, chance):
+        with self._cut_off(machine):
+            time.sleep(chance.choice(self._cut_seconds))
+
+    def _offline_restart(self, machine, chance):
+        """The submitter's agent then knows no other node."""
+        with self._cut_off(machine):
+            machine.kill("ssh")
             machine.kill_agent()
             machine.start_agent()
-        elif kind == "cut":
-            self._note(kind, machine)
-            self._site.network.cut([machine.name], [other.name for other in machines[1:]])
             time.sleep(chance.choice(self._cut_seconds))
-            self._site.network.heal()
-        else:
-            self._kill(kind, machines, chance)
+
+    def _forget(self, machine, _chance):
+        site = self._site
+        site.await_cluster()
+        self._note("forget", machine)
+        with self._cut_off(machine):
+            forget = f"shoal forget {machine.name}"
+            site.wait_until(lambda: not site.alpha.run(forget, "root", check=False).returncode, "its death", 100)
+            site.wait_until(lambda: all(task["state"] != "unknown" for task in site.alpha.tasks()), "lost tasks", 100)
+
+    def _wiped_state(self, machine, _chance):
+        """Without its runners, only the node's new id can tell what became of the tasks."""
+        machine.kill_agent()
+        machine.kill("runner")
+        machine.wipe_state()
+        machine.start_agent()
+        self._site.wait_until(lambda: machine.call("status"), f"the agent of {machine.name}")
+        self._note("wiped state", machine)
+
+    def _orphans(self, machine, _chance):
+        """No parent is left to end the workers, and no queue to ask for that."""
+        for submitter in self._submitters.values():
+            submitter.kill("queue")
+        machine.kill("runner")
+        machine.kill("keeper")
+        self._note("orphans", machine)
+
+    def _lone_queue(self, machine, _chance):
+        """A queue with work comes back without a job command."""
+        user = next(user for user, each in self._submitters.items() if each is machine)
+        job = machine.submit("-- sleep 300", user)
+        killed = machine.kill("queue")
+        self._site.wait_until(lambda: set(machine.processes("queue")) - set(killed), "the queue's return", 100)
+        machine.run(f"shoal cancel {job}", user)
+
+    def _home(self, machine, chance):
+        """The users' state is not mounted on one machine, and no write to an open file succeeds there."""
+        places = " ".join(str(self._site.home(user) / ".local") for user in self._submitters)
+        machine.run(f"for each in {places}; do mount -t tmpfs -o mode=755 none $each; done", "root")
+        machine.limit_files([*machine.processes("queue"), *machine.processes("keeper")], 0)
+        time.sleep(chance.choice(self._cut_seconds) / 2)
+        machine.limit_files(machine.processes(), "unlimited")
+        machine.run(f"umount --lazy {places}", "root")
+
+    def _directory(self, _machine, chance):
+        """Only a job that has run is promised to outlast this."""
+
+        def have_all_run():
+            return {run.name for run in read_runs(self._site)} >= {sweep.name for sweep in self.sweeps}
+
+        self._site.wait_until(have_all_run, "a task of each sweep", 100)
+        project = self._site.directory / "project"
+        project.rename(away := project.with_name("away"))
+        time.sleep(chance.choice(self._cut_seconds) / 2)
+        away.rename(project)
+
+    def _broken_node(self, machine, _chance):
+        (mark := self._site.directory / f"home/{machine.name}.broken").touch()
+        time.sleep(1)
+        mark.unlink()
+
+    def _bad_job(self, _machine, chance):
+        user, machine = chance.choice(list(self._submitters.items()))
+        self._site.wait_until(lambda: machine.call("status"), f"the agent of {machine.name}")
+        self.bad_jobs.append((machine, user, machine.submit(f"--log {'x' * 300} -- true", user)))
 
     def _kill(self, role, machines, chance):
         def choose(found):  # of sshd, only a user's end of a link
             found = [each for each in found if role != "sshd" or each.uids().real]
             return chance.sample(found, min(1, len(found)))
 
+        if role == "agent":
+            self._note(role, machines[0])
+            machines[0].kill_agent()
+            machines[0].start_agent()
+            return
         for machine in machines:
             with contextlib.suppress(psutil.Error):
                 if machine.kill(role, choose):
@@ -165,6 +260,11 @@ class Storm:
 
     def _note(self, kind, machine):
         self.faults.append(Fault(kind, machine.name, time.time()))
+
+    def has_lost_its_claim(self, run):
+        """An agent without its state knows no claim. It must still not grant the GPU while the command lives."""
+        wipes = (fault.at for fault in self.faults if fault.kind == "wiped state" and fault.node == run.node)
+        return any(run.began - SLACK <= at <= run.ended + SLACK for at in wipes)
 
     def may_have_killed(self, nodes, began, ended):
         hits = (fault for fault in self.faults if fault.kind in DEADLY and fault.node in nodes)
@@ -197,7 +297,7 @@ def check_task(storm, sweep, task, runs):
             assert storm.may_have_killed([task["node"]], task["started_at"] or -math.inf, task["ended_at"]), story
 
 
-def check_claims(runs, polls):
+def check_claims(storm, runs, polls):
     by_gpu = collections.defaultdict(list)
     for run in sorted(runs, key=lambda run: run.began):
         for gpu in run.gpus:
@@ -209,7 +309,7 @@ def check_claims(runs, polls):
         (run, run.claim in held)
         for node, before, after, held in polls
         for run in runs
-        if run.node == node and run.began < before and after < run.ended
+        if run.node == node and run.began < before and after < run.ended and not storm.has_lost_its_claim(run)
     ]
     assert seen
     assert [run for run, is_held in seen if not is_held] == [], "a command ran without its claim"
@@ -229,9 +329,13 @@ def weather(site, storm, kinds):
         assert [task["task"] for task in tasks] == list(range(sweep.tasks))
         for task in tasks:
             check_task(storm, sweep, task, [run for run in runs if (run.name, run.task) == (sweep.name, task["task"])])
-    check_claims(runs, polls)
+    check_claims(storm, runs, polls)
+    for machine, user, job in storm.bad_jobs:
+        (task,) = machine.wait(job, user)
+        assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
     assert len({fault.kind for fault in storm.faults}) > len(set(kinds)) / 2
     site.wait_until(lambda: not site.claims(), "the release of all claims", 100)
+    site.wait_until(lambda: not any(site.directory.glob("home/*/.local/state/**/*.copy")), "no file of an attempt", 100)
     states = collections.Counter(task["state"] for _, tasks in ends for task in tasks)
     print(f"{len(runs)} runs, {dict(states)}, faults {dict(collections.Counter(each.kind for each in storm.faults))}")
 
@@ -243,7 +347,7 @@ def test_each_kind_of_fault_once(own_site):
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
 def test_many_faults(own_site, seed):
-    weather(own_site, Storm(own_site, seed, cut_seconds=(1, 5, 20)), FAULTS * 2 + FAULTS[:5] * 2)
+    weather(own_site, Storm(own_site, seed, cut_seconds=(1, 5, 20)), FAULTS * 2 + KILLS[:5] + SLOW_FAULTS)
 
 
 @pytest.mark.big
