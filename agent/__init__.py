@@ -3,7 +3,7 @@
 - `Client` asks a running agent from any program, `aio.Client` from an asyncio program.
 - `open_agent` runs an agent inside a trio program, `run_agent` as a task in a nursery, `AgentThread` in a thread.
 - `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
-- `submit` queues a command, and returns its `Job`.
+- `submit` queues a command, and returns its `Job`. `supervise` keeps a number of workers placed.
 - `Config` holds the settings.
 
 Each name is imported at first use, so that client commands start fast.
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from .embedding.replica import AsyncReplica, Replica
     from .errors import ShoalError
     from .jobs.submitting import Job, submit
+    from .supervision.supervisor import Supervisor, supervise
 
 __version__ = "0.4.0"
 __all__ = [
@@ -45,12 +46,14 @@ __all__ = [
     "NotReserved",
     "Replica",
     "ShoalError",
+    "Supervisor",
     "ThreadedAgent",
     "__version__",
     "open_agent",
     "open_local_agent",
     "run_agent",
     "submit",
+    "supervise",
 ]
 
 _MODULES = {
@@ -76,6 +79,8 @@ _MODULES = {
     "run_agent": "embedding.embed",
     "Job": "jobs.submitting",
     "submit": "jobs.submitting",
+    "Supervisor": "supervision.supervisor",
+    "supervise": "supervision.supervisor",
 }
 
 

@@ -18,6 +18,11 @@ SECTIONS = {
             "queue a command or a sweep that runs without you, and print its id",
             "shoal submit --gpus 1 --array 0-99 --time 2h -- python train.py --seed {}",
         ),
+        "supervise": (
+            "jobs.supervise",
+            "keep N workers of a command placed, and replace those that end",
+            "shoal supervise chat --count 3 --gpus 1 -- llama-server -m model.gguf --host 0.0.0.0 --port {port}",
+        ),
         "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
         "logs": ("jobs.logs", "print the output of a submitted job", "shoal logs 17_3 --follow"),
         "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),
@@ -184,7 +189,7 @@ _JOB = "--gpus --gpu-memory --cpus --memory --require --on"
 EVERYDAY_OPTIONS = {
     "exec": f"{_JOB} --time --wait",
     "submit": f"{_JOB} --time --array --each-line --retries --after --name --log",
-    "supervise": f"--count --health {_JOB}",
+    "supervise": f"--count {_JOB}",
     "claim": "--gpus --gpu-memory --cpus --memory --anywhere --wait --ttl --note",
     "find": "--gpus --gpu-memory --cpus --memory --limit --key --columns --quiet",
     "place": "--gpus --gpu-memory --cpus --memory --model --require --count --explain",

@@ -21,12 +21,13 @@ if TYPE_CHECKING:
     from .processes import adopt_orphans, kill_orphans
     from .queue.batch import Batch
     from .queue.client import AnyQueue, JobQueues
+    from .queue.process.tie import CURRENT_TIE
     from .specify import job_spec
     from .submitting import AGENT_SECONDS, Job, check_request, hand_in, request_of
 
 __all__ = [
-    "AGENT_SECONDS", "SIGNALLED", "AnyQueue", "Batch", "Job", "JobClient", "JobQueues", "adopt_orphans", "as_bytes",
-    "check_request", "hand_in", "host_of", "job_spec", "kill_orphans", "request_of",
+    "AGENT_SECONDS", "CURRENT_TIE", "SIGNALLED", "AnyQueue", "Batch", "Job", "JobClient", "JobQueues", "adopt_orphans",
+    "as_bytes", "check_request", "hand_in", "host_of", "job_spec", "kill_orphans", "request_of",
 ]  # fmt: skip
 # The light ones come first.
 _MODULES = (".processes", ".messages", ".job", ".agent_client", ".specify", ".submitting", ".queue.client")

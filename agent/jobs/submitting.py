@@ -12,12 +12,13 @@ from ..client import requests
 from ..client.claim import NotReserved, new_id
 from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError
 from .agent_client import ANY_PEAK, JobClient, avoided, job_request, missed_text, new_secret, not_avoiding
-from .detached import logout
+from .detached import logout, places
 from .job import as_bytes
 from .messages import CANCELLED
 from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
 from .queue.client import JobQueues
+from .queue.process.tie import CURRENT_TIE
 from .specify import is_nothing, job_spec, unread_directives
 
 TYPE_CHECKING = False
@@ -214,6 +215,9 @@ def enqueue(agent: JobClient, queues: JobQueues, batch: Batch, tasks: Sequence[i
             raise BadArgument(f"cannot wait for {needed}, which is in the queue of another node", path="after")
     batch = batch.but(is_array=tasks is not None, log=check_log(batch.log), error_log=check_log(batch.error_log))
     check_request(agent, batch)
+    if (tie := CURRENT_TIE.get()) is not None:
+        places.make_private(directory := places.node_directory(queues.own.node_id))
+        batch = batch.but(tie=tie.lock_file(directory))
     return queues.own.ask(SubmitBatch(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
 
 

@@ -57,7 +57,7 @@ class Batch(Plain):
     `after`: ids of jobs that must be done first; `after_any`: that must have ended in any way. `task_variables`:
     further names of `SHOAL_TASK`. `script`: the content of a file whose path becomes the argument `script_at`.
     Without `retries_failures`, the `retries` are only for a task that timed out or was lost. `requeues`: further
-    retries, for a task that was lost and no other.
+    retries, for a task that was lost and no other. `tie`: the lock file of a supervisor's start (see `process.tie`).
     """
 
     spec: JobSpec
@@ -73,6 +73,7 @@ class Batch(Plain):
     task_variables: Sequence[bytes] = ()
     script: bytes = b""
     script_at: int = 0
+    tie: bytes = b""
 
     def is_retried(self, state: str, retried: int) -> bool:
         """Returns True if a task that has ended in this state, after that many retries, runs again."""

@@ -40,6 +40,8 @@ def kind_of(batch: Batch) -> str:
         spec.terms.needs_venv and spec.terms.venv,
         logs,
     ]
+    if batch.tie:  # so that the job has a request of its own, which watches the tie
+        needs.append(batch.tie)
     return hashlib.sha256(pack_fields({"needs": needs})).hexdigest()[:16]
 
 

@@ -31,6 +31,7 @@ from ...values import Plain
 from ..attempt import why_failed
 from ..batch import DONE, FAILED, WAITING, JobId
 from ..database import StoreUnwritable
+from ..process.tie import is_cut
 from ..store import failed_on
 from .failing_nodes import FailingNodes
 
@@ -90,7 +91,7 @@ class _OwnRequest:
         self.asked = _NextTask(job=0, task=0, avoid=(), tasks=0, since=since)
         self.args: Mapping[str, Any] = {}
         self.asked_at = self.paused_until = -math.inf
-        self.refusal = ""
+        self.refusal, self.tie = "", b""
 
     def withdraw(self) -> None:
         if self.waiter is not None:
@@ -236,6 +237,8 @@ class QueueRequests:
 
     def _keep_in_line(self, request: _OwnRequest, wish: _Wish, now: float) -> None:
         """Asks, unless the same is asked already, or was refused a moment ago."""
+        if self._ends_with_tie(request, wish.job["id"]):
+            return
         job, kind = wish.job, self._kinds.setdefault(request.kind, _KindRecord())
         kind.peaks_until = min(kind.peaks_until, now + _PEAK_SECONDS)
         wanted = _NextTask(
@@ -255,9 +258,12 @@ class QueueRequests:
                 return
         request.withdraw()
         try:
-            spec = self._store.batch(wanted.job).spec
+            batch = self._store.batch(wanted.job)
         except BadFrame as error:
             self.give_up(JobId(job=wanted.job), FAILED, f"its definition cannot be read: {error.message}")
+            return
+        spec, request.tie = batch.spec, batch.tie
+        if self._ends_with_tie(request, wanted.job):
             return
         # Half of the id is the queue's, because two queues both have a job 1.
         args = job_request(spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid])
@@ -268,6 +274,14 @@ class QueueRequests:
             args |= ANY_PEAK
         request.waiter, request.asked, request.args = self._ask(args), wanted, args
         request.asked_at, request.paused_until = now, -math.inf
+
+    def _ends_with_tie(self, request: _OwnRequest, job: int) -> bool:
+        """Cancels a supervisor's start that has no claim yet, if it was withdrawn or its supervisor has ended."""
+        if not request.tie or not is_cut(request.tie):
+            return False
+        request.withdraw()
+        self.give_up(JobId(job=job), CANCELLED, "its supervisor has withdrawn it, or has ended")
+        return True
 
     def _prune(self, now: float) -> None:
         in_use = {request.kind for request in self._requests.values()} | {each.key[0] for each in self._grants.values()}
@@ -334,7 +348,7 @@ class QueueRequests:
 
     def granted(self, waiter: QueueWaiter) -> QueueGrant | None:
         """Returns None if the request was withdrawn meanwhile. Any other grant ends with `used` or `unused`."""
-        if (request := self._request_of(waiter)) is None:
+        if (request := self._request_of(waiter)) is None or self._ends_with_tie(request, request.asked.job):
             return None
         now, kind, turn = self._steady(), self._kinds[request.kind], 0
         if "_" in request.args["job"]:

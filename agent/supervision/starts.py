@@ -1,0 +1,80 @@
+"""Runs one start of a worker to its end, and says how it has failed. Each has a thread, because it may block."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ..client.claim import NotReserved
+from ..errors import AgentClosed, DeadlinePassed, ShoalError
+from ..jobs.queue.process.tie import CURRENT_TIE, Tie
+from ..jobs.submitting import Job
+
+# Seconds for which a job may wait for the node that was chosen for it. Another job may have been faster.
+_GRANT_SECONDS = 3.0
+# Seconds after which gossip has surely shown a worker that was ready.
+_GOSSIP_SECONDS = 5.0
+# Seconds between two looks whether the supervisor still cares for a job.
+_FOLLOW_SECONDS = 30.0
+_REASON_CHARACTERS = 300
+
+
+class StartFailure(NamedTuple):
+    """The end of a start. `is_refusal`: it got no claim."""
+
+    reason: str
+    is_refusal: bool = False
+
+
+def run_start(
+    start: Callable[[], object], tie: Tie, *, has_node: bool, cares: Callable[[], bool]
+) -> StartFailure | None:
+    """Calls `start` under the tie. Returns None if only the view can tell what becomes of the worker."""
+    CURRENT_TIE.set(tie)
+    try:
+        started = start()
+    except BaseException as error:  # noqa: BLE001 - the user's function; even its sys.exit must not lose the start
+        return StartFailure(_error_text(error), is_refusal=isinstance(error, NotReserved | AgentClosed))
+    if isinstance(started, Job):
+        return _follow(started, tie, has_node=has_node, cares=cares)
+    if tie.has_published:
+        time.sleep(_GOSSIP_SECONDS)
+        return None if tie.is_cut else StartFailure("its worker has ended at once")
+    return None
+
+
+def _follow(job: Job, tie: Tie, *, has_node: bool, cares: Callable[[], bool]) -> StartFailure | None:
+    waited_for = ""
+    while cares():
+        try:
+            if not _has_ended(job, _FOLLOW_SECONDS if tie.is_cut or not has_node else _GRANT_SECONDS):
+                if has_node and not tie.is_cut:
+                    waited_for = job.tasks()[0]["reason"]
+                    tie.cut()
+                continue
+            (task, *_) = job.tasks()
+        except ShoalError as error:
+            return StartFailure(f"cannot follow job {job}: {error.message}", is_refusal=True)
+        if not task["attempt"]:
+            return StartFailure(f"job {job} did not begin: {waited_for or task['reason']}", is_refusal=True)
+        if task["state"] == "cancelled":
+            return StartFailure(f"job {job} was cancelled", is_refusal=True)
+        return StartFailure(f"job {job} on {task['node']}: {task['reason'] or 'exit code 0'}; see shoal logs {job}")
+    return None
+
+
+def _has_ended(job: Job, seconds: float) -> bool:
+    with contextlib.suppress(DeadlinePassed):
+        job.wait(seconds)
+        return True
+    return False
+
+
+def _error_text(error: BaseException) -> str:
+    """Returns one line. That of shoal's errors is the first; those of runtimes end with the actor's own exception."""
+    if isinstance(error, ShoalError):
+        return error.message.partition("\n")[0]
+    last = (str(error).strip().splitlines() or [""])[-1].strip()
+    return f"{type(error).__name__}: {last[:_REASON_CHARACTERS]}".removesuffix(": ")
