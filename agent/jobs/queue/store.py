@@ -39,6 +39,7 @@ def kind_of(batch: Batch) -> str:
         spec.directory,
         spec.terms.needs_venv and spec.terms.venv,
         logs,
+        *spec.features,
     ]
     if batch.tie:  # so that the job has a request of its own, which watches the tie
         needs.append(batch.tie)

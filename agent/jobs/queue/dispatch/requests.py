@@ -266,7 +266,7 @@ class QueueRequests:
         if self._ends_with_tie(request, wanted.job):
             return
         # Half of the id is the queue's, because two queues both have a job 1.
-        args = job_request(spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid])
+        args = job_request(spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid], is_submitted=True)
         shown = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
         args |= waiting(math.inf, now - request.since if now > request.since + _MOMENT_SECONDS else 0.0)
         args |= {"job": str(shown), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
