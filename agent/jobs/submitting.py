@@ -108,6 +108,7 @@ def submit(  # noqa: PLR0913 - the options of the command
     max_running: int | None = None,
     retries: int = 0,
     after: Job | str | int | Iterable[Job | str | int] = (),
+    after_any: Job | str | int | Iterable[Job | str | int] = (),
     log: AnyPath | None = None,
     error_log: AnyPath | None = None,
     name: str | None = None,
@@ -154,11 +155,16 @@ def submit(  # noqa: PLR0913 - the options of the command
             directory=os.fsencode(os.path.abspath(cwd)) if cwd else None,
             variables=None if env is None else as_bytes(env),
         )
-        needed = [after] if isinstance(after, Job | str | int) else after
-        batch = Batch(spec=spec, max_running=max_running or 0, retries=retries, after=[*map(str, needed)])
+        batch = Batch(
+            spec=spec, max_running=max_running or 0, retries=retries, after=_ids(after), after_any=_ids(after_any)
+        )
         batch = batch.but(log=os.fsencode(log or ""), error_log=os.fsencode(error_log or ""))
         lines = None if each_line is None else (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in each_line)
         return hand_in(agent, batch, tasks_of(batch, array, lines, "each_line"), socket_path)
+
+
+def _ids(jobs: Job | str | int | Iterable[Job | str | int]) -> list[str]:
+    return [str(jobs)] if isinstance(jobs, Job | str | int) else [*map(str, jobs)]
 
 
 def request_of(
