@@ -196,6 +196,8 @@ def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None,
         return "the node is leaving the cluster"
     if (paused := agent.claims.paused_until - agent.claims.now()) > 0:
         return f"its agent has lost stored claims, whose jobs may still run; it grants again in {math.ceil(paused)} s"
+    if agent.claims.has_unknown_jobs(agent.socket_path):
+        return "its agent has started without its claims, and processes of earlier jobs still run"
     situation = Situation(Task(requirement=requirement), now=agent.now(), query=True)
     return "; ".join(map(reason_text, (*standing_against(here, situation), *terms_against(here, time_s))))
 

@@ -53,6 +53,7 @@ class Renewer:
         self._stray_gpus: list[Answer] = []
         self._loss: Loss | None = None
         self._released: set[str] = set()
+        """The claims that need no release any more."""
 
     @property
     def first_id(self) -> str:
@@ -151,10 +152,16 @@ class Renewer:
 
         The caller waits for one try. A node that is restarting is then asked in the background until the lease ends.
         """
-        if self._owners.agent.is_stopping:
+        agent = self._owners.agent
+        if agent.is_stopping:
             return
+        if self._handover:  # a keeper releases its claim itself, unless it was killed
+            for claim in self._claims:
+                held = agent.claims.ledger.get(claim["claim_id"]) if claim["node_id"] == agent.node_id else None
+                if held is not None and held.fence == claim["fence"] and agent.claims.keep_for_survivors(held):
+                    self._released.add(held.claim_id)
         with trio.move_on_after(NODE_SECONDS, shield=True):
-            await for_each(self._claims, self._release)
+            await for_each([claim for claim in self._claims if claim["claim_id"] not in self._released], self._release)
         if owed := [claim for claim in self._claims if claim["claim_id"] not in self._released]:
             self._owners.owed.update((claim["node_id"], claim["claim_id"]) for claim in owed)
             self._owners.later(partial(for_each, owed, self._release_in_the_end))

@@ -21,6 +21,7 @@ import trio
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.phrases import short_id
 from ....placement.resources.usage import NO_USAGE, Usage
+from ...client import claim_marks
 from ..clock import Clock
 from ..gpus import Device
 from ..state.directory import StateDirectory
@@ -30,7 +31,7 @@ from .claim import LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied, digest
 from .idleness import Idleness
 from .ledger import MAX_CLAIMS, Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
-from .store import Store, Stored
+from .store import PAUSE_SECONDS, Store, Stored
 from .tickets import Standing, WaitGroupSummary
 
 log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
@@ -39,6 +40,8 @@ log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims"
 _CHECK_SECONDS = 5.0
 # Limit of the ids of ended claims that are stored. A client repeats its release after a restart of the agent.
 _ENDED_STORED = 32
+# Seconds between two looks for the processes of a job whose keeper is gone.
+_SURVIVOR_SECONDS = 0.5
 
 
 class Measurements(Protocol):
@@ -88,6 +91,7 @@ class Claims:
         self.ended: deque[str] = deque(stored.ended, maxlen=MAX_CLAIMS)
         """The ids of the latest claims that have ended or were refused."""
         self.paused_until: float = stored.paused_until
+        self._made_at = clock.unix()
         self.idleness: Idleness = Idleness()
         self.changed: Callable[[Usage], None] = lambda _usage: None
         self.lost: Callable[[str], None] = lambda _claim_id: None
@@ -171,6 +175,25 @@ class Claims:
         if claim is not None and claim.adopted_by is None and hmac.compare_digest(claim.handover, digest(secret)):
             self.ledger.adopt(claim, uid)
 
+    def keep_for_survivors(self, claim: Claim) -> bool:
+        """Returns True if a process of the claim's job lives. The claim then lasts until the next look.
+
+        Nobody renews the claim of a keeper that was killed, but workers in other sessions may still use its GPUs.
+        """
+        if claim.adopted_by is None or not any(claim_marks.under_claim(claim.claim_id, claim.adopted_by)):
+            return False
+        self.ledger.end_lease_at(claim, self.now() + _SURVIVOR_SECONDS)
+        self._plan_check()
+        return True
+
+    def has_unknown_jobs(self, socket: str) -> bool:
+        """Returns True while jobs from before this run live, although no claim is known: the state was lost.
+
+        Their keepers kill them at once. A keeper may be stopped or dead, so this holds for a limited time.
+        """
+        is_fresh = not len(self.ledger) and not self.outcomes["granted"] and self.now() < self._made_at + PAUSE_SECONDS
+        return is_fresh and bool(socket) and any(claim_marks.under_agent(socket))
+
     async def cancel(self, claim: Claim) -> Claim:
         """Asks the job of a claim to end, and leaves it the claim for its grace."""
         marked = self.ledger.cancel(claim, self.now())
@@ -252,6 +275,10 @@ class Claims:
     def refresh(self, asking: Key | None = None) -> None:
         """Ends the claims that are over, and brings the books, the turns of the waiters and `usage` up to date."""
         now, machine = self.now(), self._machine
+        if self.ledger.next_end <= now:
+            for claim in self.ledger:
+                if claim.expires_at <= now:
+                    self.keep_for_survivors(claim)
         for claim in self.ledger.expire(now):
             log.info("claim.expired", **_log_fields(claim))
             self._lose(claim, "expired")

@@ -184,6 +184,9 @@ class Ledger:
         claim = self._claims[claim_id] = attrs.evolve(existing, ttl=ttl, expires_at=ends, is_held=False)
         return claim
 
+    def end_lease_at(self, claim: Claim, at: float) -> None:
+        self._claims[claim.claim_id] = attrs.evolve(claim, expires_at=at)
+
     def release(self, claim_id: str) -> Claim | None:
         """Ends a claim. Returns None when it had ended already."""
         return self._claims.pop(claim_id, None)

@@ -1,0 +1,63 @@
+"""A GPU stays its job's while any process of the job lives, and a result outlives the faults around its keeper."""
+
+import resource
+import shutil
+import signal
+import sys
+
+import psutil
+import pytest
+from shoal.agent import submit
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere only the process group is known")
+
+
+def test_a_worker_that_outlives_its_keeper_keeps_the_claim_past_its_lease_and_a_restart(make_lab, eventually):
+    with make_lab() as lab:
+        family = lab.family("--on", "home", "--gpus", "2", "--ttl", "4", stubborn=True)
+        family.exec.send_signal(signal.SIGSTOP)  # it would kill the worker
+        family.keeper.kill()
+        eventually(lambda: family.alive() == family.command[2:], "the end of the process group")
+        lab.home.kill()
+        lab.home.start().ready()
+        (claim,) = lab.claims()
+        lease_ends = claim["since_s"] + claim["expires_s"]
+        eventually(lambda: lab.claims()[0]["since_s"] > lease_ends + 0.6, "the end of the lease")
+        assert not lab.home.call("claim", {"claim_id": "next", "gpus": 1})["granted"]
+        family.command[2].kill()
+        eventually(lambda: lab.claims() == [], "the end of the claim")
+
+
+def test_an_agent_without_its_state_grants_again_when_the_keeper_has_killed_its_command(make_lab, eventually):
+    def next_claim():
+        return lab.home.call("claim", {"claim_id": "next", "gpus": 1})
+
+    with make_lab() as lab:
+        family = lab.family("--on", "home", "--gpus", "2", stubborn=True)
+        family.keeper.suspend()
+        try:
+            lab.home.kill()
+            shutil.rmtree(lab.home.state)
+            lab.home.start().ready()
+            assert "processes of earlier jobs still run" in next_claim()["reason"]
+        finally:
+            family.keeper.resume()
+        eventually(lambda: next_claim()["granted"], "a grant", within=20)
+        assert family.alive() == []
+        assert family.exec.wait(45) == 75
+        assert b"its agent has come back without its state" in family.exec.stderr.read()
+
+
+def test_a_result_that_cannot_be_written_is_written_later(lab, tmp_path, monkeypatch, eventually):
+    monkeypatch.setenv("XDG_STATE_HOME", lab.variables["XDG_STATE_HOME"])
+    script = "echo $PPID; until [ -e go ]; do sleep 0.05; done; exit 7"
+    job = submit(["sh", "-c", script], node="home", cwd=tmp_path, socket_path=lab.home.socket)
+    keeper = psutil.Process(int(eventually(job.log, "the start")))
+    limits = keeper.rlimit(resource.RLIMIT_FSIZE)
+    keeper.rlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+    keeper.parent().kill()  # the runner, which would have passed the result on
+    (tmp_path / "go").touch()
+    eventually(lambda: lab.claims() == [], "the release")
+    keeper.rlimit(resource.RLIMIT_FSIZE, limits)
+    job.wait(45)
+    assert [(task["state"], task["exit_code"]) for task in job.tasks()] == [("failed", 7)]
