@@ -65,6 +65,21 @@ def routes() -> str:
     return table(("path", "methods", "call", "level"), rows)
 
 
+def openapi() -> str:
+    """Returns the OpenAPI document that an agent serves, with a line for each path and each schema."""
+    from shoal.agent.api.calls.table import api_for
+    from shoal.agent.api.http.openapi import document
+    from shoal.agent.api.http.routes import Routes
+
+    def lines(value: Any, depth: int) -> str:
+        if depth == 0 or not isinstance(value, dict):
+            return json.dumps(value)
+        items = (f"{json.dumps(key)}: {lines(item, depth - (key != 'components'))}" for key, item in value.items())
+        return "{\n" + ",\n".join(items) + "\n}"
+
+    return lines(document(Routes(api_for(None).calls).routes), 2) + "\n"
+
+
 def settings() -> str:
     """Lists the settings, with their defaults and flags."""
     from shoal.agent.config.config import Config

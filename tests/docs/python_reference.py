@@ -1,9 +1,11 @@
-"""The reference of docs/reference/python.md, from the signatures and docstrings of the clients."""
+"""The reference of docs/reference/python.md, from the signatures and docstrings of the clients and their values."""
 
 import inspect
+import re
 
 from pages import table
-from shoal.agent import Claim
+from shoal.agent import Claim, Job, submit
+from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
 
 SECTIONS = (
@@ -12,6 +14,10 @@ SECTIONS = (
     (SocketCalls, "Methods of `Client` and `aio.Client`. Embedded agents have `published` and `watch` too."),
 )
 
+VALUES = ("Node", "Found", "Decision", "Explanation", "Change", "Picture", "Worker", "Runtime")
+# These stay for the programs of earlier releases; docs/internals/upgrading.md has their successors.
+OLD_NAMES = {"Change.record"}
+
 
 def _summary(member):
     return inspect.getdoc(member).partition("\n")[0]
@@ -19,7 +25,7 @@ def _summary(member):
 
 def _row(name, method):
     signature = inspect.signature(method)
-    bare = [each.replace(annotation=each.empty) for each in signature.parameters.values()][1:]
+    bare = [each.replace(annotation=each.empty) for each in signature.parameters.values() if each.name != "self"]
     call, returns = f"{name}{inspect.Signature(bare)}", signature.return_annotation
     if hasattr(method, "__wrapped__"):
         call, returns = f"with {call}", returns.removeprefix("Generator[").removesuffix("]")
@@ -41,3 +47,29 @@ def reference():
     fields += [_row(*each) for each in _public(Claim, callable)]
     parts += ["A `Claim` has these, beside `lost` and `lost_reason`.", table(("attribute", "type", "meaning"), fields)]
     return "\n\n".join(part.strip() for part in parts)
+
+
+def _paragraphs(thing):
+    """Returns a docstring as Markdown, without its section `Raises`."""
+    text = inspect.getdoc(thing).partition("\nRaises")[0]
+    return re.sub(r"(?<!\n)\n(?!\n)", " ", text.strip())
+
+
+def _members(kind):
+    """Returns the names of the attributes and methods that a user of a value needs."""
+    declared = [*getattr(kind, "__annotations__", ()), *vars(kind)]
+    names = [name for name in dict.fromkeys(declared) if not name.startswith("_") and name != "of"]
+    names = [name for name in names if f"{kind.__name__}.{name}" not in OLD_NAMES]
+    return [f"`{name}()`" if inspect.isfunction(vars(kind).get(name)) else f"`{name}`" for name in names]
+
+
+def value_reference():
+    kinds = [getattr(values, name) for name in VALUES]
+    return "\n\n".join(
+        f"### {kind.__name__}\n\n{_paragraphs(kind)}\n\nIt has {', '.join(_members(kind))}." for kind in kinds
+    )
+
+
+def job_reference():
+    methods = table(("method of a `Job`", "gives", "meaning"), [_row(*each) for each in _public(Job, callable)])
+    return "\n\n".join((_row("submit", submit)[0], _paragraphs(submit), f"### Job\n\n{_paragraphs(Job)}", methods))

@@ -1,4 +1,4 @@
-"""Writes the generated tables into the pages of docs/.
+"""Writes the generated tables into the pages of docs/, and the OpenAPI file.
 
 A table is between `<!-- generated: NAME -->` and `<!-- end generated -->`. `python tests/docs/tables.py` rewrites all
 tables, and `test_tables.py` fails when one is out of date. To add a table, write a function that returns Markdown, add
@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable
 
 import agent_tables
+import command_reference
 import label_tables
 import log_table
 import placement_tables
@@ -19,6 +20,9 @@ from pages import PAGES, TREE, read, table
 TABLES: dict[str, Callable[[], str]] = {
     "calls": agent_tables.calls,
     "python": python_reference.reference,
+    "python-values": python_reference.value_reference,
+    "python-jobs": python_reference.job_reference,
+    "commands": command_reference.reference,
     "errors": agent_tables.errors,
     "routes": agent_tables.routes,
     "log-events": log_table.log_events,
@@ -42,6 +46,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "score-terms": placement_tables.score_terms,
     "reasons": placement_tables.reasons,
 }
+OPENAPI = "docs/reference/openapi.json"
 
 _BLOCK = re.compile(r"<!-- generated: (?P<name>[a-z-]+) -->\n(?P<body>.*?)<!-- end generated -->", re.DOTALL)
 
@@ -56,5 +61,6 @@ def _fresh(found: re.Match[str]) -> str:
 
 
 if __name__ == "__main__":
+    (TREE / OPENAPI).write_text(agent_tables.openapi(), encoding="utf-8")
     for page in PAGES:
         (TREE / page).write_text(_BLOCK.sub(_fresh, read(page)), encoding="utf-8")

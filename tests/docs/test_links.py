@@ -1,4 +1,7 @@
-"""Every link between the pages leads to a file and a heading, and the README lists every page."""
+"""Every link between the pages leads to a file and a heading, and the manual's index lists every page.
+
+The pages that code names, as in the hint of an error, exist too.
+"""
 
 import importlib
 import re
@@ -46,5 +49,39 @@ def test_a_missing_file_or_heading_is_found(tmp_path):
     assert list(broken(page)) == ["b.md", "#code"]
 
 
-def test_the_readme_lists_every_page():
-    assert {page for page in pages.PAGES if page.startswith("docs/")} - set(links(pages.TREE / "README.md")) == set()
+def test_the_index_lists_every_page():
+    """The site's navigation is made from this list."""
+    listed = {"docs/README.md", *(f"docs/{link}" for link in links(pages.TREE / "docs/README.md"))}
+    assert {page for page in pages.PAGES if page.startswith("docs/")} - listed == set()
+
+
+def test_no_link_of_the_manual_leaves_it():
+    """The site has only docs/. A page names a source file in code marks instead."""
+    manual = pages.TREE / "docs"
+    targets = {(path.parent / link).resolve() for path in manual.rglob("*.md") for link in links(path)}
+    assert [target for target in targets if not target.is_relative_to(manual.resolve())] == []
+
+
+def dead_pointers(text):
+    for page, anchor in re.findall(r"(?<![\w/.])(docs/[\w/-]+\.md)(?:#([\w-]+))?", text):
+        if not (pages.TREE / page).exists() or (anchor and anchor not in anchors(pages.TREE / page)):
+            yield f"{page}#{anchor}".rstrip("#")
+
+
+def test_every_page_that_a_hint_or_a_comment_names_exists():
+    folders = ("agent", "capabilities", "deploy", "gossip", "placement")
+    files = [path for folder in folders for path in (pages.TREE / folder).rglob("*") if "__pycache__" not in path.parts]
+    found = {str(path): list(dead_pointers(path.read_text(errors="replace"))) for path in files if path.is_file()}
+    assert {path: dead for path, dead in found.items() if dead} == {}
+
+
+def test_a_dead_pointer_in_a_hint_is_found():
+    hint = "see docs/README.md#start, docs/README.md#gone or docs/gone.md"
+    assert list(dead_pointers(hint)) == ["docs/README.md#gone", "docs/gone.md"]
+
+
+def test_every_example_that_is_tested_elsewhere_names_a_test_that_exists():
+    remarks = {block.remark for page in pages.PAGES for block in pages.blocks(pages.read(page))}
+    tests = {path for remark in remarks for path in re.findall(r"tests/[\w/]+\.py", remark)}
+    assert tests
+    assert [path for path in tests if not (pages.TREE / path).exists()] == []

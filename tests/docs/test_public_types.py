@@ -56,10 +56,8 @@ def test_a_type_checker_refuses_misspelled_imports_and_accepts_slices(tmp_path):
 
 
 def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
-    pages = "".join(
-        path.read_text()
-        for path in (TREE / "README.md", TREE / "docs/reference/python.md", TREE / "docs/guides/runtimes.md")
-    )
+    guides = [TREE / "README.md", *(path for path in TREE.glob("docs/guides/*.md") if path.name != "tools.md")]
+    pages = "".join(path.read_text() for path in guides)
     programs = re.findall(r"^```python\n(.*?)^```$", pages, re.MULTILINE | re.DOTALL)
     for number, program in enumerate(programs):
         (tmp_path / f"program{number}.py").write_text(program)

@@ -1,6 +1,7 @@
 """The generated tables in the pages match the code, and the files that the pages name exist."""
 
 import importlib
+import json
 import operator
 import re
 import sys
@@ -21,6 +22,13 @@ _PATH = re.compile(r"`((?:[\w-]+/)+|(?:[\w-]+/)*\w+\.py)`")
 @pytest.mark.parametrize("name", sorted(tables.TABLES))
 def test_a_generated_table_is_fresh(name):
     assert dict(tables.blocks()).get(name) == tables.TABLES[name]().strip(), "run: python tests/docs/tables.py"
+
+
+def test_the_openapi_file_is_fresh():
+    fresh = tables.agent_tables.openapi()
+    assert json.loads(fresh)["paths"]
+    is_fresh = pages.read(tables.OPENAPI) == fresh  # pytest would take minutes to show the difference
+    assert is_fresh, "run: python tests/docs/tables.py"
 
 
 def test_every_generated_table_stands_in_one_place():
@@ -55,7 +63,7 @@ def test_the_table_of_exit_codes_is_complete():
     from shoal.agent.errors import ShoalError
 
     codes = {0, placement._NODE_UNFIT_CODE, *(kind.exit_code for kind in ShoalError.by_kind.values())}
-    assert first_column("docs/reference/commands.md", "| exit code |") == set(map(str, codes))
+    assert first_column("docs/reference/errors.md", "| exit code |") == set(map(str, codes))
 
 
 def test_the_table_of_state_files_is_complete():

@@ -1,0 +1,168 @@
+"""The machine on which the manual's examples run: a shell of the user `ann` on `desk`, in a cluster of five nodes.
+
+All of it lives in new namespaces (`UNSHARE`), with a private network, /run, /etc and /var. So the examples can use real
+addresses, ports and paths as they are written, reach nothing outside, and leave no process behind.
+"""
+
+import json
+import os
+import pwd
+import re
+import select
+import subprocess
+import sys
+import termios
+import time
+import types
+from pathlib import Path
+
+# `sh` is process 1 there, and collects the daemons that have ended.
+UNSHARE = (
+    *("unshare", "--user", "--map-root-user", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-proc"),
+    *("--kill-child", "sh", "-c", '"$@"; exit', "sh"),
+)
+ADDRESSES = {"desk": "10.0.0.5", "gpu-box": "10.0.0.7", "small-gpu": "10.0.0.8"}
+ADDRESSES |= {"big-memory": "10.0.0.9", "arm-box": "10.0.0.10"}
+DESK = {"arch": "amd64", "region": "us-east", "cpu_count": 4, "ram_mb": 16384, "gpu_nvidia": False}
+# The clone may lie in /home, so that folder cannot be replaced. Output shows the home as `SHOWN_HOME`.
+HOME, SHOWN_HOME = Path("/run/home/ann"), "/home/ann"
+LAB = Path("/run/lab")
+PATIENCE = 90
+COLUMNS = 200
+
+# Each node is this machine, and the user may do everything here. The heavy programs have tests of their own.
+PROGRAMS = {
+    "shoal": f'exec "{sys.executable}" -m shoal.agent.cli "$@"',
+    "python": f'exec "{sys.executable}" "$@"',
+    "ssh": f'while [ $# -gt 2 ]; do shift; done; SHOAL_API_SOCKET={LAB}/$1/api.sock exec sh -c "$2"',
+    "sudo": 'exec "$@"',
+    "systemctl": '[ "$*" = "restart shoal" ] && exec restart desk',
+    # The remarks `meanwhile:` use the next three.
+    "bob": f'exec env SHOAL_API_SOCKET={LAB}/big-memory/api.sock XDG_STATE_HOME={LAB}/bob shoal "$@"',
+    "crash": f'kill -KILL "$(cat {LAB}/$1/pid)"',
+    "restart": f"""
+        pid=$(cat {LAB}/$1/pid)
+        kill "$pid"
+        while grep -qs '^State:.[^Z]' "/proc/$pid/status"; do sleep 0.05; done
+        setsid shoal run --config "$(readlink -f {LAB}/$1)" >>{LAB}/$1.log 2>&1 </dev/null &
+        echo $! >{LAB}/$1/pid
+        until shoal --socket {LAB}/$1/api.sock wait --members {len(ADDRESSES)} >/dev/null 2>&1; do sleep 0.1; done""",
+    **dict.fromkeys(("torchrun", "docker", "jupyter", "vllm", "llama-server"), "true"),
+}
+
+
+def why_not():
+    """Returns the reason why this machine cannot make the namespaces, or None."""
+    try:
+        tried = subprocess.run(
+            [*UNSHARE, "ip", "link", "add", "eth0", "type", "bridge"], capture_output=True, check=False
+        )
+    except FileNotFoundError:
+        return "needs unshare"
+    return f"needs user namespaces and ip: {tried.stderr.decode().strip()}" if tried.returncode else None
+
+
+def set_up_machine():
+    """Gives the new namespaces their files and addresses."""
+    assert os.getppid() == 1, "this changes /etc, so it must run below UNSHARE"
+    script = f"""
+        mount -t tmpfs -o mode=755 none /run
+        mkdir -p /run/host/etc /run/shoal {HOME} {LAB}/bin
+        ln -s /usr /run/host/usr
+        mount --rbind /etc /run/host/etc
+        mount -t tmpfs -o mode=755 none /etc
+        ln -s /run/host/etc/* /etc
+        rm -f /etc/passwd /etc/hosts /etc/shoal
+        echo 'ann:x:0:0::{HOME}:/bin/sh' >/etc/passwd
+        mkdir /etc/shoal
+        ln -s /etc/shoal {LAB}/desk
+        ln -s /run/shoal/api.sock /etc/shoal
+        hostname desk
+        ip link set lo up
+        ip link add eth0 type veth peer name eth1
+        ip link set eth0 up
+        ip link set eth1 up
+        for address in {" ".join(ADDRESSES.values())}; do ip address add $address/24 dev eth0; done
+    """
+    subprocess.run(["sh", "-ec", script], check=True)
+    hosts = {"localhost": "127.0.0.1"} | ADDRESSES
+    Path("/etc/hosts").write_text("".join(f"{address} {name}\n" for name, address in hosts.items()))
+    for name, text in PROGRAMS.items():
+        (LAB / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (LAB / "bin" / name).chmod(0o755)
+    kept = {key: os.environ[key] for key in ("PYTHONDONTWRITEBYTECODE",) if key in os.environ}
+    path = f"{LAB}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    os.environ.clear()
+    os.environ.update(kept, PATH=path, HOME=str(HOME), USER="ann", LANG="C.UTF-8", TERM="xterm", NO_COLOR="1")
+    os.chdir(HOME)
+
+
+def start_cluster():
+    """Starts the demo's simulated nodes and `desk`, with a key. They are forks, because five imports take seconds."""
+    import shoal.agent.daemon.process  # noqa: F401
+    from shoal.agent import Client, ShoalError, cli
+    from shoal.agent.cli.demo.demo import HARDWARE
+
+    subprocess.run(["shoal", "keys", "gen", "--out", "/etc/shoal/gossip.key"], check=True, capture_output=True)
+    for name, labels in {"desk": DESK, **HARDWARE}.items():
+        folder = (LAB / name).resolve()
+        (folder / "conf.d").mkdir(parents=True)
+        tables = {
+            "node": {"name": name, "state_dir": f"{LAB}/{name}.state"},
+            "gossip": {"bind": ADDRESSES[name], "seeds": ["10.0.0.5", "10.0.0.7"], "profile": "local"},
+            "api": {"socket": str((folder / "api.sock").resolve())},
+            "detect": {"enabled": False, "labels_dir": str(folder / "labels.d")},
+            "labels": {"hostname": name, **labels},
+        }
+        tables["gossip"]["key_file"] = "/etc/shoal/gossip.key"
+        if name == "desk":
+            tables["api"]["http"] = "127.0.0.1:7932"
+        (folder / "shoal.toml").write_text(
+            "".join(
+                f"[{table}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+                for table, values in tables.items()
+            )
+        )
+        if pid := os.fork():
+            (folder / "pid").write_text(str(pid))
+            continue
+        log = os.open(LAB / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        os.dup2(log, 1)
+        os.dup2(log, 2)
+        if name == "big-memory":  # a user namespace has one uid, so a second user is a second name for it
+            pwd.getpwuid = lambda _uid: types.SimpleNamespace(pw_name="bob")
+        os._exit(cli.main(["run", "--config", str(folder)]))
+    until = time.monotonic() + PATIENCE
+    for name in ADDRESSES:
+        with Client(str(LAB / name / "api.sock")) as client:
+            while True:
+                try:
+                    client.wait(len(ADDRESSES), PATIENCE, requirement="has(region)", cpus=1)
+                    break
+                except ShoalError:
+                    assert time.monotonic() < until, (LAB / f"{name}.log").read_text()
+                    time.sleep(0.05)
+
+
+class Shell:
+    """A bash whose output is a terminal, so that tables look as a user sees them."""
+
+    _END = re.compile(r"<ended with (\d+)>\r\n")
+
+    def __init__(self):
+        self._terminal, output = os.openpty()
+        termios.tcsetwinsize(self._terminal, (50, COLUMNS))
+        self._bash = subprocess.Popen(["bash", "--norc"], stdin=subprocess.PIPE, stdout=output, stderr=output)
+        self._unread = b""
+
+    def run(self, command):
+        """Returns the exit code of a command, and the text that it leaves on the screen."""
+        self._bash.stdin.write(f'{{ {command}\n}} </dev/null; echo "<ended with $?>"\n'.encode())
+        self._bash.stdin.flush()
+        while not (end := self._END.search(text := self._unread.decode(errors="replace"))):
+            assert select.select([self._terminal], [], [], PATIENCE)[0], f"{command}\ndid not end, and printed:\n{text}"
+            self._unread += os.read(self._terminal, 65536)
+        self._unread = text[end.end() :].encode()
+        lines = re.sub(r"\x1b\[[\d;?]*[A-Za-z]", "", text[: end.start()]).replace(str(HOME), SHOWN_HOME).split("\n")
+        screen = "\n".join(line.rstrip("\r").rpartition("\r")[2].rstrip() for line in lines)
+        return int(end[1]), screen.strip("\n")
