@@ -13,7 +13,8 @@ from pathlib import Path
 import network_lab
 import pytest
 
-MANUAL = (Path(__file__).parents[4] / "docs/guides/tools.md").read_text()
+GUIDES = Path(__file__).parents[4] / "docs/guides"
+MANUAL = "".join((GUIDES / name).read_text() for name in ("tools.md", "slurm.md"))
 # A replacement of ssh that runs COMMAND on the host of `away`.
 SSH = """#!/bin/sh
 while [ $# -gt 2 ]; do shift; done

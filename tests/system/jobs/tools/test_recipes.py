@@ -52,7 +52,7 @@ def interrupt(user, line):
 
 
 def test_the_example_of_a_slurm_script(user):
-    script, commands = user.examples("Slurm scripts")
+    script, commands = user.examples("Run a Slurm script")
     user.write("job.sh", script)
     with user.only_away():
         out, err = user.run(commands)
