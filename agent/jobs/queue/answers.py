@@ -74,8 +74,7 @@ def listing(request: JobMessage, store: JobStore, reports: JobReports, waited: f
             if request.target is not None:
                 store.job(request.target)
             rows = store.tasks(request.target, _PAGE_TASKS, request.after)
-            following = [rows[-1]["job"], rows[-1]["number"]] if len(rows) == _PAGE_TASKS else None
-            return {"tasks": [reports.task(row) for row in rows], "next": following}
+            return reports.page(rows, is_last=len(rows) < _PAGE_TASKS)
         case _:
             raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
 

@@ -83,7 +83,7 @@ class AwaitJob(JobMessage, kind="await"):
 
 
 class ListTasks(JobMessage, kind="tasks"):
-    """Answer: `tasks` of one id or of all jobs, and `next`, which is `after` for the next page, or None."""
+    """Answer: `tasks` of one id or of all jobs, their `definitions`, and `next`: `after` for the next page, or None."""
 
     target: JobId | None = None
     after: Sequence[int] = (0, -1)

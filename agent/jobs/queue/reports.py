@@ -10,10 +10,15 @@ from .database import STORED_STATES
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import sqlite3
+    from collections.abc import Sequence
     from typing import Any
 
     from .dispatch import Dispatcher
     from .store import JobStore
+
+# Limit of the commands in one page of tasks, which travels in one message.
+_COMMANDS_BYTES = 4 << 20
+_DEMAND = ("cpus", "memory", "gpus", "gpu_memory", "resources", "copies", "requirement")
 
 
 class JobReports:
@@ -63,6 +68,25 @@ class JobReports:
             "gpu_memory_mb": run.gpu_memory_mb if run else None,
             "peak_gpu_memory_mb": (run and run.peak_gpu_mb) or None,
         }
+
+    def page(self, rows: Sequence[sqlite3.Row], *, is_last: bool) -> dict[str, Any]:
+        """Returns these tasks, or the first of them if their commands are long. Each job's definition comes once."""
+        tasks: list[dict[str, Any]] = []
+        definitions: dict[str, dict[str, Any]] = {}
+        size = 0
+        for row in rows:
+            if (job := str(row["job"])) not in definitions:
+                if size > _COMMANDS_BYTES:
+                    is_last = False
+                    break
+                spec = self._store.batch(row["job"]).spec
+                demand = {name: spec.request[name] for name in _DEMAND if name in spec.request}
+                definitions[job] = {"command": spec.arguments, "directory": spec.directory, "demand": demand}
+                definitions[job]["time_s"] = spec.terms.time_s
+                size += sum(map(len, spec.arguments))
+            tasks.append(self.task(row))
+        last = None if is_last else rows[len(tasks) - 1]
+        return {"tasks": tasks, "definitions": definitions, "next": last and [last["job"], last["number"]]}
 
     def _active(self, attempt: TaskAttempt) -> tuple[str, str]:
         if silence := self._dispatcher.silence(attempt):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 
@@ -14,6 +15,7 @@ from ....jobs.queue.calls import ListJobs
 from ....jobs.queue.client import AnyQueue, JobQueues
 from ... import output
 from ...command import FORMATS, TIMEOUT_S, command
+from ...demand import demand_text
 from ...output import Answer, Column, TableRow
 from ...parser import flag, option, positional
 from ..resources.reserving import clock_text
@@ -57,8 +59,9 @@ def jobs(options: argparse.Namespace) -> int:
             raise UsageError("--take-over takes all jobs of a node, and no ids")
         whole_node = take_over_from(options.take_over, queues, options)
         queues = queues_of(options)
+    by_target = [(target, [*queues.of(target).tasks(target)]) for target in targets]
     if targets:
-        rows: list[Answer] = [task for target in targets for task in queues.of(target).tasks(target)]
+        rows: list[Answer] = [task for _, tasks in by_target for task in tasks]
         warn_of_problems(dict.fromkeys(map(queues.of, targets)))
     else:
         rows = _of_queues(queues, whole_node, options)
@@ -67,8 +70,29 @@ def jobs(options: argparse.Namespace) -> int:
     else:
         columns = [*_task_columns(rows, wide=options.output == "wide")] if targets else _JOB_COLUMNS
         output.write_rows({"jobs": rows}, rows, options.output, columns)
+    if options.output in ("table", "wide"):
+        for target, tasks in by_target:
+            _write_definition(tasks, str(target) if len(targets) > 1 else "")
     output.warn(*queues.own.warnings())
     return 0
+
+
+def _write_definition(tasks: Sequence[Answer], job: str) -> None:
+    """Writes what the tasks of one job have in common."""
+    if not tasks or (first := tasks[0])["command"] is None:
+        return
+    demand = first["demand"]
+    amounts = demand_text(demand) or "those of its model"
+    pairs = {
+        "job": job,
+        "command": shlex.join(first["command"]),
+        "directory": first["directory"],
+        "amounts": f"{demand['copies']} copies, each with {amounts}" if "copies" in demand else amounts,
+        "requires": demand.get("requirement"),
+        "time limit": "none" if first["time_s"] is None else clock_text(first["time_s"]),
+    }
+    output.write("")
+    output.write_pairs(pairs.items())
 
 
 def job_ids(words: Sequence[str]) -> list[JobId]:
@@ -155,6 +179,8 @@ def _task_columns(rows: Sequence[Answer], *, wide: bool) -> Iterator[Column]:
     yield "ATTEMPT", lambda row: row["attempt"] or "-"
     yield "TIME", lambda row: _clock(row["run_s"])
     yield "MEMORY", lambda row: _peak(row["peak_memory_mb"], row["memory_mb"])
+    if any(row["gpus"] for row in rows):
+        yield "GPUS", lambda row: ",".join(map(str, row["gpus"] or "-"))
     if any(row["peak_gpu_memory_mb"] for row in rows):
         yield "GPU-MEMORY", lambda row: _peak(row["peak_gpu_memory_mb"], row["gpu_memory_mb"])
     if any(row["line"] for row in rows):

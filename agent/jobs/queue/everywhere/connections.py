@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from ...values import JobMessage
     from ..batch import JobId
 
+# A queue of release 0.3 does not tell these.
+_UNDEFINED: dict[str, Any] = dict.fromkeys(("command", "directory", "demand", "time_s", "gpus", "edited_script"))
+
 # Limit in seconds to reach a queue. One that is ending holds its lock for a moment, and a new one checks its store.
 _START_SECONDS = 30.0
 _PAUSE_SECONDS = 0.05
@@ -69,7 +72,9 @@ class AnyQueue(ABC):
         request = ListTasks(target=target)
         while True:
             page = self.ask(request)
-            yield from map(self._readable, page["tasks"])
+            definitions = {job: _definition(each) for job, each in page.get("definitions", {}).items()}
+            for task in page["tasks"]:
+                yield _UNDEFINED | definitions.get(str(task["job"]), {}) | self._readable(task)
             if page["next"] is None:
                 return
             request = request.but(after=page["next"])
@@ -94,6 +99,10 @@ class AnyQueue(ABC):
         texts = {name: task[name] and os.fsdecode(task[name]) for name in ("line", "log")}
         logs = [{**log, "path": os.fsdecode(log["path"])} for log in task["logs"]]
         return {**task, **texts, "logs": logs, "id": task["id"] + self.suffix}
+
+
+def _definition(given: Mapping[str, Any]) -> dict[str, Any]:
+    return {**given, "command": [*map(os.fsdecode, given["command"])], "directory": os.fsdecode(given["directory"])}
 
 
 class OwnQueue(AnyQueue):
