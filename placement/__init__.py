@@ -2,7 +2,7 @@
 
 Pure functions of their arguments: no clock, no I/O, and no randomness except the seed of a call. `find_suitable_nodes`
 answers queries over a `View`, and `place` chooses nodes for a task. `filter_candidates`, `rank_candidates` and
-`select_best_node` do the same without an index, on a list of `NodeFacts`.
+`select_best_node` do the same without an index, on a list of records or `NodeFacts`.
 """
 
 from ..capabilities.values.engines import Engines, ResidentModel

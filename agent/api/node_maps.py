@@ -16,7 +16,6 @@ from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import Engines
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.runtime_names import check_name
-from ...capabilities.values.values import CapValue
 from ...placement.index.view import View, ages_of
 from ...placement.index.workers import Worker, listing_of
 from ...placement.nodes.naming import ID_PREFIX
@@ -54,7 +53,7 @@ MAX_NODES = 1_000_000
 def node_to_map(record: NodeRecord, *, labels: LabelSelection, now: float, here: str) -> dict[str, Any]:
     """Returns the map of one node. It always has the same fields; unknown values are None.
 
-    Only `labels` can be absent, if not requested. `vitals_age_ms`: time since the vitals were measured. `since_ms`: how
+    Only `labels` and `devices` can be absent. `vitals_age_ms`: time since the vitals were measured. `since_ms`: how
     long the answering agent has shown the node in this state.
     """
     row = as_seen(_raw_fields(record), now, here)
@@ -155,14 +154,14 @@ def worker_map(worker: Worker) -> dict[str, Any]:
     return worker._asdict() | {"labels": dict(worker.labels)}
 
 
-def _labels(
-    capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]
-) -> dict[str, dict[str, CapValue] | None]:
-    """Returns the field `labels` of a row: all labels, or only `keys`. Its value is None without `capabilities`."""
+def _labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]) -> dict[str, Any]:
+    """Returns the field `labels` of a row: only `keys`, or all labels and then `devices` too. None means unknown."""
     if capabilities is None:
         return {"labels": None}
     labels = capabilities.labels
-    return {"labels": dict(labels) if keys is True else {key: labels[key] for key in keys if key in labels}}
+    if keys is not True:
+        return {"labels": {key: labels[key] for key in keys if key in labels}}
+    return {"labels": dict(labels), "devices": [_fields(group, _DEVICE) for group in capabilities.devices]}
 
 
 def detailed_node_map(record: NodeRecord, *, now: float, here: str) -> dict[str, Any]:

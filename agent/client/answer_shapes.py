@@ -135,8 +135,8 @@ _SCHEDULED = Fields(
 )
 _LABELS = Fields({"labels": by_name(SCALAR)}, {"sources": by_name(SOURCE)})
 _EVENT = any_of(
-    Fields({"event": one_of("resumed", "bookmark"), "token": TEXT}),
-    Fields({"event": TEXT, "nodes": many(NODE)}),
+    Fields({"event": one_of("resumed", "bookmark"), "token": TEXT}, {"isolated": FLAG}),
+    Fields({"event": TEXT, "nodes": many(NODE)}, {"partial": FLAG, "isolated": FLAG, "token": TEXT}),
     Fields(
         {
             "event": TEXT,
@@ -144,7 +144,8 @@ _EVENT = any_of(
             "at": MOMENT,
             "node": nullable(NODE),
             "other": nullable(NODE),
-        }
+        },
+        {"keys": TEXTS, "detail": nullable(TEXT), "token": TEXT},
     ),
 )
 

@@ -49,8 +49,10 @@ def expand(compact: Any) -> list[dict[str, Any]]:
             rows.append(as_seen(row, now, here))
         if labels is not None:
             for row, packed in zip(rows, labels, strict=True):
-                known = _labels(packed)["labels"]
-                row["labels"] = None if known is None else known.copy()
+                known = _labels(packed)
+                row["labels"] = None if known["labels"] is None else known["labels"].copy()
+                if "devices" in known:
+                    row["devices"] = [group.copy() for group in known["devices"]]
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadFrame(f"this client cannot read the compact rows of the answer: {error!r}") from error
     return rows

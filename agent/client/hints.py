@@ -2,14 +2,71 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from os import PathLike
-from typing import Any, Literal, Protocol, TypedDict
+from typing import Any, Literal, Protocol, Required, TypedDict
 
-from .values import Node
+from .values import Label, Node
 
 Strategy = Literal["pack", "spread", "strict_pack", "strict_spread"]
+
+
+class _Builder(Protocol):
+    """A `PlacementRequirement`, which the clients do not import."""
+
+    def satisfied_by(self, record: Any, /) -> bool: ...
+
+
+AnyRequirement = str | _Builder
+
+
+class _AntiAffinity(TypedDict, total=False):
+    label: Required[str]
+    apart_from: Collection[str | Node]
+
+
+class _Spread(TypedDict, total=False):
+    label: Required[str]
+    max_skew: int
+    placed: Collection[str | Node]
+
+
+class _Preference(TypedDict, total=False):
+    requirement: Required[AnyRequirement]
+    weight: int
+
+
+class FindOptions(TypedDict, total=False):
+    """The `options` of `find`."""
+
+    count: int
+    strict: bool
+    avoid: Collection[str | Node]
+    anti_affinity: _AntiAffinity
+    spread: _Spread
+    prefer: Sequence[_Preference]
+    prefer_local: int
+    fallbacks: Sequence[AnyRequirement]
+    key: str
+
+
+class PlaceOptions(FindOptions, total=False):
+    """The `options` of `place`, `explain` and `reserve`."""
+
+    seed: int
+    pick: Literal["best", "two_choices", "spread", "pack"]
+
+
+class PublishKeywords(TypedDict, total=False):
+    """The details of a published worker or runtime."""
+
+    roles: Collection[str]
+    actors: Collection[str]
+    labels: Mapping[str, Label]
+    slots: int | None
+    claim_id: str | None
+    state: Literal["starting", "ready", "supervising"]
 
 
 class _Amounts(TypedDict, total=False):
@@ -30,7 +87,8 @@ class ClaimKeywords(_Amounts, total=False):
 
     gpus: float | str | Sequence[int | str] | None
     memory_mb: int | str | None
-    requirement: str | None
+    require: AnyRequirement | None
+    requirement: AnyRequirement | None
     ttl_s: int | None
     hold: bool | None
     note: str | None
@@ -41,14 +99,15 @@ class ClaimKeywords(_Amounts, total=False):
 class ReserveKeywords(DemandKeywords, total=False):
     """A demand, and where and how to claim it."""
 
-    require: object
+    require: AnyRequirement | None
+    requirement: AnyRequirement | None
     wait: float | bool | None
     on_wait: Callable[[str, float], object] | None
     node: str | Node | Mapping[str, Any] | None
     task: str | Mapping[str, Any] | None
     model: str | PathLike[str] | None
     context: int | str | None
-    options: Mapping[str, Any] | None
+    options: PlaceOptions | None
     note: str | None
     ttl_s: int | None
     time: float | str | timedelta | None

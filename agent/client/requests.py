@@ -29,7 +29,7 @@ _OUTCOME = f"{_VALUES}.outcome"
 _DEMAND = ("cpus", "memory", "gpus", "gpu_memory", "resources")
 # The other keywords of `reserve`: those that the agent gets as they are, and the rest.
 _RESERVE_SENT = ("node", "task", "options", "note", "ttl_s", "claim_id", "handover")
-_RESERVE_CONVERTED = ("require", "wait", "on_wait", "model", "context", "time")
+_RESERVE_CONVERTED = ("require", "requirement", "wait", "on_wait", "model", "context", "time")
 # Types whose `str()` is not a requirement. For example, `None` would be read as a label named "None".
 _NO_TEXT = frozenset({"NoneType", "bool", "int", "float", "bytes", "bytearray", "list", "tuple", "dict", "set"})
 # Converters to each base type. `str.__str__` is used because `str(member)` would give the name of an enum's member.
@@ -55,16 +55,35 @@ def requirement_text(requirement: object) -> str:
     return plain(requirement) if isinstance(requirement, str) else str(requirement)
 
 
+def one_requirement(first: Any, second: Any) -> Any:
+    """Returns the value of `requirement` or of `require`, which are two names of one argument."""
+    if second is None:
+        return first
+    if first is not None and first != "":
+        raise BadArgument("require and requirement are the same argument, but both are given", path="requirement")
+    return second
+
+
+def with_requirement(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the keywords with a `require` under the name that the agent knows."""
+    named = dict(keywords)
+    if (requirement := one_requirement(named.pop("requirement", None), named.pop("require", None))) is not None:
+        named["requirement"] = requirement
+    return named
+
+
 def plain(value: Any) -> Any:
     """Converts maps to dicts and other collections to lists, at every level.
 
-    A `Node` is converted to its id, so that it can be used wherever a node is named. Enums and other subclasses of
-    text and numbers become the base type, as they do on the socket.
+    A `Node` is converted to its id, so that it can be used wherever a node is named, and a requirement to its text.
+    Enums and other subclasses of text and numbers become the base type, as they do on the socket.
     """
     if type(value) in _SCALARS:
         return value
     if isinstance(value, _BASES):
         return next(convert(value) for base, convert in _AS_BASE.items() if isinstance(value, base))
+    if hasattr(value, "satisfied_by"):
+        return str(value)
     if hasattr(value, "node_id") and not (hasattr(value, "keys") and hasattr(value, "__iter__")):  # a claim is a map
         return value.node_id
     if hasattr(value, "keys"):
@@ -200,14 +219,14 @@ def place(claim: Any, **arguments: Any) -> Question:
             f"argument claim: expected true, false or a map such as {{'gpus': 1}}, got {type(claim).__name__}",
             path="claim",
         )
-    wanted = {} if claim is True else given(**plain(claim))
+    wanted = {} if claim is True else given(**with_requirement(plain(claim)))
     return "place_claim", {"claim_id": new_id(), **wanted, **args}, make
 
 
 def claim(claim_id: str, node: AnyNode | None, wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments of a claim. A `Node` adds its generation, so the node refuses if it was restarted since."""
     generation = getattr(node, "generation", None) or None
-    sent = {"generation": generation, **wanted}
+    sent = {"generation": generation, **with_requirement(wanted)}
     limit = given(time_s=duration(sent.pop("time", None), "time"))
     return given(claim_id=claim_id, node=node, **sent) | limit
 
@@ -226,7 +245,7 @@ def place_claim(
     task: object, claim_id: str, key: str | None = None, options: Mapping[str, Any] | None = None, **more: Any
 ) -> dict[str, Any]:
     """Returns the arguments of the `place_claim` call."""
-    return given(task=task, claim_id=claim_id, options=with_choice(options, key=key), **more)
+    return given(task=task, claim_id=claim_id, options=with_choice(options, key=key), **with_requirement(more))
 
 
 def demand(keywords: Mapping[str, Any], known: Iterable[str] = _DEMAND) -> dict[str, Any]:
@@ -240,7 +259,7 @@ def demand(keywords: Mapping[str, Any], known: Iterable[str] = _DEMAND) -> dict[
 
 def reserve(keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments of a reservation."""
-    require, wait = keywords.get("require"), keywords.get("wait")
+    require, wait = with_requirement(keywords).get("requirement"), keywords.get("wait")
     model, context = keywords.get("model"), keywords.get("context")
     sent = {name: value for name, value in keywords.items() if name not in _RESERVE_CONVERTED}
     args = {"claim_id": new_id(), **demand(sent, (*_DEMAND, *_RESERVE_SENT, *_RESERVE_CONVERTED))}

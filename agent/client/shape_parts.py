@@ -129,7 +129,7 @@ NODE = Fields(
         "vitals": nullable(by_name(nullable(SCALAR))),
         "vitals_age_ms": nullable(INT),
     },
-    {"labels": nullable(by_name(SCALAR)), "unreachable": FLAG},
+    {"labels": nullable(by_name(SCALAR)), "devices": nullable(many(by_name(PLAIN))), "unreachable": FLAG},
 )
 WORKER = Fields(
     {

@@ -11,7 +11,7 @@ import math
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
 import trio
 
@@ -42,7 +42,9 @@ from .queries import ViewQueries
 from .streams import SystemTask, TaskStream
 
 if TYPE_CHECKING:
+    from ..client.hints import PublishKeywords
     from ..client.requests import LabelSelection
+    from ..client.values.change import ChangeKind
 
 Result = TypeVar("Result")
 
@@ -159,7 +161,7 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
         return contextlib.nullcontext(self)
 
     @contextlib.contextmanager
-    def published(self, runtime: str, instance: str, handle: str, **more: Any) -> Generator[Answer]:
+    def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> Generator[Answer]:
         """Publishes a runtime of the host program for the duration of the block (see `Client.published`).
 
         Raises:
@@ -200,16 +202,17 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
                 if quiet.cancelled_caught:
                     change = self._marker("bookmark", change.token)
 
-    def _begin_watch(self, queue: Subscription, resume: str) -> str:
-        return queue.begin_watch(watch.RESUME.parse(resume) if resume else "", watch.all_vitals(self._handle))
+    def _begin_watch(self, queue: Subscription, resume: str) -> ChangeKind:
+        token = watch.RESUME.parse(resume) if resume else ""
+        return cast("ChangeKind", queue.begin_watch(token, watch.all_vitals(self._handle)))
 
-    def _marker(self, kind: str, token: str) -> Change:
+    def _marker(self, kind: ChangeKind, token: str) -> Change:
         return Change(kind, token=token, isolated=self._handle.view.isolated)
 
     def _converter(self, labels: LabelSelection) -> Callable[[NodeEvent | Missed], Change]:
         return functools.partial(self.change_of, labels=label_selection(labels))
 
-    def _all_nodes(self, kind: str, *, labels: bool | tuple[str, ...]) -> Change:
+    def _all_nodes(self, kind: ChangeKind, *, labels: bool | tuple[str, ...]) -> Change:
         token, view, now = self._handle.subscriptions.token, self._handle.view, self._handle.now()
         return Change(kind, nodes=node_values(view, now, view.here, labels=labels), token=token, isolated=view.isolated)
 
@@ -223,9 +226,8 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
             for record in (event.record, event.other)
         )
         token = self._handle.subscriptions.token_of(event.revision)
-        return Change(
-            event.kind, event.node_id, node, other, token=token, at=event.at, keys=event.keys, detail=event.detail
-        )
+        kind = cast("ChangeKind", event.kind)
+        return Change(kind, event.node_id, node, other, token=token, at=event.at, keys=event.keys, detail=event.detail)
 
     async def _run_command(self, call: str, args: Mapping[str, Any], timeout: float | None = None) -> Answer:
         return await self._await_command(call, args, timeout)

@@ -16,6 +16,7 @@ from ...capabilities.values.values import CapValue
 from ...placement.nodes.node_record import NodeRecord
 from ..api.node_maps import LabelSelection
 from ..client.values import Node, Runtime, Vitals
+from ..client.values.node import Schedulable, State
 from .old_names import with_old_attributes
 
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
@@ -47,7 +48,7 @@ class _NodeOfView(Node):
     __init__: Any = object.__init__
 
     @property
-    def state(self) -> str:
+    def state(self) -> State:
         return self._source.state.value
 
     @property
@@ -55,7 +56,7 @@ class _NodeOfView(Node):
         return self._source.node_id == self._context.here
 
     @property
-    def schedulable(self) -> str:
+    def schedulable(self) -> Schedulable:
         return self._source.schedulable.value
 
     @property

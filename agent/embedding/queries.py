@@ -51,7 +51,7 @@ from .arguments import call_options, demand_on, find_options, label_selection, p
 from .node_values import node_values
 
 if TYPE_CHECKING:
-    from ..client.hints import DemandKeywords
+    from ..client.hints import AnyRequirement, DemandKeywords, FindOptions, PlaceOptions
     from ..client.requests import AnyNode, LabelSelection
 
 # Placement would import these modules lazily, when the host program may have no free descriptor, or be forking.
@@ -76,17 +76,19 @@ class ViewQueries(ABC):
 
     def find(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         limit: int | None = None,
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: Mapping[str, Any] | Options | None = None,
+        options: FindOptions | Options | None = None,
         explain: bool = False,
         review: bool = False,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Found:
         """Returns the nodes that take new work and satisfy a requirement, best first (see `Queries.find`)."""
+        requirement = requests.one_requirement(requirement, require)
         snapshot = self._snapshot()
         view, now, wanted = snapshot.view, snapshot.now, requirement_of(requirement)
         amounts = demand_on(view, demand)
@@ -107,15 +109,21 @@ class ViewQueries(ABC):
         )
 
     def find_suitable_nodes(
-        self, requirement: object = "", limit: int | None = None, options: Mapping[str, Any] | Options | None = None
+        self,
+        requirement: AnyRequirement = "",
+        limit: int | None = None,
+        options: FindOptions | Options | None = None,
+        *,
+        require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]:
         """Returns only the nodes of `find`."""
+        requirement = requests.one_requirement(requirement, require)
         return self.find(requirement, limit, options=options).nodes
 
     def place(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
         task: str | Mapping[str, Any] | Task = "",
-        options: Mapping[str, Any] | Options | None = None,
+        options: PlaceOptions | Options | None = None,
         policy: Mapping[str, Any] | Policy | None = None,
         *,
         key: str | None = None,
@@ -159,20 +167,22 @@ class ViewQueries(ABC):
             explanation=None if reasons is None else Explanation.of(reasons, _picture(snapshot)),
         ).made_of(placed)
 
-    def explain(
+    def explain(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        requirement: object = "",
+        requirement: AnyRequirement | Decision = "",
         *,
         task: str | Mapping[str, Any] | Task | None = None,
         node: AnyNode | None = None,
-        options: Mapping[str, Any] | Options | None = None,
+        options: PlaceOptions | Options | None = None,
         limit: int | None = None,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Explanation:
         """Explains the answer of `find`, or of `place` if a `task` is given (see `Queries.explain`).
 
         A `Decision` of this object's `place` may stand for the requirement, to explain that very decision.
         """
+        requirement = requests.one_requirement(requirement, require)
         requirement = cast("dict[str, Any]", demand).pop("asked", requirement)  # its name in the first release
         snapshot, asked = self._snapshot(), call_options(options)
         check_explain_arguments(has_task=task is not None, requirement=requirement, seeded=asked.seeded)

@@ -20,7 +20,7 @@ from ..client.claim import Claim
 from ..client.client import Client
 from ..client.environment import environment_for
 from ..client.methods.holding import notice_seconds
-from ..client.requests import requirement_text
+from ..client.requests import requirement_text, with_requirement
 from ..errors import TryAgain
 
 if TYPE_CHECKING:
@@ -87,8 +87,13 @@ def reserved(
     The claim is released at the end of the block, unless an actor has adopted it.
     """
     term = f"runtime({runtime})" if cluster is None else f"runtime({runtime}, role={cluster})"
-    own, secret = requirement_text(wanted.get("require") or "").strip(), secrets.token_hex(16)
-    asked: ReserveKeywords = {**wanted, "require": f"({own}), {term}" if own else term, "handover": secret}
+    own, secret = requirement_text(with_requirement(wanted).get("requirement") or "").strip(), secrets.token_hex(16)
+    asked: ReserveKeywords = {
+        **wanted,
+        "requirement": None,
+        "require": f"({own}), {term}" if own else term,
+        "handover": secret,
+    }
     with Client() if shoal is None else contextlib.nullcontext(shoal) as client, client.reserve(**asked) as claim:
         instances = client.show(claim.node_id).runtimes
         handles = [each.handle for each in instances if each.runtime == runtime and cluster in (None, *each.roles)]

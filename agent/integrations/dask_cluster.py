@@ -15,7 +15,7 @@ from distributed import Scheduler, Security, SpecCluster
 from distributed.deploy.spec import ProcessInterface
 
 from ...capabilities.values.amounts import mebibytes, thousandths
-from ..client.requests import duration
+from ..client.requests import duration, one_requirement
 from ..errors import ShoalError
 from ..jobs.agent_client import JobClient
 from ..jobs.job import as_bytes, host_of
@@ -103,6 +103,7 @@ class ShoalCluster(SpecCluster):
         n_workers: int = 0,
         *,
         require: object = None,
+        requirement: object = None,
         node: str | None = None,
         avoid: str | Iterable[str] = (),
         time: str | float | timedelta | None = None,
@@ -119,7 +120,7 @@ class ShoalCluster(SpecCluster):
             spec = job_spec(
                 agent,
                 [sys.executable, "-m", "distributed.cli.dask_spec"],
-                request_of(demand, require, node, avoid, ttl),
+                request_of(demand, one_requirement(requirement, require), node, avoid, ttl),
                 name=name,
                 time_s=duration(time, "time"),
                 variables=as_bytes(os.environ | _variables_of(keys)),

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from typing import Any, Unpack
 
-    from ..client.hints import DemandKeywords, Strategy
+    from ..client.hints import AnyRequirement, DemandKeywords, Strategy
     from .queue.batch import JobId
     from .queue.client import AnyQueue
 
@@ -112,7 +112,8 @@ def submit(  # noqa: PLR0913 - the options of the command
     log: AnyPath | None = None,
     error_log: AnyPath | None = None,
     name: str | None = None,
-    require: object = None,
+    require: AnyRequirement | None = None,
+    requirement: AnyRequirement | None = None,
     node: str | None = None,
     avoid: str | Iterable[str] = (),
     copies: int | None = None,
@@ -140,6 +141,7 @@ def submit(  # noqa: PLR0913 - the options of the command
     if isinstance(command, str | bytes) or isinstance(each_line, str | os.PathLike):
         which = "each_line" if isinstance(each_line, str | os.PathLike) else "command"
         raise BadArgument(f"argument {which}: expected a list of texts, got one text", path=which)
+    require = requests.one_requirement(requirement, require)
     request = request_of(demand, require, node, avoid, ttl) | requests.given(copies=copies, strategy=strategy)
     with JobClient(socket_path, AGENT_SECONDS) as agent:
         spec = job_spec(

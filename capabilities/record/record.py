@@ -61,6 +61,13 @@ class NodeCapabilities:
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
     """A cache for values that callers compute from this record; each caller uses its own key."""
 
+    @staticmethod
+    def detect() -> "NodeCapabilities":
+        """Returns the record of this machine. `shoal.capabilities.detect()` also gives the sources and warnings."""
+        from ..survey import detect
+
+        return detect().record
+
     def get(self, key: str, default: CapValue | None = None) -> CapValue | None:
         return self.labels.get(key, default)
 
@@ -119,6 +126,14 @@ class NodeCapabilities:
 
     def __hash__(self) -> int:
         return hash((tuple(self.labels.items()), self.devices, self.unlisted))
+
+
+def of_plain(labels: Mapping[str, CapValue], devices: Iterable[Mapping[str, Any]]) -> NodeCapabilities:
+    """Returns the record of a node in an agent's answer. It drops the fields that only later releases know."""
+    names = (*_GROUP_FIELDS, _GROUP_MEMORY)
+    return NodeCapabilities(
+        labels, [DeviceGroup(**{key: each[key] for key in names if key in each}) for each in devices]
+    )
 
 
 # The binary form of a record.

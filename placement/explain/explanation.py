@@ -20,7 +20,7 @@ from ..index.view import Ages, View, ages_of
 from ..models.ways import WayKind
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
-from ..nodes.node_record import Tier
+from ..nodes.node_record import NodeRecord, Tier
 from ..placing import place
 from ..request.options import NO_OPTIONS, Options
 from ..request.policy import Policy
@@ -116,17 +116,18 @@ class Explanation:
 
 
 def explain_placement(  # noqa: PLR0913 - the arguments of `place`, plus `node` and `cap`
-    view: View,
+    view: View | Iterable[NodeRecord],
     task: Task,
     state: ClusterState = NO_STATE,
     policy: Policy = Policy.banded,
     *,
-    now: float,
+    now: float = 0.0,
     options: Options = NO_OPTIONS,
     node: str | None = None,
     cap: int = DEFAULT_CAP,
 ) -> Explanation:
     """Explains the answer that `place` gives with the same arguments. `node` (id or name): also explain this node."""
+    view = view if isinstance(view, View) else View.of(view)
     return explain_decision(place(view, task, state, policy, now=now, options=options), view, node=node, cap=cap)
 
 

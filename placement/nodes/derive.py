@@ -58,6 +58,11 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     )
 
 
+def as_facts(node: NodeFacts | NodeRecord) -> NodeFacts:
+    """Lets the public functions take a record, for callers without a view. No such node is the local one."""
+    return node if isinstance(node, NodeFacts) else facts_of(node, "")
+
+
 def available_mb(record: NodeRecord) -> int | None:
     """Returns the memory for new work by the node's own books; None if it publishes none."""
     pool = None if record.usage is None else stock_of(record).pools.get(MEMORY)

@@ -15,19 +15,20 @@ import attrs
 
 from ...capabilities.values.features import FEATURES, lacks
 from ..experience.failures import FailureRecord
+from ..nodes.derive import as_facts
 from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status
 from ..nodes.node_labels import capabilities_for
 from ..nodes.node_record import NO_NOTE, NodeRecord, NodeState, Schedulable
 from ..nodes.stocks import fit_on
 from ..request.policy import FilterPolicy
-from ..request.task import OLLAMA
+from ..request.task import OLLAMA, Task
 from ..resources.demand import CPUS, GPUS, MEMORY, Demand
 from ..resources.fit import VERSION, Shortage
 from ..resources.wording import amounts_short
 from . import apple_turboquant
 from .headroom import min_free_ram_for_node
 from .running import NoRoom, no_room, way_when_idle
-from .situation import Situation
+from .situation import Situation, as_situation
 
 if TYPE_CHECKING:
     from ...capabilities.requirement.failing import FailingTerm
@@ -113,13 +114,13 @@ class Filtered:
     excluded: tuple[tuple[NodeFacts, tuple[Reason, ...]], ...]
 
 
-def filter_candidates(nodes: Iterable[NodeFacts], situation: Situation) -> Filtered:
+def filter_candidates(nodes: Iterable[NodeFacts | NodeRecord], situation: Situation | Task) -> Filtered:
     """Splits the nodes into eligible and excluded. Each excluded node comes with all reasons against it."""
     eligible: list[NodeFacts] = []
     excluded: list[tuple[NodeFacts, tuple[Reason, ...]]] = []
-    nodes = tuple(nodes)
-    situation = situation.among(nodes)
-    for node in nodes:
+    everyone = tuple(map(as_facts, nodes))
+    situation = as_situation(situation).among(everyone)
+    for node in everyone:
         reasons = reasons_against(node, situation)
         if reasons:
             excluded.append((node, reasons))

@@ -11,12 +11,15 @@ from itertools import accumulate, islice
 from typing import Any, NamedTuple, Protocol
 
 from ..models.ways import WayKind
+from ..nodes.derive import as_facts
 from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
+from ..request.task import Task
 from .headroom import reserved_by_all
 from .merit import NeedScorer
 from .rank_keys import RankKey, observation_keys, rank_keys
 from .score import Scorer
-from .situation import Situation
+from .situation import Situation, as_situation
 
 # Limit of nodes to fetch from `Leaders`, group by group. For more, it is faster to score all candidates once.
 _MAX_FROM_LEADERS = 100
@@ -203,6 +206,6 @@ def _with_value(nodes: Sequence[NodeFacts], values: list[Any], wanted: object) -
     return [node for node, value in zip(nodes, values, strict=True) if value == wanted]
 
 
-def rank_candidates(candidates: Iterable[NodeFacts], situation: Situation) -> tuple[NodeFacts, ...]:
+def rank_candidates(candidates: Iterable[NodeFacts | NodeRecord], situation: Situation | Task) -> tuple[NodeFacts, ...]:
     """Returns the nodes, best first. They need not be eligible."""
-    return tuple(Ranking(tuple(candidates), situation).sorted())
+    return tuple(Ranking(tuple(map(as_facts, candidates)), as_situation(situation)).sorted())

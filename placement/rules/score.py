@@ -13,6 +13,7 @@ import math
 from collections.abc import Mapping
 
 from ..experience.cluster_state import NO_STATE, ClusterState
+from ..nodes.derive import as_facts
 from ..nodes.facts import LINUX_PSI, MACHINE_KINDS, UNIFIED, Gpu, HardwareKind, NodeFacts, Resources
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import ScorePolicy
@@ -38,13 +39,13 @@ SOFT_FAILURE = 10
 _TASK_KINDS = 16
 
 
-def compute_fit_score(node: NodeFacts, policy: ScorePolicy = ScorePolicy.documented) -> int:
+def compute_fit_score(node: NodeFacts | NodeRecord, policy: ScorePolicy = ScorePolicy.documented) -> int:
     """Returns the fit score of the node without a particular task."""
     return compute_task_fit_score(node, Task(), policy=policy)
 
 
 def compute_task_fit_score(
-    node: NodeFacts,
+    node: NodeFacts | NodeRecord,
     task: Task,
     state: ClusterState = NO_STATE,
     *,
@@ -52,7 +53,7 @@ def compute_task_fit_score(
     now: float = 0.0,
 ) -> int:
     """Returns the fit score of the node for the task. A node without resources scores 0."""
-    return Scorer(Situation(task, state, now=now), policy).score(node)
+    return Scorer(Situation(task, state, now=now), policy).score(as_facts(node))
 
 
 @functools.lru_cache(_TASK_KINDS)

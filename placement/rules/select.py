@@ -10,7 +10,9 @@ from functools import cached_property, partial
 
 import attrs
 
+from ..nodes.derive import as_facts
 from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
 from ..request.gpu_names import with_named_gpus
 from ..request.task import OLLAMA, Task
 from ..resources.demand import Demand
@@ -20,7 +22,7 @@ from .headroom import headroom, reserved_by_all
 from .pick import pick_nodes
 from .rank import Leaders, Ranking
 from .running import served_key, stored_among
-from .situation import Situation
+from .situation import Situation, as_situation
 
 
 class Decision:
@@ -131,13 +133,13 @@ class Decision:
         return headroom(node, self.situation.task, self.reserved_total_mb)
 
 
-def select_best_node(nodes: Iterable[NodeFacts], situation: Situation) -> Decision:
-    """Chooses the node or nodes for the task from a list of `NodeFacts`, without an index.
+def select_best_node(nodes: Iterable[NodeFacts | NodeRecord], situation: Situation | Task) -> Decision:
+    """Chooses the node or nodes for the task from a list, without an index.
 
     When no node fits, the fallback requirements are tried in order. If none can be met, the decision is about the first
     requirement.
     """
-    everyone = tuple(nodes)
+    everyone, situation = tuple(map(as_facts, nodes)), as_situation(situation)
     if situation.policy.rank.is_by_need:
         records = (node.capabilities for node in everyone if node.state.is_living)
         task = with_named_gpus(

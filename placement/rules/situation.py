@@ -181,6 +181,11 @@ class Situation:
         return None if self.deciding is None else self.deciding.of(node.key)
 
 
+def as_situation(given: Situation | Task) -> Situation:
+    """Lets the public functions take a task alone. It gets the defaults of `place`, and no history."""
+    return given if isinstance(given, Situation) else Situation(given, policy=Policy.banded, now=0.0)
+
+
 def typed_value(node: NodeRecord | NodeFacts, label: str) -> Value:
     """Returns the node's value of the label with its type. The value is None if the node lacks the label."""
     value = None if node.capabilities is None else node.capabilities.get(label)

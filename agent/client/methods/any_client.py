@@ -11,11 +11,18 @@ from typing import Protocol, runtime_checkable
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-    from typing import Any, Unpack
+    from typing import Any, Literal, Unpack
 
-    from ..hints import DemandKeywords
+    from ..hints import (
+        AnyRequirement,
+        DemandKeywords,
+        FindOptions,
+        PlaceOptions,
+        PublishKeywords,
+    )
     from ..requests import AnyNode, LabelSelection
     from ..values import Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
+    from ..values.node import State
 
 
 @runtime_checkable
@@ -27,49 +34,63 @@ class AnyClient(Protocol):
     ) -> dict[str, Any]: ...
     def find(
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         limit: int | None = None,
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: Mapping[str, Any] | None = None,
+        options: FindOptions | None = None,
         explain: bool = False,
         review: bool = False,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Found: ...
     def find_suitable_nodes(
-        self, requirement: object = "", limit: int | None = None, options: Mapping[str, Any] | None = None
+        self,
+        requirement: AnyRequirement = "",
+        limit: int | None = None,
+        options: FindOptions | None = None,
+        *,
+        require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]: ...
     def place(
         self,
         task: str | Mapping[str, Any] = "",
-        options: Mapping[str, Any] | None = None,
+        options: PlaceOptions | None = None,
         policy: Mapping[str, Any] | None = None,
         *,
         key: str | None = None,
         seed: int | None = None,
-        explain: str = "never",
+        explain: Literal["never", "failure", "always"] = "never",
         labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
         **demand: Unpack[DemandKeywords],
     ) -> Decision: ...
     def explain(
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         *,
         task: str | Mapping[str, Any] | None = None,
         node: AnyNode | None = None,
-        options: Mapping[str, Any] | None = None,
+        options: PlaceOptions | None = None,
         limit: int | None = None,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Explanation: ...
     def members(
-        self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
+        self,
+        requirement: AnyRequirement = "",
+        *,
+        labels: LabelSelection = True,
+        states: Iterable[State] | None = None,
+        require: AnyRequirement | None = None,
     ) -> Members: ...
     def show(self, node: AnyNode | None = None) -> ShownNode: ...
     def workers(self, name: str | None = None, *, key: str | None = None) -> Workers: ...
     def capacity(self) -> list[dict[str, Any]]: ...
-    def models(self, name: str = "", requirement: object = "") -> list[dict[str, Any]]: ...
+    def models(
+        self, name: str = "", requirement: AnyRequirement = "", *, require: AnyRequirement | None = None
+    ) -> list[dict[str, Any]]: ...
     def set_labels(self, labels: Mapping[str, Label]) -> None: ...
     def unset_labels(self, keys: str | Iterable[str]) -> list[str]: ...
     def observe(
@@ -93,5 +114,5 @@ class AnyClient(Protocol):
     def weight(self, weight: int, node: AnyNode | None = None, *, reason: str | None = None) -> None: ...
     def status(self) -> dict[str, Any]: ...
     def published(
-        self, runtime: str, instance: str, handle: str, **more: Any
+        self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]
     ) -> contextlib.AbstractContextManager[dict[str, Any]]: ...

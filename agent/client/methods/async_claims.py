@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
     from typing import Any, Unpack
 
-    from ..hints import AsyncAnswers, ClaimKeywords, DemandKeywords, ReserveKeywords, Strategy
+    from ..hints import AnyRequirement, AsyncAnswers, ClaimKeywords, DemandKeywords, ReserveKeywords, Strategy
     from ..requests import AnyAddress, AnyNode
 
 
@@ -176,8 +176,9 @@ class AsyncClaimCalls(AsyncStreams):
             ClaimList.of, await self._run_command("claims", requests.given(node=node, all=all or None))
         )
 
-    async def gpus(self, requirement: object = "") -> GpuList:
+    async def gpus(self, requirement: AnyRequirement = "", *, require: AnyRequirement | None = None) -> GpuList:
         """Asks the nodes that satisfy the requirement for their GPUs: state, free memory, claims and processes."""
+        requirement = requests.one_requirement(requirement, require)
         asked = {"requirement": requests.requirement_text(requirement)}
         return requests.read(GpuList.of, await self._run_command("gpus", asked))
 
@@ -190,13 +191,20 @@ class AsyncClaimCalls(AsyncStreams):
         return await self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
 
     async def wait(
-        self, members: int = 1, timeout: float = 60.0, *, requirement: object = "", **demand: Unpack[DemandKeywords]
+        self,
+        members: int = 1,
+        timeout: float = 60.0,
+        *,
+        requirement: AnyRequirement = "",
+        require: AnyRequirement | None = None,
+        **demand: Unpack[DemandKeywords],
     ) -> int:
         """Waits until this many nodes are alive, satisfy the requirement and have the demand free. Returns how many.
 
         Raises:
             DeadlinePassed: there were fewer after `timeout` seconds.
         """
+        requirement = requests.one_requirement(requirement, require)
         asked = {"members": members, "requirement": requests.requirement_text(requirement), **requests.demand(demand)}
         return requests.counted(await self._run_command("wait", asked, timeout), "alive")
 

@@ -10,11 +10,12 @@ from .. import requests
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-    from typing import Any, Unpack
+    from typing import Any, Literal, Unpack
 
-    from ..hints import DemandKeywords
+    from ..hints import AnyRequirement, DemandKeywords, FindOptions, PlaceOptions
     from ..requests import AnyNode, LabelSelection, Question
     from ..values import Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
+    from ..values.node import State
 
 
 class AsyncQueries(ABC):
@@ -39,46 +40,54 @@ class AsyncQueries(ABC):
 
     async def find(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         limit: int | None = None,
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: Mapping[str, Any] | None = None,
+        options: FindOptions | None = None,
         explain: bool = False,
         review: bool = False,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Found:
         """Returns the nodes that take new work and satisfy a requirement, best first.
 
         With a demand (`cpus`, `memory`, `gpus`, `gpu_memory`, `resources`), only nodes that have it free now.
 
-        `requirement`: text, or an object whose `str()` is the text. `options`: count, strict, avoid, anti_affinity,
-        spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits. `review`: list
-        probable mistakes in `warnings`.
+        `requirement`, also named `require`: text or a `PlacementRequirement`. `options`: count, strict, avoid,
+        anti_affinity, spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits.
+        `review`: list probable mistakes in `warnings`.
 
         `key`: the identity of the work, such as an actor's id. Nodes are then ordered by the key instead of by load.
         All agents with the same view return the same first node for a key. If that node leaves, the second takes over.
         """
+        requirement = requests.one_requirement(requirement, require)
         arguments = {"requirement": requirement, "limit": limit, "labels": labels, "explain": explain, "review": review}
         return await self._ask(requests.query("find", key=key, options=options, **arguments, **requests.demand(demand)))
 
     async def find_suitable_nodes(
-        self, requirement: object = "", limit: int | None = None, options: Mapping[str, Any] | None = None
+        self,
+        requirement: AnyRequirement = "",
+        limit: int | None = None,
+        options: FindOptions | None = None,
+        *,
+        require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]:
         """Returns only the nodes of `find`."""
+        requirement = requests.one_requirement(requirement, require)
         found = await self.find(requirement, limit, options=options)
         return found.nodes
 
     async def place(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
         task: str | Mapping[str, Any] = "",
-        options: Mapping[str, Any] | None = None,
+        options: PlaceOptions | None = None,
         policy: Mapping[str, Any] | None = None,
         *,
         key: str | None = None,
         seed: int | None = None,
-        explain: str = "never",
+        explain: Literal["never", "failure", "always"] = "never",
         labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
         **demand: Unpack[DemandKeywords],
@@ -96,27 +105,35 @@ class AsyncQueries(ABC):
         arguments = {"task": task, "options": options, "policy": policy, "explain": explain, "labels": labels}
         return await self._ask(requests.place(claim, key=key, seed=seed, **arguments, **requests.demand(demand)))
 
-    async def explain(
+    async def explain(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         *,
         task: str | Mapping[str, Any] | None = None,
         node: AnyNode | None = None,
-        options: Mapping[str, Any] | None = None,
+        options: PlaceOptions | None = None,
         limit: int | None = None,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Explanation:
         """Explains the answer of `find`, or of `place` if `task` is given. `node`: also explain this node.
 
         `limit` shortens the lists. The counts always cover all nodes.
         """
+        requirement = requests.one_requirement(requirement, require)
         arguments = {"requirement": requirement, "task": task, "node": node, "options": options, "limit": limit}
         return await self._ask(requests.query("explain", **arguments, **requests.demand(demand)))
 
     async def members(
-        self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
+        self,
+        requirement: AnyRequirement = "",
+        *,
+        labels: LabelSelection = True,
+        states: Iterable[State] | None = None,
+        require: AnyRequirement | None = None,
     ) -> Members:
         """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
+        requirement = requests.one_requirement(requirement, require)
         return await self._ask(requests.query("members", requirement=requirement, labels=labels, states=states))
 
     async def show(self, node: AnyNode | None = None) -> ShownNode:
@@ -135,11 +152,14 @@ class AsyncQueries(ABC):
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""
         return requests.read(itemgetter("nodes"), await self.call("capacity"))
 
-    async def models(self, name: str = "", requirement: object = "") -> list[dict[str, Any]]:
+    async def models(
+        self, name: str = "", requirement: AnyRequirement = "", *, require: AnyRequirement | None = None
+    ) -> list[dict[str, Any]]:
         """Returns a row for each model and node, loaded ones first: `model`, `node`, `engine`, `loaded`, `url`, ...
 
         `name`: a part of the model's name. `url` is None if this node cannot reach the server.
         """
+        requirement = requests.one_requirement(requirement, require)
         asked = {"name": name, "requirement": requests.requirement_text(requirement)}
         return requests.read(itemgetter("models"), await self.call("models", asked))
 

@@ -14,8 +14,9 @@ from .holding import RETRY_SECONDS, Holding
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-    from typing import Any
+    from typing import Any, Unpack
 
+    from ..hints import PublishKeywords
     from ..requests import AnyNode, LabelSelection
     from ..values import Change
 
@@ -34,7 +35,9 @@ class AsyncSocketCalls(AsyncQueries, AsyncClaimCalls):
             await answers.close()
 
     @contextlib.asynccontextmanager
-    async def published(self, runtime: str, instance: str, handle: str, **more: Any) -> AsyncGenerator[dict[str, Any]]:
+    async def published(
+        self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Publishes a worker or a runtime during the block, also over restarts of the agent.
 
         `workers` lists it, and requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types

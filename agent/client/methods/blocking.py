@@ -19,11 +19,24 @@ from .holding import RETRY_SECONDS, Holding, Lease, Reserving
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-    from typing import Any, Unpack
+    from typing import Any, Literal, Unpack
 
-    from ..hints import Answers, Background, ClaimKeywords, DemandKeywords, Event, ReserveKeywords, Strategy
+    from ..hints import (
+        Answers,
+        AnyRequirement,
+        Background,
+        ClaimKeywords,
+        DemandKeywords,
+        Event,
+        FindOptions,
+        PlaceOptions,
+        PublishKeywords,
+        ReserveKeywords,
+        Strategy,
+    )
     from ..requests import AnyAddress, AnyNode, LabelSelection, Question
     from ..values import Change, Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
+    from ..values.node import State
 
 
 class Queries(ABC):
@@ -46,46 +59,54 @@ class Queries(ABC):
 
     def find(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         limit: int | None = None,
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: Mapping[str, Any] | None = None,
+        options: FindOptions | None = None,
         explain: bool = False,
         review: bool = False,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Found:
         """Returns the nodes that take new work and satisfy a requirement, best first.
 
         With a demand (`cpus`, `memory`, `gpus`, `gpu_memory`, `resources`), only nodes that have it free now.
 
-        `requirement`: text, or an object whose `str()` is the text. `options`: count, strict, avoid, anti_affinity,
-        spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits. `review`: list
-        probable mistakes in `warnings`.
+        `requirement`, also named `require`: text or a `PlacementRequirement`. `options`: count, strict, avoid,
+        anti_affinity, spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits.
+        `review`: list probable mistakes in `warnings`.
 
         `key`: the identity of the work, such as an actor's id. Nodes are then ordered by the key instead of by load.
         All agents with the same view return the same first node for a key. If that node leaves, the second takes over.
         """
+        requirement = requests.one_requirement(requirement, require)
         arguments = {"requirement": requirement, "limit": limit, "labels": labels, "explain": explain, "review": review}
         return self._ask(requests.query("find", key=key, options=options, **arguments, **requests.demand(demand)))
 
     def find_suitable_nodes(
-        self, requirement: object = "", limit: int | None = None, options: Mapping[str, Any] | None = None
+        self,
+        requirement: AnyRequirement = "",
+        limit: int | None = None,
+        options: FindOptions | None = None,
+        *,
+        require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]:
         """Returns only the nodes of `find`."""
+        requirement = requests.one_requirement(requirement, require)
         found = self.find(requirement, limit, options=options)
         return found.nodes
 
     def place(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
         task: str | Mapping[str, Any] = "",
-        options: Mapping[str, Any] | None = None,
+        options: PlaceOptions | None = None,
         policy: Mapping[str, Any] | None = None,
         *,
         key: str | None = None,
         seed: int | None = None,
-        explain: str = "never",
+        explain: Literal["never", "failure", "always"] = "never",
         labels: LabelSelection = True,
         claim: bool | Mapping[str, Any] = False,
         **demand: Unpack[DemandKeywords],
@@ -103,27 +124,35 @@ class Queries(ABC):
         arguments = {"task": task, "options": options, "policy": policy, "explain": explain, "labels": labels}
         return self._ask(requests.place(claim, key=key, seed=seed, **arguments, **requests.demand(demand)))
 
-    def explain(
+    def explain(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        requirement: object = "",
+        requirement: AnyRequirement = "",
         *,
         task: str | Mapping[str, Any] | None = None,
         node: AnyNode | None = None,
-        options: Mapping[str, Any] | None = None,
+        options: PlaceOptions | None = None,
         limit: int | None = None,
+        require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Explanation:
         """Explains the answer of `find`, or of `place` if `task` is given. `node`: also explain this node.
 
         `limit` shortens the lists. The counts always cover all nodes.
         """
+        requirement = requests.one_requirement(requirement, require)
         arguments = {"requirement": requirement, "task": task, "node": node, "options": options, "limit": limit}
         return self._ask(requests.query("explain", **arguments, **requests.demand(demand)))
 
     def members(
-        self, requirement: object = "", *, labels: LabelSelection = True, states: Iterable[str] | None = None
+        self,
+        requirement: AnyRequirement = "",
+        *,
+        labels: LabelSelection = True,
+        states: Iterable[State] | None = None,
+        require: AnyRequirement | None = None,
     ) -> Members:
         """Returns all known nodes, even dead or cordoned, sorted by name. `states`: alive, suspect, dead or left."""
+        requirement = requests.one_requirement(requirement, require)
         return self._ask(requests.query("members", requirement=requirement, labels=labels, states=states))
 
     def show(self, node: AnyNode | None = None) -> ShownNode:
@@ -142,11 +171,14 @@ class Queries(ABC):
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""
         return requests.read(itemgetter("nodes"), self.call("capacity"))
 
-    def models(self, name: str = "", requirement: object = "") -> list[dict[str, Any]]:
+    def models(
+        self, name: str = "", requirement: AnyRequirement = "", *, require: AnyRequirement | None = None
+    ) -> list[dict[str, Any]]:
         """Returns a row for each model and node, loaded ones first: `model`, `node`, `engine`, `loaded`, `url`, ...
 
         `name`: a part of the model's name. `url` is None if this node cannot reach the server.
         """
+        requirement = requests.one_requirement(requirement, require)
         asked = {"name": name, "requirement": requests.requirement_text(requirement)}
         return requests.read(itemgetter("models"), self.call("models", asked))
 
@@ -434,8 +466,9 @@ class ClaimCalls(Streams):
         """Returns the claims on a node, by default the agent's own, oldest first. `all`: on all nodes, with waiters."""
         return requests.read(ClaimList.of, self._run_command("claims", requests.given(node=node, all=all or None)))
 
-    def gpus(self, requirement: object = "") -> GpuList:
+    def gpus(self, requirement: AnyRequirement = "", *, require: AnyRequirement | None = None) -> GpuList:
         """Asks the nodes that satisfy the requirement for their GPUs: state, free memory, claims and processes."""
+        requirement = requests.one_requirement(requirement, require)
         asked = {"requirement": requests.requirement_text(requirement)}
         return requests.read(GpuList.of, self._run_command("gpus", asked))
 
@@ -448,13 +481,20 @@ class ClaimCalls(Streams):
         return self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
 
     def wait(
-        self, members: int = 1, timeout: float = 60.0, *, requirement: object = "", **demand: Unpack[DemandKeywords]
+        self,
+        members: int = 1,
+        timeout: float = 60.0,
+        *,
+        requirement: AnyRequirement = "",
+        require: AnyRequirement | None = None,
+        **demand: Unpack[DemandKeywords],
     ) -> int:
         """Waits until this many nodes are alive, satisfy the requirement and have the demand free. Returns how many.
 
         Raises:
             DeadlinePassed: there were fewer after `timeout` seconds.
         """
+        requirement = requests.one_requirement(requirement, require)
         asked = {"members": members, "requirement": requests.requirement_text(requirement), **requests.demand(demand)}
         return requests.counted(self._run_command("wait", asked, timeout), "alive")
 
@@ -486,7 +526,9 @@ class SocketCalls(Queries, ClaimCalls):
             answers.close()
 
     @contextlib.contextmanager
-    def published(self, runtime: str, instance: str, handle: str, **more: Any) -> Generator[dict[str, Any]]:
+    def published(
+        self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]
+    ) -> Generator[dict[str, Any]]:
         """Publishes a worker or a runtime during the block, also over restarts of the agent.
 
         `workers` lists it, and requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types

@@ -3,26 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from .node import Node, nodes_of
 from .old_names import change_map
+
+ChangeKind = Literal[
+    "joined", "suspected", "refuted", "failed", "left", "replaced", "forgotten", "address", "record", "schedule",
+    "runtimes", "engines", "history", "keys", "claims", "vitals", "load", "claim-lost", "udp-broken", "udp-works",
+    "name-conflict", "isolated", "connected", "conflict", "snapshot", "resync", "resumed", "bookmark", "disconnected",
+]  # fmt: skip
 
 
 class Change(NamedTuple):
     """One change of the cluster, with the node as it is afterwards.
 
-    `kind` is joined, suspected, refuted (alive again), failed, left, replaced, forgotten, address, record, schedule,
-    runtimes, engines, history, keys, claims, vitals, load, claim-lost, udp-broken, udp-works, name-conflict, isolated,
-    connected or conflict. `snapshot` and `resync` have all `nodes`, and replace everything before. `resumed`: no change
-    was lost. `bookmark`: nothing changed. `disconnected`: the client lost the agent, and waits for it.
+    A node that dies is `suspected`, and then `failed`, or `refuted` if it was alive. `snapshot` and `resync` have all
+    `nodes`, and replace everything before. `resumed`: no change was lost. `bookmark`: nothing changed. `disconnected`:
+    the client lost the agent, and waits for it.
 
     `token`: the position after this change, for `resume`. `keys`: the labels that a `record` changed, or each
     `name/instance` that `runtimes` published, changed or withdrew. `detail`: the new band of a `load` (light, busy or
     full), or the id of a lost claim. `at`: Unix time.
     """
 
-    kind: str
+    kind: ChangeKind
     node_id: str = ""
     node: Node | None = None
     other: Node | None = None

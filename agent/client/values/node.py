@@ -8,11 +8,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Any, Concatenate, NamedTuple, ParamSpec
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, NamedTuple, ParamSpec
 
 from ...errors import BadFrame, UsageError
+from ..late_imports import imported
 from .old_names import OPTIONAL_OF_NODE, ReadsAsMap, node_map
 
+if TYPE_CHECKING:
+    from ....capabilities.record.record import NodeCapabilities
+
+State = Literal["alive", "suspect", "dead", "left"]
+Schedulable = Literal["yes", "cordoned", "draining"]
 Label = bool | int | str
 """The value of a node's label. Values are never converted between these types."""
 
@@ -139,12 +145,14 @@ class Node(ReadsAsMap):
     # A named tuple would be simpler. But ages differ in each answer, so a `find` from memory would copy 22 fields of
     # each node, which takes longer than the search. With properties, `embedding.node_values` can use the immutable
     # record of a view as the source.
-    __slots__ = ("_source",)
+    __slots__ = ("_devices", "_source")
     __match_args__ = ("node_id", "name", "addr", "state", "generation")
 
     @_typed_as(_NodeFields)
     def __init__(self, *fields: Any, **named: Any) -> None:
         self._source: Any = _NodeFields(*fields, **named)
+        # They are no field, because earlier releases could not unpickle the node.
+        self._devices: Sequence[Mapping[str, Any]] = ()
 
     @property
     def node_id(self) -> str:
@@ -159,7 +167,7 @@ class Node(ReadsAsMap):
         return self._source.addr
 
     @property
-    def state(self) -> str:
+    def state(self) -> State:
         return self._source.state
 
     @property
@@ -175,7 +183,7 @@ class Node(ReadsAsMap):
         return self._source.here
 
     @property
-    def schedulable(self) -> str:
+    def schedulable(self) -> Schedulable:
         return self._source.schedulable
 
     @property
@@ -209,6 +217,14 @@ class Node(ReadsAsMap):
     @property
     def labels(self) -> Mapping[str, Label]:
         return self._source.labels
+
+    @property
+    def capabilities(self) -> NodeCapabilities:
+        """The labels and devices that the answer has, as a record: `node.capabilities.satisfies(requirement)`.
+
+        Devices come only with all labels, which is the default. A pickled node has lost them.
+        """
+        return imported("shoal.capabilities.record.record").of_plain(self.labels, self._devices)
 
     @property
     def runtimes(self) -> tuple[Runtime, ...]:
@@ -306,7 +322,7 @@ class Node(ReadsAsMap):
             raise BadFrame("a node in the answer has no id")
         vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
         # Positional arguments are faster: Python would pass this many keywords through a dict.
-        return cls(
+        node = cls(
             row["node_id"],
             row.get("name") or "",
             row.get("addr") or "",
@@ -330,6 +346,8 @@ class Node(ReadsAsMap):
             row.get("schedule_reason"),
             row.get("schedule_deadline_s"),
         )
+        node._devices = row.get("devices") or ()
+        return node
 
 
 def nodes_of(rows: Sequence[Mapping[str, Any]]) -> tuple[Node, ...]:

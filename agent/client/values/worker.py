@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from types import MappingProxyType
-from typing import Any, NamedTuple, Never, Self
+from typing import Any, Literal, NamedTuple, Never, Self
 
 from .node import Label, reduce_fields
 from .picture import OfPicture, Picture
@@ -23,7 +23,7 @@ class Worker(NamedTuple):
     instance: str
     handle: str
     node: str = ""
-    state: str = "ready"
+    state: Literal["ready", "draining", "suspect", "starting"] = "ready"
     user: str | None = None
     claim_id: str | None = None
     labels: Mapping[str, Label] = MappingProxyType({})

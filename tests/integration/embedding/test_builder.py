@@ -1,0 +1,47 @@
+"""The builder of requirements works wherever text does, and an answer's node can be checked against it."""
+
+import pickle
+
+import pytest
+from shoal.agent.errors import BadArgument
+from shoal.capabilities import NodeCapabilities, PlacementRequirement, parse_requirement
+
+WANTED = PlacementRequirement().has("gpu_nvidia").min_int("gpu_vram_mb", 8000)
+
+
+def test_this_machine_is_detected_and_checked_without_an_agent():
+    caps = NodeCapabilities.detect().with_labels({"role": "inference", "region": "us-east"})
+    assert caps.satisfies(PlacementRequirement().has("arch").equals("region", "us-east"))
+    assert not caps.satisfies(PlacementRequirement().equals("region", "eu"))
+
+
+@pytest.mark.parametrize("name", ["require", "requirement"])
+async def test_every_method_takes_the_builder_under_both_names(pair, name):
+    given = {name: WANTED}
+
+    def use(shoal):
+        for method in (shoal.find, shoal.find_suitable_nodes, shoal.members):
+            assert [node.name for node in method(**given)] == ["two"]
+        assert (shoal.explain(**given).eligible_count, shoal.models(**given), shoal.wait(**given)) == (1, [], 1)
+        assert [gpu["node"] for gpu in shoal.gpus(**given)] == ["two", "two"]
+        assert shoal.place({"requirement": WANTED}).node.name == "two"
+        assert [node.name for node in shoal.find("arch=none", options={"fallbacks": [WANTED]})] == ["two"]
+        assert not shoal.claim("here", cpus=0.1, **given).granted
+        assert shoal.claim("there", node="two", cpus=0.1, **given).granted
+        with shoal.hold("held", cpus=0.1, **given) as held, shoal.reserve(cpus=0.1, **given) as reserved:
+            assert (held.granted, reserved.node) == (False, "two")
+        with pytest.raises(BadArgument, match="both are given"):
+            shoal.find("arch", require=WANTED)
+
+    async with pair(sealed=True) as (ask, first, _):
+        await ask(use)
+        assert [node.name for node in first.find_suitable_nodes(**given)] == ["two"]
+        assert first.explain(**given).eligible_count == 1
+
+
+async def test_the_node_of_an_answer_has_the_capabilities_of_the_view(pair):
+    async with pair() as (ask, first, _):
+        (node,), (embedded,) = await ask(lambda shoal: shoal.find(WANTED)), first.find(WANTED)
+    assert node.capabilities == embedded.capabilities
+    assert node.capabilities.satisfies(parse_requirement("gpu[vram_mb>=20GiB]"))
+    assert pickle.loads(pickle.dumps(node)).capabilities.satisfies(WANTED)
