@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..client.hints import Answers
-    from ..client.methods.holding import Lease
+    from ..client.methods.holding import Holding
     from .job import ClaimRow, JobSpec
     from .messages import CopyEnded
 
@@ -40,7 +40,7 @@ def job_request(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted:
     options = dict(spec.request.get("options", {}))
     if avoid:
         options["avoid"] = [*options.get("avoid", ()), *avoid]
-    limit = given(time_s=spec.terms.time_s, grace_s=spec.terms.grace_s, options=options or None)
+    limit = given(time_s=spec.terms.time_s, grace_s=spec.terms.ending_s, options=options or None)
     limit |= given(features=([*spec.features, "submit"] if is_submitted else spec.features) or None)
     return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
 
@@ -159,9 +159,9 @@ class JobClient(CheckedClient):
         """Returns the names of the nodes that have been down since the agent started. It knows nothing else of them."""
         return [peer.get("name") or peer["address"] for peer in self.call("status").get("missed", ())]
 
-    def maintain(self, lease: Lease) -> None:
-        """Takes the claims up, and holds them until they are lost."""
-        self._maintain(None, lease)
+    def maintain(self, holding: Holding) -> None:
+        """Takes claims or a publication up, and holds them until they are lost or given up."""
+        self._maintain(None, holding)
 
     def record_run(self, name: str, claim: ClaimRow, end: CopyEnded) -> str:
         """Lets a run steer the user's later jobs of this name. Returns why that failed, or ""."""

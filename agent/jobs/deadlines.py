@@ -15,6 +15,8 @@ no timer has to be cancelled.
        |                                                               |
        +--end, or no order to start--> FINISH <--gone (from any phase)-+
 
+A worker that serves is withdrawn when its ending begins, and gets TERMINATE a moment later.
+
 Three rules hold on every path:
 
 1. The command is dead before its claim ends, because the next job gets the GPU then. So the claim's limit brings
@@ -30,7 +32,8 @@ import enum
 import math
 import signal
 
-from .messages import LOST, SIGNALLED, TIMEOUT
+from .job import WITHDRAW_SECONDS
+from .messages import FAILED, LOST, SIGNALLED, TIMEOUT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,6 +50,8 @@ KILL_SECONDS = 0.05
 SPARED_SECONDS = 0.2
 # Seconds between two measurements of memory. The kernel's own peak covers only the largest single process.
 MEASURE_SECONDS = 2.0
+# Seconds for which a worker that was ready may fail its checks before it is ended.
+FAILING_SECONDS = 30.0
 # Seconds before the owner ends a claim by which its command must be dead.
 MARGIN_SECONDS = 0.1
 _REQUESTS_TO_END = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -56,6 +61,7 @@ class Step(enum.Enum):
     """Something that the keeper must do now."""
 
     WARN = "send the signal that announces the time limit"
+    WITHDRAW = "withdraw the command's worker"
     TERMINATE = "send SIGTERM to the command, and report `spared` if workers were left out"
     TERMINATE_SPARED = "send SIGTERM to the workers whose program has ended, and report `spared` if others remain"
     TERMINATE_OTHERS = "send SIGTERM only to the processes that `Deadlines.passed_signal` has missed"
@@ -79,7 +85,9 @@ class Deadlines:
         self.passed_signal: int = 0
         self._terms, self._is_detached, self._made_at = terms, is_detached, now
         self._code: int | None = None
-        self._shutdown = ""
+        self._shutdown = self._check_problem = ""
+        self._is_published, self._serves = bool(terms.publish), False
+        self._failing_since = NEVER
         self._passed_at = self._warned_at = -NEVER
         self._started_at = self._exited_at = self._ending_at = self._gone_at = NEVER
         self._terminated_at = self._killed_at = self._lost_by = self._measure_at = self._spared_at = NEVER
@@ -100,6 +108,12 @@ class Deadlines:
     def spared(self, now: float) -> None:
         """Notes that some workers have not got SIGTERM yet."""
         self._spared_at = now
+
+    def checked(self, now: float, problem: str) -> None:
+        """Notes the last check of a worker that has been ready. `problem`: why it failed, or ""."""
+        if not self.is_ending:
+            self._serves, self._check_problem = not problem, problem
+            self._failing_since = min(self._failing_since, now) if problem else NEVER
 
     def passed(self, now: float, number: int) -> None:
         """Notes that a signal of the caller went to the command's process group."""
@@ -138,7 +152,7 @@ class Deadlines:
         if self._started_at == NEVER or self._gone_at != NEVER:
             return self._finish_at()
         signals = self._warn_at(), self._terminate_at(), self._spared_at + SPARED_SECONDS, self._kill_at()
-        return min(self._end_at(), *signals, self._measure_at)
+        return min(self._end_at(), self._withdraw_at(), *signals, self._measure_at)
 
     def take_due(self, now: float) -> list[Step]:
         """Returns the steps that are due, in their order, and counts them as done."""
@@ -152,8 +166,13 @@ class Deadlines:
         if now >= self._warn_at():
             self._warned_at = now
             steps.append(Step.WARN)
+        if now >= self._failed_at():
+            self.end(now, FAILED, f"the worker failed its check for {FAILING_SECONDS:g} s: {self._check_problem}")
         if now >= self._end_at():
             self.end(now, TIMEOUT if now >= self._time_up_at() else "")
+        if now >= self._withdraw_at():
+            self._is_published = False
+            steps.append(Step.WITHDRAW)
         if now >= self._terminate_at():
             self._terminated_at = now
             steps.append(self._way_to_terminate(now))
@@ -179,7 +198,7 @@ class Deadlines:
 
     def _time_up_at(self) -> float:
         """The claim's owner counts from the grant, so the way to the start has used a little of the time."""
-        return min(self._started_at + self.time_s, self._last_moment() - self._terms.grace_s)
+        return min(self._started_at + self.time_s, self._last_moment() - self._terms.ending_s)
 
     def _warn_at(self) -> float:
         if not self._terms.warning_signal or self.time_s == NEVER or self.is_ending or self._code is not None:
@@ -191,10 +210,23 @@ class Deadlines:
         return at if at > self._warned_at + LINGER_SECONDS else NEVER
 
     def _end_at(self) -> float:
-        return NEVER if self.is_ending else min(self._time_up_at(), self._exited_at + LINGER_SECONDS)
+        if self.is_ending:
+            return NEVER
+        return min(self._time_up_at(), self._exited_at + LINGER_SECONDS, self._failed_at())
+
+    def _failed_at(self) -> float:
+        return self._failing_since + FAILING_SECONDS
+
+    def _withdraw_at(self) -> float:
+        return min(self._ending_at, self._exited_at) if self._is_published else NEVER
 
     def _terminate_at(self) -> float:
-        return self._ending_at if self._terminated_at == NEVER else NEVER
+        if self._terminated_at != NEVER:
+            return NEVER
+        if not self._serves or self._code is not None or self._lost_by != NEVER or self._shutdown:
+            return self._ending_at
+        latest = max(self._ending_at, self._last_moment() - self._terms.grace_s)
+        return min(self._ending_at + WITHDRAW_SECONDS, latest)
 
     def _kill_at(self) -> float:
         if self._terminated_at == NEVER:

@@ -6,6 +6,7 @@ Arguments, paths and variables are bytes, so that they arrive unchanged on a nod
 from __future__ import annotations
 
 import os
+import re
 
 from ...capabilities.values.phrases import exact_time
 from ..client.environment import set_by_claim, without_claim
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 
 # Seconds from SIGTERM to SIGKILL: Slurm's KillWait, for which programs write their checkpoints.
 GRACE_SECONDS = 30.0
+# Seconds from the withdrawal of a worker to its SIGTERM, in which gossip tells the callers and their requests end.
+WITHDRAW_SECONDS = 2.0
+# Stands for the port in the arguments of a worker. A shell's `${port}` is something else.
+PORT_MARK = rb"(?<!\$)\{port\}"
 # Variables that a command never inherits: they are about the job from which it was started.
 _STALE = frozenset(
     b"SHOAL_" + name
@@ -43,6 +48,7 @@ class JobTerms(Plain):
     `warning_signal`: the name of a signal, such as SIGUSR1, that comes `warning_s` before the time limit. It goes to
     what `srun` started, or with `warns_shell` to the command's first process alone.
     `has_tmpdir`: the command gets a private directory as `SHOAL_TMPDIR`, which is removed after its end.
+    `publish`: the name under which the command is a worker. `health`: the path whose GET says if it serves.
     """
 
     time_s: float | None = None
@@ -55,6 +61,13 @@ class JobTerms(Plain):
     warning_s: float = 0.0
     warns_shell: bool = False
     has_tmpdir: bool = False
+    publish: str = ""
+    health: str = ""
+
+    @property
+    def ending_s(self) -> float:
+        """The seconds that the claim must last after a cancel or the time limit."""
+        return self.grace_s + WITHDRAW_SECONDS if self.publish else self.grace_s
 
     @property
     def time_up_text(self) -> str:
@@ -80,6 +93,8 @@ class JobSpec(Plain):
             names.append("distributed")
         if self.terms.warning_signal:
             names.append("signal")
+        if self.terms.publish:
+            names.append("publish")
         return names
 
     def launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> Launch:
@@ -125,6 +140,10 @@ class Launch(Plain):
         if b"MASTER_ADDR" not in self.assigned:
             return ""
         return self.assigned[b"SHOAL_ADDRESSES"].decode().split(",")[int(self.assigned[b"SHOAL_RANK"])]
+
+    def with_port(self, port: bytes) -> Launch:
+        """Returns the copy with this in place of `{port}` in its arguments."""
+        return self.but(arguments=[re.sub(PORT_MARK, port, word) for word in self.arguments])
 
     def environment(self, inherited: Variables) -> dict[bytes, bytes]:
         dropped = _STALE | {b"LOCAL_RANK"} if self.cluster_host else _STALE

@@ -43,6 +43,7 @@ from .deadlines import Deadlines, Step
 from .events import Events, in_thread
 from .messages import (
     CANCELLED,
+    FAILED,
     LOST,
     SIGNALLED,
     TIMED_OUT,
@@ -57,6 +58,7 @@ from .messages import (
     stray_text,
 )
 from .values import JobMessage
+from .worker import PublishedWorker
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -169,6 +171,7 @@ class _CommandKeeper:
         self._claim = Claim(launch.claim, node_id=launch.claim["node"], expires_s=_ADOPT_SECONDS)
         self._lease = Lease([self._claim], threading.Event(), handover=launch.handover, changed=self._wake)
         self._command: RunningCommand | None = None
+        self._worker: PublishedWorker | None = None
         self._deadlines = Deadlines(terms, time.monotonic(), is_detached=site.is_detached)
         self._is_ready = self._is_warned = self._has_other_agent = False
         self._warning, self._tmpdir = "", b""
@@ -238,6 +241,8 @@ class _CommandKeeper:
         self._handle(message, time.monotonic(), is_order=source is self)
         if self._command is not None:
             self._follow_command(self._command)
+        if self._worker is not None:
+            self._follow_worker(self._worker, time.monotonic())
         steps = self._deadlines.take_due(time.monotonic())
         if self._command is not None:
             for step in steps:
@@ -267,6 +272,12 @@ class _CommandKeeper:
         if command.is_gone():
             self._deadlines.gone(time.monotonic())
 
+    def _follow_worker(self, worker: PublishedWorker, now: float) -> None:
+        if worker.refusal:
+            self._deadlines.end(now, FAILED, worker.refusal)
+        elif worker.has_served:
+            self._deadlines.checked(now, worker.problem)
+
     def _handle(self, message: JobMessage | None, now: float, *, is_order: bool) -> None:
         deadlines = self._deadlines
         match message:
@@ -291,6 +302,8 @@ class _CommandKeeper:
     def _start(self, order: StartCopy) -> None:
         launch, (caller, foreground) = self._launch, self._terminal
         network = surroundings.network_variables(launch, self._inherited, order.master_port)
+        if self._terms.publish:
+            launch = launch.with_port(network[b"SHOAL_PORT"])
         try:
             environment = launch.environment(self._inherited) | network
             if self._site.is_detached:  # Python would hold its output back from a file, and lose it at a signal
@@ -305,12 +318,17 @@ class _CommandKeeper:
             return
         events.send(self._reports, started)
         self._deadlines.started(time.monotonic(), measure=order.measure)
+        if self._terms.publish:
+            port = int(network[b"SHOAL_PORT"])
+            self._worker = PublishedWorker(self._agent, self._terms, self._claim.claim_id, port, self._wake)
 
     def _carry_out(self, step: Step, command: RunningCommand) -> None:
         match step:
             case Step.WARN:
                 if (number := getattr(signal, self._terms.warning_signal, None)) is not None:
                     command.warn(number, shell_only=self._terms.warns_shell)
+            case Step.WITHDRAW:
+                self._withdraw()
             case Step.TERMINATE:
                 command.terminate()
                 command.signal_all(signal.SIGCONT)
@@ -330,8 +348,13 @@ class _CommandKeeper:
         if step in (Step.TERMINATE, Step.TERMINATE_SPARED) and command.has_spared:
             self._deadlines.spared(time.monotonic())
 
+    def _withdraw(self) -> None:
+        if self._worker is not None:
+            self._worker.withdraw()
+
     def _finish(self) -> None:
         """Releases the claim now, so that the caller's next command finds it free. The agent may be slow to answer."""
+        self._withdraw()
         end = self._outcome().but(log=self._site.log_span())
         with contextlib.suppress(OSError):
             self._site.record(end)
@@ -372,4 +395,5 @@ class _CommandKeeper:
             end = failed(TryAgain(f"the claim on {node} was lost, so the command was ended: {self._deadlines.problem}"))
         elif cause:
             end = CopyEnded(code=TIMED_OUT if cause == TIMEOUT else end.code or SIGNALLED + signal.SIGTERM)
-        return end.but(cause=cause, wall_ms=command.wall_ms, peak_mb=command.peak_mb)
+        reason = self._deadlines.problem if cause == FAILED else ""
+        return end.but(cause=cause, reason=reason, wall_ms=command.wall_ms, peak_mb=command.peak_mb)

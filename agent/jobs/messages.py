@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ..errors import ShoalError
 
 # Why shoal ended a command. Each is also the state of a task that ended so.
-TIMEOUT, CANCELLED, LOST = "timeout", "cancelled", "lost"
+TIMEOUT, CANCELLED, LOST, FAILED = "timeout", "cancelled", "lost", "failed"
 # The exit codes of timeout(1), and of shells for signal N, which they add to this.
 TIMED_OUT, SIGNALLED = 124, 128
 
@@ -77,12 +77,13 @@ class CopyEnded(JobMessage, kind="ended"):
     """No process of the command is left. `problem`: a failure of shoal, as on the wire. `cause`: why shoal ended it.
 
     `skip`: nothing has run, and another node may do. `is_elsewhere`: ssh has led to another machine.
-    `wall_ms` is None if the command never started.
+    `wall_ms` is None if the command never started. `reason`: for the cause `FAILED`, why its worker counts as failed.
     """
 
     code: int
     problem: dict[str, Any] | None = None
     cause: str = ""
+    reason: str = ""
     skip: bool = False
     is_elsewhere: bool = False
     wall_ms: int | None = None

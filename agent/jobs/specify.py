@@ -6,10 +6,12 @@ import contextlib
 import os
 import re
 
+from ...capabilities.values.errors import ValueRefused, shown
+from ...capabilities.values.runtime_names import check_name
 from ..client.models.engine_jobs import job_task
-from ..errors import UsageError
+from ..errors import BadArgument, UsageError
 from . import surroundings
-from .job import JobSpec
+from .job import PORT_MARK, JobSpec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,6 +28,8 @@ _HEAD_BYTES = 4096
 # A job that a Slurm script submits must not take that script's definitions for its own.
 _OF_SLURM_SCRIPTS = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID")
 _OF_SLURM = re.compile(rb"^[^#\n]*?(?:(?<![\w.-])(srun)\s|\$\{?(SLURM_\w++)(?!:?[-=+]))", re.MULTILINE)
+# Visible ASCII, as a request's line needs it. The first slash may be missing, unless a scheme or port stands there.
+_HEALTH_PATH = r"(?![^/?]*:|//)[!-~]{1,1024}"
 _AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
@@ -40,6 +44,8 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     time_s: float | None = None,
     grace_s: float | None = None,
     is_distributed: bool = False,
+    publish: str | None = None,
+    health: str | None = None,
     directory: bytes | None = None,
     variables: Variables | None = None,
     reads_command: bool = True,
@@ -50,6 +56,7 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     """
     if not command:
         raise UsageError("no command was given", hint="put it after --, as in: --gpus 1 -- python train.py")
+    as_worker = _worker_terms(publish, health)
     request, words = dict(request), command if reads_command else ()
     task = job_task(words, model, context, request, agent.hello, directory=directory, variables=variables) or {}
     # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
@@ -62,7 +69,7 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     directory = directory or surroundings.working_directory()
     given = os.environb if variables is None else variables
     variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
-    terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=time_s)
+    terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=time_s, **as_worker)
     return JobSpec(
         arguments=arguments,
         directory=directory,
@@ -72,6 +79,35 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
         name=name or "",
         is_distributed=is_distributed,
     )
+
+
+def _worker_terms(publish: object, health: object) -> dict[str, str]:
+    """Returns `publish` and `health` of the `JobTerms`. Raises BadArgument."""
+    if publish is None:
+        if health is not None:
+            hint = "add --publish NAME, or in Python publish=NAME"
+            raise BadArgument("a health check is only for a worker, which needs a name", hint=hint, path="health")
+        return {}
+    try:
+        name = check_name(publish, "publish")
+    except ValueRefused as error:
+        raise BadArgument(f"argument {error}", path="publish") from None
+    if health is None:
+        return {"publish": name}
+    if not isinstance(health, str) or not re.fullmatch(_HEALTH_PATH, health):
+        raise BadArgument(
+            f"argument health: expected the path of a URL, such as /health, got {shown(health)}",
+            hint="leave out http://, host and port, and write a space or other special character as in a URL: %20",
+            path="health",
+        )
+    return {"publish": name, "health": health if health.startswith("/") else f"/{health}"}
+
+
+def unreplaced_port(spec: JobSpec) -> list[str]:
+    """Returns a warning if `{port}` stays in the command. It is no error, because a program may mean it so."""
+    if spec.terms.publish or not any(re.search(PORT_MARK, word) for word in spec.arguments):
+        return []
+    return ["{port} is replaced only with --publish NAME, so the command gets it as it is; SHOAL_PORT has a free port"]
 
 
 def may_run_unread(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:

@@ -215,7 +215,9 @@ class TaskAttempt(Plain):
             return terms.time_up_text
         rank = self.failed_rank or 0
         where = f"copy {rank} on {self.nodes[rank]}: " if len(self.nodes) > 1 else ""
-        return where + (why_failed(end.code) if state == FAILED else end.text or "its node has no record of it")
+        if state == FAILED:
+            return where + (end.reason or why_failed(end.code))
+        return where + (end.text or "its node has no record of it")
 
 
 def why_failed(code: int) -> str:

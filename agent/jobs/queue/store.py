@@ -35,7 +35,7 @@ def kind_of(batch: Batch) -> str:
     needs = [
         request,
         spec.terms.time_s,
-        spec.terms.grace_s,
+        spec.terms.ending_s,
         spec.directory,
         spec.terms.needs_venv and spec.terms.venv,
         logs,

@@ -19,7 +19,7 @@ from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
-from ....jobs.specify import may_run_unread, unread_directives
+from ....jobs.specify import may_run_unread, unread_directives, unreplaced_port
 from ... import output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import TableRow
@@ -69,7 +69,7 @@ class _Teller(JobObserver):
 def _exec(options: argparse.Namespace) -> int:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     spec = spec_of(agent, options)
-    output.warn(*unread_directives(spec))
+    output.warn(*unread_directives(spec), *unreplaced_port(spec))
     try:
         run = _started(agent, spec, options)
     except NotReserved as refusal:
@@ -109,6 +109,8 @@ def _last_word(spec: JobSpec, run: JobRun) -> str:
         return spec.terms.time_up_text
     if CANCELLED in causes:
         return "the job was cancelled"
+    if reason := next((end.reason for end in run.ends.values() if end.reason), ""):
+        return reason
     failures = (
         f"copy {rank} on {run.claims[rank]['name']} ended with {end.code}" for rank, end in run.ends.items() if end.code
     )

@@ -60,6 +60,10 @@ JOB_OPTIONS = (
     option("--time TIME", "end the job after this time, such as 90m or 1:30:00; it may start sooner", type=_time_limit),
     option("--grace TIME", "time from SIGTERM to SIGKILL when shoal ends the job [default: 30s]", type=_grace),
     option("--name NAME", "name of this kind of job; its time and peak memory steer your later jobs of the name"),
+    option("--publish NAME", "make the command a worker of this name; {port} in its arguments is the port to serve on"),
+    option(
+        "--health PATH", "the worker is ready while a GET of this path answers 2xx [default: while its port accepts]"
+    ),
     option(
         "--ttl TIME",
         "the lease: how long the command survives without its agent, or without the link of exec [default: 60s]",
@@ -168,5 +172,7 @@ def spec_of(agent: Client, options: argparse.Namespace, *, reads_command: bool =
         time_s=options.time,
         grace_s=options.grace,
         is_distributed=options.distributed,
+        publish=options.publish,
+        health=options.health,
         reads_command=reads_command,
     )

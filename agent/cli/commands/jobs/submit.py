@@ -13,7 +13,7 @@ from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import LINES_BYTES, Batch, JobId, array_parts
 from ....jobs.queue.client import JobQueues
-from ....jobs.specify import missing_program, unread_directives
+from ....jobs.specify import missing_program, unread_directives, unreplaced_port
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in, tasks_of
 from ... import output
 from ...command import Subcommand, read_input, text_of
@@ -84,6 +84,7 @@ def _submit(options: argparse.Namespace) -> int:
     if script:
         batch = script.completed(batch, tasks)
     output.warn(*(script.warnings if script else unread_directives(batch.spec)), *missing_program(batch.spec))
+    output.warn(*unreplaced_port(batch.spec))
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):

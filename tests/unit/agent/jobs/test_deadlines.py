@@ -6,7 +6,7 @@ import signal
 import pytest
 from shoal.agent.jobs.deadlines import NEVER, Deadlines, Step
 from shoal.agent.jobs.job import JobTerms
-from shoal.agent.jobs.messages import CANCELLED, LOST, TIMEOUT
+from shoal.agent.jobs.messages import CANCELLED, FAILED, LOST, TIMEOUT
 
 OF_SIGTERM, OF_SIGINT = 128 + signal.SIGTERM, 128 + signal.SIGINT
 
@@ -171,3 +171,58 @@ def test_whatever_happens_sigterm_comes_once_and_sigkill_before_the_claim_ends()
             assert deadlines.next_at() > now, seed
         assert steps in ([Step.TERMINATE, Step.KILL], [Step.TERMINATE_OTHERS, Step.KILL]), seed
         assert now < 100, seed
+
+
+def serving(**terms):
+    deadlines = running(publish="chat", **terms)
+    deadlines.checked(1, "")
+    return deadlines
+
+
+def test_a_worker_is_withdrawn_at_its_time_limit_and_keeps_its_whole_grace():
+    deadlines = serving(time_s=100, grace_s=30)
+    deadlines.claim_limit = 100 + JobTerms(publish="chat", grace_s=30).ending_s
+    steps = [next_steps(deadlines) for _ in range(3)]
+    assert steps == [(99.9, [Step.WITHDRAW]), (101.9, [Step.TERMINATE]), (131.9, [Step.KILL])]
+
+
+def test_a_cancelled_worker_serves_a_moment_longer_unless_its_claim_ends_sooner():
+    for limit, terminated in ((NEVER, 12), (41.1, 11), (20, 10)):
+        deadlines = serving(grace_s=30)
+        deadlines.claim_limit = limit
+        deadlines.end(10, CANCELLED)
+        deadlines.checked(10, "a late check changes nothing")
+        steps = deadlines.take_due(10)
+        assert steps[0] is Step.WITHDRAW
+        assert (10 if Step.TERMINATE in steps else deadlines.next_at()) == pytest.approx(terminated)
+
+
+@pytest.mark.parametrize(
+    "fact",
+    [
+        lambda each: each.lost(10, "gone", 5),
+        lambda each: each.shut_down(10, "halt"),
+        lambda each: each.checked(9, "500"),
+    ],
+)
+def test_there_is_no_such_moment_without_a_claim_at_a_shutdown_or_for_a_worker_that_does_not_serve(fact):
+    deadlines = serving()
+    fact(deadlines)
+    deadlines.end(10, CANCELLED)
+    assert next_steps(deadlines) == (10, [Step.WITHDRAW, Step.TERMINATE])
+
+
+def test_a_worker_is_withdrawn_when_its_first_process_exits():
+    deadlines = serving()
+    deadlines.exited(10, 0)
+    assert [next_steps(deadlines), next_steps(deadlines)] == [(10, [Step.WITHDRAW]), (11, [Step.TERMINATE])]
+
+
+def test_a_worker_fails_after_thirty_seconds_without_one_good_check():
+    assert running(publish="chat").next_at() == NEVER  # loading a model may take any time
+    deadlines = serving()
+    for now, problem in ((10, "500"), (35, ""), (40, "500"), (60, "no answer")):
+        deadlines.checked(now, problem)
+        assert deadlines.take_due(now) == []
+    assert next_steps(deadlines) == (70, [Step.WITHDRAW, Step.TERMINATE])
+    assert (deadlines.cause, deadlines.problem) == (FAILED, "the worker failed its check for 30 s: no answer")

@@ -1,0 +1,104 @@
+"""The check of a worker against servers on loopback, and the options that ask for it."""
+
+import contextlib
+import socket
+import threading
+
+import pytest
+from shoal.agent.errors import BadArgument
+from shoal.agent.jobs import worker
+from shoal.agent.jobs.job import JobSpec, JobTerms, Launch
+from shoal.agent.jobs.specify import job_spec, unreplaced_port
+
+
+@contextlib.contextmanager
+def server(*parts, stays=False):
+    """Yields the port of a server that answers one request with these parts, and the list of its requests."""
+    requests, done = [], threading.Event()
+
+    def answer():
+        with listener.accept()[0] as connection, contextlib.suppress(OSError):
+            requests.append(connection.recv(4096))
+            for part in parts:
+                connection.sendall(part)
+            done.wait(20 if stays else 0)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=answer)
+        thread.start()
+        yield listener.getsockname()[1], requests
+        done.set()
+        thread.join()
+
+
+@pytest.mark.parametrize(
+    ("parts", "problem"),
+    [
+        ([b"HTTP/1.1 200 OK\r\n\r\n"], ""),
+        ([b"HTTP/1.", b"0 204\r\n\r\n"], ""),
+        ([b"HTTP/1.1 200 OK\r\n\r\n", b"x" * (1 << 22)], ""),
+        ([b"HTTP/1.1 503 Loading model\r\n\r\n"], "answers GET /up?deep=1 with 503"),
+        ([b"HTTP/1.1 307 Temporary Redirect\r\n\r\n"], "answers GET /up?deep=1 with 307"),
+        ([b"SSH-2.0-OpenSSH_9.2 200\r\n"], "does not answer GET /up?deep=1 in HTTP"),
+        ([], "does not answer GET /up?deep=1 in HTTP"),
+    ],
+)
+def test_only_2xx_is_healthy(parts, problem):
+    with server(*parts) as (port, requests):
+        assert worker.check("127.0.0.1", port, "/up?deep=1") == (problem and f"127.0.0.1:{port} {problem}")
+    assert requests[0].startswith(f"GET /up?deep=1 HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n".encode())
+
+
+def test_a_server_may_keep_the_connection_but_not_the_answer(monkeypatch):
+    with server(b"HTTP/1.1 200 OK\r\n\r\n", stays=True) as (port, _):
+        assert worker.check("127.0.0.1", port, "/") == ""
+    monkeypatch.setattr(worker, "_CHECK_SECONDS", 0.1)
+    with server(stays=True) as (port, _):
+        assert worker.check("127.0.0.1", port, "/") == f"127.0.0.1:{port} does not answer in 0.1 s"
+
+
+def test_without_a_path_the_port_must_only_accept():
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        port = listener.getsockname()[1]
+        assert worker.check("127.0.0.1", port) == f"nothing listens on 127.0.0.1:{port}"
+        listener.listen()
+        assert worker.check("127.0.0.1", port) == ""
+
+
+class Agent:
+    def hello(self):
+        return {"calls": []}
+
+
+@pytest.mark.parametrize(("typed", "meant"), [("/health", "/health"), ("v1/models", "/v1/models"), ("/a?b=c:d", None)])
+def test_the_path_of_the_check_is_read_as_meant(typed, meant):
+    spec = job_spec(Agent(), ["true"], {}, publish="chat", health=typed)
+    assert (spec.terms.publish, spec.terms.health, spec.features) == ("chat", meant or typed, ["publish"])
+
+
+@pytest.mark.parametrize(
+    ("publish", "health", "told"),
+    [
+        (None, "/health", "needs a name"),
+        *(
+            (name, None, "argument publish: expected at most 64 letters")
+            for name in ("", "my chat", "a/b", "x" * 65, 7)
+        ),
+        *(
+            ("chat", path, "argument health: expected the path of a URL")
+            for path in ("", "http://localhost:{port}/health", ":8080/up", "/a b", "/\r\nX: y", "/ü", "/" * 2000, True)
+        ),
+    ],
+)
+def test_a_bad_name_or_path_is_refused(publish, health, told):
+    with pytest.raises(BadArgument, match=told):
+        job_spec(Agent(), ["true"], {}, publish=publish, health=health)
+
+
+def test_the_port_replaces_its_mark_but_no_variable_of_a_shell():
+    words = [b"--port={port}", b"{port}:{port}", b"${port}", b"{}"]
+    assert Launch(arguments=words).with_port(b"7").arguments == [b"--port=7", b"7:7", b"${port}", b"{}"]
+    assert "--publish" in unreplaced_port(JobSpec(arguments=words))[0]
+    assert unreplaced_port(JobSpec(arguments=words[2:])) == []
+    assert unreplaced_port(JobSpec(arguments=words, terms=JobTerms(publish="chat"))) == []
