@@ -43,6 +43,7 @@ _ARGUMENTS = (
         type=between(0, 1000),
     ),
     option("--after JOB", "start only when this job is done; repeatable, or with commas", action="append"),
+    option("--after-any JOB", "start when this job has ended, in whatever way; repeatable too", action="append"),
     *LOG_OPTIONS,
     flag("--wait", "does nothing, because a submitted job always waits in line; see shoal wait --job"),
 )
@@ -74,6 +75,7 @@ def _submit(options: argparse.Namespace) -> int:
         max_running=options.max_running or 0,
         retries=options.retries or 0,
         after=[each for ids in options.after or () for each in ids.split(",")],
+        after_any=[each for ids in options.after_any or () for each in ids.split(",")],
         log=os.fsencode(os.path.expanduser(options.log or "")),  # noqa: PTH111 - pathlib is slow to import
         error_log=os.fsencode(os.path.expanduser(options.error_log or "")),  # noqa: PTH111
     )
