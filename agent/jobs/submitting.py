@@ -19,7 +19,7 @@ from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
 from .queue.client import JobQueues
 from .queue.process.tie import CURRENT_TIE
-from .specify import is_nothing, job_spec, unread_directives
+from .specify import is_nothing, job_spec, unread_directives, unreplaced_port
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -123,6 +123,8 @@ def submit(  # noqa: PLR0913 - the options of the command
     context: int | str | None = None,
     time: AnyTime | None = None,
     grace: AnyTime | None = None,
+    publish: str | None = None,
+    health: str | None = None,
     ttl: AnyTime | None = None,
     cwd: AnyPath | None = None,
     env: Mapping[str, str] | None = None,
@@ -154,6 +156,8 @@ def submit(  # noqa: PLR0913 - the options of the command
             time_s=requests.duration(time, "time"),
             grace_s=requests.duration(grace, "grace"),
             is_distributed=distributed,
+            publish=publish,
+            health=health,
             directory=os.fsencode(os.path.abspath(cwd)) if cwd else None,
             variables=None if env is None else as_bytes(env),
         )
@@ -194,7 +198,11 @@ def hand_in(
     queues = JobQueues(agent)
     job = Job(enqueue(agent, queues, batch, tasks), socket_path)
     job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
-    told = [*unread_directives(batch.spec), *ended_at_once(queues.own, batch, int(job.id))]
+    told = [
+        *unread_directives(batch.spec),
+        *unreplaced_port(batch.spec),
+        *ended_at_once(queues.own, batch, int(job.id)),
+    ]
     for warning in (*told, *log_in(agent, queues.own, batch.spec.request)):
         warnings.warn(warning, stacklevel=3)
     return job
