@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 import uuid
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -352,13 +353,39 @@ def _keep_claimed_gpus() -> None:
     helpers.TorchDistributedEnvironment.export = within_claim  # pyright: ignore[reportAttributeAccessIssue]
 
 
+def _notice_crashes_under_hydra() -> list[BaseException]:
+    """Returns a list that gets the error of a task of Hydra's, which returns it in place of raising it.
+
+    That result must reach the sweeper as it is: one such as Optuna's may go on after a failure.
+    """
+    result, errors = utils.DelayedSubmission.result, list[BaseException]()
+
+    def noticing(self: utils.DelayedSubmission) -> Any:
+        value, hydra = result(self), sys.modules.get("hydra.core.utils")
+        if hydra is not None and isinstance(value, hydra.JobReturn) and value.status is hydra.JobStatus.FAILED:
+            error: BaseException = value._return_value
+            trace = "".join(traceback.format_exception(error))
+            sys.stderr.write(trace)
+            if not os.path.sameopenfile(1, 2):  # `shoal logs` shows only the output
+                sys.stdout.write(trace)
+            error.add_note(f"In the job on {os.environ['SHOAL_NODE']}:\n{trace}")  # a pickle has no traceback
+            errors.append(error)
+        return value
+
+    utils.DelayedSubmission.result = noticing
+    return errors
+
+
 def _run(staging: str) -> None:
     folder, environment = os.environ["SUBMITIT_FOLDER"], ShoalJobEnvironment()
     staged = utils.JobPaths.get_first_id_independent_folder(folder) / staging / (environment.array_task_id or "0")
     _unstage(staged, environment.paths)
     environment.paths.result_pickle.unlink(missing_ok=True)
     _keep_claimed_gpus()
+    errors = _notice_crashes_under_hydra()
     process_job(folder)
+    if errors:
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -218,7 +218,11 @@ def test_the_example_of_hydra(user, train):
 
 @pytest.mark.big
 def test_hydra_raises_the_error_of_a_task_and_of_a_cancel(user, train):
-    assert "ValueError: the rate is zero" in user.run(train.replace("1,2,3", "1,0"), fails=True)[1]
+    trace = "line 7, in main\nValueError: the rate is zero\n"
+    assert trace in user.run(train.replace("1,2,3", "1,0"), fails=True)[1]
+    good, crashed = user.tasks("--all")[-2:]
+    assert (good["state"], crashed["state"], crashed["exit_code"]) == ("done", "failed", 1)
+    assert trace in user.run(f"shoal logs {crashed['id']}")[0]
     sweep = user.start(train.replace("1,2,3", "9"))
     user.eventually(lambda: user.read("result9"), "the task")
     user.run("shoal cancel --name train")
