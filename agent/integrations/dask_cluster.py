@@ -17,11 +17,7 @@ from distributed.deploy.spec import ProcessInterface
 from ...capabilities.values.amounts import mebibytes, thousandths
 from ..client.requests import duration, one_requirement
 from ..errors import ShoalError
-from ..jobs.agent_client import JobClient
-from ..jobs.job import as_bytes, host_of
-from ..jobs.queue.batch import Batch
-from ..jobs.specify import job_spec
-from ..jobs.submitting import AGENT_SECONDS, Job, check_request, hand_in, request_of
+from ..jobs import AGENT_SECONDS, Batch, Job, JobClient, as_bytes, check_request, hand_in, host_of, job_spec, request_of
 
 if TYPE_CHECKING:
     from datetime import timedelta

@@ -31,8 +31,7 @@ except ModuleNotFoundError as _error:
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from ..jobs import JobQueues
-    from ..jobs.submitting import Job
+    from ..jobs import Job, JobQueues
 
 __all__ = ["ShoalExecutor"]
 
@@ -67,7 +66,7 @@ def _queues(node: str, _thread: int) -> JobQueues:
 
 @contextlib.contextmanager
 def _job(job_id: str) -> Generator[Job]:
-    from ..jobs.submitting import Job
+    from ..jobs import Job
 
     job = Job(job_id)
     job._known = _queues(job_id.partition("@")[2], threading.get_ident()).of(job._target)
@@ -228,10 +227,7 @@ class ShoalExecutor(core.Executor):
     def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
         """Returns the job's number, the node of its queue, and the number of copies of each task."""
         from ..client.requests import duration
-        from ..jobs.agent_client import JobClient
-        from ..jobs.queue.batch import Batch
-        from ..jobs.specify import job_spec
-        from ..jobs.submitting import AGENT_SECONDS, hand_in
+        from ..jobs import AGENT_SECONDS, Batch, JobClient, hand_in, job_spec
 
         get, request = self.parameters.get, _request(self.parameters)
         with JobClient(None, AGENT_SECONDS) as agent:
@@ -258,7 +254,7 @@ class ShoalExecutor(core.Executor):
 
 def _request(parameters: dict[str, Any]) -> dict[str, Any]:
     """Returns the request for one copy. Each of submitit's tasks is a copy, with its part of a node's amounts."""
-    from ..jobs.submitting import request_of
+    from ..jobs import request_of
 
     get = parameters.get
     nodes, tasks, gpus = get("nodes") or 1, get("tasks_per_node") or 1, get("gpus_per_node") or 0
