@@ -19,6 +19,7 @@ from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
 from .queue.client import JobQueues
 from .queue.process.tie import CURRENT_TIE
+from .queue.task_logs import LogReader
 from .specify import is_nothing, job_spec, unread_directives, unreplaced_port
 
 TYPE_CHECKING = False
@@ -85,10 +86,10 @@ class Job:
         return list(self._queue.tasks(self._target))
 
     def log(self, task: int | None = None) -> str:
-        """Returns the output so far of one task, or of all in their order."""
+        """Returns the output so far of one task's last attempt, or that of all tasks in their order."""
         queue, target = self._queue, self._target if task is None else self._target.but(task=task)
-        logs = {(log["node_id"], log["path"]): log for each in queue.tasks(target) for log in each["logs"]}
-        parts = (part for log in logs.values() for part in queue.read_log(log))
+        reader = LogReader(queue)
+        parts = (part for each in queue.tasks(target) for log in each["logs"] for part in reader.new_parts(log))
         return b"".join(parts).decode(errors="replace")
 
     def cancel(self) -> None:
