@@ -78,8 +78,9 @@ GRACE = Argument("grace_s", _seconds, default=0.0)
 JOB = Argument("job", text(_JOB_BYTES).where(str.isprintable, "printable text"), default="")
 ADOPT = Argument("adopt_s", TIME.check, default=None)
 ATTACHED = Argument("attached", flag, default=False)
-OF_JOB = (TIME, GRACE, JOB, ADOPT, ATTACHED)
-"""The terms of a claim that agents know from release 0.3 on."""
+EXTENDABLE = Argument("extendable", flag, default=False)
+OF_JOB = (TIME, GRACE, JOB, ADOPT, ATTACHED, EXTENDABLE)
+"""The terms of a claim that agents know from release 0.3 on; `extendable` from 0.4."""
 FENCE = integer(0, (1 << 63) - 1)
 FENCE_ARGUMENT = Argument("fence", FENCE, default=None)
 NAMING_DEMAND = (

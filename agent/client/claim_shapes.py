@@ -28,6 +28,7 @@ _NODE = {"node_id": TEXT, "name": TEXT, "addr": TEXT, "generation": INT}
 _WHO = {"claim_id": TEXT, "user": TEXT, "holder_name": TEXT, "note": TEXT}
 _SHARE = {"since_s": nullable(NUMBER), "gpu_share": NUMBER, "gpu_memory_mb": INT}
 _OF_JOB = {"limit_s": nullable(NUMBER), "ends_s": nullable(NUMBER), "cancelled": FLAG, "job": nullable(TEXT)}
+_TIME = {"time_s": nullable(NUMBER)}
 _IDLE = {"idle_s": nullable(NUMBER)}
 _STRAY = {"stray_gpus": nullable(many(Fields({"index": INT, "memory_mb": INT})))}
 _PEAK = {"peak_gpu_memory_mb": nullable(INT), **_STRAY}
@@ -53,6 +54,7 @@ _NEWER = {
     "gpu_vendor": nullable(TEXT),
     "ttl_s": nullable(INT),
     **_OF_JOB,
+    **_TIME,
     **_IDLE,
     **_PEAK,
     "cuda_numbers": nullable(many(INT)),
@@ -90,12 +92,14 @@ _RESERVED = Fields(
     {"need": nullable(NEED), "served": nullable(SERVED), "warnings": TEXTS},
 )
 _KEPT = (
-    Fields({"renewed_s": NUMBER}, {**_STRAY, "limit_s": nullable(NUMBER), "cancelled": FLAG}),
+    Fields({"renewed_s": NUMBER}, {**_STRAY, **_TIME, "limit_s": nullable(NUMBER), "cancelled": FLAG}),
     Fields({"lost": TEXT, "claim_id": TEXT}),
 )
+_PROSPECT = {"starts_within_s": nullable(NUMBER), "prospect": nullable(TEXT)}
+_WAITING = Fields({"waiting": Fields({"text": TEXT, "waited_s": NUMBER}, _PROSPECT)})
 _WAITER = Fields(
     {**_WHO, "demand": TEXT, "copies": INT, "waited_s": NUMBER, "nodes": TEXTS},
-    {"job": nullable(TEXT), "count": INT, "holder": TEXT, "uid": INT, "place": TEXT},
+    {"job": nullable(TEXT), "count": INT, "holder": TEXT, "uid": INT, "place": TEXT, **_PROSPECT},
 )
 _GPU = Fields(
     {
@@ -144,7 +148,7 @@ CLAIM_ANSWERS: dict[str, Check] = {
     "claim": CLAIMED,
     "claim_held": any_of(CLAIMED, *_KEPT),
     "reserve": _RESERVED,
-    "reserve_held": any_of(_RESERVED, Fields({"waiting": Fields({"text": TEXT, "waited_s": NUMBER})}), *_KEPT),
+    "reserve_held": any_of(_RESERVED, _WAITING, *_KEPT),
     "keep": any_of(*_KEPT),
     "renew": _CLAIM,
     "release": Fields(
@@ -154,6 +158,7 @@ CLAIM_ANSWERS: dict[str, Check] = {
     "cancel": Fields(
         {"claim_id": TEXT, "node_id": TEXT, "name": TEXT, "was": WORD, "claim_ids": TEXTS, "limit_s": nullable(NUMBER)}
     ),
+    "extend": Fields({"claim_id": TEXT, "claim_ids": TEXTS, "node_id": TEXT, "time_s": NUMBER, "left_s": NUMBER}),
     "claims": Fields(
         {"node_id": TEXT, "name": TEXT, "reserved_mb": INT, "claims": many(_CLAIM)},
         {"waiters": many(_WAITER), "unanswered": _REFUSALS, "launch": _LAUNCH, "waiting": INT},

@@ -14,7 +14,7 @@ import trio
 from ...placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, units
 from ...placement.resources.stock import GpuPool, Pool, Stock
 from ...placement.resources.usage import state_with
-from ..api.metrics.metric import Family, Metric, Reading, metric, one, read_all
+from ..api.metrics.metric import Family, Metric, Reading, by_key, metric, one, read_all
 from ..cluster.doctor_facts import gpu_fault_in
 from ..node.gpus import Device
 from .parts import AgentParts
@@ -151,6 +151,12 @@ METRICS: tuple[Metric[CapacityMeter], ...] = (
         "shoal_gpu_memory_available_bytes",
         "GPU memory that a new claim can get.",
         lambda meter, gpu, _device: meter.stock.free_mb(gpu) * _MIB,
+    ),
+    metric(
+        "shoal_gpu_claimed_seconds_total",
+        "GPUs that each user has claimed on this node, times the seconds. A share counts as its part.",
+        lambda meter: by_key({user: round(held, 3) for user, held in meter.parts.claims.gpu_time.seconds.items()}),
+        "user",
     ),
     metric(
         "shoal_waiters",

@@ -37,6 +37,7 @@ EVENT_MEANINGS = {
     "claim.denied": "a claim was not granted, and the reason; the call itself succeeds",
     "claim.expired": "the lease of a claim ended",
     "claim.gpu_lost": "a claim ended because one of its GPUs is gone",
+    "claim.extended": "a claim got a later time limit",
     "claim.granted": "amounts or GPUs are reserved",
     "claim.not_stored": "the list of claims could not be written to disk",
     "claim.cancelled": "the job of a claim was asked to end; the claim lasts for its grace",

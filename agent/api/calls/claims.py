@@ -19,6 +19,7 @@ import trio
 
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer, list_of
+from ....capabilities.values.features import lacks
 from ....placement.explain.wording import reason_text
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.task import Task
@@ -36,6 +37,7 @@ from ..claim_arguments import (
     ADOPT,
     ATTACHED,
     CLAIM_ID,
+    EXTENDABLE,
     GRACE,
     HANDOVER,
     HOLD,
@@ -85,6 +87,7 @@ WAIT_GROUP = Argument("place", summary_from_plain, default=None)
     HANDOVER,
     ADOPT,
     ATTACHED,
+    EXTENDABLE,
     TICKET,
     WAIT_GROUP,
     Argument("more_ids", list_of(new_id, max_items=MAX_BATCH), default=()),
@@ -101,7 +104,7 @@ async def claim(request: Request) -> Answer:
     `requirement`. With `hold`, the claim lasts at most 15 s, until the first `renew` extends it to `ttl_s`. A `ttl_s`
     over 3600 needs admin permission. With `time_s`, the claim ends `time_s` plus `grace_s` after the grant, even if it
     is renewed. `attached`: the caller renews it while its work runs, so `ends_s` is its time limit, and not the end of
-    its lease. Clients omit `ticket`, `place`, `more_ids` and `adopt_s`: agents use them for `reserve`.
+    its lease. Clients omit `ticket`, `place`, `more_ids`, `adopt_s` and `extendable`: agents use them for `reserve`.
     """
     node, arguments, agent = target(request), request.arguments, request.agent
     check_ttl(request, node)
@@ -157,6 +160,8 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
     """Forwards a claim to the agent of `node`. Withdraws the claim if the outcome is unknown, as after a timeout."""
     given, ids = request.given, (request.arguments["claim_id"], *request.arguments["more_ids"])
     request.api.coordinator.owners.owed.difference_update((node.node_id, claim_id) for claim_id in ids)
+    if lacks(node.version, "extend"):
+        given = {name: value for name, value in given.items() if name != EXTENDABLE.name}
     if node.is_before_0_3:
         given = {name: value for name, value in given.items() if all(name != term.name for term in OF_JOB)}
     if node.is_basic:
@@ -219,6 +224,7 @@ def claim_map(agent: AgentHandle, node: NodeRecord, held: Claim) -> dict[str, An
 
 def completed(agent: AgentHandle, row: Answer) -> Answer:
     """Adds the fields that a claim of an agent of an earlier release lacks."""
+    row = {"time_s": None, **row}
     if "limit_s" in row or row.get("fence") is None:
         return row
     if "env" in row:

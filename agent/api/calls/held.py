@@ -29,6 +29,7 @@ from ..arguments import Argument, refuse
 from ..caller import Caller, Level
 from ..claim_arguments import ANY_ID, FENCE, HANDOVER, check_user
 from ..claims.owners import WITHDRAW_SECONDS
+from ..claims.prospect import Prospect, prospect_fields
 from ..claims.renewer import Loss, Renewer
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Api, Request, Send, stream
@@ -113,8 +114,8 @@ async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]
     news = _News(send)
     outcomes: list[Answer | ShoalError] = []
 
-    def waiting(waited: float, text: str) -> None:
-        news.put({"waiting": {"text": text, "waited_s": round(waited, 1)}})
+    def waiting(waited: float, text: str, prospect: Prospect | None) -> None:
+        news.put({"waiting": {"text": text, "waited_s": round(waited, 1), **prospect_fields(prospect)}})
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)

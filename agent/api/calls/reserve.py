@@ -101,7 +101,9 @@ async def reserve(request: Request) -> Answer:
     `reason` and `explanation` say why. It is safe to repeat a request with the same `claim_id`.
 
     `time_s` and `grace_s`: as in `claim`. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
-    many seconds after the grant. `features` leaves out the nodes whose release lacks one of them. With `check`, nothing
+    many seconds after the grant. With `handover`, only an `extendable` claim can be extended: its adopter follows.
+
+    `features` leaves out the nodes whose release lacks one of them. With `check`, nothing
     is claimed or awaited, and the `verdict` says whether the request could be granted.
     """
     return await answer_to_reserve(request)

@@ -24,6 +24,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "claims": ("claim",),
     "leases": ("renew", "release"),
     "cancel": ("cancel",),
+    "extend": ("extend",),
     "usage": ("claims", "gpus", "capacity"),
     "reserve": ("reserve", "place_claim"),
     "held": ("claim_held", "reserve_held", "keep", "publish_runtime"),

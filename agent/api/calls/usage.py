@@ -29,6 +29,7 @@ from ..answer_forms import Pages, in_pages
 from ..arguments import Argument
 from ..caller import Level
 from ..claim_arguments import ANY_ID, FENCE, name_or_id, target
+from ..claims.prospect import prospect_fields
 from ..claims.survey import nodes_with_claims, survey, tickets_of_cluster
 from ..claims.waiting_rows import folded, folded_waiters, joined, request_of
 from ..node_maps import OPTIONAL_NODE, by_name
@@ -142,6 +143,7 @@ def _waiter_row(request: Request, asked: ClaimRequest, copies: int, waited_s: fl
         "copies": copies,
         "waited_s": round(waited_s, 1),
         "place": asked.ticket,
+        **prospect_fields(None),
     }
 
 
@@ -156,7 +158,7 @@ def _own_waiters(request: Request, node: NodeRecord) -> list[Answer]:
     return [
         _waiter_row(request, request_of(waiter, node.node_id), waiter.copies, waiter.waited_s)
         | where
-        | {"count": count}
+        | {"count": count, **prospect_fields(waiter.prospect)}
         for waiter, count in counted[: _MATCHES if wanted else _MAX_LISTED]
     ]
 

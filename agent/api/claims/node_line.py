@@ -82,6 +82,13 @@ class NodeLine:
     def is_old(self) -> bool:
         return self.candidate.part.node.is_before_0_3
 
+    @property
+    def latest_start(self) -> float:
+        """The time by which time limits make room. A node of release 0.3 tells only whether its forecast is certain."""
+        start = None if self.outlook is None else self.outlook.start_of(self.outlook.reserves or 1)
+        foreseen = start.at if start is not None and start.is_certain else math.inf
+        return min(foreseen, self.heard_at + self.standing.latest)
+
     def room(self, now: float) -> int:
         """Returns the copies for which the node may be asked now."""
         return 0 if self.is_asked or now < self.paused_until else self.standing.room

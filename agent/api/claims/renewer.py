@@ -49,6 +49,7 @@ class Renewer:
         self._handover = handover
         self._ends: dict[str, float] = {}
         self._limits: dict[str, float] = {}
+        self._times: dict[str, float] = {}
         self._is_cancelled = False
         self._stray_gpus: list[Answer] = []
         self._loss: Loss | None = None
@@ -62,6 +63,8 @@ class Renewer:
     def news(self) -> Answer:
         """Returns the seconds that all claims last without another renewal, and at most; and if one is cancelled."""
         news: Answer = {"renewed_s": _seconds_to_first(self._ends), "limit_s": _seconds_to_first(self._limits)}
+        if self._times:
+            news["time_s"] = min(self._times.values())
         if self._stray_gpus:
             news["stray_gpus"] = self._stray_gpus
         return {**news, "cancelled": True} if self._is_cancelled else news
@@ -77,6 +80,8 @@ class Renewer:
         self._stray_gpus = answer.get("stray_gpus") or self._stray_gpus
         if answer.get("limit_s") is not None:
             self._limits[claim_id] = sent + answer["limit_s"]
+        if answer.get("time_s") is not None:
+            self._times[claim_id] = answer["time_s"]
 
     async def take_up(self) -> Loss | None:
         """Renews each claim once. Returns the first that has ended. Raises an error that can pass."""

@@ -45,6 +45,7 @@ from ....placement.claiming import CandidateNode, Part, Strategy, lay_out
 from ...node.claims.fairness import ClusterShare
 from ...node.claims.tickets import TICKET_SECONDS, Blocker, Standing, Start, WaitGroupSummary
 from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
+from .prospect import Prospect
 from .reservation import BackfillReservation, Outlook
 from .waiters import Waiter, Waiters
 
@@ -343,6 +344,10 @@ class WaitGroup:
     def _next_serial(self) -> int:
         self._serial += 1
         return self._serial
+
+    def prospect(self, now: float) -> Prospect | None:
+        layout = self._reservation.layout
+        return Prospect.of(list(self._lines.values()), layout, now) if layout else None
 
     def nearest(self) -> tuple[Part, int, str] | None:
         """Returns the node that says most about the wait, with the tickets ahead there and its reason."""

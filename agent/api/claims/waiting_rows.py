@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from ...node.claims.claim import ClaimRequest
 from ..answer_forms import Answer
+from .prospect import prospect_fields
 from .waitlist import Waiting
 
 
@@ -46,7 +47,8 @@ def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collectio
     groups = _merged(({"job": None, "count": 1, **row} for row in tickets), _wait_group, lambda _first, _row: {})
     nodes = {_wait_group(row): row["nodes"] for row in groups}
     rows = [row | {"nodes": nodes.get(_wait_group(row), [])} for row in waiters]
-    return _oldest_first([*rows, *(row for row in groups if row["holder_name"] not in told)])
+    rows += (row for row in groups if row["holder_name"] not in told)
+    return _oldest_first(prospect_fields(None) | row for row in rows)  # agents before release 0.4 name none
 
 
 def _merged(

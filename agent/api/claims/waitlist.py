@@ -23,6 +23,7 @@ from ..caller import Caller
 from ..shares import Shares
 from .node_line import RENEW_SECONDS, Pace
 from .owners import WITHDRAW_SECONDS, Owners, for_each
+from .prospect import Prospect
 from .request import Outcome, ReserveRequest
 from .search import Search
 from .signals import Signals
@@ -38,8 +39,8 @@ _LOOK_SECONDS = 1.0
 _ROTATE_SECONDS = 60.0
 _PROGRESS_SECONDS = 1.0
 
-Progress = Callable[[float, str], None]
-"""Is called about once a second with the seconds waited, and what the wait is for."""
+Progress = Callable[[float, str, Prospect | None], None]
+"""Is called about once a second with the seconds waited, what the wait is for, and when it may end."""
 CanWait = Callable[[ReserveRequest], Awaitable[bool]]
 
 
@@ -55,6 +56,7 @@ class Waiting(NamedTuple):
     copies: int
     demand: Demand
     waited_s: float
+    prospect: Prospect | None
 
 
 @attrs.define(eq=False)
@@ -94,11 +96,11 @@ class Waitlist:
         """Yields all waiters; those of one wait group together, oldest first."""
         now = trio.current_time()
         for task in self.wait_groups.values():
-            demand = task.demand
-            for waiter in task.wait_group.waiters:
+            demand, first = task.demand, task.wait_group.prospect(now)
+            for rank, waiter in enumerate(task.wait_group.waiters):
                 request = task.calls[waiter].request
                 job, note = request.terms.get("job", ""), request.terms.get("note", "")
-                about = job, note, waiter.tasks, request.copies, demand, now - waiter.since
+                about = job, note, waiter.tasks, request.copies, demand, now - waiter.since, _behind(first, rank)
                 yield Waiting(waiter.claim_id, request.caller, task.wait_group_id, *about)
 
     def cancel(self, waiting: Waiting) -> None:
@@ -130,6 +132,10 @@ class Waitlist:
             self._waiter_shares.give_back(uid)
 
 
+def _behind(first: Prospect | None, rank: int) -> Prospect | None:
+    return None if first is None else first._replace(ahead=first.ahead + rank)
+
+
 def _too_many(what: str, shares: Shares, uid: int, hint: str) -> Outcome:
     own = shares.users.get(uid, 0)
     return Outcome(reason=f"cannot wait: {own} {what} of this user wait at this agent, which is the limit; {hint}")
@@ -152,22 +158,28 @@ class _WaitGroupTask:
         self._attempts = secrets.token_hex(12)
         self._woken, self._has_looked, self._has_ended = trio.Event(), trio.Event(), trio.Event()
         self._ranks: dict[Waiter, int] = {}
+        self._prospect: Prospect | None = None
 
     @property
     def demand(self) -> Demand:
         nearest = self.wait_group.nearest()
         return nearest[0].demand if nearest else self.request.task.demand or Demand()
 
-    def _text(self, waiter: Waiter) -> str:
+    def _rank(self, waiter: Waiter) -> int:
+        self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.wait_group.waiters)}
+        return self._ranks.get(waiter, len(self.calls) - 1)
+
+    def _text(self, waiter: Waiter, prospect: Prospect | None = None) -> str:
         """Returns what a waiter waits for, and why it is not served yet."""
         demand, copies = self.demand or "a node", self.request.copies
         what = f"{demand}" if copies == 1 else f"{copies} x ({demand})"
         if (nearest := self.wait_group.nearest()) is None:
             closed = "no node that could take it is" if copies == 1 else "too few nodes that could take it are"
             return f"{what}; {closed} open for work"
-        self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.wait_group.waiters)}
         part, ahead, reason = nearest
-        ahead += self._ranks.get(waiter, len(self.calls) - 1)
+        if prospect is not None and reason:
+            return f"{what}; {prospect}; {part.node.name}: {reason}"
+        ahead += self._rank(waiter)
         return f"{what}; {part.node.name}{f', {ahead} ahead' if ahead else ''}: {reason}" if reason else what
 
     async def wait(
@@ -199,7 +211,8 @@ class _WaitGroupTask:
                     return outcome
                 continue
             if progress is not None and trio.current_time() >= tell_at:
-                progress(trio.current_time() - waiter.since, self._text(waiter))
+                prospect = _behind(self._prospect, self._rank(waiter))
+                progress(trio.current_time() - waiter.since, self._text(waiter, prospect), prospect)
                 tell_at = trio.current_time() + _PROGRESS_SECONDS
             call.woken = trio.Event()
             with trio.move_on_at(tell_at):
@@ -277,6 +290,7 @@ class _WaitGroupTask:
             effects = self.wait_group.step(trio.current_time(), share, self._waitlist.pace)
             if self.wait_group.is_over:
                 return
+            self._prospect = self.wait_group.prospect(trio.current_time())
             for effect in effects:
                 if isinstance(effect, Acquire):
                     self.calls[effect.waiter].turn = effect

@@ -68,6 +68,10 @@ class ClaimRequest:
     job: str = ""
     attached: bool = False
     """True if the claim is renewed for as long as its work runs, so that the lease says nothing about its end."""
+    extendable: bool = False
+    """True if the process that adopts the claim follows a time limit that moves."""
+    is_backfill: bool = False
+    """True if the line lets it use what is reserved for a waiter, because it ends in time."""
 
     @property
     def limit_s(self) -> float | None:
@@ -118,6 +122,10 @@ class Claim:
     limit_at: float | None = attrs.field(default=None, converter=_time)
     """The time limit with its grace. No renewal goes beyond it."""
     grace_s: float = attrs.field(default=0.0, converter=float)
+    time_s: float | None = attrs.field(default=None, converter=_time)
+    """The seconds from the grant to the grace, with all extensions."""
+    is_extendable: bool = attrs.field(default=False, converter=bool)
+    is_backfill: bool = attrs.field(default=False, converter=bool)
     is_cancelled: bool = attrs.field(default=False, converter=bool)
     job: str = attrs.field(default="", converter=str)
     is_attached: bool = attrs.field(default=False, converter=bool)
@@ -207,6 +215,7 @@ class Claim:
             "env": dict(self.env) or environment_of(self.uuids or self.gpus),
             "expires_s": round(max(0.0, self.safe_until - now), 3),
             "limit_s": None if self.limit_at is None else round(max(0.0, self.limit_at - now), 3),
+            "time_s": self.time_s,
             "ends_s": None if end is None else round(max(0.0, end - now), 3),
             "cancelled": self.is_cancelled,
             "ttl_s": int(self.ttl),

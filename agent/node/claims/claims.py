@@ -28,6 +28,7 @@ from ..state.directory import StateDirectory
 from .attempts import Attempts
 from .books import Books, Measured, Offer
 from .claim import LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied, digest
+from .gpu_time import GpuTime
 from .idleness import Idleness
 from .ledger import MAX_CLAIMS, Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
@@ -93,6 +94,7 @@ class Claims:
         self.paused_until: float = stored.paused_until
         self._made_at = clock.unix()
         self.idleness: Idleness = Idleness()
+        self.gpu_time: GpuTime = GpuTime()
         self.changed: Callable[[Usage], None] = lambda _usage: None
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self.ending: Callable[[str], None] = lambda _claim_id: None
@@ -205,6 +207,14 @@ class Claims:
         await self._store.write_or_log()
         return marked
 
+    async def extend(self, longer: Claim) -> None:
+        """Replaces a claim by itself with a later time limit."""
+        self.ledger.extend(longer)
+        log.info("claim.extended", **_log_fields(longer), time_s=longer.time_s)
+        self.notify(longer.holder, longer.claim_id)
+        self.refresh()
+        await self._store.write_or_log()
+
     def why_ended(self, claim_id: str) -> str:
         """Returns the end of a sentence about a claim that has ended; empty if there is nothing to tell."""
         return next((why for ended, why in reversed(self._endings) if ended == claim_id), "")
@@ -214,7 +224,7 @@ class Claims:
         claim = self.ledger.release(claim_id)
         if claim is not None:
             self._note_end(claim, "released", why)
-            log.info("claim.released", **_log_fields(claim))
+            log.info("claim.released", **self._log_fields_of_end(claim))
             self._store.outdate()
             self._plan_check()
             try:
@@ -280,11 +290,11 @@ class Claims:
                 if claim.expires_at <= now:
                     self.keep_for_survivors(claim)
         for claim in self.ledger.expire(now):
-            log.info("claim.expired", **_log_fields(claim))
+            log.info("claim.expired", **self._log_fields_of_end(claim))
             self._lose(claim, "expired")
         for claim in [claim for claim in self.ledger if any(map(machine.gpu_is_gone, claim.identities))]:
             self.ledger.release(claim.claim_id)
-            log.warning("claim.gpu_lost", **_log_fields(claim))
+            log.warning("claim.gpu_lost", **self._log_fields_of_end(claim))
             self._lose(claim, "lost")
         self.idleness.observe(machine.gpus, now)
         self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus), now, asking)
@@ -293,6 +303,7 @@ class Claims:
         is_new = self.books.update(list(self.ledger), measured, now)
         if self.books.due < math.inf:  # a GPU becomes free or busy by the clock
             self._plan_check()
+        self.gpu_time.update(self.ledger, now)
         self._serve_line(now, asking)
         of_line = {"waiters": self.line.waiters, "held": self.line.held, "kept": tuple(sorted(self.line.kept_gpus()))}
         if self.usage._replace(**of_line) != self.usage or (is_new and self.books.differs_from(self.usage)):
@@ -309,6 +320,10 @@ class Claims:
         self._plan_check()
         self.report_lost(claim.claim_id, claim.fence)
         self.notify(claim.holder, claim.claim_id)
+
+    def _log_fields_of_end(self, claim: Claim) -> dict[str, Any]:
+        held_s = None if claim.granted_at is None else round(max(0.0, self.now() - claim.granted_at), 1)
+        return {**_log_fields(claim), "user": claim.user or str(claim.uid), "job": claim.job or None, "held_s": held_s}
 
     def _note_end(self, claim: Claim, outcome: str, why: str) -> None:
         self.outcomes[outcome] += 1

@@ -144,6 +144,9 @@ class Ledger:
             is_held=request.hold,
             limit_at=None if request.limit_s is None else now + request.limit_s,
             grace_s=request.grace_s,
+            time_s=request.time_s,
+            is_extendable=request.extendable or not request.handover,
+            is_backfill=request.is_backfill,
             job=request.job,
             is_attached=request.attached,
             **fields_of_sums(taken.sums),
@@ -164,6 +167,9 @@ class Ledger:
 
     def adopt(self, claim: Claim, uid: int) -> None:
         self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None, is_attached=True)
+
+    def extend(self, longer: Claim) -> None:
+        self._claims[longer.claim_id] = longer
 
     def cancel(self, claim: Claim, now: float) -> Claim:
         """Marks a claim as cancelled. It ends after its grace, or at an earlier limit."""

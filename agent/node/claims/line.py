@@ -215,6 +215,7 @@ class WaitingLine:
         stock = self._plan.position(ticket).stock_until(math.inf)
         if not self._plan.fits(stock, first, len(requests)) and first.limit_s is not None:
             stock = self._plan.position(ticket).stock_until(now + first.limit_s)
+            requests = [attrs.evolve(request, is_backfill=True) for request in requests]
         if not self._plan.fits(stock, first, len(requests)):
             if self._plan.fits(books.stock, first, len(requests)):
                 raise Denied(self._plan.reserved_text(ticket))
@@ -223,6 +224,16 @@ class WaitingLine:
         if ticket is not None and not first.hold:  # a tentative claim may be given back, and its group stays in line
             self._served(ticket)
         return claims
+
+    def delayed_by(self, longer: Claim, now: float) -> Ticket | None:
+        """Returns a waiter that a backfilled claim has passed, and that would start later if the claim was `longer`."""
+        if not longer.is_backfill or not self._tickets:
+            return None
+        self._replan(now)
+        running = RunTimes()
+        running.update([longer if claim.fence == longer.fence else claim for claim in self._ledger], now)
+        delayed = self._plan.delayed_by(LinePlan(list(self), self._rank, self._books, running, now))
+        return next((ticket for ticket in delayed if ticket.since <= (longer.granted_at or now)), None)
 
     def _served(self, ticket: Ticket) -> None:
         ticket.summary = ticket.summary._replace(waiters=max(0, ticket.waiters - 1), tasks=max(0, ticket.tasks - 1))

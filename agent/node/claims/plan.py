@@ -237,7 +237,19 @@ class LinePlan:
             ahead=position.ahead,
             reason="" if len(room.copies) == ticket.size else self._reason(ticket, len(room.copies)),
             blocker=self.blocker(ticket),
+            latest=max(0.0, self._latest_start(ticket) - now),
         )
+
+    def _latest_start(self, ticket: Ticket) -> float:
+        """Returns when the ticket's copies fit if each claim uses all its time; infinity if one has no limit."""
+        copies, limited = ticket.summary.reserves or 1, (end for end in self._ends if end.is_certain)
+        starts = list(islice(forecast(self._stock, limited, *self._wanted(ticket.request), self.now), copies))
+        return starts[-1].at if len(starts) == copies else math.inf
+
+    def delayed_by(self, other: LinePlan) -> Iterator[Ticket]:
+        """Yields the tickets whose reservations begin later in the other plan."""
+        later = {held.ticket: held.start for held in other.position(None).reservations}
+        return (held.ticket for held in self._last.reservations if later.get(held.ticket, math.inf) > held.start)
 
     def _reason(self, ticket: Ticket, room: int) -> str:
         demand, binding = self._wanted(ticket.request)

@@ -77,6 +77,7 @@ class Standing(NamedTuple):
     """A node's answer to a ticket. `starts`, in seconds from now, is empty if the end of claims would not help.
 
     `room`: the copies that the node would grant now, to work whose time limit is at most `within` seconds.
+    `latest`: the seconds after which time limits alone have made room for the ticket, if nobody else took it.
     """
 
     room: int = 0
@@ -85,6 +86,7 @@ class Standing(NamedTuple):
     ahead: int = 0
     reason: str = ""
     blocker: Blocker = Blocker.NONE
+    latest: float = math.inf
 
     def to_plain(self) -> list[Any]:
         return [_plain(field) for field in self]
@@ -103,11 +105,11 @@ def _as(kind: Any, check: Check) -> Check:
     return Check(lambda value, path: kind(check(value, path)), check.schema)
 
 
-def _row(kind: Any, **fields: Check) -> Check:
+def _row(kind: Any, required: int | None = None, **fields: Check) -> Check:
     def make(values: dict[str, Any]) -> Any:
         return kind(**values)
 
-    return _as(make, row_of(fields))
+    return _as(make, row_of(fields, required))
 
 
 def _seconds(microseconds: int | None) -> float:
@@ -135,10 +137,12 @@ summary_from_plain: Check = _row(
 )
 standing_from_plain: Check = _row(
     Standing,
+    6,  # release 0.3 sends no more
     room=_COPIES,
     within=_LIMIT,
     starts=_as(tuple, list_of(_row(Start, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT)),
     ahead=_COUNT,
     reason=text(_TEXT_BYTES, empty=True),
     blocker=_as(Blocker, integer(0, max(Blocker))),
+    latest=_LIMIT,
 )

@@ -1,0 +1,53 @@
+"""`Prospect`: when a waiter can expect to start, in a number and in a few words. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from ....capabilities.values.phrases import exact_time
+from .node_line import NodeLine
+from .reservation import Layout
+
+
+class Prospect(NamedTuple):
+    """`ahead`: the requests that come first. `room_in`: the seconds until time limits have made room; else infinity."""
+
+    ahead: int
+    room_in: float
+
+    @classmethod
+    def of(cls, lines: Sequence[NodeLine], layout: Layout, now: float) -> Prospect | None:
+        """Returns that of a wait group's oldest waiter. None if the end of claims is not what it waits for."""
+        heard = {
+            line.node_id: cls(line.standing.ahead, max(0.0, line.latest_start - now))
+            for line in lines
+            if line.standing.starts and not line.is_old
+        }
+        reserved = [heard[node_id] for node_id in layout if node_id in heard]
+        if sum(layout.values()) > 1:  # its copies need all these nodes
+            is_known = len(reserved) == len(layout)
+            return cls(max(it.ahead for it in reserved), max(it.room_in for it in reserved)) if is_known else None
+        # Without a reservation, a waiter for several GPUs can be passed by smaller ones.
+        is_small = all(line.part.demand.gpu_count <= 1 for line in lines)
+        return min(heard.values() if is_small else reserved, default=None)
+
+    @property
+    def starts_within_s(self) -> float | None:
+        """The latest start as the line stands. Behind others there is none: they may have any number of tasks."""
+        return None if self.ahead or self.room_in == math.inf else round(self.room_in, 1)
+
+    def __str__(self) -> str:
+        position = f"{self.ahead} ahead" if self.ahead else "next"
+        if self.room_in == math.inf:
+            return f"{position}; the running jobs have no limit"
+        step = 1 if self.room_in < 60 else 60
+        return position if self.ahead else f"next, within {exact_time(step * max(1, math.ceil(self.room_in / step)))}"
+
+
+def prospect_fields(prospect: Prospect | None) -> dict[str, Any]:
+    """Returns the fields of a waiter's row."""
+    if prospect is None:
+        return {"starts_within_s": None, "prospect": None}
+    return {"starts_within_s": prospect.starts_within_s, "prospect": str(prospect)}
