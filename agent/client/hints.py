@@ -21,18 +21,18 @@ class _Builder(Protocol):
 AnyRequirement = str | _Builder
 
 
-class _AntiAffinity(TypedDict, total=False):
+class _AntiAffinityMap(TypedDict, total=False):
     label: Required[str]
     apart_from: Collection[str | Node]
 
 
-class _Spread(TypedDict, total=False):
+class _SpreadMap(TypedDict, total=False):
     label: Required[str]
     max_skew: int
     placed: Collection[str | Node]
 
 
-class _Preference(TypedDict, total=False):
+class _PreferenceMap(TypedDict, total=False):
     requirement: Required[AnyRequirement]
     weight: int
 
@@ -43,9 +43,9 @@ class FindOptions(TypedDict, total=False):
     count: int
     strict: bool
     avoid: Collection[str | Node]
-    anti_affinity: _AntiAffinity
-    spread: _Spread
-    prefer: Sequence[_Preference]
+    anti_affinity: _AntiAffinityMap
+    spread: _SpreadMap
+    prefer: Sequence[_PreferenceMap]
     prefer_local: int
     fallbacks: Sequence[AnyRequirement]
     key: str

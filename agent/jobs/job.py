@@ -49,6 +49,7 @@ class JobTerms(Plain):
     what `srun` started, or with `warns_shell` to the command's first process alone.
     `has_tmpdir`: the command gets a private directory as `SHOAL_TMPDIR`, which is removed after its end.
     `publish`: the name under which the command is a worker. `health`: the path whose GET says if it serves.
+    `script`: the file of the user's code, as the command names it. `script_sum`: its checksum at `submit`.
     """
 
     time_s: float | None = None
@@ -63,6 +64,8 @@ class JobTerms(Plain):
     has_tmpdir: bool = False
     publish: str = ""
     health: str = ""
+    script: bytes = b""
+    script_sum: int | None = None
 
     @property
     def ending_s(self) -> float:

@@ -311,6 +311,8 @@ class _CommandKeeper:
             if self._terms.has_tmpdir:
                 environment[b"SHOAL_TMPDIR"] = self._tmpdir = surroundings.make_tmpdir(environment)
             started = CopyStarted(at=time.time(), keeper=processes.fingerprint(os.getpid()), log=self._site.log_span())
+            if self._site.is_detached:
+                started = started.but(edited_script=surroundings.edited_script(self._terms, launch.directory))
             self._site.record(started)
             self._command = RunningCommand(launch, self._terms, environment, caller=caller, foreground=foreground)
         except OSError as error:

@@ -59,10 +59,14 @@ class CopyReady(JobMessage, kind="ready"):
 
 
 class CopyStarted(JobMessage, kind="started"):
-    """The command starts now. `at`: by the node's wall clock. `keeper`: the `fingerprint` of that process."""
+    """The command starts now. `at`: by the node's wall clock. `keeper`: the `fingerprint` of that process.
+
+    `edited_script`: the job's script, if it is no longer as it was at `submit`.
+    """
 
     at: float
     keeper: str = ""
+    edited_script: bytes = b""
     log: LogSpan | None = None
 
 

@@ -70,6 +70,7 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
     given = os.environb if variables is None else variables
     variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
     terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=time_s, **as_worker)
+    terms = surroundings.with_script(terms, arguments, directory)
     return JobSpec(
         arguments=arguments,
         directory=directory,

@@ -14,7 +14,7 @@ from .job import JobTerms
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from .job import Launch, Variables
 
@@ -27,6 +27,9 @@ _UNLIMITED = -1
 _PORTS = range(20000, 30000)
 # The step to the next port if one is in use. It has no factor in common with the number of ports.
 _PORT_STEP = 3001
+_SCRIPTS = (b".py", b".sh", b".bash", b".R", b".r", b".jl", b".pl", b".rb", b".js", b".lua", b".m")
+# Limit of the bytes of a script that are compared, because each start reads them.
+_SCRIPT_BYTES = 1 << 20
 _HINT = "start in a directory that the node has too, or choose nodes with --on"
 _VENV_HINT = "put it on a file system that the nodes share, or choose nodes with --on"
 
@@ -53,6 +56,28 @@ def callers_terms(program: bytes, directory: bytes, variables: Variables) -> Job
     root = os.path.dirname(os.path.dirname(next((path for path in paths if os.access(path, os.X_OK)), b"")))
     is_venv = bool(root) and (root == active.rstrip(b"/") or os.path.exists(root + b"/pyvenv.cfg"))
     return JobTerms(umask=_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
+
+
+def with_script(terms: JobTerms, words: Iterable[bytes], directory: bytes) -> JobTerms:
+    """Notes the first script among the words, so that a task can tell if it was edited while the job waited."""
+    for word in words:
+        if word.endswith(_SCRIPTS) and (checksum := _checksum(os.path.join(directory, word))) is not None:
+            return terms.but(script=word, script_sum=checksum)
+    return terms.but(script=b"", script_sum=None)
+
+
+def edited_script(terms: JobTerms, directory: bytes) -> bytes:
+    """Returns the job's script if it differs from that at `submit`. A touch, or a copy on another node, does not."""
+    is_edited = terms.script and _checksum(os.path.join(directory, terms.script)) != terms.script_sum
+    return terms.script if is_edited else b""
+
+
+def _checksum(path: bytes) -> int | None:
+    with contextlib.suppress(OSError, ValueError):
+        if os.path.isfile(path):  # a pipe would block
+            with open(path, "rb") as file:
+                return zlib.crc32(file.read(_SCRIPT_BYTES))
+    return None
 
 
 def _umask() -> int:

@@ -64,3 +64,38 @@ def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
     told = pyright(tmp_path, "--pythonpath", sys.executable, *(path.name for path in tmp_path.glob("*.py"))).stdout
     assert " errors, " in told or " error, " in told
     assert [line for line in told.splitlines() if "error:" in line and 'Import "ray"' not in line] == []
+
+
+MISTAKES = (
+    'change.kind == "dead"',
+    'node.state == "Alive"',
+    'node.schedulable == "no"',
+    'client.workers()[0].state == "running"',
+    'client.published("embed", "1", "host:1", role="a")',
+    'client.find(options={"avod": ["a"]})',
+    'client.place(options={"pick": "first"})',
+    "client.find(42)",
+    "client.find(gpu=1)",
+    'client.members(states=["up"])',
+    'client.reserve(require=["gpu_nvidia"])',
+)
+RIGHT = (
+    'change.kind == "failed" or node.state == "alive"',
+    'client.published("embed", "1", "host:1", roles=["a"], labels={"slot": 1})',
+    'client.find(PlacementRequirement().has("a"), options={"avoid": [node, "b"], "spread": {"label": "zone"}})',
+    'node.capabilities.satisfies(PlacementRequirement().has("a"))',
+)
+
+
+def test_a_strict_type_checker_finds_the_usual_mistakes(tmp_path):
+    head = [
+        "# pyright: strict",
+        "from shoal.agent import Change, Client, Node",
+        "from shoal.capabilities import PlacementRequirement",
+        "def use(client: Client, change: Change, node: Node) -> None:",
+    ]
+    lines = [*head, *(f"    if {line}: ..." if "==" in line else f"    {line}" for line in (*RIGHT, *MISTAKES))]
+    (tmp_path / "program.py").write_text("\n".join(lines))
+    told = pyright(tmp_path, "program.py").stdout
+    found = {lines[int(number) - 1].strip() for number in re.findall(r"program.py:(\d+):\d+ - error", told)}
+    assert {line.removeprefix("if ").removesuffix(": ...") for line in found} == set(MISTAKES), told

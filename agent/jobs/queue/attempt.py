@@ -54,6 +54,7 @@ class TaskAttempt(Plain):
     `failed_rank`: the first copy that did not succeed. `verdict`: the end that its node has reported, or without such a
     copy the latest end. `failed_before`: the ids of the nodes on which earlier attempts of the task have failed.
     `log_spans`: by rank, the map of a `LogSpan`, or None. `shares_log`: another task has had one of its logs meanwhile.
+    `gpus`: the indices of the claimed GPUs, in the order of the ranks.
     """
 
     claim_id: str
@@ -65,6 +66,8 @@ class TaskAttempt(Plain):
     logs: Sequence[bytes]
     log_spans: Sequence[Mapping[str, Any] | None] = ()
     shares_log: bool = False
+    gpus: Sequence[int] = ()
+    edited_script: bytes = b""
     memory_mb: int = 0
     gpu_memory_mb: int = 0
     failed_before: Sequence[str] = ()
@@ -145,6 +148,7 @@ class TaskAttempt(Plain):
         if stage in (ORDERED, RUNNING) and news.started is not None and not (end is not None and end.skip):
             attempt = attempt._step(rank, "started")._begun(rank, news.log)
             attempt = attempt.but(started_at=self.started_at or news.started.at or None)
+            attempt = attempt.but(edited_script=self.edited_script or news.started.edited_script)
             if (span := (end and end.log) or news.started.log) is not None:
                 spans = [*self.log_spans] or [None] * len(self.logs)
                 attempt = attempt.but(log_spans=[*spans[:rank], span.to_map(), *spans[rank + 1 :]])

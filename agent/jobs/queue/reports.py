@@ -63,6 +63,8 @@ class JobReports:
             "started_at": began,
             "ended_at": row["ended_at"],
             "run_s": began and round(max(0.0, (row["ended_at"] or self._now) - began), 3),
+            "gpus": run.gpus if run else None,
+            "edited_script": (run and run.edited_script.decode(errors="replace")) or None,
             "memory_mb": run.memory_mb if run else None,
             "peak_memory_mb": (run and run.peak_mb) or None,
             "gpu_memory_mb": run.gpu_memory_mb if run else None,
@@ -113,6 +115,7 @@ class JobReports:
             order = (WAITING, STARTING, FAILED, *STORED_STATES[5:], RUNNING, DONE)
             row = self._store.first(target.job, next(state for state in order if job[state]))
         counts[WAITING] += counts.pop(STARTING)
+        shown_task = self.task(row)
         is_over = not (counts[WAITING] or counts[RUNNING] or counts[UNKNOWN])
         return {
             "id": str(target),
@@ -120,8 +123,15 @@ class JobReports:
             "counts": {state: count for state, count in counts.items() if count},
             "is_over": is_over,
             "ended_at": job["ended_at"] if is_over else None,
-            "shown": self.task(row),
+            "shown": shown_task,
+            "edited_script": shown_task["edited_script"] or self._edited_script(job, target),
         }
+
+    def _edited_script(self, job: sqlite3.Row, target: JobId) -> str | None:
+        """Tasks start in their order, so the last one in each state tells if the script was edited meanwhile."""
+        states = (RUNNING, DONE, FAILED) if job["is_array"] and target.task is None else ()
+        latest = (self.task(self._store.last(target.job, state)) for state in states if job[state])
+        return next((task["edited_script"] for task in latest if task["edited_script"]), None)
 
 
 def _logs_of(attempt: TaskAttempt) -> list[dict[str, Any]]:

@@ -128,6 +128,10 @@ class JobStore:
         query = "SELECT * FROM tasks INDEXED BY by_state WHERE job = ? AND state = ? ORDER BY number LIMIT 1"
         return self._run(query, (job, state)).fetchone()
 
+    def last(self, job: int, state: str) -> sqlite3.Row:
+        query = "SELECT * FROM tasks INDEXED BY by_state WHERE job = ? AND state = ? ORDER BY number DESC LIMIT 1"
+        return self._run(query, (job, state)).fetchone()
+
     def first_untried(self, job: int) -> sqlite3.Row | None:
         """Returns the first waiting task that is no retry."""
         untried = f"state = '{WAITING}' AND retried = 0"

@@ -145,4 +145,5 @@ async def test_every_field_is_there(alone, tmp_path, capsys):
             schema = schema["properties"]["node"] if name == "show" else schema
             if name.startswith("labels") and name != "labels list":  # they print only what they changed
                 schema = {"properties": {name.split()[1]: {}}}
-            assert [*absent(schema, answer)] == [], name
+            asked_for = [path for path in absent(schema, answer) if (name, path) != ("top", "/nodes/devices")]
+            assert asked_for == [], name  # top asks for a few labels, and devices come only with all

@@ -92,6 +92,19 @@ def test_a_job_that_cannot_be_meant_is_refused_and_nothing_is_queued(shoal, line
     assert (*result[:2], word in result[2], shoal("jobs -o name")[1]) == (code, "", True, before), result[2]
 
 
+def test_jobs_tells_what_a_job_ran_and_that_its_script_was_edited_meanwhile(shoal, lab):
+    (lab.directory / "grow.sh").write_text('touch grow.sh; [ "$1" != 2 ] || echo "# edited" >>grow.sh\n')
+    job = Job(shoal("submit --on away --gpus 1 --time 90m --array 1-3%1 -- sh grow.sh {}")[1])
+    assert job.wait(45)
+    tasks = job.tasks()
+    assert [task["edited_script"] for task in tasks] == [None, None, "grow.sh"]
+    assert (tasks[0]["command"], tasks[0]["time_s"]) == (["sh", "grow.sh", "{}"], 5400)
+    assert (tasks[0]["directory"], len(tasks[0]["gpus"])) == (str(lab.directory), 1)
+    assert "grow.sh was edited after submit" in shoal("jobs")[1].splitlines()[-1]
+    shown = " ".join(shoal(f"jobs {job}")[1].split())
+    assert shown.endswith(f"command sh grow.sh '{{}}' directory {lab.directory} amounts 1 GPU time limit 1:30:00")
+
+
 def test_what_a_user_of_slurm_would_misread_gets_a_warning(shoal, lab):
     (lab.directory / "slurm.sh").write_text("#!/bin/sh\n#SBATCH --gpus=1\nexit 1\n")
     _, out, err = shoal("submit --time 30 -- sh slurm.sh")

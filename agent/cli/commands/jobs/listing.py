@@ -148,6 +148,11 @@ def reason_text(summary: TableRow) -> str:
     return (f"{shown['id']}: " * is_named + shown["reason"]) if shown["reason"] else ""
 
 
+def _with_edit(row: TableRow, reason: str) -> str:
+    edit = f"{script} was edited after submit" if (script := row.get("edited_script")) else ""
+    return "; ".join(filter(None, (edit, reason)))
+
+
 def _clock(seconds: float | None) -> str:
     return "-" if seconds is None else clock_text(seconds)
 
@@ -167,7 +172,7 @@ _JOB_COLUMNS: Sequence[Column] = (
     ("NODE", lambda row: _of_single(row, "node") or "-"),
     ("TIME", lambda row: "-" if row["is_array"] else _clock(row["shown"]["run_s"])),
     ("AGE", lambda row: output.age(max(0, int((time.time() - row["shown"]["submitted_at"]) * 1000)))),
-    ("REASON", reason_text),
+    ("REASON", lambda row: _with_edit(row, reason_text(row))),
 )
 
 
@@ -187,4 +192,4 @@ def _task_columns(rows: Sequence[Answer], *, wide: bool) -> Iterator[Column]:
         yield "LINE", lambda row: row["line"] or ""
     if wide:
         yield "LOG", lambda row: row["log"] or "-"
-    yield "REASON", lambda row: row["reason"] or ""
+    yield "REASON", lambda row: _with_edit(row, row["reason"] or "")

@@ -11,6 +11,7 @@ from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.job import as_bytes
 from ....jobs.queue.batch import Batch
+from ....jobs.surroundings import with_script
 from ...parser import whole
 from . import slurm_check, slurm_shell
 from .sbatch import DIRECTIVE, Directives, log_pattern, mebibytes
@@ -98,7 +99,10 @@ class JobScript:
             exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks))
         visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
 
-        text, terms = self._text, spec.terms
+        # The job runs a copy of the script, so only an edit of the code that it starts can matter.
+        text = self._text
+        words = (word for line in text.splitlines() if not line.lstrip().startswith("#") for word in line.split())
+        terms = with_script(spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory)
         if slurm_shell.is_shell(self._interpreter):
             own = self._shell_variables(spec.name, tasks)
             exported["SHOAL_SLURM"] = slurm_shell.definitions(own, self._directives, self._amounts[1])

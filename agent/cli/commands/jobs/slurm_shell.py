@@ -44,14 +44,16 @@ srun() {
         (shoal_step "$@")
         return
     fi
-    { shoal_step "$@" <&9 9<&- & } 9<&0
-    shoal_pid=$! shoal_woken=1
+    shoal_pid=
     for shoal_signal in HUP TERM USR1 USR2; do
-        trap "shoal_woken=1; kill -s $shoal_signal $shoal_pid 2>/dev/null || :" $shoal_signal
+        trap "shoal_woken=1; kill -s $shoal_signal \$shoal_pid 2>/dev/null || :" $shoal_signal
     done
-    while [ -n "$shoal_woken" ]; do
+    { shoal_step "$@" <&9 9<&- & } 9<&0
+    shoal_pid=$!
+    while :; do
         shoal_woken= shoal_code=0
         wait $shoal_pid || shoal_code=$?
+        [ -n "$shoal_woken" ] && [ $shoal_code -gt 128 ] || break
     done
     trap - HUP TERM USR1 USR2
     return $shoal_code

@@ -143,6 +143,7 @@ class Dispatcher:
             nodes=[claim["name"] for claim in claims],
             stages=[UNSENT] * len(claims),
             logs=[b""] * len(claims),
+            gpus=[index for claim in claims for index in claim["gpus"]],
             memory_mb=claims[0]["memory_mb"],
             gpu_memory_mb=claims[0]["gpu_memory_mb"],
             failed_before=failed_on(task),
