@@ -1,0 +1,166 @@
+"""`--publish`: real servers as workers, under exec and submit."""
+
+import contextlib
+import json
+import shutil
+import signal
+import sys
+import time
+import urllib.request
+
+import pytest
+import tiny_model
+from shoal.agent import submit
+
+# Is healthy while the file `well` exists. At SIGTERM, it says which workers its agent still lists, and exits with 0.
+SERVER = """
+import http.server, os, signal, sys
+from shoal.agent import Client
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200 if os.path.exists("well") else 503)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+def end(*_):
+    print("listed at SIGTERM:", len(Client().workers()), flush=True)
+    os._exit(0)
+
+signal.signal(signal.SIGTERM, end)
+assert sys.argv[1] == os.environ["SHOAL_PORT"]
+http.server.HTTPServer((sys.argv[2], int(sys.argv[1])), Handler).serve_forever()
+"""
+
+
+def server(host="127.0.0.1"):
+    return [sys.executable, "-c", SERVER, "{port}", host]
+
+
+def get(worker, path="/", data=None):
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with direct.open(f"http://{worker['handle']}{path}", data, timeout=30) as answer:
+        return answer.read()
+
+
+@pytest.fixture
+def well(lab):
+    yield lab.directory / "well"
+    (lab.directory / "well").unlink(missing_ok=True)
+
+
+@pytest.fixture
+def submitted(lab, monkeypatch):
+    for name in ("SHOAL_API_SOCKET", "SHOAL_SSH", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, lab.variables[name])
+    with contextlib.ExitStack() as jobs:
+
+        def submitted(command, **keywords):
+            job = submit(command, cwd=lab.directory, node="away", publish="chat", **keywords)
+            jobs.callback(job.cancel)
+            return job
+
+        yield submitted
+
+
+@pytest.fixture
+def becomes(lab, eventually):
+    """Waits until `home` lists workers in just these states, and returns the first."""
+
+    def becomes(*states):
+        def listed():
+            rows = lab.home.call("workers", {"name": "chat"})["workers"]
+            return tuple(row["state"] for row in rows) == states and [*rows, None]
+
+        return eventually(listed, f"workers in the states {states}")[0]
+
+    return becomes
+
+
+def test_a_submitted_worker_follows_its_check_and_is_withdrawn_before_its_sigterm(lab, submitted, becomes, well):
+    job = submitted(server(), health="/health", gpus=1)
+    starting = becomes("starting")
+    well.touch()
+    ready = becomes("ready")
+    (claim,) = lab.claims()
+    assert (ready["instance"], ready["claim_id"], ready["node"]) == (claim["claim_id"], claim["claim_id"], "away")
+    assert (ready | {"state": "starting"}, ready["user"], get(ready)) == (starting, claim["user"], b"")
+    well.unlink()
+    becomes("starting")
+    well.touch()
+    becomes("ready")
+    cancelled_at = time.monotonic()
+    job.cancel()
+    assert not job.wait(45)
+    assert time.monotonic() - cancelled_at > 1.5
+    becomes()
+    assert job.log().splitlines() == [
+        f"shoal: the worker chat is ready at {ready['handle']}",
+        f"shoal: the worker chat is no longer ready: {ready['handle']} answers GET /health with 503",
+        f"shoal: the worker chat is ready at {ready['handle']}",
+        "listed at SIGTERM: 0",
+    ]
+
+
+def test_exec_is_ready_when_its_port_accepts_and_ends_with_its_claim(lab, node, becomes):
+    process = lab.start("--on", node, "--publish", "chat", "--", *server())
+    ready = becomes("ready")
+    lab.home.call("cancel", {"claim_id": ready["claim_id"]})
+    err = process.communicate(timeout=45)[1].decode()
+    assert (process.returncode, err.splitlines()[-1]) == (128 + signal.SIGTERM, "shoal: the job was cancelled")
+    becomes()
+
+
+def test_bad_input_starts_nothing_and_a_port_without_a_name_stays(lab):
+    for words in (["--publish", "my chat"], ["--health", "/up"], ["--publish", "a", "--health", "http://h/"]):
+        code, out, err = lab.run(*words, "--", "echo", "started")
+        assert (code, out, words[-2][2:].encode() in err) == (2, b"", True)
+    code, out, err = lab.run("--", "echo", "{port}")
+    assert (code, out, err.startswith(b"warning: {port} is replaced only with --publish")) == (0, b"{port}\n", True)
+
+
+def test_a_worker_that_cannot_be_published_fails_with_the_reason(lab):
+    filling = [f"{number:060}" for number in range(131)]
+    with lab.home.client() as client, client.published("big", "1", "h" * 40, actors=filling):
+        code, _, err = lab.run("--on", "home", "--publish", "chat", "--", "sleep", "40")
+    assert (code, b"the worker chat cannot be published: the runtimes of this node" in err) == (143, True)
+
+
+@pytest.mark.root
+def test_a_server_on_loopback_is_told_so(make_lab, network):
+    with make_lab([network.host("home"), network.host("away")]) as lab:
+        process = lab.start("--on", "away", "--publish", "chat", "--", *server())
+        assert b"the worker chat listens only on loopback (127.0.0.1:" in process.stderr.readline()
+        assert [row["state"] for row in lab.away.call("workers")["workers"]] == ["starting"]
+
+
+@pytest.mark.big
+def test_a_worker_that_fails_its_check_for_30_s_has_failed_although_it_exits_with_0(submitted, becomes, well):
+    well.touch()
+    job = submitted(server(), health="/health")
+    handle = becomes("ready")["handle"]
+    well.unlink()
+    assert not job.wait(90)
+    reason = f"the worker failed its check for 30 s: {handle} answers GET /health with 503"
+    assert [(task["state"], task["reason"]) for task in job.tasks()] == [("failed", reason)]
+
+
+@pytest.mark.big
+def test_a_worker_outlives_a_restart_of_its_agent(make_lab, eventually):
+    with make_lab() as lab:
+        process = lab.start("--on", "away", "--publish", "chat", "--", *server())
+        ready = eventually(lambda: [row for row in lab.away.call("workers")["workers"] if row["state"] == "ready"])
+        lab.away.restart_after(1).ready()
+        eventually(lambda: lab.away.call("workers")["workers"] == ready, "the same worker")
+        assert process.poll() is None
+
+
+@pytest.mark.big
+@pytest.mark.skipif(shutil.which("llama-server") is None, reason="llama-server is not installed")
+def test_llama_server_answers_at_its_handle(lab, submitted, becomes):
+    model = tiny_model.write(lab.directory / "tiny.gguf")
+    submitted(["llama-server", "-m", model, "--host", "127.0.0.1", "--port", "{port}"], health="/health")
+    answer = get(becomes("ready"), "/completion", json.dumps({"prompt": "hi", "n_predict": 1}).encode())
+    assert json.loads(answer)["content"] == " hello"
