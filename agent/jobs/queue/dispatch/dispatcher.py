@@ -46,6 +46,8 @@ _SILENCE_SECONDS = 86400.0
 _LOOK_SECONDS = 60.0
 # Seconds between two looks whether a node with copies that were given up is back.
 _RETURN_SECONDS = 2.0
+# Seconds after which an order has arrived, unless its link has broken or counts as silent by then.
+_ARRIVAL_SECONDS = 20.0
 
 
 class _Preparation:
@@ -90,6 +92,8 @@ class Dispatcher:
         self._silences: dict[str, _Silence] = {}
         self._successors: dict[str, str] = {}
         """By the id of a node that is gone, the id of the one that has its name now."""
+        self._clearing: dict[str, tuple[str, float]] = {}
+        """The names of the nodes that were told to forget a copy, and when that has surely arrived."""
         self._look_at = -math.inf
         self._unheard: set[tuple[str, str]] = set()
         for attempt in store.attempts():
@@ -310,6 +314,7 @@ class Dispatcher:
         self._requests.disk_problem = ""
         for rank in self._unstored.pop(claim_id):
             self._tell(attempt.node_ids[rank], ForgetCopy(key=attempt.key(rank)))
+            self._clearing[attempt.node_ids[rank]] = attempt.nodes[rank], self._steady() + _ARRIVAL_SECONDS
         if attempt.is_over:
             self._given_up.pop(claim_id, None)
             if GIVEN_UP in attempt.stages:
@@ -331,9 +336,10 @@ class Dispatcher:
             if not self._links.is_opening(node_id):
                 for attempt, rank in self._copies_on(node_id):
                     self._change(attempt.dropped(rank))
-        if self._given_up and self._steady() >= self._look_at:
+        if self._steady() >= self._look_at:
             self._look_at = self._steady() + _RETURN_SECONDS
             self._look_for_given_up()
+            self._look_for_leftovers()
         self._requests.tick()
         self.plan()
 
@@ -345,6 +351,14 @@ class Dispatcher:
                 continue
             for rank in attempt.ranks(GIVEN_UP):
                 self._links.want(attempt.node_ids[rank], attempt.nodes[rank])
+
+    def _look_for_leftovers(self) -> None:
+        """A broken link may have swallowed an order to forget. The next runner reports that copy, and is told again."""
+        for node_id, (name, arrived_at) in list(self._clearing.items()):
+            if self._links.problem(node_id):
+                self._links.want(node_id, name)
+            elif self._steady() >= arrived_at:
+                del self._clearing[node_id]
 
     def silence(self, attempt: TaskAttempt) -> str:
         """Says why the state of an attempt is unknown; "" if it is known."""

@@ -94,6 +94,17 @@ def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
 
+@pytest.mark.parametrize(("seconds", "wanted"), [(5, {"a"}), (60, set())])
+def test_a_link_that_breaks_just_after_the_last_result_is_opened_again_to_remove_its_file(queue, seconds, wanted):
+    queue.submit()
+    queue.end(queue.start(), 0)
+    queue.wait(seconds)
+    queue.links.wanted.clear()
+    queue.links.down["a"] = "the connection has ended"
+    queue.wait(5)
+    assert queue.links.wanted == wanted
+
+
 @pytest.mark.parametrize("key", ["unknown.0", "no-rank"])
 def test_a_copy_of_which_the_queue_knows_nothing_is_ended_and_forgotten(queue, key):
     queue.hear(key, started=CopyStarted(at=1.0))
