@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from .messages import SIGNALLED
     from .processes import adopt_orphans, kill_orphans
     from .queue.batch import Batch
-    from .queue.client import AnyQueue, JobQueues
+    from .queue.client import JobQueues
     from .queue.process.tie import CURRENT_TIE
     from .specify import job_spec
     from .submitting import AGENT_SECONDS, Job, check_request, hand_in, request_of
 
 __all__ = [
-    "AGENT_SECONDS", "CURRENT_TIE", "SIGNALLED", "AnyQueue", "Batch", "Job", "JobClient", "JobQueues", "adopt_orphans",
+    "AGENT_SECONDS", "CURRENT_TIE", "SIGNALLED", "Batch", "Job", "JobClient", "JobQueues", "adopt_orphans",
     "as_bytes", "check_request", "hand_in", "host_of", "job_spec", "kill_orphans", "request_of",
 ]  # fmt: skip
 # The light ones come first.

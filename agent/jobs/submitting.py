@@ -18,6 +18,7 @@ from .messages import CANCELLED
 from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
 from .queue.client import JobQueues
+from .queue.everywhere.home_queue import HomeQueue
 from .queue.process.tie import CURRENT_TIE
 from .queue.task_logs import LogReader
 from .specify import is_nothing, job_spec, unread_directives, unreplaced_port
@@ -68,7 +69,7 @@ class Job:
     def _queue(self) -> AnyQueue:
         if self._known is None:
             with JobClient(self._socket_path) as agent:
-                self._known = JobQueues(agent).at(self._target.node)
+                self._known = JobQueues(agent).of(self._target)
         return self._known
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -198,13 +199,13 @@ def hand_in(
     """Queues a job for a Python program, which gets the problems of the logins as warnings."""
     queues = JobQueues(agent)
     job = Job(enqueue(agent, queues, batch, tasks), socket_path)
-    job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
+    queue = job._known = queues.of(job_id(job.id))  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
     told = [
         *unread_directives(batch.spec),
         *unreplaced_port(batch.spec),
-        *ended_at_once(queues.own, batch, int(job.id)),
+        *ended_at_once(queue, batch, int(job.id)),
     ]
-    for warning in (*told, *log_in(agent, queues.own, batch.spec.request)):
+    for warning in (*told, *log_in(agent, queue, batch.spec.request)):
         warnings.warn(warning, stacklevel=3)
     return job
 
@@ -227,22 +228,46 @@ def enqueue(agent: JobClient, queues: JobQueues, batch: Batch, tasks: Sequence[i
             raise BadArgument(f"argument {name}: expected a whole number from 0, got {value!r}", path=name)
     if any(b"\0" in word for word in (*batch.spec.arguments, batch.log, batch.error_log)):
         raise BadArgument("an argument has a NUL character, which no program can get", path="command")
-    for needed in map(job_id, (*batch.after, *batch.after_any)):
-        if not _is_own(queues, needed):
-            raise BadArgument(f"cannot wait for {needed}, which is in the queue of another node", path="after")
+    queue, batch = _queue_for(queues, batch)
     batch = batch.but(is_array=tasks is not None, log=check_log(batch.log), error_log=check_log(batch.error_log))
     check_request(agent, batch)
     if (tie := CURRENT_TIE.get()) is not None:
         places.make_private(directory := places.node_directory(queues.own.node_id))
         batch = batch.but(tie=tie.lock_file(directory))
-    return queues.own.ask(SubmitBatch(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
+    job = queue.ask(SubmitBatch(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
+    queues.remember(job_id(job), queue)
+    return job
 
 
-def _is_own(queues: JobQueues, needed: JobId) -> bool:
-    try:
-        return queues.is_here(needed.node)
-    except NoMatch:
-        return False
+def _queue_for(queues: JobQueues, batch: Batch) -> tuple[AnyQueue, Batch]:
+    """Returns the queue for a new job, and the job without the needs that other queues have met already.
+
+    A queue knows only its own jobs. So a job that waits for one of another node joins it there, if ids are shared.
+    """
+    holders: dict[AnyQueue, JobId] = {}
+
+    def is_open(text: str, *, must_succeed: bool) -> bool:
+        needed = job_id(text)
+        try:
+            queue = queues.of(needed)
+            if queue is not queues.own:
+                if not (isinstance(queue, HomeQueue) and queue.store.shares_ids):
+                    what = f"cannot wait for {needed}, which is in the queue of another node"
+                    raise BadArgument(what, hint="submit this job on that node", path="after")
+                summary = queue.as_stored("").ask(AwaitJob(target=needed))
+                if summary["is_over"] and (summary["counts"].keys() == {DONE} or not must_succeed):
+                    return False
+        except NoMatch as error:
+            raise BadArgument(f"cannot wait for {needed}: {error.message}", hint=error.hint, path="after") from None
+        holders.setdefault(queue, needed)
+        return True
+
+    after = [text for text in batch.after if is_open(text, must_succeed=True)]
+    after_any = [text for text in batch.after_any if is_open(text, must_succeed=False)]
+    if len(holders) > 1:
+        what = f"cannot wait for both {' and '.join(map(str, holders.values()))}, which are in the queues of two nodes"
+        raise BadArgument(what, hint="wait for one of them first, with shoal wait --job", path="after")
+    return next(iter(holders), queues.own), batch.but(after=after, after_any=after_any)
 
 
 def check_request(agent: JobClient, batch: Batch) -> None:

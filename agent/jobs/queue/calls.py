@@ -16,10 +16,14 @@ if TYPE_CHECKING:
 
 
 class Inheritance(Plain):
-    """What a process passes on and cannot undo. `hard_limits`: by their names in `resource`."""
+    """What a process passes on and cannot undo. `hard_limits`: by their names in `resource`.
+
+    `namespaces`: a queue that was started in a container would end with it.
+    """
 
     hard_limits: Mapping[str, int]
     niceness: int
+    namespaces: Sequence[str] = ()
 
     def is_within(self, other: Inheritance) -> bool:
         """Returns True if the other process may do all that this one may."""

@@ -50,9 +50,11 @@ class JobQueues:
         stores = [store for store in home_stores(places.jobs_directory()) if store.key != self._node_id]
         cluster = self._agent.call("status").get("cluster", "") if stores else ""
         queues: list[HomeQueue] = []
-        for store in (store for store in stores if store.origin.cluster in ("", cluster)):
-            name = (self._node(store.origin.node_id) or {}).get("name", store.origin.name)
-            queues.append(HomeQueue(self.own.agent_socket, self._node_id, store, name))
+        for store in stores:
+            node = self._node(store.origin.node_id)
+            if node is not None or store.origin.cluster in ("", cluster):
+                name = store.origin.name if node is None else node["name"]
+                queues.append(HomeQueue(self.own.agent_socket, self._node_id, store, name))
         return queues
 
     def _node(self, node: str) -> Mapping[str, Any] | None:
@@ -63,9 +65,6 @@ class JobQueues:
     def id_of(self, node: str) -> str | None:
         """Returns the id that a node has now; None if the agent does not know it."""
         return (self._node(node) or {}).get("node_id")
-
-    def is_here(self, node: str) -> bool:
-        return not node or self.id_of(node) == self._node_id
 
     def at(self, node: str) -> AnyQueue:
         """Returns the queue that a node has now; this one's for "". Raises ShoalError."""

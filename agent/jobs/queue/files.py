@@ -69,6 +69,11 @@ def is_listening(directory: str) -> bool:
     return True
 
 
+def ids_folder(directory: str) -> str:
+    """Returns the folder in which all queues of this home note the ids that they have given."""
+    return os.path.join(os.path.dirname(directory), "ids")
+
+
 def open_log(directory: str) -> int:
     return os.open(os.path.join(directory, LOG), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 

@@ -47,6 +47,8 @@ _IDLE_SECONDS = 60.0
 _PRUNE_SECONDS = 86400.0
 # Seconds for which a request waits for a store that is away, before it is refused.
 _OUTAGE_SECONDS = 10.0
+# Limit in seconds for which the queue waits for it. A home that was deleted from another machine looks the same.
+_LONGEST_OUTAGE_SECONDS = 86400.0
 # Seconds for which the watcher leaves it to a client to start the next queue.
 _SUCCESSOR_SECONDS = 10
 # Limit in bytes of the node in the id of a job that a claim carries, which has 64 in all.
@@ -161,7 +163,8 @@ class _QueueLoop:
         if problem:
             self._outage = problem
             time.sleep(_TICK_SECONDS)
-        if self._is_ending or not self._is_watched() or is_gone(self._directory, self._lock.descriptor):
+        is_hopeless = time.monotonic() > self._tick_at + _LONGEST_OUTAGE_SECONDS
+        if self._is_ending or is_hopeless or not self._is_watched() or is_gone(self._directory, self._lock.descriptor):
             raise _QueueEnds(comes_back=False)
         try:
             self._lock.take()

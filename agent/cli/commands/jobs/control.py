@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 
 from .....capabilities.values.phrases import counted
-from ....errors import NoMatch, ShoalError, TryAgain, Unreachable, UsageError
+from ....errors import BadConfiguration, NoMatch, ShoalError, TryAgain, Unreachable, UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import DONE, JobId, job_id
 from ....jobs.queue.calls import AwaitJob, CancelJobs, RetryJob
@@ -121,10 +121,10 @@ def _cancel_one(agent: JobClient, queues: JobQueues, word: str, user: str | None
         if not queue.exists:
             raise NoMatch(f"there is no job {target} of yours", hint="shoal jobs lists your jobs")  # noqa: TRY301
         count = sum(queue.ask(CancelJobs(target=target))["cancelled"].values())
-    except (NoMatch, Unreachable) as error:
+    except (NoMatch, Unreachable, BadConfiguration) as error:
         if target.node and is_only_of_others(agent, target):
             return cancel_shown(agent, target, None)
-        if target.node or isinstance(error, Unreachable):
+        if target.node or not isinstance(error, NoMatch):
             raise
         return _cancel_claim(agent, word)
     if not count and target.node and is_only_of_others(agent, target):

@@ -14,10 +14,10 @@ import time
 from ....errors import ShoalError
 from ...detached import places
 from ..database import StoreUnwritable, read_database
+from ..files import ids_folder
 from ..store import JobStore
 from .stores import home_stores
 
-_FOLDER = "ids"
 # Seconds for which a queue counts on from its last number, without a look at the folder.
 _FRESH_SECONDS = 60.0
 # Seconds by which a file must be older than the highest one to be removed. No queue has so old a view of the folder.
@@ -28,7 +28,7 @@ class JobNumbers:
     """The numbers for the queue in `directory`."""
 
     def __init__(self, directory: str) -> None:
-        self._directory, self._folder = directory, os.path.join(os.path.dirname(directory), _FOLDER)
+        self._directory, self._folder = directory, ids_folder(directory)
         self._last, self._listed_at = 0, -math.inf
 
     def take(self, above: int, unlike: int = 0) -> int:

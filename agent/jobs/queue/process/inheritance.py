@@ -16,6 +16,7 @@ import subprocess
 import sys
 from importlib.util import find_spec
 
+from ....client import claim_marks
 from ..calls import Inheritance
 
 # Python's variables that say where its installation is, and where it may write. The others are meant for one program.
@@ -36,12 +37,13 @@ def own_inheritance() -> Inheritance:
     return Inheritance(
         hard_limits={name: _NO_LIMIT if limit == resource.RLIM_INFINITY else limit for name, limit in hard.items()},
         niceness=max(0, os.getpriority(os.PRIO_PROCESS, 0)),
+        namespaces=[os.path.realpath(f"/proc/self/ns/{kind}").rpartition("/")[2] for kind in ("mnt", "pid", "net")],
     )
 
 
 def should_give_way(queue: Inheritance, caller: Inheritance) -> bool:
     """Returns True if a queue that the caller starts would be freer in some way, and less free in none."""
-    return queue.is_within(caller) and not caller.is_within(queue)
+    return queue.namespaces == caller.namespaces and queue.is_within(caller) and not caller.is_within(queue)
 
 
 def queue_variables() -> dict[bytes, bytes]:
@@ -67,6 +69,7 @@ def shed() -> None:
     variables = queue_variables()
     os.environb.clear()
     os.environb.update(variables)
+    claim_marks.unmark_this_process()
     os.umask(0o077)
     os.chdir("/")
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

@@ -1,7 +1,7 @@
 """`QueueListener`: the socket of a queue, at which only its user can connect.
 
 It lies in the queue's directory. Where that can hold no socket, as on sshfs, it lies in a private folder of /tmp, and
-the directory has a link to it. Clients of every release follow that link.
+the directory has a link to it. Clients of every release follow that link. If links fail too, a file has the path.
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ class QueueListener:
         os.rename(first, path := os.path.join(self._folder, os.urandom(12).hex()))
         try:
             os.symlink(path, os.path.join(self._directory, SOCKET))
-        except OSError:  # SMB has no links either
+            self._identity()
+        except OSError:  # SMB has no links either, and sshfs may follow none that leads out of it
+            self._unlink()
             with open(os.path.join(self._directory, SOCKET), "wb") as file:
                 file.write(os.fsencode(path))
         return self._socket

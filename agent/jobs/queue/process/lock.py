@@ -11,7 +11,7 @@ import os
 
 from ....errors import StateInUse
 from ...detached.places import try_lock
-from ..files import LOCK, STORE
+from ..files import LOCK, STORE, ids_folder
 
 
 class QueueLock:
@@ -49,13 +49,13 @@ class QueueLock:
 def is_gone(directory: str, descriptor: int) -> bool:
     """Returns True if the store was moved or deleted. Raises OSError if the home is away, so that nobody can tell.
 
-    A home that is not mounted lacks the store too, but also the directory above. If that is missing, a file of the
-    directory that is still open as `descriptor` shows whether all was deleted.
+    A home that is not mounted lacks the store too, but also the folder of ids beside its directory. If that is missing,
+    a file of the directory that is still open as `descriptor` shows whether all was deleted.
     """
     try:
         os.stat(os.path.join(directory, STORE))
     except FileNotFoundError:
-        if os.path.isdir(os.path.dirname(directory)) or os.fstat(descriptor).st_nlink == 0:
+        if os.path.isdir(ids_folder(directory)) or os.fstat(descriptor).st_nlink == 0:
             return True
         raise
     return False

@@ -108,6 +108,7 @@ def test_a_lock_counts_only_at_its_path_and_a_home_that_is_away_is_not_a_moved_s
     directory = tmp_path / "home/jobs/node"
     directory.mkdir(parents=True)
     (directory / files.STORE).touch()
+    JobNumbers(str(directory)).take(0)
     with contextlib.closing(QueueLock(str(directory))) as lock, contextlib.closing(QueueLock(str(directory))) as other:
         lock.take()
         with pytest.raises(StateInUse):

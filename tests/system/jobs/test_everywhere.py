@@ -1,0 +1,125 @@
+"""One user's jobs from two nodes, with and without a shared home, and after the death of one."""
+
+import json
+import shlex
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+from shoal.agent import Job
+from shoal.agent.cli import main
+
+SHOAL = f"{sys.executable} -m shoal.agent.cli"
+
+
+class User:
+    """Runs commands in this process, with a home of its own. `homes`: the state directory on each node."""
+
+    def __init__(self, lab, home, monkeypatch, capfd):
+        self.lab, self._monkeypatch, self._capfd = lab, monkeypatch, capfd
+        self.homes = dict.fromkeys(("home", "away"), home)
+        monkeypatch.setenv("SHOAL_SSH", lab.variables["SHOAL_SSH"])
+        monkeypatch.chdir(home)
+
+    def separate_homes(self):
+        base, ssh = self.homes["home"], Path(self.lab.variables["SHOAL_SSH"]).read_text()
+        self.homes = {node: base / node for node in self.homes}
+        (base / "ssh").write_text(ssh.replace("${XDG_STATE_HOME-}", f"{base}/$1"))
+        (base / "ssh").chmod(0o755)
+        self._monkeypatch.setenv("SHOAL_SSH", str(base / "ssh"))
+
+    def on(self, node, line, code=0):
+        """Returns the output and the errors."""
+        self._monkeypatch.setenv("XDG_STATE_HOME", str(self.homes[node]))
+        self._monkeypatch.setenv("SHOAL_API_SOCKET", str(getattr(self.lab, node).socket))
+        ended, told = main(shlex.split(line)), self._capfd.readouterr()
+        assert ended == code, told
+        return told
+
+    def submit(self, node, line):
+        return self.on(node, f"submit {line}").out.strip()
+
+    def states(self, node, line=""):
+        return {task["id"]: task["state"] for task in json.loads(self.on(node, f"jobs -o json {line}").out)["jobs"]}
+
+    def queues(self, node):
+        mine = ["--socket", str(getattr(self.lab, node).socket)]
+        lines = ((each, each.info["cmdline"] or []) for each in psutil.process_iter(["cmdline"]))
+        return [each for each, words in lines if "--run-queue" in words and words[-2:] == mine]
+
+
+@pytest.fixture
+def user(lab, tmp_path, monkeypatch, capfd):
+    user = User(lab, tmp_path, monkeypatch, capfd)
+    yield user
+    for node in user.homes:
+        user.on(node, "cancel --all")
+
+
+def test_in_a_shared_home_ids_are_unique_and_work_from_any_node(user):
+    first, second = user.submit("home", "-- echo hello"), user.submit("home", "--name long -- sleep 300")
+    user.on("away", f"wait --job {first}")
+    own = user.submit("away", f"--after {first} -- sleep 300")
+    behind = user.submit("away", f"--after {second} -- true")
+    assert [first, second, own, behind] == ["1", "2", "3", "4"]
+    assert [row.split()[0] for row in user.on("away", "jobs").out.splitlines()] == [
+        "ID",
+        "1@home",
+        "2@home",
+        "3",
+        "4@home",
+    ]
+    assert (user.on("away", "logs 1").out, Job(1).log()) == ("hello\n", "hello\n")
+    assert (list(user.states("away")), user.on("away", "jobs -o name").out) == (["3"], "3\n")
+    assert list(user.states("away", "--everywhere")) == ["3", "1@home", "2@home", "4@home"]
+    assert list(user.states("away", "1,3")) == ["1@home", "3"]
+    assert "2@home; to cancel them too, add --everywhere" in user.on("away", "cancel --name long", 3).err
+    assert user.on("away", "cancel --name sleep").out.startswith("3 cancelled")
+    assert "go on: 2@home, 4@home" in user.on("away", "cancel --all").err
+    assert user.on("away", "cancel --all --everywhere").out.startswith("2@home cancelled")
+    user.on("away", "wait --job 2,4", 1)
+
+
+def test_without_a_shared_home_jobs_says_where_the_others_are_and_a_job_means_itself(user, eventually):
+    user.separate_homes()
+    assert user.submit("away", "--on away -- sleep 300") == "1"
+    cancel = f"XDG_STATE_HOME={user.homes['away']} {SHOAL} cancel $SHOAL_JOB"
+    script = f"until [ -e go ]; do sleep 0.05; done; {cancel}; sleep 300"
+    assert user.submit("home", f"--on away -- sh -c '{script}'") == "1"
+    eventually(lambda: len(user.lab.claims()) == 2, "both claims")
+    assert "you also have jobs that were submitted on home" in user.on("away", "jobs").err
+    assert list(user.states("away", "--everywhere")) == ["1", "1@home"]
+    Path("go").touch()
+    user.on("home", "wait --job 1", 1)
+    assert (user.states("home"), user.states("away")) == ({"1": "cancelled"}, {"1": "running"})
+
+
+def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, monkeypatch, capfd, eventually):
+    with make_lab() as lab:
+        user = User(lab, tmp_path, monkeypatch, capfd)
+        user.on("home", f"wait --job {user.submit('home', '--on home -- echo early')}")
+        script = "echo $SHOAL_TASK >>began; until [ -e go ]; do sleep 0.05; done"
+        job = user.submit("home", f"--on away --gpus 2 --array 1-2 -- sh -c '{script}'")
+        eventually(lambda: user.states("home", job)["2_1"] == "running", "the first task")
+        assert "home is up" in user.on("away", "jobs --take-over home", 5).err
+        (queue,) = user.queues("home")
+        queue.suspend()
+        lab.home.stop()
+        eventually(lambda: lab.away.call("show", {"node": "home"})["node"]["state"] == "left", "the node's end")
+        assert "shoal forget home" in user.on("away", "jobs --take-over home", 5).err
+        user.on("away", "forget home")
+        assert "still runs" in user.on("away", "jobs --take-over home", 5).err
+        queue.terminate()
+        queue.resume()
+        eventually(lambda: not user.queues("home"), "the queue's end")
+        shown = user.on("away", "jobs")
+        assert "1 unknown, 1 waiting" in shown.out
+        assert "home was forgotten; to go on with its jobs here, run: shoal jobs --take-over home" in shown.err
+        assert "--take-over home" in user.on("away", f"cancel {job}", 69).err
+        assert user.submit("away", "-- true") == "3"
+        assert "1 running, 1 waiting" in user.on("away", "jobs --take-over home").out
+        eventually(lambda: "2_2@home " in user.on("away", "claims --all").out, "the next task in line")
+        Path("go").touch()
+        user.on("away", f"wait --job {job}@home")
+        assert (Path("began").read_text(), user.on("away", "logs 1").out) == ("1\n2\n", "early\n")
