@@ -25,7 +25,12 @@ def locked(file):
 
 
 @pytest.mark.parametrize(
-    ("file", "wanted"), [("requirements.txt", RUN), ("requirements-test.txt", [*RUN, *EXTRAS["test"]])]
+    ("file", "wanted"),
+    [
+        ("requirements.txt", RUN),
+        ("requirements-test.txt", [*RUN, *EXTRAS["test"]]),
+        ("requirements-site.txt", ["zensical"]),
+    ],
 )
 def test_a_lock_file_has_what_the_project_asks_for_with_hashes(file, wanted):
     found = locked(file)
@@ -45,5 +50,5 @@ def test_the_tests_run_on_what_users_run_on():
 
 
 def test_a_lock_file_works_through_any_index():
-    for file in ("requirements.txt", "requirements-test.txt"):
+    for file in ("requirements.txt", "requirements-test.txt", "requirements-site.txt"):
         assert "://" not in (TREE / "deploy" / file).read_text()
