@@ -226,6 +226,15 @@ def _take_bound_port(gossip: dict[str, Any]) -> None:
         gossip["advertise"] = (advertised[0], bound[1] if isinstance(bound, tuple) else bound.port)
 
 
+def doubts(config: Config) -> list[str]:
+    """Returns all that `shoal run` would warn of or refuse.
+
+    A program can make a `Config` without `build`, as by `attrs.evolve`, so its values are examined again.
+    """
+    refusals = [f"{path}: {problem}" for path, problem in _contradictions(config)]
+    return list(dict.fromkeys([*config.warnings, *_warnings(config), *refusals]))
+
+
 def _warnings(config: Config) -> Iterator[str]:
     """Yields warnings about settings that have no effect, or probably not the intended one."""
     yield from filter(None, (label_warning(key, value) for key, value in config.labels.items()))

@@ -1,6 +1,7 @@
 """Runs an agent in a thread, for programs without trio.
 
-    with AgentThread(Config.of({"gossip": {"seeds": ["10.0.0.7:7931"]}})) as agent:
+    gossip = {"bind": "0.0.0.0:7941", "seeds": ["10.0.0.7:7931"], "key_file": "gossip.key"}
+    with AgentThread(Config.of({"gossip": gossip})) as agent:
         agent.joined(timeout=10)
         print(agent.find("gpu_nvidia, gpu_vram_mb>=8000", limit=3).nodes)
 

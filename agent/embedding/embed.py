@@ -1,6 +1,8 @@
 """Runs an agent inside another trio program. It leaves the cluster at the end of the block.
 
-    async with open_agent(Config.of({"gossip": {"seeds": ["10.0.0.7:7931"]}})) as agent:
+    gossip = {"bind": "0.0.0.0:7941", "seeds": ["10.0.0.7:7931"], "key_file": "gossip.key"}
+    async with open_agent(Config.of({"gossip": gossip})) as agent:
+        await agent.joined()
         for node in agent.find("gpu_nvidia, gpu_vram_mb>=8000", limit=3):
             print(node.name, node.addr)
         print(agent.place("run a 7b model").node)
@@ -18,13 +20,14 @@ from collections.abc import AsyncGenerator
 from importlib import import_module
 from typing import NoReturn, TypeVar
 
+import structlog
 import trio
 
 from .. import forks
 from ..api.calls.table import MODULES
 from ..client.client import Client
 from ..client.protocol import field
-from ..config.config import Config
+from ..config.config import Config, doubts
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_from_nursery
 from ..daemon.logs import configure_unless_host_did
@@ -35,6 +38,8 @@ from .embedded import EmbeddedAgent
 _LOCAL_TRIES = 3
 # Limit in seconds for the machine's agent to answer `hello`, so that a hung agent does not block the host program.
 _ANSWER_SECONDS = 2.0
+
+log = structlog.get_logger("shoal.agent")
 
 __all__ = ["EmbeddedAgent", "open_agent", "open_local_agent", "run_agent"]
 
@@ -65,6 +70,8 @@ async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kin
     """Does the same as `open_agent`, for a subclass of `EmbeddedAgent`."""
     config = _config_of(config)
     configure_unless_host_did(config.log.level, config.log.format)
+    for doubt in doubts(config):
+        log.warning("config.warning", what=doubt)
     _import_calls()
     agent = Agent(config)
     embedded = kind(agent)

@@ -43,6 +43,7 @@ EVENT_MEANINGS = {
     "claim.cancelled": "the job of a claim was asked to end; the claim lasts for its grace",
     "claim.paused": "stored claims are lost, so nothing is granted until their jobs have had time to stop",
     "claim.released": "a claim was released before its lease ended",
+    "config.warning": "an embedded agent has a setting that `shoal run` would warn of or refuse",
     "detect.warning": "a source of the detection could not be read, or has invalid content",
     "engines.warning": "an inference engine is not trusted, or does not answer",
     "gpu.withdrawn": "a GPU has failed, or was removed or divided",

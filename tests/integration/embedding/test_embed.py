@@ -11,7 +11,7 @@ import pytest
 import trio
 from shoal.agent.client.client import Client
 from shoal.agent.cluster.known_peers import remembered
-from shoal.agent.config.config import Config
+from shoal.agent.config.config import Config, doubts
 from shoal.agent.daemon import agent as daemon
 from shoal.agent.daemon import handle as backend
 from shoal.agent.daemon import parts as assembly
@@ -99,6 +99,29 @@ async def test_an_agent_without_a_configuration_needs_nothing(tmp_path, monkeypa
         (node,) = agent.find_suitable_nodes()
         assert node.get("os") == "linux"
         assert node.name == socket.gethostname()
+
+
+async def warnings_at_the_start(config):
+    with capture_logs() as logs:
+        async with open_agent(config):
+            return [entry["what"] for entry in logs if entry["event"] == "config.warning"]
+
+
+async def test_the_warnings_of_the_configuration_are_logged(config):
+    assert await warnings_at_the_start(config()) == []
+    (warning,) = await warnings_at_the_start(config(labels={"spot": "no"}))
+    assert "spot" in warning
+
+
+def test_a_seed_that_loopback_cannot_reach_is_among_the_warnings(config):
+    (warning,) = doubts(config(seeds=["192.0.2.7:7931"]))
+    assert warning.startswith("the seed 192.0.2.7 cannot be reached from the loopback address of gossip.bind")
+
+
+async def test_what_shoal_run_would_refuse_is_a_warning_in_a_config_that_was_not_checked(config):
+    unchecked = attrs.evolve(config(), resources={f"licence{number}": 1 for number in range(33)})
+    (warning,) = await warnings_at_the_start(unchecked)
+    assert warning.endswith("expected at most 32 counters, got 33")
 
 
 async def test_a_second_run_is_the_same_node_in_a_new_generation(config):
