@@ -40,6 +40,8 @@ from .wording import SIZE_ADVICE
 _COMMON = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q3_K_M", "Q2_K")
 _COMMON_OF_VLLM = ("FP8", "AWQ")
 _TENSOR_SIZES = (2, 4, 8, 16)
+# Of a GPU, so much is left for vLLM's own context, which it creates before it measures the free memory.
+_VLLM_MARGIN_PERCENT = 3
 _LEAST_CONTEXT = 2048
 # Limit of the nodes on which smaller forms are tried. Those with the most room are taken.
 _MAX_TRIED = 16
@@ -117,6 +119,10 @@ def _for_vllm(model: Model, task: Task, way: Way) -> str:
     if way.demand.is_share and not model.gpu_fraction:
         limit = f" {units(way.demand.gpu_milli)}" if way.demand.gpu_milli else ""
         return f"vLLM takes {VLLM_FRACTION:.0%} of the GPU or more, unless you pass --gpu-memory-utilization{limit}"
+    # A card with a large desktop is free, but vLLM does not start unless its part of the whole memory is.
+    if not way.demand.is_share and way.free_mb < (model.gpu_fraction or VLLM_FRACTION) * way.size_mb:
+        part = (100 * way.free_mb // way.size_mb - _VLLM_MARGIN_PERCENT) / 100
+        return f"other programs hold some of the GPU's memory, so pass --gpu-memory-utilization {part:g}"
     return ""
 
 

@@ -106,6 +106,12 @@ def test_vllm_takes_a_whole_gpu_unless_it_is_limited(on):
     assert not on("rtx", f"vllm serve {SMALL} --gpu-memory-utilization 0.2").ok
 
 
+def test_vllm_on_a_card_with_a_large_desktop_gets_advice(on):
+    desktop = Usage(gpus=(GpuUsage(0, 0, foreign_mb=6 * GIB, graphics_mb=6 * GIB),))
+    assert advice(on("rtx", f"vllm serve {SMALL}", usage=desktop)).endswith("pass --gpu-memory-utilization 0.72")
+    assert advice(on("rtx", f"vllm serve {SMALL}")) == ""
+
+
 def test_a_share_for_vllm_without_its_flag_gets_advice(on):
     task = attrs.evolve(task_from_map({"description": f"vllm serve {SMALL}"}), demand=Demand(gpu_milli=500))
     assert advice(on("rtx", task)).endswith("unless you pass --gpu-memory-utilization 0.5")
