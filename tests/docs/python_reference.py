@@ -4,9 +4,11 @@ import inspect
 import re
 
 from pages import table
+from shoal import placement
 from shoal.agent import Claim, Job, submit
 from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
+from shoal.capabilities import NodeCapabilities, PlacementRequirement
 
 SECTIONS = (
     (Queries, "Queries and changes of the node. All clients and agents have them; only `aio.Client` awaits them."),
@@ -15,12 +17,15 @@ SECTIONS = (
 )
 
 VALUES = ("Node", "Found", "Decision", "Explanation", "Change", "Picture", "Worker", "Runtime")
+PLACEMENT = (
+    "filter_candidates rank_candidates select_best_node explain_placement compute_fit_score compute_task_fit_score"
+)
 # These stay for the programs of earlier releases; docs/internals/upgrading.md has their successors.
 OLD_NAMES = {"Change.record"}
 
 
 def _summary(member):
-    return inspect.getdoc(member).partition("\n")[0]
+    return (inspect.getdoc(member) or "").partition("\n")[0]
 
 
 def _row(name, method):
@@ -73,3 +78,16 @@ def value_reference():
 def job_reference():
     methods = table(("method of a `Job`", "gives", "meaning"), [_row(*each) for each in _public(Job, callable)])
     return "\n\n".join((_row("submit", submit)[0], _paragraphs(submit), f"### Job\n\n{_paragraphs(Job)}", methods))
+
+
+def library_reference():
+    parts = []
+    for kind in (NodeCapabilities, PlacementRequirement):
+        names = [name for name in vars(kind) if not name.startswith("_") and inspect.isroutine(getattr(kind, name))]
+        rows = [_row(name, getattr(kind, name)) for name in names]
+        described = table(("method", "meaning"), [(call, meaning) for call, _, meaning in rows if meaning])
+        others = ", ".join(call for call, _, meaning in rows if not meaning)
+        parts += [f"### {kind.__name__}", _paragraphs(kind), described, f"It also has {others}."]
+    functions = [(f"`{name}`", _summary(getattr(placement, name))) for name in PLACEMENT.split()]
+    about = "These functions of `shoal.placement` take records and a task."
+    return "\n\n".join((*parts, "### Placement", about, table(("function", "meaning"), functions)))
