@@ -1,0 +1,87 @@
+"""Submitted jobs on nodes that are broken, cordoned, forgotten or come back as another node; and their turns."""
+
+import pytest
+
+pytestmark = [pytest.mark.root, pytest.mark.xdist_group("queue_node_faults")]
+
+# Notes each start, and runs until the file `go` exists.
+HELD = "sh -c 'echo $SHOAL_NODE >>began; until [ -e go ]; do sleep 0.05; done'"
+
+
+def lines(site, name):
+    path = site.home() / name
+    return path.read_text().split() if path.exists() else []
+
+
+def outcomes(tasks):
+    return [(task["state"], task["node"], task["attempt"]) for task in tasks]
+
+
+def test_a_node_where_tasks_fail_at_once_is_left_out_and_costs_a_sweep_with_retries_no_task(site):
+    command = "sh -c 'test $SHOAL_NODE != gamma && until [ -e go ]; do sleep 0.05; done'"
+    job = site.alpha.submit(f"--gpus 2 --array 1-9 --retries 1 -- {command}")
+    site.wait_until(lambda: "gamma is left out" in (site.alpha.tasks(job)[-1]["reason"] or ""), "the reason", 60)
+    (site.home() / "go").touch()
+    tasks = site.alpha.wait(job)
+    assert {task["state"] for task in tasks} == {"done"}
+    # The node can grant the next claim before the queue has heard of the last failure.
+    assert 3 <= sum(task["attempt"] == 2 for task in tasks) <= 5
+
+
+def test_a_retry_returns_to_its_node_if_the_others_are_cordoned(site):
+    for machine in (site.beta, site.gamma):
+        machine.call("cordon")
+    try:
+        job = site.alpha.submit("--gpus 1 --retries 1 -- sh -c 'test $SHOAL_ATTEMPT = 2'")
+        assert outcomes(site.alpha.wait(job)) == [("done", "alpha", 2)]
+    finally:
+        for machine in (site.beta, site.gamma):
+            machine.call("uncordon")
+
+
+def test_a_job_with_other_amounts_runs_before_the_rest_of_a_sweep_and_another_after_any_end(site):
+    note = "echo $SHOAL_JOB >>order"
+    sweep = site.alpha.submit(f"--on beta --gpus 2 --array 1-3 -- sh -c '{note}; until [ -e go ]; do sleep 0.05; done'")
+    site.wait_until(lambda: lines(site, "order"), "the sweep's start")
+    single = site.alpha.submit(f"--on beta --gpus 2 --cpus 2 -- sh -c '{note}; false'")
+    last = site.alpha.submit(f"--after-any {sweep},{single} -- sh -c '{note}'")
+    site.wait_until(lambda: "beta" in site.alpha.tasks(single)[0]["reason"], "its request in line")
+    (site.home() / "go").touch()
+    site.alpha.wait(last)
+    assert lines(site, "order") == [sweep, single, sweep, sweep, last]
+
+
+@pytest.mark.big
+def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(own_site):
+    site = own_site
+    site.gamma.call("cordon")
+    job = site.alpha.submit(f"--gpus 1 --avoid alpha --retries 1 -- {HELD}")
+    site.wait_until(lambda: lines(site, "began"), "the first attempt")
+    site.gamma.call("uncordon")
+    site.network.cut(["beta"], ["alpha", "gamma"])
+    site.wait_until(lambda: not site.gamma.run("shoal forget beta", "root", check=False).returncode, "its death", 90)
+    site.wait_until(lambda: lines(site, "began") == ["beta", "gamma"], "the retry", 90)
+    assert site.beta.processes("keeper")
+    site.network.heal()
+    state = site.state(site.beta)
+    site.wait_until(lambda: not (site.beta.processes("keeper") or any(state.glob("*/*.copy"))), "the old one's end", 90)
+    (site.home() / "go").touch()
+    assert outcomes(site.alpha.wait(job)) == [("done", "gamma", 2)]
+
+
+@pytest.mark.big
+def test_a_machine_that_comes_back_with_a_new_id_tells_what_became_of_its_tasks(own_site):
+    site = own_site
+    ended, killed = (site.alpha.submit(f"--on beta -- {command}") for command in (HELD, "sleep 300"))
+    site.wait_until(lambda: [task["state"] for task in site.alpha.tasks()] == ["running"] * 2, "both starts")
+    site.network.cut(["beta"], ["alpha", "gamma"])
+    site.beta.kill("runner")
+    site.alpha.kill("ssh")
+    (site.home() / "go").touch()
+    site.wait_until(lambda: len(site.beta.processes("keeper")) == 1, "the end of the first")
+    site.beta.switch_off()
+    site.beta.wipe_state()
+    site.network.heal()
+    site.beta.boot()
+    assert [outcomes(site.alpha.wait(job)) for job in (ended, killed)] == [[("done", "beta", 1)], [("lost", "beta", 1)]]
+    site.wait_until(lambda: not any(site.home().glob(".local/state/**/*.copy")), "no file of an attempt")
