@@ -21,7 +21,6 @@ import attrs
 
 from ....capabilities.gpu_check import Condition, Fault, GpuLook
 from ....capabilities.survey import DetectedGpu
-from ....capabilities.values.devices import DeviceGroup
 from ....capabilities.values.values import CapValue
 from ..gpus import Device
 
@@ -146,11 +145,6 @@ class GpuInventory:
             if entry.is_gone and entry.loss and entry.gpu.is_allowed and entry.number is not None and not is_replaced:
                 numbers.add(entry.number)
                 yield entry.lost_device(entry.number)
-        # Of a card that was lost before the agent started, only its number is known.
-        numbers |= {entry.gpu.number for entry in self._entries if entry.gpu.vendor == "nvidia"}
-        for vendor, number in self.look.faults:
-            if number is not None and number not in numbers and (loss := _loss(self.look, vendor, number)):
-                yield Device(number, DeviceGroup(kind="gpu", vendor=vendor), condition=Condition(loss), is_lost=True)
 
     @property
     def answering(self) -> list[DetectedGpu]:

@@ -34,9 +34,7 @@ def test_cards_slices_and_processes_are_read_through_the_real_binding(machine):
     slices = [gpu("MIG-a", 40192, instance=1), gpu("MIG-b", 40192, instance=2)]
     used = gpu(1, used=3000, utilisation=80, processes=[[os.getpid(), 2800]], drawing=[[1, -1]])
     agent, _ = machine(gpu(0, 15360, name="Tesla T4", reserved=446), used, gpu(2, mig=slices), gpu(3, error=LOST))
-    small, used, first, lost, second = rows(agent)
-    parts = first, second
-    assert (lost["index"], lost["state"], lost["fault"]) == (3, "faulty", "has fallen off the bus")
+    small, used, *parts = rows(agent)
     assert (small["model"], small["memory_mb"], [part["id"] for part in parts]) == (
         "Tesla T4",
         14914,

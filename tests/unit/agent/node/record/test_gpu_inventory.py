@@ -113,12 +113,12 @@ def test_a_hidden_gpu_stays_hidden_when_the_driver_renumbers():
 
 
 @pytest.mark.parametrize(("fault", "words"), [(Fault.LOST, "has fallen off"), (Fault.FAILING, "does not answer")])
-@pytest.mark.parametrize("before", [(), (look(A, B),)], ids=["before the start", "later"])
-def test_a_lost_gpu_keeps_its_row_for_as_long_as_its_driver_misses_it(before, fault, words):
+def test_a_lost_gpu_keeps_its_row_for_as_long_as_its_driver_misses_it(fault, words):
+    before = [look(A, B)]
     lost = [look(B, cards=2, faults=[(0, fault)])] * 4
     inventory = after(*before, *lost, pause=5000)
     assert (list(losses(inventory)), words in losses(inventory)[0]) == ([0], True)
-    assert inventory.devices[0].uuid == ("GPU-a" if before else None)
+    assert inventory.devices[0].uuid == "GPU-a"
     assert losses(after(*before, *lost, look(A, B))) == losses(after(*before, *lost, look(nvidia(0, "GPU-z"), B))) == {}
 
 
