@@ -26,6 +26,7 @@ SECTIONS = {
         "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
         "logs": ("jobs.logs", "print the output of a submitted job", "shoal logs 17_3 --follow"),
         "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),
+        "extend": ("jobs.extend", "add time to the limit of a job or a claim", "shoal extend 17 2h"),
         "retry": ("jobs.control", "run the tasks of a job again that are not done", "shoal retry 17"),
     },
     "See the cluster": {

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 # The blocks of this process's claims. They are never left: the agent releases a claim when its process has ended.
 _for_life = contextlib.ExitStack()
+# Seconds from SIGTERM to SIGKILL for an actor whose claim is lost. Programs save their checkpoints within them.
+_GRACE_SECONDS = 10.0
 # Seconds before the owner ends a claim by which its actor must be dead.
 _LIMIT_MARGIN_SECONDS = 0.1
 
@@ -55,7 +57,9 @@ class ActorClaim(NamedTuple):
         """Holds the claim until this process ends, and selects its GPUs. Ends the process with the claim."""
         shoal = _for_life.enter_context(Client(self.claim["launch"]["socket"]))
         dead_by = self._limit(shoal) - _LIMIT_MARGIN_SECONDS
-        (claim,) = _for_life.enter_context(shoal.keep([self.claim], handover=self.secret))
+        (claim,) = _for_life.enter_context(
+            shoal.keep([Claim(self.claim, notice_s=_GRACE_SECONDS)], handover=self.secret)
+        )
         self.select(keeps_threads=keeps_threads)
         threading.Thread(target=_end_with, args=(claim, dead_by), name="shoal-claim", daemon=True).start()
 
@@ -70,6 +74,8 @@ def _end_with(claim: Claim, dead_by: float) -> None:
     """Ends this process when the claim is lost, and before its time limit, at which the next waiter gets the GPUs."""
     notice = notice_seconds(min(claim["ttl_s"], claim.get("limit_s") or math.inf))
     is_lost = claim.lost.wait(None if dead_by == math.inf else dead_by - notice - time.monotonic())
+    if is_lost:
+        notice = notice_seconds(claim["ttl_s"], _GRACE_SECONDS)
     why = f"is lost: {claim.lost_reason}" if is_lost else "reaches its time limit"
     with contextlib.suppress(OSError):
         os.write(2, f"shoal: ending this actor, because its claim {why}\n".encode())

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 # Arguments that an agent of release 0.2 refuses. A job runs without them, because its keeper watches the time too.
 _NEWER = ("time_s", "grace_s", "adopt_s", "job", "tasks")
+_SINCE_0_4 = ("features", "extendable")
 # Limit of the nodes that a text names.
 _NAMED = 3
 ANY_PEAK = {"policy": {"without": ["empirical_peak"]}}
@@ -42,6 +43,7 @@ def job_request(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted:
         options["avoid"] = [*options.get("avoid", ()), *avoid]
     limit = given(time_s=spec.terms.time_s, grace_s=spec.terms.ending_s, options=options or None)
     limit |= given(features=([*spec.features, "submit"] if is_submitted else spec.features) or None)
+    limit |= given(extendable=True if spec.terms.time_s else None)
     return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
 
 
@@ -79,7 +81,14 @@ class NodeAbsence(Plain):
 
 
 class JobClient(CheckedClient):
-    """A client for the processes of jobs."""
+    """A client for the processes of jobs. `last_waiting`: the latest news of its wait, with more than the text."""
+
+    last_waiting: Mapping[str, Any] | None = None
+
+    def _next(self, answers: Answers, timeout: float | None) -> dict[str, Any]:
+        answer = super()._next(answers, timeout)
+        self.last_waiting = answer.get("waiting")
+        return answer
 
     def wait_in_line(
         self, args: Mapping[str, Any], on_wait: Callable[[str, float], object] | None = None
@@ -102,7 +111,7 @@ class JobClient(CheckedClient):
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
-            if "handover" not in args or error.details.get("path") not in (*_NEWER, "features"):
+            if "handover" not in args or error.details.get("path") not in (*_NEWER, *_SINCE_0_4):
                 raise
             if (known := self._known_to_agent(args)) == args:
                 raise
@@ -117,7 +126,7 @@ class JobClient(CheckedClient):
             # The jobs of release 0.3 ran through these agents too, only without leaving older nodes out.
             if lacks("0.3.0", name):
                 raise Refused(lacking(version, name, "the agent of this node"))
-        unknown = ("features", *_NEWER) if version.startswith("0.2.") else ("features",)
+        unknown = (*_SINCE_0_4, *_NEWER) if version.startswith("0.2.") else _SINCE_0_4
         return {name: value for name, value in args.items() if name not in unknown}
 
     def check(self, args: Mapping[str, Any]) -> None:

@@ -72,9 +72,8 @@ class JobTerms(Plain):
         """The seconds that the claim must last after a cancel or the time limit."""
         return self.grace_s + WITHDRAW_SECONDS if self.publish else self.grace_s
 
-    @property
-    def time_up_text(self) -> str:
-        return f"the job reached its time limit of {exact_time(self.time_s or 0)}"
+    def time_up_text(self, extended_s: float | None = None) -> str:
+        return f"the job reached its time limit of {exact_time(extended_s or self.time_s or 0)}"
 
 
 class JobSpec(Plain):

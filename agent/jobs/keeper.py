@@ -252,6 +252,7 @@ class _CommandKeeper:
     def _follow_lease(self, now: float) -> None:
         lease, deadlines = self._lease, self._deadlines
         deadlines.claim_limit = lease.limit
+        deadlines.time_s = lease.time_s or deadlines.time_s
         if lease.stray_gpus and not self._is_warned:
             self._is_warned = True
             in_thread(lambda: _warn(stray_text(lease.stray_gpus)))  # the reader of a pipe may not read
@@ -398,4 +399,5 @@ class _CommandKeeper:
         elif cause:
             end = CopyEnded(code=TIMED_OUT if cause == TIMEOUT else end.code or SIGNALLED + signal.SIGTERM)
         reason = self._deadlines.problem if cause == FAILED else ""
-        return end.but(cause=cause, reason=reason, wall_ms=command.wall_ms, peak_mb=command.peak_mb)
+        end = end.but(cause=cause, reason=reason, time_s=self._lease.time_s)
+        return end.but(wall_ms=command.wall_ms, peak_mb=command.peak_mb)

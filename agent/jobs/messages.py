@@ -93,6 +93,8 @@ class CopyEnded(JobMessage, kind="ended"):
     wall_ms: int | None = None
     peak_mb: int = 0
     peak_gpu_mb: int | None = None
+    time_s: float | None = None
+    """The time limit with its extensions."""
     strayed: str = ""
     """What the command took of GPUs that it was not given, in words."""
     log: LogSpan | None = None

@@ -8,15 +8,17 @@ import os
 import time as clock
 import warnings
 
+from ...capabilities.values.features import lacks
 from ..client import requests
 from ..client.claim import NotReserved, new_id
 from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError
 from .agent_client import ANY_PEAK, JobClient, avoided, job_request, missed_text, new_secret, not_avoiding
 from .detached import logout, places
+from .extending import extend_job
 from .job import as_bytes
 from .messages import CANCELLED
 from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
-from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
+from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch, SubmitNewBatch
 from .queue.client import JobQueues
 from .queue.everywhere.home_queue import HomeQueue
 from .queue.process.tie import CURRENT_TIE
@@ -96,6 +98,11 @@ class Job:
     def cancel(self) -> None:
         """Cancels the tasks that have not ended. A running one gets its grace; `wait` waits for that."""
         self._queue.ask(CancelJobs(target=self._target))
+
+    def extend(self, time: AnyTime) -> None:
+        """Adds time to the limit of the tasks that have not ended. Raises Refused, with the reason."""
+        with JobClient(self._socket_path, AGENT_SECONDS) as agent:
+            extend_job(agent, self._queue, self._target, requests.duration(time, "time"))
 
     def retry(self) -> int:
         """Runs again what has ended and is not done. Returns the number of those tasks."""
@@ -234,7 +241,8 @@ def enqueue(agent: JobClient, queues: JobQueues, batch: Batch, tasks: Sequence[i
     if (tie := CURRENT_TIE.get()) is not None:
         places.make_private(directory := places.node_directory(queues.own.node_id))
         batch = batch.but(tie=tie.lock_file(directory))
-    job = queue.ask(SubmitBatch(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
+    submission = SubmitNewBatch if any(lacks("0.3.0", name) for name in batch.spec.features) else SubmitBatch
+    job = queue.ask(submission(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
     queues.remember(job_id(job), queue)
     return job
 

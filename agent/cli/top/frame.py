@@ -134,7 +134,13 @@ def _waiting(state: TopState, spare: int) -> list[StyledLine]:
         return []
     shown = state.waiters[: max(1, spare // 2)]
     rows = [
-        (claim_texts.time_text(row["waited_s"]), amounts.user_of(row), claim_texts.wanted(row), _whose(row))
+        (
+            claim_texts.time_text(row["waited_s"]),
+            amounts.user_of(row),
+            claim_texts.wanted(row),
+            _whose(row),
+            row.get("prospect") or "",
+        )
         for row in shown
     ]
     count = sum(waiter.get("count", 1) for waiter in state.waiters)

@@ -15,6 +15,7 @@ from .holding import Lease, Reserving
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+    from datetime import timedelta
     from typing import Any, Unpack
 
     from ..hints import AnyRequirement, AsyncAnswers, ClaimKeywords, DemandKeywords, ReserveKeywords, Strategy
@@ -169,6 +170,16 @@ class AsyncClaimCalls(AsyncStreams):
             NoPermission: it is somebody else's, and the user is not an administrator.
         """
         return (await self._run_command("cancel", requests.given(claim_id=claim_id))).get("limit_s") or 0.0
+
+    async def extend(self, claim_id: str, time: str | float | timedelta) -> float:
+        """Adds time to the limit of a claim or group on any node. Returns the seconds that it then has left.
+
+        Raises:
+            NoMatch: no claim has this id.
+            Refused: it has no limit, would pass the node's `max_time`, or would delay a waiter that it has passed.
+        """
+        args = requests.given(claim_id=claim_id, by_s=requests.duration(time, "time"))
+        return (await self._run_command("extend", args))["left_s"]
 
     async def claims(self, node: AnyNode | None = None, *, all: bool = False) -> ClaimList:  # noqa: A002 - as `--all`
         """Returns the claims on a node, by default the agent's own, oldest first. `all`: on all nodes, with waiters."""

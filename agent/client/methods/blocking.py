@@ -19,6 +19,7 @@ from .holding import RETRY_SECONDS, Holding, Lease, Reserving
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+    from datetime import timedelta
     from typing import Any, Literal, Unpack
 
     from ..hints import (
@@ -461,6 +462,16 @@ class ClaimCalls(Streams):
             NoPermission: it is somebody else's, and the user is not an administrator.
         """
         return (self._run_command("cancel", requests.given(claim_id=claim_id))).get("limit_s") or 0.0
+
+    def extend(self, claim_id: str, time: str | float | timedelta) -> float:
+        """Adds time to the limit of a claim or group on any node. Returns the seconds that it then has left.
+
+        Raises:
+            NoMatch: no claim has this id.
+            Refused: it has no limit, would pass the node's `max_time`, or would delay a waiter that it has passed.
+        """
+        args = requests.given(claim_id=claim_id, by_s=requests.duration(time, "time"))
+        return (self._run_command("extend", args))["left_s"]
 
     def claims(self, node: AnyNode | None = None, *, all: bool = False) -> ClaimList:  # noqa: A002 - as `--all`
         """Returns the claims on a node, by default the agent's own, oldest first. `all`: on all nodes, with waiters."""

@@ -150,7 +150,8 @@ class Lease(Holding):
     """Claims that the agent renews. They are lost when it says so, or when their time passes without a renewal.
 
     With `handover`, this process must be dead by then. So they count as lost a little more than `notice_seconds`
-    earlier, which is the time that it gets to end. `limit`: the monotonic time at which their owner ends them.
+    earlier, which is the time that it gets to end. A claim's `notice_s` asks for a longer notice.
+    `limit`: the monotonic time at which their owner ends them.
     `is_told`: the agent reports its renewals. One of an older release does not, so its silence means nothing.
     `changed` is called after each renewal, and at the loss.
     """
@@ -170,6 +171,8 @@ class Lease(Holding):
         self._first_seconds: float = min(claim.get("expires_s") or 0 for claim in claims)
         self._ends = time.monotonic() + self._first_seconds if is_told else None
         self.limit: float = math.inf
+        self.time_s: float | None = None
+        """Their whole time limit without the grace. `extend` changes it."""
         self.notice_seconds: float = _NOTICE_SECONDS
         self.is_renewed: bool = False
         self.is_cancelled: bool = False
@@ -186,13 +189,14 @@ class Lease(Holding):
         elif isinstance(seconds := answer.get("renewed_s"), (int, float)):
             now, limit = time.monotonic(), answer.get("limit_s")
             self.limit = now + limit if isinstance(limit, (int, float)) else math.inf
+            self.time_s = answer.get("time_s")
             self.is_cancelled = answer.get("cancelled") is True
             self.stray_gpus = answer.get("stray_gpus") or ()
             for claim in self._claims if self.is_cancelled else ():
                 claim["cancelled"] = True
             self._ends = now + seconds
             if "handover" in self.args and self._ends < self.limit - _LAST_READ_SECONDS:
-                self.notice_seconds = notice_seconds(seconds)
+                self.notice_seconds = notice_seconds(seconds, self._claims[0].get("notice_s") or _NOTICE_SECONDS)
                 self._ends -= 1.2 * self.notice_seconds
             self._is_told = self.is_renewed = True
             self._changed()
@@ -223,6 +227,6 @@ class Lease(Holding):
         self.is_over = True
 
 
-def notice_seconds(lease_seconds: float) -> float:
+def notice_seconds(lease_seconds: float, longest: float = _NOTICE_SECONDS) -> float:
     """Returns the time from SIGTERM to SIGKILL for a process whose claim is lost."""
-    return min(_NOTICE_SECONDS, lease_seconds / 4)
+    return min(longest, lease_seconds / 4)

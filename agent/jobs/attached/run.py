@@ -99,7 +99,9 @@ class JobRun:
             with self._inbox.signals(events.PASSED_ON):
                 if self._prepare():
                     self._start(warn)
-                    time_up = time.monotonic() + (self._spec.terms.time_s or math.inf) + _LATE_SECONDS
+                    # A node that tells its `time_s` keeps the limit itself, and may extend it.
+                    if not all(claim.get("time_s") for claim in self.claims):
+                        time_up = time.monotonic() + (self._spec.terms.time_s or math.inf) + _LATE_SECONDS
                     started()
                 while self._running:
                     self._handle(*self._inbox.take(time_up - time.monotonic()))

@@ -7,8 +7,8 @@ import time
 
 from ...errors import UnknownCall, Unreachable
 from ..detached.orders import ReadLog
-from .batch import JobId
-from .calls import AwaitJob, CancelJobs, FetchLog, ListJobs, ListTasks, OpenLinks, RetryJob, SubmitBatch
+from .batch import WAITING, JobId
+from .calls import AwaitJob, CancelJobs, FetchLog, LimitJob, ListJobs, ListTasks, OpenLinks, RetryJob, SubmitBatch
 from .reports import JobReports
 from .store import kind_of
 
@@ -54,7 +54,7 @@ class OpenRequest:
 
     @property
     def changes_jobs(self) -> bool:
-        return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob)
+        return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob | LimitJob)
 
     @property
     def age(self) -> float:
@@ -113,12 +113,26 @@ class QueueAnswers:
                 return None
             case CancelJobs():
                 return self._cancel(request)
+            case LimitJob():
+                return self._limit(request)
             case RetryJob(target=target):
                 count = self._store.retry(target)
                 self._dispatcher.start_afresh(self._store.job(target)["kind"], target.job)
                 return {"tasks": count, "request": self._store.batch(target.job).spec.request}
             case _:
                 return listing(request, self._store, JobReports(self._store, self._dispatcher, time.time()), call.age)
+
+    def _limit(self, request: LimitJob) -> dict[str, Any]:
+        target, job = request.target, self._store.job(request.target)
+        if request.time_s is not None:
+            self._store.set_time(target.job, request.time_s)
+        claims = {
+            str(JobId(job=each.job, task=each.task if job["is_array"] else None)): each.claim_id
+            for each in self._dispatcher.attempts.values()
+            if each.job == target.job and target.task in (None, each.task) and self._store.is_current(each)
+        }
+        spec = self._store.batch(target.job).spec.but(variables={})
+        return {"spec": spec.to_map(), "waiting": self._store.counts(target)[WAITING], "claims": claims}
 
     def _cancel(self, request: CancelJobs) -> dict[str, Any]:
         if request.target is not None:

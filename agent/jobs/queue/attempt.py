@@ -216,7 +216,7 @@ class TaskAttempt(Plain):
         if state == DONE:
             return end.but(peak_gpu_mb=self.peak_gpu_mb).gpu_excess(self.gpu_memory_mb)
         if state == TIMEOUT:
-            return terms.time_up_text
+            return terms.time_up_text(end.time_s)
         rank = self.failed_rank or 0
         where = f"copy {rank} on {self.nodes[rank]}: " if len(self.nodes) > 1 else ""
         if state == FAILED:

@@ -67,6 +67,20 @@ class SubmitBatch(JobMessage, kind="submit"):
     token: str
 
 
+class SubmitNewBatch(SubmitBatch, kind="submit-0.4"):
+    """The same for a job with terms that a queue of release 0.3 would drop. Such a queue refuses this kind."""
+
+
+class LimitJob(JobMessage, kind="limit"):
+    """Sets the time limit of a job's later tasks, if `time_s` is given.
+
+    Answer: the job's `spec`, the number of `waiting` tasks of the id, and the `claims` of its active ones by task id.
+    """
+
+    target: JobId
+    time_s: float | None = None
+
+
 class OpenLinks(JobMessage, kind="open-links"):
     """Logs in at nodes, given as names by id. Answer: `problems`, `warnings`, and the number of `open` links."""
 

@@ -147,12 +147,18 @@ class JobQueues:
         stores = [queue.store for queue in self.in_home]
         seen = {self._node_id, *(store.host_id for store in stores), *(store.origin.node_id for store in stores)}
         found: dict[str, list[Mapping[str, Any]]] = {}
+        for row in self.own_claims:
+            if row.get("holder", self._node_id) not in seen:
+                found.setdefault(row["holder_name"], []).append(row)
+        return found
+
+    @functools.cached_property
+    def own_claims(self) -> Sequence[Mapping[str, Any]]:
+        """The claims and waiters of the user's jobs on all nodes; none if the nodes do not answer soon."""
         with contextlib.suppress(ShoalError), JobClient(self.own.agent_socket, _SURVEY_SECONDS) as agent:
             answer = agent.call("claims", {"all": True})
-            for row in (*answer["claims"], *answer.get("waiters", ())):
-                if row.get("job") and is_own(row) and row.get("holder", self._node_id) not in seen:
-                    found.setdefault(row["holder_name"], []).append(row)
-        return found
+            return [row for row in (*answer["claims"], *answer.get("waiters", ())) if row.get("job") and is_own(row)]
+        return []
 
 
 def is_own(row: Mapping[str, Any]) -> bool:

@@ -39,7 +39,13 @@ class JobReports:
         job, why_waiting = self._job(row["job"])
         state, reason = row["state"], row["reason"]
         last = TaskAttempt.of(decode(row["run"])) if row["run"] else None
+        starts_within_s = None
         if state == WAITING:
+            first, seconds = self._dispatcher.next_start(row["job"]) or (row["number"], None)
+            if first == row["number"]:
+                starts_within_s = seconds
+            else:
+                why_waiting = f"behind task {row['job']}_{first}"
             reason = "; ".join(filter(None, (why_waiting, reason)))
         elif state in (STARTING, RUNNING):
             state, reason = self._active(self._dispatcher.attempts[row["claim_id"]])
@@ -57,6 +63,7 @@ class JobReports:
             "exit_code": row["exit_code"],
             "attempt": row["attempt"],
             "reason": reason or None,
+            "starts_within_s": starts_within_s,
             "log": logs[0]["path"] if logs else None,
             "logs": logs,
             "submitted_at": job["submitted_at"],

@@ -272,6 +272,14 @@ class JobStore:
         )
         return self._run(query, _meant(target) | {"state": state, "why": reason, "now": now}).rowcount
 
+    def set_time(self, job: int, time_s: float) -> None:
+        """Changes the time limit of the tasks that start from now on."""
+        batch = self.batch(job)
+        batch = batch.but(spec=batch.spec.but(terms=batch.spec.terms.but(time_s=time_s)))
+        with transaction(self._database, self._path):
+            self._run("UPDATE definitions SET batch = ? WHERE job = ?", (pack_fields(batch.to_map()), job))
+            self._run("UPDATE jobs SET kind = ? WHERE id = ?", (kind_of(batch), job))
+
     def retry(self, target: JobId) -> int:
         """Lets the tasks that have ended, and are not done, wait again. Returns their number."""
         again = tuple(state for state in STORED_STATES if state not in (WAITING, STARTING, RUNNING, DONE))

@@ -37,6 +37,7 @@ class QueueWaiter:
 
     def __init__(self, socket: str, inbox: Events, args: Mapping[str, Any]) -> None:
         self.text: str = ""
+        self._news: Mapping[str, Any] = {}
         self._agent, self._closed = JobClient(socket), threading.Event()
         in_thread(lambda: self._wait(inbox, args))
 
@@ -81,7 +82,18 @@ class QueueWaiter:
         return ClaimsRefused(verdict="gone", reason=f"{refused.reason}; {missed_text(missed)}") if missed else refused
 
     def _hear(self, text: str, _seconds: float) -> None:
-        self.text = text
+        news = self._agent.last_waiting or {}
+        # Another text says that the agent is away.
+        self.text, self._news = text, news if news.get("text") == text else {}
+
+    @property
+    def prospect(self) -> str:
+        """When it may start, in a few words; empty if the agent cannot say."""
+        return self._news.get("prospect") or ""
+
+    @property
+    def starts_within_s(self) -> float | None:
+        return self._news.get("starts_within_s")
 
     @property
     def has_no_open_node(self) -> bool:

@@ -92,7 +92,7 @@ async def test_an_extension_reaches_all_copies_and_their_holder_and_outlasts_a_r
     async with open_lab(desk=0, box=1, other=1) as lab:
         asked = {"claim_id": "pair", "gpus": 1, "copies": 2, "time_s": HOUR, "progress": False}
         answers, _ = await lab["desk"]._begin("reserve_held", asked)
-        assert await extend(lab, "desk", "pair", 1800) == pytest.approx(1.5 * HOUR, abs=60)
+        assert await lab["desk"].extend("pair", "30m") == pytest.approx(1.5 * HOUR, abs=60)
         with trio.fail_after(15):  # sooner than the next regular renewal
             while (news := await lab["desk"]._next(answers, 30))["time_s"] == HOUR:
                 pass

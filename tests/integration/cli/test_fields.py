@@ -35,6 +35,7 @@ UNTRIED = {
     "logs",
     "cancel",
     "retry",
+    "extend",
     "init",
     "invite",
 }

@@ -18,6 +18,23 @@ with Client() as shoal, shoal.published("troupe", "main", "here"):
         claim.adopt()
 time.sleep(300)
 """
+SAVING_ACTOR = """
+import signal, sys, time
+from shoal.agent import Client
+from shoal.agent.integrations.adoption import reserved
+
+def save(_number, _frame):
+    time.sleep(7)
+    print("saved", flush=True)
+    sys.exit()
+
+signal.signal(signal.SIGTERM, save)
+with Client() as shoal, shoal.published("troupe", "main", "here"):
+    with reserved(shoal, "troupe", None, {"cpus": 1}) as (claim, _):
+        claim.adopt()
+print(claim.claim.claim_id, flush=True)
+time.sleep(300)
+"""
 
 
 @pytest.mark.big
@@ -25,3 +42,11 @@ def test_an_actor_is_ended_before_its_time_limit(agents, python):
     actor = python(ACTOR, on=agents("one").start().ready())
     assert actor.wait(120) == -signal.SIGKILL
     assert actor.stdout.read() == "1\n", "at SIGTERM, the claim must still keep other work away"
+
+
+@pytest.mark.big
+def test_an_actor_whose_claim_is_released_has_time_for_a_checkpoint(agents, python):
+    agent = agents("one").start().ready()
+    actor = python(SAVING_ACTOR, on=agent)
+    assert agent.call("release", {"claim_id": actor.stdout.readline().strip()})["released"]
+    assert (actor.wait(120), actor.stdout.read()) == (0, "saved\n")

@@ -126,6 +126,7 @@ function drawWaiters(nodes) {
             waiter.count > 1 && [h("strong", number(waiter.count)), " waiting, each for "],
             joined([wantedBy(waiter), waiter.nodes.join(", ")], ", at "),
           ),
+          waiter.prospect && h("div.soft", waiter.prospect),
         ),
       unnamedWaiters(nodes) || "Nobody.",
     ),

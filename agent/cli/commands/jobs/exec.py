@@ -106,7 +106,7 @@ def _last_word(spec: JobSpec, run: JobRun) -> str:
     """Says why shoal ended the job, if it did."""
     causes = {end.cause for end in run.ends.values()}
     if TIMEOUT in causes or (run.is_late and run.code == TIMED_OUT):
-        return spec.terms.time_up_text
+        return spec.terms.time_up_text(max((end.time_s or 0 for end in run.ends.values()), default=0))
     if CANCELLED in causes:
         return "the job was cancelled"
     if reason := next((end.reason for end in run.ends.values() if end.reason), ""):

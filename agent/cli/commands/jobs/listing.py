@@ -20,6 +20,7 @@ from ...output import Answer, Column, TableRow
 from ...parser import flag, option, positional
 from ..resources.reserving import clock_text
 from .elsewhere import from_each, other_queues, take_over_from, warn_of_problems
+from .everyone import idle_tasks, idle_text, show_everyone
 
 # Limit of finished jobs in the table, and of unfinished ones.
 _SHOWN_JOBS = 50
@@ -36,6 +37,7 @@ def queues_of(options: argparse.Namespace) -> JobQueues:
     ),
     flag("--all", f"show all jobs, not only the last {_SHOWN_JOBS} finished and the first {_SHOWN_JOBS} others"),
     flag("--everywhere", "also show your jobs of other nodes as JSON or names, and those outside a shared home"),
+    flag("--everyone", "show what all users run and wait for, by job"),
     option("--take-over NODE", "go on here with your jobs of a node that was forgotten or has a new id"),
     option(
         f"{QUEUE_FLAG} NODE_ID",
@@ -51,6 +53,10 @@ def jobs(options: argparse.Namespace) -> int:
         from .run_queue import run_queue
 
         return run_queue(options)
+    if options.everyone:
+        if options.jobs or options.take_over is not None:
+            raise UsageError("--everyone lists all jobs, and takes no ids")
+        return show_everyone(options)
     queues = queues_of(options)
     whole_node = next((word[1:] for word in options.jobs if word.startswith("@") and len(options.jobs) == 1), "")
     targets = [] if whole_node else job_ids(options.jobs)
@@ -65,6 +71,8 @@ def jobs(options: argparse.Namespace) -> int:
         warn_of_problems(dict.fromkeys(map(queues.of, targets)))
     else:
         rows = _of_queues(queues, whole_node, options)
+    if options.output in ("table", "wide"):
+        _note_idle_gpus(rows, queues)
     if options.output == "name":
         output.write(*(row["id"] for row in rows))
     else:
@@ -93,6 +101,30 @@ def _write_definition(tasks: Sequence[Answer], job: str) -> None:
     }
     output.write("")
     output.write_pairs(pairs.items())
+
+
+def _note_idle_gpus(rows: Sequence[Answer], queues: JobQueues) -> None:
+    """Adds to each running task or job for how long its GPUs have done nothing. Only their nodes know that."""
+    for row in (row for row in rows if row.get("state") == "running" or "running" in row.get("counts", ())):
+        target = job_id(row["id"])
+        bare = str(target.but(node=""))
+        claims = (
+            claim
+            for claim in queues.own_claims
+            if "fence" in claim and bare in (claim["job"], claim["job"].partition("_")[0])
+        )
+        idle = idle_tasks(claim for claim in claims if _is_of(claim, target, queues))
+        task = max(idle, key=idle.__getitem__, default="")
+        if text := idle_text(idle.get(task)):
+            row["idle"] = text if task == bare else f"{task}: {text}"
+
+
+def _with_idle(row: TableRow, reason: str) -> str:
+    return "; ".join(filter(None, (row.get("idle"), reason)))
+
+
+def _is_of(claim: TableRow, target: JobId, queues: JobQueues) -> bool:
+    return claim["holder_name"] == target.node if target.node else claim["holder"] == queues.own.node_id
 
 
 def job_ids(words: Sequence[str]) -> list[JobId]:
@@ -172,7 +204,7 @@ _JOB_COLUMNS: Sequence[Column] = (
     ("NODE", lambda row: _of_single(row, "node") or "-"),
     ("TIME", lambda row: "-" if row["is_array"] else _clock(row["shown"]["run_s"])),
     ("AGE", lambda row: output.age(max(0, int((time.time() - row["shown"]["submitted_at"]) * 1000)))),
-    ("REASON", lambda row: _with_edit(row, reason_text(row))),
+    ("REASON", lambda row: _with_idle(row, _with_edit(row, reason_text(row)))),
 )
 
 
@@ -192,4 +224,4 @@ def _task_columns(rows: Sequence[Answer], *, wide: bool) -> Iterator[Column]:
         yield "LINE", lambda row: row["line"] or ""
     if wide:
         yield "LOG", lambda row: row["log"] or "-"
-    yield "REASON", lambda row: _with_edit(row, row["reason"] or "")
+    yield "REASON", lambda row: _with_idle(row, _with_edit(row, row["reason"] or ""))

@@ -246,4 +246,8 @@ _WAITER_COLUMNS: Sequence[output.Column] = (
     ("NOTE", lambda row: row["note"] or "-"),
     ("WANTS", claim_texts.wanted),
 )
-_LATER_OF_WAITERS: Sequence[output.Column] = (("JOB", claim_texts.job), ("COUNT", lambda row: row.get("count")))
+_LATER_OF_WAITERS: Sequence[output.Column] = (
+    ("JOB", claim_texts.job),
+    ("COUNT", lambda row: row.get("count")),
+    ("STARTS", lambda row: row.get("prospect")),
+)

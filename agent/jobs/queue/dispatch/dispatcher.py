@@ -133,6 +133,9 @@ class Dispatcher:
     def why_waiting(self, job: sqlite3.Row) -> str:
         return self._requests.why_waiting(job)
 
+    def next_start(self, job: int) -> tuple[int, float | None] | None:
+        return self._requests.next_start(job)
+
     def granted(self, waiter: QueueWaiter, answer: Mapping[str, Any]) -> None:
         """Begins an attempt. The caller must `plan` before it passes on the next grant."""
         if (grant := self._requests.granted(waiter)) is None:

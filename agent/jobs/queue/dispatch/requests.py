@@ -423,9 +423,18 @@ class QueueRequests:
             faults[2:] = [f"and {len(faults) - 2} more nodes are left out"]
         request = self._request_for(job, frozenset(failing))
         text = request.waiter.text if request and request.waiter else ""
+        if request and request.waiter and request.waiter.prospect:
+            text = request.waiter.prospect if request.asked.job == job["id"] else f"behind job {request.asked.job}"
         if not (text or faults):
             text = (request and request.refusal) or "waiting for its turn"
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))
+
+    def next_start(self, job: int) -> tuple[int, float | None] | None:
+        """Returns the task of a job that stands in line, with the seconds within which it starts if they are known."""
+        for request in self._requests.values():
+            if request.asked.job == job and request.waiter is not None and request.waiter.prospect:
+                return request.asked.task, request.waiter.starts_within_s
+        return None
 
     def _request_for(self, job: sqlite3.Row, left_out: frozenset[str]) -> _OwnRequest | None:
         """Returns the request that names a job, or else the one behind which it waits."""

@@ -36,6 +36,9 @@ class _NoDispatcher:
     def silence(self, _attempt: object) -> str:
         return self._problem
 
+    def next_start(self, _job: int) -> None:
+        return None
+
     def why_waiting(self, _job: object) -> str:
         return self._problem
 

@@ -26,7 +26,7 @@ def grant():
 
 
 class Waiter:
-    text, is_closed = "waiting", False
+    text, prospect, is_closed = "waiting", "", False
     is_granted = has_no_open_node = False
 
     def __init__(self, args, now):

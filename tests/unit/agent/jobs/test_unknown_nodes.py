@@ -40,6 +40,7 @@ def agent(monkeypatch):
     agent = Agent()
     monkeypatch.setattr(JobClient, "call", agent.call)
     monkeypatch.setattr(JobClient, "wait_in_line", agent.wait_in_line)
+    monkeypatch.setattr(JobClient, "check", agent.wait_in_line)
     return agent
 
 

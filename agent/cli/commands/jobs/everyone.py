@@ -1,0 +1,95 @@
+"""What the claims of all nodes say about jobs: `jobs --everyone`, and whether the GPUs of a task are idle.
+
+A queue is its user's secret. So other users' jobs are known only by their claims, and by their requests in line.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterable, Sequence
+
+from ... import claim_texts, output
+from ...command import client, present
+from ...demand import knows_limits, require_support
+from ...output import Answer, Column, TableRow
+from ..resources import texts
+
+_COPY = re.compile(r"\.[0-9]+$")
+
+
+def show_everyone(options: argparse.Namespace) -> int:
+    shoal = client(options)
+    require_support(shoal, "jobs --everyone")
+    answer = shoal.call("claims", present(all=True, fold=knows_limits(shoal.hello()) or None))
+    rows = jobs_of(answer["claims"], answer.get("waiters", ()))
+    if options.output == "name":
+        output.write(*(output.printable(row["id"]) for row in rows))
+    else:
+        output.write_rows({"jobs": rows}, rows, options.output, _COLUMNS)
+    return texts.report_unanswered(answer, "the list has only the other nodes")
+
+
+def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Answer]:
+    """Returns a row for each job, by user. The tasks of an array share one, and so do the copies of a group."""
+    found: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
+    for at, rows in enumerate((claims, waiters)):
+        for row in rows:
+            array = f"{row['job'].partition('_')[0]}@{row['holder_name']}" if row.get("job") else ""
+            found.setdefault((row["user"], array or _COPY.sub("", row["claim_id"])), ([], []))[at].append(row)
+    return [_job(user, name, *both) for (user, name), both in sorted(found.items(), key=lambda pair: pair[0][0])]
+
+
+def _job(user: str, name: str, claims: Sequence[TableRow], waiters: Sequence[TableRow]) -> Answer:
+    ends = [claim.get("ends_s") for claim in claims]
+    next_one: TableRow = waiters[0] if waiters else {}
+    return {
+        "user": user,
+        "id": name,
+        "name": (claims or waiters)[0]["note"],
+        "running": len({_COPY.sub("", claim["claim_id"]) for claim in claims}),
+        "waiting": sum(waiter.get("count", 1) for waiter in waiters),
+        "gpus": round(sum(len(claim["gpus"]) * claim["gpu_share"] for claim in claims), 3),
+        "nodes": sorted({claim["name"] for claim in claims}),
+        "run_s": max((claim["since_s"] or 0 for claim in claims), default=None),
+        "ends_s": None if None in ends else max(filter(None, ends), default=None),
+        "idle_s": max(idle_tasks(claims).values(), default=None),
+        "starts_within_s": next_one.get("starts_within_s"),
+        "reason": next_one.get("prospect"),
+    }
+
+
+def idle_tasks(claims: Iterable[TableRow]) -> dict[str, float]:
+    """Returns for how long the GPUs of each task have been idle, by `17_3` or its claim. All its copies must be."""
+    copies: dict[str, list[float]] = {}
+    for claim in claims:
+        if claim["gpus"]:
+            task = claim.get("job") or _COPY.sub("", claim["claim_id"])
+            copies.setdefault(task, []).append(claim.get("idle_s") or 0.0)
+    return {task: min(seconds) for task, seconds in copies.items() if min(seconds)}
+
+
+def idle_text(seconds: float | None) -> str:
+    """Is empty for a pause, as while a job loads its data."""
+    time = claim_texts.idle({"idle_s": seconds})
+    return time and f"GPU idle for {time}"
+
+
+def _state(row: TableRow) -> str:
+    counts = {state: row[state] for state in ("running", "waiting") if row[state]}
+    if sum(counts.values()) == 1:
+        return next(iter(counts))
+    return ", ".join(f"{count} {state}" for state, count in counts.items())
+
+
+_COLUMNS: Sequence[Column] = (
+    ("USER", lambda row: row["user"]),
+    ("ID", lambda row: row["id"]),
+    ("NAME", lambda row: row["name"] or "-"),
+    ("STATE", _state),
+    ("GPUS", lambda row: f"{row['gpus']:g}" if row["gpus"] else "-"),
+    ("NODES", lambda row: ",".join(row["nodes"]) or "-"),
+    ("TIME", lambda row: claim_texts.time_text(row["run_s"])),
+    ("ENDS", claim_texts.end),
+    ("REASON", lambda row: "; ".join(filter(None, (idle_text(row["idle_s"]), row["reason"])))),
+)

@@ -1,0 +1,63 @@
+"""The command `extend`: gives a job or a claim more time."""
+
+from __future__ import annotations
+
+import argparse
+
+from .....capabilities.values.phrases import counted, exact_time
+from ....errors import NoMatch, UsageError
+from ....jobs.agent_client import JobClient
+from ....jobs.extending import extend_job, require_extend
+from ....jobs.queue.batch import job_id
+from ....jobs.queue.client import JobQueues
+from ... import claim_texts, output
+from ...command import TIMEOUT_S, command
+from ...output import Answer
+from ...parser import duration, positional
+
+
+def _added(text: str) -> float:
+    """Reads `2h`, also as Slurm's `+2:00:00`. A bare number would be minutes to some, and seconds to others."""
+    if (text := text.strip().removeprefix("+")).replace(".", "").isdigit():
+        raise argparse.ArgumentTypeError(f"{text} needs a unit, such as {text}m or {text}h")
+    return duration(text)
+
+
+@command(
+    positional("id", "a job, a task, or a claim that shoal claims --all shows", metavar="JOB"),
+    positional("time", "the time to add to its limit, such as 2h", type=_added, metavar="TIME"),
+)
+def extend(options: argparse.Namespace) -> None:
+    agent = JobClient(options.socket or None, TIMEOUT_S)
+    require_extend(agent)
+    found = _of_job(agent, options.id, options.time) or _of_claim(agent, options.id, options.time)
+    parts = [f"{options.id}: the time limit is now {exact_time(found['time_s'])}"]
+    if found["running"] + found["waiting"] > 1:
+        parts.append(f"for {counted(found['running'] + found['waiting'], 'task')}")
+    elif found["left_s"] is not None:
+        parts.append(f"{claim_texts.end({'ends_s': found['left_s']})} left")
+    output.write_outcome(options.output, {"id": options.id, **found}, output.escaped(", ".join(parts)))
+
+
+def _of_job(agent: JobClient, word: str, by_s: float) -> Answer | None:
+    """Returns None if the word is no job of this user, and so may be a claim."""
+    try:
+        target = job_id(word)
+    except UsageError:
+        return None
+    try:
+        queue = JobQueues(agent).of(target)
+        return extend_job(agent, queue, target, by_s) if queue.exists else None
+    except NoMatch:
+        if target.node:
+            raise
+        return None
+
+
+def _of_claim(agent: JobClient, word: str, by_s: float) -> Answer:
+    try:
+        answer = agent.call("extend", {"claim_id": word, "by_s": by_s})
+    except NoMatch:
+        hint = "shoal jobs and shoal claims --all list the ids"
+        raise NoMatch(f"you have no job {word}, and no claim has this id", hint=hint) from None
+    return {"running": 1, "waiting": 0, "time_s": answer["time_s"], "left_s": answer["left_s"]}
