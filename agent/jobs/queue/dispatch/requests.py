@@ -63,6 +63,8 @@ _PEAK_SECONDS = 300.0
 _AWAY_SECONDS = 120.0
 # Seconds below which the age of a request is only the time that the queue took to make it.
 _MOMENT_SECONDS = 0.05
+# Failed starts in a row after which a job loses its turn. The fault may be its own, such as a log that blocks.
+_FALSE_STARTS = 5
 # Seconds between two looks for jobs that are over.
 _PRUNE_SECONDS = 60.0
 
@@ -113,7 +115,7 @@ class _JobRecord:
     """What an array or a retried job has met. `turn` counts the queue's grants; it is 0 before the job's first."""
 
     def __init__(self) -> None:
-        self.turn = 0
+        self.turn = self.false_starts = 0
         self.failing = FailingNodes()
         self.anywhere: set[int] = set()
         """The tasks whose retry no other node fits."""
@@ -365,6 +367,8 @@ class QueueRequests:
     def used(self, attempt: TaskAttempt) -> None:
         """Notes that the keepers of an attempt hold its claims, and start."""
         grant = self._grants.pop(attempt.claim_id)
+        if attempt.job in self._jobs:
+            self._jobs[attempt.job].false_starts = 0
         self._kinds[grant.key[0]].left_out.started_on(attempt.node_ids)
         grant.waiter.close()
 
@@ -391,12 +395,18 @@ class QueueRequests:
 
     def ended(self, attempt: TaskAttempt) -> None:
         """Notes how an attempt has fared on its nodes."""
+        end = attempt.verdict
+        if attempt.state == WAITING and end is not None and end.problem is not None and not end.lacks_files:
+            record = self._jobs.setdefault(attempt.job, _JobRecord())
+            record.false_starts += 1
+            if record.false_starts >= _FALSE_STARTS:
+                record.turn = next(self._turns)
         if (record := self._jobs.get(attempt.job)) is None:
             return
         if attempt.state == DONE:
             for node_id in attempt.node_ids:
                 record.failing.succeeded(node_id)
-        elif attempt.state == FAILED and (end := attempt.verdict) is not None:
+        elif attempt.state == FAILED and end is not None:
             rank = attempt.failed_rank or 0
             record.failing.failed(
                 attempt.node_ids[rank],

@@ -1,7 +1,7 @@
 """What a queue asks the nodes for: whose turn it is, which nodes it avoids, and that passing faults pass."""
 
 import pytest
-from shoal.agent.errors import BadArgument, Refused
+from shoal.agent.errors import BadArgument, Refused, TryAgain
 from shoal.agent.jobs.detached.orders import PrepareCopy
 from shoal.agent.jobs.messages import CopyEnded, CopyStarted, failed
 from shoal.agent.jobs.queue.batch import Batch, JobId, check_log
@@ -160,6 +160,16 @@ def test_a_job_does_not_fail_for_the_files_of_another(queue):
     queue.dispatcher.plan()
     queue.refuse("2")
     assert (queue.states(), queue.avoided()) == (["cancelled", "waiting"], {"2": []})
+
+
+def test_a_job_whose_start_always_fails_lets_the_next_one_go_first(queue):
+    queue.submit()
+    queue.submit()
+    for _ in range(5):
+        assert list(queue.line()) == ["1"]
+        queue.hear(queue.prepare(), ended=failed(TryAgain("the log does not answer"), skip=True))
+        queue.wait(60)
+    assert (run(queue), queue.states()) == ("2", ["waiting", "done"])
 
 
 def test_a_task_that_no_link_could_carry_fails_alone(queue, spec):
