@@ -17,7 +17,7 @@ from ...capabilities.values.engines import Engines
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.runtime_names import check_name
 from ...placement.index.view import View, ages_of
-from ...placement.index.workers import Worker, listing_of
+from ...placement.index.workers import WorkerRow, listing_of
 from ...placement.nodes.naming import ID_PREFIX
 from ...placement.nodes.node_record import NodeRecord, NodeVitals
 from ...placement.nodes.runtimes import Runtime
@@ -150,7 +150,7 @@ def _runtime_map(runtime: Runtime) -> dict[str, Any]:
     }
 
 
-def worker_map(worker: Worker) -> dict[str, Any]:
+def worker_map(worker: WorkerRow) -> dict[str, Any]:
     return worker._asdict() | {"labels": dict(worker.labels)}
 
 

@@ -54,7 +54,7 @@ class Stage(enum.StrEnum):
 
 
 @attrs.frozen(eq=False)
-class _Entry:
+class _Published:
     runtime: Runtime
     stage: Stage
     uid: int | None
@@ -74,7 +74,7 @@ class Runtimes:
         self._publish = publish
         self._state = state
         self._clock = Clock() if clock is None else clock
-        self._entries: list[_Entry] = load_checked(state, _FILE, self._restored) or []
+        self._entries: list[_Published] = load_checked(state, _FILE, self._restored) or []
         """Oldest first."""
         self._changed = trio.Event()
         self._is_closed = False
@@ -102,7 +102,7 @@ class Runtimes:
                 hint="withdraw the published instance first",
             )
         started = same[0].runtime.started if same else int(1000 * (self._clock.unix() + self._clock.step))
-        new = _Entry(attrs.evolve(runtime, started=started), stage, uid)
+        new = _Published(attrs.evolve(runtime, started=started), stage, uid)
         entries = [*(entry for entry in self._entries if entry not in same or entry.stage is not stage), new]
         _check_limits(entries, uid)
         self._set(entries)
@@ -140,7 +140,7 @@ class Runtimes:
             if self._is_closed and self._changed.is_set():
                 self._store(self._entries)
 
-    def _store(self, entries: Sequence[_Entry]) -> None:
+    def _store(self, entries: Sequence[_Published]) -> None:
         if self._state is None:
             return
         rows = [[entry.stage.value, entry.uid, runtime_row(entry.runtime)] for entry in entries]
@@ -150,29 +150,29 @@ class Runtimes:
         except StateUnusable:
             self._state.keep(_FILE, value)
 
-    def _restored(self, value: Any) -> list[_Entry]:
+    def _restored(self, value: Any) -> list[_Published]:
         if value["boot"] != self._clock.boot:  # no process outlives a reboot
             return []
         return [
-            _Entry(attrs.evolve(runtime_of_row(row, "entries"), is_unconfirmed=True), Stage(stage), uid)
+            _Published(attrs.evolve(runtime_of_row(row, "entries"), is_unconfirmed=True), Stage(stage), uid)
             for stage, uid, row, *_later in value["entries"]
         ]
 
-    def _withdraw(self, is_meant: Callable[[_Entry], bool]) -> None:
+    def _withdraw(self, is_meant: Callable[[_Published], bool]) -> None:
         ended = [] if self._is_closed else list(filter(is_meant, self._entries))
         for entry in ended:
             log.info("runtime.withdrawn", **_log_fields(entry))
         if ended:
             self._set([entry for entry in self._entries if entry not in ended])
 
-    def _set(self, entries: list[_Entry]) -> None:
+    def _set(self, entries: list[_Published]) -> None:
         self._entries = entries
         self._publish(_payload(entries).encode())
         if self._state is not None:
             self._changed.set()
 
 
-def _payload(entries: Sequence[_Entry]) -> RuntimesPayload:
+def _payload(entries: Sequence[_Published]) -> RuntimesPayload:
     ready = {entry.key for entry in entries if entry.stage is Stage.READY}
     return RuntimesPayload(
         tuple(entry.runtime for entry in entries if entry.stage is Stage.READY),
@@ -181,7 +181,7 @@ def _payload(entries: Sequence[_Entry]) -> RuntimesPayload:
     )
 
 
-def _check_limits(entries: Sequence[_Entry], uid: int | None) -> None:
+def _check_limits(entries: Sequence[_Published], uid: int | None) -> None:
     """Raises Refused if the section could get too large, whichever of these entries are withdrawn later."""
     runtimes = _largest(entries)
     if len(runtimes) > MAX_RUNTIMES:
@@ -199,11 +199,11 @@ def _check_limits(entries: Sequence[_Entry], uid: int | None) -> None:
             raise Refused(f"the runtimes of this node would take {size} bytes; the limit is {limit}", hint=hint)
 
 
-def _largest(entries: Iterable[_Entry]) -> list[Runtime]:
+def _largest(entries: Iterable[_Published]) -> list[Runtime]:
     """Returns one runtime for each row that these entries can have in the section: the largest that may be shown."""
     by_size = sorted(entries, key=lambda entry: described_bytes([entry.runtime]))
     return list({(entry.key, entry.stage is Stage.SUPERVISING): entry.runtime for entry in by_size}.values())
 
 
-def _log_fields(entry: _Entry) -> dict[str, str]:
+def _log_fields(entry: _Published) -> dict[str, str]:
     return {"runtime": entry.runtime.name, "instance": entry.runtime.instance, "state": entry.stage.value}

@@ -26,7 +26,7 @@ STATES = READY, DRAINING, SUSPECT, STARTING = "ready", "draining", "suspect", "s
 _MASK = (1 << 64) - 1
 
 
-class Worker(NamedTuple):
+class WorkerRow(NamedTuple):
     """One published instance. `client.values.Worker` has the same fields, and describes them."""
 
     name: str
@@ -43,23 +43,23 @@ class Worker(NamedTuple):
 
 
 @attrs.frozen(eq=False)
-class Listing:
+class WorkerListing:
     """Workers and their supervisors, each sorted by state, name, node and instance.
 
     `until`: the time at which the listing changes even if the view does not; infinite if there is none.
     """
 
-    workers: tuple[Worker, ...] = ()
-    supervisors: tuple[Worker, ...] = ()
+    workers: tuple[WorkerRow, ...] = ()
+    supervisors: tuple[WorkerRow, ...] = ()
     until: float = math.inf
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, repr=False)
     """A cache for values computed from this listing. Each caller uses its own keys."""
 
     def order(self, key: str) -> list[int]:
         """Returns the positions of `workers` in the order for this key. It is the same on every node."""
-        hashed: Sequence[tuple[int, int]] | None = self.derived.get(Listing)
+        hashed: Sequence[tuple[int, int]] | None = self.derived.get(WorkerListing)
         if hashed is None:
-            hashed = self.derived[Listing] = [
+            hashed = self.derived[WorkerListing] = [
                 (STATES.index(worker.state) << 64, text_hash(f"{worker.node_id}/{worker.instance}") | 1)
                 for worker in self.workers
             ]
@@ -73,10 +73,10 @@ class Listing:
         return None if self.until == math.inf else self.until - now
 
 
-_NONE = Listing()
+_NONE = WorkerListing()
 
 
-def workers_of(view: View, name: str | None, now: float) -> Listing:
+def workers_of(view: View, name: str | None, now: float) -> WorkerListing:
     """Returns the workers of a name, or of all names for None. `now` is a time of the clock of `NodeRecord.since`."""
     index = view.index
     if name is None:
@@ -85,17 +85,17 @@ def workers_of(view: View, name: str | None, now: float) -> Listing:
     publishers = index.publishers.get(name)
     if publishers is None:
         return _NONE
-    cached: tuple[float, Listing] | None = publishers.derived.get(Listing)
+    cached: tuple[float, WorkerListing] | None = publishers.derived.get(WorkerListing)
     if cached is None or not cached[0] <= now < cached[1].until:
         records = (node.record for node in index.indexed_nodes.chosen(publishers.mask))
-        cached = publishers.derived[Listing] = now, listing_of(records, name, now)
+        cached = publishers.derived[WorkerListing] = now, listing_of(records, name, now)
     return cached[1]
 
 
-def listing_of(records: Iterable[NodeRecord], name: str | None, now: float) -> Listing:
+def listing_of(records: Iterable[NodeRecord], name: str | None, now: float) -> WorkerListing:
     """Returns the workers of a name on these nodes, or of all names for None."""
-    workers: list[Worker] = []
-    supervisors: list[Worker] = []
+    workers: list[WorkerRow] = []
+    supervisors: list[WorkerRow] = []
     until = math.inf
     for record in records:
         if now >= (hidden_at := _hidden_at(record)):
@@ -108,7 +108,7 @@ def listing_of(records: Iterable[NodeRecord], name: str | None, now: float) -> L
             (record.supervisors, serving, supervisors),
         ):
             found.extend(_worker(record, runtime, state) for runtime in runtimes if name in (None, runtime.name))
-    return Listing(_sorted(workers), _sorted(supervisors), until)
+    return WorkerListing(_sorted(workers), _sorted(supervisors), until)
 
 
 def _hidden_at(record: NodeRecord) -> float:
@@ -124,8 +124,8 @@ def _hidden_at(record: NodeRecord) -> float:
     return -math.inf
 
 
-def _worker(record: NodeRecord, runtime: Runtime, state: str) -> Worker:
-    return Worker(
+def _worker(record: NodeRecord, runtime: Runtime, state: str) -> WorkerRow:
+    return WorkerRow(
         name=runtime.name,
         instance=runtime.instance,
         handle=runtime.handle,
@@ -140,5 +140,5 @@ def _worker(record: NodeRecord, runtime: Runtime, state: str) -> Worker:
     )
 
 
-def _sorted(workers: Iterable[Worker]) -> tuple[Worker, ...]:
+def _sorted(workers: Iterable[WorkerRow]) -> tuple[WorkerRow, ...]:
     return tuple(sorted(workers, key=lambda w: (STATES.index(w.state), w.name, w.node, w.node_id, w.instance)))

@@ -1,4 +1,4 @@
-"""Calls that read the view: hello, version, status, members, show.
+"""Calls that read the view: hello, version, status, members, show, workers.
 
 The registry loads these calls through `table`.
 """
@@ -11,6 +11,7 @@ from collections import Counter
 from ....capabilities.values.checks import list_of, one_of
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import nodes_that_satisfy
+from ....placement.index.workers import workers_of
 from ....placement.nodes.node_record import NodeState
 from ... import __version__
 from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
@@ -19,11 +20,14 @@ from ..node_maps import (
     LABELS,
     NODE,
     OPTIONAL_NODE,
+    WORKER_KEY,
+    WORKER_NAME,
     NodeMaps,
     by_name,
     detailed_node_map,
     find_node,
     view_map,
+    worker_map,
 )
 from ..registry import PROTOCOL, Request, greeting, query
 from ..task_arguments import REQUIREMENT, parse
@@ -109,3 +113,21 @@ def show(request: Request) -> Answer:
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None
     return {"node": {**row, "label_sources": sources, "warnings": warnings}, "view": view_map(view, now, token)}
+
+
+@query(WORKER_NAME, WORKER_KEY)
+def workers(request: Request) -> Pages:
+    """Lists the workers of a `name`, or all workers: first the ready ones, then draining, suspect and starting ones.
+
+    A `key` orders the workers of each state, in the same way on every node. `supervisors` have the form of workers.
+    `changes_s`: seconds until the workers of a node that did not come back are left out; otherwise null.
+    """
+    token, view, now = request.agent.subscriptions.token, request.agent.view, request.agent.now()
+    listing, key = workers_of(view, request.arguments["name"], now), request.arguments["key"]
+    ordered = listing.workers if key is None else [listing.workers[at] for at in listing.order(key)]
+    head = {
+        "supervisors": list(map(worker_map, listing.supervisors)),
+        "changes_s": listing.seconds_left(now),
+        "view": view_map(view, now, token),
+    }
+    return in_pages(map(worker_map, ordered), head, name="workers")

@@ -13,10 +13,9 @@ from ..agent_handle import AgentHandle
 from ..registry import Api, Call
 
 MODULES: dict[str, tuple[str, ...]] = {
-    "nodes": ("hello", "version", "status", "members", "show"),
+    "nodes": ("hello", "version", "status", "members", "show", "workers"),
     "wait": ("wait",),
     "placement": ("find", "place", "explain", "models"),
-    "workers": ("workers",),
     "watch": ("watch",),
     "replicate": ("replicate",),
     "labels": ("labels_list", "labels_set", "labels_unset", "reload"),

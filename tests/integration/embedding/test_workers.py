@@ -23,7 +23,7 @@ def states(agent):
 
 
 def test_both_kinds_of_worker_have_the_same_fields():
-    assert Worker._fields == workers.Worker._fields
+    assert Worker._fields == workers.WorkerRow._fields
 
 
 async def test_every_way_in_gives_the_same_answer(pair):

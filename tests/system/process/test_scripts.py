@@ -19,10 +19,8 @@ SMALL_CLUSTER = ["--nodes", "3", "--kills", "1", "--leaves", "1", "--labels", "1
 # Arguments of each script for a run of seconds. None for modules that other scripts import, for the packing, which has
 # its own test, and for the soak, which `hostile/test_clients` runs.
 SMALL = {
-    "agent_start.py": ["1"],
     "claim_cycle.py": ["--cycles", "8"],
     "claim_gossip.py": ["4", "4"],
-    "client_start.py": ["1"],
     "cluster.py": [*SMALL_CLUSTER, "--profile", "local"],
     "detect.py": ["1"],
     "fleet.py": None,
@@ -42,6 +40,9 @@ SMALL = {
     "slow_clients.py": ["50"],
     "soak.py": None,
     "socket_queries.py": ["5"],
+    "start/agent_start.py": ["1"],
+    "start/client_start.py": ["1"],
+    "workers.py": ["20"],
 }
 SECONDS = 240
 PYTEST = ("-m", "pytest", "-q", "-p", "no:cacheprovider")

@@ -35,7 +35,7 @@ AGENT = "run --until-eof --no-detect --bind 127.0.0.1:0 --label ram_mb=65536 --l
 def installed(folder):
     """Returns an interpreter, and the environment in which it finds shoal and its libraries."""
     venv.create(folder / "venv", symlinks=True)
-    (folder / "shoal").symlink_to(Path(__file__).resolve().parents[2])
+    (folder / "shoal").symlink_to(Path(__file__).resolve().parents[3])
     (folder / "shoal.toml").touch()
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "SHOAL_"))}
     return folder / "venv/bin/python", environment | {
