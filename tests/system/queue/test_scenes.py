@@ -134,7 +134,7 @@ def test_a_job_submits_the_next_and_the_new_queue_outlives_it(site):
     assert outcomes(site.alpha.wait(job)) == [("done", "beta", 1)]
     assert site.beta.processes("queue")
     finish(site, "a")
-    assert outcomes(site.alpha.wait("1@beta")) == [("done", "beta", 1)]
+    assert outcomes(site.alpha.wait("2@beta")) == [("done", "beta", 1)]
 
 
 def test_a_job_with_variables_of_its_own_is_found_again_by_the_next_queue(site):
