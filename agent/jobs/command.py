@@ -14,7 +14,8 @@ import sys
 import time
 
 from ..client import claim_marks
-from . import family, processes, surroundings, terminal
+from . import processes, surroundings, terminal
+from .lifecycle import family
 from .messages import SIGNALLED, CopyStopped
 
 TYPE_CHECKING = False

@@ -39,8 +39,9 @@ from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
 from . import events, processes, surroundings
 from .agent_client import JobClient
 from .command import RunningCommand
-from .deadlines import Deadlines, Step
 from .events import Events, in_thread
+from .lifecycle.deadlines import Deadlines, Step
+from .lifecycle.worker import PublishedWorker
 from .messages import (
     CANCELLED,
     FAILED,
@@ -58,7 +59,6 @@ from .messages import (
     stray_text,
 )
 from .values import JobMessage
-from .worker import PublishedWorker
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

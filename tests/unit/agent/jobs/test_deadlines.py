@@ -4,8 +4,8 @@ import random
 import signal
 
 import pytest
-from shoal.agent.jobs.deadlines import NEVER, Deadlines, Step
 from shoal.agent.jobs.job import JobTerms
+from shoal.agent.jobs.lifecycle.deadlines import NEVER, Deadlines, Step
 from shoal.agent.jobs.messages import CANCELLED, FAILED, LOST, TIMEOUT
 
 OF_SIGTERM, OF_SIGINT = 128 + signal.SIGTERM, 128 + signal.SIGINT

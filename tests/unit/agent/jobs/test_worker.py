@@ -6,8 +6,8 @@ import threading
 
 import pytest
 from shoal.agent.errors import BadArgument
-from shoal.agent.jobs import worker
 from shoal.agent.jobs.job import JobSpec, JobTerms, Launch
+from shoal.agent.jobs.lifecycle import worker
 from shoal.agent.jobs.specify import job_spec, unreplaced_port
 
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 import os
 import signal
 
-from . import processes
+from .. import processes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from .processes import ProcessEntry
+    from ..processes import ProcessEntry
 
 SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
 # Parts of the command lines with which multiprocessing starts a worker, its fork server and its resource tracker.

@@ -13,18 +13,18 @@ import socket
 import threading
 import time
 
-from ..client.methods.holding import Holding
-from ..errors import NoPermission, Refused, ShoalError
-from .events import in_thread
-from .job import host_of
+from ...client.methods.holding import Holding
+from ...errors import NoPermission, Refused, ShoalError
+from ..events import in_thread
+from ..job import host_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Any
 
-    from .agent_client import JobClient
-    from .job import JobTerms
+    from ..agent_client import JobClient
+    from ..job import JobTerms
 
 # Seconds between two checks of a worker that is ready.
 _READY_SECONDS = 2.0

@@ -32,12 +32,12 @@ import enum
 import math
 import signal
 
-from .job import WITHDRAW_SECONDS
-from .messages import FAILED, LOST, SIGNALLED, TIMEOUT
+from ..job import WITHDRAW_SECONDS
+from ..messages import FAILED, LOST, SIGNALLED, TIMEOUT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from .job import JobTerms
+    from ..job import JobTerms
 
 NEVER = math.inf
 # Limit in seconds for which a detached keeper holds its claim without the order to start. Its link may be cut.
