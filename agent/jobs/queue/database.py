@@ -345,7 +345,3 @@ def _prepared(database: sqlite3.Connection) -> sqlite3.Connection:
         database.execute(f"PRAGMA {setting}")
     database.row_factory = sqlite3.Row
     return database
-
-
-def transaction(database: Database, _path: str) -> contextlib.AbstractContextManager[None]:
-    return database.transaction()

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from .attempt import TaskAttempt
     from .batch import Batch
-    from .process.watcher import QueueWatcher
+    from .process.watcher import WatcherShell
 
 _TICK_SECONDS = 1.0
 # Seconds without a job and without a request after which the queue ends.
@@ -50,7 +50,7 @@ _OUTAGE_SECONDS = 10.0
 # Limit in seconds for which the queue waits for it. A home that was deleted from another machine looks the same.
 _LONGEST_OUTAGE_SECONDS = 86400.0
 # Seconds for which the watcher leaves it to a client to start the next queue.
-_SUCCESSOR_SECONDS = 10
+_SUCCESSOR_SECONDS = 3
 # Limit in bytes of the node in the id of a job that a claim carries, which has 64 in all.
 _NAME_BYTES = 30
 
@@ -62,7 +62,7 @@ class _QueueEnds(BaseException):
         self.comes_back = comes_back
 
 
-def serve(agent_socket: str, directory: str, listening: Callable[[], None], watcher: QueueWatcher | None) -> None:
+def serve(agent_socket: str, directory: str, listening: Callable[[], None], watcher: WatcherShell | None) -> None:
     """Runs the queue until it has had nothing to do for a minute. Raises StateInUse if it runs already.
 
     Without a `watcher`, systemd starts it again after a failure.
@@ -103,7 +103,7 @@ def _first_login(store: JobStore) -> SshCaller:
 
 class _QueueLoop:
     def __init__(
-        self, directory: str, agent_socket: str, lock: QueueLock, database: Database, watcher: QueueWatcher | None
+        self, directory: str, agent_socket: str, lock: QueueLock, database: Database, watcher: WatcherShell | None
     ) -> None:
         self._directory, self._lock, self._database, self._watcher = directory, lock, database, watcher
         self._listener, self._inbox = QueueListener(directory, self._converse), Events()
@@ -126,6 +126,7 @@ class _QueueLoop:
 
     def listen(self) -> None:
         self._listener.listen()
+        signal.signal(signal.SIGTERM, self._end)  # from now on, the watcher would take a death for a crash
         self._is_watched()
 
     @property

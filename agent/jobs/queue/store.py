@@ -11,8 +11,7 @@ from ..detached.places import KEPT_SECONDS
 from ..messages import CANCELLED
 from .attempt import GIVEN_UP, TaskAttempt
 from .batch import DONE, MAX_TASKS, RUNNING, STARTING, WAITING, Batch, JobId, job_id
-from .database import STORED_STATES, UNFINISHED, Database, open_database, transaction
-from .files import STORE
+from .database import STORED_STATES, UNFINISHED, Database, open_database
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -59,7 +58,7 @@ class JobStore:
     """The store in a directory. All times are of the wall clock. Each change may raise StoreUnwritable."""
 
     def __init__(self, directory: str, database: Database | None = None) -> None:
-        self._database, self._path = database or open_database(directory), os.path.join(directory, STORE)
+        self._database = database or open_database(directory)
         self._run = self._database.execute
         self.queue_id: str = self._run("SELECT id FROM queue").fetchone()[0]
 
@@ -184,7 +183,7 @@ class JobStore:
                 raise BadArgument(f"cannot wait for {needed}: {error.message}", hint=error.hint, path="after") from None
         names = (new_id and new_id(batch), token, batch.spec.name, batch.spec.request.get("note", ""), kind_of(batch))
         columns = "id, token, name, note, kind, is_array, max_running, submitted_at, waiting"
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             values = (*names, batch.is_array, batch.max_running, now, len(tasks))
             job = self._run(f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values).lastrowid or 0
             self._run("INSERT INTO definitions VALUES (?, ?)", (job, pack_fields(batch.to_map())))
@@ -204,7 +203,7 @@ class JobStore:
             )
 
     def begin(self, attempt: TaskAttempt) -> None:
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             self._run("INSERT INTO attempts VALUES (?, ?)", (attempt.claim_id, pack_fields(attempt.to_map())))
             query = f"UPDATE tasks SET state = '{STARTING}', claim_id = ? WHERE job = ? AND number = ?"
             self._run(query, (attempt.claim_id, attempt.job, attempt.task))
@@ -213,7 +212,7 @@ class JobStore:
         """Stores the news of an attempt. If its last copy has ended, the task ends, or waits for the next attempt."""
         record, own = pack_fields(attempt.to_map()), {"job": attempt.job, "task": attempt.task, "id": attempt.claim_id}
         mine = f"{_MEANT} AND claim_id = :id AND state IN {_ACTIVE}"  # not after a cancel of an unknown task
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             if attempt.has_begun:
                 change = f"attempt = attempt + (state = '{STARTING}'), state = '{RUNNING}', run = :run, reason = ''"
                 self._run(f"UPDATE tasks SET {change}, exit_code = NULL WHERE {mine}", own | {"run": record})
@@ -242,7 +241,7 @@ class JobStore:
 
     def cancel(self, target: JobId, active: Sequence[TaskAttempt], unknown: Sequence[TaskAttempt], now: float) -> int:
         """Cancels the waiting tasks, and returns their number. Marks `active` attempts; ends `unknown` tasks."""
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             count = self._give_up(target, CANCELLED, "cancelled by you", now)
             for attempt in active:
                 marked = pack_fields(attempt.but(is_cancelled=True).to_map())
@@ -262,7 +261,7 @@ class JobStore:
 
     def give_up(self, target: JobId, state: str, reason: str, now: float) -> None:
         """Ends the waiting tasks that an id means."""
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             self._give_up(target, state, reason, now)
             self._settle([target.job], now)
 
@@ -276,7 +275,7 @@ class JobStore:
         """Changes the time limit of the tasks that start from now on."""
         batch = self.batch(job)
         batch = batch.but(spec=batch.spec.but(terms=batch.spec.terms.but(time_s=time_s)))
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             self._run("UPDATE definitions SET batch = ? WHERE job = ?", (pack_fields(batch.to_map()), job))
             self._run("UPDATE jobs SET kind = ? WHERE id = ?", (kind_of(batch), job))
 
@@ -287,7 +286,7 @@ class JobStore:
         if failed := next(filter(self.is_over, self.needed_by(target.job)), None):
             raise Refused(f"job {target.job} needs {failed}, which is not done", hint=f"shoal retry {failed} {target}")
         self._check_room(count := sum(counts[state] for state in again))
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             change = f"state = '{WAITING}', retried = 0, reason = '', exit_code = NULL, ended_at = NULL"
             self._run(f"UPDATE tasks SET {change} WHERE {_MEANT} AND state IN {again}", _meant(target))
         return count
@@ -309,6 +308,6 @@ class JobStore:
 
     def remove_old(self, now: float) -> None:
         """Removes the jobs that ended more than `KEPT_SECONDS` ago."""
-        with transaction(self._database, self._path):
+        with self._database.transaction():
             self._run(f"DELETE FROM jobs WHERE {UNFINISHED} = 0 AND ended_at < ?", (now - KEPT_SECONDS,))
             self._run("DELETE FROM needs WHERE needed NOT IN (SELECT id FROM jobs)")

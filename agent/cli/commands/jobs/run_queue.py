@@ -17,7 +17,7 @@ from ....jobs.queue.client import JobQueues
 from ....jobs.queue.files import is_listening, open_log
 from ....jobs.queue.process.launch import launch, queue_arguments
 from ....jobs.queue.process.lock import is_gone
-from ....jobs.queue.process.watcher import PAUSE_VARIABLE, QueueWatcher
+from ....jobs.queue.process.watcher import PAUSE_VARIABLE, WatcherShell
 from ....jobs.queue.server import serve
 from ...command import TIMEOUT_S
 
@@ -28,7 +28,7 @@ def run_queue(options: argparse.Namespace) -> int:
         return _as_unit(options)
     directory, agent_socket = places.node_directory(options.run_queue), client_path(options.socket)
     waited = int(os.environ.pop(PAUSE_VARIABLE, 0))
-    watcher = QueueWatcher(queue_arguments(directory, agent_socket), waited)
+    watcher = WatcherShell(queue_arguments(directory, agent_socket), waited)
     if waited:
         _for_watcher(directory, agent_socket, watcher)
         return 0
@@ -46,7 +46,7 @@ def _tell_of_start() -> None:
     os.dup2(2, 1)
 
 
-def _for_watcher(directory: str, agent_socket: str, watcher: QueueWatcher) -> None:
+def _for_watcher(directory: str, agent_socket: str, watcher: WatcherShell) -> None:
     """Any output tells the last watcher that it is needed no more. After an error it tries again."""
     if is_gone(directory, 2) or is_listening(directory):
         _tell_of_start()

@@ -1,4 +1,4 @@
-"""`QueueWatcher`: a shell that starts the queue again when that has crashed or was killed.
+"""`WatcherShell`: a shell that starts the queue again when that has crashed or was killed.
 
 It sleeps on a pipe from the queue, and so costs a fraction of a second Python. It is the queue's child: a keeper spares
 only a queue and its descendants, when a job has started one. Its command line has nothing of the queue's, so that a
@@ -43,7 +43,7 @@ while [ $((tries += 1)) -le {_TRIES} ]; do
 done"""
 
 
-class QueueWatcher:
+class WatcherShell:
     """`arguments`: those of `shoal` that start this queue. `waited`: the pause of the watcher that has started it."""
 
     def __init__(self, arguments: Sequence[str], waited: int) -> None:
