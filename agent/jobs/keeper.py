@@ -313,7 +313,8 @@ class _CommandKeeper:
                 environment[b"SHOAL_TMPDIR"] = self._tmpdir = surroundings.make_tmpdir(environment)
             started = CopyStarted(at=time.time(), keeper=processes.fingerprint(os.getpid()), log=self._site.log_span())
             if self._site.is_detached:
-                started = started.but(edited_script=surroundings.edited_script(self._terms, launch.directory))
+                edited = surroundings.edited_script(self._terms, launch.directory)
+                started = started.but(edited_script=edited, tmpdir=self._tmpdir)
             self._site.record(started)
             self._command = RunningCommand(launch, self._terms, environment, caller=caller, foreground=foreground)
         except OSError as error:

@@ -62,11 +62,13 @@ class CopyStarted(JobMessage, kind="started"):
     """The command starts now. `at`: by the node's wall clock. `keeper`: the `fingerprint` of that process.
 
     `edited_script`: the job's script, if it is no longer as it was at `submit`.
+    `tmpdir`: the job's temporary directory, which a runner removes if the keeper is killed.
     """
 
     at: float
     keeper: str = ""
     edited_script: bytes = b""
+    tmpdir: bytes = b""
     log: LogSpan | None = None
 
 

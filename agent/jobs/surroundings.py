@@ -136,6 +136,8 @@ def make_tmpdir(environment: Variables) -> bytes:
 
 def remove_tmpdir(path: bytes) -> None:
     """Removes also what a job has made read-only, as copies of a data set often are."""
+    if os.path.islink(path):
+        return
     for directory, inner, _ in os.walk(path):
         for each in (os.path.join(directory, name) for name in inner):
             if not os.path.islink(each):

@@ -22,7 +22,7 @@ from ... import forks
 from ...client.client import Client
 from ...client.frames import REPLY_BYTES, FrameReader
 from ...errors import BadFrame, Refused, ShoalError, TryAgain, Unreachable
-from .. import RUNNER_FLAG, events, processes
+from .. import RUNNER_FLAG, events, processes, surroundings
 from ..job import merged
 from ..keeper import CANCEL_SIGNAL, KeeperProcess
 from ..messages import (
@@ -284,6 +284,8 @@ class _RunnerLoop:
             return
         if news.claim and news.ended is not None and news.ended.cause == LOST:  # its orphans went to another parent
             processes.kill_under_claim(news.claim)
+            if news.started is not None and news.started.tmpdir:
+                surroundings.remove_tmpdir(news.started.tmpdir)
         if news != self._followed[key]:
             self._followed[key] = news
             events.send(1, news)

@@ -116,3 +116,10 @@ def test_a_temporary_directory_is_private_and_goes_with_all_that_is_in_it(submit
     mode, path = job.log().split()
     assert (mode, Path(path).parent) == ("700", tmp_path)
     assert [(each.name, each.stat().st_mode & 0o777) for each in tmp_path.iterdir()] == [("data", 0o500)]
+
+
+def test_the_temporary_directory_goes_also_when_the_keeper_is_killed(submit, tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    job = submit('echo "$SHOAL_TMPDIR"; kill -KILL $PPID; sleep 300', has_tmpdir=True)
+    job.wait(45)
+    assert (job.tasks()[0]["state"], Path(job.log()).parent, list(tmp_path.iterdir())) == ("lost", tmp_path, [])
