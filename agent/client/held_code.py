@@ -1,7 +1,7 @@
 """Loads shoal's code into memory, so that a process that lives long outlasts an upgrade in place.
 
 Many modules are imported at first use. A job may wait for days before that, while a package manager replaces the files.
-The import would then fail, or mix two releases. Importing everything in advance would treble a waiting job's memory,
+The import would then fail, or mix two releases. Importing everything in advance would cost each waiting job many MiB,
 and a list of what each process may need would rot. So `load_code` keeps the compressed source of all modules that are
 not imported yet. An import uses that copy only if the file has changed since.
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 # ruff: noqa: PTH110, PTH118, PTH120, PTH116, PTH123 - importing pathlib is slow
 
-# Seconds after which a process counts as living long. Most commands have ended by then, and pay nothing.
-_SOON_SECONDS = 0.5
+# Seconds after which a process counts as living long. Most commands end sooner, and save a tenth of a second of CPU.
+SOON_SECONDS = 5.0
 _INIT = "__init__.py"
 
 
@@ -70,10 +70,10 @@ def load_code() -> None:
 
 
 def load_code_soon() -> None:
-    """Holds the code in the background, if this process still lives in a moment. A forked child calls it again."""
+    """Holds the code in the background, if this process lives for some seconds. A forked child calls it again."""
 
     def load() -> None:
-        time.sleep(_SOON_SECONDS)
+        time.sleep(SOON_SECONDS)
         load_code()
 
     if not _is_held():

@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from ..api.socket.activation import take_activated
-from ..client.held_code import load_code
+from ..client.held_code import SOON_SECONDS, load_code
 from ..config.config import Config
 from ..errors import ShoalError, TryAgain
 from . import logs
@@ -89,12 +89,17 @@ async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None
             release_startup_memory()
             if not agent.stopped.is_set():
                 notifier.ready(agent.summary)
-            nursery.start_soon(trio.to_thread.run_sync, load_code)
+            nursery.start_soon(_load_code_soon)
             nursery.start_soon(notifier.watchdog)
             nursery.start_soon(_report_status, agent, notifier)
             nursery.start_soon(_reload_when_asked, asked, agent, notifier)
             await agent.stopped.wait()
             nursery.cancel_scope.cancel()
+
+
+async def _load_code_soon() -> None:
+    await trio.sleep(SOON_SECONDS)
+    await trio.to_thread.run_sync(load_code)
 
 
 async def agent_when_possible(

@@ -13,6 +13,15 @@ def _first_line(thing: object) -> str:
     return " ".join((inspect.getdoc(thing) or "").split("\n\n")[0].split())
 
 
+# Arguments that only agents send. They are released and stay, but a reader has no use for them.
+BETWEEN_AGENTS = {
+    "claim": ("adopt_s", "extendable", "ticket", "place", "more_ids"),
+    "release": ("attempt", "unless_adopted"),
+    "cancel": ("fence",),
+    "extend": ("fence",),
+}
+
+
 def calls() -> str:
     """Lists the calls of the local API."""
     from shoal.agent.api.arguments import _REQUIRED
@@ -23,7 +32,8 @@ def calls() -> str:
         return [*schema.get("properties", ()), *(name for each in schema.get("anyOf", ()) for name in fields(each))]
 
     def arguments(call: Any) -> str:
-        return ", ".join(f"`{a.name}`" if a.default is _REQUIRED else f"[`{a.name}`]" for a in call.arguments)
+        shown = (a for a in call.arguments if a.name not in BETWEEN_AGENTS.get(call.name, ()))
+        return ", ".join(f"`{a.name}`" if a.default is _REQUIRED else f"[`{a.name}`]" for a in shown)
 
     rows = [
         (

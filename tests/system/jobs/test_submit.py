@@ -116,7 +116,7 @@ def test_what_a_user_of_slurm_would_misread_gets_a_warning(shoal, lab):
 def test_a_cancel_gives_the_grace_and_ends_what_waits_and_what_depends_on_it(shoal, lab, eventually):
     job = submitted(shoal, "--on away --gpus 2 --array 1-3 --name long -- sh -c", PATIENT)
     later = submitted(shoal, f"--after {job} -- true")
-    eventually(lambda: job.log(1) == "up\n" and "2 GPUs" in job.tasks()[1]["reason"], "a running and a waiting task")
+    eventually(lambda: job.log(1) == "up\n" and "no limit" in job.tasks()[1]["reason"], "a running and a waiting task")
     assert later.tasks()[0]["reason"] == f"waiting for job {job}"
     assert f"{job}_2@home" in shoal("claims --all")[1]
     assert shoal("cancel --name long")[1].startswith(f"{job} cancelled: 3 tasks")

@@ -45,7 +45,7 @@ def test_a_job_with_other_amounts_runs_before_the_rest_of_a_sweep_and_another_af
     site.wait_until(lambda: lines(site, "order"), "the sweep's start")
     single = site.alpha.submit(f"--on beta --gpus 2 --cpus 2 -- sh -c '{note}; false'")
     last = site.alpha.submit(f"--after-any {sweep},{single} -- sh -c '{note}'")
-    site.wait_until(lambda: "beta" in site.alpha.tasks(single)[0]["reason"], "its request in line")
+    site.wait_until(lambda: "next" in site.alpha.tasks(single)[0]["reason"], "its request in line")
     (site.home() / "go").touch()
     site.alpha.wait(last)
     assert lines(site, "order") == [sweep, single, sweep, sweep, last]

@@ -10,6 +10,7 @@ import sys
 import time
 
 from ....client.claim import NotReserved
+from ....client.held_code import load_code
 from ....client.models import CONTEXT_HELP, MODEL_HELP, model_task
 from ....client.models.engine_jobs import job_notes
 from ....errors import BadRequirement, NoMatch, UnknownCall, UsageError
@@ -119,6 +120,7 @@ class WaitNotice(LiveLine):
         if not self.draw(f"shoal: [{clock_text(seconds)}] waiting for {text}") and not self._was_logged:
             print(f"shoal: waiting for {text}", file=sys.stderr, flush=True)
             self._was_logged = True
+        load_code()  # the wait may outlast an upgrade
 
 
 def clock_text(seconds: float) -> str:
