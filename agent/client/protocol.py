@@ -166,13 +166,19 @@ def with_age_named(
     """Returns the reply in today's form. If it refuses something that the agent is too old for, the error says so."""
     if "ok" in reply and (old := old_agents(hello)):
         old.complete(call, args, reply["ok"])
-    if type(reply.get("err")) is not dict or "demand" in _features(hello):
+    if type(reply.get("err")) is not dict:
         return reply
     error = from_wire(reply["err"])
     path = error.details.get("path")
     # Older agents know `gpus` in claims, but only whole ones.
     is_new = path != "gpus" or call in ("find", "place", "explain", "wait") or type(args.get("gpus")) is float
-    if isinstance(error, UnknownCall) and call in _DEMAND_CALLS:
+    if call == "workers" and isinstance(error, UnknownCall):
+        lacking = "workers"
+    elif call == "publish_runtime" and path in ("claim_id", "state") and "workers" not in hello.get("calls", ()):
+        lacking = f"{path}= of a worker"
+    elif "demand" in _features(hello):
+        return reply
+    elif isinstance(error, UnknownCall) and call in _DEMAND_CALLS:
         lacking = call.removesuffix("_held")
     elif isinstance(error, BadArgument) and path in _DEMAND_ARGUMENTS and is_new:
         lacking = f"{path}={args.get(path)!r}"

@@ -3,6 +3,7 @@
 import pytest
 import scene
 from releases import RELEASES, TODAY
+from shoal.agent import ShoalError
 
 # The releases between the first with claims and the last one mostly repeat these two.
 WITH_CLAIMS = [RELEASES[1], *(pytest.param(each, marks=pytest.mark.big) for each in RELEASES[2:-1]), RELEASES[-1]]
@@ -118,3 +119,9 @@ def test_an_older_node_sees_only_workers_that_serve_and_its_own_are_listed(agent
         (theirs,) = eventually(lambda: [each for each in here.workers("embed") if each.node == "old"], "the older one")
         assert (theirs.state, theirs.handle, theirs.user, theirs.claim_id) == ("ready", "h:1", None, None)
         eventually(lambda: {each.instance for each in replica.workers("embed")} == {"ours", "theirs"}, "the replica")
+        with pytest.raises(ShoalError, match="older release, which does not know workers"):
+            there.workers()
+        with pytest.raises(ShoalError, match="older release"), there.published("embed", "w", "h", state="starting"):
+            pass
+    (refused,) = scene.run(TODAY, new, ["exec --on old --publish embed -- true"], "table")
+    assert (refused["code"], "upgrade it to 0.4.0 for --publish" in refused["err"]) == (3, True)

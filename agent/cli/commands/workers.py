@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ....capabilities.values.errors import nearest
 from ...client.requests import given
-from ...errors import NoMatch, Refused
+from ...errors import NoMatch
 from .. import output
 from ..command import client, command
 from ..output import TableRow
@@ -23,8 +23,6 @@ _NONE_HINT = "start one with shoal submit --publish NAME -- COMMAND"
 )
 def workers(options: argparse.Namespace) -> int:
     shoal = client(options)
-    if "workers" not in (hello := shoal.hello())["calls"]:
-        raise Refused(f"the agent (version {hello['version']}) is too old for shoal workers", hint="upgrade the agent")
     answer = shoal.call("workers", given(name=options.name, key=options.key))
     rows: list[TableRow] = answer["workers"]
     if rows or options.output in output.FOR_PROGRAMS:
