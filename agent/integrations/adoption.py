@@ -2,6 +2,7 @@
 
 The creator reserves with a secret, and sends it to the actor's process. That process adopts the claim through the agent
 of its own node. From then on the claim lasts as long as that process, whatever happens to the creator.
+With `publish`, that process also publishes the actor as a worker.
 """
 
 from __future__ import annotations
@@ -13,18 +14,21 @@ import secrets
 import signal
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...capabilities.values.errors import ValueRefused
+from ...capabilities.values.runtime_names import check_name
+from ..client import requests
 from ..client.claim import Claim
 from ..client.client import Client
 from ..client.environment import environment_for
 from ..client.methods.holding import notice_seconds
-from ..client.requests import requirement_text, with_requirement
-from ..errors import TryAgain
+from ..errors import BadArgument, NoMatch, ShoalError, TryAgain
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
+    from ..client.values import Worker
 
 # The blocks of this process's claims. They are never left: the agent releases a claim when its process has ended.
 _for_life = contextlib.ExitStack()
@@ -32,10 +36,23 @@ _for_life = contextlib.ExitStack()
 _GRACE_SECONDS = 10.0
 # Seconds before the owner ends a claim by which its actor must be dead.
 _LIMIT_MARGIN_SECONDS = 0.1
+# The blocks of this process's worker, if it is one.
+_while_published = contextlib.ExitStack()
+# Seconds from the withdrawal of a worker to its SIGTERM, in which its callers learn of it and finish their requests.
+_WITHDRAWN_SECONDS = 2.0
+# Seconds for which a cancelled worker keeps its claim: to notice, to be withdrawn, and from SIGTERM to SIGKILL.
+_CANCEL_SECONDS = 8.0
+# Seconds between two looks of a worker at its claim, and of its creator at the worker.
+_CANCEL_POLL_SECONDS, _READY_POLL_SECONDS = 0.25, 0.02
+# Seconds after which gossip has surely shown a worker to its creator.
+_GOSSIP_SECONDS = 10.0
 
 
 class ActorClaim(NamedTuple):
-    """A claim on its way to an actor. `secret` lets the actor adopt it."""
+    """A claim on its way to an actor. `secret` lets the actor adopt it.
+
+    The name of a worker is `claim["publish"]`. A further field could not be unpickled by an actor of release 0.3.
+    """
 
     claim: Claim
     secret: str
@@ -61,7 +78,35 @@ class ActorClaim(NamedTuple):
             shoal.keep([Claim(self.claim, notice_s=_GRACE_SECONDS)], handover=self.secret)
         )
         self.select(keeps_threads=keeps_threads)
+        self._publish("-", "starting")
         threading.Thread(target=_end_with, args=(claim, dead_by), name="shoal-claim", daemon=True).start()
+
+    def serve(self, handle: str, labels: Mapping[str, str] | None = None) -> None:
+        """Makes this process's worker ready, if it has one."""
+        self._publish(handle, "ready", labels)
+
+    def _publish(self, handle: str, state: str, labels: Mapping[str, str] | None = None) -> None:
+        if name := self.claim.get("publish"):
+            shoal, claim_id = _for_life.enter_context(Client(self.claim["launch"]["socket"])), self.claim.claim_id
+            shown = shoal.published(name, claim_id, handle, claim_id=claim_id, state=state, labels=labels)
+            _while_published.enter_context(shown)
+
+    def await_ready(self, shoal: Client | None) -> None:
+        """Waits until the creator's own agent shows the worker as ready, so that `workers` has it from then on."""
+        name, was_shown = self.claim["publish"], False
+        with _client(shoal) as client:
+            began = time.monotonic()
+            while True:
+                own = (each for each in client.workers(name) if each.claim_id == self.claim.claim_id)
+                if (worker := next(own, None)) is not None and worker.handle != "-":
+                    return
+                if worker is not None:
+                    was_shown = True
+                elif was_shown or time.monotonic() > began + _GOSSIP_SECONDS:
+                    raise ShoalError(
+                        f"the actor on {self.claim.node} has ended at its start; its runtime's log says why"
+                    )
+                time.sleep(_READY_POLL_SECONDS)
 
     def _limit(self, shoal: Client) -> float:
         """Returns the monotonic time of the claim's limit. The agent is asked, because the way here has used some."""
@@ -73,10 +118,20 @@ class ActorClaim(NamedTuple):
 def _end_with(claim: Claim, dead_by: float) -> None:
     """Ends this process when the claim is lost, and before its time limit, at which the next waiter gets the GPUs."""
     notice = notice_seconds(min(claim["ttl_s"], claim.get("limit_s") or math.inf))
-    is_lost = claim.lost.wait(None if dead_by == math.inf else dead_by - notice - time.monotonic())
-    if is_lost:
-        notice = notice_seconds(claim["ttl_s"], _GRACE_SECONDS)
-    why = f"is lost: {claim.lost_reason}" if is_lost else "reaches its time limit"
+    if not claim.get("publish"):
+        claim.lost.wait(None if dead_by == math.inf else dead_by - notice - time.monotonic())
+    else:
+        withdraw_at = dead_by - notice - _WITHDRAWN_SECONDS
+        while not claim.get("cancelled") and time.monotonic() < withdraw_at:
+            if claim.lost.wait(_CANCEL_POLL_SECONDS):
+                break
+        else:  # a claim that is lost may be another job's already, so only this end can wait for the callers
+            _while_published.close()
+            claim.lost.wait(_WITHDRAWN_SECONDS)
+    if claim.lost.is_set():
+        why, notice = f"is lost: {claim.lost_reason}", notice_seconds(claim["ttl_s"], _GRACE_SECONDS)
+    else:
+        why = "is cancelled" if claim.get("cancelled") else "reaches its time limit"
     with contextlib.suppress(OSError):
         os.write(2, f"shoal: ending this actor, because its claim {why}\n".encode())
     os.kill(os.getpid(), signal.SIGTERM)
@@ -86,23 +141,62 @@ def _end_with(claim: Claim, dead_by: float) -> None:
 
 @contextlib.contextmanager
 def reserved(
-    shoal: Client | None, runtime: str, cluster: str | None, wanted: ReserveKeywords
+    shoal: Client | None, runtime: str, cluster: str | None, wanted: ReserveKeywords, publish: str | None = None
 ) -> Generator[tuple[ActorClaim, str]]:
     """Reserves a node that has the runtime, with the role `cluster`. Yields the claim, and the runtime's handle there.
 
-    The claim is released at the end of the block, unless an actor has adopted it.
+    The claim is released at the end of the block, unless an actor has adopted it. `publish`: its name as a worker.
     """
     term = f"runtime({runtime})" if cluster is None else f"runtime({runtime}, role={cluster})"
-    own, secret = requirement_text(with_requirement(wanted).get("requirement") or "").strip(), secrets.token_hex(16)
-    asked: ReserveKeywords = {
-        **wanted,
-        "requirement": None,
-        "require": f"({own}), {term}" if own else term,
-        "handover": secret,
-    }
-    with Client() if shoal is None else contextlib.nullcontext(shoal) as client, client.reserve(**asked) as claim:
+    own = requests.requirement_text(requests.with_requirement(wanted).get("requirement") or "").strip()
+    required, secret = f"({own}), {term}" if own else term, secrets.token_hex(16)
+    asked: ReserveKeywords = {**wanted, "requirement": None, "require": required, "handover": secret}
+    with contextlib.ExitStack() as stack:
+        client = stack.enter_context(_client(shoal))
+        if publish is None:
+            claim = Claim(stack.enter_context(client.reserve(**asked)))
+        else:
+            creator = stack.enter_context(_WorkerCreator(client.socket_path, client.timeout))
+            claim = Claim(stack.enter_context(creator.reserve_worker(publish, term, asked)), publish=publish)
         instances = client.show(claim.node_id).runtimes
         handles = [each.handle for each in instances if each.runtime == runtime and cluster in (None, *each.roles)]
         if not handles:
             raise TryAgain(f"{runtime} has just ended on {claim.node}")
-        yield ActorClaim(Claim(claim), secret), secrets.choice(handles)
+        yield ActorClaim(claim, secret), secrets.choice(handles)
+
+
+class _WorkerCreator(Client):
+    """A client for the claim of one worker. Its supervisor closes it to end a wait in line."""
+
+    @contextlib.contextmanager
+    def reserve_worker(self, name: str, runtime_term: str, wanted: ReserveKeywords) -> Generator[Claim]:
+        try:
+            check_name(name, "publish")
+            if (claim_id := wanted.get("claim_id")) is not None:  # it becomes the worker's instance
+                check_name(claim_id, "claim_id")
+        except ValueRefused as error:
+            raise BadArgument(f"argument {error}", path=error.path) from None
+        from ..jobs import CURRENT_TIE  # an actor's own process does without the code of jobs
+
+        with contextlib.ExitStack() as held:
+            with contextlib.ExitStack() as waiting:
+                if (tie := CURRENT_TIE.get()) is not None:
+                    tie.requirement = runtime_term
+                    waiting.enter_context(tie.interrupting(self.close))
+                    wanted = {"wait": wanted.get("node") is None, **wanted}
+                args = requests.reserve(wanted) | {"grace_s": _CANCEL_SECONDS, "features": ["publish"]}
+                (claim,) = held.enter_context(self._reserved(args, wanted.get("on_wait")))
+            yield claim
+        if tie is not None:
+            tie.has_published = True
+
+
+def find_worker(shoal: Client | None, is_meant: Callable[[Worker], bool]) -> Worker:
+    with _client(shoal) as client:
+        if (worker := next(filter(is_meant, client.workers()), None)) is None:
+            raise NoMatch("this actor is no worker", hint="it has ended, or was created without publish=")
+        return worker
+
+
+def _client(shoal: Client | None) -> contextlib.AbstractContextManager[Client]:
+    return Client() if shoal is None else contextlib.nullcontext(shoal)

@@ -14,17 +14,20 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Unpack
 
 from ..client.client import Client
-from ..errors import Unreachable
-from .adoption import ActorClaim, reserved
+from ..errors import BadArgument, Unreachable
+from .adoption import ActorClaim, find_worker, reserved
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
+    from ..client.values import Worker
 
-__all__ = ["create_actor", "join"]
+__all__ = ["create_actor", "join", "worker_of"]
 
 # Imported by name, because Ray is too large to be installed for the type checker.
 _ray: Any = import_module("ray")
 _strategies: Any = import_module("ray.util.scheduling_strategies")
+# The options of Ray's actors that outlive their creator, and that any driver finds by name.
+_LASTING = {"namespace": "shoal", "lifetime": "detached"}
 
 
 class _NodePublisher:
@@ -63,7 +66,7 @@ def join() -> list[str]:
     Call it again after nodes were added.
     """
     publisher = _ray.remote(num_cpus=0)(_NodePublisher)
-    lasting = {"namespace": "shoal", "lifetime": "detached", "get_if_exists": True}
+    lasting = {**_LASTING, "get_if_exists": True}
     asked = [
         publisher.options(name=node["NodeID"], scheduling_strategy=_on(node["NodeID"]), **lasting)
         .remote()
@@ -74,13 +77,14 @@ def join() -> list[str]:
     return sorted(name for name in _ray.get(asked) if name is not None)
 
 
-def create_actor(
+def create_actor(  # noqa: PLR0913 - each has a default
     cls: Any,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     *,
     actor_options: Mapping[str, Any] | None = None,
     shoal: Client | None = None,
+    publish: str | None = None,
     **wanted: Unpack[ReserveKeywords],
 ) -> Any:
     """Returns the handle of a Ray actor `cls(*args, **kwargs)`, on a node where `wanted` is reserved for it.
@@ -88,13 +92,21 @@ def create_actor(
     The actor sees only the claimed GPUs, and the claim ends with it. `cls`: a class, with or without `@ray.remote`.
     `actor_options`: those of Ray's `.options()`. The actor is never restarted, because its claim would be gone.
 
+    With `publish`, the actor is a worker of that name, and outlives its creator. It is ready when its constructor has
+    ended, and any driver gets it by `ray.get_actor(worker.handle, namespace="shoal")`.
+
     Raises:
         NotReserved: no node of this Ray cluster has the demand free.
     """
     # Ray keeps the class and the options of its decorator in these attributes.
     base, declared = getattr(cls, "__ray_actor_class__", cls), getattr(cls, "_default_options", {})
     options: dict[str, Any] = {"num_cpus": 0, **declared, **(actor_options or {}), "num_gpus": 0, "max_restarts": 0}
-    with reserved(shoal, "ray", _cluster(), wanted) as (claim, node_id):
+    if publish is not None and (clash := next(filter(options.get, ("name", "namespace")), None)):
+        hint = "callers find a worker by its published name"
+        raise BadArgument(f"with publish, shoal chooses the actor's {clash}", hint=hint, path="actor_options")
+    with reserved(shoal, "ray", _cluster(), wanted, publish) as (claim, node_id):
+        if publish is not None:
+            options |= {**_LASTING, "name": _name(claim)}
         runtime_env: dict[str, Any] = dict(options.get("runtime_env") or {})
         variables: dict[str, str] = runtime_env.get("env_vars") or {}
         # With a variable of its own, the actor gets a new worker, and not one in which a task has started CUDA.
@@ -104,10 +116,26 @@ def create_actor(
         actor = remote.remote(*args, **(kwargs or {}))
         try:
             _ray.get(actor.__ray_ready__.remote())
+            if publish is not None:
+                claim.await_ready(shoal)
         except BaseException:
             _ray.kill(actor)
             raise
     return actor
+
+
+def worker_of(actor: Any, *, shoal: Client | None = None) -> Worker:
+    """Returns the worker of an actor that was created with `publish`, with its `node` and `claim_id`.
+
+    Raises:
+        NoMatch: the actor is no worker now.
+    """
+    return find_worker(shoal, lambda worker: worker.labels.get("ray_actor") == actor._actor_id.hex())  # noqa: SLF001
+
+
+def _name(claim: ActorClaim) -> str:
+    """Returns the name of a worker's actor. The user may have chosen the claim's id, and used it before."""
+    return f"{claim.claim.get('publish')}-{claim.claim.node_id[:8]}-{claim.claim.fence}"
 
 
 class _WhenLoaded:
@@ -120,16 +148,23 @@ class _WhenLoaded:
         return self._function, ()
 
 
+def _serve(claim: ActorClaim) -> None:
+    claim.serve(_name(claim), {"ray_actor": _ray.get_runtime_context().get_actor_id()})
+
+
 def _under_claim(base: Any, claim: ActorClaim, *, keeps_threads: bool) -> type:
     """Returns a subclass that has the claim's environment before `base` is imported, and adopts the claim at its start.
 
     CUDA reads its variables once, often at an import. A `runtime_env` cannot select the GPUs, because the tasks that
     the actor starts on other nodes would inherit it. But Ray's worker unpickles the bases of a class in their order.
     """
+    serve = _serve if "publish" in claim.claim else None  # a node of release 0.3 could not unpickle this function
 
     def construct(self: object, *args: Any, **kwargs: Any) -> None:
         claim.adopt(keeps_threads=keeps_threads)
         base.__init__(self, *args, **kwargs)
+        if serve is not None:
+            serve(claim)
 
     first = type("Selecting", (), {"_shoal": _WhenLoaded(partial(claim.select, keeps_threads=keeps_threads))})
     return type(base.__name__, (first, base), {"__init__": construct, "__module__": base.__module__})
