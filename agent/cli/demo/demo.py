@@ -1,4 +1,4 @@
-"""`shoal demo`: starts five agents on this machine, asks questions, kills and restarts a node, and runs jobs.
+"""`shoal demo`: starts five agents on this machine, asks questions, kills and restarts a node, runs jobs and workers.
 
 One agent shows this machine; four simulate other hardware by their labels. All files are in one temporary directory. At
 the end, also after Ctrl-C, the agents are stopped and the files removed. After SIGKILL the directory remains, and the
@@ -6,6 +6,7 @@ agents stop by themselves.
 """
 
 import contextlib
+import os
 import platform
 import shlex
 import shutil
@@ -19,6 +20,7 @@ from subprocess import Popen
 from types import MappingProxyType
 
 from ...client.client import Client
+from ...client.values import Worker
 from ...errors import ShoalError
 from .processes import DemoCluster, DemoFailed
 
@@ -62,6 +64,16 @@ _TASK = """\
 echo "seed $1 on $SHOAL_NODE, attempt $SHOAL_ATTEMPT"
 if [ "$1" = 3 ] && [ "$SHOAL_ATTEMPT" = 1 ]; then echo "loss is NaN" >&2; exit 1; fi
 """
+# It ends with the demo, and when its node "loses power".
+_SERVER = """\
+import http.server, os, sys
+server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), http.server.BaseHTTPRequestHandler)
+server.timeout = 0.1
+while os.path.exists("serve.py") and not os.path.exists(os.environ["SHOAL_NODE"] + ".off"):
+    os.kill({demo}, 0)
+    server.handle_request()
+"""
+KEYS = tuple(f"user-{number}" for number in range(60))
 POLL_SECONDS = 0.02
 WAIT_SECONDS = 20.0
 # The exit code that shells use for Ctrl-C.
@@ -171,6 +183,7 @@ def _show(cluster: DemoCluster) -> None:
     _claim_half(cluster, own)
     _run_jobs(cluster, own)
     _sweep(cluster, own)
+    _supervise(cluster, own)
 
 
 def _fail_and_return(cluster: DemoCluster, own: str) -> None:
@@ -255,6 +268,44 @@ def _sweep(cluster: DemoCluster, own: str) -> None:
     if code := _run(cluster, own, "wait", "--job", "1"):
         raise DemoFailed(f"the wait for the sweep ended with {code}")
     _run(cluster, own, "jobs", "1")
+
+
+def _supervise(cluster: DemoCluster, own: str) -> None:
+    def ready(key: str | None = None) -> list[Worker]:
+        return [worker for worker in cluster.client(own).workers("embed", key=key) if worker.state == "ready"]
+
+    _print("Three workers, which a supervisor keeps placed. Each is a small web server ...\n")
+    server = cluster.directory / "serve.py"
+    server.write_text(_SERVER.format(demo=os.getpid()), encoding="utf-8")
+    arguments = ("supervise", "embed", "--count", "3", "--cpus", "1", "--avoid", own, "--")
+    _print(f"$ shoal {shlex.join(arguments)} python serve.py {{port}} &\n")
+    try:
+        supervisor = cluster.ask(own, *arguments, sys.executable, "-S", "serve.py", "{port}", until_eof=True)
+        _wait("three workers", lambda: len(ready()) == 3)
+        _run(cluster, own, "workers", "embed")
+        before, victim = {key: ready(key)[0] for key in KEYS}, ready()[0]
+        _print(f"A caller takes the first worker for its key. Now {victim.node} loses power ...")
+        began = time.monotonic()
+        with cluster.silenced(victim.node):
+            (cluster.directory / f"{victim.node}.off").touch()
+            _wait("the replacement", lambda: len(workers := ready()) == 3 and victim not in workers)
+        seconds, after = time.monotonic() - began, {key: ready(key)[0] for key in KEYS}
+        stayed = [key for key in KEYS if after[key] == before[key]]
+        _print(
+            f"Its worker was replaced after {seconds:.1f} s. Of {len(KEYS)} keys, {len(stayed)} stay where they were, "
+            f"such as {stayed[0]} on {before[stayed[0]].node}.\n"
+            "The others were the lost worker's, or are the new one's.\n"
+        )
+        _run(cluster, own, "workers", "embed", "--key", stayed[0])
+        _print("The supervisor has said, until its end:")
+        said = cluster.finish(supervisor).splitlines()
+        # The lost worker's job can tell of its end only because its node is simulated.
+        _print("\n".join(line for line in said if line and "shoal logs" not in line) + "\n")
+        _run(cluster, own, "supervise", "embed", "--count", "0")
+    finally:
+        server.unlink()
+    cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(own))
+    _wait("all five nodes again", lambda: _knows_all(cluster.client(own)))
 
 
 def _run(cluster: DemoCluster, name: str, *arguments: str) -> int:

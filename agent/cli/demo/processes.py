@@ -8,10 +8,11 @@ import json
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -25,6 +26,8 @@ START_SECONDS = 20.0
 STOP_SECONDS = 6.0
 # Stands in for ssh, which is called as `PROGRAM [OPTIONS] HOST COMMAND`: all nodes of the demo are on this machine.
 _SSH = 'while [ $# -gt 1 ]; do shift; done; exec sh -c "$1"\n'
+# Ends a command at the end of its input, and so with the demo.
+_UNTIL_EOF = ("sh", "-c", "trap 'kill $!; wait' EXIT; trap exit TERM; \"$@\" & read -r _", "sh")
 # The folder for submitted jobs, so that the user's own are not touched.
 _JOBS = "user-state"
 
@@ -72,12 +75,12 @@ class DemoCluster:
         reaching = {"SHOAL_API_SOCKET": self.socket(name), "SHOAL_SSH": shlex.join(["sh", str(script)])}
         return reaching | {"XDG_STATE_HOME": str(self.directory / _JOBS)}
 
-    def ask(self, name: str, *arguments: str) -> "subprocess.Popen[str]":
+    def ask(self, name: str, *arguments: str, until_eof: bool = False) -> "subprocess.Popen[str]":
         """Starts a `shoal` command against the agent `name`, in the demo's directory. `stop` ends it if necessary."""
         with self._defer_signals():
             self._commands.append(
                 subprocess.Popen(  # noqa: S603 - the demo builds this command line
-                    self.command(*arguments),
+                    [*(_UNTIL_EOF if until_eof else ()), *self.command(*arguments)],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
@@ -123,6 +126,16 @@ class DemoCluster:
             process.wait()
         self._close_stdin(process)
         self._clients.pop(name).close()
+
+    @contextlib.contextmanager
+    def silenced(self, name: str) -> Generator[None]:
+        """Stops an agent, and kills it after the block. Without power, a machine does not even refuse a packet."""
+        try:
+            with self._defer_signals():
+                self._processes[name].send_signal(signal.SIGSTOP)
+            yield
+        finally:
+            self.kill(name)
 
     def stop(self) -> None:
         """Stops all processes, by SIGTERM and then by SIGKILL."""
