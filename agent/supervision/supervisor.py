@@ -6,7 +6,8 @@ import contextlib
 import inspect
 import sys
 from collections.abc import Callable, Generator, Mapping
-from typing import TYPE_CHECKING, Unpack
+from functools import partial
+from typing import TYPE_CHECKING, Any, Unpack
 
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.runtime_names import check_name
@@ -22,11 +23,13 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from os import PathLike
 
-    from ..client.hints import DemandKeywords
+    from ..client.hints import AnyRequirement, DemandKeywords
 
 # Limit of the count. Each start is a thread, and one answer of the agent names no more free nodes.
 MAX_COUNT = 1000
 START_SECONDS = 600.0
+# Keywords by which the supervisor chooses a node. In a `partial`, they would be overridden or passed over.
+_CHOOSING = ("publish", "node", "require", "requirement", "cpus", "memory", "gpus", "gpu_memory", "resources")
 
 
 class Supervisor:
@@ -51,7 +54,8 @@ def supervise(  # noqa: PLR0913 - the options of the command
     *,
     count: int,
     start: Callable[..., object] | None = None,
-    require: object = None,
+    require: AnyRequirement | None = None,
+    requirement: AnyRequirement | None = None,
     start_time: str | float | timedelta = START_SECONDS,
     report: Callable[[str], object] | None = None,
     socket_path: str | PathLike[str] | None = None,
@@ -74,14 +78,15 @@ def supervise(  # noqa: PLR0913 - the options of the command
     seconds = requests.duration(start_time, "start_time")
     if not isinstance(seconds, int | float) or not seconds > 0:
         raise BadArgument(f"argument start_time: expected a time above 0, got {start_time!r}", path="start_time")
+    require = requests.one_requirement(requirement, require)
     own = "" if require is None else requests.requirement_text(require)
     request, amounts = requests.demand(demand) | {"requirement": own}, dict(demand)
     if count:
         _check_start(start, amounts)
 
-    def start_one(node: str | None, requirement: str) -> object:
+    def start_one(node: str | None, wanted: str) -> object:
         return start and start(
-            publish=name, node=node, require=require if requirement == own else requirement, **amounts
+            publish=name, node=node, require=require if wanted == own else wanted, **amounts
         )
 
     def tell(line: Announce) -> None:
@@ -109,12 +114,15 @@ def check_name_and_count(name: object, count: object) -> None:
         raise BadArgument(f"argument count: expected a whole number from 0 to {MAX_COUNT}, got {count!r}", path="count")
 
 
-def _check_start(start: object, amounts: Mapping[str, object]) -> None:
+def _check_start(start: Any, amounts: Mapping[str, object]) -> None:
     hint = "for example start=partial(submit, command), or start=partial(create_actor, Embedder)"
     if not callable(start):
         raise BadArgument(f"argument start: expected a function, got {type(start).__name__}", hint=hint, path="start")
     if inspect.iscoroutinefunction(start):
         raise BadArgument("argument start: expected a plain function, got an async one", hint=hint, path="start")
+    if isinstance(start, partial) and (bound := [name for name in _CHOOSING if name in start.keywords]):
+        hint = "give the requirement and the amounts to supervise, which chooses the node and passes them on"
+        raise BadArgument(f"argument start: {bound[0]} is fixed in its partial", hint=hint, path="start")
     keywords = {"publish": "", "node": "", "require": "", **amounts}
     try:
         inspect.signature(start).bind(**keywords)

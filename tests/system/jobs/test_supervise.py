@@ -1,0 +1,172 @@
+"""`shoal supervise` and Python's `supervise`, on two nodes of one machine. `tests/system/queue` has the faults."""
+
+import json
+import signal
+import sys
+import threading
+import urllib.request
+from functools import partial
+
+import pytest
+from shoal.agent import Client, Job, submit, supervise
+from shoal.agent.cli import main
+from shoal.agent.errors import AgentClosed, BadArgument, BadRequirement, DeadlinePassed, Refused
+
+SERVER = [sys.executable, "-Sm", "http.server", "--bind", "127.0.0.1", "{port}"]
+
+
+@pytest.fixture
+def client(lab, monkeypatch):
+    for name in ("SHOAL_API_SOCKET", "SHOAL_SSH", "XDG_STATE_HOME"):
+        monkeypatch.setenv(name, lab.variables[name])
+    monkeypatch.chdir(lab.directory)
+    with Client() as client:
+        yield client
+    lab.clean()
+    lab.run("--all", command="cancel")
+
+
+def started(lab, line, *command):
+    return lab.start(*line.split(), "--", *command, command="supervise", text=True)
+
+
+def read_until(stream, words):
+    lines = []
+    for line in stream:
+        lines.append(line)
+        if words in line:
+            return line
+    pytest.fail(f"it never said {words!r}: {lines}")
+
+
+def ready(client):
+    return sorted(worker.node for worker in client.workers("web") if worker.state == "ready")
+
+
+def waiting_jobs(lab):
+    return [
+        job["id"] for job in json.loads(lab.run("-o", "json", command="jobs")[1])["jobs"] if job["state"] == "waiting"
+    ]
+
+
+def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, client, eventually):
+    process = started(lab, "--count 2 web --gpus 1", *SERVER)
+    eventually(lambda: ready(client) == ["away", "home"], "a worker on each node")
+    first = client.workers("web")[0]
+    client.cancel(first.claim_id)
+    read_until(process.stdout, f"{first.instance} on {first.node} has ended")
+    eventually(lambda: ready(client) == ["away", "home"], "the replacement")
+
+    process.send_signal(signal.SIGINT)
+    assert "to end them: shoal supervise web --count 0\n" in process.communicate(timeout=30)[1]
+    assert process.returncode == 130
+    for worker in client.workers("web"):
+        urllib.request.urlopen(f"http://{worker.handle}/").close()
+    code, out, _ = lab.run("web", "--count", "0", command="supervise")
+    assert (code, out.count(b"the count is 0"), client.workers("web")) == (0, 2, ())
+
+
+def test_a_start_in_line_ends_with_a_supervisor_that_is_killed(lab, client, eventually):
+    with client.reserve_group(2, gpus=2):
+        eventually(lambda: not client.find(gpus=1), "a full cluster")
+        process = started(lab, "web --count 2 --gpus 1", *SERVER)
+        assert "the nodes that fit are busy" in read_until(process.stderr, "warning: web: has room for only 0 of 2")
+        (job,) = eventually(lambda: waiting_jobs(lab), "the start in line")
+        process.kill()
+        assert not Job(job).wait(30)
+    assert [(task["state"], task["attempt"]) for task in Job(job).tasks()] == [("cancelled", 0)]
+
+
+def test_a_command_that_fails_is_named_with_its_log(lab, client):
+    process = started(lab, "web --count 1 -o json", "sh", "-c", "echo no model; exit 3")
+    job = json.loads(read_until(process.stdout, "exit code 3; see shoal logs"))["text"].split()[-1]
+    assert "no model" in Job(job).log()
+
+
+def test_submit_fits_as_start_and_a_busy_node_is_waited_for(client, eventually):
+    lines = []
+    with supervise("web", count=2, start=partial(submit, SERVER), gpus=2, report=lines.append) as supervisor:
+        with client.reserve(gpus=1):
+            eventually(lambda: any("waits in line" in line for line in lines), "a start in line")
+            with pytest.raises(DeadlinePassed, match="of 2 workers of web are ready after 0 s"):
+                supervisor.wait(0)
+        assert sorted(worker.node for worker in supervisor.wait(60)) == ["away", "home"]
+    with pytest.raises(AgentClosed):
+        supervisor.wait()
+    assert ready(client) == ["away", "home"]
+
+
+def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_count(lab, client):
+    sockets, is_over = {"home": lab.home.socket, "away": lab.away.socket}, threading.Event()
+
+    def start(publish, node, require, **amounts):
+        with (
+            Client(sockets[node]) as there,
+            there.reserve(node=node, require=require, **amounts) as claim,
+            there.published(publish, claim.claim_id, "here", claim_id=claim.claim_id),
+        ):
+            is_over.wait()
+
+    lines = []
+    how = {"start": start, "cpus": 1, "require": "node.name=away", "report": lines.append}
+    try:
+        with client.published("web", "stray", "there"), supervise("web", count=2, **how) as supervisor:
+            assert [worker.node for worker in supervisor.wait(60)] == ["away", "away"]
+            with supervise("web", count=3, **how) as standby:
+                assert len(standby.wait(60)) == 2
+            assert any("warning: stands by: the supervisor on home acts, and its count of 2" in each for each in lines)
+            with pytest.raises(Refused, match="a supervisor of web runs on home"), supervise("web", count=0):
+                pass
+    finally:
+        is_over.set()
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("--count 1 -- true", "need a NAME"),
+        ("web -- true", "--count"),
+        ("web --count 1", "no command was given"),
+        ("web --count -1 -- true", "from 0 to 1000"),
+        ("web --count 1.5 -- true", "from 0 to 1000"),
+        ("my/web --count 1 -- true", "letters, digits"),
+        ("web --count 1 --array 0-3 -- true", "takes no --array"),
+        ("web --count 1 --copies=2 -- true", "takes no --copies"),
+        ("web --count 1 --retries 2 -- true", "always replaced"),
+        ("web --count 1 --after 1 -- true", "takes no --after"),
+        ("web --count 1 --log {nod} -- true", "{nod}"),
+        ("web --count 1 --require gpu_count>> -- true", "column"),
+        ("web --count 1 --require gpu_nvdia -- true", "gpu_nvidia"),
+        ("web --count 1 --on hoem -- true", "home"),
+    ],
+)
+def test_a_wrong_line_is_refused_before_anything_starts(client, capfd, line, words):
+    try:
+        code = main(["supervise", *line.split()])
+    except SystemExit as refusal:
+        code = refusal.code
+    assert code in (2, 3)
+    assert words in capfd.readouterr().err
+    assert client.workers("web").supervisors == ()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error", "words"),
+    [
+        ({"name": ""}, BadArgument, "argument name"),
+        ({"count": True}, BadArgument, "argument count"),
+        ({"count": "3"}, BadArgument, "argument count"),
+        ({"start": None}, BadArgument, "expected a function"),
+        ({"start": submit}, BadArgument, "missing a required argument: 'command'"),
+        ({"start": lambda publish, node: None}, BadArgument, "require"),
+        ({"start": partial(submit, ["true"], require="gpu_nvidia")}, BadArgument, "require is fixed"),
+        ({"start_time": "soon"}, BadArgument, "start_time"),
+        ({"start_time": 0}, BadArgument, "start_time"),
+        ({"gpu": 1}, TypeError, "did you mean 'gpus'"),
+        ({"gpus": -1}, BadArgument, "gpus"),
+        ({"require": "ram_mb>"}, BadRequirement, None),
+    ],
+)
+def test_wrong_arguments_are_refused_before_anything_starts(client, wrong, error, words):
+    with pytest.raises(error, match=words), supervise(**{"name": "web", "count": 1, "start": dict} | wrong):
+        pass
