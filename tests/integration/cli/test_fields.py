@@ -31,6 +31,7 @@ UNTRIED = {
     "watch",
     "exec",
     "submit",
+    "supervise",
     "jobs",
     "logs",
     "cancel",

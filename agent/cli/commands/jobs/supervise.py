@@ -70,10 +70,10 @@ class _Supervise(Subcommand):
             parser.parse(["--help"])
         if refused := next((word for word in own if word in _REFUSED), None):
             parser.error(f"supervise takes no {refused}\n  hint: {_REFUSED[refused]}")
-        if at is None:
-            parser.error("the workers need a NAME, before the command")
         # Without the name, the first word that is no option begins the command, as for `submit`.
         options = parse_job(_Supervise(_supervise, _OPTIONS).parser(name), rest)
+        if at is None:
+            parser.error("the workers need a NAME, before the command")
         options.publish = words[at]
         return _supervise(options)
 
