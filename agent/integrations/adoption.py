@@ -15,7 +15,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.runtime_names import check_name
@@ -85,10 +85,12 @@ class ActorClaim(NamedTuple):
         """Makes this process's worker ready, if it has one."""
         self._publish(handle, "ready", labels)
 
-    def _publish(self, handle: str, state: str, labels: Mapping[str, str] | None = None) -> None:
+    def _publish(
+        self, handle: str, state: Literal["starting", "ready"], labels: Mapping[str, str] | None = None
+    ) -> None:
         if name := self.claim.get("publish"):
             shoal, claim_id = _for_life.enter_context(Client(self.claim["launch"]["socket"])), self.claim.claim_id
-            shown = shoal.published(name, claim_id, handle, claim_id=claim_id, state=state, labels=labels)
+            shown = shoal.published(name, claim_id, handle, claim_id=claim_id, state=state, labels=labels or {})
             _while_published.enter_context(shown)
 
     def await_ready(self, shoal: Client | None) -> None:

@@ -41,7 +41,7 @@ class _NodePublisher:
         """Returns the name of the shoal node, or None if no agent runs here."""
         resources = node["Resources"]
         labels = {"gpus": int(resources.get("GPU", 0)), "memory_mb": int(resources.get("memory", 0)) >> 20}
-        about = {"roles": [cluster], "slots": int(resources.get("CPU", 0)), "labels": labels}
+        about: dict[str, Any] = {"roles": [cluster], "slots": int(resources.get("CPU", 0)), "labels": labels}
         if self._node is None:
             with contextlib.suppress(Unreachable):
                 shoal = Client()

@@ -6,7 +6,6 @@ import contextlib
 import inspect
 import sys
 from collections.abc import Callable, Generator, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from ...capabilities.values.errors import ValueRefused
@@ -85,9 +84,7 @@ def supervise(  # noqa: PLR0913 - the options of the command
         _check_start(start, amounts)
 
     def start_one(node: str | None, wanted: str) -> object:
-        return start and start(
-            publish=name, node=node, require=require if wanted == own else wanted, **amounts
-        )
+        return start and start(publish=name, node=node, require=require if wanted == own else wanted, **amounts)
 
     def tell(line: Announce) -> None:
         text = "".join(c if c.isprintable() else " " for c in f"{'warning: ' if line.is_warning else ''}{line.text}")
@@ -120,7 +117,7 @@ def _check_start(start: Any, amounts: Mapping[str, object]) -> None:
         raise BadArgument(f"argument start: expected a function, got {type(start).__name__}", hint=hint, path="start")
     if inspect.iscoroutinefunction(start):
         raise BadArgument("argument start: expected a plain function, got an async one", hint=hint, path="start")
-    if isinstance(start, partial) and (bound := [name for name in _CHOOSING if name in start.keywords]):
+    if bound := [name for name in _CHOOSING if name in getattr(start, "keywords", ())]:
         hint = "give the requirement and the amounts to supervise, which chooses the node and passes them on"
         raise BadArgument(f"argument start: {bound[0]} is fixed in its partial", hint=hint, path="start")
     keywords = {"publish": "", "node": "", "require": "", **amounts}
