@@ -5,12 +5,14 @@ tables, and `test_tables.py` fails when one is out of date. To add a table, writ
 it to `TABLES`, put the two marks into a page, and run this script.
 """
 
+import functools
 import re
 from collections.abc import Callable
 
 import agent_tables
 import command_reference
 import label_tables
+import limit_tables
 import log_table
 import placement_tables
 import python_reference
@@ -33,6 +35,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "vitals": label_tables.vitals,
     "node-facts": label_tables.node_facts,
     "limits": lambda: table(("limit", "value", "where"), wire_layout.limits()),
+    **{f"limits-of-{name}": functools.partial(limit_tables.limits, name) for name in limit_tables.LIMITS},
     "timings": agent_tables.timings,
     "fixed-parts": lambda: table(("part", "bytes", "fields"), wire_layout.fixed_parts()),
     "messages": lambda: table(

@@ -23,7 +23,7 @@ LOOKS = re.compile(
     r"(sudo )?(shoal (jobs|logs|gpus|claims|workers|members|find|explain|place|show|doctor|keys$)|curl|cat)"
 )
 # Seconds for that. With --write, the page's text may be one that never comes.
-CATCH_UP_S, CATCH_UP_WRITING_S = 45, 6
+CATCH_UP_S, CATCH_UP_WRITING_S = 45, 12
 # What differs from run to run: ids, times, ports that the system chose, and a small program's peak of memory.
 VARYING = (
     (r"\b(?=[a-f]*\d|[a-f]{8})[0-9a-f]{8,32}\b", "ID"),

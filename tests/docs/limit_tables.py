@@ -1,0 +1,154 @@
+"""The tables of docs/reference/limits.md, with the values of the code's constants.
+
+In a row, `{batch.MAX_TASKS}` is that constant of a module `batch`. `:bytes` and `:time` add the unit.
+"""
+
+import functools
+import importlib
+import re
+
+from pages import TREE, table
+
+LIMITS = {
+    "jobs": {
+        "tasks of an array; unfinished tasks of a queue": "{batch.MAX_TASKS}",
+        "the lines of `--each-line`": "{batch.LINES_BYTES:bytes} in all, {batch._LINE_BYTES:bytes} each",
+        "the path of a log": "less than {batch._PATH_BYTES:bytes}",
+        "kinds of jobs of one queue in the line": (
+            "{requests.MAX_KINDS}; younger kinds wait behind them. Jobs of one kind ask for the same amounts, nodes"
+            " and times, and need the same directories"
+        ),
+        "finished jobs": "kept for {places.KEPT_SECONDS:time}",
+    },
+    "claims": {
+        "nodes asked for one claim": (
+            "{claiming.TRIES}, within {coordinator.CALL_SECONDS:time}; one that does not answer in"
+            " {owners.NODE_SECONDS:time} counts as a refusal"
+        ),
+        "lease": "{claim.GROUP_TTL_SECONDS:time}; {claim.LONGEST_TTL_SECONDS:time} for administrators",
+        "claims on a node": "{ledger.MAX_CLAIMS}; a user of one node gets at most half of what the others leave",
+        "copies of a group": "{ledger.MAX_CLAIMS}",
+        "requests that an agent remembers for repetitions": "{coordinator._MAX_GRANTS}",
+        "held calls whose process an agent can watch": "at least {admission.FEWEST}; about 7800 for `shoal run`",
+    },
+    "line": {
+        "waiters at an agent": (
+            "{waitlist.MAX_WAITERS} in {waitlist.MAX_WAIT_GROUPS} wait groups. A user gets at most half of what the"
+            " others leave; more are refused at once"
+        ),
+        "nodes at which a wait group waits": (
+            "{claiming.MAX_LINES}, or as many as its copies need; of more, it takes those with room, and others every"
+            " {waitlist._ROTATE_SECONDS:time}"
+        ),
+        "tickets on a node": (
+            "{line.MAX_TICKETS}, shared in the same way among the users of all nodes; a further wait group waits"
+            " behind them"
+        ),
+        "backfill reservations on a node": "{plan._MAX_RESERVATIONS}, for the first in its order",
+        "users whose part a node announces": "the {usage.MAX_USERS} who hold most there",
+        "waiters that `claims --all` lists singly": (
+            "{usage._MAX_LISTED} for each node where they were started; counts are complete"
+        ),
+    },
+    "gpus": {
+        "processes of a GPU": "the largest {activity.MAX_PROCESSES} are shown, and {users.MAX_USERS} followed",
+        "links between GPUs": "known for the first {links.MAX_LINKED} GPUs",
+        "the search for the best-linked set": "{links._MAX_STEPS} steps; then the best set so far is granted",
+    },
+    "requirements": {
+        "text": "{parser.MAX_TEXT} characters, and {scanner.MAX_TOKENS} words and marks",
+        "terms and listed values": "{requirement.MAX_WEIGHT}",
+        "device terms": "{matching.MAX_DEVICE_TERMS}",
+        "levels of parentheses": "{terms.MAX_DEPTH}",
+    },
+    "labels": {
+        "a key": "{values.KEY_CHARACTERS} characters",
+        "a Str": "{values.STR_BYTES:bytes} of UTF-8",
+        "a node's record": (
+            "{record.MAX_RECORD_BYTES:bytes}; of these, {layers.CONFIGURED_SHARE:bytes} for the configuration's"
+            " labels, and {dynamic_labels.LABEL_SHARE:bytes} for `labels set`"
+        ),
+        "one `labels set`": "{labels._MAX_LABELS} labels",
+        "`labels.d`, `probes.d`": (
+            "{label_files.FILES} files each; {label_files.FILE_BYTES:bytes} for a file or a program's output"
+        ),
+        "a program of `probes.d`": "{label_files.HOOK_SECONDS:time}",
+    },
+    "settings": {
+        "a file of configuration; a task file": "{sources.FILE_BYTES:bytes} each, read in linear time",
+        "a dotted key": "{saved_text.KEY_PARTS} parts",
+        "`[labels]`": "{config.LABELS} labels",
+        "`[resources]`": "{settings.COUNTERS} counters, each from 0 to {values.COUNTER_MAX}",
+        "a list": "{values.LIST_ITEMS} items",
+        "problems in one message": "{config._PROBLEMS}",
+        "a file of seeds": "{seeds.MAX_FILE_BYTES:bytes} and {seeds.MAX_FILE_SEEDS} seeds",
+        "a file of keys": "{key_file._FILE_BYTES:bytes}",
+        "a time in a flag": "above 0 and at most a year; a timeout at most {protocol.LONGEST_SECONDS:time}",
+    },
+    "clients": {
+        "connections": (
+            "{admission.CONNECTIONS}, or the limit of file descriptors less 320; `shoal run` raises its soft limit to"
+            " {process.DESCRIPTORS} where it may. More are refused, and logged as `api.full`"
+        ),
+        "connections of one user": "fewer than are free: one user gets half, and another can always connect",
+        "connections of root and the agent's user": (
+            "{admission.RESERVED} more; beyond that, a connection of the user with the most is closed"
+        ),
+        "backlog of the socket": "the kernel's; shoal's own clients try again",
+        "time for a request": (
+            "the first within {connection.FIRST_SECONDS:time}, each within {connection.FRAME_SECONDS:time} of its"
+            " first byte; after that, a connection may stay idle"
+        ),
+        "commands and streams of one connection": "{connection.IN_FLIGHT} at a time; more get `busy`",
+        "a frame": "{frames.REQUEST_BYTES:bytes} for a request, {frames.REPLY_BYTES:bytes} for a reply",
+        "all clients together": (
+            "{turns.SLICE_SECONDS:time} of each turn of the event loop; then they wait for the next"
+        ),
+        "incomplete requests and unread answers": (
+            "{registry.HELD_BYTES:bytes}, shared among users as connections are. Beyond it a request gets `busy`, and"
+            " a client that does not read is disconnected, as it is after {outbox.STALLED_SECONDS:time} in any case"
+        ),
+        "changes that wait for a watch, or that it missed": (
+            "{subscriptions.QUEUE}; then it gets one `resync` with a new snapshot"
+        ),
+        "a deleted socket": "bound again within {server.PATH_SECONDS:time}, or at SIGHUP",
+        "HTTP headers": "{message.HEAD_BYTES:bytes}, {message.HEADERS} fields, {connection.HEAD_SECONDS:time}",
+        "an HTTP body": "{frames.REQUEST_BYTES:bytes}, {connection.BODY_SECONDS:time}",
+        "an idle HTTP connection": (
+            "closed after {connection.IDLE_SECONDS:time}, or after a request with a chunked body"
+        ),
+    },
+}
+UNITS = {
+    "": (("", 1),),
+    "bytes": (("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)),
+    "time": (("days", 86400), ("h", 3600), ("s", 1), ("ms", 0.001)),
+}
+
+
+@functools.cache
+def _modules():
+    return [path for folder in ("agent", "capabilities", "placement") for path in (TREE / folder).rglob("*.py")]
+
+
+def _constant(module, name):
+    defines = re.compile(rf"^(\w+, )*{name}(, \w+)* = ", re.MULTILINE)
+    paths = [path for path in _modules() if path.stem == module and defines.search(path.read_text())]
+    assert len(paths) == 1, f"{len(paths)} modules `{module}` define {name}: correct tests/docs/limit_tables.py"
+    return getattr(
+        importlib.import_module(".".join(("shoal", *paths[0].relative_to(TREE).with_suffix("").parts))), name
+    )
+
+
+def _shown(found):
+    value = _constant(found[1], found[2])
+    units = UNITS[found[3] or ""]
+    unit, size = next((unit, size) for unit, size in units if value >= size and round(value / size, 6) % 1 == 0)
+    count = round(value / size)
+    digits = f"{count:,}".replace(",", " ") if count >= 10_000 else str(count)
+    return f"{digits} {unit.replace('days', 'day') if count == 1 else unit}".strip()
+
+
+def limits(subject):
+    rows = [(what, re.sub(r"{(\w+)\.(\w+)(?::(\w+))?}", _shown, limit)) for what, limit in LIMITS[subject].items()]
+    return table(("what", "limit"), rows)
