@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.values.checks import either, flag, list_of, text
+from ...capabilities.values.checks import check_name, either, flag, list_of, text
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import Engines
 from ...capabilities.values.errors import nearest
-from ...capabilities.values.runtime_names import check_name
 from ...placement.index.view import View, ages_of
 from ...placement.index.workers import WorkerRow, listing_of
 from ...placement.nodes.naming import ID_PREFIX

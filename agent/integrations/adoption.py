@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
-from ...capabilities.values.runtime_names import check_name
 from ..client import requests
 from ..client.claim import Claim
 from ..client.client import Client

@@ -6,8 +6,8 @@ import contextlib
 import os
 import re
 
+from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused, shown
-from ...capabilities.values.runtime_names import check_name
 from ..client.models.engine_jobs import job_task
 from ..errors import BadArgument, UsageError
 from . import surroundings

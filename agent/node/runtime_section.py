@@ -14,9 +14,8 @@ from typing import Any
 
 import attrs
 
-from ...capabilities.values.checks import Check, checked, flag, integer, list_of, map_of, maybe, row_of
+from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, map_of, maybe, row_of
 from ...capabilities.values.errors import ValueRefused
-from ...capabilities.values.runtime_names import check_name
 from ...capabilities.values.values import INT_MAX, CapValue, check_key, check_value
 from ...placement.nodes.runtimes import Runtime
 from .sections import packed, unpacked

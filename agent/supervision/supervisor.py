@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable, Generator, Mapping
 from typing import TYPE_CHECKING, Any, Unpack
 
+from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
-from ...capabilities.values.runtime_names import check_name
 from ..client import requests
 from ..client.client import Client
 from ..client.values import Worker

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 
 import attrs
 
+from ..values.checks import check_name
 from ..values.errors import ValueRefused
 from ..values.labels import RUNTIME_PREFIX
-from ..values.runtime_names import check_name
 
 ACTOR, ROLE = "actor", "role"
 

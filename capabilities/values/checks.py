@@ -9,6 +9,7 @@ same reason shoal uses no library for this, such as cattrs or msgspec.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from .errors import ValueRefused, nearest
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from typing import Any
 
 Schema = Mapping[str, "Any"]
+
+# A name that can be part of a requirement's key: letters, digits, `_`, `.` and `-`.
+_NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 
 
 class Check:
@@ -242,3 +246,11 @@ def close_to(value: object, known: Iterable[str]) -> str:
     """Returns a hint with the most similar known word; empty if there is none."""
     close = nearest(value, known) if type(value) is str else None
     return f"did you mean {close}?" if close else ""
+
+
+@checked({"type": "string", "minLength": 1, "maxLength": 64})
+def check_name(value: object, path: str) -> str:
+    """Checks the name of a worker, runtime, instance, actor or role."""
+    if type(value) is not str or re.fullmatch(_NAME, value) is None:
+        raise ValueRefused(path, "at most 64 letters, digits, '_', '.' or '-', beginning with a letter or digit", value)
+    return value
