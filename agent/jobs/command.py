@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 
-from ..client import claim_marks
+from ..client.methods import claim_marks
 from . import processes, surroundings, terminal
 from .lifecycle import family
 from .messages import SIGNALLED, CopyStopped

@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 
-from ..client import claim_marks
+from ..client.methods import claim_marks
 from . import QUEUE_FLAG, RUNNER_FLAG
 
 TYPE_CHECKING = False

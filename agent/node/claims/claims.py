@@ -21,7 +21,7 @@ import trio
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.phrases import short_id
 from ....placement.resources.usage import NO_USAGE, Usage
-from ...client import claim_marks
+from ...client.methods import claim_marks
 from ..clock import Clock
 from ..gpus import Device
 from ..state.directory import StateDirectory

@@ -16,7 +16,7 @@ import subprocess
 import sys
 from importlib.util import find_spec
 
-from ....client import claim_marks
+from ....client.methods import claim_marks
 from ..calls import Inheritance
 
 # Python's variables that say where its installation is, and where it may write. The others are meant for one program.
