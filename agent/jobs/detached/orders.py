@@ -11,6 +11,8 @@ from ..values import JobMessage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from ..job import Variables
 
 _LOG_PART_BYTES = 1 << 20
@@ -74,9 +76,9 @@ class FollowCopy(JobMessage, kind="follow"):
 
 
 class FollowEarlier(JobMessage, kind="follow-earlier"):
-    """`FollowCopy` for a copy of the node `node_id`. Only the machine that had this id answers."""
+    """`FollowCopy` for these copies of the node `node_id`, and all that it has left. Only that machine answers."""
 
-    key: str
+    keys: Sequence[str]
     node_id: str
 
 

@@ -186,6 +186,7 @@ class _RunnerLoop:
         self._earlier_folders: dict[str, str] = {}
         """By key, the folders of copies that began under an earlier id of this node."""
         self._to_cancel: set[str] = set()
+        self._unremoved: list[tuple[str, str]] = []
         processes.adopt_orphans()
 
     def run(self) -> None:
@@ -217,6 +218,8 @@ class _RunnerLoop:
         match order:
             case LinkPing():
                 events.send(1, WarningOver() if self._escape.attempt() else LinkAlive())
+                again, self._unremoved = self._unremoved, []
+                self._remove(again)
             case PrepareCopy():
                 self._prepare(order)
             case StartKeeper(key=key) if key in self._children:
@@ -229,17 +232,29 @@ class _RunnerLoop:
                 events.send(1, self._children[key].news)
             case FollowCopy(key=key):
                 self._followed[_file_name(key)] = None
-            case FollowEarlier(key=key):
-                folder = os.path.join(places.node_directory(_file_name(order.node_id)), os.path.basename(self._folder))
-                if _is_of_this_machine(folder):
-                    self._earlier_folders[_file_name(key)], self._followed[key] = folder, None
+            case FollowEarlier():
+                self._follow_earlier(order)
             case ForgetCopy(key=key):
                 self._followed.pop(key, None)
-                remove_copy(self._earlier_folders.pop(key, self._folder), _file_name(key))
+                self._remove([(self._earlier_folders.pop(key, self._folder), _file_name(key))])
             case ReadLog():
                 events.send(1, log_part(order))
             case _:
                 pass
+
+    def _follow_earlier(self, order: FollowEarlier) -> None:
+        folder = os.path.join(places.node_directory(_file_name(order.node_id)), os.path.basename(self._folder))
+        if _is_of_this_machine(folder):
+            for key in (*map(_file_name, order.keys), *_keys_in(folder)):
+                self._earlier_folders[key], self._followed[key] = folder, None
+
+    def _remove(self, copies: list[tuple[str, str]]) -> None:
+        """Removes the files of copies, given by folder and key. If their file system is away, it tries again later."""
+        for folder, key in copies:
+            was_there = os.path.isdir(folder)
+            remove_copy(folder, key)
+            if not (was_there and os.path.isdir(folder)):
+                self._unremoved.append((folder, key))
 
     def _prepare(self, order: PrepareCopy) -> None:
         launch, key = order.launch, _file_name(order.key)

@@ -315,6 +315,15 @@ def check_claims(storm, runs, polls):
     assert [run for run, is_held in seen if not is_held] == [], "a command ran without its claim"
 
 
+def leftovers(site):
+    """Returns the files of attempts, with the times at which they were written."""
+    found = {}
+    for path in site.directory.glob("home/*/.local/state/**/*.copy"):
+        with contextlib.suppress(FileNotFoundError):
+            found[str(path)] = path.stat().st_mtime
+    return found
+
+
 def weather(site, storm, kinds):
     with polled_claims(site) as polls:
         for user in ("ann", "bob"):
@@ -335,7 +344,9 @@ def weather(site, storm, kinds):
         assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
     assert len({fault.kind for fault in storm.faults}) > len(set(kinds)) / 2
     site.wait_until(lambda: not site.claims(), "the release of all claims", 100)
-    site.wait_until(lambda: not any(site.directory.glob("home/*/.local/state/**/*.copy")), "no file of an attempt", 100)
+    with contextlib.suppress(AssertionError):
+        site.wait_until(lambda: not leftovers(site), "no file of an attempt", 100)
+    assert not leftovers(site), f"{leftovers(site)} after {storm.faults}"
     states = collections.Counter(task["state"] for _, tasks in ends for task in tasks)
     print(f"{len(runs)} runs, {dict(states)}, faults {dict(collections.Counter(each.kind for each in storm.faults))}")
 

@@ -202,27 +202,28 @@ class Dispatcher:
         for attempt, rank in self._copies_on(node_id):
             if rank in unsent.get(attempt.claim_id, ()):
                 self.attempts[attempt.claim_id] = self._send_unsent(attempt, self._preparing[attempt.claim_id])
-            else:
-                self._follow(node_id, attempt, FollowCopy(key=attempt.key(rank)))
+                continue
+            self._links.send(node_id, FollowCopy(key=attempt.key(rank)))
+            if attempt.must_end:
+                self._links.send(node_id, EndKeeper(key=attempt.key(rank)))
         for earlier, successor in self._successors.items():
             if successor == node_id:
                 self._ask_successor(earlier)
 
-    def _follow(self, node_id: str, attempt: TaskAttempt, order: FollowCopy | FollowEarlier) -> None:
-        self._links.send(node_id, order)
-        if attempt.must_end:
-            self._links.send(node_id, EndKeeper(key=order.key))
-
     def _ask_successor(self, node_id: str) -> None:
         """The successor answers only if it is the same machine."""
-        for attempt, rank in self._copies_on(node_id):
-            self._follow(self._successors[node_id], attempt, FollowEarlier(key=attempt.key(rank), node_id=node_id))
+        successor, copies = self._successors[node_id], list(self._copies_on(node_id))
+        if self._links.send(successor, FollowEarlier(keys=[each.key(rank) for each, rank in copies], node_id=node_id)):
+            self._clearing.pop(node_id, None)
+        for attempt, rank in copies:
+            if attempt.must_end:
+                self._links.send(successor, EndKeeper(key=attempt.key(rank)))
 
     def link_ended(self, node_id: str, absence: NodeAbsence | None = None) -> None:
         """Drops the copies that were not ordered to start. `absence`: the cluster misses the node too."""
         for attempt, rank in self._copies_on(node_id):
             self._change(attempt.dropped(rank))
-        if absence is None or not any(self._copies_on(node_id)):
+        if absence is None or not (node_id in self._clearing or any(self._copies_on(node_id))):
             self._silences.pop(node_id, None)
             return
         if absence.successor_id:

@@ -116,6 +116,8 @@ class _JobRecord:
 
     def __init__(self) -> None:
         self.turn = self.false_starts = 0
+        self.has_failed = False
+        """Without a failed task, the job avoids no node of its own."""
         self.failing = FailingNodes()
         self.anywhere: set[int] = set()
         """The tasks whose retry no other node fits."""
@@ -188,7 +190,8 @@ class QueueRequests:
         kinds = set(itertools.islice(dict.fromkeys(row["kind"] for row in rows), MAX_KINDS))
         wishes: dict[RequestKey, _Wish] = {}
         for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_of):
-            if row["id"] not in self._jobs and (plain := wishes.get((row["kind"], frozenset()))) is not None:
+            has_failed = row["id"] in self._jobs and self._jobs[row["id"]].has_failed
+            if not has_failed and (plain := wishes.get((row["kind"], frozenset()))) is not None:
                 plain.tasks += row["tasks"]
                 continue
             rest, left_out = row["tasks"], frozenset(self._failing(row["id"], now))
@@ -211,8 +214,11 @@ class QueueRequests:
         """Yields a job's next task with the nodes that it spares itself. If there are any, one more task follows."""
         first = self._store.first(job, WAITING)
         spared = frozenset(failed_on(first))
-        if spared and first["number"] in self._jobs.setdefault(job, _JobRecord()).anywhere:
-            spared = frozenset[str]()
+        if spared:
+            record = self._jobs.setdefault(job, _JobRecord())
+            record.has_failed = True
+            if first["number"] in record.anywhere:
+                spared = frozenset[str]()
         yield first["number"], spared
         if spared and (untried := self._store.first_untried(job)) is not None:
             yield untried["number"], frozenset()
@@ -407,7 +413,7 @@ class QueueRequests:
             for node_id in attempt.node_ids:
                 record.failing.succeeded(node_id)
         elif attempt.state == FAILED and end is not None:
-            rank = attempt.failed_rank or 0
+            rank, record.has_failed = attempt.failed_rank or 0, True
             record.failing.failed(
                 attempt.node_ids[rank],
                 attempt.nodes[rank],

@@ -89,7 +89,7 @@ def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
     queue.submit()
     key = queue.start()
     miss(queue, SILENT.but(successor_id="new"))
-    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], FollowEarlier(key=key, node_id="a"))
+    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], FollowEarlier(keys=[key], node_id="a"))
     queue.hear(key, "new", started=CopyStarted(at=queue.now), ended=CopyEnded(code=0, wall_ms=5))
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
@@ -103,6 +103,13 @@ def test_a_link_that_breaks_just_after_the_last_result_is_opened_again_to_remove
     queue.links.down["a"] = "the connection has ended"
     queue.wait(5)
     assert queue.links.wanted == wanted
+
+
+def test_the_files_that_a_machine_has_left_under_its_earlier_id_are_asked_for(queue):
+    queue.submit()
+    queue.prepare()
+    miss(queue, SILENT.but(successor_id="new"))
+    assert (queue.states(), queue.links.sent[-1]) == (["waiting"], FollowEarlier(keys=[], node_id="a"))
 
 
 @pytest.mark.parametrize("key", ["unknown.0", "no-rank"])
