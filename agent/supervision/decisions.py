@@ -154,6 +154,11 @@ class Supervision:
         self._notices: dict[str, object] = {}
         self._orders: list[SupervisorOrder] = []
 
+    @property
+    def nodes_wanted(self) -> int:
+        """The number of best free nodes that surely includes enough without a worker, a start or a failure."""
+        return 2 * self.count + len(self._backoffs)
+
     def paused_nodes(self, now: float) -> tuple[str, ...]:
         """Returns the ids of the nodes on which starts have failed lately. The free nodes must leave them out."""
         return tuple(key for key, each in self._backoffs.items() if key is not None and now < each.until)
@@ -225,7 +230,7 @@ class Supervision:
                 break
             load[best] += 1
             self._start(best, free.names[best], now)
-            self._say(f"starts a worker on {free.names[best]}: it has {len(counted)} of {self.count}")
+            self._say(f"starts a worker on {free.names[best]}: {len(counted)} of {self.count} are placed")
         return self._take_orders()
 
     def start_failed(self, number: int, reason: str, now: float, *, is_refusal: bool = False) -> list[SupervisorOrder]:
@@ -352,7 +357,7 @@ class Supervision:
             elif worker.draining and steady >= self.count:
                 ends.append((seen, f"its node drains, and {steady} ready elsewhere are enough"))
             elif worker.instance + worker.node_id in extra and now >= self._surplus[1] + STEADY_SECONDS:
-                ends.append((seen, f"it has {len(counted)} of {self.count}"))
+                ends.append((seen, f"{len(counted)} are placed, and the count is {self.count}"))
         return ends
 
     def _end(self, seen: _SeenWorker, reason: str, now: float) -> None:
@@ -378,7 +383,7 @@ class Supervision:
         # Others' jobs would take each GPU that becomes free. One start is enough, because the next follows it at once.
         if free.is_busy and not self._starts and now >= self._backoff(None).until and (has_lasted or not paused):
             self._start(None, None, now, avoid=paused)
-            self._say(f"waits in line for a node: it has {have} of {self.count}")
+            self._say(f"waits in line for a node: {have} of {self.count} are placed")
 
     def _start(self, node_id: str | None, node: str | None, now: float, avoid: tuple[str, ...] = ()) -> None:
         self._last_number += 1

@@ -177,8 +177,7 @@ class SupervisorLoop:
     def _free_nodes(self) -> FreeNodes:
         requirement = all_of(self._requirement(self._decisions.paused_nodes(time.monotonic())), self._learned)
         try:
-            # Fewer than `count` nodes have a worker or a start, so there are enough others among these.
-            return free_nodes(self._shoal, {**self._request, "requirement": requirement}, 2 * self._decisions.count)
+            return free_nodes(self._shoal, {**self._request, "requirement": requirement}, self._decisions.nodes_wanted)
         except ShoalError as error:
             return FreeNodes({}, error.message)
 

@@ -69,7 +69,7 @@ class Scene:
 def test_it_starts_what_is_missing_once_and_on_the_nodes_with_fewest():
     scene = Scene(3, worker("a1"))
     assert scene.run(60) == ["start b", "start c"]
-    assert scene.said("starts a worker on b: it has 1 of 3")
+    assert scene.said("starts a worker on b: 1 of 3 are placed")
 
 
 def test_a_node_gets_its_second_start_when_the_first_has_shown_its_worker():
