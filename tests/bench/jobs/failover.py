@@ -65,8 +65,14 @@ def drive(head):
 
     beta = shoal.show("beta").runtime("ray").handle
     near = NodeAffinitySchedulingStrategy(beta, soft=True)
-    own = ray.remote(num_cpus=0, max_restarts=-1)(Where).options(scheduling_strategy=near).remote()
-    assert ray.get(own.node.remote()) == beta
+    restarted = ray.remote(max_restarts=-1)(Where).options(scheduling_strategy=near)
+
+    def on_beta():
+        """The affinity must be soft for the restart, so Ray may choose another node at first."""
+        actor = restarted.remote()
+        return actor if ray.get(actor.node.remote()) == beta else None
+
+    own = wait_until(on_beta, "Ray's actor on beta")
     with supervise("where", count=1, start=start, gpus=1) as supervisor:
         assert supervisor.wait(180)[0].node == "beta"
         waiters = [
