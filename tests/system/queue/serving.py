@@ -44,12 +44,12 @@ class RayGreeter:
 
 def start_ray(site):
     """Runs in the test: starts Ray on all machines, with its defaults."""
-    head = site.alpha.host.v4
+    head, logged = site.alpha.host.v4, ">ray.log 2>&1 || { cat ray.log; exit 1; }"  # its daemons would keep a pipe open
     for machine in site.machines:
         first = f"--head --include-dashboard=false --temp-dir {site.local}/ray"
         role = first if machine is site.alpha else f"--address {head}:6379"
         sizes = f"--num-cpus=1 --object-store-memory=100000000 --node-ip-address {machine.host.v4}"
-        machine.run(f"RAY_USAGE_STATS_ENABLED=0 RAY_AUTH_MODE=disabled ray start {role} {sizes} >ray.log 2>&1")
+        machine.run(f"RAY_USAGE_STATS_ENABLED=0 RAY_AUTH_MODE=disabled ray start {role} {sizes} {logged}")
     site.alpha.run(line(site, "ray", "join"))
 
 
