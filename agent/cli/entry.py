@@ -202,7 +202,6 @@ def _without_socket(name: str, leading: list[str]) -> list[str]:
 
 
 def usage(headings: Mapping[str, Iterable[str]]) -> str:
-    headings = {title: [name for name in names if name in COMMANDS] for title, names in headings.items()}
     shown = [name for names in headings.values() for name in names]
     lines = dict(zip(shown, _summaries(shown).splitlines(), strict=True))
     sections = ("\n".join([f"{title}:", *(lines[name] for name in names)]) for title, names in headings.items())
