@@ -20,6 +20,17 @@ LIMITS = {
         ),
         "finished jobs": "kept for {places.KEPT_SECONDS:time}",
     },
+    "workers": {
+        "a name or an instance": "64 letters, digits, `_`, `.` or `-`, beginning with a letter or digit",
+        "a handle": "256 printable characters",
+        "workers, runtimes and supervisors on a node": (
+            "{runtimes.MAX_RUNTIMES}, described in {runtimes.SECTION_BYTES:bytes}; a user who is no administrator gets"
+            " three quarters of both"
+        ),
+        "the count of a supervisor": "{supervisor.MAX_COUNT}",
+        "a key of `workers`": "{node_maps._KEY_BYTES:bytes}",
+        "the path of `--health`": "1024 visible ASCII characters",
+    },
     "claims": {
         "nodes asked for one claim": (
             "{claiming.TRIES}, within {coordinator.CALL_SECONDS:time}; one that does not answer in"
@@ -27,7 +38,7 @@ LIMITS = {
         ),
         "lease": "{claim.GROUP_TTL_SECONDS:time}; {claim.LONGEST_TTL_SECONDS:time} for administrators",
         "claims on a node": "{ledger.MAX_CLAIMS}; a user of one node gets at most half of what the others leave",
-        "copies of a group": "{ledger.MAX_CLAIMS}",
+        "copies of a group": "{options.MAX_COUNT}",
         "requests that an agent remembers for repetitions": "{coordinator._MAX_GRANTS}",
         "held calls whose process an agent can watch": "at least {admission.FEWEST}; about 7800 for `shoal run`",
     },
