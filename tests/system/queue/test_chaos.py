@@ -344,6 +344,8 @@ def weather(site, storm, kinds):
         assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
     assert len({fault.kind for fault in storm.faults}) > len(set(kinds)) / 2
     site.wait_until(lambda: not site.claims(), "the release of all claims", 100)
+    for sweep in storm.sweeps[:2]:  # a queue that was killed has no link to the nodes that it has not needed since
+        sweep.machine.wait(sweep.machine.submit("-- true", sweep.user), sweep.user)
     with contextlib.suppress(AssertionError):
         site.wait_until(lambda: not leftovers(site), "no file of an attempt", 100)
     assert not leftovers(site), f"{leftovers(site)} after {storm.faults}"
