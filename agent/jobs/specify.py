@@ -64,7 +64,7 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}
-    request |= {"note": name or _note(command)} | ({"task": task} if task else {})
+    request |= {"note": name or note_of(command)} | ({"task": task} if task else {})
     arguments = [os.fsencode(word) for word in command]
     directory = directory or surroundings.working_directory()
     given = os.environb if variables is None else variables
@@ -172,7 +172,7 @@ def is_nothing(request: Mapping[str, Any]) -> bool:
     return set("123456789").isdisjoint("".join(map(str, amounts)))
 
 
-def _note(command: Sequence[str]) -> str:
+def note_of(command: Sequence[str]) -> str:
     """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
     words = [command[0], *filter(os.path.isfile, command[1:2])]
     note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]

@@ -37,6 +37,15 @@ _SLURM_FLAGS = {
     "--requeue": "--retries N",
     "--wrap": "--gpus N -- sh -c 'COMMAND'",
 }
+# Flags of Slurm's for which shoal has no flag.
+_SLURM_ONLY = {
+    **dict.fromkeys(("--account", "-A", "--qos", "-q"), "leave it out; shoal has no accounts or priorities"),
+    **dict.fromkeys(("--mail-type", "--mail-user"), "leave it out; a job with --after-any JOB can send the mail"),
+    **dict.fromkeys(("--chdir", "-D"), "cd there first; the job runs in your directory"),
+    "--export": "write NAME=VALUE before shoal; the job gets all your variables",
+    "--signal": "write it as an #SBATCH line in the script",
+    **dict.fromkeys(("--parsable", "--pty"), "leave it out; shoal needs no flag for that"),
+}
 
 
 def _time_limit(text: str) -> float:
@@ -95,6 +104,8 @@ def _check_habits(parser: Parser, own: Sequence[str], command: Sequence[str]) ->
         is_foreign = name not in known or re.search("[./%]", value or following)  # shoal's own -o takes no file
         if name in _SLURM_FLAGS and is_foreign and _SLURM_FLAGS[name].split()[0] in known:
             parser.error(f"{name} is a flag of Slurm's\n  hint: write {_SLURM_FLAGS[name]}")
+        if name in _SLURM_ONLY and name not in known:
+            parser.error(f"{name} is a flag of Slurm's\n  hint: {_SLURM_ONLY[name]}")
     if len(arrays := [word for word in own if re.fullmatch("--array=[0-9]+", word)]) > 1:
         output.warn(f"only {arrays[-1]} counts; for a range, write --array FIRST-LAST")
     if command and command[0].startswith(("\N{EN DASH}", "\N{EM DASH}")):

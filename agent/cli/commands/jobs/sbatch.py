@@ -32,6 +32,7 @@ _INSTEAD = {
     **dict.fromkeys(("--licenses", "-L"), "shoal submit has --resource"),
     **dict.fromkeys(("--begin", "-b", "--hold", "-H"), "the job starts as soon as it can"),
     **dict.fromkeys(("--input", "-i"), "redirect the input in the script"),
+    **dict.fromkeys(("--container", "--container-image", "--environment"), "start the container in the script"),
     "--exclusive": "ask for all CPUs or GPUs of a node",
 }
 _TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")

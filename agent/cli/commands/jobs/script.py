@@ -11,6 +11,7 @@ from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.job import as_bytes
 from ....jobs.queue.batch import Batch
+from ....jobs.specify import note_of
 from ....jobs.surroundings import with_script
 from ...parser import whole
 from . import slurm_check, slurm_shell
@@ -32,9 +33,8 @@ class JobScript:
         first = text.lstrip().partition("\n")[0]
         if not first.startswith("#!") or not first[2:].strip():
             raise UsageError(f"line 1 of {path}: expected the program that runs the script, such as #!/bin/bash")
-        text = text.replace(slurm_shell.PROLOGUE, "", 1)  # a job may submit its own copy
         self._path, self._text, self._directives = path, text, Directives(text, path)
-        self._amounts = (1, 0, 0)
+        self._name, self._amounts = os.path.basename(path), (1, 0, 0)
         # As in Linux, all that follows the program is one argument.
         self._interpreter = first[2:].strip().split(None, 1)
 
@@ -62,7 +62,7 @@ class JobScript:
             "max_running": max_running,
         }
         _set_defaults(options, given)
-        about = {"name": options.name or os.path.basename(self._path), "user": _user()}
+        about = {"name": options.name or self._name, "user": _user()}
         is_array = options.array is not None or options.each_line is not None
         for name, option in (("output", "log"), ("error", "error_log")):
             _set_defaults(options, {option: log_pattern(values.get(name, ""), **about, is_array=is_array)})
@@ -97,6 +97,10 @@ class JobScript:
         exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", {})}
         if "cpus-per-task" in values:
             exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks))
+        indices = [each for each in tasks or () if isinstance(each, int)]
+        numbers = indices or range(len(tasks or ()))
+        if numbers:
+            exported |= slurm_shell.array_bounds(numbers)
         visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
 
         # The job runs a copy of the script, so only an edit of the code that it starts can matter.
@@ -104,11 +108,13 @@ class JobScript:
         words = (word for line in text.splitlines() if not line.lstrip().startswith("#") for word in line.split())
         terms = with_script(spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory)
         if slurm_shell.is_shell(self._interpreter):
-            own = self._shell_variables(spec.name, tasks)
+            own = slurm_shell.job_variables(self._directives, spec.name or self._name, _user(), self._amounts)
+            if numbers:
+                own |= slurm_shell.array_ids(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
             exported["SHOAL_SLURM"] = slurm_shell.definitions(own, self._directives, self._amounts[1])
-            steps, nodes, each = self._directives.steps(self._amounts[1])
-            has_several = (steps or nodes * each) > spec.request.get("copies", 1)
-            found = slurm_check.of_shell(text, visible, own, os.fsdecode(directory), has_several_tasks=has_several)
+            given, nodes, each = self._directives.steps(self._amounts[1])
+            steps = given or nodes * each, spec.request.get("copies", 1)
+            found = slurm_check.of_shell(text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps)
             text, terms = slurm_shell.with_prologue(text), terms.but(has_tmpdir=True)
         else:
             found = slurm_check.of_program(text, visible)
@@ -119,6 +125,11 @@ class JobScript:
             terms = terms.but(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
             if terms.time_s is None:
                 self._directives.warn_of("signal", "--signal never comes, because the job has no --time")
+
+        if not spec.name:  # else each script that begins with `#!/usr/bin/env bash` would be listed as "env"
+            named = " ".join(self._interpreter).split()
+            program = [word for word in named if not word.startswith("-") and os.path.basename(word) != "env"][:1]
+            spec = spec.but(request={**spec.request, "note": note_of([*program, self._path])})
 
         # Those of a surrounding allocation would make Lightning and others take shoal for Slurm.
         variables = {name: value for name, value in spec.variables.items() if not name.startswith(b"SLURM")}
@@ -133,15 +144,6 @@ class JobScript:
             after_any=needed.get("afterany", batch.after_any),
         )
 
-    def _shell_variables(self, name: str, tasks: Sequence[int] | Sequence[bytes] | None) -> dict[str, str]:
-        name = name or os.path.basename(self._path)
-        variables = slurm_shell.job_variables(self._directives, name, _user(), self._amounts)
-        if tasks is None:
-            return variables
-        if indices := [each for each in tasks if isinstance(each, int)]:
-            return variables | slurm_shell.array_variables(indices, '"$SHOAL_TASK"')
-        return variables | slurm_shell.array_variables(range(len(tasks)), '"${SHOAL_TASK_NUMBER:-0}"')
-
 
 def script_of(path: str) -> JobScript | None:
     """Returns the script at `path` if it has `#SBATCH` lines, or could not run as a program. Raises UsageError."""
@@ -150,7 +152,7 @@ def script_of(path: str) -> JobScript | None:
             data = file.read(_SCRIPT_BYTES + 1)
     except OSError:
         return None
-    text = _text_of(data)
+    text = _text_of(data.replace(slurm_shell.PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
     first = text.partition("\n")[0]
     if "\0" in first:
         return None

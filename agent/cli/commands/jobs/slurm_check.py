@@ -8,13 +8,13 @@ from __future__ import annotations
 import os
 import re
 
-from .slurm_shell import SEVERAL_TASKS
+from .slurm_shell import REFUSED, SEVERAL_TASKS, SWITCHES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-# ruff: noqa: PTH113, PTH118, PTH123 - pathlib is slow to import
+# ruff: noqa: PTH111, PTH113, PTH118, PTH123 - pathlib is slow to import
 
 # Limits of the files that a script names and that are read: their number, and the bytes of each.
 _FILES, _FILE_BYTES = 20, 1 << 18
@@ -28,18 +28,29 @@ _EXPORT = re.compile(r"\bexport\s[^;&|\n]*")
 _SRUN = re.compile(r"(?<![\w.$-])srun(?=[\s\"'])")
 # These run a program, and know no function of the shell.
 _BEHIND = re.compile(
-    r"(/(?:s?bin/time|(?=srun))|\b(?:timeout|nohup|env|exec|command|nice|stdbuf|setsid|xargs|parallel|taskset|sh -c)\s)"
-    r"[^;&|]*?srun\s"
+    r"(/(?:s?bin/time|(?=srun))|\b(?:timeout|nohup|env|exec|command(?! -[vV])|nice|stdbuf|setsid|xargs|parallel|taskset"
+    r"|sh -c)\s)[^;&|]*?srun\s"
 )
 _OTHER_SHELL = re.compile(r"\b(?:sh|dash|zsh|ksh)\s+-\w*c\s+'[^']*")
-_ONE_TASK = re.compile(r"\s(?:-n\s*|--ntasks[=\s])1\b")
-_COMMAND = re.compile(r"(?:^|[;&|(`'\"]|\b(?:then|do|else)\s)\s*(sbatch|scancel|scontrol(?! show hostname))\s")
+# The options of srun, up to its command: switches, options that include their value, and those that it follows.
+_SWITCH = SWITCHES.replace("*", r"\S*")
+_OPTIONS = re.compile(rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)")
+_TASKS = re.compile(r"\s(?:-n\s*|--ntasks[=\s])([0-9]{1,9})\b")
+_REFUSED = re.compile(rf"\s({REFUSED})(?![\w-])")
 _INSTEAD = {
     "sbatch": "use shoal submit",
     "scancel": "use shoal cancel",
-    "scontrol": "to run again, submit with --retries",
+    "scontrol requeue": "to run again, submit with --retries",
+    **dict.fromkeys(("scontrol", "squeue", "sacct", "sstat", "seff"), "remove it, or use shoal jobs"),
+    "sinfo": "use shoal members",
 }
-_FILE = re.compile(r"(?:(\.|source|bash)\s+)?([\w./-]+\.(?:py|sh|bash|pl))\b")
+_COMMAND = re.compile(
+    rf"""(?:^|[;&|(`]|\b(?:then|do|else)\s|\btrap\s+['"])\s*({"|".join(_INSTEAD)})(?! show hostname)(?:\s|$)"""
+)
+_FILE = re.compile(r"(?:(?<![\w.])(\.|source|bash|sh)\s+(?:-\w+\s+)?)?([\w.~/-]+\.(?:py|sh|bash|pl))\b")
+_FOLDER = re.compile(r""""?\$\{?(HOME|PWD|SLURM_SUBMIT_DIR)\}?"?(?=/)""")
+# A comment after a command. One with a quote may be the rest of a string.
+_COMMENT = re.compile(r"""\s#[^"'#]*$""")
 
 
 def _code(text: str) -> Iterator[tuple[int, str]]:
@@ -47,14 +58,18 @@ def _code(text: str) -> Iterator[tuple[int, str]]:
     number = 1
     for line in re.split(r"(?<!\\)\n", text):
         if not line.lstrip().startswith("#"):
-            yield number, line.replace("\\\n", " ")
+            yield number, _COMMENT.sub("", line.replace("\\\n", " "))
         number += line.count("\n") + 1
 
 
 def of_shell(
-    text: str, exported: Collection[str], own: Collection[str], directory: str, *, has_several_tasks: bool
+    text: str, exported: Collection[str], own: Collection[str], directory: str | None, *, steps: tuple[int, int]
 ) -> dict[str, int]:
-    """Returns warnings, each with its first line. `own`: the variables that only the shell has."""
+    """Returns warnings, each with its first line.
+
+    `own`: the variables that only the shell has. `directory`: where the files that the script names are read; None
+    reads none. `steps`: the tasks that `srun` starts by default, and the copies of the job.
+    """
     found: dict[str, int] = {}
     exported = {*exported, *_NAME.findall(" ".join(_EXPORT.findall(text)).replace("$SLURM", "").replace("{SLURM", ""))}
     known, files = {*exported, *own, *_ASSIGNED.findall(text)}, set[str]()
@@ -66,22 +81,35 @@ def of_shell(
             if name in own and name not in exported
         )
         warnings += (f"shoal has no {name}; {_INSTEAD[name]}" for name in _COMMAND.findall(line))
-        if behind := _BEHIND.search(line):
-            what = "a path" if behind[1] == "/" else behind[1].strip()
-            warnings.append(f"srun is a function of the shell, and is not found behind {what}; leave srun out")
-        elif _SRUN.search(line) and has_several_tasks and not _ONE_TASK.search(line):
-            warnings.append(f"srun of several tasks will fail the job; {SEVERAL_TASKS}")
-        elif _SRUN.search(line) and line.rstrip().endswith("&") and re.search(r"\s(--gres|--gpus|-G)", line):
-            warnings.append("each srun sees all GPUs of the job; for one GPU each, submit an --array")
-        for runner, path in _FILE.findall(line):
-            if path not in files and len(files) < _FILES:
-                files.add(path)
-                named = _text(os.path.join(directory, path))
-                if not runner and "bash" not in named.partition("\n")[0]:
-                    warnings += (f"{path}: {warning}" for warning in of_program(named, exported, own))
+        warnings += _of_srun(line, *steps)
+        for runner, path in _FILE.findall(_FOLDER.sub(lambda folder: "~" if folder[1] == "HOME" else ".", line)):
+            if directory is None or path in files or len(files) == _FILES:
+                continue
+            files.add(path)
+            named = _text(os.path.join(directory, os.path.expanduser(path)))
+            if runner == "sh" or not (runner or "bash" in named.partition("\n")[0]):
+                inner = of_program(named, exported, own)
+            else:
+                inner = of_shell(named, exported, known, None, steps=steps)
+            warnings += (f"{path}: {warning}" for warning in inner)
         for warning in warnings:
             found.setdefault(warning, number)
     return found
+
+
+def _of_srun(line: str, tasks: int, copies: int) -> list[str]:
+    if behind := _BEHIND.search(line):
+        what = "a path" if behind[1] == "/" else behind[1].strip()
+        return [f"srun is a function of the shell, and is not found behind {what}; leave srun out"]
+    if not (options := _OPTIONS.search(line)):
+        return []
+    if refused := _REFUSED.search(options[1]):
+        return [f"shoal has no srun {refused[1]}, so it will fail the job"]
+    if (int(given[1]) if (given := _TASKS.search(options[1])) else tasks) > copies:
+        return [f"srun of several tasks will fail the job; {SEVERAL_TASKS}"]
+    if line.rstrip().endswith("&") and re.search(r"\s(--gres|--gpus|-G)", options[1]):
+        return ["each srun sees all GPUs of the job; for one GPU each, submit an --array"]
+    return []
 
 
 def of_program(text: str, exported: Collection[str], own: Collection[str] = ()) -> dict[str, int]:

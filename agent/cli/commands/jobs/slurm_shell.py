@@ -4,6 +4,8 @@ Lightning and JAX take an exported SLURM_NTASKS or SLURM_JOB_ID for a Slurm clus
 So the variables are the shell's own, and `srun` is a shell function. Their definitions travel in the variable
 SHOAL_SLURM, which the copy of the script evaluates at the start of its second line. That keeps its line numbers, and
 needs nothing of the node's release. A bash that the script starts evaluates them too, through BASH_ENV.
+
+No library detects Slurm by SLURM_TMPDIR or an array's bounds, and a program goes wrong without them. They are exported.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ if TYPE_CHECKING:
 
 # ruff: noqa: PTH119 - pathlib is slow to import
 
-PROLOGUE = 'eval "$SHOAL_SLURM"; '
+# The redirection keeps the definitions out of the trace of `bash -x`. Errors still reach the log through 9.
+PROLOGUE = '{ eval "$SHOAL_SLURM"; } 9>&2 2>/dev/null; '
 _SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh", "ash"})
 # Digits that an array's index takes in SLURM_JOB_ID. Six keep the id below 2**32 for 4000 jobs, as a seed must be.
 _INDEX_DIGITS, _LARGE_INDEX_DIGITS = 6, 16
@@ -28,8 +31,8 @@ _INDEX_DIGITS, _LARGE_INDEX_DIGITS = 6, 16
 # A step may run in a subshell, whose exit would not end the script. So it sends SIGSYS, which no script uses.
 _SETUP = r"""
 if [ -z "${SHOAL_SCRIPT_PID-}" ]; then
-    SHOAL_TMPDIR=${SHOAL_TMPDIR:-$(mktemp -d)} && mkdir -p "$SHOAL_TMPDIR/tmp" || exit
-    export SHOAL_TMPDIR SHOAL_SCRIPT_PID=$$
+    SHOAL_TMPDIR=${SHOAL_TMPDIR:-$(mktemp -d 2>&9)} && mkdir -p "$SHOAL_TMPDIR/tmp" 2>&9 || exit
+    export SHOAL_TMPDIR SHOAL_SCRIPT_PID=$$ SLURM_TMPDIR="$SHOAL_TMPDIR/tmp"
     printf "[ ! -r '%s' ] || . '%s'\n" "${BASH_ENV-}" "${BASH_ENV-}" >"$SHOAL_TMPDIR/env"
     echo '{ eval "${SHOAL_SLURM-}"; } 2>/dev/null' >>"$SHOAL_TMPDIR/env"
     export BASH_ENV="$SHOAL_TMPDIR/env"
@@ -37,18 +40,25 @@ fi
 [ "$SHOAL_SCRIPT_PID" != $$ ] || trap 'exit 2' SYS
 """
 
-# In `srun ... &`, `$!` is a subshell. It passes signals on, as Slurm's srun does.
+# In `srun ... &`, `$!` is a subshell. It passes signals on, as Slurm's srun does. Its `wait` must stand in
+# the same redirection as its `&`, or zsh loses the exit code of a quick command.
 _FUNCTIONS = r"""
 srun() {
+    { case $- in *x*) shoal_trace=-x ;; *) shoal_trace=+x ;; esac; set +x; } 2>/dev/null
+    shoal_code=0
     if [ "$(exec /bin/sh -c 'echo $PPID')" = $$ ]; then
-        (shoal_step "$@")
-        return
+        (shoal_step "$@") || shoal_code=$?
+    else
+        shoal_relay "$@" 9<&0
     fi
+    { set $shoal_trace; return $shoal_code; } 2>/dev/null
+}
+shoal_relay() {
     shoal_pid=
     for shoal_signal in HUP TERM USR1 USR2; do
         trap "shoal_woken=1; kill -s $shoal_signal \$shoal_pid 2>/dev/null || :" $shoal_signal
     done
-    { shoal_step "$@" <&9 9<&- & } 9<&0
+    shoal_step "$@" <&9 9<&- &
     shoal_pid=$!
     while :; do
         shoal_woken= shoal_code=0
@@ -56,7 +66,6 @@ srun() {
         [ -n "$shoal_woken" ] && [ $shoal_code -gt 128 ] || break
     done
     trap - HUP TERM USR1 USR2
-    return $shoal_code
 }
 shoal_refuse() {
     echo "shoal: $*" >&2
@@ -69,10 +78,7 @@ shoal_step() {
         case $shoal_option in
             --) shift; break ;;
             --*=*) shoal_option=${1%%=*} shoal_value=${1#*=} ;;
-            --bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit) ;;
-            --label|--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate) ;;
-            --pty|--quiet|--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11) ;;
-            -[EHIKOQXZklsuv]*) ;;
+            @SWITCHES@) ;;
             --*|-?) [ $# -gt 1 ] || shoal_refuse "srun $1 needs a value"; shoal_value=$2; shift ;;
             -?*) shoal_value=${1#-?}; shoal_option=${1%"$shoal_value"} ;;
             *) break ;;
@@ -83,12 +89,12 @@ shoal_step() {
             -N|--nodes) shoal_nodes=${shoal_value%%-*} ;;
             --ntasks-per-node|--tasks-per-node) shoal_each=$shoal_value ;;
             -D|--chdir) cd "$shoal_value" || exit ;;
-            -i|--input) [ "$shoal_value" = all ] || [ "$shoal_value" = none ] || exec <"$shoal_value" ;;
+            -i|--input) [ "$shoal_value" = all ] || [ "$shoal_value" = none ] || exec <"$shoal_value" || exit ;;
             -o|--output|-e|--error)
                 case $shoal_option:$shoal_value in
                     *%*) echo "shoal: srun writes into the job's log, not into $shoal_value" >&2 ;;
-                    -o:*|--output:*) exec >"$shoal_value" ;;
-                    *) exec 2>"$shoal_value" ;;
+                    -o:*|--output:*) exec >"$shoal_value" || exit ;;
+                    *) exec 2>"$shoal_value" || exit ;;
                 esac ;;
             --export)
                 shoal_value=$shoal_value,
@@ -96,7 +102,7 @@ shoal_step() {
                     case ${shoal_value%%,*} in *=*) export "${shoal_value%%,*}" ;; esac
                     shoal_value=${shoal_value#*,}
                 done ;;
-            --multi-prog|--container|--container-image) shoal_refuse "shoal has no srun $shoal_option" ;;
+            @REFUSED@) shoal_refuse "shoal has no srun $shoal_option" ;;
         esac
     done
     [ $# -gt 0 ] || shoal_refuse "srun got no command"
@@ -112,6 +118,14 @@ scontrol() {
     esac
 }
 """
+# Options of srun that take no following word, as a pattern of the shell.
+SWITCHES = (
+    "--bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit|--label|"
+    "--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate|--pty|--quiet|"
+    "--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11|-[EHIKOQXZklsuv]*"
+)
+# Options of srun without which it would run something else. `--environment` names a container too.
+REFUSED = "--multi-prog|--container|--container-image|--environment"
 SEVERAL_TASKS = (
     "shoal starts one for each copy. For one process a GPU, use torchrun with --ntasks=1; "
     "for several nodes, add --copies N --distributed to shoal submit"
@@ -131,9 +145,11 @@ def with_prologue(text: str) -> str:
 def definitions(variables: Mapping[str, str], directives: Directives, gpus: int) -> str:
     """Returns the value of SHOAL_SLURM. The values of `variables` are words of the shell."""
     tasks, nodes, each = directives.steps(gpus)
-    assignments = "".join(f"{name}={value}\n" for name, value in variables.items())
+    # A bash that the script starts keeps what the script has exported, such as SLURM_JOB_NAME=bash for Lightning.
+    assignments = "".join(f'[ -n "${{{name}+set}}" ] || {name}={value}\n' for name, value in variables.items())
     assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={each}"
-    return _SETUP + assignments + _FUNCTIONS.replace("@SEVERAL@", SEVERAL_TASKS)
+    functions = _FUNCTIONS.replace("@SWITCHES@", SWITCHES).replace("@REFUSED@", REFUSED)
+    return _SETUP + assignments + functions.replace("@SEVERAL@", SEVERAL_TASKS)
 
 
 def job_variables(directives: Directives, name: str, user: str, amounts: tuple[int, int, int]) -> dict[str, str]:
@@ -154,7 +170,6 @@ def job_variables(directives: Directives, name: str, user: str, amounts: tuple[i
         "SLURM_JOB_USER": shlex.quote(user),
         "SLURM_SUBMIT_HOST": shlex.quote(os.uname().nodename),
         "SLURM_RESTART_COUNT": "$((SHOAL_ATTEMPT - 1))",
-        "SLURM_TMPDIR": "$SHOAL_TMPDIR/tmp",
     }
     if memory:
         variables["SLURM_MEM_PER_NODE"] = str(memory)
@@ -168,14 +183,19 @@ def job_variables(directives: Directives, name: str, user: str, amounts: tuple[i
     return variables
 
 
-def array_variables(numbers: Sequence[int], number: str) -> dict[str, str]:
-    """Returns those of an array with these task numbers. `number`: the word of the shell for the running one."""
+def array_ids(numbers: Sequence[int], number: str) -> dict[str, str]:
+    """Returns the ids in an array with these task numbers. `number`: the word of the shell for the running one."""
     digits = _INDEX_DIGITS if max(numbers) < 10**_INDEX_DIGITS else _LARGE_INDEX_DIGITS
+    return {
+        **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), f"$SHOAL_JOB$(printf %0{digits}d {number})"),
+        "SLURM_ARRAY_JOB_ID": "$SHOAL_JOB",
+    }
+
+
+def array_bounds(numbers: Sequence[int]) -> dict[str, str]:
+    """Returns the variables by which a program picks its share of the data."""
     steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
     return {
-        "SLURM_JOB_ID": f"$SHOAL_JOB$(printf %0{digits}d {number})",
-        "SLURM_JOBID": "$SLURM_JOB_ID",
-        "SLURM_ARRAY_JOB_ID": "$SHOAL_JOB",
         "SLURM_ARRAY_TASK_COUNT": str(len(numbers)),
         "SLURM_ARRAY_TASK_MIN": str(min(numbers)),
         "SLURM_ARRAY_TASK_MAX": str(max(numbers)),

@@ -175,6 +175,16 @@ def test_requeue_runs_only_a_lost_task_again(read):
         ("HOST=$(scontrol show hostnames $SLURM_JOB_NODELIST)", None),
         ("export SLURM_JOB_ID; python -c 'os.environ[\"SLURM_JOB_ID\"]'", None),
         ("bash inner.sh; . inner.sh", None),
+        ("command -v srun && echo 'sbatch is there' # $SLURM_X; sbatch it", None),
+        ("srun -u python -n 4 --environment x", None),
+        ("sh -c 'rm -rf $SLURM_TMPDIR/*'", None),
+        ("srun -u -n 4 train", "several tasks"),
+        ("srun -c 2 --environment=image train", "no srun --environment"),
+        ("seff $SLURM_JOB_ID", "no seff"),
+        ("scontrol show job $SLURM_JOB_ID", "shoal jobs"),
+        ("sh -e bashful.sh", "bashful.sh: SLURM_JOB_ID will not be set"),
+        ('"${SLURM_SUBMIT_DIR}"/inner.sh', "inner.sh: SLURM_JOB_ID will not be set"),
+        ("bash limited.sh", "limited.sh: srun is a function"),
         ("echo $SLURM_ARRAY_TASK_ID", "SLURM_ARRAY_TASK_ID will be empty"),
         ("timeout 1h \\\n  srun train", "behind timeout"),
         ("exec srun train", "behind exec"),
@@ -189,6 +199,8 @@ def test_requeue_runs_only_a_lost_task_again(read):
 def test_what_the_shell_cannot_reach_gets_a_warning(read, tmp_path, line, word):
     (tmp_path / "train.py").write_text("os.environ.get('SLURM_NTASKS'); os.environ['SLURM_JOB_ID']")
     (tmp_path / "inner.sh").write_text("rm -rf scratch/$SLURM_JOB_ID")
+    (tmp_path / "bashful.sh").write_text("#!/bin/bash\nrm -rf scratch/$SLURM_JOB_ID")
+    (tmp_path / "limited.sh").write_text("timeout 1h srun train $SLURM_JOB_ID; bash limited.sh")
     warnings = read(script(f"-D {tmp_path}") + line)[2]
     assert [word in each and each.startswith("line 3 ") for each in warnings] == ([True] if word else [])
 
@@ -201,8 +213,16 @@ def test_a_script_that_is_not_shell_and_several_tasks_get_a_warning(read):
     assert read(script("-n 4") + "srun -n 1 train")[2] == []
 
 
-def test_a_job_can_submit_its_own_copy(read):
-    first = read(SCRIPT)[1]
+@pytest.mark.parametrize("first", ["/bin/bash", "/bin/bash -l", "/usr/bin/env -S bash -o pipefail"])
+def test_a_job_without_a_name_is_listed_by_its_script(read, first):
+    assert read(f"#!{first}\n#SBATCH -c 1\n")[1].spec.request["note"] == "bash job.sh"
+
+
+@pytest.mark.parametrize("content", [SCRIPT, script("-t 30")])
+def test_a_job_can_submit_its_own_copy(read, tmp_path, monkeypatch, content):
+    first = read(content)[1]
+    (tmp_path / "job.sh").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
     options, again, warnings = read(first.script)
     assert (options.time, again.script, warnings) == (1800, first.script, [])
 

@@ -19,7 +19,7 @@ def run(request, tmp_path, monkeypatch):
         pytest.skip(f"needs {request.param}")
     monkeypatch.chdir(tmp_path)
 
-    def run(directives, body, tasks=None, task=0, **variables):
+    def run(directives, body, tasks=None, task=0, flags="-eu", **variables):
         (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n{body}\n")
         options, script = parse_job(submit.parser("submit"), ["job.sh"]), script_of("job.sh")
         script.fill_in(options)
@@ -30,7 +30,7 @@ def run(request, tmp_path, monkeypatch):
         (tmp_path / "copy").write_bytes(batch.script)
         given = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "SHOAL_NODE": "alpha", **variables}
         done = subprocess.run(
-            [shell, "-eu", "copy"],
+            [shell, flags, "copy"],
             env=given | batch.spec.variables | named,
             input="in\n",
             capture_output=True,
@@ -73,6 +73,10 @@ def test_srun_runs_its_command_with_the_streams_and_returns_its_code(run):
     assert run("-c 1", body) == (4, ["1", "2", "1", "on", "sub", "3"], "")
 
 
+def test_srun_in_a_pipe_keeps_the_code_of_a_quick_command(run):
+    assert run("-c 1", "for _ in $(seq 20); do { srun true; echo $?; } | cat; done") == (0, ["0"] * 20, "")
+
+
 def test_srun_in_the_background_passes_a_signal_on(run):
     body = """mkfifo ready
         srun sh -c 'trap "echo saved; kill \\$!; exit 5" USR1; sleep 50 & echo >ready; wait' &
@@ -98,6 +102,25 @@ def test_with_a_copy_on_each_node_srun_starts_that_node_s_task(run):
     group = {"SHOAL_WORLD_SIZE": "2", "SHOAL_RANK": "1", "SHOAL_HOSTS": "beta,alpha"}
     body = "srun echo $SLURM_NODEID $SLURM_NNODES $(scontrol show hostnames $SLURM_JOB_NODELIST | head -n 1)"
     assert run("-N 2 --ntasks-per-node=1", body, **group)[:2] == (0, ["1 2 beta"])
+
+
+def test_programs_see_the_temporary_directory_and_the_bounds_of_the_array(run):
+    body = """/bin/sh -c 'test -d "$SLURM_TMPDIR"'; printenv SLURM_ARRAY_TASK_COUNT SLURM_ARRAY_TASK_MAX"""
+    assert run("-c 1", body, [2, 8, 14], task=8)[:2] == (0, ["3", "14"])
+
+
+def test_a_bash_that_the_script_starts_keeps_what_the_script_has_exported(run):
+    assert run("-c 1", "export SLURM_JOB_NAME=bash; bash -c 'printenv SLURM_JOB_NAME'")[1] == ["bash"]
+
+
+def test_a_trace_shows_the_script_and_nothing_of_shoal(run):
+    code, lines, err = run("-c 1", "srun echo one\necho two", flags="-eux")
+    assert (code, lines, "echo two" in err, "shoal" in err.lower()) == (0, ["one", "two"], True, False)
+
+
+def test_a_temporary_directory_that_cannot_be_made_ends_the_script_with_the_reason(run):
+    code, lines, err = run("-c 1", "echo ran", SHOAL_TMPDIR="/dev/null")
+    assert (code, lines, "mkdir" in err) == (1, [], True)
 
 
 def test_an_error_has_the_number_of_its_line(run):

@@ -36,6 +36,8 @@ def test_a_line_is_read_as_meant(line, expected):
         ("--time 10:00 true", "10h00m or 10m00s"),
         ("--gres=gpu:1 job.sh", "--gpus N"),
         ("-t 1:00:00 job.sh", "--time"),
+        ("-A lab job.sh", "no accounts"),
+        ("--signal=USR1@60 job.sh", "#SBATCH line"),
         ("-N2 job.sh", "--copies"),
         ("--output=out.log job.sh", "--log FILE"),
         ("-o out.log job.sh", "--log FILE"),

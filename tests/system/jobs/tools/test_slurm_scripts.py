@@ -1,0 +1,62 @@
+"""Slurm scripts from `submit` to their end, on another node."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+# Says that it has got SIGUSR1, or ends when the script has got it.
+LISTENER = """
+import os, signal, sys, time
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit("step"))
+while not os.path.exists(os.environ["SLURM_TMPDIR"] + "/stop"):
+    time.sleep(0.05)
+"""
+WARNED = """#!/bin/bash
+#SBATCH --time=10 --signal={prefix}USR1@595 --exclude=home --output={name}.out
+trap 'echo shell; touch "$SLURM_TMPDIR/stop"' USR1
+echo $SLURMD_NODENAME $SLURM_TMPDIR
+srun python -S listener.py &
+wait
+wait
+"""
+
+
+def printed_behind_srun(user, program):
+    """Returns the JSON that a Python program prints last in a script."""
+    user.write("program.py", program)
+    user.write("job.sh", "#!/bin/bash\n#SBATCH -n 1 -c 2 -J train -w away -o job.out\nsrun python program.py\n")
+    user.run("shoal wait --job $(shoal submit job.sh) || { cat job.out; exit 1; }")
+    return json.loads(user.read("job.out")[0].splitlines()[-1])
+
+
+def test_the_signal_the_excluded_node_and_the_temporary_directory(user, eventually):
+    user.write("listener.py", LISTENER)
+    user.write("step.sh", WARNED.format(prefix="", name="step"))
+    user.write("shell.sh", WARNED.format(prefix="B:", name="shell"))
+    _, err = user.run("a=$(shoal submit step.sh); b=$(shoal submit shell.sh); shoal wait --job $a; shoal wait --job $b")
+    shell, step = (log.split() for log in (*user.read("shell.out"), *user.read("step.out")))
+    assert (err, shell[::2], step[::2], len(shell + step)) == ("", ["away", "shell"], ["away", "step"], 6)
+    assert shell[1] != step[1]
+    eventually(lambda: not Path(shell[1]).exists() and not Path(step[1]).exists(), "the removal of both directories")
+
+
+def test_submitit_does_not_take_a_script_for_slurm(user):
+    pytest.importorskip("submitit", reason="submitit is not installed")
+    program = """
+import json, submitit
+from submitit.slurm.slurm import SlurmJobEnvironment
+print(json.dumps([submitit.AutoExecutor.which(), SlurmJobEnvironment().activated()]))
+"""
+    executor, is_in_slurm = printed_behind_srun(user, program)
+    assert (executor == "slurm", is_in_slurm) == (False, False)
+
+
+@pytest.mark.big
+def test_lightning_does_not_take_a_script_for_slurm(user):
+    pytest.importorskip("lightning", reason="lightning is not installed")
+    program = """
+import json, lightning
+print(json.dumps(type(lightning.Trainer(accelerator="cpu", strategy="ddp").strategy.cluster_environment).__name__))
+"""
+    assert printed_behind_srun(user, program) == "LightningEnvironment"
