@@ -186,6 +186,16 @@ class Database:
                 return True
 
 
+class _ForeignDatabase(Database):
+    """The store of another queue. It is never opened again, because only the holder of its lock may do that."""
+
+    def execute(self, statement: str, values: Values = ()) -> StoredRows:
+        try:
+            return StoredRows(self._connection.execute(statement, values))
+        except sqlite3.DatabaseError as error:
+            raise StoreUnwritable(self._path, error, "read") from None
+
+
 def _code(error: sqlite3.Error) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
@@ -231,7 +241,7 @@ def read_database(directory: str) -> Database:
             connection = sqlite3.connect(f"file:{escaped}?immutable=1", uri=True, check_same_thread=False)
             connection.row_factory = sqlite3.Row
         _format_of(connection, path)
-        return Database(path, connection)
+        return _ForeignDatabase(path, connection)
     except (sqlite3.DatabaseError, OSError) as error:
         raise StoreUnwritable(path, error, "read") from None
 

@@ -190,3 +190,16 @@ def test_the_store_of_another_node_is_read_without_a_change(queue, is_running):
     expected = [("done", None), ("unknown", "alpha is down"), ("waiting", "alpha is down")]
     assert [(task["state"], task["reason"]) for task in tasks] == expected
     assert {path: path.read_bytes() for path in Path(queue.directory).iterdir()} == before
+
+
+@pytest.mark.parametrize("kept_bytes", [0, 4096])
+def test_a_damaged_store_of_another_node_stops_no_submit_and_is_left_alone(tmp_path, kept_bytes):
+    (old := tmp_path / "old").mkdir()
+    JobStore(str(old)).close()
+    whole = (old / files.STORE).read_bytes()
+    damaged = whole[:kept_bytes].ljust(len(whole), b"\xff") if kept_bytes else b""
+    (old / files.STORE).write_bytes(damaged)
+    assert JobNumbers(str(tmp_path / "new")).take(0) == 1
+    with pytest.raises(StoreUnwritable, match="cannot be read"):
+        StoredJobs(str(old))
+    assert {path.name: path.read_bytes() for path in old.iterdir()} == {files.STORE: damaged}
