@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from ...capabilities.values.features import lacking
 from ..client.claim import NotReserved, new_id
-from ..errors import BadArgument, NoMatch, Refused, ShoalError
+from ..errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
 from .agent_client import ANY_PEAK, job_request
 from .job import JobSpec
-from .queue.calls import LimitJob
+from .queue.batch import UNKNOWN
+from .queue.calls import AwaitJob, LimitJob
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) ->
     Raises:
         NoMatch: the user has no such job.
         Refused: with the reason.
+        TryAgain: the node of a task does not answer.
     """
     if type(by_s) not in (int, float) or not 0 < by_s < _LONGEST_SECONDS:
         raise BadArgument(f"argument time: expected a time above 0, such as 2h, got {by_s!r}", path="time")
@@ -50,7 +52,8 @@ def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) ->
             whole = target.but(task=None)
             raise Refused(f"task {target} still waits, and has the limit of its array", hint=f"extend {whole}")
         _check_fit(agent, spec.but(terms=spec.terms.but(time_s=time_s)))
-    _on_claims(agent, found["claims"], {"by_s": by_s, "check": True})
+    if len(_on_claims(agent, found["claims"], {"by_s": by_s, "check": True})) < len(found["claims"]):
+        _check_ended(queue, target)
     claims, waiting = found["claims"], 0
     if target.task is None:
         # The answer also names a task that has started meanwhile, still with the old limit.
@@ -72,6 +75,14 @@ def _check_fit(agent: JobClient, longer: JobSpec) -> None:
     except NotReserved as refusal:
         if refusal.verdict == "infeasible":
             raise Refused(f"with that limit the job could not start: {refusal.answer['reason']}") from None
+
+
+def _check_ended(queue: AnyQueue, target: JobId) -> None:
+    """Raises TryAgain if a claim that the agent cannot find may be on a node that it does not know."""
+    summary = queue.ask(AwaitJob(target=target))
+    if UNKNOWN in summary["counts"]:
+        task = summary["shown"]
+        raise TryAgain(f"{task['id']} cannot be extended now: {task['reason']}", hint="nothing was extended")
 
 
 def _on_claims(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:

@@ -9,7 +9,7 @@ from .. import events
 from ..detached.orders import RunnerOpened
 from ..detached.runner import greet
 from ..job import merged, portable
-from .calls import KeyedCall, QueueAnswer, QueueCall
+from .calls import KeyedCall, QueueAnswer, QueueCall, is_submission
 from .everywhere.connections import OwnQueue
 
 TYPE_CHECKING = False
@@ -36,7 +36,7 @@ def serve() -> int:
 
 def _as_of_this_login(request: Mapping[str, Any]) -> Mapping[str, Any]:
     """A queue takes the variables of a new job for those of its own machine. Unknown fields must stay."""
-    if request.get("kind") == "submit":
+    if is_submission(request):
         spec = request["batch"]["spec"]
         spec["variables"] = merged(os.environb, portable(spec["variables"]))
     return request

@@ -71,6 +71,11 @@ class SubmitNewBatch(SubmitBatch, kind="submit-0.4"):
     """The same for a job with terms that a queue of release 0.3 would drop. Such a queue refuses this kind."""
 
 
+def is_submission(request: Mapping[str, Any]) -> bool:
+    """Takes a request as a map, because reading it would drop the fields of a later release."""
+    return request.get("kind") in ("submit", "submit-0.4")
+
+
 class LimitJob(JobMessage, kind="limit"):
     """Sets the time limit of a job's later tasks, if `time_s` is given.
 

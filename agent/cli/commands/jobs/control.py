@@ -15,6 +15,7 @@ from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import DONE, JobId, job_id
 from ....jobs.queue.calls import AwaitJob, CancelJobs, RetryJob
 from ....jobs.queue.client import AnyQueue, JobQueues
+from ....jobs.queue.everywhere.home_queue import HomeQueue
 from ....jobs.submitting import log_in
 from ... import output
 from ...command import TIMEOUT_S, command
@@ -116,12 +117,15 @@ def _cancel_one(agent: JobClient, queues: JobQueues, word: str, user: str | None
         return _cancel_claim(agent, word)
     if user is not None:
         return cancel_shown(agent, target, user)
+    queue = None
     try:
         queue = queues.of(target)
         if not queue.exists:
             raise NoMatch(f"there is no job {target} of yours", hint="shoal jobs lists your jobs")  # noqa: TRY301
         count = sum(queue.ask(CancelJobs(target=target))["cancelled"].values())
     except (NoMatch, Unreachable, BadConfiguration) as error:
+        if isinstance(error, Unreachable) and isinstance(queue, HomeQueue) and queue.has(target.job):
+            raise
         if target.node and is_only_of_others(agent, target):
             return cancel_shown(agent, target, None)
         if target.node or not isinstance(error, NoMatch):

@@ -14,7 +14,7 @@ from ... import BRIDGE_FLAG, events
 from ...detached import places
 from ...detached.orders import ReadLog, log_part
 from ...ssh import SshCaller
-from ..calls import FetchLog, KeyedCall, ListTasks, QueueAnswer, QueueCall
+from ..calls import FetchLog, KeyedCall, ListTasks, QueueAnswer, QueueCall, is_submission
 from ..files import LOG, STORE, TAKEN_OVER, connect, damaged_stores
 from ..process.inheritance import own_inheritance
 from ..process.launch import QueueDied, launch
@@ -129,7 +129,7 @@ class OwnQueue(AnyQueue):
             directory = os.getcwdb()
         call = QueueCall(request=request, caller=SshCaller(variables=dict(os.environb), directory=directory))
         for tried in range(_MAX_CRASHES):
-            if request.get("kind") == "submit":
+            if is_submission(request):
                 call = call.but(inheritance=own_inheritance() if tried < _MAX_SUCCESSORS else None)
             elif tried:
                 time.sleep(_SUCCESSOR_SECONDS)

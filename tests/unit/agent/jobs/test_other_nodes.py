@@ -1,0 +1,52 @@
+"""Job commands whose queue or task is on another node, which may be out of reach."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli.commands.jobs import control
+from shoal.agent.errors import NoMatch, TryAgain, Unreachable
+from shoal.agent.jobs import extending
+from shoal.agent.jobs.queue import bridge
+from shoal.agent.jobs.queue.batch import Batch, JobId
+from shoal.agent.jobs.queue.calls import LimitJob, SubmitBatch, SubmitNewBatch
+from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
+from shoal.agent.jobs.queue.everywhere.stores import home_store
+
+
+@pytest.mark.parametrize("kind", [SubmitBatch, SubmitNewBatch])
+def test_a_job_that_joins_the_queue_of_another_node_gets_the_login_there(kind, spec, monkeypatch):
+    monkeypatch.setenv("TMPDIR", "/there")
+    batch = Batch(spec=spec.but(variables={b"TMPDIR": b"/here", b"SEED": b"1"}))
+    passed = bridge._as_of_this_login(kind(batch=batch, tasks=[0], token="t").to_map())
+    variables = passed["batch"]["spec"]["variables"]
+    assert (variables[b"TMPDIR"], variables[b"SEED"]) == (b"/there", b"1")
+
+
+def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach(queue, monkeypatch):
+    def refuse(_self):
+        raise Unreachable("ssh ended with 255")
+
+    queue.submit()
+    monkeypatch.setattr(HomeQueue, "_reach", refuse)
+    monkeypatch.setattr(control, "is_only_of_others", lambda *_: True)
+    monkeypatch.setattr(control, "cancel_shown", lambda _agent, target, _user: f"another user's {target}")
+    queues = SimpleNamespace(of=lambda _: HomeQueue("", "here", home_store(queue.directory), "alpha"))
+    with pytest.raises(Unreachable):
+        control._cancel_one(None, queues, "1@alpha", None)
+    assert control._cancel_one(None, queues, "2@alpha", None) == "another user's 2@alpha"
+
+
+def test_extend_does_not_take_a_task_on_a_node_that_the_agent_has_missed_for_ended(spec):
+    def call(_name, args):
+        raise NoMatch(f"there is no claim {args['claim_id']!r}")
+
+    def ask(request):
+        asked.append(request)
+        if isinstance(request, LimitJob):
+            return {"spec": spec.but(terms=spec.terms.but(time_s=60)).to_map(), "waiting": 0, "claims": {"1": "c"}}
+        return {"counts": {"unknown": 1}, "shown": {"id": "1", "reason": "alpha is not in the cluster"}}
+
+    asked, agent = [], SimpleNamespace(version=lambda: "0.4.0", call=call)
+    with pytest.raises(TryAgain, match="alpha is not in the cluster"):
+        extending.extend_job(agent, SimpleNamespace(ask=ask), JobId(job=1), 60)
+    assert [each.time_s for each in asked if isinstance(each, LimitJob)] == [None]
