@@ -59,6 +59,8 @@ def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
     guides = [TREE / "README.md", *(path for path in TREE.glob("docs/guides/*.md") if path.name != "tools.md")]
     pages = "".join(path.read_text() for path in guides)
     programs = re.findall(r"^```python\n(.*?)^```$", pages, re.MULTILINE | re.DOTALL)
+    # An excerpt has no imports, and Lightning is installed only for the heavy tests.
+    programs = [program for program in programs if "import " in program and "lightning" not in program]
     for number, program in enumerate(programs):
         (tmp_path / f"program{number}.py").write_text(program)
     told = pyright(tmp_path, "--pythonpath", sys.executable, *(path.name for path in tmp_path.glob("*.py"))).stdout

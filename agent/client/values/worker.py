@@ -16,7 +16,7 @@ class Worker(NamedTuple):
 
     `state`: ready, draining, suspect or starting. `user`: the user of its claim, or else the one who published it.
     `started`: Unix milliseconds by its node's clock, when it was first published. `draining`: its node drains, whatever
-    the `state`. `claim_id` is None without a claim; so are `user` and `started` on a node of release 0.3 or older.
+    the `state`. `claim_id` is None without a claim. `user` and `started` are None if its node does not tell them.
     """
 
     name: str

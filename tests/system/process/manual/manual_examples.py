@@ -25,6 +25,7 @@ LOOKS = re.compile(
 # Seconds for that. With --write, the page's text may be one that never comes.
 CATCH_UP_S, CATCH_UP_WRITING_S = 45, 12
 # What differs from run to run: ids, times, ports that the system chose, and a small program's peak of memory.
+# Also whether a job has ended by the time that `cancel` answers.
 VARYING = (
     (r"\b(?=[a-f]*\d|[a-f]{8})[0-9a-f]{8,32}\b", "ID"),
     (r"(?<=known, data ).*", "AGE"),
@@ -32,6 +33,7 @@ VARYING = (
     (r"\b(\d+(\.\d+)? ?(ms|s|m|h)(?![a-z]))+", "TIME"),
     (r"(?<=[:=])[2-6]\d{4}\b", "PORT"),
     (r"\b\d\dM\b", "PEAK"),
+    (r"; what still runs gets its grace", ""),
     (r"[ \t]+", " "),
 )
 FILE_NAME = re.compile(r"(?:#!.*\n)?# (/etc/shoal/\S+|[\w-]+\.\w+)\n")
@@ -55,9 +57,9 @@ def save(name, text):
 
 
 def console_steps(block):
-    """Yields each `$ ` line with its continuations after a backslash, and its output."""
+    """Yields each `$ ` line with the indented lines that continue it, and its output."""
     varies = block.remark.removeprefix("varies: ") if block.remark.startswith("varies: ") else ""
-    for found in re.finditer(r"^\$ ((?:[^\n]*\\\n)*[^\n]*)\n((?:(?!\$ )[^\n]*\n)*)", block.text, re.MULTILINE):
+    for found in re.finditer(r"^\$ (.*(?:\n    .*)*)\n((?:(?!\$ ).*\n)*)", block.text, re.MULTILINE):
         start, end = found.span(2)
         yield Step(found[1], found[2], (block.span[0] + start, block.span[0] + end), varies)
 

@@ -29,12 +29,19 @@ def test_the_examples_of_a_page_print_what_it_shows(page):
 def test_a_page_becomes_steps():
     page = (
         "```python\n# a.py\nprint(1)\n```\n\n"
-        "<!-- meanwhile: crash vm -->\n```console\n$ shoal a \\\n  b\none\n$ shoal c\n```\n"
+        "<!-- meanwhile: crash vm -->\n```console\n$ shoal a \\\n    b\none\n$ shoal c\n```\n"
         "<!-- not run: heavy -->\n```sh\nshoal d\n```\n\n```python\nprint(2)\n```\n\n```text\n2\n```\n"
     )
     found = [(step.command.splitlines()[-1], step.shown) for step in examples.steps(page)]
     saved = ("END OF FILE", None)
-    assert found == [saved, ("crash vm", None), ("  b", "one\n"), ("shoal c", ""), saved, ("python example.py", "2\n")]
+    assert found == [
+        saved,
+        ("crash vm", None),
+        ("    b", "one\n"),
+        ("shoal c", ""),
+        saved,
+        ("python example.py", "2\n"),
+    ]
 
 
 @pytest.mark.parametrize(
