@@ -39,7 +39,7 @@ class Plain:  # noqa: PLW1641 - its fields may be lists
         vars(self).update(fields)
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and self.to_map() == other.to_map()
+        return type(other) is type(self) and all(getattr(self, name) == getattr(other, name) for name in self._types)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({vars(self)})"
@@ -49,8 +49,11 @@ class Plain:  # noqa: PLW1641 - its fields may be lists
 
     def to_map(self) -> dict[str, Any]:
         """Leaves out what is None, which readers of release 0.2 expect."""
-        values = ((name, getattr(self, name)) for name in self._types)
-        return {name: each.to_map() if isinstance(each, Plain) else each for name, each in values if each is not None}
+        return {
+            name: value.to_map() if isinstance(value, Plain) else value
+            for name in self._types
+            if (value := getattr(self, name)) is not None
+        }
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:

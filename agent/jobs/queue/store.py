@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 
@@ -48,6 +49,12 @@ def kind_of(batch: Batch) -> str:
 def failed_on(task: sqlite3.Row) -> list[str]:
     """Returns the ids of the nodes on which a waiting task has failed. After `retry`, it has a fresh start."""
     return TaskAttempt.of(decode(task["run"])).failed_on if task["retried"] and task["run"] else []
+
+
+@functools.lru_cache(maxsize=8)
+def _decoded(definition: bytes) -> Batch:
+    """Each task needs the definition of its job three times, and that holds a whole environment."""
+    return Batch.of(decode(definition))
 
 
 def _meant(target: JobId) -> dict[str, int | None]:
@@ -115,7 +122,7 @@ class JobStore:
         return dict.fromkeys(STORED_STATES, 0) | {self.tasks(target, 1)[0]["state"]: 1}
 
     def batch(self, job: int) -> Batch:
-        return Batch.of(decode(self._run("SELECT batch FROM definitions WHERE job = ?", (job,)).fetchone()[0]))
+        return _decoded(self._run("SELECT batch FROM definitions WHERE job = ?", (job,)).fetchone()[0])
 
     def tasks(self, target: JobId | None, limit: int, after: Sequence[int] = (0, -1)) -> list[sqlite3.Row]:
         """Returns the tasks that an id means, or all, from the one that follows the job and number `after`."""
