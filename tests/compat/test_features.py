@@ -3,6 +3,7 @@
 import pytest
 import scene
 from releases import TODAY
+from shoal.agent.errors import Refused
 from shoal.capabilities.values.features import lacks
 
 
@@ -41,3 +42,22 @@ def test_an_own_agent_that_is_too_old_is_named(agent_of, tmp_path):
     (outcome,) = scene.run(TODAY, agent_of("9aaedb20"), [f"submit -- {tmp_path}/job.sh"], "table")
     assert outcome["code"] == 5
     assert "the agent of this node has the older release 0.3.0; upgrade it to 0.4.0 for --signal" in outcome["err"]
+
+
+def test_max_time_and_extend_beside_release_0_3(agents, directory, eventually):
+    old = scene.make(agents, directory, "old", "9aaedb20", scene.GPU_BOX).start().ready()
+    new = scene.make(agents, directory, "new", TODAY, scene.GPU_BOX, seed=old)
+    new.config.write_text(new.config.read_text() + '[claims]\nmax_time = "2h"\n')
+    new.start().ready()
+    eventually(lambda: all(len(each.call("find", {"gpus": 2})["nodes"]) == 2 for each in (old, new)), "both nodes")
+
+    refused = old.call("reserve", {"claim_id": "a", "node": "new", "gpus": 1, "wait_s": 0.5})
+    assert "new: takes only work with a --time of at most 2h" in refused["reason"]
+    assert old.call("reserve", {"claim_id": "a", "node": "new", "gpus": 1, "time_s": 7200, "grace_s": 30})["ok"]
+
+    terms = {"time_s": 600, "handover": "secret", "extendable": True}
+    assert new.call("reserve", {"claim_id": "b", "node": "old", "gpus": 1, **terms})["claims"][0]["time_s"] is None
+    with pytest.raises(Refused, match=r"old: its agent has the older release 0\.3\.0; .* for shoal extend"):
+        new.call("extend", {"claim_id": "b", "by_s": 60})
+    explained, fitting = scene.run(TODAY, new, ["explain --gpus 1 new", "explain --gpus 1 --time 1h new"], "table")
+    assert (explained["code"], "--time of at most 2h" in explained["out"], fitting["code"]) == (6, True, 0)
