@@ -70,6 +70,7 @@ from shoal.placement.index.label_facet import Facet
 from shoal.placement.index.orders import load_order
 from shoal.placement.index.sorted_blocks import Order
 from shoal.placement.nodes.node_record import Tier
+from shoal.placement.resources.usage import Usage
 from shoal.placement.rules import score
 from shoal.placement.rules.rank import Ranking
 
@@ -173,6 +174,8 @@ def nodes_with(node_id):
         reserved_mb=maybe([0, 256, 2048]),
         network_class=st.sampled_from(["", "direct-lan", "vpn"]),
         fast_link=st.booleans(),
+        version=st.sampled_from(["", "0.4.0", "0.2.0"]),
+        usage=st.sampled_from([None, None, None, Usage(max_time_s=3600)]),
     )
 
 
@@ -276,6 +279,8 @@ option_sets = st.builds(
         st.builds(Preference, requirement=requirements, weight=st.sampled_from([1, 5, -2])), max_size=1
     ).map(tuple),
     prefer_local=st.one_of(st.none(), st.integers(0, 30)),
+    time_s=st.sampled_from([None, None, 3600.0, 3601.0]),
+    features=st.sampled_from([(), (), ("distributed",)]),
     seed=st.integers(0, 3),
     pick=st.sampled_from([Pick.BEST, *Pick]),
 )

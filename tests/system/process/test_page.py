@@ -97,6 +97,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
         assert "waiting" in next(waiting)
         shows(page, "#waiters", f"{USER} sweep")
         shows(page, "#waiters", "2 GPUs")
+        shows(page, "#waiters", "next; the running jobs have no limit")
         waiting.close()
     shows(page, "#waiters", "Nobody")
     cluster[0].call("release", {"claim_id": "whole"})

@@ -123,14 +123,15 @@ def test_it_shows_what_is_kept_idle_or_about_to_end_and_how_many_wait():
     state.rows = [row("n1")]
     state.stocks = {state.rows[0]["node_id"]: stock([gpu(0, "claimed", 1), gpu(1, "kept")])}
     claim = held("n1", "ann", [0]) | of_job | {"ends_s": 7150, "idle_s": 2400}
-    state.take_claims({"claims": [claim], "waiters": [waiter("bob", 5, "2 GPUs") | of_job | {"count": 98}]})
+    first = waiter("bob", 5, "2 GPUs") | of_job | {"count": 98, "prospect": "next, within 2h"}
+    state.take_claims({"claims": [claim], "waiters": [first]})
     state.press("g")
     text = "\n".join(" ".join(line.split()) for line in shown(state, width=120))
     for part in (
         "0 of 2 free, 1 claimed, 1 kept",
         "idle 40m: ann (job 17_3@desk, ends in 1h59m)",
         "24.0G/24.0G kept for a waiter",
-        "WAITING: 98\n5s bob 2 GPUs job 17_3@desk and 97 more",
+        "WAITING: 98\n5s bob 2 GPUs job 17_3@desk and 97 more next, within 2h",
     ):
         assert part in text
 
