@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 
-from ..client.held_code import load_code_soon
+from ..client.late_imports import load_code_soon
 from ..errors import ShoalError, TryAgain, UsageError
 from .output import aligned, report
 from .table import COMMANDS, EVERYDAY, SECTIONS

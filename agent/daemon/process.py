@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from ..api.socket.activation import take_activated
-from ..client.held_code import SOON_SECONDS, load_code
+from ..client.late_imports import SOON_SECONDS, load_code
 from ..config.config import Config
 from ..errors import ShoalError, TryAgain
 from . import logs

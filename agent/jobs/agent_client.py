@@ -6,7 +6,7 @@ import contextlib
 import math
 import os
 
-from ...capabilities.values.features import lacking, lacks
+from ...capabilities.record.features import lacking, lacks
 from ..client.checked_client import CheckedClient
 from ..client.claim import NotReserved
 from ..client.requests import given

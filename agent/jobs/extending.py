@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...capabilities.values.features import lacking
+from ...capabilities.record.features import lacking
 from ..client.claim import NotReserved, new_id
 from ..errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
 from .agent_client import ANY_PEAK, job_request

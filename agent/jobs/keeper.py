@@ -33,7 +33,7 @@ from abc import ABC, abstractmethod
 
 from .. import forks
 from ..client.claim import Claim
-from ..client.held_code import load_code_soon
+from ..client.late_imports import load_code_soon
 from ..client.methods.holding import Lease
 from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
 from . import events, processes, surroundings

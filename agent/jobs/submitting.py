@@ -8,7 +8,7 @@ import os
 import time as clock
 import warnings
 
-from ...capabilities.values.features import lacks
+from ...capabilities.record.features import lacks
 from ..client import requests
 from ..client.claim import NotReserved, new_id
 from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ...capabilities.record.features import lacking
 from ...capabilities.requirement.failing import FailingTerm
-from ...capabilities.values.features import lacking
 from ...capabilities.values.phrases import counted, exact_time
 from ..experience.failures import FailureRecord
 from ..nodes.facts import Status

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import attrs
 
-from ...capabilities.values.features import FEATURES, lacks
+from ...capabilities.record.features import FEATURES, lacks
 from ..experience.failures import FailureRecord
 from ..nodes.derive import as_facts
 from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status

@@ -4,7 +4,7 @@ import pytest
 import scene
 from releases import TODAY
 from shoal.agent.errors import Refused
-from shoal.capabilities.values.features import lacks
+from shoal.capabilities.record.features import lacks
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,9 @@ from typing import Any
 import attrs
 import trio
 
+from ....capabilities.record.features import lacks
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer, list_of
-from ....capabilities.values.features import lacks
 from ....placement.explain.wording import reason_text
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.task import Task

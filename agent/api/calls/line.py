@@ -5,8 +5,8 @@ The registry loads these calls through `table`.
 
 from __future__ import annotations
 
+from ....capabilities.record.features import lacks
 from ....capabilities.values.checks import flag, integer
-from ....capabilities.values.features import lacks
 from ....placement.request.options import MAX_COUNT
 from ...node.claims.claim import ClaimRequest, Denied
 from ...node.claims.fairness import share_in

@@ -11,9 +11,9 @@ from typing import Any
 import attrs
 import trio
 
+from ....capabilities.record.features import FEATURES
 from ....capabilities.values.checks import checked, flag, integer, list_of, one_of
 from ....capabilities.values.errors import ValueRefused
-from ....capabilities.values.features import FEATURES
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay

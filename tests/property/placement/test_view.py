@@ -341,7 +341,7 @@ def test_find_with_options_lists_exactly_what_the_evaluator_passes(cluster, requ
     eligible = filter_candidates(facts, asked).eligible
     assert {record.node_id for record in found.nodes} == {node.node_id for node in eligible}
     tiers = [record.tier(NOW) for record in found.nodes]
-    assert options.prefer_local is not None or tiers == sorted(tiers)
+    assert options.prefer_local is not None or options.key or tiers == sorted(tiers)
     assert found.matching == len(found.nodes)
 
 

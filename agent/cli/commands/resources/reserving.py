@@ -10,7 +10,7 @@ import sys
 import time
 
 from ....client.claim import NotReserved
-from ....client.held_code import load_code
+from ....client.late_imports import load_code
 from ....client.models import CONTEXT_HELP, MODEL_HELP, model_task
 from ....client.models.engine_jobs import job_notes
 from ....errors import BadRequirement, NoMatch, UnknownCall, UsageError
