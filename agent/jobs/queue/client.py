@@ -19,7 +19,6 @@ from .calls import AwaitJob
 from .everywhere.connections import AnyQueue, FarQueue, OwnQueue
 from .everywhere.home_queue import ID_DIGITS, HomeQueue, node_row
 from .everywhere.stores import home_stores
-from .files import TAKEN_OVER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -128,18 +127,26 @@ class JobQueues:
         claims = self._agent.call("claims", {"claim_id": claim_id})["claims"]
         if (claim := next((row for row in claims if row["claim_id"] == claim_id), None)) is None:
             return None
-        for queue in self.in_home:  # a claim's id ends with that of its queue
-            if queue.store.is_taken_over and claim_id.partition(".")[0].endswith(queue.store.key.split(TAKEN_OVER)[1]):
-                return queue
-        return self.of(JobId(job=job, node=claim["holder"]))
+        return self._of_claim(claim_id) or self.of(JobId(job=job, node=claim["holder"]))
+
+    def _of_claim(self, claim_id: str) -> HomeQueue | None:
+        """A claim's id ends with that of its queue. Its holder misleads after a takeover, or a node's change of id."""
+        for queue in self.in_home:
+            with contextlib.suppress(ShoalError):
+                if claim_id.partition(".")[0].endswith(queue.stored.store.queue_id):
+                    return queue
+        return None
 
     def suffix_of(self, queue: AnyQueue, job: int) -> str:
-        """Returns the end of a job's id. That is the old id of its node, if the name would lead to another job."""
-        if not isinstance(queue, HomeQueue) or queue.store.key == self.id_of(queue.name):
+        """Returns the end of a job's id. That is the id of its node, if the name would not lead to this job."""
+        if not isinstance(queue, HomeQueue):
             return queue.suffix
-        meant = self.of(JobId(job=job, node=queue.name))
-        if isinstance(meant, HomeQueue) and meant.store == queue.store:
-            return queue.suffix
+        with contextlib.suppress(UsageError):  # several nodes have the name
+            if queue.store.key == self.id_of(queue.name):
+                return queue.suffix
+            meant = self.of(JobId(job=job, node=queue.name))
+            if isinstance(meant, HomeQueue) and meant.store == queue.store:
+                return queue.suffix
         return f"@{queue.store.origin.node_id[:ID_DIGITS]}"
 
     def out_of_sight(self) -> dict[str, list[Mapping[str, Any]]]:
@@ -148,7 +155,7 @@ class JobQueues:
         seen = {self._node_id, *(store.host_id for store in stores), *(store.origin.node_id for store in stores)}
         found: dict[str, list[Mapping[str, Any]]] = {}
         for row in self.own_claims:
-            if row.get("holder", self._node_id) not in seen:
+            if row.get("holder", self._node_id) not in seen and self._of_claim(row["claim_id"]) is None:
                 found.setdefault(row["holder_name"], []).append(row)
         return found
 

@@ -4,11 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.cli.commands.jobs import control
-from shoal.agent.errors import NoMatch, TryAgain, Unreachable
+from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs import extending
 from shoal.agent.jobs.queue import bridge
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.calls import LimitJob, SubmitBatch, SubmitNewBatch
+from shoal.agent.jobs.queue.client import JobQueues
 from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
 from shoal.agent.jobs.queue.everywhere.stores import home_store
 
@@ -50,3 +51,26 @@ def test_extend_does_not_take_a_task_on_a_node_that_the_agent_has_missed_for_end
     with pytest.raises(TryAgain, match="alpha is not in the cluster"):
         extending.extend_job(agent, SimpleNamespace(ask=ask), JobId(job=1), 60)
     assert [each.time_s for each in asked if isinstance(each, LimitJob)] == [None]
+
+
+@pytest.mark.parametrize("here", ["new-id", "beta"])
+def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(queue, here, monkeypatch):
+    queue.submit()
+    claim = {"claim_id": queue.line()["1"].args["claim_id"], "job": "1", "holder": "new-id", "holder_name": "alpha"}
+    answers = {"claims": {"claims": [claim]}, "show": {"node": {"node_id": "new-id", "name": "alpha"}}}
+    agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": here}, call=lambda name, _args: answers[name])
+    queues, earlier = JobQueues(agent), HomeQueue("s", here, home_store(queue.directory), "alpha")
+    queues.in_home, queues.own_claims = [earlier], [claim]
+    monkeypatch.setenv("SHOAL_JOB", "1")
+    monkeypatch.setenv("SHOAL_CLAIM", claim["claim_id"])
+    assert queues.out_of_sight() == {}
+    assert queues.of(JobId(job=1)) is earlier
+
+
+def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_path):
+    def call(_name, args):
+        raise UsageError(f"2 nodes match {args['node']!r}")
+
+    queues = JobQueues(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=call))
+    queue = HomeQueue("s", "here", home_store(str(tmp_path / "0123456789abcdef")), "ubuntu")
+    assert queues.suffix_of(queue, 1) == "@01234567"
