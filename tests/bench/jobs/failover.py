@@ -6,6 +6,7 @@ Needs root, Ray and sshd. Three machines in network namespaces run Ray and shoal
 one class run on beta: a worker of `supervise`, and one with `max_restarts=-1`. Then beta's packets are dropped and its
 processes killed. `shoal_s` and `ray_s` are the seconds from there to the first answer of each replacement. `verdict_s`:
 until gossip declares beta dead on the supervisor's node. `asked_after_verdict_s`: from then to the call of `start`.
+`first_start_s`: what Ray takes to start that actor in the healthy cluster, which is a floor for the rest.
 """
 
 import argparse
@@ -75,6 +76,7 @@ def drive(head):
     own = wait_until(on_beta, "Ray's actor on beta")
     with supervise("where", count=1, start=start, gpus=1) as supervisor:
         assert supervisor.wait(180)[0].node == "beta"
+        times["first_start"] = time.monotonic() - times["asked"]
         waiters = [
             threading.Thread(target=await_answer, args=each) for each in (("shoal", worker), ("ray", lambda: own))
         ]
@@ -112,6 +114,7 @@ def one_round():
         times = json.loads(next(line for line in driver.stdout if line.startswith("{")))
     figures = {f"{name}_s": times[name] - off for name in ("shoal", "ray", "verdict")}
     return figures | {
+        "first_start_s": times["first_start"],
         "shoal_over_ray": figures["shoal_s"] / figures["ray_s"],
         "asked_after_verdict_s": times["asked"] - times["verdict"],
     }
