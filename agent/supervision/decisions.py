@@ -400,7 +400,7 @@ class Supervision:
         return self._backoffs.get(node_id, _Backoff())
 
     def _back_off(self, node_id: str | None, now: float, *, is_refusal: bool = False, has_served: bool = False) -> None:
-        """Pauses the node. All starts pause after `count` nodes have failed, or a bad command would race over all.
+        """Pauses the node. All starts pause beyond `count` failed nodes, or a bad command would race over all.
 
         The first early end of a worker that has served costs no pause, because it is replaced at once.
         """

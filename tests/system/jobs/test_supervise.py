@@ -7,10 +7,12 @@ import threading
 import urllib.request
 from functools import partial
 
+import psutil
 import pytest
 from shoal.agent import Client, Job, submit, supervise
 from shoal.agent.cli import main
 from shoal.agent.errors import AgentClosed, BadArgument, BadRequirement, DeadlinePassed, Refused
+from shoal.agent.integrations.adoption import reserved
 
 SERVER = [sys.executable, "-Sm", "http.server", "--bind", "127.0.0.1", "{port}"]
 
@@ -66,12 +68,18 @@ def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, cli
     assert (code, out.count(b"the count is 0"), client.workers("web")) == (0, 2, ())
 
 
-def test_a_start_in_line_ends_with_a_supervisor_that_is_killed(lab, client, eventually):
+@pytest.mark.parametrize("with_queue", [False, pytest.param(True, marks=pytest.mark.big)])
+def test_a_start_in_line_ends_with_a_supervisor_that_is_killed(lab, client, eventually, with_queue):
     with client.reserve_group(2, gpus=2):
         eventually(lambda: not client.find(gpus=1), "a full cluster")
         process = started(lab, "web --count 2 --gpus 1", *SERVER)
         assert "the nodes that fit are busy" in read_until(process.stderr, "warning: web: has room for only 0 of 2")
         (job,) = eventually(lambda: waiting_jobs(lab), "the start in line")
+        if with_queue:  # as at a reboot
+            process.send_signal(signal.SIGSTOP)
+            for other in psutil.process_iter(["cmdline"]):
+                if {"--run-queue", str(lab.home.socket)} <= set(other.info["cmdline"] or ()):
+                    other.kill()
         process.kill()
         assert not Job(job).wait(30)
     assert [(task["state"], task["attempt"]) for task in Job(job).tasks()] == [("cancelled", 0)]
@@ -94,6 +102,18 @@ def test_submit_fits_as_start_and_a_busy_node_is_waited_for(client, eventually):
     with pytest.raises(AgentClosed):
         supervisor.wait()
     assert ready(client) == ["away", "home"]
+
+
+def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(client, eventually):
+    def start(publish, **wanted):
+        with reserved(None, "troupe", None, wanted, publish):
+            pytest.fail("no GPU is free")
+
+    with client.published("troupe", "main", "here"), client.reserve_group(2, gpus=2):
+        eventually(lambda: not client.find(gpus=1), "a full cluster")
+        with supervise("web", count=1, start=start, gpus=1, report=print):
+            eventually(lambda: client.claims(all=True).waiters, "the start in line")
+        eventually(lambda: not client.claims(all=True).waiters, "its end")
 
 
 def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_count(lab, client):

@@ -73,7 +73,7 @@ def said(process, word):
 def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp_path):
     # The demo must neither use nor change an agent that the user runs.
     process = demo(SHOAL_API_SOCKET=str(tmp_path / "own.sock"), SHOAL_NODE_STATE_DIR=str(tmp_path / "own.state"))
-    out, err = process.communicate(timeout=60)
+    out, err = process.communicate(timeout=120)
     assert (process.returncode, err) == (0, "")
     for words in (
         "every agent knew all five nodes and their hardware",
@@ -96,6 +96,10 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         "5 done, 1 failed",
         "loss is NaN",
         "1: 6 done",
+        "loses power",
+        "stay where they were",
+        "is gone: its node is dead",
+        "the count is 0",
     ]
     assert sorted(order, key=out.index) == order
     assert nothing_left(directory)
@@ -110,6 +114,7 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         pytest.param("Killing", signal.SIGINT, marks=pytest.mark.big),
         ("Killing", signal.SIGTERM),
         ("job 2 runs", signal.SIGHUP),
+        pytest.param("loses power", signal.SIGINT, marks=pytest.mark.big),
     ],
 )
 def test_a_demo_that_is_told_to_stop_leaves_nothing(demo, directory, number, moment):
@@ -163,7 +168,7 @@ def test_a_demo_whose_output_is_closed_leaves_nothing(demo, directory):
 
 def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, directory, shoal):
     process = demo("--keep")
-    out, _ = process.communicate(timeout=60)
+    out, _ = process.communicate(timeout=120)
     assert process.returncode == 0
     talk = [line.split() for line in out.splitlines() if line.startswith("  shoal --socket ")]
     assert len(talk) == 5
