@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import BinaryIO
 
 from ...client.client import Client
 from ...errors import ShoalError
@@ -162,7 +163,10 @@ class DemoCluster:
     def _end_queues(self) -> None:
         """A queue ends when its directory is gone, and its runners with it. Each holds a lock until then."""
         with contextlib.ExitStack() as stack:
-            locks = [stack.enter_context(path.open("rb+")) for path in (self.directory / _JOBS).rglob("*.lock")]
+            locks: list[BinaryIO] = []
+            for path in filter(Path.is_file, (self.directory / _JOBS).rglob("*")):  # a keeper locks its copy's file
+                with contextlib.suppress(FileNotFoundError):
+                    locks.append(stack.enter_context(path.open("rb+")))
             shutil.rmtree(self.directory / _JOBS, ignore_errors=True)
             until = time.monotonic() + STOP_SECONDS
             while not all(try_lock(lock.fileno()) for lock in locks) and time.monotonic() < until:
