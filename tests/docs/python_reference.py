@@ -5,7 +5,7 @@ import re
 
 from pages import table
 from shoal import placement
-from shoal.agent import Claim, Job, submit
+from shoal.agent import Claim, Job, Supervisor, submit, supervise
 from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
 from shoal.capabilities import NodeCapabilities, PlacementRequirement
@@ -78,6 +78,12 @@ def value_reference():
 def job_reference():
     methods = table(("method of a `Job`", "gives", "meaning"), [_row(*each) for each in _public(Job, callable)])
     return "\n\n".join((_row("submit", submit)[0], _paragraphs(submit), f"### Job\n\n{_paragraphs(Job)}", methods))
+
+
+def supervision_reference():
+    rows = [_row(*each) for each in _public(Supervisor, callable)]
+    methods = table(("method of a `Supervisor`", "gives", "meaning"), rows)
+    return "\n\n".join((_row("supervise", supervise)[0], _paragraphs(supervise), methods))
 
 
 def library_reference():
