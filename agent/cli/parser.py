@@ -181,9 +181,10 @@ def positional(name: str, about: str, **how: Any) -> Argument:
 
 
 def option(usage: str, about: str, **how: Any) -> Argument:
-    """Declares an option with a value. `usage`: its name and metavar, such as `--ttl TIME`, or only the name."""
-    name, _, metavar = usage.partition(" ")
-    return lambda parser: parser.add(name, metavar=metavar or None, help=about, **how)
+    """Declares an option with a value. `usage`: its names and any metavar, such as `--ttl TIME` or `-n --tail N`."""
+    names = [word for word in usage.split() if word.startswith("-")]
+    metavar = " ".join(usage.split()[len(names) :])
+    return lambda parser: parser.add(*names, metavar=metavar or None, help=about, **how)
 
 
 def flag(names: str, about: str) -> Argument:

@@ -31,6 +31,7 @@ def test_jobs_leave_out_a_node_that_is_too_old_for_them(agents, directory):
     for outcome, feature in ((both, "--distributed"), (named, "--distributed"), (submitted, "shoal submit")):
         assert outcome["code"] == 3
         assert f"its agent has the older release 0.2.0; upgrade it to 0.3.0 for {feature}" in outcome["err"]
+    assert "node.id" not in named["err"]
     assert left_out["code"] == 0, left_out["err"]
     ((node, port),) = {tuple(line.split()) for line in (directory / "ports").read_text().splitlines()}
     assert (node, port.isdigit()) == ("new", True)

@@ -25,13 +25,12 @@ class Prospect(NamedTuple):
             for line in lines
             if line.standing.starts and not line.is_old
         }
-        reserved = [heard[node_id] for node_id in layout if node_id in heard]
         if sum(layout.values()) > 1:  # its copies need all these nodes
+            reserved = [heard[node_id] for node_id in layout if node_id in heard]
             is_known = len(reserved) == len(layout)
             return cls(max(it.ahead for it in reserved), max(it.room_in for it in reserved)) if is_known else None
-        # Without a reservation, a waiter for several GPUs can be passed by smaller ones.
-        is_small = all(line.part.demand.gpu_count <= 1 for line in lines)
-        return min(heard.values() if is_small else reserved, default=None)
+        # The reservation may rest on a guess about another node. The waiter takes whichever has room first.
+        return min(heard.values(), default=None)
 
     @property
     def starts_within_s(self) -> float | None:

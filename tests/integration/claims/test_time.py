@@ -88,6 +88,17 @@ async def test_waiters_learn_when_they_start(open_lab):
         nursery.cancel_scope.cancel()
 
 
+async def test_the_start_is_that_of_a_limit_although_the_reservation_rests_on_a_guess(open_lab):
+    async with open_lab(desk=0, box=2, other=2) as lab, trio.open_nursery() as nursery:
+        await lab.call("box", "claim", claim_id="endless", gpus=2, ttl_s=600)
+        await lab.call("other", "claim", claim_id="limited", gpus=2, ttl_s=600, time_s=HOUR)
+        wait_in_line(lab, nursery, "large", gpus=2)
+        await lab.until(lambda: any(ticket.summary.reserves for ticket in lab.books("box").line))
+        while (await prospects(lab, 1))["large"][0] != "next, within 1h":  # noqa: ASYNC110 - no event tells it
+            await trio.sleep(0.05)
+        nursery.cancel_scope.cancel()
+
+
 async def test_an_extension_reaches_all_copies_and_their_holder_and_outlasts_a_restart(open_lab):
     async with open_lab(desk=0, box=1, other=1) as lab:
         asked = {"claim_id": "pair", "gpus": 1, "copies": 2, "time_s": HOUR, "progress": False}

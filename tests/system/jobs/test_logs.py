@@ -35,7 +35,7 @@ def test_jobs_and_attempts_that_use_one_file_in_turn_have_their_own_parts(logs, 
     assert second.wait(45)
     assert (logs(first), logs(second)) == (("shoal: attempt 2 on home\ntry 2\n", ""), ("one\ntwo\nthree\n", ""))
     assert (tmp_path / "train.out").read_text() == "try 1\n" + first.log() + second.log()
-    assert (logs(first, "--tail", 1)[0], logs(second, "--tail", 2, "-f")[0]) == ("try 2\n", "two\nthree\n")
+    assert (logs(first, "-n", 1)[0], logs(second, "--tail", 2, "-f")[0]) == ("try 2\n", "two\nthree\n")
 
 
 def test_other_writers_are_named_also_while_the_job_runs(logs, tmp_path, eventually):
@@ -57,7 +57,7 @@ def test_what_python_prints_shows_at_once_and_the_end_is_explained(logs, monkeyp
     job = submit([sys.executable, "-Sc", "import time; print('epoch 0'); time.sleep(300)"], node="away")
     eventually(lambda: job.log() == "epoch 0\n", "the line")
     job.cancel()
-    assert logs(job, "--follow") == ("epoch 0\n", f"shoal: {job} was ended (cancelled): cancelled by you\n")
+    assert logs(job, "--follow") == ("epoch 0\n", f"shoal: {job} was ended: cancelled by you\n")
 
 
 def test_following_loses_no_line_between_two_attempts(logs, lab, tmp_path):

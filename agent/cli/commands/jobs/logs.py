@@ -30,7 +30,7 @@ _UNFINISHED = ("waiting", "running", "unknown")
 @command(
     positional("job", "a job, or a task of an array such as 17_3; several with commas", metavar="JOB"),
     flag("-f --follow", "go on printing until the job has ended; the tasks of an array come one after the other"),
-    option("--tail N", "begin with the last N lines of each log [default: all]", type=between(0, 10**9)),
+    option("-n --tail N", "begin with the last N lines of each log [default: all]", type=between(0, 10**9)),
 )
 def logs(options: argparse.Namespace) -> int:
     queues, code = queues_of(options), 0
@@ -133,7 +133,8 @@ class _LogPrinter:
                 self._say(f"others wrote to {log['path']} meanwhile, so some of these lines may be theirs")
         state = task["state"]
         if task["logs"] and (state in (TIMEOUT, CANCELLED, LOST) or (state == FAILED and task["exit_code"] is None)):
-            self._say(f"{task['id']} was ended ({state}): {task['reason']}")
+            label = "" if state in (task["reason"] or "") else f" ({state})"
+            self._say(f"{task['id']} was ended{label}: {task['reason']}")
 
     def _print(self, heading: str, part: bytes) -> None:
         if heading != self._heading:

@@ -152,7 +152,9 @@ def report_refusal(answer: Answer, options: argparse.Namespace) -> int:
         advice = "" if options.wait else "add --wait to wait in line; "
         lines.append(f"  hint: {advice}shoal claims --all shows who holds what")
     elif report and options.output != "json":
-        lines += [*(f"hint: {hint}" for hint in report["hints"]), *reason_lines(answer, whole=False)]
+        lines += (f"hint: {hint}" for hint in report["hints"])
+        if not getattr(options, "on", None):  # the first line has the named node's reason, and no other node matters
+            lines += reason_lines(answer, whole=False)
     print(*(output.escaped(part) for line in lines for part in line.split("\n")), sep="\n", file=sys.stderr)
     # A mistyped label key is a usage error, because waiting cannot help.
     return UsageError.exit_code if report.get("mistyped") is True else NoMatch.exit_code
