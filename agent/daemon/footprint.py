@@ -60,6 +60,8 @@ def defer_imports() -> None:
     for name in UNWANTED:
         # With None, `import NAME` raises ImportError, as if the optional library was not installed.
         sys.modules.setdefault(name, None)  # pyright: ignore[reportArgumentType]
+    # From Python 3.12 on, each log record would load the deferred asyncio, to ask for the name of its task.
+    vars(importlib.import_module("logging"))["logAsyncioTasks"] = False
 
 
 def share_one_heap() -> None:

@@ -5,6 +5,7 @@ import functools
 import inspect
 import pkgutil
 import re
+import sys
 from inspect import Parameter
 
 import pytest
@@ -19,6 +20,7 @@ EXCEPTED = {
         *(f"call shoal.gossip.{name}(" for name in ("Node", "Seal", "Vitals", "WireError")),
         "call shoal.agent.EmbeddedAgent.explain(",
         "call shoal.placement.history_to_plain(",
+        *(["call shoal.placement.Pick("] if sys.version_info >= (3, 12) else []),
         # The first argument is `kind` now. Only `review` makes warnings; docs/internals/upgrading.md says it.
         "call shoal.capabilities.RequirementWarning(",
     ),

@@ -25,7 +25,7 @@ def end_writers(descriptor: int) -> int:
     `descriptor`: the read end of the pipe.
     """
     status = os.fstat(descriptor)
-    if not stat.S_ISFIFO(status.st_mode) or not hasattr(os, "pidfd_open"):
+    if not stat.S_ISFIFO(status.st_mode):
         return 0
     return sum(_kill_if_writer(pid, f"pipe:[{status.st_ino}]") for pid in _processes())
 
@@ -45,6 +45,9 @@ def _kill_if_writer(pid: int, pipe: str) -> bool:
     if not _holds(pid, pipe):
         return False
     with contextlib.suppress(OSError):
+        if not hasattr(os, "pidfd_open"):  # conda's Python is built without it
+            os.kill(pid, signal.SIGKILL)
+            return True
         pidfd = os.pidfd_open(pid)
         try:
             if _holds(pid, pipe):
