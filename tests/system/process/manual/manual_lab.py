@@ -4,6 +4,8 @@ All of it lives in new namespaces (`UNSHARE`), with a private network, /run, /et
 addresses, ports and paths as they are written, reach nothing outside, and leave no process behind.
 """
 
+import base64
+import hashlib
 import json
 import os
 import pwd
@@ -102,8 +104,13 @@ def start_cluster():
     import shoal.agent.daemon.process  # noqa: F401
     from shoal.agent import Client, ShoalError, cli
     from shoal.agent.cli.demo.demo import HARDWARE
+    from shoal.agent.embedding.embed import _import_calls
+    from shoal.agent.node import identity
 
-    subprocess.run(["shoal", "keys", "gen", "--out", "/etc/shoal/gossip.key"], check=True, capture_output=True)
+    _import_calls()
+    key = Path("/etc/shoal/gossip.key")
+    key.touch(mode=0o600)
+    key.write_bytes(base64.b64encode(os.urandom(32)))
     for name, labels in {"desk": DESK, **HARDWARE}.items():
         folder = (LAB / name).resolve()
         (folder / "conf.d").mkdir(parents=True)
@@ -114,7 +121,7 @@ def start_cluster():
             "detect": {"enabled": False, "labels_dir": str(folder / "labels.d")},
             "labels": {"hostname": name, **labels},
         }
-        tables["gossip"]["key_file"] = "/etc/shoal/gossip.key"
+        tables["gossip"]["key_file"] = str(key)
         if name == "desk":
             tables["api"]["http"] = "127.0.0.1:7932"
         (folder / "shoal.toml").write_text(
@@ -129,6 +136,9 @@ def start_cluster():
         log = os.open(LAB / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(log, 1)
         os.dup2(log, 2)
+        # Node ids decide ties, the order of ranks and the home of a key, so each run has the same ones.
+        node_id = hashlib.sha256(name.encode()).digest()
+        identity.secrets = types.SimpleNamespace(token_bytes=lambda size, node_id=node_id: node_id[:size])
         if name == "big-memory":  # a user namespace has one uid, so a second user is a second name for it
             pwd.getpwuid = lambda _uid: types.SimpleNamespace(pw_name="bob")
         os._exit(cli.main(["run", "--config", str(folder)]))

@@ -13,10 +13,12 @@ examples, lab, pages = map(importlib.import_module, ("manual_examples", "manual_
 
 # The commands of internals/ run the tests and the benches.
 PAGES = [page for page in pages.PAGES if "internals/" not in page and any(examples.steps(pages.read(page)))]
+# It starts a cluster of Dask.
+BIG = ("docs/guides/runtimes.md",)
 LABELS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564, "ram_mb": 64_000}
 
 
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", [pytest.param(page, marks=pytest.mark.big) if page in BIG else page for page in PAGES])
 def test_the_examples_of_a_page_print_what_it_shows(page):
     if why := lab.why_not():
         pytest.skip(why)
