@@ -195,7 +195,7 @@ async def test_a_waiter_for_a_named_node_takes_no_other_and_is_told_what_it_wait
             async with lab["free"].reserve(gpus=1, node="named", wait=2.5, on_wait=lambda text, _: told.append(text)):
                 pass
         assert refusal.value.verdict == "busy"
-        assert told[-1].startswith("1 GPU; named: not enough GPUs: 1 requested, 0 of 1 free")
+        assert told[-1].startswith("1 GPU; next; the running jobs have no limit; named: not enough GPUs: 1 requested")
         assert all("no node" not in text for text in told)
         assert (lab.held(), lab.waiting()) == ({"named": ["first"]}, set())
 
