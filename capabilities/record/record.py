@@ -93,6 +93,8 @@ class NodeCapabilities:
 
     def satisfies(self, requirement: Requirement) -> bool:
         """Returns True if the record satisfies the requirement. `requirement.check(record)` says why not."""
+        if isinstance(requirement, str):
+            raise ValueRefused("requirement", "a PlacementRequirement", requirement, "parse_requirement reads text")
         return requirement.satisfied_by(self)
 
     @property

@@ -28,6 +28,13 @@ if TYPE_CHECKING:
 MAX_WEIGHT = 512
 
 
+def _as_terms(given: Iterable[Constraint]) -> tuple[Constraint, ...]:
+    found = tuple(given)
+    if any(isinstance(term, str) for term in found):
+        raise ValueRefused("constraints", "terms", given, "parse_requirement reads text")
+    return found
+
+
 @attrs.frozen(cache_hash=True)
 class PlacementRequirement:
     """Terms that must all hold. Builder methods return a new requirement; `str()` returns the text form.
@@ -35,7 +42,7 @@ class PlacementRequirement:
     Raises RequirementError when there are too many terms, and ValueRefused for an invalid key or value.
     """
 
-    constraints: tuple[Constraint, ...] = attrs.field(default=(), converter=tuple[Constraint, ...])
+    constraints: tuple[Constraint, ...] = attrs.field(default=(), converter=_as_terms)
     plain: tuple[Term, ...] = attrs.field(init=False, eq=False, repr=False)
     """The terms that need only labels."""
     joint: tuple[Constraint, ...] = attrs.field(init=False, eq=False, repr=False)

@@ -5,7 +5,7 @@ from shoal.capabilities.requirement.matching import MAX_DEVICE_TERMS
 from shoal.capabilities.requirement.requirement import MAX_WEIGHT
 from shoal.capabilities.requirement.review import WarningKind
 from shoal.capabilities.requirement.terms import AnyOf, IsTrue, NotEquals
-from shoal.capabilities.values.errors import ContradictionError, RequirementError
+from shoal.capabilities.values.errors import ContradictionError, RequirementError, ValueRefused
 
 NOTHING = PlacementRequirement()
 GPU_BOX = NodeCapabilities(
@@ -243,3 +243,9 @@ def test_warnings_read_well():
         "no known node has regoin; did you mean region?",
         "region is Str on every node that has it; region>=5 asks for Int",
     ]
+
+
+@pytest.mark.parametrize("use", [GPU_BOX.satisfies, PlacementRequirement, NOTHING.with_terms])
+def test_text_in_place_of_a_requirement_names_the_parser(use):
+    with pytest.raises(ValueRefused, match="parse_requirement"):
+        use("gpu_nvidia")
