@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
@@ -41,6 +41,13 @@ class JobScript:
     @property
     def warnings(self) -> list[str]:
         return self._directives.warnings
+
+    def late_flags(self, arguments: Sequence[str], flags: Container[str]) -> list[str]:
+        """Returns a warning if arguments of a Slurm script look like `flags` that were meant to outrank its lines."""
+        names = dict.fromkeys(word.partition("=")[0] for word in arguments)
+        if not (late := [name for name in names if name in flags]) or not DIRECTIVE.search(self._text):
+            return []
+        return [f"{self._path} gets {', '.join(late)} among its arguments; flags for shoal go before the script"]
 
     def fill_in(self, options: argparse.Namespace) -> None:
         """Sets the options that no flag has set, and makes the interpreter the command."""

@@ -66,6 +66,7 @@ def _submit(options: argparse.Namespace) -> int:
         from .script import script_of
 
         if script := script_of(options.command[0]):
+            output.warn(*script.late_flags(options.command[1:], submit.parser("submit").options_by_word()))
             script.fill_in(options)
     agent = JobClient(options.socket or None, AGENT_SECONDS)
     if script:

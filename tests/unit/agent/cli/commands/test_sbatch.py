@@ -10,7 +10,7 @@ from shoal.agent.cli.commands.jobs.sbatch import Directives, log_pattern
 from shoal.agent.cli.commands.jobs.script import script_of
 from shoal.agent.cli.commands.jobs.slurm_shell import PROLOGUE
 from shoal.agent.cli.commands.jobs.submit import submit
-from shoal.agent.errors import UsageError
+from shoal.agent.errors import Unreachable, UsageError
 from shoal.agent.jobs.job import JobSpec, JobTerms
 from shoal.agent.jobs.queue.batch import Batch, check_log
 
@@ -303,3 +303,17 @@ def test_any_directive_is_read_or_refused():
             assert all(type(amount) is int and amount >= 0 for amount in amounts)
             read += 1
     assert read > 100
+
+
+def test_flags_after_a_slurm_script_get_a_warning(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+
+    def warnings(content, *words):
+        (tmp_path / "job.sh").write_text(content)
+        with pytest.raises(Unreachable):
+            submit.main("submit", ["--socket", "none.sock", *words])
+        return capsys.readouterr().err
+
+    assert "job.sh gets --time, --gpus among" in warnings(script("-t 5"), "job.sh", "--time", "2h", "--gpus=1")
+    assert warnings(script("-t 5"), "--time", "2h", "job.sh", "--epochs", "3") == ""
+    assert warnings(script(), "job.sh", "--time", "2h") == ""
