@@ -45,7 +45,9 @@ def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) ->
     if not found["claims"] and not found["waiting"]:
         raise Refused(f"job {target} has already ended", hint=f"shoal retry {target} runs it again")
     if spec.terms.time_s is None:
-        raise Refused(f"job {target} has no time limit")
+        raise Refused(
+            f"job {target} has no time limit", hint="to give it one, cancel it and submit it again with --time"
+        )
     time_s = spec.terms.time_s + by_s
     if found["waiting"]:
         if target.task is not None:

@@ -36,7 +36,11 @@ def free_nodes(shoal: Client, request: Mapping[str, Any], limit: int, *, is_stri
         raise BadRequirement(f"no node satisfies {requirement}", hint=next(iter(explained["hints"]), None))
     names = {row["node_id"]: row["name"] for row in explained["eligible"]}
     if not names:
-        return FreeNodes({}, _why_none(explained), is_busy=explained["verdict"] == "busy")
+        is_busy = explained["verdict"] == "busy"
+        # The short lists may hold only nodes that were not asked for.
+        why = _nearest(explained) or _nearest(shoal.call("explain", asked | {"limit": _MOST_NODES})["explanation"])
+        head = "the nodes that fit are busy" if is_busy else "no node that takes work fits"
+        return FreeNodes({}, f"{head} ({why})" if why else head, is_busy=is_busy)
     if not task:
         return FreeNodes(names)
 
@@ -54,9 +58,9 @@ def free_nodes(shoal: Client, request: Mapping[str, Any], limit: int, *, is_stri
     return FreeNodes(names)
 
 
-def _why_none(explained: Mapping[str, Any]) -> str:
-    head = "the nodes that fit are busy" if explained["verdict"] == "busy" else "no node that takes work fits"
+def _nearest(explained: Mapping[str, Any]) -> str:
+    """Returns what the nearest node lacks. One that `--on`, `--avoid` or a pause excludes by its id is no cause."""
     misses = sorted(explained["near_misses"], key=lambda miss: miss["lasting"])
-    nearest = [f"{miss['name']}: {miss['text'].removeprefix('only problem: ')}" for miss in misses]
-    nearest += [f"{row['name']}: {row['reasons'][0]['text']}" for row in explained["excluded"]]
-    return f"{head} ({nearest[0]})" if nearest else head
+    nodes = [(miss["name"], [miss["text"].removeprefix("only problem: ")]) for miss in misses]
+    nodes += [(row["name"], [reason["text"] for reason in row["reasons"]]) for row in explained["excluded"]]
+    return next((f"{name}: {texts[0]}" for name, texts in nodes if not any("node.id" in text for text in texts)), "")

@@ -94,7 +94,7 @@ class Situation:
     @property
     def time_s(self) -> float | None:
         """The time limit to compare with a node's `max_time`. None if nothing is to be claimed."""
-        if self.options.time_s is not None or self.query:
+        if self.options.time_s is not None:
             return self.options.time_s
         task = self.task
         return math.inf if task.demand or task.model is not None or task.memory_request_mb else None

@@ -112,7 +112,8 @@ def show(request: Request) -> Answer:
     row = detailed_node_map(record, now=now, here=view.here)
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None
-    return {"node": {**row, "label_sources": sources, "warnings": warnings}, "view": view_map(view, now, token)}
+    node = {**row, "label_sources": sources, "warnings": warnings, "max_time_s": record.max_time_s or None}
+    return {"node": node, "view": view_map(view, now, token)}
 
 
 @query(WORKER_NAME, WORKER_KEY)

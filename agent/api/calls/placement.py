@@ -5,7 +5,6 @@ The registry loads these calls through `table`. `place_claim` reuses `Placement`
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -171,8 +170,6 @@ def explain(request: Request) -> Answer | Pages | Later:
     wanted, node = parse(arguments["requirement"]), snapshot.node_id(arguments["node"])
     options = with_node_ids(snapshot.view, asked.options)
     demand = demand_in(arguments, snapshot.view)
-    if demand and options.time_s is None:  # it would be claimed without a time limit
-        options = attrs.evolve(options, time_s=math.inf)
 
     def work() -> Answer:
         reasons = snapshot.explain_find(wanted, options, node, arguments["limit"], demand)

@@ -135,7 +135,10 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None) 
         reason = _reason(decision.situation.task, outcome, explanation, view)
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
-    return answer | await search.decide(explain)
+    answer |= await search.decide(explain)
+    if answer["verdict"] == Verdict.BUSY and (hint := await search.time_limit_hint()):
+        answer["reason"] += f"; {hint}"
+    return answer
 
 
 async def _need_of_grant(search: Search, outcome: Outcome) -> Answer | None:

@@ -16,6 +16,8 @@ class Prospect(NamedTuple):
 
     ahead: int
     room_in: float
+    hint: str = ""
+    """How it could start sooner."""
 
     @classmethod
     def of(cls, lines: Sequence[NodeLine], layout: Layout, now: float) -> Prospect | None:
@@ -38,6 +40,9 @@ class Prospect(NamedTuple):
         return None if self.ahead or self.room_in == math.inf else round(self.room_in, 1)
 
     def __str__(self) -> str:
+        return f"{self._start()}; {self.hint}" if self.hint else self._start()
+
+    def _start(self) -> str:
         position = f"{self.ahead} ahead" if self.ahead else "next"
         if self.room_in == math.inf:
             return f"{position}; the running jobs have no limit"

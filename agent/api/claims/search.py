@@ -7,8 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import TypeVar
 
+import attrs
 import trio
 
+from ....capabilities.values.phrases import exact_time
 from ....placement.claiming import (
     TRIES,
     Part,
@@ -20,6 +22,7 @@ from ....placement.claiming import (
     room_now,
     whom_to_ask,
 )
+from ....placement.index.preselect import against_terms
 from ....placement.index.view import View
 from ....placement.placing import place
 from ....placement.request.options import Options
@@ -35,6 +38,8 @@ _AT_ONCE = 200
 REFRESHED = 64
 # Longest pause in seconds of a group that gave its parts back. Chance keeps two groups from colliding again.
 _BACKOFF_SECONDS = 0.05
+# A time limit that every `max_time` allows.
+_SHORTEST_LIMIT_SECONDS = 1.0
 
 _Result = TypeVar("_Result")
 
@@ -61,6 +66,18 @@ class Search:
             return then(known or place(view, request.task, state, request.policy, now=now, options=options), view)
 
         return await trio.to_thread.run_sync(work) if len(view) > _AT_ONCE else work()
+
+    async def time_limit_hint(self) -> str:
+        """Names a node that has room now, and that only its `max_time` excludes. Returns "" if there is none."""
+        options, index = self.request.options, self._agent.view.index
+        if not against_terms(index, index.present, options.time_s, ()):
+            return ""
+        room = await self._room(attrs.evolve(options, time_s=_SHORTEST_LIMIT_SECONDS), {})
+        limited = [part.node for part in room if 0 < part.node.max_time_s < (options.time_s or 0)]
+        if not limited or most_copies(room, self.request.strategy) < self.request.copies:
+            return ""
+        node = max(limited, key=lambda each: each.max_time_s)
+        return f"{node.name} has room, but only for a --time of at most {exact_time(node.max_time_s)}"
 
     async def run(self) -> Outcome:
         """Tries to get the claims. Nodes that only look full are asked too."""

@@ -96,7 +96,7 @@ class Waitlist:
         """Yields all waiters; those of one wait group together, oldest first."""
         now = trio.current_time()
         for task in self.wait_groups.values():
-            demand, first = task.demand, task.wait_group.prospect(now)
+            demand, first = task.demand, task.prospect(now)
             for rank, waiter in enumerate(task.wait_group.waiters):
                 request = task.calls[waiter].request
                 job, note = request.terms.get("job", ""), request.terms.get("note", "")
@@ -159,11 +159,16 @@ class _WaitGroupTask:
         self._woken, self._has_looked, self._has_ended = trio.Event(), trio.Event(), trio.Event()
         self._ranks: dict[Waiter, int] = {}
         self._prospect: Prospect | None = None
+        self._hint = ""
 
     @property
     def demand(self) -> Demand:
         nearest = self.wait_group.nearest()
         return nearest[0].demand if nearest else self.request.task.demand or Demand()
+
+    def prospect(self, now: float) -> Prospect | None:
+        found = self.wait_group.prospect(now)
+        return None if found is None else found._replace(hint=self._hint)
 
     def _rank(self, waiter: Waiter) -> int:
         self._ranks = self._ranks or {each: rank for rank, each in enumerate(self.wait_group.waiters)}
@@ -290,7 +295,7 @@ class _WaitGroupTask:
             effects = self.wait_group.step(trio.current_time(), share, self._waitlist.pace)
             if self.wait_group.is_over:
                 return
-            self._prospect = self.wait_group.prospect(trio.current_time())
+            self._prospect = self.prospect(trio.current_time())
             for effect in effects:
                 if isinstance(effect, Acquire):
                     self.calls[effect.waiter].turn = effect
@@ -309,6 +314,7 @@ class _WaitGroupTask:
                 attrs.evolve(request.options, seed=seed),
             )
             self.wait_group.look(candidates, trio.current_time())
+            self._hint = await Search(self._owners, request).time_limit_hint()
             if request.names_other_node(self._agent.view):
                 self._stop_all(Outcome(is_outdated=True))
             elif not candidates and not await self._waitlist.can_wait(request):

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Iterator
 
-from ....capabilities.values.phrases import by_count, counted
+from ....capabilities.values.phrases import by_count, counted, exact_time
 from ...client.protocol import LONGEST_SECONDS
 from ...config.label_text import label_text
 from ...errors import BadRequirement, DeadlinePassed, TryAgain, UnknownNode, Unreachable, UsageError
@@ -237,6 +237,8 @@ def _summary(node: Answer) -> Iterator[tuple[str, object]]:
         if node[field] is not None:
             yield key, f"{output.age(node[field])} ago"
     yield "schedulable", schedule_text(node)
+    if limit := node.get("max_time_s"):
+        yield "max_time", f"{exact_time(limit)}: the node takes only work with a --time of at most that"
     yield from ((key, node[key]) for key in ("weight", "generation", "incarnation", "error"))
     if node["udp_broken"]:
         yield "udp_broken", "yes: the node answers only over TCP; run shoal doctor"

@@ -6,6 +6,7 @@ import pytest
 import structlog
 import trio
 from shoal.agent.errors import NoMatch, Refused
+from shoal.agent.supervision.room import free_nodes
 
 HOUR = 3600
 SHORT = {"claims": {"max_time": "2h"}}
@@ -44,6 +45,42 @@ async def test_a_node_with_max_time_takes_only_short_work(open_lab):
         assert not lab["desk"].place(gpus=1).ok
         assert lab["desk"].place(gpus=1, options={"time_s": HOUR}).ok
         assert (await lab.call("desk", "reserve", claim_id="a", gpus=1, time_s=2 * HOUR, grace_s=30))["ok"]
+
+
+async def test_find_and_explain_agree_on_a_node_with_max_time(open_lab):
+    async with open_lab(desk=0) as lab:
+        await with_short_node(lab)
+        for options, expected in (({}, []), ({"time_s": HOUR}, ["short"])):
+            found = lab["desk"].find(gpus=1, options=options)
+            explained = lab["desk"].call("explain", {"gpus": 1, "options": options})["explanation"]
+            assert [node.name for node in found] == [row["name"] for row in explained["eligible"]] == expected
+        assert len(lab["desk"].find("node.name=short")) == 1
+
+
+async def test_who_waits_beside_a_free_gpu_learns_of_max_time(open_lab):
+    async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
+        await with_short_node(lab)
+        await lab.call("box", "claim", claim_id="first", gpus=1, time_s=HOUR, ttl_s=600)
+        hint = "; short has room, but only for a --time of at most 2h"
+        assert (await lab.call("desk", "reserve", claim_id="a", gpus=1))["reason"].endswith(hint)
+        assert "has room" not in (await lab.call("desk", "reserve", claim_id="a", gpus=1, node="box"))["reason"]
+        shown = [lab["desk"].call("show", {"node": name})["node"]["max_time_s"] for name in ("short", "box")]
+        assert shown == [2 * HOUR, None]
+        wait_in_line(lab, nursery, "long", gpus=1)
+        assert (await prospects(lab, 1))["long"][0] == f"next, within 1h{hint}"
+        await lab.call("short", "claim", claim_id="brief", gpus=1, time_s=HOUR, ttl_s=600)
+        while (await prospects(lab, 1))["long"][0].endswith(hint):  # noqa: ASYNC110 - no event tells it
+            await trio.sleep(0.05)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_supervisor_names_the_limit_of_the_node_that_it_asks_for(open_lab):
+    async with open_lab(desk=1, box=1) as lab:
+        await with_short_node(lab)
+        request = {"gpus": 1, "requirement": f'node.id="{lab["short"].token[0]}"'}
+        why = free_nodes(lab["desk"], request, 1).why_none
+        assert why == "no node that takes work fits (short: takes only work with a --time of at most 2h)"
+        assert [*free_nodes(lab["desk"], request | {"options": {"time_s": HOUR}}, 1).names.values()] == ["short"]
 
 
 async def test_a_short_waiter_gets_the_short_node_although_a_long_one_has_waited_longer(open_lab):

@@ -123,6 +123,8 @@ def _supervise(options: argparse.Namespace) -> int:
             return Job(job, shoal.socket_path)
 
         request, seconds = batch.spec.request, options.start_time
+        if options.time is not None:  # it opens the nodes with a `max_time`
+            request = {**request, "options": {"time_s": options.time}}
         loop = SupervisorLoop(
             shoal, name, options.count, request=request, start=start, start_seconds=seconds, report=report
         )
