@@ -46,6 +46,10 @@ LEADING = ("--socket", "--output", "-o")
 _SETS_SOCKET = ("run", "config check", "config show")
 _HELP = ("-h", "--help")
 _SEE_HELP = "shoal --help lists the commands"
+_RESTART = (
+    "for the agent: sudo systemctl restart shoal, or without the service, end its process and start shoal run;"
+    " for a job: shoal retry JOB"
+)
 _SHOWN_EXAMPLES = ("find", "exec", "init")
 _USAGE = """\
 usage: shoal [--socket PATH] [-o FORMAT] COMMAND ...
@@ -268,6 +272,8 @@ def _find_command(words: list[str]) -> tuple[str, list[str]]:
 def _unknown(name: str, names: list[str]) -> UsageError:
     from ...capabilities.values.errors import nearest
 
+    if name == "restart":
+        return UsageError(f"there is no command {name!r}", hint=_RESTART)
     close = " or shoal ".join(_SYNONYMS.get(name, ())) or nearest(name, names)
     hint = f"did you mean shoal {close}?" if close else _SEE_HELP
     return UsageError(f"there is no command {name!r}", hint=hint)

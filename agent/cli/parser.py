@@ -145,6 +145,8 @@ class Parser(argparse.ArgumentParser):
         name, known = word.partition("=")[0], self.option_words()
         if _SYNONYMS.get(name) in known:
             name = _SYNONYMS[name]
+        if word[:1].isdecimal() and "--job" in known:
+            return f"{_HINT}for a job, write {self.prog} --job {word}"
         if not word.startswith("-"):
             takes_requirement = any(action.dest == "requirement" for action in self.positionals())
             return (

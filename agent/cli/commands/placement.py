@@ -7,6 +7,7 @@ both cases, a mistyped label key makes the exit code 2.
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from collections.abc import Sequence
 
@@ -159,6 +160,8 @@ def _explained(options: argparse.Namespace, args: Answer, task: Answer) -> Answe
     try:
         return _ask(options, "explain", args | ({"task": task | requirement} if task else requirement))
     except BadRequirement:
+        if re.fullmatch(r"[0-9]+(_[0-9]+)?(@\S+)?", word := options.requirement or ""):
+            raise BadRequirement(f"{word} is no requirement", hint=f"shoal jobs {word} says why a job waits") from None
         if not options.requirement or set("<>=[|!") & set(options.requirement):
             raise
         task = task | present(description=options.requirement, requirement=options.require)

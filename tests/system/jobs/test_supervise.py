@@ -54,6 +54,9 @@ def waiting_jobs(lab):
 def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, client, eventually):
     process = started(lab, "--count 2 web --gpus 1", *SERVER)
     eventually(lambda: ready(client) == ["away", "home"], "a worker on each node")
+    assert b"shoal supervise web --count 0" in lab.run("web", command="cancel")[2]
+    ids = lab.run("web", command="logs")[2].decode().split()[-1]
+    assert (ids.count(","), lab.run(ids, command="logs")[0]) == (1, 0)
     first = client.workers("web")[0]
     client.cancel(first.claim_id)
     read_until(process.stdout, f"{first.instance} on {first.node} has ended")

@@ -142,6 +142,9 @@ def _cancel_claim(agent: JobClient, word: str) -> Answer:
             answer = agent.call("cancel", {"claim_id": word})
             return {"id": word, "was": answer["was"], "tasks": 1, "is_ending": bool(answer["limit_s"])}
     hint = "shoal jobs and shoal claims --all list the ids; a job of another node is 17@NODE"
+    with contextlib.suppress(ShoalError):
+        if (found := agent.workers(word)) or found.supervisors:
+            hint = f"to end the workers of that name: shoal supervise {word} --count 0"
     raise NoMatch(f"there is no job, claim or waiter {word}", hint=hint)
 
 

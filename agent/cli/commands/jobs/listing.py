@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import time
 from collections.abc import Iterator, Sequence
 
-from ....errors import UsageError
+from ....errors import ShoalError, UsageError
 from ....jobs import QUEUE_FLAG
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import MAX_TASKS, JobId, job_id
@@ -130,6 +131,15 @@ def _is_of(claim: TableRow, target: JobId, queues: JobQueues) -> bool:
 def job_ids(words: Sequence[str]) -> list[JobId]:
     """Reads ids, which commas may separate too. Raises UsageError."""
     return [job_id(each) for word in words for each in word.strip(",").split(",")]
+
+
+def jobs_of_workers(queues: JobQueues, name: str) -> list[str]:
+    """Returns the ids of the user's jobs that are workers of this name, for a hint."""
+    with contextlib.suppress(ShoalError), JobClient(queues.own.agent_socket, TIMEOUT_S) as agent:
+        if claim_ids := {worker.claim_id for worker in agent.workers(name)}:
+            claims = [claim for claim in queues.own_claims if claim["claim_id"] in claim_ids]
+            return sorted(f"{claim['job']}@{claim['holder_name']}" for claim in claims)
+    return []
 
 
 def _of_queues(queues: JobQueues, node: str, options: argparse.Namespace) -> list[Answer]:

@@ -8,7 +8,7 @@ import contextlib
 import sys
 import time
 
-from ....errors import ShoalError, Unreachable
+from ....errors import ShoalError, Unreachable, UsageError
 from ....jobs.messages import CANCELLED, LOST, TIMEOUT
 from ....jobs.queue.batch import FAILED, JobId
 from ....jobs.queue.client import AnyQueue
@@ -17,7 +17,7 @@ from ... import output
 from ...command import command
 from ...output import TableRow
 from ...parser import between, flag, option, positional
-from .listing import job_ids, queues_of
+from .listing import job_ids, jobs_of_workers, queues_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,7 +34,13 @@ _UNFINISHED = ("waiting", "running", "unknown")
 )
 def logs(options: argparse.Namespace) -> int:
     queues, code = queues_of(options), 0
-    jobs = [(target, list(queues.of(target).tasks(target))) for target in job_ids([options.job])]
+    try:
+        targets = job_ids([options.job])
+    except UsageError as error:
+        if ids := jobs_of_workers(queues, options.job):
+            raise UsageError(error.message, hint=f"for the workers of that name: shoal logs {','.join(ids)}") from None
+        raise
+    jobs = [(target, list(queues.of(target).tasks(target))) for target in targets]
     with _as_json() if options.output == "json" else contextlib.nullcontext(_write_bytes) as write:
         for target, tasks in jobs:
             printer = _LogPrinter(queues.of(target), write, has_headings=len(tasks) > 1 or len(jobs) > 1)

@@ -332,6 +332,8 @@ async def test_wrong_options_get_a_hint(shoal):
     told = json.loads((await shoal("find", "--lmit", "3", "-o", "json"))[1])["error"]
     assert (told["message"], told["hint"]) == ("unrecognized arguments: --lmit", "did you mean --limit?")
     assert "put the whole requirement in quotes" in (await shoal("find", "ram_mb", ">=", "4GiB"))[2]
+    assert "shoal wait --job 4" in (await shoal("wait", "4"))[2]
+    assert "shoal jobs 11 says why" in (await shoal("explain", "11"))[2]
     assert (await shoal("find", "--lim", "3"))[0] == 2
     assert (await shoal("find", "--limit", "0"))[0] == 2
     assert (await shoal("members", "-o", "xml"))[0] == 2

@@ -72,6 +72,7 @@ def test_the_help_of_a_command_has_the_everyday_options_first_and_nothing_that_i
         (["squeue"], "shoal jobs"),
         (["sacct"], "shoal jobs --all?"),
         (["tail"], "shoal logs --follow?"),
+        (["restart"], "systemctl restart shoal"),
         (["xyzzy"], "shoal --help lists the commands"),
         (["--sokcet", "x", "members"], "shoal --help lists the commands"),
     ],
