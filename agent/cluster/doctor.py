@@ -221,7 +221,10 @@ def _encryption(facts: DoctorFacts) -> Problems:
         yield WARNING, f"a rotation to key {ring.target} is running", "run shoal keys rotate to finish the rotation"
     if used.id not in facts.file_keys:
         what = f"the key file does not hold key {used.id}, which is in use"
-        todo = "add the key to the file: a node that starts without a state directory cannot join with the current file"
+        todo = (
+            "add the key to the file: a node that starts without a state directory cannot join with the current file."
+            " The agent reads the file when it starts, so this warning stays until its next restart"
+        )
         yield WARNING, what, todo
     if facts.exposed_keys:
         named = ", ".join(facts.exposed_keys)
