@@ -167,12 +167,14 @@ def test_the_first_command_of_the_readme_installs_shoal_and_runs_the_demo(clone)
 
 
 @pytest.mark.big
-def test_the_lock_script_writes_both_lock_files(clone):
+def test_the_lock_script_writes_the_lock_files(clone):
     files = list(clone.glob("deploy/requirements*.txt"))
     for file in files:
         file.unlink()
     output(clone / "deploy/lock", PYTHON=sys.executable)
-    assert ["\ntrio==" in file.read_text() for file in files] == [True, True]
+    pinned = {file.name: "\ntrio==" in file.read_text() for file in files}
+    assert pinned == {"requirements.txt": True, "requirements-test.txt": True, "requirements-site.txt": False}
+    assert "\nzensical==" in (clone / "deploy/requirements-site.txt").read_text()
 
 
 @pytest.mark.big
