@@ -1,6 +1,7 @@
 """A real Prometheus finds and scrapes all nodes from one address, and reads the alert rules and the dashboard."""
 
 import json
+import re
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -73,7 +74,7 @@ def test_prometheus_scrapes_three_nodes_from_one_address(network, on_host, prome
     eventually(lambda: query('shoal_pool_claimed{pool="gpus"}') == claimed, "the claim to be scraped")
     for panel in json.loads((DEPLOY / "grafana-dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
-            query(target["expr"].replace("$__rate_interval", "1m").replace("$instance", ".*"))
+            query(re.sub(r"\$__(rate_interval|range)", "1m", target["expr"]).replace("$instance", ".*"))
     three.kill()
     eventually(lambda: one.states()["three"] == "dead", "the death of a node")
     eventually(lambda: query('ALERTS{alertname="ShoalAgentDown"}') == {"three": 1}, "the alert about the dead node")
