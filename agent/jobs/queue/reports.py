@@ -88,7 +88,7 @@ class JobReports:
                 if size > _COMMANDS_BYTES:
                     is_last = False
                     break
-                spec = self._store.batch(row["job"]).spec
+                spec = self._store.batch_or_blank(row["job"]).spec
                 demand = {name: spec.request[name] for name in _DEMAND if name in spec.request}
                 definitions[job] = {"command": spec.arguments, "directory": spec.directory, "demand": demand}
                 definitions[job]["time_s"] = spec.terms.time_s

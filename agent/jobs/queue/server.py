@@ -9,7 +9,7 @@ import signal
 import time
 from queue import SimpleQueue
 
-from ...errors import ShoalError, StateInUse, StateUnusable, TryAgain
+from ...errors import BadFrame, ShoalError, StateInUse, StateUnusable, TryAgain
 from .. import events
 from ..agent_client import JobClient
 from ..detached import logout
@@ -94,11 +94,12 @@ def serve(agent_socket: str, directory: str, listening: Callable[[], None], watc
 
 def _first_login(store: JobStore) -> SshCaller:
     """After a reboot, ssh gets the settings that the user last had, but the ssh agent of today."""
-    if not (unfinished := store.unfinished()):
-        return SshCaller(variables=dict(os.environb), directory=b"/")
-    spec = store.batch(unfinished[-1]).spec
     keys = {KEYS_VARIABLE: os.environb[KEYS_VARIABLE]} if keys_since(os.environb) else {}
-    return SshCaller(variables={**os.environb, **spec.variables, **keys}, directory=spec.directory)
+    for job in reversed(store.unfinished()):
+        with contextlib.suppress(BadFrame):  # that job fails alone, when its turn comes
+            spec = store.batch(job).spec
+            return SshCaller(variables={**os.environb, **spec.variables, **keys}, directory=spec.directory)
+    return SshCaller(variables=dict(os.environb), directory=b"/")
 
 
 class _QueueLoop:

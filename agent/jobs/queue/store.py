@@ -7,8 +7,9 @@ import hashlib
 import os
 
 from ...client.frames import decode, pack_fields
-from ...errors import BadArgument, NoMatch, Refused
+from ...errors import BadArgument, BadFrame, NoMatch, Refused
 from ..detached.places import KEPT_SECONDS
+from ..job import JobSpec
 from ..messages import CANCELLED
 from .attempt import GIVEN_UP, TaskAttempt
 from .batch import DONE, MAX_TASKS, RUNNING, STARTING, WAITING, Batch, JobId, job_id
@@ -54,7 +55,10 @@ def failed_on(task: sqlite3.Row) -> list[str]:
 @functools.lru_cache(maxsize=8)
 def _decoded(definition: bytes) -> Batch:
     """Each task needs the definition of its job three times, and that holds a whole environment."""
-    return Batch.of(decode(definition))
+    try:
+        return Batch.of(decode(definition))
+    except TypeError as error:
+        raise BadFrame(f"a field has the wrong type: {error}") from None
 
 
 def _meant(target: JobId) -> dict[str, int | None]:
@@ -122,7 +126,15 @@ class JobStore:
         return dict.fromkeys(STORED_STATES, 0) | {self.tasks(target, 1)[0]["state"]: 1}
 
     def batch(self, job: int) -> Batch:
+        """Returns the definition of a job. Raises BadFrame if it cannot be read."""
         return _decoded(self._run("SELECT batch FROM definitions WHERE job = ?", (job,)).fetchone()[0])
+
+    def batch_or_blank(self, job: int) -> Batch:
+        """For what must go on with a definition that cannot be read. The blank one has no command and no retries."""
+        try:
+            return self.batch(job)
+        except BadFrame:
+            return Batch(spec=JobSpec(arguments=[], directory=b"", variables={}, request={}))
 
     def tasks(self, target: JobId | None, limit: int, after: Sequence[int] = (0, -1)) -> list[sqlite3.Row]:
         """Returns the tasks that an id means, or all, from the one that follows the job and number `after`."""
@@ -231,7 +243,7 @@ class JobStore:
                 self._end(task, attempt, now)
 
     def _end(self, task: sqlite3.Row, attempt: TaskAttempt, now: float) -> None:
-        batch = self.batch(attempt.job)
+        batch = self.batch_or_blank(attempt.job)
         state, code, reason = attempt.state, attempt.exit_code, attempt.reason(batch.spec.terms)
         retried = task["retried"]
         ended_at = attempt.started_at + attempt.wall_ms / 1000 if attempt.started_at and attempt.wall_ms else now

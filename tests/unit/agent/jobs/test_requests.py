@@ -4,7 +4,9 @@ import pytest
 from shoal.agent.errors import BadArgument, Refused, TryAgain
 from shoal.agent.jobs.detached.orders import PrepareCopy
 from shoal.agent.jobs.messages import CopyEnded, CopyStarted, failed
+from shoal.agent.jobs.queue import server
 from shoal.agent.jobs.queue.batch import Batch, JobId, check_log
+from shoal.agent.jobs.queue.reports import JobReports
 
 NO_DIRECTORY = failed(Refused("no directory"))
 
@@ -190,6 +192,22 @@ def test_a_job_whose_definition_is_damaged_fails_alone(queue, spec):
     queue.dispatcher.tick()
     run(queue)
     assert queue.states() == ["failed", "done"]
+
+
+@pytest.mark.parametrize("damage", ["x'80'", "x'c1'", "x'81a47370656305'"], ids=["empty", "no msgpack", "wrong type"])
+def test_a_queue_starts_lists_and_goes_on_although_its_newest_job_is_damaged_while_it_runs(queue, damage):
+    queue.submit()
+    queue.submit(2, retries=1)
+    keys = queue.start(), queue.start()
+    queue.store._database.execute(f"UPDATE definitions SET batch = {damage} WHERE job = 2")  # noqa: S608
+    queue.restart()
+    assert server._first_login(queue.store).directory == b"/work"
+    queue.dispatcher.tick()
+    queue.end(keys[1], 1)
+    queue.end(keys[0], 0)
+    page = JobReports(queue.store, queue.dispatcher, queue.now).page(queue.store.tasks(None, 9), is_last=True)
+    assert [task["state"] for task in page["tasks"]] == ["done", "failed", "failed"]
+    assert "its definition cannot be read" in page["tasks"][2]["reason"]
 
 
 def test_a_log_that_no_file_can_be_named_is_refused():
