@@ -13,7 +13,7 @@ from . import QUEUE_FLAG, RUNNER_FLAG
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Container, Iterable, Iterator
 
 _PR_SET_CHILD_SUBREAPER = 36
 # Among the flags in /proc/PID/stat: the process was forked, and has executed no program since (linux/sched.h).
@@ -101,14 +101,30 @@ def kill_orphans(keepers: Container[int] = ()) -> None:
                 os.waitpid(pid, 0)
 
 
-def kill_under_claim(claim_id: str) -> None:
-    """Kills the processes that have the claim's mark or its `SHOAL_CLAIM`, except a queue and what serves it."""
+def under_claim(claim_id: str) -> Iterator[int]:
+    """Yields the processes that have the claim's mark or its `SHOAL_CLAIM`, except a queue and what serves it."""
     variable, spared = f"SHOAL_CLAIM={claim_id}".encode(), {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
     marked = set(claim_marks.under_claim(claim_id, os.getuid()))
     for pid in _all_pids():
         is_under = pid in marked or variable in proc_file(pid, "environ").split(b"\0")
         if is_under and spared.isdisjoint(proc_file(pid, "cmdline").split(b"\0")):
-            kill(pid, signal.SIGKILL)
+            yield pid
+
+
+def kill_under_claim(claim_id: str) -> None:
+    for pid in under_claim(claim_id):
+        kill(pid, signal.SIGKILL)
+
+
+def open_deleted(name: str) -> int | None:
+    """Opens a deleted file with this name, if a process still has it open (proc(5): /proc/PID/fd)."""
+    for pid in _all_pids():
+        with contextlib.suppress(OSError):  # it has ended, or is another user's
+            for path in (f"/proc/{pid}/fd/{number}" for number in os.listdir(f"/proc/{pid}/fd")):
+                with contextlib.suppress(OSError):
+                    if os.readlink(path).endswith(f"/{name} (deleted)"):
+                        return os.open(path, os.O_RDONLY)
+    return None
 
 
 def memory_mb(pids: Iterable[int]) -> int:

@@ -11,6 +11,7 @@ import os
 import stat
 import time
 
+from ... import forks
 from ...client.frames import FrameReader, encode
 from ...errors import BadFrame, TryAgain
 from .. import events, processes
@@ -150,19 +151,23 @@ def _size_of(log: int | bytes) -> int | None:
 
 def read_copy(folder: str, key: str) -> CopyNews:
     """Returns what a copy's file says. It has an end as soon as no keeper is left. Raises OSError."""
+    return _read_at(os.path.join(folder, key + SUFFIXES[0]), key)
+
+
+def _read_at(path: str, key: str) -> CopyNews:
     try:
-        news, is_over = _read(folder, key)
+        news, is_over = _read(path, key)
         if is_over and news.ended is None and news.started is not None and news.started.keeper:
             is_over = processes.fingerprint(news.pid) != news.started.keeper
-            news = _read(folder, key)[0]  # it may have ended just now
+            news = _read(path, key)[0]  # it may have ended just now
     except FileNotFoundError:
         return _without_keeper(CopyNews(key=key))
     return _without_keeper(news) if is_over else news.but(ended=None)
 
 
-def _read(folder: str, key: str) -> tuple[CopyNews, bool]:
+def _read(path: str, key: str) -> tuple[CopyNews, bool]:
     """Returns the content of a copy's file, and True if nobody has its lock."""
-    descriptor = os.open(os.path.join(folder, key + SUFFIXES[0]), os.O_RDWR)
+    descriptor = os.open(path, os.O_RDWR)
     try:
         is_free = try_lock(descriptor)
         reader = FrameReader(2 * _FILE_BYTES)
@@ -176,6 +181,43 @@ def _read(folder: str, key: str) -> tuple[CopyNews, bool]:
         if is_free and data.strip(b"\0"):  # damaged, so it may have begun
             news = news.but(started=CopyStarted(at=0.0))
     return news, is_free
+
+
+class DeletedCopy:
+    """A copy that has no file. It never began, or its folder was deleted under it: only the processes can tell.
+
+    A living keeper still has the deleted file open, and writes the result there. Where that file is out of reach, as
+    after another client of NFS has deleted it, the copy runs for as long as a process under its claim lives.
+    """
+
+    def __init__(self, key: str) -> None:
+        self._key, self._has_lived = key, False
+        self._claims = key, key.rpartition(".")[0]  # the claim of a single copy has no rank in its id
+        if (descriptor := processes.open_deleted(key + SUFFIXES[0])) is not None:
+            forks.guard(descriptor)
+        self._descriptor = descriptor
+
+    def read(self) -> CopyNews:
+        """As `read_copy`."""
+        if self._descriptor is not None:
+            with contextlib.suppress(OSError):
+                return _read_at(f"/proc/self/fd/{self._descriptor}", self._key)
+        lives = any(any(processes.under_claim(claim)) for claim in self._claims)
+        self._has_lived |= lives
+        news = CopyNews(key=self._key, started=CopyStarted(at=0.0) if self._has_lived else None)
+        if lives:
+            return news
+        lost = failed(TryAgain("its folder was deleted while it ran, so its result is not known")).but(cause=LOST)
+        return news.but(ended=lost) if self._has_lived else _without_keeper(news)
+
+    def kill(self) -> None:
+        """Cancels a copy whose keeper is not known."""
+        for claim in self._claims:
+            processes.kill_under_claim(claim)
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            events.close(self._descriptor)
 
 
 def remove_copy(folder: str, key: str) -> None:

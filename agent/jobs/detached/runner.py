@@ -4,7 +4,8 @@ It ends with its link. The keepers go on, and the next runner finds them by thei
 without being asked. The queue then ends the copies that it has given up, and lets the runner remove what it has stored.
 
 A runner never guesses. "This copy never began" would let the task start again, so it is said only from a folder that
-can be read, and that is this machine's own. The runner has no threads, because it forks.
+can be read, and that is this machine's own, and only if no process of the copy lives. The runner has no threads,
+because it forks.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from ..messages import (
 )
 from ..ssh import GREETING, own_command
 from . import logout, places
-from .copy_file import SUFFIXES, CopyFile, read_copy, remove_copy
+from .copy_file import SUFFIXES, CopyFile, DeletedCopy, read_copy, remove_copy
 from .orders import (
     CopyNews,
     EndKeeper,
@@ -185,6 +186,7 @@ class _RunnerLoop:
         """The copies of earlier runners, with what was last reported."""
         self._earlier_folders: dict[str, str] = {}
         """By key, the folders of copies that began under an earlier id of this node."""
+        self._deleted: dict[str, DeletedCopy] = {}
         self._to_cancel: set[str] = set()
         self._unremoved: list[tuple[str, str]] = []
         processes.adopt_orphans()
@@ -295,6 +297,10 @@ class _RunnerLoop:
             if (news := read_copy(folder, key)).started is None:
                 os.stat(folder)  # a file is missing too while its file system is not mounted
                 news = read_copy(folder, key)
+            if news.started is None and not os.path.exists(os.path.join(folder, key + SUFFIXES[0])):
+                if key not in self._deleted:
+                    self._deleted[key] = DeletedCopy(key)
+                news = self._deleted[key].read()
         except OSError:  # a file server may be away; a guess could start the job twice
             return
         if news.claim and news.ended is not None and news.ended.cause == LOST:  # its orphans went to another parent
@@ -307,9 +313,13 @@ class _RunnerLoop:
         if news.ended is not None:
             del self._followed[key]
             self._to_cancel.discard(key)
+            if key in self._deleted:
+                self._deleted.pop(key).close()
         elif key in self._to_cancel and news.pid:
             self._to_cancel.remove(key)
             processes.kill(news.pid, CANCEL_SIGNAL)
+        elif key in self._to_cancel and key in self._deleted:
+            self._deleted[key].kill()
 
 
 def _read(descriptor: int) -> bytes:

@@ -2,11 +2,12 @@
 
 import os
 import shutil
+import subprocess
 import sys
 
 import pytest
 from shoal.agent.jobs import processes
-from shoal.agent.jobs.detached.copy_file import CopyFile, read_copy, remove_copy
+from shoal.agent.jobs.detached.copy_file import CopyFile, DeletedCopy, read_copy, remove_copy
 from shoal.agent.jobs.detached.orders import PrepareCopy
 from shoal.agent.jobs.job import Launch
 from shoal.agent.jobs.messages import LOST, CopyEnded, CopyStarted
@@ -47,3 +48,20 @@ def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_rem
     file.sync()
     file.close()
     assert list(folder.iterdir()) == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("rank", ["", ".0"], ids=["one copy", "one of several"])
+def test_a_copy_whose_file_is_out_of_reach_runs_while_a_process_under_its_claim_lives(rank):
+    attempt = os.urandom(8).hex()
+    never_began = DeletedCopy(f"{attempt}.0").read()
+    assert (never_began.started, never_began.ended) == (None, CopyEnded(code=0))
+    variables = {"SHOAL_CLAIM": attempt + rank}
+    with subprocess.Popen(["/bin/cat"], env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
+        os.write(task.stdin.fileno(), b"x")
+        task.stdout.read(1)
+        copy = DeletedCopy(f"{attempt}.0")
+        assert (copy.read().started is not None, copy.read().ended) == (True, None)
+        copy.kill()
+        assert task.wait(30) == -9
+    assert copy.read().ended.cause == LOST
