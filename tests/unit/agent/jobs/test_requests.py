@@ -199,7 +199,7 @@ def test_a_queue_starts_lists_and_goes_on_although_its_newest_job_is_damaged_whi
     queue.submit()
     queue.submit(2, retries=1)
     keys = queue.start(), queue.start()
-    queue.store._database.execute(f"UPDATE definitions SET batch = {damage} WHERE job = 2")  # noqa: S608
+    queue.store._database.execute(f"UPDATE definitions SET batch = {damage} WHERE job = 2")
     queue.restart()
     assert server._first_login(queue.store).directory == b"/work"
     queue.dispatcher.tick()
