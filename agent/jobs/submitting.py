@@ -11,7 +11,7 @@ import warnings
 from ...capabilities.record.features import lacks
 from ..client import requests
 from ..client.claim import NotReserved, new_id
-from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError
+from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError, Unreachable
 from .agent_client import ANY_PEAK, JobClient, avoided, job_request, missed_text, new_secret, not_avoiding
 from .detached import logout, places
 from .extending import extend_job
@@ -275,7 +275,22 @@ def _queue_for(queues: JobQueues, batch: Batch) -> tuple[AnyQueue, Batch]:
     if len(holders) > 1:
         what = f"cannot wait for both {' and '.join(map(str, holders.values()))}, which are in the queues of two nodes"
         raise BadArgument(what, hint="wait for one of them first, with shoal wait --job", path="after")
+    for queue, needed in holders.items():
+        if isinstance(queue, HomeQueue):
+            _check_in_reach(queue, needed)
     return next(iter(holders), queues.own), batch.but(after=after, after_any=after_any)
+
+
+def _check_in_reach(queue: HomeQueue, needed: JobId) -> None:
+    """Asks before the job is sent, so that the error can say that nothing is queued."""
+    queue.ask(AwaitJob(target=needed))
+    if (problem := queue.problem) is not None:
+        advice = "submit again when that queue is back, or without waiting for that job"
+        raise Unreachable(
+            f"nothing was submitted: a job that waits for {needed} must join the queue of {queue.name},"
+            f" but {problem.message}",
+            hint=f"{advice}; {problem.hint}" if problem.hint else advice,
+        )
 
 
 def check_request(agent: JobClient, batch: Batch) -> None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.commands.jobs import control
 from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
-from shoal.agent.jobs import extending
+from shoal.agent.jobs import extending, submitting
 from shoal.agent.jobs.queue import bridge
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.calls import LimitJob, SubmitBatch, SubmitNewBatch
@@ -74,3 +74,24 @@ def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_p
     queues = JobQueues(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=call))
     queue = HomeQueue("s", "here", home_store(str(tmp_path / "0123456789abcdef")), "ubuntu")
     assert queues.suffix_of(queue, 1) == "@01234567"
+
+
+def test_a_job_cannot_wait_for_an_unfinished_one_of_a_node_that_is_down_and_is_told_what_to_do(
+    queue, spec, monkeypatch
+):
+    def refuse(_self):
+        raise Unreachable("alpha is down", hint="take its jobs over")
+
+    queue.submit()
+    queue.end(queue.start(), 0)
+    queue.submit()
+    monkeypatch.setattr(HomeQueue, "_reach", refuse)
+    store = home_store(queue.directory).but(shares_ids=True)
+    queues = SimpleNamespace(own="own", of=lambda _: HomeQueue("", "here", store, "alpha"))
+    assert submitting._queue_for(queues, Batch(spec=spec, after=["1"])) == (
+        "own",
+        Batch(spec=spec, after=[], after_any=[]),
+    )
+    with pytest.raises(Unreachable, match=r"nothing was submitted: .* waits for 2 .* but alpha is down") as refusal:
+        submitting._queue_for(queues, Batch(spec=spec, after_any=["2"]))
+    assert refusal.value.hint.endswith("or without waiting for that job; take its jobs over")
