@@ -200,6 +200,12 @@ def portable(variables: Variables) -> dict[bytes, bytes]:
     }
 
 
+def at_login(variables: Variables, login: Variables) -> dict[bytes, bytes]:
+    """Returns the variables with those that describe a machine or login taken from `login`."""
+    others = portable(login)
+    return portable(variables) | {name: value for name, value in login.items() if name not in others}
+
+
 def merged(login: Variables, caller: Variables) -> dict[bytes, bytes]:
     """Returns the variables of a login, overlaid with the caller's. PATH has the directories of both."""
     variables = {**login, **caller}

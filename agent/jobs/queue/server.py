@@ -15,6 +15,7 @@ from ..agent_client import JobClient
 from ..detached import logout
 from ..detached.orders import CopyNews, LogPart, RunnerOpened
 from ..events import Events, in_thread
+from ..job import portable
 from ..ssh import SshCaller
 from ..values import JobMessage, read_message
 from .answers import OpenRequest, QueueAnswers
@@ -92,13 +93,14 @@ def serve(agent_socket: str, directory: str, listening: Callable[[], None], watc
             os._exit(comes_back)  # closing the store would write to it, and it may be another queue's by now
 
 
-def _first_login(store: JobStore) -> SshCaller:
+def _first_login(store: JobStore, *, is_taken_over: bool = False) -> SshCaller:
     """After a reboot, ssh gets the settings that the user last had, but the ssh agent of today."""
     keys = {KEYS_VARIABLE: os.environb[KEYS_VARIABLE]} if keys_since(os.environb) else {}
     for job in reversed(store.unfinished()):
         with contextlib.suppress(BadFrame):  # that job fails alone, when its turn comes
             spec = store.batch(job).spec
-            return SshCaller(variables={**os.environb, **spec.variables, **keys}, directory=spec.directory)
+            variables = portable(spec.variables) if is_taken_over else spec.variables
+            return SshCaller(variables={**os.environb, **variables, **keys}, directory=spec.directory)
     return SshCaller(variables=dict(os.environb), directory=b"/")
 
 
@@ -109,13 +111,14 @@ class _QueueLoop:
         self._directory, self._lock, self._database, self._watcher = directory, lock, database, watcher
         self._listener, self._inbox = QueueListener(directory, self._converse), Events()
         store = self._store = JobStore(directory, database)
-        caller = _first_login(store)
+        self._numbers, self._home = JobNumbers(directory), home_store(directory)
+        caller = _first_login(store, is_taken_over=self._home.is_taken_over)
+        login = dict(os.environb) if self._home.is_taken_over else None
         self._agent = JobClient(agent_socket)
         self._chores: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._links = RunnerLinks(self._inbox, agent_socket, store.queue_id, caller)
-        self._dispatcher = Dispatcher(store, self._links, self._ask, time.time, self._record)
+        self._dispatcher = Dispatcher(store, self._links, self._ask, time.time, self._record, login=login)
         self._answers = QueueAnswers(store, self._dispatcher, self._links, self._cancel_claims, self._new_id)
-        self._numbers, self._home = JobNumbers(directory), home_store(directory)
         self._chores.put(functools.partial(self._note_origin, store.highest_id()))
         self._open: list[OpenRequest] = []
         self._escape = logout.LateEscape(logout.way_to_outlive()[1])

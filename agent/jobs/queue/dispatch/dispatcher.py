@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
     from ...agent_client import NodeAbsence
     from ...detached.orders import CopyNews, PrepareCopy
+    from ...job import Variables
     from ...messages import CopyReady
     from ...values import JobMessage
     from ..links import RunnerLinks
@@ -69,6 +70,7 @@ class Dispatcher:
 
     `clock` is the wall clock, for what is stored and shown. `steady` cannot step, and times every pause.
     `attempts`: those whose task the store has not seen end, by claim id.
+    `login`: the variables of a login on this node, if the jobs were submitted on another, as before a takeover.
     """
 
     def __init__(  # noqa: PLR0913 - its surroundings
@@ -80,8 +82,10 @@ class Dispatcher:
         finished: Callable[[TaskAttempt], None] = lambda _: None,
         *,
         steady: Callable[[], float] = time.monotonic,
+        login: Variables | None = None,
     ) -> None:
         self._store, self._links, self._clock, self._steady, self._finished = store, links, clock, steady, finished
+        self._login = login
         self.attempts: dict[str, TaskAttempt] = {}
         self._given_up: dict[str, TaskAttempt] = {}
         """The attempts that are over, but may still run on a node that was taken for gone."""
@@ -156,12 +160,13 @@ class Dispatcher:
             failed_before=failed_on(task),
         )
         try:
-            preparation = _Preparation(prepare_orders(batch, task, attempt, answer, grant.args["handover"]))
+            orders = prepare_orders(batch, task, attempt, answer, grant.args["handover"], self._login)
         except Exception as error:  # noqa: BLE001 - one bad job must not stop the others, and its user reads why
             why = error.message if isinstance(error, ShoalError) else repr(error)
             self._requests.unused(attempt.claim_id)
             self._requests.give_up(target, FAILED, f"it cannot be sent to a node: {why}")
             return
+        preparation = _Preparation(orders)
         attempt = self._send_unsent(attempt, preparation)  # the keepers get ready while the disk works
         try:
             self._store.begin(attempt)

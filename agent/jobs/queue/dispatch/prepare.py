@@ -5,7 +5,7 @@ from __future__ import annotations
 from ....client.frames import REPLY_BYTES, encode
 from ....client.models.engine_jobs import job_notes, job_variables
 from ...detached.orders import PrepareCopy
-from ...job import as_bytes, portable
+from ...job import as_bytes, at_login, portable
 from ..batch import JobId
 
 TYPE_CHECKING = False
@@ -14,17 +14,27 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
+    from ...job import Variables
     from ..attempt import TaskAttempt
     from ..batch import Batch
 
 
-def prepare_orders(
-    batch: Batch, task: sqlite3.Row, attempt: TaskAttempt, answer: Mapping[str, Any], handover: str
+def prepare_orders(  # noqa: PLR0913 - the parts of an order
+    batch: Batch,
+    task: sqlite3.Row,
+    attempt: TaskAttempt,
+    answer: Mapping[str, Any],
+    handover: str,
+    login: Variables | None,
 ) -> list[PrepareCopy]:
-    """Returns the orders by rank. `answer`: that of `reserve`. Raises BadFrame if no link could carry them."""
+    """Returns the orders by rank. `answer`: that of `reserve`. Raises BadFrame if no link could carry them.
+
+    `login`: as for `Dispatcher`.
+    """
     claims, number = answer["claims"], task["attempt"] + 1
     spec, named = batch.task_spec(attempt.job, attempt.task, task["line"], number)
     shown = JobId(job=attempt.job, task=attempt.task if batch.is_array else None)
+    local = spec.variables if login is None else at_login(spec.variables, login)
     orders: list[PrepareCopy] = []
     for rank, claim in enumerate(claims):
         launch, is_local = spec.launch(claims, rank, handover), claim["node_id"] == claim["holder"]
@@ -38,7 +48,7 @@ def prepare_orders(
             key=attempt.key(rank),
             launch=launch.but(assigned={**launch.assigned, **named, **as_bytes(job_variables(answer))}),
             terms=spec.terms,
-            variables=spec.variables if is_local else portable(spec.variables),
+            variables=local if is_local else portable(spec.variables),
             is_local=is_local,
             log=batch.log_path(batch.log, fields) if batch.log else default,
             error_log=batch.error_log and batch.log_path(batch.error_log, fields),

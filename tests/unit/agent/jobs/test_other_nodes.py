@@ -6,10 +6,12 @@ import pytest
 from shoal.agent.cli.commands.jobs import control
 from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs import extending, submitting
-from shoal.agent.jobs.queue import bridge
+from shoal.agent.jobs.detached.orders import PrepareCopy
+from shoal.agent.jobs.queue import bridge, server
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.calls import LimitJob, SubmitBatch, SubmitNewBatch
 from shoal.agent.jobs.queue.client import JobQueues
+from shoal.agent.jobs.queue.dispatch import Dispatcher
 from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
 from shoal.agent.jobs.queue.everywhere.stores import home_store
 
@@ -95,3 +97,16 @@ def test_a_job_cannot_wait_for_an_unfinished_one_of_a_node_that_is_down_and_is_t
     with pytest.raises(Unreachable, match=r"nothing was submitted: .* waits for 2 .* but alpha is down") as refusal:
         submitting._queue_for(queues, Batch(spec=spec, after_any=["2"]))
     assert refusal.value.hint.endswith("or without waiting for that job; take its jobs over")
+
+
+def test_after_a_takeover_tasks_and_ssh_get_the_login_of_the_new_host(queue, spec, monkeypatch):
+    old = {b"TMPDIR": b"/old", b"DISPLAY": b":0", b"SSH_AUTH_SOCK": b"/old/keys", b"SEED": b"1"}
+    queue.store.add(Batch(spec=spec.but(variables=old)), [0], "token", queue.now)
+    login = {b"TMPDIR": b"/new", b"SEED": b"2", b"OF_THE_SHELL": b"x"}
+    queue.dispatcher = Dispatcher(queue.store, queue.links, queue._ask, lambda: queue.now, login=login)
+    queue.dispatcher.plan()
+    queue.prepare("here")
+    assert queue.links.last(PrepareCopy).variables == {b"TMPDIR": b"/new", b"SEED": b"1"}
+    monkeypatch.setenv("TMPDIR", "/new")
+    for_ssh = server._first_login(queue.store, is_taken_over=True).variables
+    assert (for_ssh[b"TMPDIR"], for_ssh[b"SEED"]) == (b"/new", b"1")
