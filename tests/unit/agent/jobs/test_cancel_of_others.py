@@ -1,0 +1,78 @@
+"""An administrator's cancel of the id that `shoal gpus` shows, against an agent that only keeps lists."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli.commands.jobs import control, of_others
+from shoal.agent.errors import NoMatch, UsageError
+
+
+def row(user, job, node="alpha", **more):
+    return {"claim_id": f"{user} {job} {node}", "user": user, "job": job, "holder_name": node} | more
+
+
+class Agent:
+    """`later`: the claims that a queue gets after the first cancel."""
+
+    def __init__(self, claims, waiters=(), later=(), level="admin"):
+        self.claims, self.waiters, self.later, self.level, self.cancelled = claims, waiters, later, level, []
+
+    def hello(self):
+        return {"level": self.level}
+
+    def call(self, name, args):
+        if name == "claims":
+            return {"claims": [*self.claims, *(self.later if self.cancelled else ())], "waiters": self.waiters}
+        assert name == "cancel"
+        self.cancelled.append(args["claim_id"])
+        return {"limit_s": 30}
+
+
+def cancel(agent, word, user=None):
+    without_jobs = SimpleNamespace(of=lambda _: SimpleNamespace(exists=False))
+    return control._cancel_one(agent, without_jobs, word, user)
+
+
+@pytest.fixture(autouse=True)
+def as_root(monkeypatch):
+    monkeypatch.setattr(of_others, "is_own", lambda row: row["user"] == "root")
+
+
+def test_only_the_task_with_the_shown_id_is_cancelled():
+    others = [row("ann", "1_1"), row("ann", "1_2", "beta"), row("ann", "11_2"), row("bob", "no id"), row("bob", "")]
+    agent = Agent([*others, row("ann", "1_2")])
+    assert cancel(agent, "1_2@alpha") == {"id": "1_2@alpha", "was": "job", "user": "ann", "tasks": 1, "is_ending": True}
+    assert agent.cancelled == ["ann 1_2 alpha"]
+
+
+def test_an_array_loses_its_waiter_first_and_also_the_task_that_starts_meanwhile(monkeypatch):
+    clock = iter(range(99))
+    monkeypatch.setattr(of_others, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
+    agent = Agent([row("ann", "1_1")], [row("ann", "1_3", count=3)], later=[row("ann", "1_2"), row("bob", "1")])
+    assert cancel(agent, "1@alpha")["tasks"] == 5
+    assert agent.cancelled == ["ann 1_3 alpha", "ann 1_1 alpha", "ann 1_2 alpha"]
+
+
+def test_an_id_of_two_users_needs_the_name_of_one():
+    agent = Agent([row("ann", "1"), row("bob", "1")])
+    with pytest.raises(UsageError, match="ann and bob each have a job 1@alpha"):
+        cancel(agent, "1@alpha")
+    with pytest.raises(NoMatch, match="eve has no job 1@alpha"):
+        cancel(agent, "1@alpha", "eve")
+    cancel(agent, "1@alpha", "bob")
+    assert agent.cancelled == ["bob 1 alpha"]
+
+
+@pytest.mark.parametrize(
+    ("agent", "error"),
+    [
+        (Agent([row("ann", "1_2")], level="write"), NoMatch),
+        (Agent([row("ann", "1_2"), row("root", "1_2")]), NoMatch),
+        (Agent([], [row("ann", "1_2", count=4)]), UsageError),
+    ],
+    ids=["no administrator", "the caller has that id too", "one waiter for many tasks"],
+)
+def test_nothing_is_cancelled_that_may_not_be_meant(agent, error):
+    with pytest.raises(error):
+        cancel(agent, "1_2@alpha")
+    assert agent.cancelled == []
