@@ -241,8 +241,8 @@ class _CommandKeeper:
         self._handle(message, time.monotonic(), is_order=source is self)
         if self._command is not None:
             self._follow_command(self._command)
-        if self._worker is not None:
-            self._follow_worker(self._worker, time.monotonic())
+            if self._worker is not None:  # a refusal waits for the start: without one, the queue would try for ever
+                self._follow_worker(self._worker, time.monotonic())
         steps = self._deadlines.take_due(time.monotonic())
         if self._command is not None:
             for step in steps:
@@ -264,6 +264,13 @@ class _CommandKeeper:
             self._is_ready = True
             port = surroundings.free_port(self._launch, 1) if self._launch.cluster_host else 0
             events.send(self._reports, CopyReady(master_port=port, warning=self._warning))
+            if self._terms.publish:
+                self._publish(surroundings.free_port(self._launch, 0))
+
+    def _publish(self, port: int) -> PublishedWorker:
+        if self._worker is None:
+            self._worker = PublishedWorker(self._agent, self._terms, self._claim.claim_id, port, self._wake)
+        return self._worker
 
     def _follow_command(self, command: RunningCommand) -> None:
         for stopped in command.reap():
@@ -324,7 +331,7 @@ class _CommandKeeper:
         self._deadlines.started(time.monotonic(), measure=order.measure)
         if self._terms.publish:
             port = int(network[b"SHOAL_PORT"])
-            self._worker = PublishedWorker(self._agent, self._terms, self._claim.claim_id, port, self._wake)
+            self._publish(port).started(port)
 
     def _carry_out(self, step: Step, command: RunningCommand) -> None:
         match step:

@@ -42,7 +42,7 @@ _STATUS = re.compile(rb"HTTP/\d\.\d (\d{3})")
 
 
 class PublishedWorker:
-    """A worker from the start of its command. `changed` is called, in any thread, after each piece of news.
+    """A worker from the adoption of its claim. `changed` is called, in any thread, after each piece of news.
 
     `has_served`: it was ready once. `problem`: why its last check failed, or "". `refusal`: why it is not published.
     """
@@ -54,20 +54,29 @@ class PublishedWorker:
         self.problem: str = ""
         self.refusal: str = ""
         self._agent, self._terms, self._claim_id, self._port, self._changed = agent, terms, claim_id, port, changed
-        self._withdrawn = threading.Event()
+        self._withdrawn, self._may_check = threading.Event(), threading.Event()
         self._lock = threading.Lock()
         self._shown: dict[tuple[str, str], _Publication] = {}
         """The publications by handle and state. The agent lets the ready one cover the starting one."""
         self._told: set[str] = set()
         in_thread(self._follow)
 
+    def started(self, port: int) -> None:
+        """Begins the checks. Another program may have taken the first port while the command waited for its start."""
+        self._port = port
+        self._may_check.set()
+
     def withdraw(self) -> None:
         """Ends the checks and the publications. Never waits."""
         self._withdrawn.set()
+        self._may_check.set()
         self._show("")
 
     def _follow(self) -> None:
-        began, host, failures, is_ready = time.monotonic(), "", 0, False
+        if host := self._host():
+            self._show(address_of(host, self._port))
+        self._may_check.wait()
+        began, failures, is_ready = time.monotonic(), 0, False
         while not self._withdrawn.is_set():
             if not host or (failures and self.has_served):  # the node may have got another address
                 host = self._host() or host

@@ -113,6 +113,22 @@ def test_exec_is_ready_when_its_port_accepts_and_ends_with_its_claim(lab, node, 
     becomes()
 
 
+def test_a_copy_is_starting_while_it_waits_for_the_login_of_another(lab, becomes, tmp_path):
+    (ssh := tmp_path / "ssh").write_text(
+        f'#!/bin/sh\nuntil [ -e {tmp_path}/go ]; do sleep 0.05; done\nexec {lab.variables["SHOAL_SSH"]} "$@"\n'
+    )
+    ssh.chmod(0o755)
+    words = ["--copies", "2", "--gpus", "2", "--publish", "chat", "--", "sh", "-c", "touch began; exec sleep 300"]
+    process = lab.start(*words, variables={"SHOAL_SSH": str(ssh)}, cwd=tmp_path)
+    try:
+        assert (becomes("starting")["node"], (tmp_path / "began").exists()) == ("home", False)
+    finally:
+        (tmp_path / "go").touch()
+    becomes("starting", "starting")
+    process.terminate()
+    becomes()
+
+
 def test_bad_input_starts_nothing_and_a_port_without_a_name_stays(lab):
     for words in (["--publish", "my chat"], ["--health", "/up"], ["--publish", "a", "--health", "http://h/"]):
         code, out, err = lab.run(*words, "--", "echo", "started")

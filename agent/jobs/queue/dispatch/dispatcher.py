@@ -160,7 +160,7 @@ class Dispatcher:
             failed_before=failed_on(task),
         )
         try:
-            orders = prepare_orders(batch, task, attempt, answer, grant.args["handover"], self._login)
+            orders = prepare_orders(batch, task, attempt, answer, grant.args["handover"], login=self._login)
         except Exception as error:  # noqa: BLE001 - one bad job must not stop the others, and its user reads why
             why = error.message if isinstance(error, ShoalError) else repr(error)
             self._requests.unused(attempt.claim_id)

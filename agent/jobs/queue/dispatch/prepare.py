@@ -25,6 +25,7 @@ def prepare_orders(  # noqa: PLR0913 - the parts of an order
     attempt: TaskAttempt,
     answer: Mapping[str, Any],
     handover: str,
+    *,
     login: Variables | None,
 ) -> list[PrepareCopy]:
     """Returns the orders by rank. `answer`: that of `reserve`. Raises BadFrame if no link could carry them.
