@@ -13,26 +13,18 @@ def _first_line(thing: object) -> str:
     return " ".join((inspect.getdoc(thing) or "").split("\n\n")[0].split())
 
 
-# Arguments that only agents send. They are released and stay, but a reader has no use for them.
-BETWEEN_AGENTS = {
-    "claim": ("adopt_s", "extendable", "ticket", "place", "more_ids"),
-    "release": ("attempt", "unless_adopted"),
-    "cancel": ("fence",),
-    "extend": ("fence",),
-}
-
-
 def calls() -> str:
     """Lists the calls of the local API."""
     from shoal.agent.api.arguments import _REQUIRED
     from shoal.agent.api.calls.table import api_for
+    from shoal.agent.api.http.openapi import documented_arguments
     from shoal.agent.client.answer_shapes import answer_schema
 
     def fields(schema: Any) -> list[str]:
         return [*schema.get("properties", ()), *(name for each in schema.get("anyOf", ()) for name in fields(each))]
 
     def arguments(call: Any) -> str:
-        shown = (a for a in call.arguments if a.name not in BETWEEN_AGENTS.get(call.name, ()))
+        shown = documented_arguments(call)
         return ", ".join(f"`{a.name}`" if a.default is _REQUIRED else f"[`{a.name}`]" for a in shown)
 
     rows = [

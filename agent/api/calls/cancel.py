@@ -22,7 +22,7 @@ async def cancel(request: Request) -> Answer:
 
     An adopted claim with `grace_s` is marked as `cancelled`, and ends after `limit_s` seconds at the latest, so that
     its job can end in order. Any other claim is released. A waiter's request ends with the verdict `cancelled`. `was`
-    is claim or waiter. An id that nothing has is the error `no-match`. Clients omit `fence`, which agents use.
+    is claim or waiter. An id that nothing has is the error `no-match`.
     """
     if request.caller.node:
         return await _cancel_here(request)

@@ -104,7 +104,7 @@ async def claim(request: Request) -> Answer:
     `requirement`. With `hold`, the claim lasts at most 15 s, until the first `renew` extends it to `ttl_s`. A `ttl_s`
     over 3600 needs admin permission. With `time_s`, the claim ends `time_s` plus `grace_s` after the grant, even if it
     is renewed. `attached`: the caller renews it while its work runs, so `ends_s` is its time limit, and not the end of
-    its lease. Clients omit `ticket`, `place`, `more_ids`, `adopt_s` and `extendable`: agents use them for `reserve`.
+    its lease.
     """
     node, arguments, agent = target(request), request.arguments, request.agent
     check_ttl(request, node)

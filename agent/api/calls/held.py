@@ -63,14 +63,13 @@ async def claim_held(request: Request, send: Send) -> None:
     *RESERVE_ARGUMENTS,
     Argument("detach", flag, default=False),
     Argument("progress", flag, default=True),
-    Argument("tasks", integer(1, _MAX_TASKS), default=1),
+    Argument("tasks", integer(1, _MAX_TASKS), default=1),  # how many wait behind this request, itself included
     level=Level.WRITE,
 )
 async def reserve_held(request: Request, send: Send) -> None:
     """Does the same as `reserve`, and then goes on as `keep` does. With `detach`, it ends and leaves the claims.
 
     While it waits, it sends `waiting` about once a second, with a `text` and `waited_s`, unless `progress` is false.
-    `tasks`: how many tasks wait behind this request, itself included.
     """
     if not request.arguments["detach"]:
         request = attrs.evolve(request, arguments={**request.arguments, "attached": True})

@@ -102,7 +102,7 @@ async def release(request: Request) -> Answer:
     up may be shortened; with `search`, also on a named node. With `prefix`, any id may. A waiter is cancelled.
 
     If the claim has already ended, `released` is false; if no node knows the id, `known` is false too. With `fence`,
-    only that grant is released. Clients omit `attempt` and `unless_adopted`, which agents use.
+    only that grant is released.
     """
     await _until_node_is_known(request)
     node, agent, claim_id = target(request), request.agent, request.arguments["claim_id"]
@@ -232,7 +232,6 @@ async def extend(request: Request) -> Answer:
 
     It is refused past a node's `max_time`, and if the claim was backfilled and would delay the waiter that it has
     passed. With `check`, nothing changes. The answer has the whole limit as `time_s`, of which `left_s` are left.
-    Clients omit `fence`, which agents use.
     """
     if request.caller.node:
         return await _extend_here(request)

@@ -100,12 +100,11 @@ async def reserve(request: Request) -> Answer:
     that many times, all or nothing, laid out by the `strategy`. If nothing is granted, `ok` is false, and `verdict`,
     `reason` and `explanation` say why. It is safe to repeat a request with the same `claim_id`.
 
-    `time_s` and `grace_s`: as in `claim`. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
-    many seconds after the grant. With `handover`, only an `extendable` claim can be extended: its adopter follows.
-
-    `features` leaves out the nodes whose release lacks one of them. With `check`, nothing
-    is claimed or awaited, and the `verdict` says whether the request could be granted.
+    `time_s` and `grace_s`: as in `claim`. A claim with `handover` cannot be extended.
     """
+    # Only shoal's own processes send these. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
+    # many seconds after the grant. `extendable`: its adopter follows an extension. `features` leaves out the nodes
+    # whose release lacks one. With `check`, nothing is claimed or awaited, and `verdict` says if it could be granted.
     return await answer_to_reserve(request)
 
 

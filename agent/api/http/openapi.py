@@ -57,6 +57,21 @@ _LAST_EVENT_ID: dict[str, Any] = {
     "schema": {"type": "string"},
 }
 
+_OF_JOBS = ("adopt_s", "extendable")
+# Arguments that only shoal's own processes send. The calls accept them, but the reference leaves them out.
+_INTERNAL = {
+    "claim": (*_OF_JOBS, "ticket", "place", "more_ids"),
+    "reserve": (*_OF_JOBS, "features", "check"),
+    "reserve_held": (*_OF_JOBS, "features", "tasks"),
+    "release": ("attempt", "unless_adopted"),
+    "cancel": ("fence",),
+    "extend": ("fence",),
+}
+
+
+def documented_arguments(call: Call) -> list[Argument]:
+    return [argument for argument in call.arguments if argument.name not in _INTERNAL.get(call.name, ())]
+
 
 def document(routes: Sequence[Route]) -> dict[str, Any]:
     """Returns the whole document as plain values."""
@@ -98,7 +113,7 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
     first, _, rest = (inspect.getdoc(call.run) or "").partition("\n\n")
     by_query = route.method == GET
     in_path = [argument for argument in call.arguments if f"{{{argument.name}}}" in route.parts]
-    others = [argument for argument in call.arguments if argument not in in_path]
+    others = [argument for argument in documented_arguments(call) if argument not in in_path]
     parameters = [_parameter(argument, "path") for argument in in_path]
     if by_query:
         parameters += [_parameter(argument, "query") for argument in others]

@@ -41,3 +41,11 @@ def test_the_deadline_has_the_bounds_of_its_check():
         each for each in document(ROUTES)["paths"]["/v1/reload"]["post"]["parameters"] if each["name"] == "deadline_ms"
     ]
     assert given[0]["schema"] == {"type": "integer", "minimum": 1, "maximum": 86_400_000, "default": 600_000}
+
+
+def test_arguments_of_shoals_own_processes_are_accepted_but_not_described():
+    paths = document(ROUTES)["paths"]
+    described = json.dumps([paths[path] for path in ("/v1/claim", "/v1/reserve", "/v1/reserve-held", "/v1/release")])
+    accepted = {argument.name for route in ROUTES for argument in route.call.arguments}
+    for name in ("adopt_s", "extendable", "features", "more_ids", "unless_adopted"):
+        assert (name in accepted, name in described) == (True, False), name
