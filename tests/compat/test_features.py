@@ -50,7 +50,8 @@ def test_max_time_and_extend_beside_release_0_3(agents, directory, eventually):
     new = scene.make(agents, directory, "new", TODAY, scene.GPU_BOX, seed=old)
     new.config.write_text(new.config.read_text() + '[claims]\nmax_time = "2h"\n')
     new.start().ready()
-    eventually(lambda: all(len(each.call("find", {"gpus": 2})["nodes"]) == 2 for each in (old, new)), "both nodes")
+    asked = (old, {"gpus": 2}), (new, {"gpus": 2, "options": {"time_s": 60}})
+    eventually(lambda: all(len(each.call("find", args)["nodes"]) == 2 for each, args in asked), "both nodes")
 
     refused = old.call("reserve", {"claim_id": "a", "node": "new", "gpus": 1, "wait_s": 0.5})
     assert "new: takes only work with a --time of at most 2h" in refused["reason"]
