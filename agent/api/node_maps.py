@@ -156,7 +156,7 @@ def worker_map(worker: WorkerRow) -> dict[str, Any]:
 def _labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[str, ...]) -> dict[str, Any]:
     """Returns the field `labels` of a row: only `keys`, or all labels and then `devices` too. None means unknown."""
     if capabilities is None:
-        return {"labels": None}
+        return {"labels": None, "devices": None} if keys is True else {"labels": None}
     labels = capabilities.labels
     if keys is not True:
         return {"labels": {key: labels[key] for key in keys if key in labels}}

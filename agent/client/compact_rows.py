@@ -52,7 +52,7 @@ def expand(compact: Any) -> list[dict[str, Any]]:
                 known = _labels(packed)
                 row["labels"] = None if known["labels"] is None else known["labels"].copy()
                 if "devices" in known:
-                    row["devices"] = [group.copy() for group in known["devices"]]
+                    row["devices"] = known["devices"] and [group.copy() for group in known["devices"]]
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadFrame(f"this client cannot read the compact rows of the answer: {error!r}") from error
     return rows
