@@ -49,7 +49,9 @@ def without_unknowns(answer: Answer) -> Answer:
 
 
 def _node(row: Answer) -> Answer:
-    usual = () if "devices" in row else _USUAL
+    is_detailed = "engines" in row
+    usual = () if is_detailed else _USUAL
+    row = row if is_detailed else {name: value for name, value in row.items() if name != "devices"}
     row = {name: value for name, value in _known(row, _OF_NODE).items() if (name, value) not in usual}
     row |= {name: _known(row[name]) for name in ("vitals", "engines") if name in row}
     if "devices" in row:
