@@ -54,7 +54,8 @@ def test_a_blocking_watch_resumes_and_has_bookmarks(tmp_path, monkeypatch, is_em
         shoal = agent if is_embedded else client
         first = next(shoal.watch(resume="other-1"))
         with shoal.published("r", "1", "h") as answer:
-            assert answer == {"published": True, "node_id": agent.token[0], "generation": agent.token[1]}
+            node = {"node_id": agent.token[0], "generation": agent.token[1]}
+            assert answer == {"published": True, **node, "user": shoal.workers("r")[0].user}
         changes, seen = shoal.watch(resume=first.token, bookmarks=True), []
         while (change := next(changes)).kind != "bookmark":
             seen.append(change)
