@@ -159,7 +159,7 @@ def require(caller: Caller, call: str, level: Level, why: str = "") -> None:
     if level is not Level.ADMIN:
         hint = "join the group of the socket, or use sudo"
     elif call in GROUP_CALLS:
-        hint = f"use sudo, or allow this call for the socket's group: api.group_calls = [{call!r}]".replace("'", '"')
+        hint = f'use sudo, or allow this call for the socket\'s group: api.group_calls = ["{call}"]'
     else:
         hint = "use sudo"
     needs = f"needs {level.name.lower()} permission; this user has {caller.level.name.lower()} permission"

@@ -35,7 +35,8 @@ _SYNONYMS = {
     "sbatch": ("submit",), "srun": ("exec",), "squeue": ("jobs", "jobs --everyone"), "queue": ("jobs",),
     "scancel": ("cancel",), "log": ("logs",), "serve": ("supervise",), "services": ("workers",),
     "sinfo": ("members", "gpus"), "sacct": ("jobs --all",), "scontrol": ("jobs JOB", "show NODE"),
-    "salloc": ("exec",), "tail": ("logs --follow",), "kill": ("cancel",),
+    "salloc": ("exec",), "undrain": ("uncordon",), "resume": ("uncordon",),
+    "tail": ("logs --follow",), "kill": ("cancel",),
     "ps": ("jobs", "members"), "stop": ("cancel JOB", "leave"),
     "remove": ("cancel JOB", "forget NODE"), "rm": ("cancel JOB", "forget NODE"),
 }  # fmt: skip

@@ -135,7 +135,7 @@ def _supervise(options: argparse.Namespace) -> int:
             except (KeyboardInterrupt, SystemExit):
                 socket = ["--socket", options.socket] if options.socket else []
                 line = shlex.join(["shoal", "supervise", name, "--count", "0", *socket])
-                print(f"\nshoal: the workers of {name} run on; to end them: {line}", file=sys.stderr)
+                print(f"\nshoal: any workers of {name} run on; to end them: {line}", file=sys.stderr)
                 raise
 
 
