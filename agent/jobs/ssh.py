@@ -118,14 +118,12 @@ def _without_prompts(variables: Variables) -> Variables:
 @functools.cache
 def _askpass(pid: int) -> bytes:
     """Returns the path of `_NO_PROMPTS`. On Linux it is in memory, which no full disk or `noexec` can spoil."""
-    if sys.platform == "linux":
-        with contextlib.suppress(AttributeError, OSError):
-            os.write(descriptor := os.memfd_create("askpass"), _NO_PROMPTS)
-            # A file that is open for writing cannot be executed.
-            path = b"/proc/%d/fd/%d" % (pid, os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY))
-            os.close(descriptor)
-            if os.access(path, os.X_OK):
-                return path
+    with contextlib.suppress(AttributeError, OSError):  # macOS and conda's Python have no memfd
+        os.write(descriptor := os.memfd_create("askpass"), _NO_PROMPTS)
+        path = _path_by_descriptor(pid, f"/proc/self/fd/{descriptor}")
+        os.close(descriptor)
+        if os.access(path, os.X_OK):
+            return path
     import atexit
     import tempfile
 
@@ -133,8 +131,17 @@ def _askpass(pid: int) -> bytes:
     with open(descriptor, "wb") as script:
         script.write(_NO_PROMPTS)
     os.chmod(name, 0o700)
-    atexit.register(os.unlink, name)
-    return os.fsencode(name)
+    if sys.platform != "linux":
+        atexit.register(os.unlink, name)
+        return os.fsencode(name)
+    path = _path_by_descriptor(pid, name)
+    os.unlink(name)
+    return path
+
+
+def _path_by_descriptor(pid: int, name: str) -> bytes:
+    """Returns a path that lasts as long as this process. A file that is open for writing could not be executed."""
+    return b"/proc/%d/fd/%d" % (pid, os.open(name, os.O_RDONLY))
 
 
 def hosts(claim: Mapping[str, Any]) -> list[str]:

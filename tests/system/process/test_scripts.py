@@ -17,7 +17,7 @@ TREE = Path(__file__).parents[3]
 BENCH, FUZZ = TREE / "tests" / "bench", TREE / "tests" / "fuzz"
 SMALL_CLUSTER = ["--nodes", "3", "--kills", "1", "--leaves", "1", "--labels", "1", "--stop", "--idle", "1"]
 # Arguments of each script for a run of seconds. None for modules that other scripts import, for the packing, which has
-# its own test, and for the soak, which `hostile/test_clients` runs.
+# its own test, for the soak, which `hostile/test_clients` runs, and for the failover, which waits a minute for Ray.
 SMALL = {
     "claim_cycle.py": ["--cycles", "8"],
     "claim_gossip.py": ["4", "4"],
@@ -27,6 +27,7 @@ SMALL = {
     "gossip.py": ["--nodes", "4", "--rounds", "40"],
     "gpus.py": ["3", "1"],
     "jobs/exec_start.py": ["1"],
+    "jobs/failover.py": None,
     "jobs/submitit_map.py": ["--calls", "2"],
     "jobs/sweep.py": ["--tasks", "6", "--backlog", "200", "--idle", "1"],
     "line/orders.py": None,

@@ -1,6 +1,7 @@
 """submitit and Hydra, with the real libraries, on two nodes."""
 
 import json
+import sys
 
 import pytest
 
@@ -206,6 +207,8 @@ def test_the_example_of_submitit(user):
 def train(user):
     pytest.importorskip("hydra_plugins.hydra_submitit_launcher", reason="hydra-submitit-launcher is not installed")
     user.write("train.py", TRAIN)
+    if sys.version_info >= (3, 14):
+        pytest.skip("Hydra 1.3 cannot build its own command line on this Python")
     user.write("config.yaml", "lr: 1\n")
     return user.examples("Hydra")[0]
 
