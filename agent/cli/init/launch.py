@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import subprocess
 import sys
@@ -82,9 +83,19 @@ def _stop(config: Config, *, force: bool) -> None:
         raise Refused("the agent of this node is running", hint="stop it with shoal leave, or add --force")
     _call(config, "leave")
     for _ in _until(_START_SECONDS):
-        if status_of(config) is None:
+        if status_of(config) is None and not _is_locked(Path(config.node.state_dir)):
             return
     raise TryAgain(f"the running agent did not stop within {_START_SECONDS:.0f} s")
+
+
+def _is_locked(state: Path) -> bool:
+    """An agent that stops closes its local socket first, and gives up its port and its state directory later."""
+    try:
+        with (state / "lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def start(plan: Plan, places: Places) -> str:
