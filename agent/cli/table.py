@@ -179,7 +179,7 @@ SECTIONS = {
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 # The commands that `shoal --help` shows, under their headings. `shoal --help --all` shows SECTIONS.
-EVERYDAY = {
+EVERYDAY: dict[str, tuple[str, ...]] = {
     "Find nodes": ("find", "explain", "members", "show", "gpus", "top"),
     "Keep workers running": ("supervise", "workers", "models"),
     "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend"),

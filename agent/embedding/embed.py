@@ -39,7 +39,7 @@ _LOCAL_TRIES = 3
 # Limit in seconds for the machine's agent to answer `hello`, so that a hung agent does not block the host program.
 _ANSWER_SECONDS = 2.0
 
-log = structlog.get_logger("shoal.agent")
+log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
 
 __all__ = ["EmbeddedAgent", "open_agent", "open_local_agent", "run_agent"]
 

@@ -48,7 +48,7 @@ class ShoalPlugin(WorkerPlugin):
             key: int(amount) for key, amount in worker.state.total_resources.items() if KEY_PATTERN.fullmatch(key)
         }
         labels = {"memory_mb": (worker.memory_manager.memory_limit or 0) >> 20, **resources}
-        about = {"roles": [scheduler["id"]], "slots": worker.state.nthreads, "labels": labels}
+        about: dict[str, Any] = {"roles": [scheduler["id"]], "slots": worker.state.nthreads, "labels": labels}
         async with contextlib.AsyncExitStack() as blocks:
             shoal = await blocks.enter_async_context(AsyncClient(self._socket_path))
             await blocks.enter_async_context(shoal.published("dask", worker.id, worker.address, **about))

@@ -88,8 +88,12 @@ def ask(vendor: str) -> dict[str, Any]:
     return {"missing": names[0]}
 
 
-if __name__ == "__main__":
+def _main() -> None:
     # What a runtime prints stays in C's buffer until the exit, and would then follow the answer.
     with os.fdopen(os.dup(1), "w") as answer:
         os.dup2(2, 1)
         json.dump(ask(sys.argv[1]), answer)
+
+
+if __name__ == "__main__":
+    _main()

@@ -88,12 +88,16 @@ class _OwnRequest:
     """One request. It has no `waiter` after a grant or a refusal, until the next plan."""
 
     def __init__(self, key: RequestKey, since: float) -> None:
-        self.key, self.kind, self.since = key, key[0], since
+        self.key: RequestKey = key
+        self.kind: str = key[0]
+        self.since: float = since
         self.waiter: QueueWaiter | None = None
-        self.asked = _NextTask(job=0, task=0, avoid=(), tasks=0, since=since)
+        self.asked: _NextTask = _NextTask(job=0, task=0, avoid=(), tasks=0, since=since)
         self.args: Mapping[str, Any] = {}
-        self.asked_at = self.paused_until = -math.inf
-        self.refusal, self.tie = "", b""
+        self.asked_at: float = -math.inf
+        self.paused_until: float = -math.inf
+        self.refusal: str = ""
+        self.tie: bytes = b""
 
     def withdraw(self) -> None:
         if self.waiter is not None:
@@ -135,9 +139,13 @@ class QueueGrant:
     """A granted request. The `waiter` holds the claims. `since` and `turn` are given back if nothing comes of it."""
 
     def __init__(self, request: _OwnRequest, waiter: QueueWaiter, turn: int) -> None:
-        self.waiter, self.key, self.args = waiter, request.key, request.args
-        self.job, self.task = request.asked.job, request.asked.task
-        self.since, self.turn = request.since, turn
+        self.waiter: QueueWaiter = waiter
+        self.key: RequestKey = request.key
+        self.args: Mapping[str, Any] = request.args
+        self.job: int = request.asked.job
+        self.task: int = request.asked.task
+        self.since: float = request.since
+        self.turn: int = turn
 
 
 class QueueRequests:
