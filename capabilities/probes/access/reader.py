@@ -82,12 +82,13 @@ class CachedReader:
         return self._cached("exists", path)
 
     def _cached(self, method: str, path: str) -> Any:
-        # Errors are stored and raised as copies. A traceback would keep this cache in a reference cycle.
+        # Errors are stored and raised as copies. A traceback would keep this cache in a reference cycle,
+        # and a copy has the traceback too once Dask has installed tblib.
         if (method, path) not in self._results:
             try:
                 self._results[method, path] = getattr(self._reader, method)(path)
             except OSError as error:
-                self._results[method, path] = copy.copy(error)
+                self._results[method, path] = copy.copy(error).with_traceback(None)
         result = self._results[method, path]
         if isinstance(result, OSError):
             raise copy.copy(result)
