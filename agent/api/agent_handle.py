@@ -134,7 +134,7 @@ class AgentHandle(Protocol):
         ...
 
     def status(self) -> Mapping[str, Any]:
-        """Returns the state of this agent as plain values (see `calls.nodes.status`)."""
+        """Returns the state of this agent as plain values (see `calls.cluster.status`)."""
         ...
 
     async def metrics(self) -> Iterable[Family]:

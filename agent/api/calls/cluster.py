@@ -1,10 +1,13 @@
-"""Calls for the administration of the cluster: join, leave, forget, doctor.
+"""Calls about this agent and its membership: hello, version, status, join, leave, forget, doctor.
 
-The registry loads these calls through `table`.
+The registry loads these calls through `table`. Scripts ask for `status` as soon as an agent starts, and gossip waits
+during the import. So this module must not need the rules of placement or the language of selectors.
 """
 
 from __future__ import annotations
 
+import platform
+from collections import Counter
 from collections.abc import Sequence
 
 import attrs
@@ -13,18 +16,48 @@ import trio
 from ....capabilities.values.checks import checked, list_of
 from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
+from ....placement.nodes.node_record import NodeState
+from ... import __version__
 from ...config.addresses import NoAddress, seed
 from ...errors import Refused, TryAgain
 from ...net.seeds import resolve_seeds
 from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import NODE, find_node
-from ..registry import Answer, Request, command
+from ..registry import PROTOCOL, Answer, Request, command, greeting, query
 
 # Limit of addresses in one `join`. One that answers is enough, because gossip then supplies the other members.
 _MAX_ADDRESSES = 64
 # Limit in seconds for the DNS lookups that explain a failed join, so that a slow resolver does not delay the error.
 _LOOK_UP_SECONDS = 1.0
+
+
+@query()
+def hello(request: Request) -> Answer:
+    """Describes the agent to a client: protocol versions, node id, the caller's permission level, and all calls."""
+    return greeting(request.agent.node_id, request.caller.level, request.api.names)
+
+
+@query()
+def version(_request: Request) -> Answer:
+    """Returns the versions of the agent, of its local protocol, and of Python."""
+    return {"version": __version__, "protocol": list(PROTOCOL), "python": platform.python_version()}
+
+
+@query()
+def status(request: Request) -> Answer:
+    """Returns this agent's name, address, settings and counters, and the number of nodes in each state."""
+    view = request.agent.view
+    states = Counter(record.state for record in view)
+    return {
+        **request.agent.status(),
+        "node_id": request.agent.node_id,
+        "version": __version__,
+        "isolated": view.isolated,
+        "members": {state.value: states[state] for state in NodeState},
+        "watchers": len(request.agent.subscriptions),
+        "calls": dict(request.api.counters),
+    }
 
 
 @checked({"type": "string", "minLength": 1, "examples": ["10.0.0.7:7931", "alpha.example"]})

@@ -1,19 +1,15 @@
-"""Calls that read the view: hello, version, status, members, show, workers.
+"""Calls that read the view: members, show, workers.
 
 The registry loads these calls through `table`.
 """
 
 from __future__ import annotations
 
-import platform
-from collections import Counter
-
 from ....capabilities.values.checks import list_of, one_of
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import nodes_that_satisfy
 from ....placement.index.workers import workers_of
 from ....placement.nodes.node_record import NodeState
-from ... import __version__
 from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
 from ..arguments import Argument
 from ..node_maps import (
@@ -29,7 +25,7 @@ from ..node_maps import (
     view_map,
     worker_map,
 )
-from ..registry import PROTOCOL, Request, greeting, query
+from ..registry import Request, query
 from ..task_arguments import REQUIREMENT, parse
 from .labels import sources_map
 
@@ -37,34 +33,6 @@ from .labels import sources_map
 _MAX_NAMED = 1024
 
 _STATES = tuple(state.value for state in NodeState)
-
-
-@query()
-def hello(request: Request) -> Answer:
-    """Describes the agent to a client: protocol versions, node id, the caller's permission level, and all calls."""
-    return greeting(request.agent.node_id, request.caller.level, request.api.names)
-
-
-@query()
-def version(_request: Request) -> Answer:
-    """Returns the versions of the agent, of its local protocol, and of Python."""
-    return {"version": __version__, "protocol": list(PROTOCOL), "python": platform.python_version()}
-
-
-@query()
-def status(request: Request) -> Answer:
-    """Returns this agent's name, address, settings and counters, and the number of nodes in each state."""
-    view = request.agent.view
-    states = Counter(record.state.value for record in view)
-    return {
-        **request.agent.status(),
-        "node_id": request.agent.node_id,
-        "version": __version__,
-        "isolated": view.isolated,
-        "members": {state: states[state] for state in _STATES},
-        "watchers": len(request.agent.subscriptions),
-        "calls": dict(request.api.counters),
-    }
 
 
 @query(

@@ -13,7 +13,8 @@ from ..agent_handle import AgentHandle
 from ..registry import Api, Call
 
 MODULES: dict[str, tuple[str, ...]] = {
-    "nodes": ("hello", "version", "status", "members", "show", "workers"),
+    "cluster": ("hello", "version", "status", "join", "leave", "forget", "doctor"),
+    "nodes": ("members", "show", "workers"),
     "wait": ("wait",),
     "placement": ("find", "place", "explain", "models"),
     "watch": ("watch",),
@@ -27,7 +28,6 @@ MODULES: dict[str, tuple[str, ...]] = {
     "reserve": ("reserve", "place_claim"),
     "held": ("claim_held", "reserve_held", "keep", "publish_runtime"),
     "history": ("observe", "observe_own", "fail", "override", "history"),
-    "cluster": ("join", "leave", "forget", "doctor"),
     "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove"),
 }
 _MODULE_OF = {name: module for module, names in MODULES.items() for name in names}

@@ -118,10 +118,13 @@ def places(agent):
 
 
 def test_one_of_two_nodes_with_the_same_id_takes_a_new_id(spread_out, on_host, watch, throughout, eventually):
-    """As after a copy of the state directory to another machine, while the original still runs."""
-    agents = one, _, _, twin = spread_out("one", "two", "three", "twin")
+    """As after a copy of the state directory to another machine, while the original still runs.
+
+    The original asks the copy for its boot id while the copy still starts. With `lan`, it waits a second.
+    """
+    agents = one, _, _, twin = spread_out("one", "two", "three", "twin", gossip={"profile": "lan"})
     shared = twin.node_id
-    clone = on_host("clone", gossip={"seeds": [one.address]})
+    clone = on_host("clone", gossip={"seeds": [one.address], "profile": "lan"})
     shutil.copytree(twin.state, clone.state)
     agents = (*agents, clone)
     watching = [watch(agent) for agent in agents[:-1]]

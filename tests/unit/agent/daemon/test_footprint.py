@@ -47,6 +47,21 @@ def test_a_running_agent_does_not_load_what_it_does_not_use():
     assert (done.returncode, done.stdout.strip()) == (0, ""), done.stderr
 
 
+STATUS = """
+import sys, shoal.agent.daemon.process
+from shoal.agent.api.calls.table import api_for
+before = set(sys.modules)
+api_for(None).call("status")
+print(*sorted(set(sys.modules) - before))
+"""
+
+
+def test_the_first_status_loads_next_to_nothing():
+    """Gossip waits during the import. An agent that starts would miss the ping that asks whether it is a copy."""
+    done = subprocess.run([sys.executable, "-c", STATUS], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["shoal.agent.api.calls.cluster"]
+
+
 HEAPS = """
 import ctypes, threading
 from shoal.agent.daemon.footprint import share_one_heap
