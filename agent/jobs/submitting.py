@@ -8,16 +8,15 @@ import os
 import time as clock
 import warnings
 
-from ...capabilities.record.features import lacks
 from ..client import requests
 from ..client.claim import NotReserved, new_id
-from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError, Unreachable
+from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError, UnknownCall
 from .agent_client import ANY_PEAK, JobClient, avoided, job_request, missed_text, new_secret, not_avoiding
 from .detached import logout, places
 from .extending import extend_job
 from .job import as_bytes
 from .messages import CANCELLED
-from .queue.batch import DONE, Batch, check_log, checked_lines, indices, job_id
+from .queue.batch import DONE, Batch, NeededJob, check_log, checked_lines, indices, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch, SubmitNewBatch
 from .queue.client import JobQueues
 from .queue.everywhere.home_queue import HomeQueue
@@ -27,12 +26,11 @@ from .specify import is_nothing, job_spec, unread_directives, unreplaced_port
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from datetime import timedelta
     from typing import Any, Unpack
 
     from ..client.hints import AnyRequirement, DemandKeywords, Strategy
-    from .queue.batch import JobId
     from .queue.client import AnyQueue
 
     AnyPath = str | os.PathLike[str]
@@ -43,6 +41,8 @@ _FIRST_LINKS = 32
 # Limit in seconds of one request of a long wait, and of the tries to reach an agent that is slow.
 _AWAIT_SECONDS, AGENT_SECONDS = 60.0, 60.0
 _NAMED_PROBLEMS = 3
+# Limit in seconds for the queue to see that a job of another queue has failed.
+_CANCEL_SECONDS = 5.0
 
 
 class Job:
@@ -205,13 +205,10 @@ def hand_in(
 ) -> Job:
     """Queues a job for a Python program, which gets the problems of the logins as warnings."""
     queues = JobQueues(agent)
-    job = Job(enqueue(agent, queues, batch, tasks), socket_path)
-    queue = job._known = queues.of(job_id(job.id))  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
-    told = [
-        *unread_directives(batch.spec),
-        *unreplaced_port(batch.spec),
-        *ended_at_once(queue, batch, int(job.id)),
-    ]
+    told = [*unread_directives(batch.spec), *unreplaced_port(batch.spec)]
+    job = Job(enqueue(agent, queues, batch, tasks, told.append), socket_path)
+    queue = job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
+    told += ended_at_once(queue, batch, int(job.id))
     for warning in (*told, *log_in(agent, queue, batch.spec.request)):
         warnings.warn(warning, stacklevel=3)
     return job
@@ -228,69 +225,80 @@ def tasks_of(
     return None if array is None else indices(array)
 
 
-def enqueue(agent: JobClient, queues: JobQueues, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> int:
-    """Checks a job, stores it, and returns its id. After an error, nothing is queued."""
+def enqueue(
+    agent: JobClient,
+    queues: JobQueues,
+    batch: Batch,
+    tasks: Sequence[int] | Sequence[bytes] | None,
+    warn: Callable[[str], object] = lambda _: None,
+) -> int:
+    """Checks a job, stores it in this node's queue, and returns its id. After an error, nothing is queued."""
     for name in ("max_running", "retries"):
         if type(value := getattr(batch, name)) is not int or not 0 <= value < 1 << 31:
             raise BadArgument(f"argument {name}: expected a whole number from 0, got {value!r}", path=name)
     if any(b"\0" in word for word in (*batch.spec.arguments, batch.log, batch.error_log)):
         raise BadArgument("an argument has a NUL character, which no program can get", path="command")
-    queue, batch = _queue_for(queues, batch)
+    batch, has_failed_need = _with_needs_elsewhere(queues, batch)
     batch = batch.but(is_array=tasks is not None, log=check_log(batch.log), error_log=check_log(batch.error_log))
     check_request(agent, batch)
     if (tie := CURRENT_TIE.get()) is not None:
         places.make_private(directory := places.node_directory(queues.own.node_id))
         batch = batch.but(tie=tie.lock_file(directory))
-    submission = SubmitNewBatch if any(lacks("0.3.0", name) for name in batch.spec.features) else SubmitBatch
-    job = queue.ask(submission(batch=batch, tasks=tasks or [0], token=new_secret()))["id"]
-    queues.remember(job_id(job), queue)
+    job = _store(queues.own, batch, tasks or [0], warn)
+    if has_failed_need:  # so that `ended_at_once` finds it cancelled, as in a single queue
+        queues.own.ask(AwaitJob(target=job_id(job), seconds=_CANCEL_SECONDS))
     return job
 
 
-def _queue_for(queues: JobQueues, batch: Batch) -> tuple[AnyQueue, Batch]:
-    """Returns the queue for a new job, and the job without the needs that other queues have met already.
+def _store(queue: AnyQueue, batch: Batch, tasks: Sequence[int] | Sequence[bytes], warn: Callable[[str], object]) -> int:
+    """A queue that has run since before an upgrade ignores the fields that it does not know, so it is asked first."""
+    request = SubmitBatch(batch=batch, tasks=tasks, token=new_secret())
+    essential, dispensable = batch.beyond_0_3(has_lines=isinstance(tasks[0], bytes))
+    if not (essential or dispensable):
+        return queue.ask(request)["id"]
+    try:
+        return queue.ask(SubmitNewBatch(**vars(request)))["id"]
+    except UnknownCall:
+        what = f"your queue is of an earlier release, which lacks {' and '.join(essential or dispensable)}"
+        advice = "a new queue takes its place a minute after its last job"
+        if essential:
+            raise UnknownCall(what, hint=advice) from None
+    job = queue.ask(request)["id"]
+    warn(f"{what}, so job {job} runs without that; {advice}")
+    return job
 
-    A queue knows only its own jobs. So a job that waits for one of another node joins it there, if ids are shared.
+
+def _with_needs_elsewhere(queues: JobQueues, batch: Batch) -> tuple[Batch, bool]:
+    """Moves the jobs of other queues from `after` to `needs_elsewhere`. Also returns True if one has failed already.
+
+    It reads their stores, and logs in nowhere, so that no other node has to be up.
     """
-    holders: dict[AnyQueue, JobId] = {}
-
-    def is_open(text: str, *, must_succeed: bool) -> bool:
-        needed = job_id(text)
-        try:
-            queue = queues.of(needed)
-            if queue is not queues.own:
-                if not (isinstance(queue, HomeQueue) and queue.store.shares_ids):
-                    what = f"cannot wait for {needed}, which is in the queue of another node"
+    own: dict[bool, list[str]] = {True: [], False: []}
+    elsewhere: list[dict[str, Any]] = []
+    has_failed = False
+    for must_succeed, texts in ((True, batch.after), (False, batch.after_any)):
+        for needed in map(job_id, texts):
+            try:
+                if (queue := queues.of(needed)) is queues.own:
+                    own[must_succeed].append(str(needed))
+                    continue
+                if not isinstance(queue, HomeQueue):
+                    what = f"cannot wait for {needed}, which is in the queue of a node with another home"
                     raise BadArgument(what, hint="submit this job on that node", path="after")
                 summary = queue.as_stored("").ask(AwaitJob(target=needed))
-                if summary["is_over"] and (summary["counts"].keys() == {DONE} or not must_succeed):
-                    return False
-        except NoMatch as error:
-            raise BadArgument(f"cannot wait for {needed}: {error.message}", hint=error.hint, path="after") from None
-        holders.setdefault(queue, needed)
-        return True
-
-    after = [text for text in batch.after if is_open(text, must_succeed=True)]
-    after_any = [text for text in batch.after_any if is_open(text, must_succeed=False)]
-    if len(holders) > 1:
-        what = f"cannot wait for both {' and '.join(map(str, holders.values()))}, which are in the queues of two nodes"
-        raise BadArgument(what, hint="wait for one of them first, with shoal wait --job", path="after")
-    for queue, needed in holders.items():
-        if isinstance(queue, HomeQueue):
-            _check_in_reach(queue, needed)
-    return next(iter(holders), queues.own), batch.but(after=after, after_any=after_any)
-
-
-def _check_in_reach(queue: HomeQueue, needed: JobId) -> None:
-    """Asks before the job is sent, so that the error can say that nothing is queued."""
-    queue.ask(AwaitJob(target=needed))
-    if (problem := queue.problem) is not None:
-        advice = "submit again when that queue is back, or without waiting for that job"
-        raise Unreachable(
-            f"nothing was submitted: a job that waits for {needed} must join the queue of {queue.name},"
-            f" but {problem.message}",
-            hint=f"{advice}; {problem.hint}" if problem.hint else advice,
-        )
+            except NoMatch as error:
+                raise BadArgument(f"cannot wait for {needed}: {error.message}", hint=error.hint, path="after") from None
+            if summary["is_over"] and (summary["counts"].keys() == {DONE} or not must_succeed):
+                continue
+            has_failed |= summary["is_over"]
+            need = NeededJob(
+                target=needed.but(node=queue.name),
+                must_succeed=must_succeed,
+                queue_id=queue.stored.store.queue_id,
+                origin_id=queue.store.origin.node_id,
+            )
+            elsewhere.append(need.to_map())
+    return batch.but(after=own[True], after_any=own[False], needs_elsewhere=elsewhere), has_failed
 
 
 def check_request(agent: JobClient, batch: Batch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 
+from ....capabilities.record.features import FEATURES, lacks
 from ...errors import BadArgument, UsageError
 from ..job import JobSpec
 from ..messages import CANCELLED, LOST
@@ -13,6 +14,7 @@ from ..values import Plain
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+    from typing import Any
 
 # Limit of tasks in an array, and of unfinished ones in a queue.
 MAX_TASKS = 100_000
@@ -51,6 +53,15 @@ def job_id(text: object) -> JobId:
     return JobId(job=int(found[1]), task=int(found[2]) if found[2] else None, node=found[3] or "")
 
 
+class NeededJob(Plain):
+    """A job of another queue in the same home. The ids of that queue and of its first node outlast a takeover."""
+
+    target: JobId
+    must_succeed: bool
+    queue_id: str
+    origin_id: str
+
+
 class Batch(Plain):
     """A job for a queue. `log` and `error_log` are patterns; without `error_log`, errors go into the log.
 
@@ -58,6 +69,7 @@ class Batch(Plain):
     further names of `SHOAL_TASK`. `script`: the content of a file whose path becomes the argument `script_at`.
     Without `retries_failures`, the `retries` are only for a task that timed out or was lost. `requeues`: further
     retries, for a task that was lost and no other. `tie`: the lock file of a supervisor's start (see `process.tie`).
+    `needs_elsewhere`: the maps of a `NeededJob` for each job of another queue that it waits for.
     """
 
     spec: JobSpec
@@ -74,6 +86,24 @@ class Batch(Plain):
     script: bytes = b""
     script_at: int = 0
     tie: bytes = b""
+    needs_elsewhere: Sequence[Mapping[str, Any]] = ()
+
+    def beyond_0_3(self, *, has_lines: bool) -> tuple[list[str], list[str]]:
+        """Names what a queue of release 0.3 would drop: what the job cannot do without, and what it can.
+
+        The second kind is in scripts that ran with that release, and so must go on running.
+        """
+        essential = [FEATURES[name][1] for name in self.spec.features if lacks("0.3.0", name)]
+        if self.needs_elsewhere:
+            essential.append("--after with a job of another node")
+        if self.tie and not essential:
+            essential.append("the jobs of a supervisor")
+        dispensable = ["--requeue"] if self.requeues else []
+        if self.spec.terms.has_tmpdir:
+            dispensable.append("the removal of SLURM_TMPDIR")
+            if has_lines:
+                dispensable.append("a SLURM_JOB_ID for each line")
+        return essential, dispensable
 
     def is_retried(self, state: str, retried: int) -> bool:
         """Returns True if a task that has ended in this state, after that many retries, runs again."""

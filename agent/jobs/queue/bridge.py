@@ -8,14 +8,8 @@ from ...errors import ShoalError
 from .. import events
 from ..detached.orders import RunnerOpened
 from ..detached.runner import greet
-from ..job import merged, portable
-from .calls import KeyedCall, QueueAnswer, QueueCall, is_submission
+from .calls import KeyedCall, QueueAnswer, QueueCall
 from .everywhere.connections import OwnQueue
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
 
 
 def serve() -> int:
@@ -26,17 +20,9 @@ def serve() -> int:
         try:
             if isinstance(call, QueueCall | KeyedCall):
                 key = os.path.basename(call.key) if isinstance(call, KeyedCall) else ""
-                events.send(1, OwnQueue(order.socket, order.node_id, key).exchange(_as_of_this_login(call.request)))
+                events.send(1, OwnQueue(order.socket, order.node_id, key).exchange(call.request))
             else:
                 events.send(1, QueueAnswer())
         except ShoalError as error:
             events.send(1, QueueAnswer(error=error.to_wire()))
     return 0
-
-
-def _as_of_this_login(request: Mapping[str, Any]) -> Mapping[str, Any]:
-    """A queue takes the variables of a new job for those of its own machine. Unknown fields must stay."""
-    if is_submission(request):
-        spec = request["batch"]["spec"]
-        spec["variables"] = merged(os.environb, portable(spec["variables"]))
-    return request

@@ -68,7 +68,10 @@ class SubmitBatch(JobMessage, kind="submit"):
 
 
 class SubmitNewBatch(SubmitBatch, kind="submit-0.4"):
-    """The same for a job with terms that a queue of release 0.3 would drop. Such a queue refuses this kind."""
+    """The same for a job with terms that a queue of release 0.3 would drop (`Batch.beyond_0_3`).
+
+    Such a queue refuses this kind.
+    """
 
 
 def is_submission(request: Mapping[str, Any]) -> bool:

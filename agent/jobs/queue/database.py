@@ -30,6 +30,7 @@ STORED_STATES = ("waiting", "starting", "running", "done", "failed", "timeout", 
 UNFINISHED = "waiting + starting + running"
 # A job's row counts its tasks by state, so that nothing but a listing of tasks reads them all. Its definition has a
 # table of its own, because SQLite writes a whole row at each change. `needs` has the dependencies that are not met yet.
+# A job that waits for jobs of other queues needs itself there, so that a queue of release 0.3 does not start it either.
 _SCHEMA = f"""
 CREATE TABLE queue (id TEXT NOT NULL);
 CREATE TABLE jobs (

@@ -112,6 +112,10 @@ class RunnerLinks:
         self._ping_at = 0.0
         self._caller, self._newest_keys = caller, keys_since(caller.variables)
 
+    @property
+    def caller(self) -> SshCaller:
+        return self._caller
+
     def take_login(self, caller: SshCaller) -> None:
         """A caller without an ssh agent, such as a job or cron, does not displace one whose agent still lives."""
         if (since := keys_since(caller.variables)) or not keys_since(self._caller.variables):

@@ -19,10 +19,11 @@ from ..job import portable
 from ..ssh import SshCaller
 from ..values import JobMessage, read_message
 from .answers import OpenRequest, QueueAnswers
-from .calls import FetchLog, QueueAnswer, QueueCall
+from .calls import FetchLog, QueueAnswer, QueueCall, SubmitBatch
 from .database import Database, StoreChanged, StoreUnwritable, open_database
 from .dispatch import Dispatcher
 from .everywhere.ids import JobNumbers
+from .everywhere.needs import NeedsElsewhere, NeedsSeen
 from .everywhere.stores import StoreOrigin, home_store, write_origin
 from .files import mark_machine, open_log
 from .links import KEYS_VARIABLE, LinkEnded, RunnerLinks, RunnerSession, keys_since
@@ -119,6 +120,7 @@ class _QueueLoop:
         self._links = RunnerLinks(self._inbox, agent_socket, store.queue_id, caller)
         self._dispatcher = Dispatcher(store, self._links, self._ask, time.time, self._record, login=login)
         self._answers = QueueAnswers(store, self._dispatcher, self._links, self._cancel_claims, self._new_id)
+        self._needs = NeedsElsewhere(directory, agent_socket, lambda: self._links.caller)
         self._chores.put(functools.partial(self._note_origin, store.highest_id()))
         self._open: list[OpenRequest] = []
         self._escape = logout.LateEscape(logout.way_to_outlive()[1])
@@ -203,6 +205,7 @@ class _QueueLoop:
         attempts = self._dispatcher.attempts.values()
         self._links.tick(None if self._dispatcher.is_asking else {node for each in attempts for node in each.node_ids})
         self._dispatcher.tick()
+        self._needs.tick(self._store, self._inbox)
         self._escape.attempt()
         if self.has_work or self._open:
             self._busy_at = now
@@ -222,6 +225,9 @@ class _QueueLoop:
         elif isinstance(source, QueueWaiter) and isinstance(message, ClaimsRefused):
             self._dispatcher.refused(source, message)
             return True
+        elif isinstance(message, NeedsSeen):
+            self._dispatcher.needs_seen(message.met, message.failed, message.reasons)
+            return bool(message.met or message.failed)
         elif isinstance(source, RunnerSession) and self._links.take(source, message):
             return self._hear(source.node_id, message)
         return False
@@ -265,6 +271,8 @@ class _QueueLoop:
             call.reply(QueueAnswer(result=result))
         except ShoalError as error:
             call.reply(QueueAnswer(error=error.to_wire()))
+        if isinstance(call.request, SubmitBatch) and call.request.batch.needs_elsewhere:
+            self._needs.tick(self._store, self._inbox)
         if call.changes_jobs:
             self._dispatcher.plan()
         return True

@@ -18,7 +18,7 @@ from .database import STORED_STATES, UNFINISHED, Database, open_database
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 # ruff: noqa: S608 - only constants are put into the statements
 
@@ -160,8 +160,14 @@ class JobStore:
         """Returns True if any task of the job has ever begun."""
         return self._run("SELECT 1 FROM tasks WHERE job = ? AND attempt > 0 LIMIT 1", (job,)).fetchone() is not None
 
+    def waiting_for_others(self, job: int | None = None) -> list[int]:
+        """Returns the jobs that wait for jobs of other queues; of all, or of this one."""
+        query = "SELECT job FROM needs JOIN jobs ON id = job WHERE needed = job AND waiting > 0"
+        rows = self._run(query) if job is None else self._run(f"{query} AND job = ?", (job,))
+        return [row[0] for row in rows]
+
     def needed_by(self, job: int) -> list[JobId]:
-        rows = self._run("SELECT needed, task FROM needs WHERE job = ?", (job,))
+        rows = self._run("SELECT needed, task FROM needs WHERE job = ? AND needed != job", (job,))
         return [JobId(job=needed, task=task) for needed, task in rows]
 
     def ready_jobs(self, apart: Iterable[int]) -> list[sqlite3.Row]:
@@ -210,6 +216,8 @@ class JobStore:
             self._database.executemany("INSERT INTO tasks (job, number, line) VALUES (?, ?, ?)", rows)
             for needed, must_succeed in needs:
                 self._run("INSERT INTO needs VALUES (?, ?, ?, ?)", (job, needed.job, needed.task, must_succeed))
+            if batch.needs_elsewhere:
+                self._run("INSERT INTO needs VALUES (?, ?, NULL, 1)", (job, job))
             self._settle([needed.job for needed, _ in needs], now)
         return job
 
@@ -313,17 +321,24 @@ class JobStore:
     def _settle(self, jobs: list[int], now: float) -> None:
         """Frees the jobs that have waited for these, or cancels them if these did not succeed."""
         while jobs:
-            for need in self._run("SELECT rowid, * FROM needs WHERE needed = ?", (jobs.pop(),)).fetchall():
+            for need in self._run("SELECT rowid, * FROM needs WHERE needed = ? AND job != needed", (jobs.pop(),)):
                 needed = JobId(job=need["needed"], task=need["task"])
                 if not self.is_over(needed):
                     continue
                 counts = self.counts(needed)
                 if not need["must_succeed"] or counts[DONE] == sum(counts.values()):
                     self._run("DELETE FROM needs WHERE rowid = ?", (need["rowid"],))
-                elif self._give_up(
-                    JobId(job=need["job"]), CANCELLED, f"job {needed}, which it needs, is not done", now
-                ):
+                elif self._cancel_without(need["job"], str(needed), now):
                     jobs.append(need["job"])
+
+    def _cancel_without(self, job: int, needed: str, now: float) -> int:
+        return self._give_up(JobId(job=job), CANCELLED, f"job {needed}, which it needs, is not done", now)
+
+    def settle_elsewhere(self, met: Sequence[int], failed: Mapping[int, str], now: float) -> None:
+        """Frees the jobs whose needs in other queues are met, and cancels those for which the given id has failed."""
+        with self._database.transaction():
+            self._database.executemany("DELETE FROM needs WHERE job = ? AND needed = job", ((job,) for job in met))
+            self._settle([job for job, needed in failed.items() if self._cancel_without(job, needed, now)], now)
 
     def remove_old(self, now: float) -> None:
         """Removes the jobs that ended more than `KEPT_SECONDS` ago."""

@@ -30,7 +30,7 @@ class Installation:
             (self._site / "new").symlink_to(source / package)
             (self._site / "new").replace(self._site / "shoal" / package)
 
-    def shoal(self, agent, *words, fails=False):
+    def shoal(self, agent, *words, fails=False, warns=False):
         done = subprocess.run(
             [*self.command, "--socket", agent.socket, *words],
             env=environment(SHOAL_SSH=str(self._directory / "ssh"), XDG_STATE_HOME=str(self._directory / "home")),
@@ -41,7 +41,7 @@ class Installation:
             check=False,
         )
         assert bool(done.returncode) is fails, done.stdout + done.stderr
-        return done.stderr if fails else done.stdout
+        return done.stderr if fails or warns else done.stdout
 
 
 @pytest.mark.parametrize("release", RELEASES[3:])
@@ -68,8 +68,10 @@ def test_each_task_runs_once_and_is_done(agents, directory, release):
     wait_until(lambda: len(started()) == 4, "tasks on the far node", 2 * PATIENCE)
     later = site.shoal(near, "submit", "--after", job, "--", "echo", "later").strip()
     (directory / "job.sh").write_text("#!/bin/sh\n#SBATCH --time=10 --signal=USR1@60\ntrue\n")
-    for words in (("submit", "job.sh"), ("extend", job, "1h")):
-        assert "your queue is of an earlier release" in site.shoal(near, *words, fails=True)
+    assert "earlier release, which lacks --signal" in site.shoal(near, "submit", "job.sh", fails=True)
+    assert "your queue is of an earlier release" in site.shoal(near, "extend", job, "1h", fails=True)
+    (directory / "job.sh").write_text("#!/bin/sh\n#SBATCH --requeue\ntrue\n")
+    assert "earlier release, which lacks --requeue" in site.shoal(near, "submit", "job.sh", warns=True)
     (directory / "go").touch()
 
     site.shoal(near, "wait", "--job", later)

@@ -63,22 +63,20 @@ def test_in_a_shared_home_ids_are_unique_and_work_from_any_node(user):
     own = user.submit("away", f"--after {first} -- sleep 300")
     behind = user.submit("away", f"--after {second} -- true")
     assert [first, second, own, behind] == ["1", "2", "3", "4"]
-    assert [row.split()[0] for row in user.on("away", "jobs").out.splitlines()] == [
-        "ID",
-        "1@home",
-        "2@home",
-        "3",
-        "4@home",
-    ]
+    assert [row.split()[0] for row in user.on("away", "jobs").out.splitlines()] == ["ID", "1@home", "2@home", "3", "4"]
     assert (user.on("away", "logs 1").out, Job(1).log()) == ("hello\n", "hello\n")
-    assert (list(user.states("away")), user.on("away", "jobs -o name").out) == (["3"], "3\n")
-    assert list(user.states("away", "--everywhere")) == ["3", "1@home", "2@home", "4@home"]
+    assert (list(user.states("away")), user.on("away", "jobs -o name").out) == (["3", "4"], "3\n4\n")
+    assert list(user.states("away", "--everywhere")) == ["3", "4", "1@home", "2@home"]
     assert list(user.states("away", "1,3")) == ["1@home", "3"]
     assert "2@home; to cancel them too, add --everywhere" in user.on("away", "cancel --name long", 3).err
-    assert user.on("away", "cancel --name sleep").out.startswith("3 cancelled")
-    assert "go on: 2@home, 4@home" in user.on("away", "cancel --all").err
-    assert user.on("away", "cancel --all --everywhere").out.startswith("2@home cancelled")
-    user.on("away", "wait --job 2,4", 1)
+    assert user.on("away", "cancel 3").out.startswith("3 cancelled")
+    assert "go on: 4@away" in user.on("home", "cancel --name true", 3).err
+    assert user.on("away", "cancel --name long --everywhere").out.startswith("2@home cancelled")
+    assert "4: cancelled; job 2@home, which it needs, is not done" in user.on("away", "wait --job 2,4", 1).out
+    assert "job 5 is cancelled: job 2@home" in user.on("away", "submit --after 2 -- true").err
+    user.submit("home", "-- sleep 300")
+    assert "go on: 6@home" in user.on("away", "cancel --all").err
+    assert user.on("away", "cancel --all --everywhere").out.startswith("6@home cancelled")
 
 
 def test_without_a_shared_home_jobs_says_where_the_others_are_and_a_job_means_itself(user, eventually):
@@ -117,9 +115,13 @@ def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, mo
         assert "1 unknown, 1 waiting" in shown.out
         assert "home was forgotten; to go on with its jobs here, run: shoal jobs --take-over home" in shown.err
         assert "--take-over home" in user.on("away", f"cancel {job}", 69).err
-        assert user.submit("away", "-- true") == "3"
+        assert user.submit("away", f"--after {job} -- cat began") == "3"
+        reason = "waiting for job 2@home; home was forgotten; to go on with its jobs here, run: shoal jobs --take-over"
+        eventually(lambda: reason in user.on("away", "jobs 3").out, "the reason of the job that waits")
         assert "1 running, 1 waiting" in user.on("away", "jobs --take-over home").out
         eventually(lambda: "2_2@home " in user.on("away", "claims --all").out, "the next task in line")
         Path("go").touch()
         user.on("away", f"wait --job {job}@home")
         assert (Path("began").read_text(), user.on("away", "logs 1").out) == ("1\n2\n", "early\n")
+        user.on("away", "wait --job 3")
+        assert user.on("away", "logs 3").out == "1\n2\n"

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from ....client.claim import NotReserved
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
-from ....jobs.queue.batch import LINES_BYTES, Batch, JobId, array_parts
+from ....jobs.queue.batch import LINES_BYTES, Batch, array_parts
 from ....jobs.queue.client import JobQueues
 from ....jobs.specify import missing_program, unread_directives, unreplaced_port
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in, tasks_of
@@ -91,13 +91,12 @@ def _submit(options: argparse.Namespace) -> int:
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):
-            job = enqueue(agent, queues, batch, tasks)
+            job = enqueue(agent, queues, batch, tasks, output.warn)
     except NotReserved as refusal:
         return report_refusal(refusal.answer, options)
     output.write_outcome(options.output, {"id": str(job), "tasks": len(tasks or [0])}, str(job))
     sys.stdout.flush()
-    queue = queues.of(JobId(job=job))
-    output.warn(*ended_at_once(queue, batch, job), *log_in(agent, queue, batch.spec.request))
+    output.warn(*ended_at_once(queues.own, batch, job), *log_in(agent, queues.own, batch.spec.request))
     return 0
 
 

@@ -134,6 +134,15 @@ class Dispatcher:
     def refused(self, waiter: QueueWaiter, refusal: ClaimsRefused) -> None:
         self._requests.refused(waiter, refusal)
 
+    def needs_seen(self, met: Sequence[int], failed: Mapping[int, str], reasons: Mapping[int, str]) -> None:
+        """Takes what has become of the jobs of other queues. If the disk refuses that, the next look tells it again."""
+        self._requests.reasons_elsewhere = reasons
+        if met or failed:
+            try:
+                self._store.settle_elsewhere(met, failed, self._clock())
+            except StoreUnwritable as error:
+                self._requests.disk_problem = error.message
+
     def why_waiting(self, job: sqlite3.Row) -> str:
         return self._requests.why_waiting(job)
 

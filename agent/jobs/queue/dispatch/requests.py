@@ -170,6 +170,7 @@ class QueueRequests:
         self._turns = itertools.count(1)
         self._prune_at = steady() + _PRUNE_SECONDS
         self.disk_problem: str = ""
+        self.reasons_elsewhere: Mapping[int, str] = {}
 
     @property
     def is_asking(self) -> bool:
@@ -435,6 +436,8 @@ class QueueRequests:
         """Says what the next task of a job waits for."""
         if needed := self._store.needed_by(job["id"]):
             return f"waiting for job {', '.join(map(str, needed))}"
+        if self._store.waiting_for_others(job["id"]):
+            return self.reasons_elsewhere.get(job["id"], "waiting for a job of another node")
         now = self._steady()
         failing = self._failing(job["id"], now)
         if 0 < job["max_running"] <= job["starting"] + job["running"]:

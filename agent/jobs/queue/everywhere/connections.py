@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import threading
 import time
 import weakref
 from abc import ABC, abstractmethod
@@ -13,7 +14,7 @@ from ....errors import Refused, ShoalError, Unreachable, from_wire
 from ... import BRIDGE_FLAG, events
 from ...detached import places
 from ...detached.orders import ReadLog, log_part
-from ...ssh import SshCaller
+from ...ssh import LOGIN_SECONDS, SshCaller
 from ..calls import FetchLog, KeyedCall, ListTasks, QueueAnswer, QueueCall, is_submission
 from ..files import LOG, STORE, TAKEN_OVER, connect, damaged_stores
 from ..process.inheritance import own_inheritance
@@ -21,7 +22,7 @@ from ..process.launch import QueueDied, launch
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Generator, Iterator, Mapping
     from typing import Any
 
     from ....client.client import Client
@@ -36,6 +37,8 @@ _START_SECONDS = 30.0
 _PAUSE_SECONDS = 0.05
 # Limit in seconds for an answer, beyond what a request itself waits.
 _ANSWER_SECONDS = 120.0
+# The same for another node's queue, which may have died meanwhile. The slowest answer, a part of a log, has 45 s.
+_FAR_SECONDS = 60.0
 # Limit of queues that one request may see die.
 _MAX_CRASHES = 5
 # Limit of queues that may die at their start. One alone may have been killed.
@@ -168,21 +171,34 @@ class OwnQueue(AnyQueue):
 
 
 class FarQueue(AnyQueue):
-    """This user's queue at another node. `key`: as for `OwnQueue`."""
+    """This user's queue at another node. `key`: as for `OwnQueue`. `caller`: whose ssh logs in; by default our own."""
 
-    def __init__(self, agent: Client, node: str, key: str = "") -> None:
+    def __init__(self, agent: Client, node: str, key: str = "", caller: SshCaller | None = None) -> None:
         from ..far_end import FarEnd
 
         row = agent.call("show", {"node": node})["node"]
         self._node, self._key, self._far_end = row["name"], key, FarEnd(node)
         self.suffix: str = f"@{row['name'] if node == row['node_id'] else node}"
-        self._far_end.open(agent, SshCaller(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG)
+        with self._within(LOGIN_SECONDS):
+            self._far_end.open(agent, caller or SshCaller(variables=dict(os.environb), directory=b"."), BRIDGE_FLAG)
         weakref.finalize(self, _hang_up, self._far_end.writing, self._far_end.messages)
+
+    @contextlib.contextmanager
+    def _within(self, seconds: float) -> Generator[None]:
+        """Ends the connection if the block takes longer. ssh waits for hours for a node that has lost its power."""
+        is_over = threading.Event()
+        events.in_thread(lambda: is_over.wait(seconds) or self._far_end.kill())
+        try:
+            yield
+        finally:
+            is_over.set()
 
     def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
         call = KeyedCall(request=request, key=self._key) if self._key else QueueCall(request=request)
-        events.send(self._far_end.writing, call)
-        if not isinstance(answer := next(self._far_end.messages, None), QueueAnswer):
+        with self._within(_FAR_SECONDS + request.get("seconds", 0)):
+            events.send(self._far_end.writing, call)
+            answer = next(self._far_end.messages, None)
+        if not isinstance(answer, QueueAnswer):
             raise Unreachable(f"lost the connection to {self._node}")
         if answer.result is None and answer.error is None:
             raise Unreachable(f"shoal on {self._node} is too old to reach a second queue")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ....client.client import Client
+    from ...ssh import SshCaller
     from .stored import StoredJobs
     from .stores import HomeStore
 
@@ -46,11 +47,13 @@ def is_living(node: Mapping[str, Any] | None) -> bool:
 class HomeQueue(AnyQueue):
     """It asks the queue where that can be reached. Otherwise it answers what the store can, and notes the `problem`.
 
-    `name`: that of the node in its ids.
+    `name`: that of the node in its ids. `caller`: as for `FarQueue`.
     """
 
-    def __init__(self, agent_socket: str, own_id: str, store: HomeStore, name: str) -> None:
-        self._agent_socket, self._own_id = agent_socket, own_id
+    def __init__(
+        self, agent_socket: str, own_id: str, store: HomeStore, name: str, caller: SshCaller | None = None
+    ) -> None:
+        self._agent_socket, self._own_id, self._caller = agent_socket, own_id, caller
         self.store: HomeStore = store
         self.name: str = name
         self.suffix: str = f"@{name}"
@@ -120,20 +123,25 @@ class HomeQueue(AnyQueue):
             return OwnQueue(self._agent_socket, self._own_id, store.key)
         with JobClient(self._agent_socket, _AGENT_SECONDS) as agent:
             if is_living(host := node_row(agent, store.host_id)):
-                return FarQueue(agent, store.host_id, store.key if store.is_taken_over else "")
+                return FarQueue(agent, store.host_id, store.key if store.is_taken_over else "", self._caller)
             if is_of_this_machine(store.directory, self._agent_socket):
                 if is_listening(store.directory):
                     return OwnQueue(self._agent_socket, self._own_id, store.key)
             elif not store.is_taken_over and is_living(heir := node_row(agent, self.name)) and heir:
                 with contextlib.suppress(ShoalError):
-                    (queue := FarQueue(agent, heir["node_id"], store.key)).ask(ListJobs(limit=0))
+                    (queue := FarQueue(agent, heir["node_id"], store.key, self._caller)).ask(ListJobs(limit=0))
                     return queue
-            why, may_take_over = absence(agent, store, self.name, host)
-        take_over = f"shoal jobs --take-over {self.name}"
-        if may_take_over:
-            raise Unreachable(why, hint=f"to go on with its jobs here, run: {take_over}")
-        forget = f"shoal forget {host['name'] if host else self.name}"
-        raise Unreachable(why, hint=f"if it is gone for good, an administrator runs `{forget}`, and you `{take_over}`")
+            raise unreachable(agent, store, self.name, host)
+
+
+def unreachable(agent: JobClient, store: HomeStore, name: str, host: Mapping[str, Any] | None) -> Unreachable:
+    """Returns the error for a store whose host is not living, with what the user can do."""
+    why, may_take_over = absence(agent, store, name, host)
+    take_over = f"shoal jobs --take-over {name}"
+    if may_take_over:
+        return Unreachable(why, hint=f"to go on with its jobs here, run: {take_over}")
+    forget = f"shoal forget {host['name'] if host else name}"
+    return Unreachable(why, hint=f"if it is gone for good, an administrator runs `{forget}`, and you `{take_over}`")
 
 
 def absence(agent: JobClient, store: HomeStore, name: str, host: Mapping[str, Any] | None) -> tuple[str, bool]:

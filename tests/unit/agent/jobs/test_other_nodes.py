@@ -5,24 +5,15 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.commands.jobs import control
 from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
-from shoal.agent.jobs import extending, submitting
+from shoal.agent.jobs import extending
 from shoal.agent.jobs.detached.orders import PrepareCopy
-from shoal.agent.jobs.queue import bridge, server
+from shoal.agent.jobs.queue import server
 from shoal.agent.jobs.queue.batch import Batch, JobId
-from shoal.agent.jobs.queue.calls import LimitJob, SubmitBatch, SubmitNewBatch
+from shoal.agent.jobs.queue.calls import LimitJob
 from shoal.agent.jobs.queue.client import JobQueues
 from shoal.agent.jobs.queue.dispatch import Dispatcher
 from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
 from shoal.agent.jobs.queue.everywhere.stores import home_store
-
-
-@pytest.mark.parametrize("kind", [SubmitBatch, SubmitNewBatch])
-def test_a_job_that_joins_the_queue_of_another_node_gets_the_login_there(kind, spec, monkeypatch):
-    monkeypatch.setenv("TMPDIR", "/there")
-    batch = Batch(spec=spec.but(variables={b"TMPDIR": b"/here", b"SEED": b"1"}))
-    passed = bridge._as_of_this_login(kind(batch=batch, tasks=[0], token="t").to_map())
-    variables = passed["batch"]["spec"]["variables"]
-    assert (variables[b"TMPDIR"], variables[b"SEED"]) == (b"/there", b"1")
 
 
 def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach(queue, monkeypatch):
@@ -76,27 +67,6 @@ def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_p
     queues = JobQueues(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=call))
     queue = HomeQueue("s", "here", home_store(str(tmp_path / "0123456789abcdef")), "ubuntu")
     assert queues.suffix_of(queue, 1) == "@01234567"
-
-
-def test_a_job_cannot_wait_for_an_unfinished_one_of_a_node_that_is_down_and_is_told_what_to_do(
-    queue, spec, monkeypatch
-):
-    def refuse(_self):
-        raise Unreachable("alpha is down", hint="take its jobs over")
-
-    queue.submit()
-    queue.end(queue.start(), 0)
-    queue.submit()
-    monkeypatch.setattr(HomeQueue, "_reach", refuse)
-    store = home_store(queue.directory).but(shares_ids=True)
-    queues = SimpleNamespace(own="own", of=lambda _: HomeQueue("", "here", store, "alpha"))
-    assert submitting._queue_for(queues, Batch(spec=spec, after=["1"])) == (
-        "own",
-        Batch(spec=spec, after=[], after_any=[]),
-    )
-    with pytest.raises(Unreachable, match=r"nothing was submitted: .* waits for 2 .* but alpha is down") as refusal:
-        submitting._queue_for(queues, Batch(spec=spec, after_any=["2"]))
-    assert refusal.value.hint.endswith("or without waiting for that job; take its jobs over")
 
 
 def test_after_a_takeover_tasks_and_ssh_get_the_login_of_the_new_host(queue, spec, monkeypatch):
