@@ -149,6 +149,10 @@ def _runtime_map(runtime: Runtime) -> dict[str, Any]:
     }
 
 
+def device_maps(capabilities: NodeCapabilities) -> list[dict[str, Any]]:
+    return [_fields(group, _DEVICE) for group in capabilities.devices]
+
+
 def worker_map(worker: WorkerRow) -> dict[str, Any]:
     return worker._asdict() | {"labels": dict(worker.labels)}
 
@@ -160,7 +164,7 @@ def _labels(capabilities: NodeCapabilities | None, keys: Literal[True] | tuple[s
     labels = capabilities.labels
     if keys is not True:
         return {"labels": {key: labels[key] for key in keys if key in labels}}
-    return {"labels": dict(labels), "devices": [_fields(group, _DEVICE) for group in capabilities.devices]}
+    return {"labels": dict(labels), "devices": device_maps(capabilities)}
 
 
 def detailed_node_map(record: NodeRecord, *, now: float, here: str) -> dict[str, Any]:
@@ -169,7 +173,7 @@ def detailed_node_map(record: NodeRecord, *, now: float, here: str) -> dict[str,
     capabilities, engines = record.capabilities, record.engines
     return {
         **row,
-        "devices": None if capabilities is None else [_fields(group, _DEVICE) for group in capabilities.devices],
+        "devices": None if capabilities is None else device_maps(capabilities),
         "network_class": record.network_class,
         "fast_link": record.fast_link,
         "engines": None if engines is None else _engines(engines, now),

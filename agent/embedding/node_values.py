@@ -5,7 +5,7 @@ Used by `queries` and `embedded`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any
@@ -14,7 +14,7 @@ import attrs
 
 from ...capabilities.values.values import CapValue
 from ...placement.nodes.node_record import NodeRecord
-from ..api.node_maps import LabelSelection
+from ..api.node_maps import LabelSelection, device_maps
 from ..client.values import Node, Runtime, Vitals
 from ..client.values.node import Schedulable, State
 from .old_names import with_old_attributes
@@ -84,6 +84,10 @@ class _NodeOfView(Node):
             return _NO_LABELS
         labels = self._source.capabilities.labels
         return labels if keys is True else MappingProxyType({key: labels[key] for key in keys if key in labels})
+
+    def _device_maps(self) -> Sequence[Mapping[str, Any]]:
+        record = self._source.capabilities
+        return () if record is None or self._context.keys is not True else device_maps(record)
 
     @property
     def runtimes(self) -> tuple[Runtime, ...]:

@@ -6,6 +6,7 @@ Clients, replicas and embedded agents return them in their answers.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, NamedTuple, ParamSpec
@@ -29,7 +30,7 @@ LATER_FIELDS = "later_fields"
 LATEST_FIELDS = "latest_fields"
 
 
-def reduce_fields(kind: type, fields: Mapping[str, Any]) -> tuple[Any, ...]:
+def reduce_fields(kind: Callable[..., Any], fields: Mapping[str, Any]) -> tuple[Any, ...]:
     """Returns a `__reduce__` result for `kind(**fields)`. Read-only maps, which pickle refuses, travel as dicts."""
     maps = {name: dict(fields[name]) for name in fields if isinstance(fields[name], MappingProxyType)}
     return _restored, (kind, {**fields, **maps}, tuple(maps))
@@ -39,7 +40,10 @@ def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str,
     task: dict[str, Any] = fields["task"] if "task" in maps else {}
     later: dict[str, Any] = task.pop(LATER_FIELDS, {}) | task.pop(LATEST_FIELDS, {})
     fields |= later
-    return kind(**fields | {name: MappingProxyType(fields[name]) for name in (*maps, *later)})
+    value = kind(**fields | {name: MappingProxyType(fields[name]) for name in (*maps, *later)})
+    if devices := getattr(kind, "node_devices", None):
+        value._devices = devices  # noqa: SLF001
+    return value
 
 
 class Vitals(NamedTuple):
@@ -222,7 +226,7 @@ class Node(ReadsAsMap):
     def capabilities(self) -> NodeCapabilities:
         """The labels and devices that the answer has, as a record: `node.capabilities.satisfies(requirement)`.
 
-        Devices come only with all labels, which is the default. A pickled node has lost them.
+        Devices come only with all labels, which is the default.
         """
         return imported("shoal.capabilities.record.record").of_plain(self.labels, self._devices)
 
@@ -256,7 +260,18 @@ class Node(ReadsAsMap):
 
     def _replace(self, **changes: Any) -> Node:
         """Returns a copy with these fields changed."""
-        return Node(**self._asdict() | changes)
+        node = Node(**self._asdict() | changes)
+        node._devices = self._device_maps()
+        return node
+
+    def _device_maps(self) -> Sequence[Mapping[str, Any]]:
+        return self._devices
+
+    def _reduced(self, kind: type[Node], **more: Any) -> tuple[Any, ...]:
+        # Earlier releases would refuse the devices as a field, but they ignore an attribute of the constructor.
+        make = partial(kind)
+        vars(make)["node_devices"] = self._device_maps()
+        return reduce_fields(make, self._asdict() | more)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Node):
@@ -267,7 +282,7 @@ class Node(ReadsAsMap):
         return hash(self.token)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_fields(Node, self._asdict())
+        return self._reduced(Node)
 
     def __repr__(self) -> str:
         """Shows only name, address, state and token, so that a printed or logged answer stays short."""

@@ -61,16 +61,18 @@ class ShownNode(Node, OfPicture):
         return self._picture
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_fields(ShownNode, self._asdict() | {"picture": self._picture})
+        return self._reduced(ShownNode, picture=self._picture)
 
     def _replace(self, **changes: Any) -> ShownNode:
-        return ShownNode(**self._asdict() | changes, picture=self._picture)
+        shown = ShownNode(**self._asdict() | changes, picture=self._picture)
+        shown._devices = self._devices
+        return shown
 
     @classmethod
     def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
         """Reads the answer of the `show` call."""
         shown = cls(**Node.of(answer["node"])._asdict(), picture=_picture_of(answer))
-        shown._details = answer["node"]
+        shown._details, shown._devices = answer["node"], answer["node"].get("devices") or ()
         return shown
 
 

@@ -42,6 +42,8 @@ async def test_every_method_takes_the_builder_under_both_names(pair, name):
 async def test_the_node_of_an_answer_has_the_capabilities_of_the_view(pair):
     async with pair() as (ask, first, _):
         (node,), (embedded,) = await ask(lambda shoal: shoal.find(WANTED)), first.find(WANTED)
-    assert node.capabilities == embedded.capabilities
+        shown = await ask(lambda shoal: shoal.show("two"))
+    for each in (node, embedded, shown):
+        copies = each, each._replace(weight=1), pickle.loads(pickle.dumps(each))
+        assert [copy.capabilities for copy in copies] == [embedded.capabilities] * 3
     assert node.capabilities.satisfies(parse_requirement("gpu[vram_mb>=20GiB]"))
-    assert pickle.loads(pickle.dumps(node)).capabilities.satisfies(WANTED)
