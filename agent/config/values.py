@@ -16,7 +16,7 @@ from typing import Any
 
 from ...capabilities.values.amounts import label_value, mebibytes
 from ...capabilities.values.checks import Check, close_to, integer, of_kind
-from ...capabilities.values.durations import read_seconds
+from ...capabilities.values.durations import lacks_unit, read_seconds
 from ...capabilities.values.errors import ValueRefused, shown
 from ...capabilities.values.labels import check_label_key
 from ...capabilities.values.typed_labels import TRUTH, without_quotes
@@ -37,8 +37,11 @@ LIST_ITEMS = 20_000
 COUNTER_MAX = 1_000_000_000
 # Names of the pools that every node has; no counter may take one.
 _BUILT_IN_POOLS = ("cpus", "memory", "memory_mb", "gpus", "gpu_memory", "gpu_memory_mb")
-# A uuid as NVML or KFD reports it, or a PCI address.
+# Limit of a duration, 68 years. Other nodes refuse a section with a much larger number.
 _LONGEST_SECONDS = 1 << 31
+# Slurm's words for a MaxTime of none, and ours.
+_NO_LIMIT = ("0", "unlimited", "infinite")
+# A uuid as NVML or KFD reports it, or a PCI address.
 _GPU_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:./_-]{0,127}")
 
 
@@ -138,10 +141,12 @@ def memory(value: object) -> int:
 
 def seconds(value: object) -> int:
     """Checks a duration, and returns whole seconds. It needs its unit: Slurm's users mean minutes by 30."""
-    wanted = 'a time with its unit, such as "2h" or "30m"'
-    if type(value) not in (str, int) or (str(value).strip().isdigit() and str(value).strip() != "0"):
-        raise ValueRefused("", wanted, value)
-    if (found := read_seconds(str(value))) > _LONGEST_SECONDS:
+    typed = str(value).strip()  # TOML reads a bare 02:00:00 as a time of day
+    if typed.lower() in _NO_LIMIT:
+        return 0
+    if lacks_unit(typed):
+        raise ValueRefused("", 'a time with its unit, such as "2h" or "30m"', value)
+    if (found := read_seconds(typed)) > _LONGEST_SECONDS:
         raise ValueRefused("", f"a time of at most {_LONGEST_SECONDS} s", value)
     return math.ceil(found)
 

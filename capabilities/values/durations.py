@@ -26,6 +26,11 @@ _SHORT_CLOCK = re.compile(r"([0-9]+):([0-5][0-9])")
 _WANTED = "a time such as 30s, 5m, 1h30m or 2d"
 
 
+def lacks_unit(given: str) -> bool:
+    """Returns True for a bare number. It means seconds to `read_seconds`, and minutes to a user of Slurm."""
+    return re.fullmatch(NUMBER, given.strip()) is not None
+
+
 def read_seconds(given: str, path: str = "") -> float:
     """Returns a duration in seconds, at least 0. A number without a unit is seconds.
 

@@ -11,6 +11,7 @@ import re
 import shlex
 import signal
 
+from .....capabilities.values.errors import nearest
 from ....errors import ShoalError, UsageError
 from ....jobs.queue.batch import array_parts, job_id
 from ...parser import whole
@@ -33,6 +34,7 @@ _INSTEAD = {
     **dict.fromkeys(("--begin", "-b", "--hold", "-H"), "the job starts as soon as it can"),
     **dict.fromkeys(("--input", "-i"), "redirect the input in the script"),
     **dict.fromkeys(("--container", "--container-image", "--environment"), "start the container in the script"),
+    "--tres-per-task": "write --gpus-per-task or --cpus-per-task",
     "--exclusive": "ask for all CPUs or GPUs of a node",
 }
 _TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
@@ -41,8 +43,10 @@ _MEBIBYTES = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
 _LONGEST_DAYS = 366
 _SIGNAL = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5}))?", re.IGNORECASE)
 _SIGNAL_SECONDS = 60
-_HOST = re.compile(r"([^\s,\[\]]*)(?:\[([0-9,-]+)\]([^\s,\[\]]*))?[\s,]*")
+_HOST = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
 _MAX_HOSTS = 10_000
+# One slip in a name of four letters is this similar.
+_SLIP = 0.75
 
 
 def _count(text: str) -> int:
@@ -86,21 +90,30 @@ def _signal(text: str) -> tuple[str, int, bool]:
 
 
 def _hosts(text: str) -> list[str]:
-    """Returns the names in a list such as `login,gpu[01-03,7]`."""
+    """Returns the names in a list such as `login,gpu[01-03,7],rack[1-2]n[1-4]`."""
+    if _HOST.sub("", text).replace(",", "").strip():
+        raise ValueError("names such as gpu1,gpu[02-04]")
     names: list[str] = []
-    for found in _HOST.finditer(text):
-        if not found[0] and found.start() < len(text):
-            raise ValueError("names such as gpu1,gpu[02-04]")
-        if found[2] is None:
-            names += filter(None, [found[1]])
-            continue
-        for part in found[2].split(","):
-            first, _, last = part.partition("-")
-            numbers = range(_count(first), _count(last or first) + 1)
-            if numbers.stop - numbers.start > _MAX_HOSTS - len(names):
-                raise ValueError(f"at most {_MAX_HOSTS} names")
-            names += (f"{found[1]}{number:0{len(first)}}{found[3]}" for number in numbers)
+    for host in _HOST.findall(text):
+        first, *pieces = re.split(r"[\[\]]", host)
+        begun = [first]
+        for ranges, after in zip(pieces[::2], pieces[1::2], strict=True):
+            numbers = _numbers(ranges, (_MAX_HOSTS - len(names)) // len(begun))
+            begun = [f"{start}{number}{after}" for start in begun for number in numbers]
+        names += begun
     return names
+
+
+def _numbers(ranges: str, most: int) -> list[str]:
+    """Returns the numbers in `01-03,7`, each as wide as the first of its range."""
+    numbers: list[str] = []
+    for part in ranges.split(","):
+        first, _, last = part.partition("-")
+        low, high = _count(first), _count(last or first)
+        if not low <= high < low + most - len(numbers):
+            raise ValueError(f"rising ranges, with at most {_MAX_HOSTS} names")
+        numbers += (f"{number:0{len(first)}}" for number in range(low, high + 1))
+    return numbers
 
 
 def _exports(text: str) -> dict[str, str]:
@@ -202,6 +215,8 @@ class Directives:
         if (name := _long_name(option)) is None:
             if option in _INSTEAD:
                 self.warn(number, f"{option} is ignored; {_INSTEAD[option]}")
+            elif close := _mistyped(option):
+                self.warn(number, f"{option} is ignored; did you mean --{close}?")
             else:
                 self._harmless.append(option)
             return
@@ -276,6 +291,14 @@ def _long_name(option: str) -> str | None:
     name = "ntasks-per-node" if name == "tasks-per-node" else name
     begun = [name] if name in _READERS else [each for each in _READERS if len(name) > 2 and each.startswith(name)]
     return begun[0] if len(begun) == 1 and name != "node" else None
+
+
+def _mistyped(option: str) -> str | None:
+    """Returns the name that an unknown option misses by a slip. Slurm would refuse it, so it is not harmless."""
+    name = option.removeprefix("--")
+    if name == "ntasks-per-core":  # the one option of Slurm's own that is so close to another
+        return None
+    return nearest(name, [each for each in _READERS if abs(len(each) - len(name)) <= 1], _SLIP)
 
 
 def log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 # Limits of the files that a script names and that are read: their number, and the bytes of each.
 _FILES, _FILE_BYTES = 20, 1 << 18
+# Limit of the characters that are read of a line. The patterns take quadratic time, and a longer line is data.
+_LINE_CHARACTERS = 4096
 _NAME = re.compile(r"\bSLURMD?_[A-Z0-9_]+")
 # A use with a default, as in ${SLURM_NTASKS:-1}, works without the variable.
 _USE = re.compile(r"\$\{?(SLURMD?_\w++)(?!:?[-=+])")
@@ -47,7 +49,7 @@ _INSTEAD = {
 _COMMAND = re.compile(
     rf"""(?:^|[;&|(`]|\b(?:then|do|else)\s|\btrap\s+['"])\s*({"|".join(_INSTEAD)})(?! show hostname)(?:\s|$)"""
 )
-_FILE = re.compile(r"(?:(?<![\w.])(\.|source|bash|sh)\s+(?:-\w+\s+)?)?([\w.~/-]+\.(?:py|sh|bash|pl))\b")
+_FILE = re.compile(r"(?:(?<![\w.])(\.|source|bash|sh)\s+(?:-\w+\s+)?)?(?<![\w.~/-])([\w.~/-]+\.(?:py|sh|bash|pl))\b")
 _FOLDER = re.compile(r""""?\$\{?(HOME|PWD|SLURM_SUBMIT_DIR)\}?"?(?=/)""")
 # A comment after a command. One with a quote may be the rest of a string.
 _COMMENT = re.compile(r"""\s#[^"'#]*$""")
@@ -58,7 +60,7 @@ def _code(text: str) -> Iterator[tuple[int, str]]:
     number = 1
     for line in re.split(r"(?<!\\)\n", text):
         if not line.lstrip().startswith("#"):
-            yield number, _COMMENT.sub("", line.replace("\\\n", " "))
+            yield number, _COMMENT.sub("", line.replace("\\\n", " ")[:_LINE_CHARACTERS])
         number += line.count("\n") + 1
 
 

@@ -1,4 +1,4 @@
-"""The sections `[resources]` and `[reserve]`."""
+"""The sections `[resources]`, `[reserve]` and `[claims]`."""
 
 import pytest
 from shoal.agent.config.config import Config, load
@@ -46,3 +46,17 @@ def test_what_is_shown_can_be_set_again(reserve):
 def test_a_wrong_amount_is_refused(settings, cause):
     with pytest.raises(BadConfiguration, match=cause):
         Config.of(settings)
+
+
+@pytest.mark.parametrize(
+    ("typed", "seconds"), [('"2h"', 7200), ("02:00:00", 7200), ('"1-00:00:00"', 86400), ("0", 0), ('"UNLIMITED"', 0)]
+)
+def test_max_time_is_read_as_in_slurm(tmp_path, typed, seconds):
+    (tmp_path / "shoal.toml").write_text(f"[claims]\nmax_time = {typed}\n")
+    assert load(str(tmp_path), environ={}).claims.max_time == seconds
+
+
+@pytest.mark.parametrize("value", [30, 1.5, "30", "1.5", "1,5", "+30"])
+def test_max_time_needs_its_unit(value):
+    with pytest.raises(BadConfiguration, match="with its unit"):
+        Config.of({"claims": {"max_time": value}})

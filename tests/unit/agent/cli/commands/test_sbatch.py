@@ -85,6 +85,8 @@ def script(*directives):
         ("-w gpu01, -x gpu[02-03,9],login", {"on": "gpu01", "avoid": ["gpu02", "gpu03", "login"]}),
         ("--nodelist=gpu[01-02]", {"on": None, "require": 'node.name in ("gpu01", "gpu02")'}),
         ("--nodelist=elsewhere --exclude=", {"on": None, "require": None, "avoid": None}),
+        ("--exclude=gpu[0-1][1-2]", {"avoid": ["gpu01", "gpu02"]}),
+        ("--exclude=gpu01,gpu[02", {"avoid": None}),
         ("--exclude=n[1-99999999999999999999]", {"avoid": None}),
         ("--exclusive -p gpu --time-min=5 -c 2", {"cpus": "2", "time": None}),
     ],
@@ -144,6 +146,18 @@ def test_what_is_left_out_is_named_with_its_line(read):
     }  # fmt: skip
     assert {word: int(text.split()[1]) for text in warnings for word in expected if word in text} == expected
     assert (len(warnings), options.cpus, options.time) == (len(expected), "1", None)
+
+
+@pytest.mark.parametrize(("typed", "meant"), [("gpu", "gpus"), ("tiem", "time"), ("cpu-per-task", "cpus-per-task")])
+def test_a_mistyped_directive_is_not_taken_for_a_harmless_one(read, typed, meant):
+    warnings = read(script(f"--{typed}=1", "--ntasks-per-core=1 --tmp=1G --nice=5 --gpu-bind=closest"))[2]
+    assert warnings[0] == f"line 2 of job.sh: --{typed} is ignored; did you mean --{meant}?"
+    assert warnings[1:] == ["job.sh: ignored: --ntasks-per-core, --tmp, --nice, --gpu-bind"]
+
+
+def test_a_long_line_of_data_does_not_hold_up_the_check(read):
+    content = f"{SCRIPT}echo {'0a' * 400_000}\nsqueue\n"  # this took hours when each pattern read all of it
+    assert read(content)[2] == ["line 8 of job.sh: shoal has no squeue; remove it, or use shoal jobs"]
 
 
 def test_harmless_directives_share_one_line(read):
