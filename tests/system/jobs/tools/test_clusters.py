@@ -60,9 +60,10 @@ def test_the_example_of_dask(user):
 
 def test_dask_scales_and_adapts_and_leaves_no_claim(user):
     program = """
-with ShoalCluster(1, gpus=1, cpus=2, memory="1GiB", node="away") as cluster, distributed.Client(cluster) as client:
+with ShoalCluster(1, gpus=1, cpus=2, memory="1GiB", node="away", ttl="5m") as cluster, cluster.get_client() as client:
     cluster.scale(3)  # one more than fits
     client.wait_for_workers(2)
+    assert [claim["ttl_s"] for claim in Client().claims(node="away")] == [300, 300]
     workers = client.scheduler_info()["workers"]
     told = [sorted(client.run(place).values()), [[each["nthreads"], each["memory_limit"]] for each in workers.values()]]
     told += [[address[:4] for address in workers], repr(client.submit(divmod, 1, 0).exception())]

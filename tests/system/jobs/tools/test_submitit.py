@@ -45,15 +45,15 @@ from shoal.agent import Client
 def work(number):
     print("out", number)
     (claim,) = (each for each in Client().claims() if each.claim_id == os.environ["SHOAL_CLAIM"])
-    amounts = [claim.cpus, claim.memory_mb, len(claim["gpus"]), round(claim["limit_s"] / 600)]
+    amounts = [claim.cpus, claim.memory_mb, len(claim["gpus"]), round(claim["limit_s"] / 600), claim["ttl_s"]]
     return [12 // number, os.environ["SHOAL_NODE"], submitit.JobEnvironment().job_id, amounts]
 
-jobs = executor("{odd} logs/%j", cpus_per_task=3, mem_gb=1.5, timeout_min=60).map_array(work, [4, 0])
+jobs = executor("{odd} logs/%j", cpus_per_task=3, mem_gb=1.5, timeout_min=60, shoal_ttl="5m").map_array(work, [4, 0])
 print(json.dumps([jobs[0].result(), error_of(jobs[1]), [[job.job_id, job.state, job.stdout()] for job in jobs]]))
 assert [job.get_info()["ExitCode"] for job in jobs] == ["0", "1"]
 """
     result, error, (first, second) = user.python(BEGINNING + program)
-    assert result == [3, "away", first[0], [3, 1536, 1, 6]]
+    assert result == [3, "away", first[0], [3, 1536, 1, 6, 300]]
     assert error.startswith("FailedJobError")
     assert "ZeroDivisionError" in error
     assert (first[1], second[1]) == ("COMPLETED", "FAILED")
@@ -226,8 +226,9 @@ def test_hydra_raises_the_error_of_a_task_and_of_a_cancel(user, train):
     good, crashed = user.tasks("--all")[-2:]
     assert (good["state"], crashed["state"], crashed["exit_code"]) == ("done", "failed", 1)
     assert trace in user.run(f"shoal logs {crashed['id']}")[0]
-    sweep = user.start(train.replace("1,2,3", "9"))
+    sweep = user.start(train.replace("1,2,3", "9 hydra.launcher.ttl=5m"))
     user.eventually(lambda: user.read("result9"), "the task")
+    assert [claim["ttl_s"] for claim in user.lab.claims()] == [300]
     user.run("shoal cancel --name train")
     assert "cancelled by you" in sweep.communicate(timeout=60)[1]
     assert user.lab.claims() == []
