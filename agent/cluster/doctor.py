@@ -7,6 +7,7 @@ itself are in `doctor_machine`.
 from __future__ import annotations
 
 import re
+import shlex
 
 import attrs
 
@@ -27,6 +28,8 @@ REFUSED_SECONDS = 150.0
 MANY_SECONDS = 10
 # Local health score (0 to 8) from which the doctor warns. Deadlines are then five times as long.
 LATE_HEALTH = 4
+# Where systemd looks for the credential of the service.
+_CREDENTIAL_FILE = "/etc/credstore/gossip.key"
 _NEW_KEY = "run shoal keys install --here < FILE with a new key on each node, then shoal keys rotate --to ID"
 
 
@@ -211,7 +214,11 @@ def _encryption(facts: DoctorFacts) -> Problems:
     if ring is None:
         if not facts.loopback:
             what = f"gossip on {facts.bound} is not encrypted: anybody who reaches this address can join and read it"
-            yield WARNING, what, "make one key with shoal keys gen, copy it to every node, and set gossip.key_file"
+            todo = (
+                "make one key with shoal keys gen --out gossip.key, copy it to /etc/shoal/gossip.key on every node,"
+                " set gossip.key_file to that path, and restart the agents"
+            )
+            yield WARNING, what, todo
         return
     used = next(key for key in ring.keys if key.in_use)
     if used.have < ring.members:
@@ -221,9 +228,11 @@ def _encryption(facts: DoctorFacts) -> Problems:
         yield WARNING, f"a rotation to key {ring.target} is running", "run shoal keys rotate to finish the rotation"
     if used.id not in facts.file_keys:
         what = f"the key file does not hold key {used.id}, which is in use"
+        path = shlex.quote(facts.key_file or _CREDENTIAL_FILE)
+        unless = "" if facts.key_file else " (or to the file that LoadCredential= names)"
         todo = (
-            "add the key to the file: a node that starts without a state directory cannot join with the current file."
-            " The agent reads the file when it starts, so this warning stays until its next restart"
+            f"run sudo cp FILE {path}{unless} with the FILE that shoal keys rotate got, and restart the agent"
+            " (sudo systemctl restart shoal). With the old file, a node without its state directory cannot join"
         )
         yield WARNING, what, todo
     if facts.exposed_keys:

@@ -116,6 +116,8 @@ class DoctorFacts:
     refused_keys: tuple[str, ...] = ()
     """The reasons why key documents of other members were refused."""
     ring: RingFacts | None = None
+    key_file: str = ""
+    """Its path; empty if the keys came as a credential of systemd, of which the agent sees only a copy."""
     file_keys: tuple[str, ...] = ()
     exposed_keys: tuple[str, ...] = ()
     """Current keys that other users could read in the state directory at the start."""

@@ -119,6 +119,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         is_full=node.is_full,
         refused_keys=_refused_keys(agent),
         ring=None if keys is None else keys.facts(),
+        key_file="" if config.origin("gossip.key_file").source == "credential" else gossip.key_file,
         file_keys=() if keys is None else keys.file_ids,
         exposed_keys=() if keys is None else keys.exposed,
         detects=config.detect.enabled,

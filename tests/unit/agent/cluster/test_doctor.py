@@ -225,3 +225,10 @@ def test_a_check_with_nothing_to_examine_claims_no_result():
     nameless = texts(peers=(peer("", version=None),))
     assert nameless["versions"] == "this node runs 1.10.0; not known for 1 node"
     assert nameless["names"].endswith("not known for 1 node")
+
+
+@pytest.mark.parametrize(("path", "named"), [("/etc/my keys", "'/etc/my keys'"), ("", "/etc/credstore/gossip.key")])
+def test_an_old_key_file_is_named_with_the_command_that_replaces_it(path, named):
+    facts = attrs.evolve(WELL, ring=ring(), file_keys=("3" * 8,), key_file=path)
+    (todo,) = (finding.todo for finding in diagnose(facts) if finding.level != OK)
+    assert f"sudo cp FILE {named} " in todo
