@@ -64,6 +64,7 @@ class Subcommand:
 
     def main(self, name: str, words: Sequence[str]) -> int:
         options = self.parser(name).parse(words)
+        options.words = [*name.split(), *words]  # for a hint that repeats the command
         options.output_given = options.output is not None
         options.output = options.output or self.formats[0]
         if self._prints_text and options.output == "json":

@@ -331,7 +331,7 @@ class _CommandKeeper:
         self._deadlines.started(time.monotonic(), measure=order.measure)
         if self._terms.publish:
             port = int(network[b"SHOAL_PORT"])
-            self._publish(port).started(port)
+            self._publish(port).started(port, launch.arguments)
 
     def _carry_out(self, step: Step, command: RunningCommand) -> None:
         match step:

@@ -64,7 +64,7 @@ def job_spec(  # noqa: PLR0913 - the parts of a job
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}
-    request |= {"note": name or note_of(command)} | ({"task": task} if task else {})
+    request |= {"note": name or publish or note_of(command)} | ({"task": task} if task else {})
     arguments = [os.fsencode(word) for word in command]
     directory = directory or surroundings.working_directory()
     given = os.environb if variables is None else variables

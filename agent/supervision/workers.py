@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any
 
+from ...capabilities.values.errors import nearest
 from ..client.claim import new_id
 from ..client.client import Client
 from ..client.values import Worker
@@ -47,7 +48,8 @@ def end_workers(shoal: Client, name: str, report: Callable[[Announce], object]) 
         raise TryAgain(f"{ISOLATED}, so it cannot know the workers of {name}", hint="run this on another node")
     workers, problems = own_workers(found, user), list[str]()
     if not workers:
-        report(Announce("has no worker of yours to end"))
+        close = nearest(name, sorted({each.name for each in own_workers(shoal.workers(), user)}))
+        report(Announce("has no worker of yours to end" + (f"; did you mean {close}?" if close else "")))
     for worker in workers:
         report(Announce(f"ends {named(worker)}: the count is 0"))
         if problem := end_worker(shoal, worker):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import shlex
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -12,7 +13,7 @@ from ....capabilities.values.errors import nearest
 from ....capabilities.values.phrases import by_count
 from ....capabilities.values.typed_labels import label_warning
 from ...client.protocol import LONGEST_SECONDS
-from ...errors import DeadlinePassed, NoMatch, Partial, Refused, TryAgain, UsageError
+from ...errors import DeadlinePassed, NoMatch, Partial, Refused, ShoalError, TryAgain, UsageError
 from .. import output
 from ..command import FORMATS, ask, by_key, client, command
 from ..demand import require_support, wait_option
@@ -105,7 +106,8 @@ def drain(options: argparse.Namespace) -> int:
             if options.output != "json":
                 output.write(f"{name} has no claims")
             return 0
-    return output.report(TryAgain(f"{name} still has claims after {options.wait:g} s", hint=f"shoal claims {name}"))
+    hint = shlex.join(["shoal", "claims", name, *(["--socket", options.socket] if options.socket else [])])
+    return output.report(TryAgain(f"{name} still has claims after {options.wait:g} s", hint=hint))
 
 
 @command(*_NODE_AND_REASON)
@@ -127,7 +129,13 @@ def weight(options: argparse.Namespace) -> None:
 def _change_schedule(options: argparse.Namespace, call: str, effect: str, **args: int) -> Answer:
     deadline: float | None = getattr(options, "deadline", None)
     deadline_s = None if deadline is None else int(deadline)
-    answer = ask(options, call, **args, node=options.node, reason=options.reason, deadline_s=deadline_s)
+    try:
+        answer = ask(options, call, **args, node=options.node, reason=options.reason, deadline_s=deadline_s)
+    except Refused as error:
+        if options.node is None or not (socket := _socket_on_this_machine(options)):
+            raise
+        line = shlex.join(["shoal", *options.words, "--socket", socket])
+        raise Refused(error.message, hint=f"its agent runs on this machine, so ask it directly: {line}") from None
     already = "" if answer["changed"] else ", as before"
     left = answer.get("deadline_s")
     within = f", {output.age(left * 1000)} left" if call != "weight" and left is not None and left > 0 else ""
@@ -136,6 +144,16 @@ def _change_schedule(options: argparse.Namespace, call: str, effect: str, **args
     text = f"{output.printable(answer['name'] or answer['node_id'])} {effect}{within}{already}"
     output.write_outcome(options.output, answer, text)
     return answer
+
+
+def _socket_on_this_machine(options: argparse.Namespace) -> str:
+    """Returns the socket of the named node if it is a second agent of this machine, as those of the demo are."""
+    with contextlib.suppress(ShoalError):
+        shoal = client(options)
+        node = shoal.call("show", {"node": options.node})["node"]
+        if not node["here"] and node["addr"].startswith(("127.", "[::1]")):
+            return shoal.call("claims", {"node": node["node_id"]}).get("launch", {}).get("socket") or ""
+    return ""
 
 
 @command(flag("--all", "also list the detected labels"), formats=FORMATS)

@@ -9,7 +9,7 @@ from ....capabilities.values.errors import nearest
 from ...client.requests import given
 from ...errors import NoMatch
 from .. import output
-from ..command import client, command
+from ..command import FORMATS, client, command
 from ..output import TableRow
 from ..parser import option, positional
 
@@ -19,13 +19,15 @@ _NONE_HINT = "start one with shoal submit --publish NAME -- COMMAND"
 @command(
     positional("name", "only the workers that were published under this name [default: all]", nargs="?"),
     option("--key KEY", "order the workers for this key, such as a user's id; every node gives the same order"),
-    formats=("table", "wide", "json", "jsonl"),
+    formats=FORMATS,
 )
 def workers(options: argparse.Namespace) -> int:
     shoal = client(options)
     answer = shoal.call("workers", given(name=options.name, key=options.key))
     rows: list[TableRow] = answer["workers"]
-    if rows or options.output in output.FOR_PROGRAMS:
+    if options.output == "name":
+        output.write(*handles_of(rows))
+    elif rows or options.output in output.FOR_PROGRAMS:
         output.write_rows(answer, rows, options.output, _WIDE if options.output == "wide" else _COLUMNS)
     if answer["supervisors"] and options.output not in output.FOR_PROGRAMS:
         if rows:
@@ -40,6 +42,12 @@ def workers(options: argparse.Namespace) -> int:
     close = nearest(options.name, sorted({row["name"] for row in shoal.call("workers")["workers"]}))
     hint = f"did you mean {close}?" if close else None if answer["supervisors"] else _NONE_HINT
     return output.report(NoMatch(f"there is no worker {options.name!r}", hint=hint))
+
+
+def handles_of(rows: Sequence[TableRow]) -> list[str]:
+    """Returns the handles to try, for a script. Any user can publish any text, so each must be one word of a shell."""
+    handles = [row["handle"] for row in rows if row["state"] != "starting"]
+    return [each for each in handles if output.is_word(each.removeprefix("[").replace("]:", ":", 1))]
 
 
 def _supervisor_line(row: TableRow) -> str:

@@ -7,12 +7,14 @@ server that hangs cannot hold up the keeper. Whether the command must end is for
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import socket
 import threading
 import time
 
+from ...client.methods import claim_marks
 from ...client.methods.holding import Holding
 from ...errors import NoPermission, Refused, ShoalError
 from ..events import in_thread
@@ -20,7 +22,7 @@ from ..job import host_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
     from ..agent_client import JobClient
@@ -36,6 +38,12 @@ _CHECK_SECONDS = 3.0
 _FAILURES = 2
 # Seconds after which the log says why the worker is not ready yet.
 _PATIENT_SECONDS = 60.0
+# Seconds before the first search for a server on another port, and between two searches.
+_SEARCH_SECONDS = 2.0
+# Linux hands out ports from here on to programs that take any. PyTorch, Ray and vLLM talk to themselves on those.
+_FIRST_EPHEMERAL_PORT = 32768
+# The state of a socket that listens, in /proc/net/tcp.
+_LISTENS = b"0A"
 # Limit of the bytes that are read of an answer. A server whose answer is not read to its end logs an error.
 _ANSWER_BYTES = 64 << 10
 _STATUS = re.compile(rb"HTTP/\d\.\d (\d{3})")
@@ -59,11 +67,14 @@ class PublishedWorker:
         self._shown: dict[tuple[str, str], _Publication] = {}
         """The publications by handle and state. The agent lets the ready one cover the starting one."""
         self._told: set[str] = set()
+        self._search_at = _SEARCH_SECONDS
         in_thread(self._follow)
 
-    def started(self, port: int) -> None:
+    def started(self, port: int, arguments: Iterable[bytes]) -> None:
         """Begins the checks. Another program may have taken the first port while the command waited for its start."""
         self._port = port
+        if any(b"%d" % port in word or b"SHOAL_PORT" in word for word in arguments):
+            self._search_at = math.inf
         self._may_check.set()
 
     def withdraw(self) -> None:
@@ -130,9 +141,28 @@ class PublishedWorker:
                 f"listens only on loopback ({address_of(loopback, self._port)}), where other nodes cannot reach it;"
                 f" let it listen on {host} or {everywhere}, for example with --host {everywhere}"
             )
+        elif not self._told and (other := self._other_port(host, waited)):
+            self._told.add("port")
+            self._tell(
+                f"listens on port {other}, but callers are sent to {self._port};"
+                " give it its port as {port} in the command, or let it read SHOAL_PORT"
+            )
         elif not self._told and waited > _PATIENT_SECONDS:
             self._told.add("slow")
             self._tell(f"is not ready yet: {self.problem}; it gets its port as {{port}} and as SHOAL_PORT")
+
+    def _other_port(self, host: str, waited: float) -> int | None:
+        """Returns a port that the command has chosen itself, while nothing listens on its own.
+
+        Silence proves nothing, because the command may read SHOAL_PORT once its model is loaded.
+        """
+        if waited < self._search_at:
+            return None
+        self._search_at = waited + _SEARCH_SECONDS
+        ports = listening_ports(claim_marks.under_claim(self._claim_id, os.getuid()))
+        if self._port in ports or not check(host, self._port):  # a container's port is opened by its daemon
+            return None
+        return min((port for port in ports if port < _FIRST_EPHEMERAL_PORT), default=None)
 
     def _tell(self, text: str) -> None:
         with contextlib.suppress(OSError):
@@ -206,6 +236,24 @@ def _answer(connection: socket.socket, until: float) -> bytes:
             break
         answer += part
     return answer
+
+
+def listening_ports(pids: Iterable[int]) -> set[int]:
+    """Returns the TCP ports on which these processes listen. Without /proc it finds none."""
+    opened: set[str] = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):  # it has just ended
+            for descriptor in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    opened.add(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
+    ports: set[int] = set()
+    for path in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with contextlib.suppress(OSError), open(path, "rb") as table:
+            for row in map(bytes.split, table):
+                local, state, inode = row[1], row[3], row[9]
+                if state == _LISTENS and f"socket:[{inode.decode()}]" in opened:
+                    ports.add(int(local.rpartition(b":")[2], 16))
+    return ports
 
 
 def _only_on_loopback(host: str, port: int) -> str:

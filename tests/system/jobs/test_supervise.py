@@ -67,8 +67,25 @@ def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, cli
     assert process.returncode == 130
     for worker in client.workers("web"):
         urllib.request.urlopen(f"http://{worker.handle}/").close()
+    assert b"did you mean web?" in lab.run("wbe", "--count", "0", command="supervise")[1]
     code, out, _ = lab.run("web", "--count", "0", command="supervise")
     assert (code, out.count(b"the count is 0"), client.workers("web")) == (0, 2, ())
+
+
+def test_a_server_on_a_port_of_its_own_is_named_and_its_job_is_cancelled_by_name(lab, client):
+    # The first free port that is neither shoal's nor ephemeral.
+    server = """
+import contextlib, socket, time
+for port in range(30000, 32000):
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        time.sleep(300)
+"""
+    process = started(lab, "web --count 1", sys.executable, "-Sc", server)
+    assert "give it its port as {port}" in read_until(process.stderr, "listens on port 3")
+    code, out, err = lab.run("--name", "web", command="cancel")
+    assert (code, b"cancelled" in out, b"the supervisor of web starts its workers again" in err) == (0, True, True)
+    process.send_signal(signal.SIGINT)
+    process.wait(30)
 
 
 @pytest.mark.parametrize("with_queue", [False, pytest.param(True, marks=pytest.mark.big)])

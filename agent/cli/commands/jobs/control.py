@@ -14,7 +14,7 @@ from ....errors import BadConfiguration, NoMatch, ShoalError, TryAgain, Unreacha
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import DONE, JobId, job_id
 from ....jobs.queue.calls import AwaitJob, CancelJobs, RetryJob
-from ....jobs.queue.client import AnyQueue, JobQueues
+from ....jobs.queue.client import AnyQueue, JobQueues, is_own
 from ....jobs.queue.everywhere.home_queue import HomeQueue
 from ....jobs.submitting import log_in
 from ... import output
@@ -25,7 +25,7 @@ from ...parser import flag, option, positional
 from ..resources.reserving import LiveLine
 from .elsewhere import listed, unfinished_elsewhere
 from .listing import counts_text, job_ids, queues_of, reason_text
-from .of_others import cancel_shown, is_only_of_others
+from .of_others import cancel_shown, is_only_of_others, owner_hint
 
 # Seconds for which `cancel` waits for running tasks to end, so that the next command mostly finds them gone.
 _ENDING_SECONDS = 2.0
@@ -51,6 +51,7 @@ def cancel(options: argparse.Namespace) -> int:
     queues, rows, code = JobQueues(agent), list[Answer](), 0
     if not options.ids:
         rows, code = _cancel_many(queues, options)
+        output.warn(*_supervised(agent, options.name) if rows else ())
     for word in (words := _split_at_commas(options.ids)):
         try:
             rows.append(_cancel_one(agent, queues, word, options.user))
@@ -65,6 +66,18 @@ def cancel(options: argparse.Namespace) -> int:
             row["is_ending"] = not queues.of(target).ask(AwaitJob(target=target, seconds=seconds))["is_over"]
     output.write_outcome(options.output, {"cancelled": rows}, *map(_cancelled_text, rows))
     return code
+
+
+def _supervised(agent: JobClient, name: str | None) -> list[str]:
+    """Returns a warning for each name whose cancelled workers will be back in a moment."""
+    try:
+        names = {each.name for each in agent.workers(name).supervisors if is_own({"user": each.user})}
+    except ShoalError:  # an older agent, or a name that no worker can have
+        return []
+    return [
+        f"the supervisor of {each} starts its workers again; end it first, with Ctrl-C or kill"
+        for each in sorted(names)
+    ]
 
 
 def _split_at_commas(words: Sequence[str]) -> list[str]:
@@ -128,19 +141,25 @@ def _cancel_one(agent: JobClient, queues: JobQueues, word: str, user: str | None
             raise
         if target.node and is_only_of_others(agent, target):
             return cancel_shown(agent, target, None)
+        hint = owner_hint(agent, target)
+        if target.node and hint:
+            raise NoMatch(f"there is no job {target} of yours", hint=hint) from None
         if target.node or not isinstance(error, NoMatch):
             raise
-        return _cancel_claim(agent, word)
+        return _cancel_claim(agent, word, hint)
     if not count and target.node and is_only_of_others(agent, target):
         output.warn(f"another user has an unfinished job {target}; to cancel that one, add --user")
     return {"id": str(target), "was": "job", "tasks": count}
 
 
-def _cancel_claim(agent: JobClient, word: str) -> Answer:
+def _cancel_claim(agent: JobClient, word: str, of_owner: str | None = None) -> Answer:
+    """`of_owner`: the hint if the word is the id of another user's job."""
     if knows_limits(agent.hello()):
         with contextlib.suppress(NoMatch):
             answer = agent.call("cancel", {"claim_id": word})
             return {"id": word, "was": answer["was"], "tasks": 1, "is_ending": bool(answer["limit_s"])}
+    if of_owner:
+        raise NoMatch(f"there is no job {word} of yours", hint=of_owner)
     hint = "shoal jobs and shoal claims --all list the ids; a job of another node is 17@NODE"
     with contextlib.suppress(ShoalError):
         if (found := agent.workers(word)) or found.supervisors:

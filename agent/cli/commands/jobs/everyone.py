@@ -15,6 +15,7 @@ from ...demand import knows_limits, require_support
 from ...output import Answer, Column, TableRow
 from ..resources import texts
 
+_TASK = re.compile(r"_[0-9]+(?=@)")
 _COPY = re.compile(r"\.[0-9]+$")
 
 
@@ -35,7 +36,7 @@ def jobs_of(claims: Iterable[TableRow], waiters: Iterable[TableRow]) -> list[Ans
     found: dict[tuple[str, str], tuple[list[TableRow], list[TableRow]]] = {}
     for at, rows in enumerate((claims, waiters)):
         for row in rows:
-            array = f"{row['job'].partition('_')[0]}@{row['holder_name']}" if row.get("job") else ""
+            array = _TASK.sub("", claim_texts.job(row))
             found.setdefault((row["user"], array or _COPY.sub("", row["claim_id"])), ([], []))[at].append(row)
     return [_job(user, name, *both) for (user, name), both in sorted(found.items(), key=lambda pair: pair[0][0])]
 

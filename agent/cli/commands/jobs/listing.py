@@ -14,7 +14,7 @@ from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import MAX_TASKS, JobId, job_id
 from ....jobs.queue.calls import ListJobs
 from ....jobs.queue.client import AnyQueue, JobQueues
-from ... import output
+from ... import claim_texts, output
 from ...command import FORMATS, TIMEOUT_S, command
 from ...demand import demand_text
 from ...output import Answer, Column, TableRow
@@ -108,16 +108,11 @@ def _note_idle_gpus(rows: Sequence[Answer], queues: JobQueues) -> None:
     """Adds to each running task or job for how long its GPUs have done nothing. Only their nodes know that."""
     for row in (row for row in rows if row.get("state") == "running" or "running" in row.get("counts", ())):
         target = job_id(row["id"])
-        bare = str(target.but(node=""))
-        claims = (
-            claim
-            for claim in queues.own_claims
-            if "fence" in claim and bare in (claim["job"], claim["job"].partition("_")[0])
-        )
-        idle = idle_tasks(claim for claim in claims if _is_of(claim, target, queues))
+        idle = idle_tasks(claim for claim in queues.own_claims if "fence" in claim and _is_of(claim, target, queues))
         task = max(idle, key=idle.__getitem__, default="")
         if text := idle_text(idle.get(task)):
-            row["idle"] = text if task == bare else f"{task}: {text}"
+            bare = task.partition("@")[0]
+            row["idle"] = text if bare == str(target.but(node="")) else f"{bare}: {text}"
 
 
 def _with_idle(row: TableRow, reason: str) -> str:
@@ -125,7 +120,13 @@ def _with_idle(row: TableRow, reason: str) -> str:
 
 
 def _is_of(claim: TableRow, target: JobId, queues: JobQueues) -> bool:
-    return claim["holder_name"] == target.node if target.node else claim["holder"] == queues.own.node_id
+    """Returns True for a claim of this job or task. After a takeover, its `job` names the node of its first queue."""
+    number, _, node = claim["job"].partition("@")
+    if str(target.but(node="")) not in (number, number.partition("_")[0]):
+        return False
+    if target.node:
+        return target.node == (node or claim["holder_name"])
+    return not node and claim["holder"] == queues.own.node_id
 
 
 def job_ids(words: Sequence[str]) -> list[JobId]:
@@ -138,7 +139,7 @@ def jobs_of_workers(queues: JobQueues, name: str) -> list[str]:
     with contextlib.suppress(ShoalError), JobClient(queues.own.agent_socket, TIMEOUT_S) as agent:
         if claim_ids := {worker.claim_id for worker in agent.workers(name)}:
             claims = [claim for claim in queues.own_claims if claim["claim_id"] in claim_ids]
-            return sorted(f"{claim['job']}@{claim['holder_name']}" for claim in claims)
+            return sorted(map(claim_texts.job, claims))
     return []
 
 

@@ -22,11 +22,15 @@ _LONGEST_SECONDS = 30.0
 
 
 def _shown_as(agent: JobClient, target: JobId) -> list[TableRow]:
-    """Returns the waiters and then the claims of all users that have this id, or that of one of its tasks."""
+    """Returns the waiters and then the claims of all users that have this id, or that of one of its tasks.
+
+    An id without a node stands for that number on every node.
+    """
     answer, rows = agent.call("claims", {"all": True}), list[TableRow]()
     for row in (*answer.get("waiters", ()), *answer["claims"]):
         with contextlib.suppress(UsageError):  # any program may give its claim a text as `job`
             shown = job_id(claim_texts.job(row))
+            shown = shown if target.node else shown.but(node="")
             if target in (shown, shown.but(task=None)):
                 rows.append(row)
     return rows
@@ -38,6 +42,19 @@ def is_only_of_others(agent: JobClient, target: JobId) -> bool:
         rows = _shown_as(agent, target) if agent.hello()["level"] == "admin" else []
         return bool(rows) and not any(map(is_own, rows))
     return False
+
+
+def owner_hint(agent: JobClient, target: JobId) -> str | None:
+    """Says whose job an id is and how to cancel it, if the cluster shows it for other users alone."""
+    try:
+        rows, is_admin = _shown_as(agent, target), agent.hello()["level"] == "admin"
+    except ShoalError:
+        return None
+    if not rows or any(map(is_own, rows)):
+        return None
+    user, shown = rows[0]["user"], target.but(node=job_id(claim_texts.job(rows[0])).node)
+    how = "to cancel it: shoal" if is_admin else f"only {user} or an administrator can cancel it: sudo shoal"
+    return f"{user} has a job {shown}; {how} cancel {shown}"
 
 
 def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:

@@ -133,7 +133,7 @@ class JobScript:
             if terms.time_s is None:
                 self._directives.warn_of("signal", "--signal never comes, because the job has no --time")
 
-        if not spec.name:  # else each script that begins with `#!/usr/bin/env bash` would be listed as "env"
+        if not spec.name and not terms.publish:  # else a script with `#!/usr/bin/env bash` would be listed as "env"
             named = " ".join(self._interpreter).split()
             program = [word for word in named if not word.startswith("-") and os.path.basename(word) != "env"][:1]
             spec = spec.but(request={**spec.request, "note": note_of([*program, self._path])})

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+import re
 import shlex
 import signal
 import sys
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ....client.client import Client
+from ....errors import ShoalError
 from ....jobs.agent_client import JobClient, avoided
+from ....jobs.events import in_thread
 from ....jobs.queue.batch import Batch, check_log
 from ....jobs.queue.client import JobQueues
 from ....jobs.specify import missing_program, unread_directives
@@ -40,6 +45,8 @@ _OPTIONS = (
     *JOB_OPTIONS,
     *LOG_OPTIONS,
 )
+# Seconds between the looks into the log of a worker that is not ready. They span the keeper's first minute.
+_LOOK_SECONDS = (2, 2, 3, 5, 10, 15, 30)
 _ONE_NODE = "a worker is one process on one node; --count says how many to keep"
 # The options of `submit` that make no sense for a worker, each with the reason.
 _REFUSED = {
@@ -110,7 +117,14 @@ def _supervise(options: argparse.Namespace) -> int:
             return 0
         agent = JobClient(shoal.socket_path, AGENT_SECONDS)
         batch = _batch_of(agent, options)
-        warned = set[str]()
+        warned, is_read = set[str](), threading.Lock()
+
+        def read_log(job: Job) -> None:
+            """The workers are alike, so one log at a time is enough."""
+            if is_read.acquire(blocking=False):
+                with contextlib.suppress(ShoalError, OSError):
+                    _pass_on_advice(job, name, report)
+                is_read.release()
 
         def start(node: str | None, requirement: str) -> Job:
             request = {**batch.spec.request, **present(node=node, requirement=requirement or None)}
@@ -120,6 +134,7 @@ def _supervise(options: argparse.Namespace) -> int:
                 if warning not in warned:
                     warned.add(warning)
                     report(Announce(warning, is_warning=True))
+            in_thread(lambda: read_log(Job(job, shoal.socket_path)))
             return Job(job, shoal.socket_path)
 
         request, seconds = batch.spec.request, options.start_time
@@ -137,6 +152,18 @@ def _supervise(options: argparse.Namespace) -> int:
                 line = shlex.join(["shoal", "supervise", name, "--count", "0", *socket])
                 print(f"\nshoal: any workers of {name} run on; to end them: {line}", file=sys.stderr)
                 raise
+
+
+def _pass_on_advice(job: Job, name: str, report: Callable[[Announce], None]) -> None:
+    """Reports why a worker does not become ready, as for a wrong port. Its keeper says that only in the job's log."""
+    for seconds in _LOOK_SECONDS:
+        time.sleep(seconds)
+        if job.tasks()[0]["state"] not in ("waiting", "running"):
+            return
+        if said := re.search(rf"shoal: the worker {re.escape(name)} (.*)", job.log()):
+            if not said[1].startswith("is ready"):
+                report(Announce(f"job {job} {said[1]}", is_warning=True))
+            return
 
 
 def _exit(*_signal: object) -> None:

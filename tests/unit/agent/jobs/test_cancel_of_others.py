@@ -76,3 +76,19 @@ def test_nothing_is_cancelled_that_may_not_be_meant(agent, error):
     with pytest.raises(error):
         cancel(agent, "1_2@alpha")
     assert agent.cancelled == []
+
+
+@pytest.mark.parametrize(
+    ("word", "level", "hint"),
+    [
+        ("1@alpha", "write", "only ann or an administrator can cancel it: sudo shoal cancel 1@alpha"),
+        ("1", "write", "only ann or an administrator can cancel it: sudo shoal cancel 1@alpha"),
+        ("1", "admin", "to cancel it: shoal cancel 1@alpha"),
+    ],
+)
+def test_the_refusal_names_the_owner_and_the_way(word, level, hint, monkeypatch):
+    monkeypatch.setattr(control, "knows_limits", lambda _hello: False)
+    agent = Agent([row("ann", "1_2"), row("bob", "11")], level=level)
+    with pytest.raises(NoMatch, match=f"there is no job {word} of yours") as refused:
+        cancel(agent, word)
+    assert (refused.value.hint, agent.cancelled) == (f"ann has a job 1@alpha; {hint}", [])

@@ -1,7 +1,9 @@
 """The check of a worker against servers on loopback, and the options that ask for it."""
 
 import contextlib
+import os
 import socket
+import sys
 import threading
 
 import pytest
@@ -102,3 +104,29 @@ def test_the_port_replaces_its_mark_but_no_variable_of_a_shell():
     assert "--publish" in unreplaced_port(JobSpec(arguments=words))[0]
     assert unreplaced_port(JobSpec(arguments=words[2:])) == []
     assert unreplaced_port(JobSpec(arguments=words, terms=JobTerms(publish="chat"))) == []
+
+
+def test_a_worker_without_a_name_is_listed_under_what_it_publishes():
+    notes = [job_spec(Agent(), ["true"], {}, publish="web", name=name).request["note"] for name in (None, "mine")]
+    assert notes == ["web", "mine"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_server_on_another_port_is_told_so_but_not_one_that_still_loads(monkeypatch, capfd):
+    monkeypatch.setattr(worker, "in_thread", lambda _work: None)
+    monkeypatch.setattr(worker.claim_marks, "under_claim", lambda *_: [os.getpid()])
+    with socket.socket() as given, socket.create_server(("127.0.0.1", 0)) as own:
+        given.bind(("127.0.0.1", 0))
+        port, other = given.getsockname()[1], own.getsockname()[1]
+        assert worker.listening_ports([os.getpid()]) & {port, other} == {other}
+
+        def told(ports, *arguments, waited=3):
+            monkeypatch.setattr(worker, "listening_ports", lambda _pids: ports)
+            published = worker.PublishedWorker(None, JobTerms(publish="web"), "id", port, print)
+            published.started(port, arguments)
+            published._explain("127.0.0.1", waited)
+            return capfd.readouterr().err
+
+        assert f"the worker web listens on port 8000, but callers are sent to {port}" in told({8000})
+        assert told(set()) == told({40000}) == told({8000}, waited=1) == told({8000, port}) == ""
+        assert told({8000}, b"--port=%d" % port) == told({8000}, b"serve $SHOAL_PORT") == ""

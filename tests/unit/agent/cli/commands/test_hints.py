@@ -1,0 +1,59 @@
+"""Slips on the command line get a hint that can be typed, and lists give ids that other commands take."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli import main
+from shoal.agent.cli.commands import control
+from shoal.agent.cli.commands.jobs import listing
+from shoal.agent.cli.commands.jobs.everyone import jobs_of
+from shoal.agent.cli.commands.workers import handles_of
+from shoal.agent.errors import Refused
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("2h 1", "write shoal extend 1 2h"),
+        ("1h30m 17_3@gpu1", "write shoal extend 17_3@gpu1 1h30m"),
+        ("+2:00:00 1", "write shoal extend 1 +2:00:00"),
+        ("1 -10m", "to end a job sooner, use shoal cancel JOB"),
+    ],
+)
+def test_a_slip_in_extend(line, hint, capsys, tmp_path):
+    assert main(["--socket", str(tmp_path / "none"), "extend", *line.split()]) == 2
+    assert capsys.readouterr().err.endswith(f"  hint: {hint}\n")
+
+
+def test_a_script_gets_the_handles_that_it_can_try():
+    handles = ["10.0.0.7:80", "[fd00::7]:80", "-oProxyCommand=x", "a b", "*"]
+    rows = [{"handle": handle, "state": "ready"} for handle in handles] + [{"handle": "h:1", "state": "starting"}]
+    assert handles_of(rows) == handles[:2]
+
+
+@pytest.mark.parametrize(
+    ("address", "hint"),
+    [("127.0.0.1:7001", "shoal drain box --reason 'new fan' --socket /demo/box.sock"), ("10.0.0.7:7931", "go there")],
+)
+def test_a_drain_without_a_key_names_the_socket_of_an_agent_on_this_machine(address, hint, monkeypatch, capsys):
+    def refuse(*_arguments, **_keywords):
+        raise Refused("no key", hint="go there")
+
+    node = {"node_id": "b", "here": False, "addr": address}
+    answers = {"show": {"node": node}, "claims": {"launch": {"socket": "/demo/box.sock"}}}
+    monkeypatch.setattr(control, "client", lambda _options: SimpleNamespace(call=lambda name, _args: answers[name]))
+    monkeypatch.setattr(control, "require_support", lambda *_: None)
+    monkeypatch.setattr(control, "ask", refuse)
+    assert main(["drain", "box", "--reason", "new fan"]) == Refused.exit_code
+    assert capsys.readouterr().err.endswith(f"{hint}\n")
+
+
+def test_a_job_that_was_taken_over_keeps_its_id_and_shows_an_idle_gpu():
+    jobs = ("17_3@old", "17_4@old", "18@gpu_1", "17_1")
+    rows = [{"job": job, "holder": "h", "holder_name": "new", "user": "a", "claim_id": job, "note": ""} for job in jobs]
+    assert [row["id"] for row in jobs_of([], rows)] == ["17@old", "18@gpu_1", "17@new"]
+
+    claims = [row | {"fence": 1, "gpus": [0], "idle_s": 3600 * hours} for hours, row in enumerate(rows, 1)]
+    running = [{"id": shown, "state": "running"} for shown in ("17@old", "18@gpu_1", "17")]
+    listing._note_idle_gpus(running, SimpleNamespace(own_claims=claims, own=SimpleNamespace(node_id="h")))
+    assert [row["idle"] for row in running] == ["17_4: GPU idle for 2h", "GPU idle for 3h", "17_1: GPU idle for 4h"]
