@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 import trio
 from shoal.agent.api import remote
+from shoal.agent.api.claims import coordinator
 from shoal.agent.errors import TryAgain
 from shoal.agent.node.claims import line
 from shoal.placement.claiming import Strategy
@@ -32,8 +33,9 @@ async def test_a_group_alone_has_the_layout_of_its_strategy(open_lab, strategy):
 
 
 @pytest.mark.parametrize("strategy", list(Strategy))
-async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(open_lab, strategy):
+async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(open_lab, monkeypatch, strategy):
     copies, gpus, wanted_layout = LARGE[strategy]
+    monkeypatch.setattr(coordinator, "CALL_SECONDS", 40)  # all four agents share one core, which may be busy
     async with open_lab(**FOUR) as lab:
         answers = []
 

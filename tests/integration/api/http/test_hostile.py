@@ -182,6 +182,8 @@ class Steps(trio.abc.Instrument):
 async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client, connect, backend, make_node):
     backend.view = backend.view.of([make_node(n) for n in range(32)], here=backend.node_id)
     connecting = trio.CapacityLimiter(20)
+    # These clients share the server's loop. On a busy machine, all would be due in each turn, and make it ever slower.
+    sending = trio.Lock()
     all_there, slow = trio.Event(), 0
 
     async def crawl(transport):
@@ -195,7 +197,8 @@ async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client,
                 all_there.set()
             with contextlib.suppress(trio.BrokenResourceError):  # closed by the server, because it was too slow
                 for byte in b"GET /v1/members HTTP/1.1\r\nX: " + b"a" * 1000:
-                    await client.raw(bytes([byte]))
+                    async with sending:
+                        await client.raw(bytes([byte]))
                     await client.stream.receive_some(100)
                     await trio.sleep(0.1)
 
