@@ -36,6 +36,11 @@ class Served:
         self.reply = lambda payload: b"re:" + payload
         self.server = StreamServer(self.sock, self._serve, self.counted.append)
 
+    def reply_more_than_the_kernel_holds(self):
+        """Left to itself, the kernel may grow a connection's buffer until the largest reply fits in."""
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        self.reply = lambda _payload: bytes(FRAME_BYTES)
+
     async def _serve(self, payload, source):
         self.asked.append((payload, source))
         return self.reply(payload)
@@ -210,7 +215,7 @@ async def test_connections_of_the_host_with_the_most_are_closed_first(served, cr
 
 
 async def test_a_connection_that_waits_for_its_reply_is_not_closed(served, crowd):
-    served.reply = lambda _payload: bytes(FRAME_BYTES)
+    served.reply_more_than_the_kernel_holds()
     (reader,) = await crowd(1)
     await reader.send_all(frame(b"everything"))
     heard = bytearray(await reader.receive_some(1))
@@ -225,7 +230,7 @@ async def test_a_connection_that_waits_for_its_reply_is_not_closed(served, crowd
 
 async def test_one_more_than_are_being_answered_is_closed_at_once(served, crowd, monkeypatch):
     monkeypatch.setattr(stream_module, "SERVED_AT_ONCE", 1)
-    served.reply = lambda _payload: bytes(FRAME_BYTES)
+    served.reply_more_than_the_kernel_holds()
     (reader,) = await crowd(1)
     await reader.send_all(frame(b"everything"))
     await reader.receive_some(1)
