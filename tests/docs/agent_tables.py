@@ -1,4 +1,4 @@
-"""Generates the tables of calls, errors, routes, settings, metrics and timings."""
+"""Generates the tables of calls, errors, settings, metrics and timings."""
 
 import inspect
 import json
@@ -7,6 +7,8 @@ from typing import Any
 import attrs
 from pages import table
 
+_DEMAND = {"cpus", "memory", "gpus", "gpu_memory", "resources"}
+
 
 def _first_line(thing: object) -> str:
     """Returns the first sentence of a docstring as one line."""
@@ -14,35 +16,31 @@ def _first_line(thing: object) -> str:
 
 
 def calls() -> str:
-    """Lists the calls of the local API."""
+    """Lists the calls of the local API, with their HTTP paths. The OpenAPI file has the types and the answers."""
     from shoal.agent.api.arguments import _REQUIRED
     from shoal.agent.api.calls.table import api_for
     from shoal.agent.api.http.openapi import documented_arguments
-    from shoal.agent.client.answer_shapes import answer_schema
-
-    def fields(schema: Any) -> list[str]:
-        return [*schema.get("properties", ()), *(name for each in schema.get("anyOf", ()) for name in fields(each))]
+    from shoal.agent.api.http.routes import Routes
 
     def arguments(call: Any) -> str:
-        shown = documented_arguments(call)
-        return ", ".join(f"`{a.name}`" if a.default is _REQUIRED else f"[`{a.name}`]" for a in shown)
+        names = {
+            a.name: f"**`{a.name}`**" if a.default is _REQUIRED else f"`{a.name}`" for a in documented_arguments(call)
+        }
+        if names.keys() >= _DEMAND:
+            return ", ".join([*(shown for name, shown in names.items() if name not in _DEMAND), "*demand*"])
+        return ", ".join(names.values())
 
-    rows = [
-        (
-            f"`{call.name}`",
-            type(call).__name__.lower(),
-            call.level.name.lower(),
-            arguments(call),
-            _first_line(call.run),
-        )
-        for call in api_for(None).calls
-    ]
-    answers = [
-        (f"`{call.name}`", ", ".join(f"`{name}`" for name in dict.fromkeys(fields(answer_schema(call.name)))))
-        for call in api_for(None).calls
-    ]
-    about = table(("call", "kind", "level", "arguments", "what it does"), rows)
-    return f"{about}\n\n{table(('call', 'fields of the answer'), answers)}"
+    everything = api_for(None).calls
+    routes = Routes(everything).routes
+    lines = []
+    for call in everything:
+        own = [route for route in routes if route.call is call]
+        (path,) = {route.path for route in own}
+        kind = ", a stream" if type(call).__name__ == "Stream" else ""
+        how = f"{'/'.join(route.method for route in own)} `{path}`, {call.level.name.lower()}{kind}"
+        takes = f" Takes {arguments(call)}." if arguments(call) else ""
+        lines.append(f"- `{call.name}` ({how}): {_first_line(call.run)}{takes}")
+    return "\n".join(lines)
 
 
 def errors() -> str:
@@ -53,18 +51,6 @@ def errors() -> str:
     kinds = sorted(ShoalError.by_kind.items(), key=lambda item: (item[1].exit_code, item[0]))
     rows = [(f"`{k}`", str(c.exit_code), str(int(status_of(c))), _first_line(c)) for k, c in kinds]
     return table(("kind", "exit code", "HTTP", "meaning"), rows)
-
-
-def routes() -> str:
-    """Lists the HTTP paths, with their methods and calls."""
-    from shoal.agent.api.calls.table import api_for
-    from shoal.agent.api.http.routes import Routes
-
-    found: dict[tuple[str, str, str], list[str]] = {}
-    for route in Routes(api_for(None).calls).routes:
-        found.setdefault((route.path, route.call.name, route.call.level.name.lower()), []).append(route.method)
-    rows = [(f"`{path}`", ", ".join(methods), f"`{call}`", level) for (path, call, level), methods in found.items()]
-    return table(("path", "methods", "call", "level"), rows)
 
 
 def openapi() -> str:

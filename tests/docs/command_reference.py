@@ -2,6 +2,7 @@
 
 import argparse
 import re
+from collections import Counter
 
 from pages import table
 from shoal.agent.cli.command import command_of
@@ -27,25 +28,54 @@ def _meaning(action):
     return re.sub(r"([\[\]<*])", r"\\\1", text)
 
 
-def _command(name, example):
-    parser = command_of(name).parser(name)
-    actions = [*parser.positionals(), *parser.shown_options()]
-    parts, left_out = [f"### {name}", parser.description, f"Example: `{example}`"], COMMON
-    if set(parser.option_words()) >= SETTING_FLAGS:
-        parts.append("It also takes the flag of each [setting](settings.md#all-settings).")
-        left_out = COMMON | SETTING_FLAGS
-    rows = [
+def _rows(parser):
+    """Returns the usage and the meaning of each argument that the command's help shows."""
+    left_out = COMMON | SETTING_FLAGS if _takes_settings(parser) else COMMON
+    return [
         (_usage(action), _meaning(action))
-        for action in actions
+        for action in (*parser.positionals(), *parser.shown_options())
         if action.help != argparse.SUPPRESS and left_out.isdisjoint(action.option_strings)
     ]
-    if rows:
-        parts.append(table(("argument", "meaning"), rows))
+
+
+def _takes_settings(parser):
+    return set(parser.option_words()) >= SETTING_FLAGS
+
+
+def _flag(row):
+    """Returns the long name of a row's flag, or None for a positional argument."""
+    found = re.search(r"--[\w-]+", row[0])
+    return found and found[0]
+
+
+def _shared(parsers):
+    """Returns the rows of the flags that several commands have. Of several meanings, the most common one is shared."""
+    counts, shared = Counter(row for parser in parsers for row in _rows(parser) if _flag(row)), {}
+    for row, count in counts.most_common():
+        if count > 1:
+            shared.setdefault(_flag(row), row)
+    return [shared[flag] for flag in sorted(shared)]
+
+
+def _command(name, example, parser, shared):
+    parts, rows = [f"### {name}", parser.description, f"`{example}`"], _rows(parser)
+    if own := [row for row in rows if row not in shared]:
+        parts.append("\n".join(f"- {usage}: {meaning}" for usage, meaning in own))
+    if flags := [f"`{_flag(row)}`" for row in rows if row in shared]:
+        parts.append(f"[Shared flags](#shared-flags): {', '.join(flags)}.")
+    if _takes_settings(parser):
+        parts.append("It also takes the flag of each [setting](settings.md#all-settings).")
     return "\n\n".join(parts)
 
 
 def reference():
+    parsers = {name: command_of(name).parser(name) for commands in SECTIONS.values() for name in commands}
+    shared = _shared(parsers.values())
     parts = []
     for heading, commands in SECTIONS.items():
-        parts += [f"## {heading}", *(_command(name, entry[2]) for name, entry in commands.items())]
-    return "\n\n".join(parts)
+        parts += [
+            f"## {heading}",
+            *(_command(name, entry[2], parsers[name], shared) for name, entry in commands.items()),
+        ]
+    about = "These mean the same in each command that lists them."
+    return "\n\n".join([*parts, "## Shared flags", about, table(("flag", "meaning"), shared)])

@@ -37,50 +37,46 @@ def _examples() -> dict[str, str]:
     return EXAMPLES | found
 
 
-def _sources() -> dict[str, set[str]]:
-    """Returns the probe modules that write each label. A computed name has a `*`, such as `disk_*_count`.
+def _written() -> set[str]:
+    """Returns the labels that the probes write. A computed name has a `*`, such as `disk_*_count`.
 
     Every quoted name counts as written, except in `get("name")` and `"name" in ...`.
     """
-    found = {name: {module} for name, module in _COMPUTED.items()}
-    for path in sorted((TREE / "capabilities/probes").rglob("*.py")):
-        module = path.relative_to(TREE / "capabilities/probes").with_suffix("").as_posix()
-        for name in _WRITTEN.findall(path.read_text(encoding="utf-8")):
-            found.setdefault(re.sub(r"\{.*\}", "*", name), set()).add(module)
-    return found
+    texts = [path.read_text(encoding="utf-8") for path in (TREE / "capabilities/probes").rglob("*.py")]
+    return {*_COMPUTED, *(re.sub(r"\{.*\}", "*", name) for text in texts for name in _WRITTEN.findall(text))}
 
 
 _WRITTEN = re.compile(r'(?<!get\()"([a-z][a-z0-9_]+(?:\{[\w.]+\}[a-z_]*)?)"(?! in )')
-# Labels whose names begin with a computed part, and the modules that write them.
-_COMPUTED = {
-    "tool_*": "software/tools",
-    "tool_*_version": "software/tools",
-    "tpu_count": "gpu/accelerators",
-    "npu_count": "gpu/accelerators",
-}
+# Labels whose names begin with a computed part.
+_COMPUTED = ("tool_*", "tpu_count", "npu_count")
 
 # Families of labels with the same meaning, as (start, member, end).
 _FAMILY = re.compile(r"(cpu_feature_|tool_|accelerator_)(\w+?)((?:_version)?)")
 
 
+def without_probe() -> list[str]:
+    """Returns the well-known labels and vitals that no probe writes."""
+    from shoal.capabilities.values.labels import ENGINES, LABELS, VITALS
+
+    written = _written()
+    rows = (*LABELS.values(), *VITALS.values(), *ENGINES.values())
+    return [row.name for row in rows if not any(fnmatch(row.name, name) for name in written)]
+
+
 def _names(rows: Iterable[Any]) -> str:
-    from shoal.capabilities.values.labels import NODE_FACTS
+    examples = _examples()
 
-    examples, sources = _examples(), _sources()
-
-    def source(name: str) -> str:
-        modules = sources.get(name) or next((sources[key] for key in sources if fnmatch(name, key)), ())
-        return ", ".join(f"`{module}`" for module in sorted(modules)) or ("the agent" if name in NODE_FACTS else "")
+    def kind(row: Any) -> str:
+        unit = row.unit or ("MiB" if row.form.name == "MEBIBYTES" else "")
+        return f"{row.kind.value}, {unit}" if unit else row.kind.value
 
     return table(
-        ("name", "type", "unit", "meaning", "written by", "example"),
+        ("name", "type", "meaning", "example"),
         [
             (
                 f"`{row.name}`",
-                row.kind.value,
-                row.unit or ("MiB" if row.form.name == "MEBIBYTES" else ""),
+                kind(row),
                 row.meaning,
-                source(row.name),
                 f"`{examples[row.name]}`" if row.name in examples else "",
             )
             for row in rows

@@ -1,10 +1,12 @@
 """The tables of docs/reference/limits.md, with the values of the code's constants.
 
 In a row, `{batch.MAX_TASKS}` is that constant of a module `batch`. `:bytes` and `:time` add the unit.
+For a pattern, `:longest` is the length of the longest text that it matches. `{derived.NAME}` comes from `_derived`.
 """
 
 import functools
 import importlib
+import itertools
 import re
 
 from pages import TREE, table
@@ -21,15 +23,17 @@ LIMITS = {
         "finished jobs": "kept for {places.KEPT_SECONDS:time}",
     },
     "workers": {
-        "a name or an instance": "64 letters, digits, `_`, `.` or `-`, beginning with a letter or digit",
-        "a handle": "256 printable characters",
+        "a name or an instance": (
+            "{checks._NAME:longest} letters, digits, `_`, `.` or `-`, beginning with a letter or digit"
+        ),
+        "a handle": "{runtime_section._TEXT_CHARACTERS} printable characters",
         "workers, runtimes and supervisors on a node": (
             "{runtimes.MAX_RUNTIMES}, described in {runtimes.SECTION_BYTES:bytes}; a user who is no administrator gets"
-            " three quarters of both"
+            " {runtimes._USER_RUNTIMES} in {runtimes._USER_BYTES:bytes}"
         ),
         "the count of a supervisor": "{supervisor.MAX_COUNT}",
         "a key of `workers`": "{node_maps._KEY_BYTES:bytes}",
-        "the path of `--health`": "1024 visible ASCII characters",
+        "the path of `--health`": "{specify._HEALTH_PATH:longest} visible ASCII characters",
     },
     "claims": {
         "nodes asked for one claim": (
@@ -39,8 +43,7 @@ LIMITS = {
         "lease": "{claim.GROUP_TTL_SECONDS:time}; {claim.LONGEST_TTL_SECONDS:time} for administrators",
         "claims on a node": "{ledger.MAX_CLAIMS}; a user of one node gets at most half of what the others leave",
         "copies of a group": "{options.MAX_COUNT}",
-        "requests that an agent remembers for repetitions": "{coordinator._MAX_GRANTS}",
-        "held calls whose process an agent can watch": "at least {admission.FEWEST}; about 7800 for `shoal run`",
+        "held calls whose process an agent can watch": "at least {admission.FEWEST}; {derived.WATCHED} for `shoal run`",
     },
     "line": {
         "waiters at an agent": (
@@ -86,7 +89,7 @@ LIMITS = {
         "a program of `probes.d`": "{label_files.HOOK_SECONDS:time}",
     },
     "settings": {
-        "a file of configuration; a task file": "{sources.FILE_BYTES:bytes} each, read in linear time",
+        "a file of configuration; a task file": "{sources.FILE_BYTES:bytes} each",
         "a dotted key": "{saved_text.KEY_PARTS} parts",
         "`[labels]`": "{config.LABELS} labels",
         "`[resources]`": "{settings.COUNTERS} counters, each from 0 to {values.COUNTER_MAX}",
@@ -94,27 +97,25 @@ LIMITS = {
         "problems in one message": "{config._PROBLEMS}",
         "a file of seeds": "{seeds.MAX_FILE_BYTES:bytes} and {seeds.MAX_FILE_SEEDS} seeds",
         "a file of keys": "{key_file._FILE_BYTES:bytes}",
-        "a time in a flag": "above 0 and at most a year; a timeout at most {protocol.LONGEST_SECONDS:time}",
+        "a time in a flag": (
+            "above 0 and at most {parser._YEAR_D} days; a timeout at most {protocol.LONGEST_SECONDS:time}"
+        ),
     },
     "clients": {
         "connections": (
-            "{admission.CONNECTIONS}, or the limit of file descriptors less 320; `shoal run` raises its soft limit to"
-            " {process.DESCRIPTORS} where it may. More are refused, and logged as `api.full`"
+            "{admission.CONNECTIONS}, or the limit of file descriptors less {derived.SPARED}; `shoal run` raises its"
+            " soft limit to {process.DESCRIPTORS} where it may. More are refused, and logged as `api.full`"
         ),
         "connections of one user": "fewer than are free: one user gets half, and another can always connect",
         "connections of root and the agent's user": (
             "{admission.RESERVED} more; beyond that, a connection of the user with the most is closed"
         ),
-        "backlog of the socket": "the kernel's; shoal's own clients try again",
         "time for a request": (
             "the first within {connection.FIRST_SECONDS:time}, each within {connection.FRAME_SECONDS:time} of its"
             " first byte; after that, a connection may stay idle"
         ),
         "commands and streams of one connection": "{connection.IN_FLIGHT} at a time; more get `busy`",
         "a frame": "{frames.REQUEST_BYTES:bytes} for a request, {frames.REPLY_BYTES:bytes} for a reply",
-        "all clients together": (
-            "{turns.SLICE_SECONDS:time} of each turn of the event loop; then they wait for the next"
-        ),
         "incomplete requests and unread answers": (
             "{registry.HELD_BYTES:bytes}, shared among users as connections are. Beyond it a request gets `busy`, and"
             " a client that does not read is disconnected, as it is after {outbox.STALLED_SECONDS:time} in any case"
@@ -132,6 +133,7 @@ LIMITS = {
 }
 UNITS = {
     "": (("", 1),),
+    "longest": (("", 1),),
     "bytes": (("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)),
     "time": (("days", 86400), ("h", 3600), ("s", 1), ("ms", 0.001)),
 }
@@ -151,8 +153,21 @@ def _constant(module, name):
     )
 
 
+def _longest(accepts):
+    return next(length for length in itertools.count(1) if not accepts("a" * (length + 1)))
+
+
+def _derived(name):
+    """Returns a limit that follows from several constants."""
+    spared = _constant("admission", "OTHER_DESCRIPTORS") + _constant("admission", "RESERVED")
+    watched = _constant("process", "DESCRIPTORS") - _constant("admission", "CONNECTIONS") - spared
+    return {"SPARED": spared, "WATCHED": watched}[name]
+
+
 def _shown(found):
-    value = _constant(found[1], found[2])
+    value = _derived(found[2]) if found[1] == "derived" else _constant(found[1], found[2])
+    if found[3] == "longest":
+        value = _longest(re.compile(value).fullmatch)
     units = UNITS[found[3] or ""]
     unit, size = next((unit, size) for unit, size in units if value >= size and round(value / size, 6) % 1 == 0)
     count = round(value / size)

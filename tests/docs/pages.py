@@ -9,8 +9,9 @@ TREE = Path(__file__).parents[2]
 _PATTERNS = ("README.md", "[a-z]*/README.md", "docs/**/*.md")
 PAGES = sorted(path.relative_to(TREE).as_posix() for pattern in _PATTERNS for path in TREE.glob(pattern))
 _FENCED = re.compile(
-    r"^(?:<!-- (?P<remark>[^\n]*) -->\n)?```(?P<language>\w*)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
+    r"^(?P<remarks>(?:<!-- [^\n]* -->\n)*)```(?P<language>\w*)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
 )
+_REMARK = re.compile(r"<!-- (tested in|[a-z ]+):? (.*?) ?-->")
 
 
 def read(page: str) -> str:
@@ -25,17 +26,20 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 @dataclass(frozen=True)
 class Block:
-    """A fenced block. `span`: the place of `text` in the page. `remark`: the HTML comment on the line before it."""
+    """A fenced block. `span`: the place of `text` in the page.
+
+    `remarks`: the HTML comments on the lines before it, such as `{"varies": PATTERN}`.
+    """
 
     language: str
     text: str
     span: tuple[int, int]
-    remark: str
+    remarks: dict[str, str]
 
 
 def blocks(text: str) -> list[Block]:
     """Returns the fenced blocks of a page's text."""
     return [
-        Block(found["language"], found["text"], found.span("text"), found["remark"] or "")
+        Block(found["language"], found["text"], found.span("text"), dict(_REMARK.findall(found["remarks"])))
         for found in _FENCED.finditer(text)
     ]

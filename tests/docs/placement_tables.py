@@ -38,7 +38,7 @@ def reasons() -> str:
         "counter": "a named resource of the demand is missing or used up",
         "agent_version": "its agent's release lacks a feature that the work needs",
         "max_time": "it has the setting `claims.max_time`, and the work has no time limit or a longer one",
-        "model": "the model has no [way to run](models.md#ways-to-run) on it",
+        "model": "the model has no [way to run](../behaviour/models.md#ways-to-run) on it",
         "model_unknown": "the size of the model of `--model` is unknown",
     }
     return table(
@@ -49,7 +49,7 @@ def reasons() -> str:
 RANK_KEY_MEANINGS = {
     "tier": "is alive with recent vitals; then alive with old vitals; then suspect",
     "prefer": "has more points from the option `prefer`",
-    "packing": "loses less value for future work ([packing](resources.md#packing)); a demand with `pack`",
+    "packing": "loses less value for future work ([packing](../behaviour/resources.md#packing)); a demand with `pack`",
     "spreading": "has a smaller part of its capacity claimed; a demand with `spread`",
     "gpus_free": "has the GPUs free that the requirement speaks of; only without a demand",
     "fit_score": "has the higher fit score",

@@ -81,7 +81,7 @@ def test_a_dead_pointer_in_a_hint_is_found():
 
 
 def test_every_example_that_is_tested_elsewhere_names_a_test_that_exists():
-    remarks = {block.remark for page in pages.PAGES for block in pages.blocks(pages.read(page))}
+    remarks = {block.remarks.get("tested in", "") for page in pages.PAGES for block in pages.blocks(pages.read(page))}
     tests = {path for remark in remarks for path in re.findall(r"tests/[\w/]+\.py", remark)}
     assert tests
     assert [path for path in tests if not (pages.TREE / path).exists()] == []

@@ -42,8 +42,7 @@ def test_every_label_has_an_example():
 
 
 def test_every_label_has_a_probe_that_writes_it():
-    rows = f"{label_tables.labels()}\n{label_tables.vitals()}".splitlines()
-    assert [row for row in rows if row.split(" | ")[-2] == ""] == [], "write them, or see _COMPUTED in label_tables.py"
+    assert label_tables.without_probe() == [], "write them, or see _COMPUTED in label_tables.py"
 
 
 def test_every_event_of_the_log_is_described_and_none_that_is_gone():

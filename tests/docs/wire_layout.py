@@ -110,15 +110,15 @@ def section_kinds():
 
 
 def limits():
-    """Yields the limits on work that other nodes can cause: what is limited, the value, and the module."""
-    members, rates = Settings.lan().max_members, "`state/rate_limits.py`"
-    yield "size of a stream frame", f"{codec.STREAM_BYTES >> 20} MiB", "`wire/codec.py`, `agent/net/stream.py`"
+    """Yields the limits on work that other nodes can cause: what is limited, and the value."""
+    members = Settings.lan().max_members
+    yield "size of a stream frame", f"{codec.STREAM_BYTES >> 20} MiB"
     part = f"{item_parser.SLICE_BYTES >> 10} KiB"
-    yield "part of a long message that is applied in one turn", part, "`membership/backlog.py`, `wire/item_parser.py`"
+    yield "part of a long message that is applied in one turn", part
     reserve = f"the last {100 // rate_limits._RESERVE_SHARE} % only for nodes that answered a ping"
-    yield "ids in the table", f"`max_members`, {members}; {reserve}", rates
+    yield "ids in the table", f"`max_members`, {members}; {reserve}"
     sections = f"{rate_limits.SECTION_BYTES_EACH >> 10} KiB for each of `max_members`"
-    yield "bytes of all sections, except of members that answered this node", sections, rates
+    yield "bytes of all sections, except of members that answered this node", sections
     of_one = f"{rate_limits.NEW_IDS_A_SECOND_OF_ONE} a second from one member's gossip"
-    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_A_SECOND} a second; {of_one}", rates
-    yield "packets of one source address", f"{rate_limits.PACKETS_A_SECOND} a second", rates
+    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_A_SECOND} a second; {of_one}"
+    yield "datagrams from one host and port", f"{rate_limits.PACKETS_A_SECOND} a second"

@@ -5,14 +5,18 @@ addresses, ports and paths as they are written, reach nothing outside, and leave
 """
 
 import base64
+import contextlib
 import hashlib
 import json
 import os
 import pwd
 import re
 import select
+import shutil
+import signal
 import subprocess
 import sys
+import sysconfig
 import termios
 import time
 import types
@@ -29,17 +33,23 @@ DESK = {"arch": "amd64", "region": "us-east", "cpu_count": 4, "ram_mb": 16384, "
 # The clone may lie in /home, so that folder cannot be replaced. Output shows the home as `SHOWN_HOME`.
 HOME, SHOWN_HOME = Path("/run/home/ann"), "/home/ann"
 LAB = Path("/run/lab")
+TREE = Path(__file__).resolve().parents[4]
 PATIENCE = 90
 COLUMNS = 200
+HUB_PORT = 8090
+HUB_CONFIG = {"hidden_size": 1024, "num_hidden_layers": 8, "num_attention_heads": 8, "max_position_embeddings": 32768}
+HUB_SIZES = {"config.json": len(json.dumps(HUB_CONFIG)) + 1, "model.safetensors": 1 << 30}
+HUB_FILES = {"id": "", "sha": "main", "siblings": [{"rfilename": name, "size": n} for name, n in HUB_SIZES.items()]}
 
-# Each node is this machine, and the user may do everything here. The heavy programs have tests of their own.
+# Each node is this machine, and the user may do everything here.
 PROGRAMS = {
     "shoal": f'exec "{sys.executable}" -m shoal.agent.cli "$@"',
     "python": f'exec "{sys.executable}" "$@"',
     "ssh": f'while [ $# -gt 2 ]; do shift; done; SHOAL_API_SOCKET={LAB}/$1/api.sock exec sh -c "$2"',
-    "sudo": 'exec "$@"',
+    "sudo": 'PATH=$PATH:/usr/sbin exec "$@"',
     "systemctl": '[ "$*" = "restart shoal" ] && exec restart desk',
-    # The remarks `meanwhile:` use the next three.
+    **dict.fromkeys(("docker", "jupyter"), "true"),
+    # The remarks `meanwhile:` use the others.
     "bob": f'exec env SHOAL_API_SOCKET={LAB}/big-memory/api.sock XDG_STATE_HOME={LAB}/bob shoal "$@"',
     "crash": f'kill -KILL "$(cat {LAB}/$1/pid)"',
     "restart": f"""
@@ -48,8 +58,61 @@ PROGRAMS = {
         while grep -qs '^State:.[^Z]' "/proc/$pid/status"; do sleep 0.05; done
         setsid shoal run --config "$(readlink -f {LAB}/$1)" >>{LAB}/$1.log 2>&1 </dev/null &
         echo $! >{LAB}/$1/pid
-        until shoal --socket {LAB}/$1/api.sock wait --members {len(ADDRESSES)} >/dev/null 2>&1; do sleep 0.1; done""",
-    **dict.fromkeys(("torchrun", "docker", "jupyter", "vllm", "llama-server"), "true"),
+                        folder=$(dirname "$(readlink -f {LAB}/$1/api.sock)")
+        until curl -sf --unix-socket "$folder/http.sock" localhost/healthz >/dev/null; do sleep 0.1; done
+        shoal --socket {LAB}/$1/api.sock wait --members {len(ADDRESSES)} >/dev/null""",
+    "tiny-model": f"""
+        mkdir -p "$(dirname "$1")"
+        cd "$(dirname "$1")"
+        PYTHONPATH="{TREE}/tests/system" exec python -c \\
+            'import pathlib, sys, tiny_model; tiny_model.write(pathlib.Path(sys.argv[1]))' "$(basename "$1")"
+    """,
+    # llama.cpp finds the model of `-hf OWNER/NAME:QUANT` in its own cache, which shoal does not read.
+    "cached-model": f"""
+        folder=$LLAMA_CACHE/models--$(echo "${{1%:*}}" | sed 's,/,--,')
+        tiny-model "$folder/snapshots/{"a" * 40}/model-${{1#*:}}.gguf"
+        mkdir "$folder/refs"
+        printf {"a" * 40} >"$folder/refs/main"
+    """,
+    # Serves one repository as Hugging Face's hub does, with the configuration of a small model.
+    "start-hub": f"""
+        mkdir -p "{LAB}/hub/api/models/${{1%/*}}" "{LAB}/hub/$1/resolve/main"
+        cd {LAB}/hub
+        echo '{json.dumps(HUB_CONFIG)}' >"$1/resolve/main/config.json"
+        echo '{json.dumps(HUB_FILES)}' >"api/models/$1"
+        python -m http.server --bind 127.0.0.1 {HUB_PORT} >/dev/null 2>&1 &
+        until curl -sf localhost:{HUB_PORT} >/dev/null; do sleep 0.1; done""",
+    # Ray learns its own address from the default route, which leads nowhere here.
+    "start-ray": f"""
+        ip route add default dev eth0
+        sizes='--num-cpus=1 --object-store-memory=100000000'
+        set -e
+        ray start --head --include-dashboard=false $sizes --node-ip-address {ADDRESSES["desk"]}
+        for node in gpu-box small-gpu; do
+                        address=$(getent hosts $node | cut -d' ' -f1)
+            ssh $node "ray start --address {ADDRESSES["desk"]}:6379 $sizes --node-ip-address $address"
+        done""",
+    # The lab has no registry, so pip finds shoal's dependencies and its build tool among the packages of the tests.
+    "clone": f"""
+        git -C "{TREE}" ls-files -z | tar -C "{TREE}" --null --ignore-failed-read -T - -c | tar -x --no-same-owner
+        mkdir {LAB}/packages
+        ln -s "{sysconfig.get_path("purelib")}"/* {LAB}/packages
+        rm {LAB}/packages/*shoal*""",
+}
+VARIABLES = {
+    "USER": "ann",
+    "LANG": "C.UTF-8",
+    "TERM": "xterm",
+    "NO_COLOR": "1",
+    "HF_ENDPOINT": f"http://127.0.0.1:{HUB_PORT}",
+    "LLAMA_CACHE": f"{LAB}/llama",
+    "LLAMA_ARG_OFFLINE": "1",
+    "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch warns that the lab has no name server
+    "RAY_TMPDIR": str(LAB),
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_AUTH_MODE": "disabled",
+    "PIP_NO_INDEX": "1",
+    "PIP_NO_BUILD_ISOLATION": "0",  # pip reads the last one as "isolation: no"
 }
 
 
@@ -72,10 +135,12 @@ def set_up_machine():
         mkdir -p /run/host/etc /run/shoal {HOME} {LAB}/bin
         ln -s /usr /run/host/usr
         mount --rbind /etc /run/host/etc
+        mount -o remount,bind,ro /run/host/etc
         mount -t tmpfs -o mode=755 none /etc
         ln -s /run/host/etc/* /etc
-        rm -f /etc/passwd /etc/hosts /etc/shoal
-        echo 'ann:x:0:0::{HOME}:/bin/sh' >/etc/passwd
+        rm -f /etc/passwd* /etc/group* /etc/*shadow* /etc/sub?id* /etc/hosts /etc/shoal
+        printf '%s\\n' ann:x:0:0::{HOME}:/bin/sh shoal:x:0:0::/:/bin/false >/etc/passwd
+        printf '%s\\n' ann:x:0: shoal:x:0: >/etc/group
         mkdir /etc/shoal
         ln -s /etc/shoal {LAB}/desk
         ln -s /run/shoal/api.sock /etc/shoal
@@ -95,7 +160,7 @@ def set_up_machine():
     kept = {key: os.environ[key] for key in ("PYTHONDONTWRITEBYTECODE",) if key in os.environ}
     path = f"{LAB}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
     os.environ.clear()
-    os.environ.update(kept, PATH=path, HOME=str(HOME), USER="ann", LANG="C.UTF-8", TERM="xterm", NO_COLOR="1")
+    os.environ.update(kept, PATH=path, HOME=str(HOME), **VARIABLES)
     os.chdir(HOME)
 
 
@@ -152,6 +217,33 @@ def start_cluster():
                 except ShoalError:
                     assert time.monotonic() < until, (LAB / f"{name}.log").read_text()
                     time.sleep(0.05)
+
+
+def tidy_up(*, has_cluster):
+    """Ends what a page has left running, and removes its files. What it has done to the agents stays."""
+    from shoal.agent import Client
+
+    assert os.getppid() == 1, "this ends all processes that it sees, so it must run below UNSHARE"
+    kept = {1, os.getpid(), *(int(path.read_text()) for path in LAB.glob("*/pid"))}
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # stopped first, so that no watcher starts its queue again
+        for pid in {int(path.name) for path in Path("/proc").glob("[0-9]*")} - kept:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+    for path in Path("/etc/shoal").glob("*.d/*"):
+        path.unlink()
+    shutil.rmtree(LAB / "bob", ignore_errors=True)
+    shutil.rmtree(HOME)
+    HOME.mkdir()
+    os.chdir(HOME)
+    if not has_cluster:
+        return
+    until = time.monotonic() + PATIENCE
+    with Client() as client:
+        for claim in client.claims(all=True):
+            client.release(claim.claim_id, node=claim.node_id)
+        while any(node["claims"] or node["waiters"] for node in client.capacity()):
+            assert time.monotonic() < until, client.capacity()
+            time.sleep(0.05)
 
 
 class Shell:

@@ -1,7 +1,8 @@
-"""Runs the examples of the manual as they are written, each page on a cluster of its own."""
+"""Runs the examples of the manual as they are written, in labs with real agents."""
 
 import importlib
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,19 +14,65 @@ examples, lab, pages = map(importlib.import_module, ("manual_examples", "manual_
 
 # The commands of internals/ run the tests and the benches.
 PAGES = [page for page in pages.PAGES if "internals/" not in page and any(examples.steps(pages.read(page)))]
+# A cluster costs more than most pages do, so they share one. A page that changes the nodes comes after those that would
+# show it.
+LABS = {
+    "alone": ("start/tutorial", "start/install", "guides/libraries"),
+    "queries": (
+        *("guides/select-nodes", "reference/output", "reference/requirements", "behaviour/claims", "guides/models"),
+        *("guides/clients", "reference/settings", "reference/labels", "reference/placement"),
+        *("behaviour/ranking", "guides/embed"),
+    ),
+    "jobs": ("README", "guides/jobs", "guides/sweeps", "guides/several-nodes", "guides/slurm", "guides/checkpoints"),
+    "workers": ("guides/workers", "guides/troubleshooting", "guides/operate"),
+    "runtimes": ("guides/runtimes",),
+}
 # It starts a cluster of Dask.
-BIG = ("docs/guides/runtimes.md",)
+BIG = ("runtimes",)
+# The programs that the blocks marked `big` need, by page.
+HEAVY = {
+    "README": ("ray",),
+    "start/tutorial": ("git",),
+    "guides/workers": ("ray", "llama-server"),
+    "guides/runtimes": ("ray",),
+    "guides/models": ("llama-server",),
+    "guides/several-nodes": ("torchrun",),
+    "guides/slurm": ("torchrun",),
+}
 LABELS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564, "ram_mb": 64_000}
 
 
-@pytest.mark.parametrize("page", [pytest.param(page, marks=pytest.mark.big) if page in BIG else page for page in PAGES])
-def test_the_examples_of_a_page_print_what_it_shows(page):
+def path_of(name):
+    return "README.md" if name == "README" else f"docs/{name}.md"
+
+
+def run(names, *flags):
     if why := lab.why_not():
         pytest.skip(why)
-    done = subprocess.run(examples.command(page), capture_output=True, text=True, check=False, timeout=600)
-    assert done.returncode == 0, (
-        f"{done.stdout}{done.stderr}\nif that is right: python {examples.__file__} --write {page}"
-    )
+    command = examples.command(*map(path_of, names), *flags)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
+    again = " ".join(("python", examples.__file__, "--write", *flags, "PAGE"))
+    if done.returncode:
+        pytest.fail(f"{done.stdout}{done.stderr}\nif that is right: {again}", pytrace=False)
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.big) if name in BIG else name for name in LABS])
+def test_the_examples_print_what_their_pages_show(name):
+    run(LABS[name])
+
+
+@pytest.mark.big
+@pytest.mark.parametrize("name", HEAVY)
+def test_the_big_examples_run_with_the_real_programs(name):
+    if missing := [program for program in HEAVY[name] if not shutil.which(program)]:
+        pytest.skip(f"needs {' and '.join(missing)}")
+    run([name], "--big")
+
+
+def test_no_page_with_examples_is_left_out():
+    assert sorted(path_of(name) for names in LABS.values() for name in names) == PAGES
+    big = [page for page in pages.PAGES if any("big" in block.remarks for block in pages.blocks(pages.read(page)))]
+    assert sorted(map(path_of, HEAVY)) == big
 
 
 def test_a_page_becomes_steps():
@@ -46,6 +93,12 @@ def test_a_page_becomes_steps():
     ]
 
 
+def test_a_big_block_runs_only_in_the_big_run():
+    page = "```sh\nshoal a\n```\n\n<!-- big -->\n<!-- meanwhile: start-ray -->\n```sh\nshoal b\n```\n"
+    assert [step.command for step in examples.steps(page)] == ["shoal a"]
+    assert [step.command for step in examples.steps(page, big=True)] == ["start-ray", "shoal b"]
+
+
 @pytest.mark.parametrize(
     ("printed", "is_same"),
     [("1 done  gpu-box 12s\nmore", True), ("1 failed gpu-box 3s", False), ("2 done gpu-box 3s", False), ("", False)],
@@ -60,11 +113,14 @@ def test_the_client_in_javascript_finds_watches_and_cancels(agents, clean_enviro
     agent = agents("gpu-box", labels=LABELS).start().ready()
     command = ["timeout", "60", Path(node.__file__).parent / "bin/node", "--input-type=module", "-e", program]
     environment = clean_environment(SHOAL_API_SOCKET=str(agent.socket))
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as run, agent.client() as client:
-        assert [run.stdout.readline() for _ in range(3)] == ["protocol 1 1\n", "found gpu-box\n", "snapshot 1\n"]
+    with (
+        subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as script,
+        agent.client() as client,
+    ):
+        assert [script.stdout.readline() for _ in range(3)] == ["protocol 1 1\n", "found gpu-box\n", "snapshot 1\n"]
         client.drain()
-        assert run.stdout.read().endswith("schedule gpu-box\n")
-    assert run.returncode == 0
+        assert script.stdout.read().endswith("schedule gpu-box\n")
+    assert script.returncode == 0
 
 
 def test_the_lines_for_real_runtimes_are_those_that_their_tests_run():
