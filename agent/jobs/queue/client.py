@@ -18,7 +18,7 @@ from .batch import JobId
 from .calls import AwaitJob
 from .everywhere.connections import AnyQueue, FarQueue, OwnQueue
 from .everywhere.home_queue import ID_DIGITS, HomeQueue, node_row
-from .everywhere.stores import home_stores
+from .everywhere.stores import home_store, home_stores
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -126,16 +126,20 @@ class JobQueues:
             return None
         claims = self._agent.call("claims", {"claim_id": claim_id})["claims"]
         if (claim := next((row for row in claims if row["claim_id"] == claim_id), None)) is None:
-            return None
+            return self._of_claim(claim_id) or self._own_if_of_claim(job, claim_id)
         return self._of_claim(claim_id) or self.of(JobId(job=job, node=claim["holder"]))
+
+    def _own_if_of_claim(self, job: int, claim_id: str) -> OwnQueue:
+        """A job that has lost its claim may clean up with its id, which could be another job's in this node's store."""
+        store = home_store(places.node_directory(self._node_id))
+        if not _has_asked_for(HomeQueue(self.own.agent_socket, self._node_id, store, ""), claim_id):
+            what = f"{job} is this job's own id, but its claim has ended, so its queue is not known"
+            raise UsageError(what, hint=f"write {job}@NODE, or unset SHOAL_JOB if this is no longer a job")
+        return self.own
 
     def _of_claim(self, claim_id: str) -> HomeQueue | None:
         """A claim's id ends with that of its queue. Its holder misleads after a takeover, or a node's change of id."""
-        for queue in self.in_home:
-            with contextlib.suppress(ShoalError):
-                if claim_id.partition(".")[0].endswith(queue.stored.store.queue_id):
-                    return queue
-        return None
+        return next((queue for queue in self.in_home if _has_asked_for(queue, claim_id)), None)
 
     def suffix_of(self, queue: AnyQueue, job: int) -> str:
         """Returns the end of a job's id. That is the id of its node, if the name would not lead to this job."""
@@ -174,6 +178,12 @@ def is_own(row: Mapping[str, Any]) -> bool:
         return row["user"] == pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
         return row["user"] == str(os.getuid())
+
+
+def _has_asked_for(queue: HomeQueue, claim_id: str) -> bool:
+    with contextlib.suppress(ShoalError):
+        return claim_id.partition(".")[0].endswith(queue.stored.store.queue_id)
+    return False
 
 
 def _has(queue: AnyQueue, job: int) -> bool:

@@ -260,6 +260,20 @@ def test_jobs_outlast_a_submitting_node_that_is_off_for_longer_than_their_lease(
 
 
 @pytest.mark.big
+def test_job_commands_work_while_another_node_is_off_and_a_job_waits_for_its_return(own_site):
+    site = own_site
+    first = start(site, "first", "--on gamma")
+    site.alpha.switch_off()
+    second = site.beta.submit(f"--after {first} -- cat first.ended")
+    site.beta.run(f"shoal cancel {site.beta.submit('-- sleep 300')}; shoal jobs")
+    finish(site, "first")
+    reason = f"waiting for job {first}@alpha; alpha is down"
+    site.wait_until(lambda: site.beta.tasks(second)[0]["reason"].startswith(reason), "the reason", 100)
+    site.alpha.boot()  # no job command starts its queue
+    assert [task["state"] for task in site.beta.wait(second)] == ["done"]
+
+
+@pytest.mark.big
 def test_a_job_ends_before_its_lease_if_its_agent_stays_away(own_site):
     site = own_site
     job = start(site, "a", "--on beta --ttl 10")

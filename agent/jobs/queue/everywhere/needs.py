@@ -32,8 +32,10 @@ if TYPE_CHECKING:
     from ...ssh import SshCaller
     from ..store import JobStore
 
-# Seconds between two looks, at least. A look may copy a large store, so looking takes at most this share of the time.
-_LOOK_SECONDS, _BUSY_SHARE = 1.0, 0.05
+# Seconds between two looks, at least.
+_LOOK_SECONDS = 1.0
+# Limits of the shares of a core and of the time that looks take. Each may copy a large store, for days on end.
+_CPU_SHARE, _TIME_SHARE = 0.01, 0.1
 # Seconds until a queue is asked again: after an answer or a refused key, and after any other failure.
 _ASK_SECONDS, _RETRY_SECONDS = 600.0, 15.0
 _AGENT_SECONDS = 10.0
@@ -70,7 +72,8 @@ class NeedsElsewhere:
             try:
                 inbox.post(self, self.look(needs))
             finally:
-                self._look_at = began + max(_LOOK_SECONDS, (time.monotonic() - began) / _BUSY_SHARE)
+                pause = max(_LOOK_SECONDS, time.thread_time() / _CPU_SHARE, (time.monotonic() - began) / _TIME_SHARE)
+                self._look_at = began + pause
                 self._is_looking = False
 
         if needs:

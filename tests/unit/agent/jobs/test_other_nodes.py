@@ -1,19 +1,24 @@
 """Job commands whose queue or task is on another node, which may be out of reach."""
 
+import os
+from queue import SimpleQueue
 from types import SimpleNamespace
 
 import pytest
 from shoal.agent.cli.commands.jobs import control
 from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs import extending
+from shoal.agent.jobs.detached import places
 from shoal.agent.jobs.detached.orders import PrepareCopy
 from shoal.agent.jobs.queue import server
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.calls import LimitJob
 from shoal.agent.jobs.queue.client import JobQueues
 from shoal.agent.jobs.queue.dispatch import Dispatcher
+from shoal.agent.jobs.queue.everywhere import connections
 from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
 from shoal.agent.jobs.queue.everywhere.stores import home_store
+from shoal.agent.jobs.queue.far_end import FarEnd
 
 
 def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach(queue, monkeypatch):
@@ -58,6 +63,33 @@ def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(q
     monkeypatch.setenv("SHOAL_CLAIM", claim["claim_id"])
     assert queues.out_of_sight() == {}
     assert queues.of(JobId(job=1)) is earlier
+
+
+def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
+    queue.submit()
+    agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: {"claims": []})
+    monkeypatch.setattr(places, "node_directory", lambda _: queue.directory)
+    monkeypatch.setenv("SHOAL_JOB", "1")
+    queues = JobQueues(agent)
+    queues.in_home = []
+    monkeypatch.setenv("SHOAL_CLAIM", "0123456789abcdef")
+    with pytest.raises(UsageError, match="its claim has ended"):
+        queues.of(JobId(job=1))
+    monkeypatch.setenv("SHOAL_CLAIM", queue.line()["1"].args["claim_id"])
+    assert queues.of(JobId(job=1)) is queues.own
+
+
+def test_the_queue_of_a_node_that_falls_silent_is_given_up(monkeypatch):
+    def log_in(self, *_how):
+        self.writing, self.messages = os.open(os.devnull, os.O_WRONLY), iter(answers.get, None)
+
+    answers = SimpleQueue()
+    monkeypatch.setattr(FarEnd, "open", log_in)
+    monkeypatch.setattr(FarEnd, "kill", lambda _: answers.put(None))
+    monkeypatch.setattr(connections, "_FAR_SECONDS", 0.01)
+    agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
+    with pytest.raises(Unreachable, match="lost the connection to alpha"):
+        connections.FarQueue(agent, "alpha").ask(LimitJob(target=JobId(job=1)))
 
 
 def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_path):
