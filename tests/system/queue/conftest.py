@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 
 @contextlib.contextmanager
-def running_site(wait_until):
+def running_site(wait_until, *, has_switches=False):
     import machines
 
     if why := network_lab.why_not() or (None if shutil.which(machines.SSHD) else "needs openssh-server"):
@@ -21,6 +21,8 @@ def running_site(wait_until):
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-test-")))
         site = machines.Site(directory, stack.enter_context(network_lab.Network()), wait_until)
+        if has_switches:
+            site.add_switches()
         for machine in site.machines:
             stack.callback(machine.switch_off)
             machine.boot()
@@ -47,5 +49,15 @@ def site(shared_site):
 def own_site(eventually):
     """Machines for one test."""
     with running_site(eventually) as site:
+        yield site
+        assert not site.crashes(), site.crashes()
+
+
+@pytest.fixture
+def faulty_site(eventually):
+    """Machines for one test, whose clocks can step and whose homes can fail (see `machines.Switches`)."""
+    if shutil.which("cc") is None:
+        pytest.skip("needs a C compiler")
+    with running_site(eventually, has_switches=True) as site:
         yield site
         assert not site.crashes(), site.crashes()

@@ -4,7 +4,9 @@ The users ann and bob have one home on all of them. Every mount is private to it
 """
 
 import contextlib
+import ctypes
 import json
+import mmap
 import os
 import shlex
 import shutil
@@ -59,6 +61,12 @@ def _role(process):
     return "agent" if "--no-detect" in words else process.name()
 
 
+class Switches(ctypes.Structure):
+    """The faults of `faulty_libc.c` on one machine. `store_errors` counts the calls that have failed with EIO."""
+
+    _fields_ = tuple((name, ctypes.c_int64) for name in ("clock_step", "store_fails", "store_errors", "no_sockets"))
+
+
 class Machine:
     """One machine. `disk`: where the test finds what the machine has in `Site.local`."""
 
@@ -68,7 +76,13 @@ class Machine:
         self.disk = self._own / "disk"
         self.disk.mkdir(parents=True)
         self.disk.chmod(0o777)
-        self._power = self._agent = self._first = None
+        self._power = self._agent = self._first = self.switches = None
+
+    def add_switches(self):
+        with (self.disk / "switches").open("w+b") as file:
+            os.fchmod(file.fileno(), 0o666)
+            file.truncate(ctypes.sizeof(Switches))
+            self.switches = Switches.from_buffer(mmap.mmap(file.fileno(), 0))
 
     def boot(self):
         shutil.rmtree(self._own / "run", ignore_errors=True)
@@ -127,7 +141,7 @@ class Machine:
         home = self._site.directory / "home" / user
         become = ["setpriv", f"--reuid={user}", f"--regid={user}", "--init-groups"] * (user != "root")
         line = ["nsenter", "-t", str(self._first.pid), "-n", "-m", "-p", "-u", *become, "sh", "-ec", f"cd; {script}"]
-        variables = {"PATH": PATH, "HOME": str(home), "USER": user, "LANG": "C.UTF-8"}
+        variables = {"PATH": PATH, "HOME": str(home), "USER": user, "LANG": "C.UTF-8", **self._site.variables}
         return subprocess.Popen(line, env=variables, stdin=subprocess.DEVNULL, text=True, **streams)
 
     def run(self, script, user="ann", *, check=True):
@@ -189,7 +203,7 @@ class Site:
 
     def __init__(self, directory, network, wait_until):
         self.directory, self.network, self.wait_until = directory, network, wait_until
-        self.local = directory / "local"
+        self.local, self.variables = directory / "local", {}
         self.local.mkdir()
         directory.chmod(0o755)
         self.machines = [Machine(self, network.host(name)) for name in ("alpha", "beta", "gamma")]
@@ -198,6 +212,17 @@ class Site:
         (directory / "home/root").mkdir(parents=True)
         for user in USERS:
             self._make_home(user)
+
+    def add_switches(self):
+        """Gives each machine its `switches`. Call it before they boot."""
+        library, source = self.directory / "faulty_libc.so", Path(__file__).with_name("faulty_libc.c")
+        define = f'-DSWITCHES="{self.local}/switches"'
+        subprocess.run(["cc", "-shared", "-fPIC", define, "-o", library, source, "-ldl"], check=True)
+        self.variables["LD_PRELOAD"] = str(library)
+        with (self.directory / "sshd_config").open("a") as config:
+            config.write(f"SetEnv LD_PRELOAD={library}\n")
+        for machine in self.machines:
+            machine.add_switches()
 
     def _write_system_files(self):
         directory = self.directory

@@ -10,6 +10,9 @@ import itertools
 import math
 import os
 import random
+import shutil
+import sys
+import sysconfig
 import threading
 import time
 from typing import NamedTuple
@@ -33,12 +36,23 @@ echo "$EPOCHREALTIME $code"
 exit $code
 """
 KILLS = ("queue", "runner", "keeper", "agent", "ssh", "sshd")
-FAULTS = (*KILLS, "reboot", "cut", "orphans", "home", "directory", "broken node", "bad job")
-SLOW_FAULTS = ("lone queue", "wiped state", "forget", "offline restart")
+FAULTS = (
+    *KILLS, "reboot", "cut", "orphans", "home", "directory", "broken node", "bad job", "clock back", "clock forward",
+    "store error",
+)  # fmt: skip
+SLOW_FAULTS = (
+    "lone queue", "wiped state", "forget", "offline restart", "no sockets", "poor starter", "venv gone", "refused key",
+)  # fmt: skip
+# The faults that hit the machine of a queue.
+OF_SUBMITTERS = (
+    "lone queue", "offline restart", "clock back", "store error", "no sockets", "poor starter", "venv gone",
+    "refused key",
+)  # fmt: skip
 # The faults that may cost a running command its life, or its result.
 DEADLY = ("keeper", "reboot", "orphans", "wiped state", "forget")
 # Seconds by which a fault may miss the recorded life of a command, and still have hit its keeper.
 SLACK = 5.0
+ANY_TIME = (-math.inf, math.inf)
 FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-3").split("-"))
 
 
@@ -106,8 +120,8 @@ def polled_claims(site):
 class Storm:
     """Ann submits on alpha, and bob on beta. Each fault is over before the next, but shoal may not have recovered."""
 
-    def __init__(self, site, seed, *, longest_pause=1.0, cut_seconds=(2,)):
-        self._site, self._random = site, random.Random(seed)
+    def __init__(self, site, seed, *, longest_pause=1.0, cut_seconds=(2,), tasks=24):
+        self._site, self._random, self._tasks = site, random.Random(seed), tasks
         self._longest_pause, self._cut_seconds = longest_pause, cut_seconds
         self._submitters = {"ann": site.alpha, "bob": site.beta}
         self.sweeps, self.bad_jobs, self.faults = [], [], []
@@ -116,10 +130,10 @@ class Storm:
         for user, machine in self._submitters.items():
             machine.run("mkdir records", user)
 
-    def submit(self, user, tasks):
+    def submit(self, user):
         choice, machine, name = self._random.choice, self._submitters[user], f"sweep{len(self.sweeps)}"
         gpus, copies, beats = choice([(1, 1, 1), (1, 1, 1), (1, 1, 20), (2, 1, 1), (1, 2, 4)])
-        retries, tasks = choice([0, 0, 1]), max(4, tasks // (gpus * copies * (4 if beats > 10 else 1)))
+        retries, tasks = choice([0, 0, 1]), max(4, self._tasks // (gpus * copies * (4 if beats > 10 else 1)))
         options = f"--gpus {gpus} --retries {retries} --array 0-{tasks - 1}" + f" --copies {copies}" * (copies > 1)
         self._site.wait_until(lambda: machine.known_nodes() > 1, "two nodes that fit")
         command = f"bash {self._site.directory}/recorder {name} {beats}"
@@ -139,8 +153,8 @@ class Storm:
         """A job command also brings a queue back."""
         user, machine = chance.choice(list(self._submitters.items()))
         self._site.wait_until(lambda: machine.call("status"), f"the agent of {machine.name}")
-        if sum(task["state"] == "waiting" for task in machine.tasks(user=user)) < 6:
-            self.submit(user, 24)
+        if sum(task["state"] == "waiting" for task in machine.tasks(user=user)) < self._tasks // 4:
+            self.submit(user)
 
     def _strike(self, kind, machines, chance):
         if kind in KILLS:
@@ -149,7 +163,7 @@ class Storm:
         machine = machines[0]
         if kind in ("wiped state", "forget"):  # a submitter's queue would need a takeover
             machine = self._site.gamma
-        elif kind in ("lone queue", "offline restart"):
+        elif kind in OF_SUBMITTERS:
             machine = chance.choice(list(self._submitters.values()))
         self._note(kind, machine)
         getattr(self, f"_{kind.replace(' ', '_')}")(machine, chance)
@@ -205,11 +219,94 @@ class Storm:
 
     def _lone_queue(self, machine, _chance):
         """A queue with work comes back without a job command."""
-        user = next(user for user, each in self._submitters.items() if each is machine)
+        user = self._user_of(machine)
         job = machine.submit("-- sleep 300", user)
         killed = machine.kill("queue")
         self._site.wait_until(lambda: set(machine.processes("queue")) - set(killed), "the queue's return", 100)
         machine.run(f"shoal cancel {job}", user)
+
+    def _user_of(self, machine):
+        return next(user for user, each in self._submitters.items() if each is machine)
+
+    def _clock_back(self, machine, _chance):
+        """The queue is in a pause then, because its agent is away. The clock stays wrong."""
+        self.submit(self._user_of(machine))
+        machine.kill_agent()
+        time.sleep(0.5)
+        machine.switches.clock_step -= 3600
+        machine.start_agent()
+
+    def _clock_forward(self, machine, _chance):
+        """More than the day of silence after which a task is given up, and than any lease."""
+        machine.switches.clock_step += 2 * 86400
+
+    def _store_error(self, machine, chance):
+        """The store gives EIO to a queue that writes, and then to a new one that checks it."""
+        switches, user = machine.switches, self._user_of(machine)
+        self.submit(user)
+        switches.store_fails = True
+        for is_new in (False, True):
+            if is_new:
+                machine.kill("queue")
+            before = switches.store_errors
+            refused = machine.run("shoal submit -- true", user, check=False)
+            assert (refused.returncode, switches.store_errors > before) == (75, True), refused
+        time.sleep(chance.choice(self._cut_seconds) / 2)
+        switches.store_fails = False
+
+    def _end_queue(self, machine):
+        self._site.wait_until(lambda: machine.call("status"), f"the agent of {machine.name}")
+        machine.tasks(user=self._user_of(machine))  # a watcher that is about to start one would outlive SIGTERM
+
+        def has_ended():
+            for queue in (queues := machine.processes("queue")):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    queue.terminate()
+            return not queues
+
+        self._site.wait_until(has_ended, "the queue's end", 100)
+
+    def _run_here(self, machine, script):
+        """Returns the output of a job that descends from the queue."""
+        user = self._user_of(machine)
+        job = machine.submit(f"--on {machine.name} -- sh -c '{script}'", user)
+        machine.wait(job, user)
+        return machine.run(f"shoal logs {job}", user).stdout
+
+    def _no_sockets(self, machine, _chance):
+        machine.switches.no_sockets = True
+        self._end_queue(machine)
+        machine.tasks(user=(user := self._user_of(machine)))
+        socket = self._site.state(machine, user) / "queue.sock"
+        self._site.wait_until(socket.is_symlink, "a link in place of the socket")
+        self.submit(user)
+        machine.switches.no_sockets = False
+        shutil.rmtree(socket.readlink().parent)  # as a cleaner of /tmp does
+
+    def _poor_starter(self, machine, _chance):
+        user = self._user_of(machine)
+        script = "ulimit -Hn; nice; grep Cpus_allowed_list /proc/self/status; echo ${PYTHONOPTIMIZE-}"
+        self._end_queue(machine)
+        machine.run(f"ulimit -n 200; PYTHONOPTIMIZE=2 nice taskset -c {min(os.sched_getaffinity(0))} shoal jobs", user)
+        assert self._run_here(machine, script) == machine.run(script, user).stdout
+
+    def _venv_gone(self, machine, _chance):
+        user = self._user_of(machine)
+        self._end_queue(machine)
+        shared = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
+        machine.run(f"{sys.executable} -m venv --without-pip venv", user)
+        (packages,) = self._site.home(user).glob("venv/lib/*/site-packages")
+        (packages / "shared.pth").write_text(shared)
+        machine.run("venv/bin/python -m shoal.agent.cli jobs -o json; rm -r venv", user)
+        machine.kill("runner")
+        assert self._run_here(machine, "echo ran") == "ran\n"
+
+    def _refused_key(self, machine, _chance):
+        keys = self._site.home(self._user_of(machine)) / ".ssh/authorized_keys"
+        keys.rename(away := keys.with_name("away"))
+        machine.kill("ssh")
+        time.sleep(2)
+        away.rename(keys)
 
     def _home(self, machine, chance):
         """The users' state is not mounted on one machine, and no write to an open file succeeds there."""
@@ -252,14 +349,20 @@ class Storm:
             machines[0].kill_agent()
             machines[0].start_agent()
             return
-        for machine in machines:
-            with contextlib.suppress(psutil.Error):
-                if machine.kill(role, choose):
-                    self._note(role, machine)
-                    return
+        for _ in range(3):
+            for machine in machines:
+                with contextlib.suppress(psutil.Error):
+                    if machine.kill(role, choose):
+                        self._note(role, machine)
+                        return
+            self.submit("ann")  # so that such a process exists
 
     def _note(self, kind, machine):
         self.faults.append(Fault(kind, machine.name, time.time()))
+
+    @property
+    def has_true_clocks(self):
+        return not any(fault.kind.startswith("clock") for fault in self.faults)
 
     def has_lost_its_claim(self, run):
         """An agent without its state knows no claim. It must still not grant the GPU while the command lives."""
@@ -294,7 +397,8 @@ def check_task(storm, sweep, task, runs):
             life = min(run.began for run in own), max(run.ended for run in own)
             assert storm.may_have_killed({run.node for run in own}, *life), ("lost without a cause", story)
         elif was_lost and sweep.copies == 1 and is_last:
-            assert storm.may_have_killed([task["node"]], task["started_at"] or -math.inf, task["ended_at"]), story
+            life = (task["started_at"] or -math.inf, task["ended_at"]) if storm.has_true_clocks else ANY_TIME
+            assert storm.may_have_killed([task["node"]], *life), story
 
 
 def check_claims(storm, runs, polls):
@@ -327,7 +431,7 @@ def leftovers(site):
 def weather(site, storm, kinds):
     with polled_claims(site) as polls:
         for user in ("ann", "bob"):
-            storm.submit(user, 24)
+            storm.submit(user)
         storm.blow(kinds)
         site.await_cluster()
         for sweep in storm.sweeps[:2]:  # both queues work while the first is awaited
@@ -342,6 +446,7 @@ def weather(site, storm, kinds):
     for machine, user, job in storm.bad_jobs:
         (task,) = machine.wait(job, user)
         assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
+    assert not list(site.directory.glob("home/*/.local/state/shoal/jobs/*/*damaged*"))
     assert len({fault.kind for fault in storm.faults}) > len(set(kinds)) / 2
     site.wait_until(lambda: not site.claims(), "the release of all claims", 100)
     for sweep in storm.sweeps[:2]:  # a queue that was killed has no link to the nodes that it has not needed since
@@ -353,14 +458,15 @@ def weather(site, storm, kinds):
     print(f"{len(runs)} runs, {dict(states)}, faults {dict(collections.Counter(each.kind for each in storm.faults))}")
 
 
-def test_each_kind_of_fault_once(own_site):
-    weather(own_site, Storm(own_site, 0), FAULTS)
+def test_a_few_faults(faulty_site):
+    storm = Storm(faulty_site, 0, longest_pause=0.2, cut_seconds=(0,), tasks=8)
+    weather(faulty_site, storm, ("queue", "runner", "keeper", "clock back"))
 
 
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
-def test_many_faults(own_site, seed):
-    weather(own_site, Storm(own_site, seed, cut_seconds=(1, 5, 20)), FAULTS * 2 + KILLS[:5] + SLOW_FAULTS)
+def test_each_kind_of_fault(faulty_site, seed):
+    weather(faulty_site, Storm(faulty_site, seed, cut_seconds=(1, 5, 20)), FAULTS + KILLS + SLOW_FAULTS)
 
 
 @pytest.mark.big
