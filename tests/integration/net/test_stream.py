@@ -37,7 +37,7 @@ class Served:
         self.server = StreamServer(self.sock, self._serve, self.counted.append)
 
     def reply_more_than_the_kernel_holds(self):
-        """Left to itself, the kernel may grow a connection's buffer until the largest reply fits in."""
+        """Otherwise the send buffer takes any reply on a Python without `TCP_NOTSENT_LOWAT`, such as conda-forge's."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
         self.reply = lambda _payload: bytes(FRAME_BYTES)
 
@@ -154,7 +154,7 @@ async def test_a_slow_client_is_disconnected(served, connect, said, autojump_clo
 
 
 async def test_a_client_that_does_not_read_is_disconnected(served, connect, autojump_clock, eventually):
-    served.reply = lambda _payload: bytes(FRAME_BYTES)
+    served.reply_more_than_the_kernel_holds()
     async with connect() as stream:
         await stream.send_all(frame(b"question"))
         await eventually(lambda: served.counted, SERVE_SECONDS + 1)
