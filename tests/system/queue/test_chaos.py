@@ -229,12 +229,20 @@ class Storm:
         return next(user for user, each in self._submitters.items() if each is machine)
 
     def _clock_back(self, machine, _chance):
-        """The queue is in a pause then, because its agent is away. The clock stays wrong."""
-        self.submit(self._user_of(machine))
+        """The queue pauses then, because its agent was away when it asked for the next task. The clock stays wrong."""
+        user = self._user_of(machine)
+        mark = self._site.home(user) / "mark"
+        self._site.await_cluster()
+        script = "[ {} = 1 ] || { touch mark; while [ -e mark ]; do sleep 0.05; done; }"
+        job = machine.submit(f"--on gamma --array 0-1 --max-running 1 -- sh -c '{script}'", user)
+        self._site.wait_until(mark.exists, "the first task", 100)
         machine.kill_agent()
-        time.sleep(0.5)
+        mark.unlink()
+        time.sleep(1)
         machine.switches.clock_step -= 3600
         machine.start_agent()
+        self._site.await_cluster()
+        assert [task["state"] for task in machine.wait(job, user)] == ["done", "done"]
 
     def _clock_forward(self, machine, _chance):
         """More than the day of silence after which a task is given up, and than any lease."""
