@@ -175,6 +175,10 @@ class _EventReader:
             elif isinstance(node, ast.Name) and depth < 2:
                 for source in self._sources(node.id, function):
                     keys.update(dict.fromkeys(self._keys(source, function, depth + 1)))
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).startswith("self._log_fields") and depth < 2:
+                for method in ast.walk(self._tree):
+                    if isinstance(method, ast.FunctionDef) and f"self.{method.name}" == ast.unparse(node.func):
+                        keys.update(dict.fromkeys(self._keys(method.body[-1], method, depth + 1)))
         return list(keys)
 
     def _sources(self, name: str, function: ast.AST) -> Iterable[ast.AST]:

@@ -55,9 +55,16 @@ def reference():
 
 
 def _paragraphs(thing):
-    """Returns a docstring as Markdown, without its section `Raises`."""
+    """Returns a docstring as Markdown, without its section `Raises`. A paragraph of fields becomes a list."""
     text = inspect.getdoc(thing).partition("\nRaises")[0]
-    return re.sub(r"(?<!\n)\n(?!\n)", " ", text.strip())
+    paragraphs = []
+    for paragraph in text.strip().split("\n\n"):
+        first, *fields = re.split(r"(?<=\.) (?=`)", " ".join(paragraph.split()))
+        if len(fields) > 1 and first.startswith("`"):
+            paragraphs.append("\n".join(f"- {field}" for field in (first, *fields)))
+        else:
+            paragraphs.append(" ".join((first, *fields)))
+    return "\n\n".join(paragraphs)
 
 
 def _members(kind):

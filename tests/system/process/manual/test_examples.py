@@ -17,18 +17,21 @@ PAGES = [page for page in pages.PAGES if "internals/" not in page and any(exampl
 # A cluster costs more than most pages do, so they share one. A page that changes the nodes comes after those that would
 # show it.
 LABS = {
-    "alone": ("start/tutorial", "start/install", "guides/libraries"),
+    "alone": ("start/tutorial", "guides/libraries"),
     "queries": (
         *("guides/select-nodes", "reference/output", "reference/requirements", "behaviour/claims", "guides/models"),
         *("guides/clients", "reference/settings", "reference/labels", "reference/placement"),
-        *("behaviour/ranking", "guides/embed"),
+        *("start/install", "behaviour/ranking", "guides/embed"),
     ),
-    "jobs": ("README", "guides/jobs", "guides/sweeps", "guides/several-nodes", "guides/slurm", "guides/checkpoints"),
-    "workers": ("guides/workers", "guides/troubleshooting", "guides/operate"),
+    "workers": (
+        *("README", "guides/several-nodes", "guides/slurm", "guides/checkpoints", "guides/workers"),
+        "guides/troubleshooting",
+    ),
+    "jobs": ("guides/jobs", "guides/sweeps", "guides/operate"),
     "runtimes": ("guides/runtimes",),
 }
-# It starts a cluster of Dask.
-BIG = ("runtimes",)
+# These start hundreds of processes, restart agents, or start a cluster of Dask.
+BIG = ("jobs", "runtimes")
 # The programs that the blocks marked `big` need, by page.
 HEAVY = {
     "README": ("ray",),
