@@ -1,8 +1,8 @@
 """Settings of all tests: profiles for the property tests, garbage collection, and handling of Ctrl-C.
 
 Property tests have no deadline, because test machines are shared. They use the same examples in every run, so that the
-result depends only on the commit. To search for new examples, run `pytest tests/property --hypothesis-profile explore`,
-and add what it finds to the test as an explicit example.
+result depends only on the commit; `deploy/test --all` uses more of them. To search for new examples, run
+`pytest tests/property --hypothesis-profile explore`, and add what it finds to the test as an explicit example.
 
 A shell that runs the tests in the background makes them ignore Ctrl-C, and their child processes inherit that. So the
 default handler is set again.
@@ -17,7 +17,8 @@ from hypothesis import settings
 from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
-settings.register_profile("shoal", deadline=None, derandomize=True)
+settings.register_profile("shoal", deadline=None, derandomize=True, max_examples=50)
+settings.register_profile("big", deadline=None, derandomize=True, max_examples=200)
 settings.register_profile("explore", deadline=None, max_examples=3000, print_blob=True)
 settings.load_profile("shoal")
 

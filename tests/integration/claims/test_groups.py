@@ -58,7 +58,13 @@ async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(ope
 
 
 @pytest.mark.parametrize(
-    ("strategies", "clocks"), [*(([each], "equal") for each in LARGE), (list(LARGE), "different")], ids=str
+    ("strategies", "clocks"),
+    [
+        *(pytest.param([each], "equal", marks=pytest.mark.big) for each in LARGE),
+        (list(LARGE), "equal"),
+        (list(LARGE), "different"),
+    ],
+    ids=str,
 )
 async def test_twenty_waiting_groups_are_all_served(open_lab, monkeypatch, strategies, clocks):
     if clocks == "different":

@@ -124,7 +124,7 @@ def run_kills(script, *arguments, env):
 
 
 # Each call and each victim is in a usual run; the other pairs need `-m big`.
-USUAL = {("claim", "both"), ("hold", "client"), ("hold", "agent"), ("renew", "agent"), ("release", "both")}
+USUAL = {("claim", "both"), ("hold", "client"), ("renew", "agent"), ("release", "both")}
 KILLS = [
     pytest.param(call, victims, marks=() if (call, victims) in USUAL else pytest.mark.big)
     for call in ("claim", "hold", "renew", "release")

@@ -73,7 +73,9 @@ def test_one_claim_outlives_an_orderly_stop_after_each_call(nodes, eventually, v
         eventually(lambda: held() == [], "the release")
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["kill", "term"])
+@pytest.mark.parametrize(
+    "number", [pytest.param(signal.SIGKILL, id="kill"), pytest.param(signal.SIGTERM, id="term", marks=pytest.mark.big)]
+)
 @pytest.mark.parametrize("victim", ["desk", "a"])
 def test_the_group_is_served_and_nothing_else_is_lost(nodes, eventually, victim, number):
     desk, dying = nodes["desk"], nodes[victim]

@@ -305,6 +305,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     eventually(lambda: three.states() == dict.fromkeys(("one", "two", "three"), "alive"), "the return of the node")
 
 
+@pytest.mark.big
 def test_two_nodes_that_missed_a_rotation_together_say_so(sealed, eventually):
     """They find each other, so neither is alone. Their doctor once said that the key agrees with the peers'."""
     one, two, three = sealed("one", "two", "three")

@@ -5,7 +5,7 @@ import os
 import pytest
 from network_lab import PORT
 
-COUNT = 16
+COUNTS = [5, pytest.param(16, marks=pytest.mark.big)]
 # Events that may accompany the `replaced` event of a restart: a new address, the sections again, or a missed probe.
 ACCOMPANYING = {"address", "record", "schedule", "engines", "history", "suspected", "refuted"}
 
@@ -75,8 +75,9 @@ def restarted(throughout, eventually):
     return restarted
 
 
-def test_a_cluster_that_is_restarted_at_once_is_the_same_cluster(many, restarted):
-    restarted(many(COUNT, "lan"))
+@pytest.mark.parametrize("count", COUNTS)
+def test_a_cluster_that_is_restarted_at_once_is_the_same_cluster(many, restarted, count):
+    restarted(many(count, "lan"))
 
 
 @pytest.mark.soak
@@ -96,9 +97,10 @@ def test_64_agents_on_eight_hosts_that_are_restarted_at_once(network, on_host, r
     restarted(agents)
 
 
-def test_a_node_that_keeps_running_sees_one_replacement_of_each_other_node(many, watch, eventually):
+@pytest.mark.parametrize("count", COUNTS)
+def test_a_node_that_keeps_running_sees_one_replacement_of_each_other_node(many, watch, eventually, count):
     """The `wan` timings are so slow that no agent is declared dead during its restart."""
-    stays, *others = agents = many(COUNT, "wan")
+    stays, *others = agents = many(count, "wan")
     ids = [agent.node_id for agent in others]
     seen = watch(stays)
     again(others)

@@ -113,7 +113,7 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         pytest.param("Starting five agents", signal.SIGTERM, marks=pytest.mark.big),
         pytest.param("Killing", signal.SIGINT, marks=pytest.mark.big),
         ("Killing", signal.SIGTERM),
-        ("job 2 runs", signal.SIGHUP),
+        pytest.param("job 2 runs", signal.SIGHUP, marks=pytest.mark.big),
         pytest.param("loses power", signal.SIGINT, marks=pytest.mark.big),
     ],
 )
