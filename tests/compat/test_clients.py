@@ -13,10 +13,13 @@ from shoal.agent.client.frames import REQUEST_BYTES, decode, encode
 from tests.system.conftest import PATIENCE, environment
 
 # (the release of the commands, of the client, of the agent)
-MIXES = [(old, *pair) for old in RELEASES for pair in ((TODAY, TODAY), (old, TODAY), (TODAY, old))]
-# The commands of 9aaedb20 include those of 78ccd073, so these mixes mostly repeat others.
-REPEATS = [("78ccd073", TODAY, TODAY), ("78ccd073", "78ccd073", TODAY)]
-COMMAND_MIXES = [pytest.param(*mix, marks=[pytest.mark.big] if mix in REPEATS else []) for mix in MIXES]
+# What each release offered is always checked against today's code. Its own client and agent meet today's in a usual run
+# only for the oldest and the newest release.
+MIXES = [
+    pytest.param(old, *pair, marks=pytest.mark.big if old in pair and old in RELEASES[1:-1] else ())
+    for old in RELEASES
+    for pair in ((TODAY, TODAY), (old, TODAY), (TODAY, old))
+]
 # Beginnings of the JSON fields in which the next release contradicts a release. docs/internals/upgrading.md names them.
 CONTRADICTED = {"d138bc4": ("labels .",), "1004c0c": (), "78ccd073": (), "9aaedb20": ()}
 
@@ -35,7 +38,7 @@ def lost_fields(promised, found):
 _MAY_BE_EMPTY = ("warnings[]", "hints[]", "lacking[]", "missed[]", "not_using[]")
 
 
-@pytest.mark.parametrize(("written_for", "client", "agent"), COMMAND_MIXES)
+@pytest.mark.parametrize(("written_for", "client", "agent"), MIXES)
 def test_the_commands_of_a_release_end_as_they_did(agent_of, written_for, client, agent):
     codes, commands = zip(*scene.commands_of(written_for), strict=True)
     for form in ("table", "json"):

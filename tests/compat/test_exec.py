@@ -24,7 +24,14 @@ echo "$SHOAL_NODE $CUDA_VISIBLE_DEVICES $MINE $PWD"; echo warning >&2; cat; exit
 """
 
 
-@pytest.mark.parametrize(("here", "there"), [pair for old in WITH_EXEC for pair in ((old, TODAY), (TODAY, old))])
+@pytest.mark.parametrize(
+    ("here", "there"),
+    [
+        pytest.param(*pair, marks=() if old == RELEASES[-1] else pytest.mark.big)
+        for old in WITH_EXEC
+        for pair in ((old, TODAY), (TODAY, old))
+    ],
+)
 def test_exec_runs_jobs_on_a_node_of_another_release(agents, directory, eventually, here, there):
     home, away = scene.start(agents, directory, home=(here, scene.PLAIN), away=(there, scene.GPU_BOX))
     relay = python(there)[1:-1]
