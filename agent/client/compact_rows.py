@@ -7,6 +7,9 @@ memory for each client, and both sides would have to agree on its content. Here 
 
 Ages change with each answer. So the maps have times of the agent's clock instead, and the client subtracts them.
 
+The field `compact` of a reply stands beside `ok`, in place of `ok.nodes`. It is `[now, id of this node, fields,
+labels]`, where `fields` and `labels` (nil if not asked for) list one encoded map for each row.
+
 The clients ask for compact rows, and expand them to the plain ones. Callers never see them.
 
 `api.node_maps` writes the rows, and `protocol` expands them.

@@ -144,6 +144,7 @@ class RunningCommand:
                 return
             if pid == 0:
                 return
+            # The command begins as a copy of its keeper, so no peak is below the size of this process.
             self.peak_mb = max(self.peak_mb, usage.ru_maxrss // _RSS_PER_MB)
             if pid == self._pid and os.WIFSTOPPED(status):
                 yield from self._stopped(signal.Signals(os.WSTOPSIG(status)))

@@ -112,7 +112,10 @@ def named(worker: Worker) -> str:
 
 
 def surplus(workers: Sequence[Worker], count: int) -> list[Worker]:
-    """Returns the workers to end so that `count` remain. Every release must choose the same ones."""
+    """Returns the workers to end so that `count` remain. Every release must choose the same ones.
+
+    `started` is stamped once, by the worker's agent, so wrong clocks cannot make two supervisors disagree.
+    """
     left, chosen = list(workers), list["Worker"]()
     on_node = Counter(worker.node_id for worker in left)
     while len(left) > count:

@@ -189,7 +189,8 @@ def all_terms(constraints: Iterable[Constraint]) -> Iterator[Constraint]:
 # A requirement as plain lists, for the socket: `[["min_int", "ram_mb", 4096], ["any_of", [...], [...]]]`.
 #
 # Each term consists of the name of its builder method and the arguments. Any value can be decoded: the result is a
-# requirement or a RequirementError. The size is already limited by that of the request.
+# requirement or a RequirementError. The size is already limited by that of the request. A name never changes its
+# meaning, and a reader that does not know one refuses the whole list.
 
 
 def _encode(term: Constraint) -> list[object]:

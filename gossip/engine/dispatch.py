@@ -276,7 +276,10 @@ class Dispatch:
             self._mark_joined()
 
     def _on_call(self, call: CallRequest) -> None:
-        """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address."""
+        """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address.
+
+        The stream's own source is not checked, because a call may come through NAT.
+        """
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)
         if not call.items.body or entry is None or entry.is_tombstone or not self._parts.stream_senders.is_known(call):
