@@ -36,6 +36,18 @@ class Block:
     span: tuple[int, int]
     remarks: dict[str, str]
 
+    @property
+    def commands(self) -> list[str]:
+        """The lines of an `sh` block, or the `$ ` lines of a `console` block, without their comments."""
+        prompt = "$ " if self.language == "console" else ""
+        lines = (line.removeprefix(prompt) for line in self.text.splitlines() if line.startswith(prompt))
+        return [re.sub(r" +# .*", "", line) for line in lines]
+
+    @property
+    def outputs(self) -> list[list[str]]:
+        """The lines that a `console` block shows after each of its commands."""
+        return [shown.splitlines() for shown in re.split(r"^\$ .*\n", self.text, flags=re.MULTILINE)[1:]]
+
 
 def blocks(text: str) -> list[Block]:
     """Returns the fenced blocks of a page's text."""
@@ -43,3 +55,9 @@ def blocks(text: str) -> list[Block]:
         Block(found["language"], found["text"], found.span("text"), dict(_REMARK.findall(found["remarks"])))
         for found in _FENCED.finditer(text)
     ]
+
+
+def left_to(test: str, page: str) -> list[Block]:
+    """Returns the blocks of a page that are marked `tested in` this file. `test`: absolute, or from the tree's top."""
+    path = (TREE / test).resolve().relative_to(TREE.resolve()).as_posix()
+    return [block for block in blocks(read(page)) if block.remarks.get("tested in") == path]

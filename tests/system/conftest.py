@@ -20,6 +20,7 @@ from shoal.agent.errors import ShoalError
 
 # pytest imports tests by path (import-mode=importlib), so the helper modules of this folder need a search path.
 sys.path.insert(0, str(Path(__file__).parent))
+sys.path.append(str(Path(__file__).parents[1] / "docs"))  # `pages` reads the examples of the manual
 
 # Seconds to wait for starts, convergence and failure detection on a loaded machine. Passing tests need much less.
 PATIENCE = 45.0
@@ -298,9 +299,13 @@ def debian_tree(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def debian_package():
-    """Builds the Debian package with `deploy/build-deb` and returns its path."""
+    """Builds the Debian package by the line of the manual, and returns its path."""
+    import pages
+
     root = Path(__file__).parents[2]
-    done = subprocess.run([root / "deploy/build-deb"], capture_output=True, text=True, check=False, timeout=600)
+    (block,) = pages.left_to("tests/system/debian/test_package.py", "docs/start/install.md")
+    build = ["sh", "-c", block.commands[0]]
+    done = subprocess.run(build, cwd=root, capture_output=True, text=True, check=False, timeout=600)
     assert done.returncode == 0, done.stderr
     return root / done.stdout.split("'")[-2]
 

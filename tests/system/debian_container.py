@@ -18,6 +18,8 @@ FLAGS = ("--capability=CAP_BPF,CAP_PERFMON", "--system-call-filter=bpf")
 # Seconds to wait for a start or a change on a loaded machine. Passing tests need much less.
 PATIENCE = 120.0
 INSIDE = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+# Begins a script with lines of the manual. The tests are root already, and the containers have no sudo.
+SUDO = 'sudo() { "$@"; }'
 
 
 def why_not():
@@ -56,6 +58,10 @@ class Container:
         )
         assert not check or done.returncode == 0, done.stdout + done.stderr + self.log()
         return done.stdout
+
+    def typed(self, *lines):
+        """Runs lines in one shell, and returns their output. Each must succeed, also the first part of an `&&`."""
+        return self.run("sh", "-c", " &&\n".join((SUDO, *lines)))
 
     def log(self):
         return self.run("journalctl", "-u", "shoal", check=False)

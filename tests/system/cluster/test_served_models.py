@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 
+import pages
 import psutil
 import pytest
 import tiny_model
@@ -100,8 +101,11 @@ def test_a_second_node_finds_the_urls_and_gets_answers(engines, network, agents,
     }
     assert {name: completion(desk, row) for name, row in placed.items()} == dict.fromkeys(placed, "hello hello")
 
-    table = shoal("models", agent=asker).stdout
+    (example,) = pages.left_to(__file__, "docs/guides/models.md")
+    (command,), (shown,) = example.commands, example.outputs
+    table = shoal(*command.removeprefix("shoal ").split(), agent=asker).stdout
     print(table)
+    assert table.splitlines()[0].split() == shown[0].split()
     assert "only on loopback, at http://127.0.0.1:9002" in table
     assert fetch(desk, f"{at}:9002/v1/models") is None
     assert completion(engines, box.call("models", {"name": "mine"})["models"][0]) == "hello hello"

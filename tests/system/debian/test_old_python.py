@@ -6,25 +6,23 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pages
 import pytest
-from debian_container import booted
+from debian_container import SUDO, booted
 
 ROOT = Path(__file__).parents[3]
 
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
 
-def conda_line(prefix, python):
-    if (program := shutil.which("micromamba")) is None:
-        pytest.skip("needs micromamba")
-    return [program, "create", "-qy", "-p", str(prefix), "--override-channels", "-c", "conda-forge", f"python={python}"]
-
-
 @pytest.fixture(scope="module")
 def old(tmp_path_factory):
     """The folder of programs of a Python 3.10."""
+    if shutil.which("micromamba") is None:
+        pytest.skip("needs micromamba")
     prefix = tmp_path_factory.mktemp("python") / "old"
-    subprocess.run(conda_line(prefix, "3.10"), check=True, timeout=600)
+    create = ["micromamba", "create", "-qy", "-p", prefix, "--override-channels", "-c", "conda-forge", "python=3.10"]
+    subprocess.run(create, check=True, timeout=600)
     return prefix / "bin"
 
 
@@ -46,19 +44,21 @@ def test_the_demo_says_how_to_get_a_newer_python_and_finds_one_that_is_there(old
 
 
 def test_the_service_runs_on_a_python_from_conda_forge(old, clone, debian_tree, tmp_path):
-    # The container has no network. So its /opt/shoal is made here, in a mount namespace.
+    (block,) = pages.left_to(__file__, "docs/start/install.md")
+    create, install, *others = block.commands
+    # The container has no network. So its /opt/shoal is made here, in a mount namespace that protects only /opt.
+    assert " -p /opt/shoal " in create
+    assert install.startswith("sudo /opt/shoal/bin/pip ")
     for name in ("upper", "work"):
         (tmp_path / name).mkdir()
     mount = f"mount -t overlay -o lowerdir=/opt,upperdir={tmp_path}/upper,workdir={tmp_path}/work none /opt"
-    lines = f'{mount}; "$@" pip; /opt/shoal/bin/pip install -q .'
-    making = ["unshare", "--mount", "sh", "-ec", lines, "sh", *conda_line("/opt/shoal", "3.13")]
+    making = ["unshare", "--mount", "sh", "-c", f"{mount} && {SUDO} && {create} && {install}"]
     subprocess.run(making, cwd=clone, check=True, timeout=900)
     binds = (f"--bind-ro={tmp_path}/upper/shoal:/opt/shoal", f"--bind-ro={old.parent}:/opt/old")
     with booted(debian_tree, tmp_path / "log", "--private-network", *binds) as debian:
         debian.run("ln", "-sf", "/opt/old/bin/python3.10", "/usr/bin/python3")
         assert debian.run("python3", "--version").startswith("Python 3.10")
-        debian.run("ln", "-s", "/opt/shoal/bin/shoal", "/usr/local/bin/")
-        debian.shoal("system", "install")
+        debian.typed(*others)
         assert debian.shoal("init", "--bind", "127.0.0.1").endswith("started, 1 node\n")
         debian.run("useradd", "-mG", "shoal", "ann")
         assert debian.run("su", "-l", "ann", "-c", "shoal exec -- python3 --version").startswith("Python 3.10")

@@ -3,6 +3,7 @@
 import json
 import subprocess
 
+import pages
 import pytest
 from debian_container import booted
 
@@ -25,7 +26,9 @@ def newer(package, directory):
 def debian(debian_tree, debian_package, tmp_path_factory):
     directory = tmp_path_factory.mktemp("packages")
     newer(debian_package, directory)
-    (directory / "shoal.deb").hardlink_to(debian_package)
+    (directory / "dist").mkdir()
+    for link in ("shoal.deb", f"dist/{debian_package.name}"):
+        (directory / link).hardlink_to(debian_package)
     with booted(debian_tree, directory / "log", "--private-network", f"--bind-ro={directory}:/packages") as container:
         yield container
 
@@ -47,7 +50,9 @@ def files(debian):
 
 def test_installed_it_runs_and_purged_it_has_left_nothing(debian):
     before, users = files(debian), debian.run("getent", "passwd") + debian.run("getent", "group")
-    install(debian)
+    (block,) = pages.left_to(__file__, "docs/start/install.md")
+    debian.typed("cd /packages", *block.commands[1:])  # `debian_package` has run the first line
+    debian.eventually(debian.is_active, "the start")
     assert debian.run("systemctl", "is-enabled", "shoal") == "enabled\n"
     assert debian.run("dpkg", "--verify", "shoal") == ""
     debian.shoal("config", "check")

@@ -10,24 +10,22 @@ import sys
 import time
 from pathlib import Path
 
+import pages
 import pytest
 from debian_container import booted
 
 ROOT = Path(__file__).parents[3]
 HOOKS = {"quick": "#!/bin/sh\necho hook-ran=true\n", "slow": "#!/bin/sh\nsleep 60\n"}
+# The container has no network, and pip writes into the clone.
+IN_A_CLONE = ("export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels", "cp -r /given/clone ~", "cd ~/clone")
 
 pytestmark = pytest.mark.root
 
 
 def install(debian):
-    """Installs shoal as docs/start/install.md describes for systems without a package."""
-    for command in (
-        "python3 -m venv /opt/shoal",
-        "/opt/shoal/bin/pip install -q --no-index --find-links /wheels shoal",
-        "ln -s /opt/shoal/bin/shoal /usr/local/bin/shoal",
-        "shoal system install",
-    ):
-        debian.run(*command.split())
+    """Installs shoal by the manual's lines for systems without a package."""
+    as_root, _ = pages.left_to(__file__, "docs/start/install.md")
+    debian.typed("export HOME=/root", *IN_A_CLONE, *as_root.commands)
     hooks, labels = debian.root / "etc/shoal/probes.d", debian.root / "etc/shoal/labels.d"
     for name, text in HOOKS.items():
         (hooks / name).write_text(text)
@@ -36,19 +34,22 @@ def install(debian):
 
 
 @pytest.fixture(scope="module")
-def debian(debian_tree, tmp_path_factory):
+def given(tmp_path_factory):
+    """The options of a container that has a clone and the wheels of all libraries in /given."""
     if sys.version_info[:2] != (3, 11):
         pytest.skip("the wheels are for another Python version than Debian 12's 3.11")
-    directory = tmp_path_factory.mktemp("wheels")
-    source, wheels = directory / "source", directory / "wheels"
-    shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".venv", ".git", "build", "dist", "__pycache__"))
-    subprocess.run(
-        [sys.executable, "-m", "pip", "wheel", "-q", "-w", str(wheels), str(source)],
-        check=True,
-        capture_output=True,
-        timeout=300,
-    )
-    with booted(debian_tree, directory / "log", "--private-network", f"--bind-ro={wheels}:/wheels") as container:
+    directory = tmp_path_factory.mktemp("given")
+    directory.chmod(0o755)
+    ignored = shutil.ignore_patterns(".*", "build", "dist", "__pycache__", "*.egg-info", "tests")
+    shutil.copytree(ROOT, directory / "clone", ignore=ignored)
+    download = ["pip", "download", "-q", "-d", directory / "wheels", "-r", ROOT / "deploy/requirements.txt"]
+    subprocess.run([sys.executable, "-m", *download], check=True, capture_output=True, timeout=300)
+    return "--private-network", f"--bind-ro={directory}:/given"
+
+
+@pytest.fixture(scope="module")
+def debian(debian_tree, given, tmp_path_factory):
+    with booted(debian_tree, tmp_path_factory.mktemp("unit") / "log", *given) as container:
         install(container)
         yield container
 
@@ -187,3 +188,12 @@ def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator
     assert "kept       /etc/shoal/shoal.toml (existing configuration)" in again
     debian.run("systemctl", "enable", "--now", "shoal")
     assert debian.is_active()
+
+
+def test_a_user_without_root_installs_shoal_and_starts_a_node(debian_tree, given, tmp_path):
+    _, without_root = pages.left_to(__file__, "docs/start/install.md")
+    with booted(debian_tree, tmp_path / "log", *given) as debian:
+        debian.typed("ip link add eth0 type veth peer name end", "ip link set eth0 up", "ip link set end up")
+        debian.typed("ip address add 10.79.0.1/16 dev eth0", "useradd -m ann")
+        printed = debian.run("su", "-l", "ann", "-c", " &&\n".join((*IN_A_CLONE, *without_root.commands)))
+        assert printed.endswith("started, 1 node\n")

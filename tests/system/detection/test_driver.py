@@ -5,6 +5,7 @@ import subprocess
 import sys
 import urllib.request
 
+import pages
 import pytest
 from fake_nvidia import (
     EXCLUSIVE,
@@ -134,8 +135,11 @@ def test_the_doctor_tries_each_free_card_as_a_job_would(machine, shoal):
     cards = gpu(0, bus=3), gpu(1, bus=1), gpu(2, bus=2, context_error=46), gpu(3, context_error=-1), gpu(4)
     agent, driver = machine(*cards)
     claim(agent, "other", gpus=[4])
-    done = shoal("doctor", "--gpus", agent=agent, **driver.environment)
-    head, _, *lines = done.stdout.splitlines()
+    (example,) = pages.left_to(__file__, "docs/guides/troubleshooting.md")
+    (command,), (shown,) = example.commands, example.outputs
+    done = shoal(*command.removeprefix("shoal ").split(), agent=agent, **driver.environment)
+    head, columns, *lines = done.stdout.splitlines()
+    assert columns.split() == shown[1].split()
     assert (done.returncode, f"nvidia_driver {VERSION}.124.06" in head) == (1, True)
     expected = (
         "ok       CUDA sees only this GPU and opens it, with CUDA_VISIBLE_DEVICES=2 CUDA_DEVICE_ORDER=PCI_BUS_ID",

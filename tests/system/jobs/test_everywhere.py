@@ -5,6 +5,7 @@ import shlex
 import sys
 from pathlib import Path
 
+import pages
 import psutil
 import pytest
 from shoal.agent import Job
@@ -94,6 +95,8 @@ def test_without_a_shared_home_jobs_says_where_the_others_are_and_a_job_means_it
 
 
 def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, monkeypatch, capfd, eventually):
+    (example,) = pages.left_to(__file__, "docs/guides/operate.md")
+    look, take_over = (line.removeprefix("shoal ").replace("alpha", "home") for line in example.commands)
     with make_lab() as lab:
         user = User(lab, tmp_path, monkeypatch, capfd)
         user.on("home", f"wait --job {user.submit('home', '--on home -- echo early')}")
@@ -111,14 +114,14 @@ def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, mo
         queue.terminate()
         queue.resume()
         eventually(lambda: not user.queues("home"), "the queue's end")
-        shown = user.on("away", "jobs")
+        shown = user.on("away", look)
         assert "1 unknown, 1 waiting" in shown.out
-        assert "home was forgotten; to go on with its jobs here, run: shoal jobs --take-over home" in shown.err
+        assert example.outputs[0][0].replace("alpha", "home") in shown.err
         assert "--take-over home" in user.on("away", f"cancel {job}", 69).err
         assert user.submit("away", f"--after {job} -- cat began") == "3"
         reason = "waiting for job 2@home; home was forgotten; to go on with its jobs here, run: shoal jobs --take-over"
         eventually(lambda: reason in user.on("away", "jobs 3").out, "the reason of the job that waits")
-        assert "1 running, 1 waiting" in user.on("away", "jobs --take-over home").out
+        assert "1 running, 1 waiting" in user.on("away", take_over).out
         eventually(lambda: "2_2@home " in user.on("away", "claims --all").out, "the next task in line")
         Path("go").touch()
         user.on("away", f"wait --job {job}@home")

@@ -2,29 +2,34 @@
 
 import re
 import shlex
+import subprocess
 import sys
-from pathlib import Path
 
+import pages
 import pytest
 
 pytestmark = pytest.mark.big
 
-GUIDE = (Path(__file__).parents[3] / "docs/guides/checkpoints.md").read_text().partition("\n## With Lightning\n")[2]
 # Each step leaves a line, so that one that is run twice, or never, shows.
 SLEEP, COUNTED = "time.sleep(0.1)", "print('a step'); time.sleep(0.1)"
 
 
 def test_training_goes_on_at_the_step_where_the_time_limit_ended_it(lab, tmp_path):
     pytest.importorskip("lightning", reason="lightning is not installed")
-    program = re.search(r"^```python\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)[1]
-    (tmp_path / "train.py").write_text(program.replace(SLEEP, COUNTED))
-    words = shlex.split(re.search(r"^\$ shoal submit (.*)", GUIDE, re.MULTILINE)[1])
+    program, example = pages.left_to(__file__, "docs/guides/checkpoints.md")
+    (tmp_path / "train.py").write_text(program.text.replace(SLEEP, COUNTED))
+    submit, wait, grep = example.commands
+    (shown_job,), _, shown_steps = example.outputs
+    command, *words = shlex.split(submit.removeprefix("shoal "))
     words[words.index("python")] = sys.executable
-    job = lab.run(*words, command="submit", cwd=tmp_path)[1].decode().strip()
-    waiting = lab.start("--job", job, command="wait")
+    job = lab.run(*words, command=command, cwd=tmp_path)[1].decode().strip()
+    command, *words = shlex.split(wait.removeprefix("shoal ").replace(shown_job, job))
+    waiting = lab.start(*words, command=command)
     said = waiting.communicate(timeout=600)[0]
     log = (tmp_path / "train.log").read_text()
     assert (waiting.returncode, said) == (0, f"{job}: done\n".encode()), log
+    steps = subprocess.check_output(["sh", "-c", grep], cwd=tmp_path, text=True).splitlines()
+    assert (steps[0], steps[-1]) == (shown_steps[0], shown_steps[-1]), log
     starts = [int(step) for step in re.findall(r"starting at step (\d+)", log)]
     assert starts[-1] > 0, log
     assert starts == [log[: found.start()].count("a step") for found in re.finditer("starting at step", log)], log

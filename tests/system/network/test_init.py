@@ -10,6 +10,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import pages
 import pytest
 
 pytestmark = pytest.mark.root
@@ -22,6 +23,12 @@ rm -rf /etc/shoal /etc/credstore /etc/systemd/system/shoal.service
 for place in /var/lib /run /usr/lib/systemd/system; do [ ! -d $place ] || mount -t tmpfs -o mode=755 none $place; done
 hostname "$2"; echo; exec cat
 """
+# For the lines of the manual. The tests are root already, and `ssh` enters the machine that $GPU_BOX holds.
+STAND_INS = {
+    "shoal": f'exec {sys.executable} -m shoal.agent.cli "$@"',
+    "sudo": 'exec "$@"',
+    "ssh": '[ "$1" = gpu-box ] && shift && exec nsenter -t "$GPU_BOX" --mount --net --uts sh -c "$*"',
+}
 
 
 class Machine:
@@ -47,6 +54,15 @@ class Machine:
 
     def shoal(self, *words, user=(sys.executable,), **how):
         return self.run(*user, "-m", "shoal.agent.cli", *words, **how)
+
+    def typed(self, line, gpu_box=None):
+        """Runs a line of the manual, in which gpu-box is a machine that has run such a line before."""
+        (programs := self.path("/run/stand-ins")).mkdir(exist_ok=True)
+        for name, script in STAND_INS.items():
+            (programs / name).write_text(f"#!/bin/sh\n{script}\n")
+            (programs / name).chmod(0o755)
+        path = f"/run/stand-ins:{self._environment['PATH']}"
+        return self.run("sh", "-c", line, PATH=path, GPU_BOX=str(gpu_box._holder.pid) if gpu_box else "")
 
     def close(self):
         """Ends the processes in the mount namespace of this machine: the agents that its commands started."""
@@ -85,16 +101,19 @@ def user(directory):
 
 def test_one_command_on_each_machine_makes_a_cluster_also_after_a_rotation(machine):
     alpha, beta, gamma = map(machine, ("alpha", "beta", "gamma"))
-    printed = alpha.shoal("init", "--cluster", "lab")
+    by_hand, by_pipe = pages.left_to(__file__, "docs/start/install.md")
+    assert [block.commands for block in pages.left_to(__file__, "README.md")] == [by_hand.commands]
+    (init, join), (pipe,) = by_hand.commands, by_pipe.commands
+    printed = alpha.typed(init)
     assert f"address    {alpha.host.address}" in printed
     assert "secret" in printed
     assert "usermod -aG shoal USER" in printed, "other users cannot open root's socket"
     assert stat.S_IMODE(alpha.path("/etc/shoal/gossip.key").stat().st_mode) == 0o600
-    assert beta.shoal("init", "--join", token_in(printed)).endswith("joined, 2 nodes\n")
+    assert beta.typed(join.replace("TOKEN", token_in(printed))).endswith("joined, 2 nodes\n")
     again = json.loads(beta.shoal("init", "-o", "json", SHOAL_TOKEN=token_in(printed)))
     assert (again["changed"], again["nodes"]) == (False, 2)
     alpha.shoal("keys", "rotate", "-", text=alpha.shoal("keys", "gen"))
-    assert gamma.shoal("init", "--join", "-", text=beta.shoal("invite")).endswith("joined, 3 nodes\n")
+    assert gamma.typed(pipe, gpu_box=beta).endswith("joined, 3 nodes\n")
 
 
 def test_a_user_without_root_gets_a_node_that_the_other_commands_find(machine, user):
@@ -112,7 +131,7 @@ def test_a_user_s_second_machine_with_the_same_home_is_a_second_node(machine, us
     os.chown(home, 65534, 65534)
     for number, each in enumerate((alpha, beta), 1):
         each.run("sh", "-ec", f"rm -f /etc/machine-id; printf %032x {number} >/etc/machine-id")
-    token = token_in(alpha.shoal("init", user=user, HOME=str(home)))
+    token = token_in(alpha.shoal("init", "--cluster", "lab", user=user, HOME=str(home)))
     assert beta.shoal("init", "--join", token, user=user, HOME=str(home)).endswith("joined, 2 nodes\n")
     assert "shoal/machines/beta/shoal.toml" in beta.shoal("config", "check", user=user, HOME=str(home))
     assert ".config/shoal/shoal.toml" in alpha.shoal("config", "check", user=user, HOME=str(home))

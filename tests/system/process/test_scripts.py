@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import pages
 import pytest
 
 TREE = Path(__file__).parents[3]
@@ -164,7 +165,20 @@ def clone(tmp_path):
 
 @pytest.mark.big
 def test_the_first_command_of_the_readme_installs_shoal_and_runs_the_demo(clone):
-    assert "showed it as dead after" in output(clone / "deploy/demo", PYTHON=sys.executable)
+    demo, _ = pages.left_to(__file__, "README.md")[0].commands
+    assert "showed it as dead after" in output("sh", "-c", demo, cwd=clone, PYTHON=sys.executable)
+
+
+def test_the_second_command_of_the_readme_runs_the_quick_stages(tmp_path):
+    """The installation and the tools are stand-ins, or the tests would run themselves."""
+    _, quick = pages.left_to(__file__, "README.md")[0].commands
+    shutil.copytree(TREE / "deploy", tmp_path / "deploy")
+    (tmp_path / "deploy/venv").write_text("#!/bin/sh\n")
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    for tool in ("ruff", "lint-imports", "pyright", "pytest"):
+        (tmp_path / ".venv/bin" / tool).symlink_to(shutil.which("true"))
+    stages = [line for line in output("sh", "-c", quick, cwd=tmp_path).splitlines() if line.startswith("== ")]
+    assert sorted(stages) == ["== lint", "== types", "== unit"]
 
 
 @pytest.mark.big

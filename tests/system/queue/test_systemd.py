@@ -7,6 +7,7 @@ import subprocess
 import uuid
 
 import debian_container
+import pages
 import pytest
 
 pytestmark = [pytest.mark.root, pytest.mark.big]
@@ -97,7 +98,8 @@ def test_a_user_who_takes_the_advice_after_the_submit_keeps_the_jobs(boot):
     with boot("alpha") as alpha, boot("beta") as beta:
         alpha.shoal("wait", "--members", "2")
         script = [f"shoal submit --on {node} -- {HELD}" for node in ("alpha", "beta")]
-        script += ["loginctl enable-linger", "ssh beta loginctl enable-linger"]
+        (advice,) = pages.left_to(__file__, "docs/guides/troubleshooting.md")[0].commands
+        script += [advice, f"ssh beta {advice}"]
         script += ["while shoal submit -- true 2>&1 | grep -q warning; do sleep 1; done"]
         log_in(alpha, "; ".join(script))
         link = sessions(beta)

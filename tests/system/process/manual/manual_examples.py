@@ -85,7 +85,7 @@ def steps(text, *, big=False):
     blocks = pages.blocks(text)
     for block, following in zip(blocks, [*blocks[1:], None], strict=False):
         named = FILE_NAME.match(block.text)
-        if block.remarks.keys() & {"tested in", "not run"} or (not named and ("big" in block.remarks) != big):
+        if "tested in" in block.remarks or (not named and ("big" in block.remarks) != big):
             continue
         if "meanwhile" in block.remarks:
             yield Step(block.remarks["meanwhile"])

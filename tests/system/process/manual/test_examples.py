@@ -82,7 +82,7 @@ def test_a_page_becomes_steps():
     page = (
         "```python\n# a.py\nprint(1)\n```\n\n"
         "<!-- meanwhile: crash vm -->\n```console\n$ shoal a \\\n    b\none\n$ shoal c\n```\n"
-        "<!-- not run: heavy -->\n```sh\nshoal d\n```\n\n```python\nprint(2)\n```\n\n```text\n2\n```\n"
+        "<!-- tested in another.py -->\n```sh\nshoal d\n```\n\n```python\nprint(2)\n```\n\n```text\n2\n```\n"
     )
     found = [(step.command.splitlines()[-1], step.shown) for step in examples.steps(page)]
     saved = ("END OF FILE", None)
