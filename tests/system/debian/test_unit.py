@@ -19,7 +19,7 @@ HOOKS = {"quick": "#!/bin/sh\necho hook-ran=true\n", "slow": "#!/bin/sh\nsleep 6
 # The container has no network, and pip writes into the clone.
 IN_A_CLONE = ("export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels", "cp -r /given/clone ~", "cd ~/clone")
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.big]
 
 
 def install(debian):
