@@ -16,6 +16,7 @@ def test_a_worker_that_outlives_its_keeper_keeps_the_claim_past_its_lease_and_a_
     with make_lab() as lab:
         family = lab.family("--on", "home", "--gpus", "2", "--ttl", "4", stubborn=True)
         family.exec.send_signal(signal.SIGSTOP)  # it would kill the worker
+        eventually(lambda: psutil.Process(family.exec.pid).status() == psutil.STATUS_STOPPED, "the stop of exec")
         family.keeper.kill()
         eventually(lambda: family.alive() == family.command[2:], "the end of the process group")
         lab.home.kill()
