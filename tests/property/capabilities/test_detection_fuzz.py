@@ -416,6 +416,7 @@ HUGE = [
 ]
 
 
+@pytest.mark.big
 @pytest.mark.parametrize(
     "line", ["x" * 99 + "\n", "flags : " + "a " * 50 + "\n", "A='\"" * 20, "0-3,", "\0\n", ": \n", " - \n"]
 )

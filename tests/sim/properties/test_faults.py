@@ -18,6 +18,7 @@ def test_p8_a_quarter_has_packets_that_wait_up_to_10_s(seed):
     checks.stalls_make_no_node_dead(seed, noticed=False)
 
 
+@pytest.mark.big
 @pytest.mark.parametrize("seed", checks.seeds(1, big=2))
 def test_p8_at_local_timings(seed):
     checks.stalls_make_no_node_dead(seed, count=32, stalled=8, settings=Settings.local())
@@ -34,6 +35,7 @@ def test_p9_clock_steps_drift_suspend_and_freeze(seed):
     checks.pauses_and_wrong_clocks_are_harmless(seed)
 
 
+@pytest.mark.big
 def test_p10_a_day_of_churn_leaves_everything_flat():
     churn.stays_flat(0)
 

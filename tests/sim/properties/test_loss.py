@@ -45,7 +45,8 @@ def test_the_formula_at_10_percent_loss():
     assert suspicions_per_probe(0.1) == pytest.approx(6.4e-3, rel=0.01)
 
 
-@pytest.mark.parametrize("count", [40, *(pytest.param(count, marks=pytest.mark.big) for count in (200, 1000))])
+@pytest.mark.big
+@pytest.mark.parametrize("count", [40, 200, 1000])
 def test_p5_10_minutes_at_10_percent(monkeypatch, count):
     rate, done = p5(monkeypatch, count, 600.0, 5)
     print(rate, done)
@@ -70,6 +71,10 @@ def test_p6_idle_traffic_is_the_same_in_every_size(count):
     assert octets == pytest.approx(211, abs=10)
 
 
-@pytest.mark.parametrize("fault", sim_traffic.FAULTS, ids=lambda fault: fault.__name__)
+@pytest.mark.parametrize(
+    "fault",
+    [*sim_traffic.FAULTS[:2], *(pytest.param(fault, marks=pytest.mark.big) for fault in sim_traffic.FAULTS[2:])],
+    ids=lambda fault: fault.__name__,
+)
 def test_p6_bytes_are_bounded_in_every_fault_and_fall_to_rest_after_it(fault):
     sim_traffic.is_bounded(6, fault=fault)

@@ -340,9 +340,10 @@ def name_of(checker):
     return getattr(checker, "func", checker).__name__
 
 
+@pytest.mark.big
 @pytest.mark.parametrize(
     ("mutation", "checker"),
-    [pytest.param(m, c, marks=[pytest.mark.big] if c in LONG else []) for m, c in [*CAUGHT, *PROPERTIES]],
+    [*CAUGHT, *PROPERTIES],
     ids=[f"{m.__name__}-{name_of(c)}" for m, c in [*CAUGHT, *PROPERTIES]],
 )
 def test_a_mutated_core_is_caught(mutation, checker, monkeypatch):
@@ -356,6 +357,7 @@ def test_the_core_as_it_is_passes(checker, seed):
     checker(seed)
 
 
+@pytest.mark.big
 @pytest.mark.parametrize("checker", dict.fromkeys(c for _, c in PROPERTIES if c not in LONG), ids=name_of)
 def test_the_core_as_it_is_has_the_properties_at_these_sizes_too(checker):
     checker(0)

@@ -216,6 +216,7 @@ def test_a_key_is_rotated_under_load_and_nobody_notices(sealed, eventually, shoa
     assert NEW not in done.stderr
 
 
+@pytest.mark.big
 def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_installed(
     sealed, eventually, shoal, key_file
 ):
@@ -406,6 +407,7 @@ print("cryptography" in sys.modules)
     assert done.stdout == "False\n"
 
 
+@pytest.mark.big
 def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(sealed, eventually, shoal):
     """After a restart of the others, a rotation once ended with "the only key in the cluster (2 nodes)"."""
     agents = one, _, _ = sealed("one", "two", "three")

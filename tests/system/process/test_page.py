@@ -165,6 +165,7 @@ def test_a_requirement_a_demand_or_a_model_is_answered_as_it_is_typed(page):
     shows(page, ".card.unfit", "vm")
 
 
+@pytest.mark.big
 def test_all_of_it_can_be_done_by_keyboard(page):
     for stop in ("question", "filter", "", "gpu-box"):
         page.press("Tab")
@@ -190,6 +191,7 @@ def test_all_of_it_can_be_done_by_keyboard(page):
     shows(page, "#shown", "1 of 2 nodes")
 
 
+@pytest.mark.big
 def test_light_and_dark_can_be_read(page):
     grounds = []
     for scheme in ("light", "dark"):
@@ -241,6 +243,7 @@ def test_nothing_is_asked_of_anybody_else_and_the_policy_holds(page):
     assert any("Content Security Policy" in str(said) for said in page.complaints)
 
 
+@pytest.mark.big
 def test_it_goes_on_when_the_agent_comes_back(page, cluster):
     one = cluster[0]
     port = one.status()["http"][1]
