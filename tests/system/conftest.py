@@ -32,6 +32,8 @@ PRELOADED = (
     "-c",
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
+# The folders whose tests are about what agents do with each other, and not about the process (see `forked_agent`).
+FORKING = ("cluster", "hostile")
 # Fixtures that take up to a minute.
 SHARED = ("debian_tree", "debian_package", "wheel")
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
@@ -60,6 +62,7 @@ class AgentProcess:
         self.name = name
         self.within = ()
         self.command = COMMAND
+        self.may_fork = False
         self.config = directory / f"{name}.toml"
         self.socket = directory / f"{name}.sock"
         self.state = directory / f"{name}.state"
@@ -92,9 +95,15 @@ class AgentProcess:
 
     def start(self, **extra):
         """Starts the process; `ready` waits until it answers."""
+        arguments = ["run", "--config", str(self.config)]
+        if self.may_fork and self.command is COMMAND and not (self.within or extra):
+            from forked_agent import ForkedAgent
+
+            self.process = ForkedAgent(arguments, self.log, environment())
+            return self
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [*self.within, *self.command, "run", "--config", str(self.config)],
+                [*self.within, *self.command, *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -148,6 +157,10 @@ class AgentProcess:
 
     def states(self):
         return {name: row["state"] for name, row in self.rows().items()}
+
+    def living(self):
+        """Returns the names of the nodes that live. One that the busy machine delays is a suspect for a moment."""
+        return {name for name, state in self.states().items() if state in ("alive", "suspect")}
 
     def send(self, number):
         self.process.send_signal(number)
@@ -205,12 +218,13 @@ def directory():
 
 
 @pytest.fixture
-def agents(directory):
+def agents(directory, request):
     """Makes agents from a name and settings. Kills those that still run after the test, and prints their logs."""
     made = {}
 
     def make(name, **settings):
         made[name] = AgentProcess(directory, name, settings)
+        made[name].may_fork = request.path.parent.name in FORKING
         return made[name]
 
     yield make

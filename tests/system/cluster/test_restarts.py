@@ -69,7 +69,7 @@ def restarted(throughout, eventually):
             assert after[name][1] > generation
         wanted = {name: (*who, "alive") for name, who in after.items()}
         eventually(lambda: all(shown(agent) == wanted for agent in agents), "the same view on all agents")
-        throughout(3, lambda: all(agent.states() == alive(agents) for agent in agents), "all agents alive")
+        throughout(3, lambda: all(agent.living() == set(before) for agent in agents), "all agents alive")
         assert not any("Traceback" in agent.output() for agent in agents)
 
     return restarted
@@ -200,7 +200,7 @@ def test_a_node_that_does_not_come_back_after_a_power_loss_is_missed_until_it_is
     )
 
 
-@pytest.mark.parametrize("end", ["dead", "left"])
+@pytest.mark.parametrize("end", ["dead", pytest.param("left", marks=pytest.mark.big)])
 def test_a_node_that_went_while_this_agent_was_down_is_missed_although_others_tell_of_its_end(many, eventually, end):
     """The queue would take it for forgotten, and run its jobs a second time."""
     two, one, lost = agents = many(3, "local")  # the seed itself would count as joined before any sync

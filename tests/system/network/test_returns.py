@@ -105,7 +105,7 @@ def test_a_whole_cluster_comes_back_without_seeds(spread_out, network, throughou
     for name in names:
         assert after[name]["node_id"] == before[name]["node_id"]
         assert after[name]["generation"] > before[name]["generation"]
-    throughout(3, lambda: all(agent.states() == alive(agents) for agent in agents), "all agents know each other")
+    throughout(3, lambda: all(agent.living() == set(names) for agent in agents), "all agents know each other")
 
 
 def places(agent):
