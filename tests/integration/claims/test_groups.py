@@ -61,7 +61,7 @@ async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(ope
     ("strategies", "clocks"),
     [
         *(pytest.param([each], "equal", marks=pytest.mark.big) for each in LARGE),
-        (list(LARGE), "equal"),
+        pytest.param(list(LARGE), "equal", marks=pytest.mark.big),
         (list(LARGE), "different"),
     ],
     ids=str,

@@ -13,6 +13,7 @@ def test_p8_a_quarter_stalls_up_to_10_s(count):
     checks.stalls_make_no_node_dead(0, count=count, stalled=count // 4, seconds=90.0)
 
 
+@pytest.mark.big
 @pytest.mark.parametrize("seed", checks.seeds(1, big=2))
 def test_p8_a_quarter_has_packets_that_wait_up_to_10_s(seed):
     checks.stalls_make_no_node_dead(seed, noticed=False)

@@ -54,7 +54,9 @@ def test_p5_10_minutes_at_10_percent(monkeypatch, count):
     assert rate == pytest.approx(suspicions_per_probe(0.1), rel=0.2), done
 
 
-@pytest.mark.parametrize("profile", [Settings.lan, Settings.local, Settings.wan])
+@pytest.mark.parametrize(
+    "profile", [Settings.lan, *(pytest.param(each, marks=pytest.mark.big) for each in (Settings.local, Settings.wan))]
+)
 def test_p5_nobody_dies_of_loss_in_any_profile(profile):
     checks.loss_makes_no_node_dead(3, settings=profile(), seconds=300.0)
 

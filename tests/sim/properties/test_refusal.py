@@ -11,6 +11,7 @@ from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
 
 
+@pytest.mark.big
 def test_p15_a_killed_agent_is_known_everywhere_soon():
     times = [each for seed in range(5) for each in refusal.crash_times(seed)]
     assert statistics.median(last for _, last in times) <= 4.5

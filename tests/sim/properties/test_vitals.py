@@ -76,7 +76,14 @@ def loss(cluster):
     cluster.network = Network(loss=0.1)
 
 
-@pytest.mark.parametrize("fault", [lambda _: None, one_link, one_way, two_sites_with_gateways, loss])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        *(pytest.param(each, marks=pytest.mark.big) for each in (lambda _: None, one_link, one_way)),
+        two_sites_with_gateways,
+        loss,
+    ],
+)
 def test_vitals_never_become_stale_in_the_largest_cluster_that_does_not_relay_them(fault):
     cluster = sampling(20, 3)
     fault(cluster)

@@ -258,6 +258,7 @@ def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_insta
     assert f"the key file does not hold key {ID[NEW]}" in finding["what"]
 
 
+@pytest.mark.big
 def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, eventually, shoal, key_file):
     """An agent that stops leaves the cluster by default. Such a node is still expected to return with its old key."""
     one, two, three = sealed("one", "two", "three")

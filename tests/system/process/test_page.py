@@ -104,6 +104,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
     shows(page, ".gpu.free", "24 GiB")
 
 
+@pytest.mark.big
 def test_it_shows_the_end_of_a_job_what_is_kept_and_how_many_wait(page, cluster):
     reserve(cluster[1], "first", gpus=1, job="16", time_s=7200, attached=True)
     shows(page, ".gpu.claimed", "job 16\n2 h left")
@@ -131,6 +132,7 @@ def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, age
     shows(browser, "#facts", f"pid {os.getpid()}")
 
 
+@pytest.mark.big
 def test_it_shows_what_happens_to_members(page, cluster):
     assert texts(page, "#counts, #link") == ["2 alive", "live"]
     cluster[0].call("cordon", {"reason": "new fans"})
