@@ -8,9 +8,9 @@ import json
 import socket
 import struct
 import threading
-import time
 from random import Random
 
+import psutil
 import pytest
 from shoal.agent.net.stream import FRAME_BYTES
 from shoal.gossip import Rank
@@ -24,7 +24,7 @@ from shoal.gossip.wire.messages import Row, SenderClaim
 FRAMES = PlainFrames("shoal")
 ROWS = 26_000
 PUSHES = 3
-# Seconds. Without the limits a push blocks the agent for 10 s and more; with them for 10 ms, or 0.5 s under load.
+# The agent's CPU time in seconds, because a busy machine stretches the wall time. Without limits, a push takes 10 s.
 SLOWEST_ANSWER = 0.5
 
 
@@ -68,19 +68,23 @@ def send(to, frame):
 
 
 class Asking(threading.Thread):
-    """Asks an agent for its status continuously, and records how long each answer took."""
+    """Asks an agent for its status continuously, and records how long it worked until each answer."""
 
     def __init__(self, agent):
         super().__init__(daemon=True)
         self._client = agent.client()
+        self._process = psutil.Process(agent.process.pid)
         self._ended = threading.Event()
         self.took = []
 
     def run(self):
         while not self._ended.wait(0.01):
-            begin = time.perf_counter()
+            begin = self._worked()
             self._client.status()
-            self.took.append(time.perf_counter() - begin)
+            self.took.append(self._worked() - begin)
+
+    def _worked(self):
+        return sum(self._process.cpu_times()[:2])
 
     def end(self):
         self._ended.set()

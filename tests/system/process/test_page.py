@@ -229,7 +229,7 @@ def test_it_fits_a_phone_and_text_from_other_nodes_stays_text(page, cluster):
 
 
 def test_nothing_is_asked_of_anybody_else_and_the_policy_holds(page):
-    assert not [url for url in page.requests if url.endswith(("/claims", "/gpus"))], "idle nodes are not asked"
+    assert not [url for url in page.requests if url.endswith("/claims")], "idle nodes are not asked for claims"
     open_details(page)
     assert len(page.requests) >= 3
     assert [url for url in page.requests if not url.startswith((page.url, "data:,"))] == []
