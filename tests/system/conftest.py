@@ -33,7 +33,7 @@ PRELOADED = (
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
 # The folders whose tests are about what agents do with each other, and not about the process (see `forked_agent`).
-FORKING = ("cluster", "hostile")
+FORKING = ("cluster", "hostile", "jobs", "network")
 # Fixtures that take up to a minute.
 SHARED = ("debian_tree", "debian_package", "wheel")
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
@@ -96,10 +96,11 @@ class AgentProcess:
     def start(self, **extra):
         """Starts the process; `ready` waits until it answers."""
         arguments = ["run", "--config", str(self.config)]
-        if self.may_fork and self.command is COMMAND and not (self.within or extra):
+        namespace = self.within[-1] if self.within[:-1] == ("ip", "netns", "exec") else None
+        if self.may_fork and self.command is COMMAND and not extra and (namespace or not self.within):
             from forked_agent import ForkedAgent
 
-            self.process = ForkedAgent(arguments, self.log, environment())
+            self.process = ForkedAgent(arguments, self.log, environment(), namespace)
             return self
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(

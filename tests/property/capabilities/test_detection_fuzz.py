@@ -294,6 +294,7 @@ def test_junk_in_every_file_and_call(seed):
     assert broken == []
 
 
+@pytest.mark.big
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.big) for seed in (1, 2))])
 def test_junk_on_very_many_processors(seed):
     found = checked(JunkReader(seed), attrs.evolve(junk_facades(seed), affinity=lambda: range(10**5)))

@@ -118,7 +118,7 @@ def make_lab(system_helpers, free_port):
                 )
                 gossip["seeds"] = [agent.address for agent in agents]
                 agent = agent_process(directory, name, {"gossip": gossip, "labels": LABELS})
-                agent.within = host.within if host else ()
+                agent.within, agent.may_fork = host.within if host else (), True
                 stack.callback(agent.start().kill)
                 agents.append(agent.ready())
             wait_until(lambda: len(agents[0].call("find", {"gpus": 2})["nodes"]) == 2, "two nodes with their GPUs")

@@ -73,6 +73,7 @@ def test_a_member_of_the_group_cannot_change_facts_that_placement_uses(agents, d
     assert "outcome=no-permission" in log
 
 
+@pytest.mark.big
 def test_who_set_a_label_and_who_recorded_a_failure_is_seen_from_another_node(
     agents, directory, group, eventually, shoal
 ):

@@ -179,6 +179,7 @@ class Steps(trio.abc.Instrument):
         self.longest = max(self.longest, time.thread_time() - self.began)
 
 
+@pytest.mark.big
 async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client, connect, backend, make_node):
     backend.view = backend.view.of([make_node(n) for n in range(32)], here=backend.node_id)
     connecting = trio.CapacityLimiter(20)
