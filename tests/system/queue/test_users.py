@@ -77,7 +77,8 @@ def test_the_jobs_of_a_node_with_a_new_id_go_on_and_are_taken_over_after_its_reb
     site.wait_until(
         lambda: site.gamma.call("show", {"node": old_id})["node"]["state"] == "dead", "the old id's end", 120
     )
-    assert states(alpha, job) == ["running", "waiting", "waiting"]
+    # Until alpha has heard of that end too, it asks the old id for the job, and shows the task as unknown.
+    site.wait_until(lambda: states(alpha, job) == ["running", "waiting", "waiting"], "the earlier queue's answer")
     site.gamma.run(f"shoal cancel {job}_3")
     alpha.switch_off()
     alpha.boot()
