@@ -88,7 +88,10 @@ SupervisorOrder = StartWorker | WithdrawStart | EndWorker | Announce
 
 @dataclass
 class _SeenWorker:
-    """`since`: when it began or ceased to serve. `ended_at`: when it was last told to end."""
+    """`since`: when it began or ceased to serve. `ended_at`: when it was last told to end.
+
+    `listed_at`: when the view last had it.
+    """
 
     worker: Worker
     since: float
@@ -96,6 +99,7 @@ class _SeenWorker:
     has_served: bool = False
     is_proven: bool = False
     ended_at: float | None = None
+    listed_at: float = -math.inf
 
 
 class _Backoff(NamedTuple):
@@ -281,7 +285,10 @@ class Supervision:
     def _follow_workers(self, view: WorkersView, now: float) -> None:
         current = {(worker.node_id, worker.instance): worker for worker in view.workers}
         for key in [key for key in self._seen if key not in current]:
-            self._note_end(self._seen.pop(key), view.closed.get(key[0], ""), now)
+            seen, why_closed = self._seen[key], view.closed.get(key[0], "")
+            # The news of a restarted agent can come in several packets, and its workers in a later one.
+            if why_closed or seen.worker.state != "suspect" or now >= seen.listed_at + STEADY_SECONDS:
+                self._note_end(self._seen.pop(key), why_closed, now)
         for key, worker in current.items():
             if (seen := self._seen.get(key)) is None:
                 seen = self._seen[key] = _SeenWorker(worker, now)
@@ -296,7 +303,7 @@ class Supervision:
                 self._say(f"{named(worker)} is {'ready' if serves else 'no longer ready'}")
             elif serves and seen.worker.state == "suspect" != worker.state:
                 self._say(f"{named(worker)} is back")
-            seen.worker = worker
+            seen.worker, seen.listed_at = worker, now
             if serves and not seen.is_proven and now >= seen.since + _PROVEN_SECONDS:
                 seen.is_proven, self._overall = True, _Backoff()
                 self._backoffs.pop(worker.node_id, None)

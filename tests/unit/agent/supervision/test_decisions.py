@@ -103,6 +103,16 @@ def test_a_suspect_worker_starts_nothing_and_is_replaced_when_it_is_hidden():
     assert scene.said("a1 on a is gone: its node is dead")
 
 
+def test_a_suspect_worker_that_is_missing_from_a_living_node_counts_for_2_s():
+    scene = Scene(2, worker("a1"), worker("b1"), free="c")
+    scene.run(20)
+    for seconds, orders in ((1.5, []), (2.5, ["start c"])):
+        scene.workers = [worker("a1", "suspect"), worker("b1")]
+        assert scene.run() == []
+        scene.workers = [worker("b1")]
+        assert scene.run(seconds) == orders
+
+
 def test_a_draining_worker_ends_when_enough_others_have_been_ready_for_2_s():
     scene = Scene(2, worker("a1", "draining"), worker("b1"), free="bc")
     assert scene.run() == ["start c"]
