@@ -23,6 +23,7 @@ import trio
 
 from ...gossip.values.member import SECTION_LIMIT
 from ...placement.nodes.runtimes import RESTART_SECONDS, Runtime
+from ..client.worker_labels import EDITION, number_label
 from ..errors import Refused, StateUnusable
 from .clock import Clock
 from .runtime_section import RuntimesPayload, described_bytes, runtime_of_row, runtime_row
@@ -45,7 +46,7 @@ class Stage(enum.StrEnum):
     """The `state` of a publication. A ready one covers the starting one of the same name, instance and user.
 
     So a program holds two publications, and needs no call that changes one. Such a call would have to be repeated, in
-    the right order, after each restart of the agent.
+    the right order, after each restart of the agent. Labels change in the same way, by a higher `EDITION`.
     """
 
     READY = "ready"
@@ -63,6 +64,10 @@ class _Published:
     @property
     def key(self) -> tuple[str, str]:
         return self.runtime.name, self.runtime.instance
+
+    @property
+    def edition(self) -> int:
+        return number_label(self.runtime.labels, EDITION)
 
 
 class Runtimes:
@@ -96,14 +101,16 @@ class Runtimes:
             Refused: this instance is already published, or a limit of the node or of the user would be exceeded.
         """
         same = [entry for entry in self._entries if entry.key == (runtime.name, runtime.instance)]
-        if any(entry.uid != uid or (entry.stage is stage and not entry.runtime.is_unconfirmed) for entry in same):
+        stored = [entry for entry in same if entry.stage is stage and entry.runtime.is_unconfirmed]
+        editions = [entry.edition for entry in same if entry.stage is stage and entry not in stored]
+        if any(entry.uid != uid for entry in same) or number_label(runtime.labels, EDITION) in editions:
             raise Refused(
                 f"the runtime {runtime.name}/{runtime.instance} is already published",
                 hint="withdraw the published instance first",
             )
         started = same[0].runtime.started if same else int(1000 * (self._clock.unix() + self._clock.step))
         new = _Published(attrs.evolve(runtime, started=started), stage, uid)
-        entries = [*(entry for entry in self._entries if entry not in same or entry.stage is not stage), new]
+        entries = [*(entry for entry in self._entries if entry not in stored), new]
         _check_limits(entries, uid)
         self._set(entries)
         log.info("runtime.published", **_log_fields(new), handle=runtime.handle)
@@ -173,6 +180,8 @@ class Runtimes:
 
 
 def _payload(entries: Sequence[_Published]) -> RuntimesPayload:
+    latest = {(entry.key, entry.stage): entry for entry in sorted(entries, key=lambda entry: entry.edition)}
+    entries = [entry for entry in entries if latest[entry.key, entry.stage] is entry]
     ready = {entry.key for entry in entries if entry.stage is Stage.READY}
     return RuntimesPayload(
         tuple(entry.runtime for entry in entries if entry.stage is Stage.READY),

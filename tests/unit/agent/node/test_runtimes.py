@@ -45,6 +45,15 @@ def test_one_instance_is_published_once_and_all_fit_the_section(runtimes, told):
         assert len(told) == 1
 
 
+def test_a_higher_edition_changes_the_labels_without_a_gap_or_a_new_stamp(runtimes, told):
+    first = runtimes.published(RAY)
+    with runtimes.published(attrs.evolve(RAY, labels={"shoal.edition": 2})):
+        first.close()
+        runtimes.published(attrs.evolve(RAY, labels={"shoal.edition": 1})).close()
+        assert [shown.labels.get("shoal.edition") for (shown,) in told] == [None, 2, 2, 2, 2]
+        assert len({shown.started for (shown,) in told}) == 1
+
+
 def test_a_node_has_so_many_and_no_more(runtimes):
     with contextlib.ExitStack() as held:
         for number in range(MAX_RUNTIMES):

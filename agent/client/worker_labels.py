@@ -1,0 +1,56 @@
+"""The labels in which shoal itself describes workers and supervisors.
+
+They are labels and not fields, because agents of release 0.4 pass labels on. Anybody may publish any label, so readers
+check its type.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+EDITION = "shoal.edition"
+"""A publication covers those of the same instance and state with a lower edition. So labels change without a gap."""
+
+# Of a supervisor, and of the workers that it starts.
+DIGEST = "shoal.digest"
+REVISION = "shoal.revision"
+"""Every supervisor has it from release 0.5 on."""
+
+# Of a worker, from its keeper.
+SERVED = "shoal.served"
+"""True on a starting worker that was ready before."""
+HEALTH = "shoal.health"
+SILENT, FAILING, OVERDUE = "silent", "failing", "overdue"
+"""The values of `HEALTH`. An overdue worker is past its `--health-time`, and its supervisor decides when it ends."""
+ADVICE = "shoal.advice"
+"""The likely reason why it does not become ready."""
+
+# Of a worker, from its node's agent.
+TROUBLE = "shoal.trouble"
+FAULTY_GPU, NEAR_LIMIT = "gpu", "time"
+
+# Of a supervisor.
+COUNT = "count"
+FAILURE = "shoal.failure"
+"""The last failure of a worker or a start, in words. `FAILED_AT` is its Unix time."""
+FAILED_AT = "shoal.failed_at"
+OUTDATED = "shoal.outdated"
+"""During an update, the number of workers that it has yet to replace."""
+RESTART = "shoal.restart"
+"""Workers of a revision below this one are outdated, whatever their digest."""
+TRIAL = "shoal.trial"
+"""True until a worker of its revision has proven itself."""
+GIVEN_UP = "shoal.given_up"
+"""The latest revisions that it knows to be given up, each as NUMBER:DIGEST, with spaces between them."""
+
+
+def number_label(labels: Mapping[str, object], key: str, default: int = 0) -> int:
+    value = labels.get(key)
+    return value if type(value) is int else default
+
+
+def text_label(labels: Mapping[str, object], key: str) -> str:
+    value = labels.get(key)
+    return value if type(value) is str else ""
