@@ -132,6 +132,10 @@ class Partial(ShoalError):
     exit_code = 4
 
 
+class UpdateFailed(ShoalError):
+    """A supervisor has given its update up. The message has the end of the failed worker's log."""
+
+
 class Refused(ShoalError):
     """The request is valid and permitted, but the agent's state or limits do not allow it."""
 

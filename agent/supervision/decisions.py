@@ -1,434 +1,318 @@
 """`Supervision`: decides which workers to start and to end. The view and the time come in, and orders go out.
 
-It does no I/O and reads no clock, so that `supervisor` and the simulator run the same code. Supervisors exchange no
-messages. Each works from its own node's view, and all end a surplus by one rule, so an overlap corrects itself.
+It does no I/O and reads no clock, so that `loop` and the simulator run the same code. Supervisors exchange no messages.
+Each works from its own node's view, and all choose a surplus by one rule, so an overlap corrects itself.
+
+Loading a model takes minutes, so a worker that may still serve is worth more than a tidy count. At each look, the
+workers are first sorted into sets (`sets`), and then each set gets its treatment:
+
+    set       has                                          counts  ends
+    ending    been told to end                             no      is told again
+    late      not become ready within the start time       no      at once
+    retiring  a draining node, a faulty GPU, a near time   no      when its replacement serves; or, if it is overdue
+              limit, or 30 s of silence                            and none serves, one at a time
+    outdated  another revision, during an update           yes     as a surplus, or to make room (`rollout`)
+    current   none of these                                yes     as a surplus
+
+Workers are started until enough count (`placing`), last on the nodes where others have failed (`failures`). `roles`
+says if this supervisor is the one to do it.
+
+Doubt stops the ends, but not the starts. Nothing ends while a worker is suspect, because that one may be dead. An
+isolated node cannot tell the death of all others from its own cut cable, so it fills its own room, and ends no healthy
+worker while it knows of workers elsewhere. Without its agent, a supervisor does nothing.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from ..client.worker_labels import OUTDATED, OVERDUE, REVISION
+from . import events
+from .events import Cause, SupervisorOrder
+from .failures import FailureMemory
+from .placing import Starter
+from .roles import Role
+from .rollout import Rollout
+from .sets import SeenWorker, WorkerSets, first_to_end
+from .values import (
+    LISTEN_SECONDS,
+    STEADY_SECONDS,
+    EndWorker,
+    FreeNodes,
+    NodeClosure,
+    Revision,
+    RoomSearch,
+    Service,
+    StartFailure,
+    WorkersView,
+)
 
 if TYPE_CHECKING:
-    from ..client.values import Worker
+    from ..client.values import Label, Worker
 
-# Seconds for which a supervisor only listens after it was blind. Two that begin together must hear of each other first.
-LISTEN_SECONDS = 0.5
-# Seconds for which a state must hold before a worker is ended for it. Gossip has reached callers and other supervisors.
-STEADY_SECONDS = 2.0
-# Seconds for which a standby leaves a task to the acting supervisor.
-STANDBY_SECONDS = 30.0
-# Seconds for which a worker must stay ready to prove its node. A server that crashes at its first request does not.
-_PROVEN_SECONDS = 10.0
+# Seconds of isolation after which a node looks after itself. Most cuts are shorter.
+_ALONE_SECONDS = 10.0
 # Seconds after which a worker that is still there is told again to end.
 _REPEAT_SECONDS = 10.0
-# Limit in seconds of the pause after failed starts. It begins at 1 s, and doubles.
-_LONGEST_PAUSE = 60
-# Seconds after a pause from which a node's failures count no more.
-_FORGET_SECONDS = 600.0
-# Seconds between two searches for room while there is none.
-_SEARCH_SECONDS = 1.0
-
-
-class WorkersView(NamedTuple):
-    """The workers with a claim, and the supervisors, of one user and name.
-
-    `closed`: why a node takes no work, such as "is dead", by id. It needs to cover only `nodes_in_doubt`.
-    """
-
-    workers: Sequence[Worker]
-    supervisors: Sequence[Worker] = ()
-    closed: Mapping[str, str] = {}
-
-
-class FreeNodes(NamedTuple):
-    """The `names` of the nodes that have room for a worker now, by id, best first.
-
-    `why_none`: the reason if there is no such node. `is_busy`: a node would fit if other work ended.
-    """
-
-    names: Mapping[str, str]
-    why_none: str = ""
-    is_busy: bool = False
-
-
-class StartWorker(NamedTuple):
-    """Start a worker on this node. Without a node: wait in line for any node that is not in `avoid`."""
-
-    number: int
-    node_id: str | None
-    node: str | None
-    avoid: tuple[str, ...] = ()
-
-
-class WithdrawStart(NamedTuple):
-    """The start counts no more. End it, unless it has its claim already."""
-
-    number: int
-
-
-class EndWorker(NamedTuple):
-    """Cancel the claim of this worker."""
-
-    worker: Worker
-
-
-class Announce(NamedTuple):
-    """A line for the user."""
-
-    text: str
-    is_warning: bool = False
-
-
-SupervisorOrder = StartWorker | WithdrawStart | EndWorker | Announce
-
-
-@dataclass
-class _SeenWorker:
-    """`since`: when it began or ceased to serve. `ended_at`: when it was last told to end.
-
-    `listed_at`: when the view last had it.
-    """
-
-    worker: Worker
-    since: float
-    serves: bool = False
-    has_served: bool = False
-    is_proven: bool = False
-    ended_at: float | None = None
-    listed_at: float = -math.inf
-
-
-class _Backoff(NamedTuple):
-    failures: int = 0
-    until: float = -math.inf
-
-
-def _pause(failures: int) -> int:
-    return 0 if failures < 1 else min(_LONGEST_PAUSE, 1 << min(failures - 1, 16))
-
-
-def named(worker: Worker) -> str:
-    return f"{worker.instance} on {worker.node}"
-
-
-def surplus(workers: Sequence[Worker], count: int) -> list[Worker]:
-    """Returns the workers to end so that `count` remain. Every release must choose the same ones.
-
-    `started` is stamped once, by the worker's agent, so wrong clocks cannot make two supervisors disagree.
-    """
-    left, chosen = list(workers), list["Worker"]()
-    on_node = Counter(worker.node_id for worker in left)
-    while len(left) > count:
-        worker = max(
-            left, key=lambda w: (w.state != "ready", on_node[w.node_id], w.started or 0, w.node_id, w.instance)
-        )
-        left.remove(worker)
-        on_node[worker.node_id] -= 1
-        chosen.append(worker)
-    return chosen
 
 
 class Supervision:
     """One supervisor, which others see as the instance `me`. Call `observe` at each change, and twice a second.
 
-    After that, `lacks_workers` asks for a call of `place`. The free nodes are a second step, because finding them costs
-    much more than listing the workers.
+    After that, a `search` asks for a call of `place`. The free nodes are a second step, because finding them costs much
+    more than listing the workers.
     """
 
-    def __init__(self, me: str, count: int, start_seconds: float) -> None:
-        self._me, self._own_count, self._start_seconds = me, count, start_seconds
-        self.count: int = count
-        """The count in force: that of the acting supervisor. With two counts, each would undo the other's work."""
-        self.lacks_workers: bool = False
-        self._seen: dict[tuple[str, str], _SeenWorker] = {}
-        self._starts: dict[int, tuple[StartWorker, float]] = {}
-        """The starts whose workers have not appeared, oldest first, each with its time."""
-        self._last_number = 0
-        self._backoffs: dict[str | None, _Backoff] = {}
-        """By node id. None stands for the line."""
-        self._overall = _Backoff()
-        self._sighted_at: float | None = None
-        self._room_since: float | None = None
-        self._no_room_since: float | None = None
-        self._next_search = -math.inf
-        self._due_since: float | None = None
-        self._has_stepped_in = False
-        self._surplus: tuple[list[str], float] = [], 0.0
-        self._notices: dict[str, object] = {}
-        self._orders: list[SupervisorOrder] = []
+    def __init__(self, me: str, service: Service, revision: Revision | None = None) -> None:
+        self._service, self._book = service, events.OrderBook()
+        self.role: Role = Role(me, service, revision, self._book)
+        self.search: RoomSearch | None = None
+        self._failures = FailureMemory(service.count)
+        self._starter = Starter(self._failures, self._book)
+        self._rollout = Rollout(self.role, self._book)
+        self._seen: dict[tuple[str, str], SeenWorker] = {}
+        self._sight: tuple[str | None, float] | None = None
+        """The view's `isolated_on`, and since when it has been so. None while blind."""
+        self._next_overdue_end = -math.inf
 
-    @property
-    def nodes_wanted(self) -> int:
-        """The number of best free nodes that surely includes enough without a worker, a start or a failure."""
-        return 2 * self.count + len(self._backoffs)
+    def labels(self, now: float) -> dict[str, Label]:
+        """Returns what this supervisor tells the cluster."""
+        outdated = len(self._sets(now).outdated)
+        return {**self.role.labels, OUTDATED: outdated} if outdated else self.role.labels
 
-    def paused_nodes(self, now: float) -> tuple[str, ...]:
-        """Returns the ids of the nodes on which starts have failed lately. The free nodes must leave them out."""
-        return tuple(key for key, each in self._backoffs.items() if key is not None and now < each.until)
-
-    def ready(self) -> tuple[Worker, ...]:
-        """Returns the ready workers that count."""
-        return tuple(seen.worker for seen in self._counted() if seen.worker.state == "ready")
+    def ready(self, now: float) -> tuple[Worker, ...]:
+        """Returns the ready workers that stay."""
+        return tuple(seen.worker for seen in self._sets(now).current if seen.worker.state == "ready")
 
     def nodes_in_doubt(self, workers: Sequence[Worker]) -> set[str]:
         """Returns the ids of the nodes that have an open start, or that have lost a worker."""
         gone = self._seen.keys() - {(worker.node_id, worker.instance) for worker in workers}
-        return {node_id for node_id, _ in gone} | {start.node_id for start, _ in self._starts.values() if start.node_id}
+        return {node_id for node_id, _ in gone} | {start.node_id for start in self._starter.placed if start.node_id}
 
-    def blind(self, reason: str, *, is_isolated: bool = False) -> list[SupervisorOrder]:
-        """Takes the place of `observe` while the view cannot be trusted."""
-        self._notice("blind", f"starts and ends nothing for now: {reason}", is_warning=True)
-        self._sighted_at = self._due_since = None
-        self.lacks_workers, self._surplus = False, ([], 0.0)
-        for number in list(self._starts) if is_isolated else ():
-            self._withdraw(number, reason)
-        return self._take_orders()
+    def blind(self, reason: str) -> list[SupervisorOrder]:
+        """Takes the place of `observe` while there is no view to trust."""
+        self._book.once("sight", events.Blind(reason))
+        self._sight = self.search = None
+        return self._book.take()
 
-    def observe(self, view: WorkersView, now: float) -> list[SupervisorOrder]:
-        if self._sighted_at is None:
-            self._sighted_at = now
-        self.lacks_workers = False
-        if now < self._sighted_at + LISTEN_SECONDS:
-            return []
-        if self._notices.pop("blind", None):
-            self._say("sees the cluster again")
-        is_first = self._choose_role(view.supervisors)
+    def observe(self, whole: WorkersView, now: float) -> list[SupervisorOrder]:
+        self.search = None
+        if (view := self._trusted(whole, now)) is None:
+            return self._book.take()
+        if view.other_users:
+            self._book.once("users", events.SharedName(view.other_users))
+        self._failures.forget_old(now)
+        self.role.choose(view)
         self._follow_workers(view, now)
         self._follow_starts(view, now)
-        counted, ends = self._counted(), self._due_ends(now)
-        missing = max(0, self.count - len(counted))
-        if is_first or self._steps_in(missing, ends, now):
-            for seen, reason in ends:
-                self._end(seen, reason, now)
-        else:
-            missing = 0
-        # A start in line keeps its turn while a node gets another try, because that will probably fail again.
-        is_trial = any(not seen.serves and seen.worker.node_id in self._backoffs for seen in counted)
-        for start in self._placed_starts()[missing:] + ([] if missing or is_trial else self._starts_in_line()):
-            self._withdraw(start.number, "it is no longer needed")
-        self.lacks_workers = missing > len(self._placed_starts()) and now >= max(self._overall.until, self._next_search)
-        if not missing:
-            self._room_since = self._no_room_since = None
-            self._notices.pop("room", None)
-        return self._take_orders()
+
+        sets = self._sets(now)
+        has_suspects = any(worker.state == "suspect" for worker in view.workers)
+        is_sure = not has_suspects and len(view.workers) == len(whole.workers)
+        self._rollout.follow(sets, now, is_vacating=bool(view.vacating), may_end=is_sure)
+        if self.role.is_given_up:
+            self._retreat(sets, now)
+            return self._book.take()
+        ends = self._steady(sets.needless(self.role) if is_sure else {}, now)
+        if not has_suspects:
+            ends |= self._failed(sets, now)
+        missing = self._missing(sets)
+        is_in_order = not (missing or sets.loading) and len(self._seen) == self.role.count
+        is_short = missing > 0 and not (sets.loading or sets.outdated)
+        if not self.role.acts(now, is_short=is_short, has_surplus=bool(ends), is_in_order=is_in_order):
+            missing, ends = 0, {}
+        for seen, cause in ends.items():
+            self._end(seen, cause, now)
+        self._plan_starts(missing, self._sets(now), view, now)
+        return self._book.take()
 
     def place(self, free: FreeNodes, now: float) -> list[SupervisorOrder]:
-        """Starts the missing workers on the free nodes that have the fewest."""
-        self._backoffs = {key: each for key, each in self._backoffs.items() if now < each.until + _FORGET_SECONDS}
+        """Starts the missing workers, given the answer to `search`."""
+        sets, starter = self._sets(now), self._starter
+        lasted = starter.searched(free, now)
         if not free.names:
-            self._lack_room(free, now)
-            return self._take_orders()
-        self._no_room_since = None
-        if self._room_since is None:
-            self._room_since = now
-        if self._starts_in_line() and now < self._room_since + STEADY_SECONDS:
-            return []  # that start is about to get the room
-        counted, placed = self._counted(), self._placed_starts()
-        load = Counter(seen.worker.node_id for seen in counted) + Counter(start.node_id for start in placed)
-        for _ in range(self.count - len(counted) - len(placed)):
-            # The room of a node that has just got a start may be gone. Another node would spoil the spread.
-            recent = {start.node_id for start, at in self._starts.values() if now < at + STEADY_SECONDS}
-            best = min(free.names, key=lambda each: (load[each], each in recent, self._backoff(each).failures))
-            if best in recent:
-                break
-            load[best] += 1
-            self._start(best, free.names[best], now)
-            self._say(f"starts a worker on {free.names[best]}: {len(counted)} of {self.count} are placed")
-        return self._take_orders()
+            self._lack_room(sets, free, lasted, now)
+        elif not starter.in_line or lasted >= STEADY_SECONDS:  # a start in line is about to get the room
+            staying = [seen.worker for seen in sets.current]
+            for node in starter.spread(free, staying, self._missing(sets) - len(starter.placed), now):
+                self._book.add(events.StartBegun(node, len(sets.counted), self.role.count))
+        return self._book.take()
 
-    def start_failed(self, number: int, reason: str, now: float, *, is_refusal: bool = False) -> list[SupervisorOrder]:
-        """Notes that a start has ended. `is_refusal`: it got no claim, so the worker's program is not at fault."""
-        if number in self._starts:
-            start, _ = self._starts.pop(number)
-            where = "in line" if start.node is None else f"on {start.node}"
-            self._say(f"the start {where} has failed: {reason}", is_warning=True)
-            self._back_off(start.node_id, now, is_refusal=is_refusal)
-        elif not is_refusal:  # the end of its worker has counted already, but only the start knows why
-            self._say(reason)
-        return self._take_orders()
+    def start_failed(self, number: int, failure: StartFailure, now: float) -> list[SupervisorOrder]:
+        if (start := self._starter.pop(number)) is None:
+            return [] if failure.is_refusal else [events.EndExplained(failure)]
+        if failure.is_refusal:
+            self._failures.refused(start.node_id, now)
+        else:
+            self._note_failure(start.node_id, self.role.revision, now)
+        return [events.StartFailed(start.node, failure)]
 
-    def _choose_role(self, supervisors: Sequence[Worker]) -> bool:
-        """Returns True if this supervisor acts. The oldest does, so that a further one changes nothing."""
-        first = min(supervisors, key=lambda each: (each.started or 0, each.node_id, each.instance), default=None)
-        if first is None or first.instance == self._me:
-            self.count, self._due_since, self._has_stepped_in = self._own_count, None, False
-            because = ": the acting supervisor is gone" if "role" in self._notices else ""
-            self._notice("role", f"keeps {self.count} placed{because}", state=self._me)
-            return True
-        count = first.labels.get("count")
-        self.count = count if type(count) is int else self._own_count
-        text = f"stands by: the supervisor on {first.node} acts"
-        if self.count != self._own_count:
-            text += f", and its count of {self.count} holds, not {self._own_count}; end it to change the count"
-        self._notice("role", text, is_warning=self.count != self._own_count)
-        return False
+    def _sets(self, now: float) -> WorkerSets:
+        return WorkerSets.of(self._seen.values(), self.role, self._service.start_seconds, now)
 
-    def _steps_in(self, missing: int, ends: Sequence[object], now: float) -> bool:
-        """Returns True if this standby acts too. It then goes on until all is in order."""
-        is_starting = any(seen.worker.state == "starting" for seen in self._counted())
-        if not (ends or (missing and not is_starting)):
-            self._due_since = None
-        elif self._due_since is None:
-            self._due_since = now
-        elif now >= self._due_since + STANDBY_SECONDS and not self._has_stepped_in:
-            self._has_stepped_in = True
-            what = "a shortfall" if missing else "a surplus"
-            self._say(f"acts too: {what} has lasted {STANDBY_SECONDS:.0f} s")
-        if not missing and len(self._seen) == self.count and not is_starting:
-            self._has_stepped_in = False
-        return self._has_stepped_in
+    def _missing(self, sets: WorkerSets) -> int:
+        missing = self.role.count - len(sets.counted)
+        return 1 if missing == 0 and self._rollout.wants_worker else max(0, missing)
+
+    def _trusted(self, view: WorkersView, now: float) -> WorkersView | None:
+        """Returns the part of the view to act on; None while it is too new."""
+        here, starter = view.isolated_on, self._starter
+        if self._sight is None or self._sight[0] != here:
+            self._sight = here, now
+            self.role.rest()
+            self._steady({}, now)
+            starter.forget_room()
+            starter.withdraw(*(start for start in starter.in_line if start.within.only != here))
+        lasted = now - self._sight[1]
+        if here is None:
+            if lasted >= LISTEN_SECONDS and self._book.close("sight"):
+                self._book.add(events.Sighted())
+            return view if lasted >= LISTEN_SECONDS else None
+        self._book.once("sight", events.CutOff(acts=lasted >= _ALONE_SECONDS))
+        starter.withdraw(*(each for each in starter.placed if each.node_id != here), closure=NodeClosure.OUT_OF_REACH)
+        if lasted < _ALONE_SECONDS:
+            return None
+        return view._replace(
+            workers=[each for each in view.workers if each.node_id == here],
+            supervisors=[each for each in view.supervisors if each.node_id == here],
+            closed={**view.closed, **{node: NodeClosure.OUT_OF_REACH for node, _ in self._seen if node != here}},
+        )
 
     def _follow_workers(self, view: WorkersView, now: float) -> None:
-        current = {(worker.node_id, worker.instance): worker for worker in view.workers}
-        for key in [key for key in self._seen if key not in current]:
-            seen, why_closed = self._seen[key], view.closed.get(key[0], "")
-            # The news of a restarted agent can come in several packets, and its workers in a later one.
-            if why_closed or seen.worker.state != "suspect" or now >= seen.listed_at + STEADY_SECONDS:
-                self._note_end(self._seen.pop(key), why_closed, now)
-        for key, worker in current.items():
+        listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
+        for key in [key for key in self._seen if key not in listed]:
+            self._note_end(self._seen.pop(key), view.closed.get(key[0]), now)
+        for key, worker in listed.items():
             if (seen := self._seen.get(key)) is None:
-                seen = self._seen[key] = _SeenWorker(worker, now)
-                self._settle_start(worker)
-            elif worker.draining and not seen.worker.draining:
-                self._say(f"{named(worker)} counts no more: its node drains")
-            elif worker.state == "suspect" and seen.worker.state != "suspect":
-                self._say(f"{named(worker)} is suspect, and counts until its node is dead")
-            serves = seen.serves if worker.state == "suspect" else worker.state != "starting"
-            if serves != seen.serves:
-                seen.serves, seen.has_served, seen.since = serves, True, now
-                self._say(f"{named(worker)} is {'ready' if serves else 'no longer ready'}")
-            elif serves and seen.worker.state == "suspect" != worker.state:
-                self._say(f"{named(worker)} is back")
-            seen.worker, seen.listed_at = worker, now
-            if serves and not seen.is_proven and now >= seen.since + _PROVEN_SECONDS:
-                seen.is_proven, self._overall = True, _Backoff()
-                self._backoffs.pop(worker.node_id, None)
+                # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
+                is_own = self._starter.settle(worker, now) and REVISION not in worker.labels
+                seen = self._seen[key] = SeenWorker(worker, self.role.revision if is_own else Revision.of(worker), now)
+            was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
+            self._book.add(*seen.follow(worker, now))
+            if seen.retires_for is Cause.UNHEALTHY and not was_unhealthy:
+                self._failures.blamed(worker.node_id, now)
+            if seen.is_proven and not was_proven:
+                self._failures.succeeded(worker.node_id, now)
+                self._failures.resume_all()
+                if self.role.is_like_own(seen.revision):
+                    self._rollout.proven()
 
-    def _note_end(self, seen: _SeenWorker, why_closed: str, now: float) -> None:
-        worker, self._next_search = seen.worker, -math.inf
+    def _note_end(self, seen: SeenWorker, closure: NodeClosure | None, now: float) -> None:
+        worker = seen.worker
+        self._starter.forget_room()
         if seen.ended_at is not None:
             return
-        if why_closed or seen.is_proven:
-            self._overall = _Backoff()  # failures of other starts must not delay this replacement
-            self._say(f"{named(worker)} is gone: its node {why_closed}" if why_closed else f"{named(worker)} has ended")
+        if closure or seen.is_proven:
+            self._failures.resume_all()  # failures of other starts must not delay this replacement
+        if closure:
+            self._book.add(events.WorkerLost(worker, closure))
+            return
+        self._book.add(events.WorkerEnded(worker, seen.has_served, seen.is_proven))
+        is_expected = seen.needless_since is not None or (seen.serves and seen.retires_for is Cause.TIME_LIMIT)
+        if is_expected or self.role.is_newer(seen.revision) or self.role.replaces(seen.revision):
+            return
+        if seen.is_proven:
+            self._failures.blamed(worker.node_id, now, is_crash=not seen.health)
         else:
-            self._say(f"{named(worker)} has ended {'soon after' if seen.has_served else 'before'} it was ready")
-            self._back_off(worker.node_id, now, has_served=seen.has_served)
+            self._note_failure(worker.node_id, seen.revision, now, has_served=seen.has_served)
 
-    def _settle_start(self, worker: Worker) -> None:
-        """Takes a new worker for the result of a start. If it is another supervisor's, the surplus ends later."""
-        starts = [start for start in self._placed_starts() if start.node_id == worker.node_id] + self._starts_in_line()
-        if starts:
-            del self._starts[starts[0].number]
-            self._backoffs.pop(None, None)
-            self._next_search = -math.inf
-            self._orders.append(WithdrawStart(starts[0].number))
+    def _note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
+        self._failures.failed(node_id, now, has_served=has_served)
+        if self.role.is_like_own(revision):
+            self._rollout.failed()
 
     def _follow_starts(self, view: WorkersView, now: float) -> None:
-        for number, (start, asked_at) in list(self._starts.items()):
-            if start.node_id is not None and start.node_id in view.closed:
-                self._withdraw(number, f"that node {view.closed[start.node_id]}")
-            elif start.node_id is not None and now >= asked_at + self._start_seconds:
-                self._withdraw(number, f"it has no worker after {self._start_seconds:g} s")
-                self._back_off(start.node_id, now)
+        for start in self._starter.placed:
+            if closure := view.closed.get(start.node_id or ""):
+                self._starter.withdraw(start, closure=closure)
+            elif self._starter.age(start, now) >= self._service.start_seconds:
+                self._starter.withdraw(start, is_late=True)
+                self._note_failure(start.node_id, self.role.revision, now)
 
-    def _counted(self) -> list[_SeenWorker]:
-        return [seen for seen in self._seen.values() if seen.ended_at is None and not seen.worker.draining]
+    def _steady(self, needless: dict[SeenWorker, Cause], now: float) -> dict[SeenWorker, Cause]:
+        """Returns those that have been needless for long enough."""
+        steady: dict[SeenWorker, Cause] = {}
+        for seen in self._seen.values():
+            if seen not in needless:
+                seen.needless_since = None
+            elif seen.needless_since is None:
+                seen.needless_since = now
+            elif now >= seen.needless_since + STEADY_SECONDS:
+                steady[seen] = needless[seen]
+        return steady
 
-    def _placed_starts(self) -> list[StartWorker]:
-        return [start for start, _ in self._starts.values() if start.node_id is not None]
+    def _failed(self, sets: WorkerSets, now: float) -> dict[SeenWorker, Cause]:
+        """Returns the workers to end whatever the count."""
+        overdue = [seen for seen in sets.retiring if seen.health == OVERDUE]
+        if sets.serving:
+            self._next_overdue_end = -math.inf
+        elif sets.loading or self._starter.placed or now < self._next_overdue_end:
+            overdue = []  # the cause is probably shared, so first see what becomes of one replacement
+        else:
+            overdue = first_to_end(overdue, self.role, 1)
+        return {
+            **{seen: Cause.STILL_THERE for seen in sets.ending if now >= (seen.ended_at or 0) + _REPEAT_SECONDS},
+            **dict.fromkeys(sets.late, Cause.LATE),
+            **dict.fromkeys(overdue, Cause.OVERDUE),
+        }
 
-    def _starts_in_line(self) -> list[StartWorker]:
-        return [start for start, _ in self._starts.values() if start.node_id is None]
-
-    def _due_ends(self, now: float) -> list[tuple[_SeenWorker, str]]:
-        """Returns the workers to end now, each with the reason."""
-        everyone, counted = self._seen.values(), self._counted()
-        if any(seen.worker.state == "suspect" for seen in everyone):
-            self._surplus = [], now
-            return []
-        ends: list[tuple[_SeenWorker, str]] = []
-        extra = [worker.instance + worker.node_id for worker in surplus([seen.worker for seen in counted], self.count)]
-        if extra != self._surplus[0]:
-            self._surplus = extra, now
-        staying = [seen for seen in counted if seen.worker.instance + seen.worker.node_id not in extra]
-        steady = sum(seen.serves and now >= seen.since + STEADY_SECONDS for seen in staying)
-        for seen in everyone:
-            worker = seen.worker
-            if seen.ended_at is not None:
-                if now >= seen.ended_at + _REPEAT_SECONDS:
-                    ends.append((seen, "it is still there"))
-            elif not seen.serves and now >= seen.since + self._start_seconds:
-                ends.append((seen, f"it is not ready after {self._start_seconds:g} s"))
-            elif worker.draining and steady >= self.count:
-                ends.append((seen, f"its node drains, and {steady} ready elsewhere are enough"))
-            elif worker.instance + worker.node_id in extra and now >= self._surplus[1] + STEADY_SECONDS:
-                ends.append((seen, f"{len(counted)} are placed, and the count is {self.count}"))
-        return ends
-
-    def _end(self, seen: _SeenWorker, reason: str, now: float) -> None:
-        if seen.ended_at is None and not seen.serves and now >= seen.since + self._start_seconds:
-            self._back_off(seen.worker.node_id, now)
+    def _end(self, seen: SeenWorker, cause: Cause, now: float) -> None:
+        if cause in (Cause.LATE, Cause.OVERDUE, Cause.UNHEALTHY) and not seen.is_proven:
+            self._note_failure(seen.worker.node_id, seen.revision, now)
+        if cause is Cause.OVERDUE:
+            self._next_overdue_end = now + self._service.start_seconds
         seen.ended_at = now
-        self._say(f"ends {named(seen.worker)}: {reason}")
-        self._orders.append(EndWorker(seen.worker))
+        self._book.add(events.EndsWorker(seen.worker, cause), EndWorker(seen.worker))
 
-    def _lack_room(self, free: FreeNodes, now: float) -> None:
-        self._room_since, self._next_search = None, now + _SEARCH_SECONDS
-        if self._no_room_since is None:
-            self._no_room_since = now
-        have, paused = len(self._counted()), self.paused_nodes(now)
+    def _retreat(self, sets: WorkerSets, now: float) -> None:
+        """Takes back what a given-up update has begun. Its workers would keep the room from the earlier line."""
+        self._starter.withdraw(*self._starter.placed, *self._starter.in_line)
+        for seen in sets.late + sets.retiring + sets.current:
+            if seen.revision.rank == self.role.revision.rank and not seen.is_proven:
+                self._end(seen, Cause.GIVEN_UP, now)
+
+    def _plan_starts(self, missing: int, sets: WorkerSets, view: WorkersView, now: float) -> None:
+        """Withdraws the starts that are not needed, and sets `search` if more are."""
+        starter, failures = self._starter, self._failures
+        starter.withdraw(*starter.placed[missing:])
+        taken: set[str] = set()
+        if self._service.one_per_node:
+            taken = {*view.vacating, *(each.node_id or "" for each in (*view.workers, *starter.placed))}
+            starter.withdraw(*(start for start in starter.in_line if not taken.issubset(start.within.avoid)))
+        if not missing:
+            # A start in line keeps its turn while a node gets another try, because that will probably fail again.
+            if not any(failures.streak(seen.worker.node_id) for seen in sets.loading) or self.role.is_outdated:
+                starter.withdraw(*starter.in_line)
+            starter.forget_room()
+            self._book.close("room")
+        elif missing > len(starter.placed) and starter.may_search(now):
+            is_vacating = bool(view.vacating or sets.ending)
+            may_clear = self._rollout.wants_worker and not (is_vacating or starter.placed)
+            if is_vacating:
+                starter.forget_lack()
+            self.search = RoomSearch(
+                # So many surely include enough nodes without a worker, a start or a failure.
+                limit=2 * self.role.count + len(failures),
+                avoid=tuple(sorted({*failures.paused_nodes(now), *taken})),
+                only=view.isolated_on,
+                clearable=tuple(sorted({seen.worker.node_id for seen in sets.outdated})) if may_clear else (),
+            )
+
+    def _lack_room(self, sets: WorkerSets, free: FreeNodes, lasted: float, now: float) -> None:
+        placed, count, paused = len(sets.counted), self.role.count, self._failures.paused_nodes(now)
+        if (outdated := self._rollout.make_room(sets, free.clearable, lasted, now)) is not None:
+            self._end(outdated, Cause.MAKES_ROOM, now)
+            return
         # For a moment, the view lacks the room of a worker that has just ended.
-        has_lasted = now >= self._no_room_since + STEADY_SECONDS
-        if has_lasted and not paused and not self._placed_starts():
-            draining = [each.worker for each in self._seen.values() if each.worker.draining and each.ended_at is None]
-            text = f"has room for only {have} of {self.count}: {free.why_none}"
-            if draining:
-                text += f"; so in spite of the drain, {' and '.join(map(named, draining))} must run on"
-            self._notice("room", text, state=(have, len(draining)), is_warning=True)
-        # Others' jobs would take each GPU that becomes free. One start is enough, because the next follows it at once.
-        if free.is_busy and not self._starts and now >= self._backoff(None).until and (has_lasted or not paused):
-            self._start(None, None, now, avoid=paused)
-            self._say(f"waits in line for a node: {have} of {self.count} are placed")
-
-    def _start(self, node_id: str | None, node: str | None, now: float, avoid: tuple[str, ...] = ()) -> None:
-        self._last_number += 1
-        start = StartWorker(self._last_number, node_id, node, avoid)
-        self._starts[start.number] = start, now
-        self._orders.append(start)
-
-    def _withdraw(self, number: int, reason: str) -> None:
-        start, _ = self._starts.pop(number)
-        self._say(f"withdraws the start {'in line' if start.node is None else f'on {start.node}'}: {reason}")
-        self._orders.append(WithdrawStart(number))
-
-    def _backoff(self, node_id: str | None) -> _Backoff:
-        return self._backoffs.get(node_id, _Backoff())
-
-    def _back_off(self, node_id: str | None, now: float, *, is_refusal: bool = False, has_served: bool = False) -> None:
-        """Pauses the node. All starts pause beyond `count` failed nodes, or a bad command would race over all.
-
-        The first early end of a worker that has served costs no pause, because it is replaced at once.
-        """
-        failures = self._backoff(node_id).failures + 1
-        self._backoffs[node_id] = _Backoff(failures, now + _pause(failures - 1 if has_served else failures))
-        if failures == 1 and not is_refusal:
-            failures = self._overall.failures + 1
-            self._overall = _Backoff(failures, now + _pause((failures - 1) // max(1, self.count)))
-
-    def _say(self, text: str, *, is_warning: bool = False) -> None:
-        self._orders.append(Announce(text, is_warning))
-
-    def _notice(self, topic: str, text: str, *, state: object = None, is_warning: bool = False) -> None:
-        """Says a text once, until the `state` of its topic changes. By default, that is the text."""
-        if self._notices.get(topic) != (state or text):
-            self._notices[topic] = state or text
-            self._say(text, is_warning=is_warning)
-
-    def _take_orders(self) -> list[SupervisorOrder]:
-        orders, self._orders = self._orders, []
-        return orders
+        has_lasted = lasted >= STEADY_SECONDS
+        if has_lasted and not paused and not self._starter.placed:
+            running_on = tuple(seen.worker for seen in sets.retiring)
+            lack = events.LacksRoom(placed, count, free.why_none, running_on)
+            self._book.once("room", lack if placed < count else events.UpdateWaits(lack.why), (placed, len(running_on)))
+        # Others' jobs would take each GPU that becomes free. But an unhealthy worker may recover, and gets no turn.
+        unhealthy = sum(seen.retires_for is Cause.UNHEALTHY for seen in sets.retiring)
+        may_wait = free.is_busy and self._missing(sets) > unhealthy and (has_lasted or not paused)
+        if may_wait and self.search and self._starter.wait_in_line(self.search, now):
+            self._book.add(events.StartBegun(None, placed, count))

@@ -9,72 +9,82 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
+from ...capabilities.values.values import STR_BYTES
 from ..client import requests
 from ..client.claim import new_id
-from ..client.client import Client
-from ..client.values import Worker
-from ..errors import AgentClosed, DeadlinePassed, NoMatch, ShoalError, TryAgain
+from ..client.methods.any_client import AnyClient
+from ..client.values import Change, Label, Worker
+from ..client.worker_labels import FAILED_AT, FAILURE, OUTDATED
+from ..errors import AgentClosed, DeadlinePassed, ShoalError, UpdateFailed
 from ..jobs.queue.process.tie import Tie
-from .decisions import (
-    STEADY_SECONDS,
-    Announce,
-    EndWorker,
-    FreeNodes,
-    StartWorker,
-    Supervision,
-    SupervisorOrder,
-    WithdrawStart,
-    WorkersView,
-)
-from .room import all_of, free_nodes
-from .starts import StartFailure, run_start
-from .workers import ISOLATED, end_worker, is_joining, own_workers, supervising
+from ..jobs.submitting import Job
+from . import events
+from .decisions import Supervision
+from .reach import why_unreachable
+from .room import RoomFinder
+from .sight import Lookout, Presence
+from .starts import end_of_log, run_start
+from .values import STEADY_SECONDS, EndWorker, Revision, Service, StartFailure, StartWorker, WithdrawStart
+from .wording import failure_of, text_of
+from .workers import end_worker, holds_room
 
-# Seconds between two looks while nothing changes. The decisions have timers, and room appears without an event.
+# Seconds between two looks while nothing changes, because the decisions have timers.
 _LOOK_SECONDS = 0.25
-_UNRELATED_CHANGES = ("load", "claims", "history", "engines", "keys", "vitals")
-_CLOSED = {"dead": "is dead", "left": "has left", "draining": "drains"}
+_OF_NO_EFFECT = ("bookmark", "keys")
+_OF_ROOM_ALONE = ("load", "claims", "history", "engines", "vitals")
+
+
+class WatchingClient(AnyClient, Protocol):
+    """A client or an embedded agent whose calls block, and that any thread may use."""
+
+    def watch(self, *, labels: bool = True, bookmarks: bool = False) -> Iterator[Change]: ...
 
 
 class SupervisorLoop:
-    """One supervisor. `request`: a worker's arguments of `reserve`. `start` gets a node and a requirement."""
+    """One supervisor. `request`: a worker's arguments of `reserve`. `start` gets a node, a requirement and labels."""
 
     def __init__(  # noqa: PLR0913 - the parts of a supervisor
         self,
-        shoal: Client,
-        name: str,
-        count: int,
+        shoal: WatchingClient,
+        service: Service,
+        revision: Revision | None = None,
         *,
         request: Mapping[str, Any],
-        start: Callable[[str | None, str], object],
-        start_seconds: float,
-        report: Callable[[Announce], object],
+        start: Callable[[str | None, str, Mapping[str, Label]], object],
+        report: Callable[[events.SupervisorEvent], object],
     ) -> None:
-        self._shoal, self._name, self._request, self._start, self._report = shoal, name, request, start, report
-        self._instance, self._user, self._count = new_id(), "", count
-        self._decisions = Supervision(self._instance, count, start_seconds)
+        self._shoal, self._name, self._start, self._report = shoal, service.name, start, report
+        instance = new_id()
+        self._decisions = Supervision(instance, service, revision)
+        self._presence, self._lookout = Presence(shoal, service.name, instance), Lookout(shoal, service.name)
+        self._room = RoomFinder(shoal, request)
         self._inbox: SimpleQueue[tuple[int, StartFailure] | None] = SimpleQueue()
         self._ties: dict[int, Tie] = {}
-        self._learned = ""
-        """The requirement that a start has added to the given one."""
-        self._generation: int | None = None
-        """That of the agent, once it knows its cluster."""
+        self._vacating: list[Worker] = []
+        self._latest_job: Job | None = None
+        """The last that began or failed."""
+        self._last_failure: Mapping[str, Label] = {}
+        self._last_warning = ""
         self._changed = threading.Condition()
         self._ready: tuple[Worker, ...] = ()
-        self._last_warning = ""
+        self._is_updating = False
         self._failure: BaseException | None = None
 
     def wait(self, timeout: float | None) -> tuple[Worker, ...]:
-        until = time.monotonic() + (math.inf if timeout is None else requests.seconds(timeout))
+        """Waits until the count is ready, and an update is over."""
+        until, role = (
+            time.monotonic() + (math.inf if timeout is None else requests.seconds(timeout)),
+            self._decisions.role,
+        )
         with self._changed:
-            while self._failure is None and len(self._ready) < self._decisions.count:
+            while self._failure is None and (len(self._ready) < role.count or self._is_updating):
                 if (left := until - time.monotonic()) <= 0:
-                    text = f"{len(self._ready)} of {self._decisions.count} workers of {self._name} are ready"
+                    text = f"{len(self._ready)} of {role.count} workers of {self._name} are ready"
                     raise DeadlinePassed(f"{text} after {timeout:g} s", hint=self._last_warning or None)
                 self._changed.wait(min(left, 60))
             if self._failure is not None:
@@ -90,18 +100,18 @@ class SupervisorLoop:
 
     @contextlib.contextmanager
     def running(self) -> Generator[None]:
-        free_nodes(self._shoal, self._request, 1, is_strict=True)
-        with supervising(self._shoal, self._name, self._instance, self._count) as self._user:
-            deciding = _in_thread(self._decide)
+        self._room.check()
+        self._presence.show(self._decisions.labels(time.monotonic()))
+        deciding = _in_thread(self._decide)
+        try:
             _in_thread(self._watch)
-            try:
-                yield
-            finally:
-                self._fail(AgentClosed(f"the supervisor of {self._name} has ended"))
-                self._inbox.put(None)
-                deciding.join(STEADY_SECONDS)
-                for tie in list(self._ties.values()):
-                    tie.cut()
+            yield
+        finally:
+            self._fail(AgentClosed(f"the supervisor of {self._name} has ended"))
+            self._inbox.put(None)
+            deciding.join(STEADY_SECONDS)
+            for tie in list(self._ties.values()):
+                tie.cut()
 
     def _fail(self, error: BaseException) -> None:
         with self._changed:
@@ -111,18 +121,23 @@ class SupervisorLoop:
     def _watch(self) -> None:
         while self._failure is None:
             with contextlib.suppress(ShoalError):
-                for change in self._shoal.watch(labels=False):
-                    if change.kind not in _UNRELATED_CHANGES and self._inbox.empty():
-                        self._inbox.put(None)
+                for change in self._shoal.watch(labels=False, bookmarks=True):
+                    if self._failure is not None:
+                        return
+                    if change.kind not in _OF_NO_EFFECT:
+                        self._room.has_changed = True
+                        if change.kind not in _OF_ROOM_ALONE and self._inbox.empty():
+                            self._inbox.put(None)
             time.sleep(_LOOK_SECONDS)
 
     def _decide(self) -> None:
         try:
-            while self._failure is None:
-                self._look()
-                with contextlib.suppress(Empty):
-                    if (failed := self._inbox.get(timeout=_LOOK_SECONDS)) is not None:
-                        self._hear(*failed)
+            with contextlib.closing(self._presence):
+                while self._failure is None:
+                    self._look()
+                    with contextlib.suppress(Empty):
+                        if (failed := self._inbox.get(timeout=_LOOK_SECONDS)) is not None:
+                            self._hear(*failed)
         except BaseException as error:
             self._fail(error)
             raise
@@ -130,58 +145,28 @@ class SupervisorLoop:
     def _hear(self, number: int, failure: StartFailure) -> None:
         if (tie := self._ties.pop(number, None)) is not None:
             tie.cut()
-        now = time.monotonic()
-        self._obey(self._decisions.start_failed(number, failure.reason, now, is_refusal=failure.is_refusal))
+        self._obey(self._decisions.start_failed(number, failure, time.monotonic()))
 
     def _look(self) -> None:
         decisions, ready = self._decisions, ()
         try:
-            view = self._view()
+            view = self._lookout.view(self._presence.user, decisions.nodes_in_doubt)
         except ShoalError as error:
-            self._obey(decisions.blind(error.message, is_isolated=error.message == ISOLATED))
+            self._obey(decisions.blind(error.message))
         else:
+            view = view._replace(vacating={worker.node_id for worker in tuple(self._vacating)})
             self._obey(decisions.observe(view, time.monotonic()))
-            if decisions.lacks_workers:
-                self._obey(decisions.place(self._free_nodes(), time.monotonic()))
-            ready = decisions.ready()
+            if decisions.search is not None:
+                self._obey(decisions.place(self._room.find(decisions.search), time.monotonic()))
+            ready = decisions.ready(time.monotonic())
+        labels = decisions.labels(time.monotonic())
+        with contextlib.suppress(ShoalError):  # the next look tries again
+            self._presence.show({**labels, **self._last_failure})
         with self._changed:
-            self._ready = ready
+            self._ready, self._is_updating = ready, OUTDATED in labels or decisions.role.revision.is_trial
             self._changed.notify_all()
 
-    def _view(self) -> WorkersView:
-        """Returns what the agent knows. Raises ShoalError if that cannot be trusted."""
-        shoal = self._shoal
-        found = shoal.workers(self._name)
-        if (generation := shoal.show().generation) != self._generation:
-            if is_joining(shoal.status()):
-                raise TryAgain("the agent has just started, and looks for the other nodes")
-            is_first, self._generation = self._generation is None, generation
-            if not is_first:
-                raise TryAgain("the agent has restarted")
-        if found.picture.isolated:
-            raise TryAgain(ISOLATED)
-        workers, closed = own_workers(found, self._user), dict[str, str]()
-        for node_id in self._decisions.nodes_in_doubt(workers):
-            try:
-                node = shoal.show(node_id)
-            except NoMatch:
-                closed[node_id] = "is forgotten"
-            else:
-                if why := _CLOSED.get(node.state) or _CLOSED.get(node.schedulable):
-                    closed[node_id] = why
-        return WorkersView(workers, [each for each in found.supervisors if each.user == self._user], closed)
-
-    def _requirement(self, avoid: Sequence[str]) -> str:
-        return all_of(self._request.get("requirement", ""), ", ".join(f'node.id!="{each}"' for each in avoid))
-
-    def _free_nodes(self) -> FreeNodes:
-        requirement = all_of(self._requirement(self._decisions.paused_nodes(time.monotonic())), self._learned)
-        try:
-            return free_nodes(self._shoal, {**self._request, "requirement": requirement}, self._decisions.nodes_wanted)
-        except ShoalError as error:
-            return FreeNodes({}, error.message)
-
-    def _obey(self, orders: Sequence[SupervisorOrder]) -> None:
+    def _obey(self, orders: Sequence[events.SupervisorOrder]) -> None:
         for order in orders if self._failure is None else ():
             match order:
                 case StartWorker():
@@ -189,27 +174,67 @@ class SupervisorLoop:
                     _in_thread(partial(self._run_start, order, self._ties[order.number]))
                 case WithdrawStart():
                     self._ties.pop(order.number).cut()
-                case EndWorker():
-                    _in_thread(partial(self._end, order.worker))
-                case Announce():
+                case EndWorker(worker):
+                    self._vacating.append(worker)
+                    _in_thread(partial(self._end, worker))
+                case events.UpdateGivenUp():
+                    _in_thread(partial(self._give_up, order))
+                case events.WorkerReady(worker):
+                    self._announce(order)
+                    _in_thread(partial(self._dial, worker))
+                case _:
                     self._announce(order)
 
-    def _announce(self, line: Announce) -> None:
-        if line.is_warning:
-            self._last_warning = line.text
+    def _announce(self, event: events.SupervisorEvent) -> None:
+        if event.is_warning:
+            self._last_warning = text_of(event)
+        if text := "".join(c if c.isprintable() else " " for c in failure_of(event)):
+            self._last_failure = {
+                FAILURE: text.encode()[:STR_BYTES].decode(errors="ignore"),
+                FAILED_AT: int(time.time()),
+            }
         with contextlib.suppress(OSError, ValueError):  # a closed terminal or a full disk must not end the supervision
-            self._report(line)
+            self._report(event)
 
     def _run_start(self, order: StartWorker, tie: Tie) -> None:
-        start = partial(self._start, order.node, self._requirement(order.avoid))
+        jobs: list[Job] = []
+
+        def start() -> object:
+            labels = self._decisions.role.revision.worker_labels
+            started = self._start(order.node, self._room.requirement(order.within), labels)
+            if isinstance(started, Job):
+                jobs.append(started)
+                self._latest_job = started
+            return started
+
         failure = run_start(start, tie, has_node=order.node is not None, cares=lambda: self._failure is None)
-        self._learned = tie.requirement or self._learned
+        self._room.learned = tie.requirement or self._room.learned
         if failure is not None:
+            if jobs and not failure.is_refusal:
+                self._latest_job = jobs[0]
             self._inbox.put((order.number, failure))
 
     def _end(self, worker: Worker) -> None:
         if problem := end_worker(self._shoal, worker):
-            self._announce(Announce(problem, is_warning=True))
+            self._announce(events.Relayed(problem))
+        while not problem and self._failure is None and holds_room(self._shoal, worker):
+            time.sleep(2 * _LOOK_SECONDS)
+        self._vacating.remove(worker)
+
+    def _dial(self, worker: Worker) -> None:
+        with contextlib.suppress(ShoalError):
+            node = self._shoal.show(worker.node_id)
+            if worker.node_id != self._shoal.show().node_id and why_unreachable(worker, node.addr):
+                time.sleep(STEADY_SECONDS)  # it may just have ended
+                if (problem := why_unreachable(worker, node.addr)) and worker in self._ready and self._failure is None:
+                    self._announce(events.WorkerAdvised(worker, problem))
+
+    def _give_up(self, event: events.UpdateGivenUp) -> None:
+        time.sleep(STEADY_SECONDS)  # for the other supervisors to hear of it, and for the job's end to be known
+        lines = [f"{self._name}: {text_of(event)}", str(self._last_failure.get(FAILURE, ""))]
+        if self._latest_job is not None:
+            lines.append(end_of_log(self._latest_job))
+        self._fail(UpdateFailed("\n".join(filter(None, lines))))
 
 
 def _in_thread(work: Callable[[], None]) -> threading.Thread:

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ..client.client import Client
-from ..errors import BadRequirement
-from .decisions import FreeNodes
+from ..errors import BadRequirement, ShoalError
+from .values import FreeNodes, RoomSearch
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
 
 # Limit of the nodes in one explanation.
 _MOST_NODES = 1000
 _ASKED = ("cpus", "memory", "gpus", "gpu_memory", "resources", "options")
 _SLOW_WAYS = ("offload", "cpu")
+_NODE_CHOICE = ("node.id", "node.name")
+# A search reads every node. So after one that found nothing, the next waits for a multiple of its time: a small one if
+# the cluster has changed, and otherwise a large one, because free memory can appear without an event.
+_REST_IF_CHANGED, _REST_IF_UNCHANGED = 5, 1000
 
 
 def all_of(*requirements: str) -> str:
@@ -21,46 +29,86 @@ def all_of(*requirements: str) -> str:
     return given[0] if len(given) == 1 else ", ".join(f"({each})" for each in given)
 
 
-def free_nodes(shoal: Client, request: Mapping[str, Any], limit: int, *, is_strict: bool = False) -> FreeNodes:
-    """Returns the best nodes for a `request`, which has arguments of `reserve`.
+class RoomFinder:
+    """Searches room for a `request`, which has arguments of `reserve`.
 
-    Raises:
-        UsageError: the request is wrong. With `is_strict`, also if a label's name seems to be mistyped.
+    Any thread may set `has_changed` when the cluster has, and `learned`: a requirement that a start has added.
     """
-    requirement = request.get("requirement", "")
-    # Without its name, the peak memory of earlier runs excludes no node. The queue gives that up too.
-    task = {name: value for name, value in request.get("task", {}).items() if name != "workload_class"}
-    asked = {name: request[name] for name in _ASKED if name in request} | {"task": task | {"requirement": requirement}}
-    explained = shoal.call("explain", asked | {"limit": min(limit, _MOST_NODES)})["explanation"]
-    if is_strict and explained.get("mistyped"):
-        raise BadRequirement(f"no node satisfies {requirement}", hint=next(iter(explained["hints"]), None))
-    names = {row["node_id"]: row["name"] for row in explained["eligible"]}
-    if not names:
-        is_busy = explained["verdict"] == "busy"
-        # The short lists may hold only nodes that were not asked for.
-        why = _nearest(explained) or _nearest(shoal.call("explain", asked | {"limit": _MOST_NODES})["explanation"])
-        head = "the nodes that fit are busy" if is_busy else "no node that takes work fits"
-        return FreeNodes({}, f"{head} ({why})" if why else head, is_busy=is_busy)
-    if not task:
-        return FreeNodes(names)
 
-    def is_fast(node_id: str) -> bool:
-        need = shoal.call(
-            "place", asked | {"task": task | {"requirement": all_of(requirement, f'node.id="{node_id}"')}}
-        )
-        return not need["need"] or need["need"]["way"] not in _SLOW_WAYS
+    def __init__(self, shoal: AnyClient, request: Mapping[str, Any]) -> None:
+        self._shoal, self._request = shoal, request
+        self.has_changed: bool = False
+        self.learned: str = ""
+        self._last: tuple[RoomSearch | None, FreeNodes] = None, FreeNodes({})
+        self._searched_at, self._took = -math.inf, 0.0
 
-    # A model also fits where it would crawl on the CPU. As a job does, a worker waits for a GPU instead.
-    if fast := {node_id: name for node_id, name in names.items() if is_fast(node_id)}:
-        return FreeNodes(fast)
-    if any(node.gpus_taken for node in shoal.find(requirement, labels=False)):
-        return FreeNodes({}, "no GPU has room for the model now", is_busy=True)
-    return FreeNodes(names)
+    def check(self) -> None:
+        """Raises UsageError if the request is wrong, also if a label's name seems to be mistyped."""
+        explained = self._explain(RoomSearch())
+        if explained.get("mistyped"):
+            text = f"no node satisfies {self._request.get('requirement', '')}"
+            raise BadRequirement(text, hint=next(iter(explained["hints"]), None))
+
+    def requirement(self, search: RoomSearch) -> str:
+        terms = [f'node.id!="{each}"' for each in search.avoid if search.only in (None, each)]
+        if search.only is not None:
+            terms.append(f'node.id="{search.only}"')
+        return all_of(self._request.get("requirement", ""), ", ".join(terms))
+
+    def find(self, search: RoomSearch) -> FreeNodes:
+        began, (last_search, free) = time.monotonic(), self._last
+        rest = self._took * (_REST_IF_CHANGED if self.has_changed else _REST_IF_UNCHANGED)
+        if search == last_search and not free.names and began < self._searched_at + rest:
+            return free
+        self.has_changed = False
+        try:
+            free = self._free_nodes(search)
+            if not free.names:
+                free = free._replace(clearable=list(filter(self._would_suit, search.clearable)))
+        except ShoalError as error:
+            self._last = None, free
+            return FreeNodes({}, error.message)
+        self._last, self._searched_at = (search, free), time.monotonic()
+        self._took = self._searched_at - began
+        return free
+
+    def _explain(self, search: RoomSearch) -> Mapping[str, Any]:
+        request = self._request
+        # Without its name, the peak memory of earlier runs excludes no node. The queue gives that up too.
+        task = {name: value for name, value in request.get("task", {}).items() if name != "workload_class"}
+        task["requirement"] = all_of(self.requirement(search), self.learned)
+        asked = {name: request[name] for name in _ASKED if name in request}
+        return self._shoal.call("explain", asked | {"task": task, "limit": min(search.limit, _MOST_NODES)})[
+            "explanation"
+        ]
+
+    def _would_suit(self, node_id: str) -> bool:
+        try:
+            return self._explain(RoomSearch(only=node_id))["verdict"] in ("fits", "busy")
+        except BadRequirement:  # the request excludes this node
+            return False
+
+    def _free_nodes(self, search: RoomSearch) -> FreeNodes:
+        if search.only in search.avoid:
+            return FreeNodes({}, "this node takes no further worker now")
+        explained = self._explain(search)
+        if not (eligible := explained["eligible"]):
+            is_busy = explained["verdict"] == "busy"
+            # The short lists may hold only nodes that were not asked for.
+            why = _nearest(explained) or _nearest(self._explain(search._replace(limit=_MOST_NODES)))
+            head = "the nodes that fit are busy" if is_busy else "no node that takes work fits"
+            return FreeNodes({}, f"{head} ({why})" if why else head, is_busy=is_busy)
+        # A model also fits where it would crawl on the CPU. As a job does, a worker waits for a GPU instead.
+        fast = [row for row in eligible if row.get("way") not in _SLOW_WAYS]
+        if not fast and any(node.gpus_taken for node in self._shoal.find(self.requirement(search), labels=False)):
+            return FreeNodes({}, "no GPU has room for the model now", is_busy=True)
+        return FreeNodes({row["node_id"]: row["name"] for row in fast or eligible})
 
 
 def _nearest(explained: Mapping[str, Any]) -> str:
-    """Returns what the nearest node lacks. One that `--on`, `--avoid` or a pause excludes by its id is no cause."""
-    misses = sorted(explained["near_misses"], key=lambda miss: miss["lasting"])
-    nodes = [(miss["name"], [miss["text"].removeprefix("only problem: ")]) for miss in misses]
-    nodes += [(row["name"], [reason["text"] for reason in row["reasons"]]) for row in explained["excluded"]]
-    return next((f"{name}: {texts[0]}" for name, texts in nodes if not any("node.id" in text for text in texts)), "")
+    """Returns what the nearest node lacks. One that `--on`, `--avoid` or a pause excludes is no cause."""
+    passing = {miss["node_id"] for miss in explained["near_misses"] if not miss["lasting"]}
+    for row in sorted(explained["excluded"], key=lambda row: row["node_id"] not in passing):
+        if not any(term["key"] in _NODE_CHOICE for reason in row["reasons"] for term in reason["terms"]):
+            return f"{row['name']}: {row['reasons'][0]['text']}"
+    return ""

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from typing import NamedTuple
 
 from ..client.claim import NotReserved
 from ..errors import AgentClosed, DeadlinePassed, ShoalError
 from ..jobs.queue.process.tie import CURRENT_TIE, Tie
 from ..jobs.submitting import Job
+from .values import StartFailure
 
 # Seconds for which a job may wait for the node that was chosen for it. Another job may have been faster.
 _GRANT_SECONDS = 3.0
@@ -19,13 +19,7 @@ _GOSSIP_SECONDS = 5.0
 # Seconds between two looks whether the supervisor still cares for a job.
 _FOLLOW_SECONDS = 30.0
 _REASON_CHARACTERS = 300
-
-
-class StartFailure(NamedTuple):
-    """The end of a start. `is_refusal`: it got no claim."""
-
-    reason: str
-    is_refusal: bool = False
+_LOG_LINES = 15
 
 
 def run_start(
@@ -36,7 +30,7 @@ def run_start(
     try:
         started = start()
     except BaseException as error:  # noqa: BLE001 - the user's function; even its sys.exit must not lose the start
-        return StartFailure(_error_text(error), is_refusal=isinstance(error, NotReserved | AgentClosed))
+        return _failure_of(error)
     if isinstance(started, Job):
         return _follow(started, tie, has_node=has_node, cares=cares)
     if tie.has_published:
@@ -72,9 +66,17 @@ def _has_ended(job: Job, seconds: float) -> bool:
     return False
 
 
-def _error_text(error: BaseException) -> str:
-    """Returns one line. That of shoal's errors is the first; those of runtimes end with the actor's own exception."""
+def _failure_of(error: BaseException) -> StartFailure:
+    """Keeps one line. That of shoal's errors is the first; those of runtimes end with the actor's own exception."""
     if isinstance(error, ShoalError):
-        return error.message.partition("\n")[0]
+        return StartFailure(error.message.partition("\n")[0], is_refusal=isinstance(error, NotReserved | AgentClosed))
     last = (str(error).strip().splitlines() or [""])[-1].strip()
-    return f"{type(error).__name__}: {last[:_REASON_CHARACTERS]}".removesuffix(": ")
+    return StartFailure(type(error).__name__, detail=last[:_REASON_CHARACTERS])
+
+
+def end_of_log(job: Job) -> str:
+    """Returns the last lines of a job's log, under a heading; "" if it is empty or out of reach."""
+    with contextlib.suppress(ShoalError, OSError):
+        if lines := job.log().splitlines()[-_LOG_LINES:]:
+            return "\n  ".join([f"the log of job {job} ends with:", *(line[:_REASON_CHARACTERS] for line in lines)])
+    return ""

@@ -14,8 +14,10 @@ from ..client import requests
 from ..client.client import Client
 from ..client.values import Worker
 from ..errors import BadArgument
-from .decisions import Announce
+from .events import SupervisorEvent
 from .loop import SupervisorLoop
+from .values import START_SECONDS, Service
+from .wording import text_of
 from .workers import end_workers
 
 if TYPE_CHECKING:
@@ -26,7 +28,6 @@ if TYPE_CHECKING:
 
 # Limit of the count. Each start is a thread, and one answer of the agent names no more free nodes.
 MAX_COUNT = 1000
-START_SECONDS = 600.0
 # Keywords by which the supervisor chooses a node. In a `partial`, they would be overridden or passed over.
 _CHOOSING = ("publish", "node", "require", "requirement", "cpus", "memory", "gpus", "gpu_memory", "resources")
 
@@ -83,18 +84,22 @@ def supervise(  # noqa: PLR0913 - the options of the command
     if count:
         _check_start(start, amounts)
 
-    def start_one(node: str | None, wanted: str) -> object:
+    def start_one(node: str | None, wanted: str, _labels: object) -> object:
         return start and start(publish=name, node=node, require=require if wanted == own else wanted, **amounts)
 
-    def tell(line: Announce) -> None:
-        text = "".join(c if c.isprintable() else " " for c in f"{'warning: ' if line.is_warning else ''}{line.text}")
+    def tell(line: SupervisorEvent) -> None:
+        text = "".join(
+            c if c.isprintable() else " " for c in f"{'warning: ' if line.is_warning else ''}{text_of(line)}"
+        )
         if report is None:
             sys.stderr.write(f"shoal supervise {name}: {text}\n")
         else:
             report(text)
 
     with Client(socket_path) as shoal, contextlib.ExitStack() as stack:
-        loop = SupervisorLoop(shoal, name, count, request=request, start=start_one, start_seconds=seconds, report=tell)
+        loop = SupervisorLoop(
+            shoal, Service(name, count, start_seconds=seconds), request=request, start=start_one, report=tell
+        )
         if count:
             stack.enter_context(loop.running())
         else:

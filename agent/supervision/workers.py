@@ -1,85 +1,93 @@
-"""The calls about workers that a supervisor makes, and the end of all workers of a name."""
+"""The calls about a name's workers that need no running supervisor: the next revision, and the end of workers."""
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
 
 from ...capabilities.values.errors import nearest
 from ..client.claim import new_id
-from ..client.client import Client
 from ..client.values import Worker
-from ..errors import NoMatch, Partial, Refused, ShoalError, TryAgain
-from .decisions import LISTEN_SECONDS, STEADY_SECONDS, Announce, named
+from ..client.worker_labels import COUNT, REVISION
+from ..errors import BadArgument, NoMatch, Partial, Refused, ShoalError
+from . import events
+from .roles import has_revisions, revision_after
+from .sight import Presence, is_joining, own_view
+from .values import LISTEN_SECONDS, STEADY_SECONDS, Revision, Service, WorkersView
+from .wording import named
 
-ISOLATED = "this node hears no other node"
-# Seconds for which an agent that has just started may still be looking for the other nodes, and so for their workers.
-_JOIN_SECONDS = 10.0
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+
 _POLL_SECONDS = 0.05
 
 
-def end_workers(shoal: Client, name: str, report: Callable[[Announce], object]) -> None:
-    """Ends this user's workers of a name.
+def next_revision(
+    shoal: AnyClient, service: Service, *, restart: bool = False, after: Revision | None = None
+) -> Revision:
+    """Returns the revision with which this service becomes the current one. `after`: that of an installed line.
+
+    Raises:
+        Refused: a supervisor of release 0.4 has the name.
+    """
+    if not service.digest:
+        raise BadArgument("an update needs a version, to tell the new workers from the old", path="version")
+    view = _view_without(shoal, service.name, _user(shoal), lambda each: not has_revisions(each))
+    if old := [each.node for each in view.supervisors if not has_revisions(each)]:
+        text = f"a supervisor of release 0.4 has {service.name} on {' and '.join(old)}, and would undo an update"
+        raise Refused(text, hint="end it first; its workers serve on")
+    return revision_after(service, view, restart=restart, stored=after)
+
+
+def end_workers(
+    shoal: AnyClient,
+    name: str,
+    report: Callable[[events.SupervisorEvent], object],
+    on: Collection[str] = (),
+    avoid: Collection[str] = (),
+) -> None:
+    """Ends this user's workers of a name: only those `on` these nodes if any are given, and none on those to `avoid`.
 
     Raises:
         Refused: a supervisor would start them again.
-        TryAgain: this node does not know the cluster now.
         Partial: the node of a worker does not answer.
     """
-    while is_joining(shoal.status()):
-        time.sleep(_POLL_SECONDS)
-    instance = new_id()
-    with supervising(shoal, name, instance, 0) as user:  # only its agent knows what a user is called
-        pass
-    time.sleep(LISTEN_SECONDS)
-    until = time.monotonic() + STEADY_SECONDS  # for the news of a supervisor that has just ended
-    while True:
-        found = shoal.workers(name)
-        others = [each.node for each in found.supervisors if each.user == user and each.instance != instance]
-        if not others:
-            break
-        if time.monotonic() > until:
-            text = f"a supervisor of {name} runs on {' and '.join(others)}, and would start the workers again"
-            raise Refused(text, hint="end it first, with Ctrl-C or kill")
-        time.sleep(_POLL_SECONDS)
-    if found.picture.isolated:
-        raise TryAgain(f"{ISOLATED}, so it cannot know the workers of {name}", hint="run this on another node")
-    workers, problems = own_workers(found, user), list[str]()
-    if not workers:
-        close = nearest(name, sorted({each.name for each in own_workers(shoal.workers(), user)}))
-        report(Announce("has no worker of yours to end" + (f"; did you mean {close}?" if close else "")))
+    user = _user(shoal)
+    wanted, spared = ({shoal.show(node).node_id for node in nodes} for nodes in (on, avoid))
+
+    def is_meant(node_id: str) -> bool:
+        return node_id not in spared and (not wanted or node_id in wanted)
+
+    view = _view_without(shoal, name, user, lambda _: True)
+    if others := [each.node for each in view.supervisors]:
+        text = f"a supervisor of {name} runs on {' and '.join(others)}, and would start the workers again"
+        raise Refused(text, hint=f"end it first: with Ctrl-C, or there with shoal supervise {name} --uninstall")
+    workers, problems = [each for each in view.workers if is_meant(each.node_id)], list[str]()
+    hidden = [
+        events.WorkerHidden(runtime.instance, node.name)
+        for node in shoal.members(labels=False, states=("dead", "left"))
+        for runtime in node.runtimes
+        if runtime.runtime == name and is_meant(node.node_id) and all(w.node_id != node.node_id for w in workers)
+    ]
+    for event in hidden:
+        report(event)
+    if not workers and not hidden:
+        names = {each.name for each in own_view(shoal.workers(), user).workers}
+        report(events.NothingToEnd(nearest(name, sorted(names - {name}))))
     for worker in workers:
-        report(Announce(f"ends {named(worker)}: the count is 0"))
+        report(events.EndsWorker(worker, events.Cause.COUNT_ZERO))
         if problem := end_worker(shoal, worker):
             problems.append(problem)
     if problems:
         raise Partial("\n".join(problems), hint="repeat this when the node is back")
     until = time.monotonic() + STEADY_SECONDS
-    while own_workers(shoal.workers(name), user) and time.monotonic() < until:
+    while any(is_meant(w.node_id) for w in own_view(shoal.workers(name), user).workers) and time.monotonic() < until:
         time.sleep(_POLL_SECONDS)
 
 
-@contextlib.contextmanager
-def supervising(shoal: Client, name: str, instance: str, count: int) -> Generator[str]:
-    """Shows this supervisor to the others during the block. Yields the name of its user."""
-    if "workers" not in shoal.hello()["calls"]:
-        raise Refused(f"the agent has release {shoal.version()}, which knows no workers", hint="upgrade and restart it")
-    with shoal.published(name, instance, "-", state="supervising", labels={"count": count}) as me:
-        yield me["user"]
-
-
-def own_workers(workers: Sequence[Worker], user: str) -> list[Worker]:
-    return [worker for worker in workers if worker.user == user and worker.claim_id]
-
-
-def is_joining(status: Mapping[str, Any]) -> bool:
-    lacks_nodes = status.get("missed") or (status.get("seeds") and not status.get("joined"))
-    return bool(lacks_nodes) and status["uptime_s"] < _JOIN_SECONDS
-
-
-def end_worker(shoal: Client, worker: Worker) -> str:
+def end_worker(shoal: AnyClient, worker: Worker) -> str:
     """Ends a worker in order. Returns why that failed, or ""."""
     try:
         with contextlib.suppress(NoMatch):
@@ -87,3 +95,34 @@ def end_worker(shoal: Client, worker: Worker) -> str:
     except ShoalError as error:
         return f"cannot end {named(worker)}: {error.message}"
     return ""
+
+
+def holds_room(shoal: AnyClient, worker: Worker) -> bool:
+    """Returns True while the claim of a worker lasts, and its node says so."""
+    with contextlib.suppress(ShoalError):
+        return bool(shoal.call("claims", {"claim_id": worker.claim_id, "node": worker.node_id})["claims"])
+    return False
+
+
+def _user(shoal: AnyClient) -> str:
+    """Returns what the agent calls this user, once it knows its cluster. Only a publication's answer tells that."""
+    while is_joining(shoal.status()):
+        time.sleep(_POLL_SECONDS)
+    with contextlib.closing(Presence(shoal, new_id(), new_id())) as presence:
+        presence.show({COUNT: 0, REVISION: 0})
+    time.sleep(LISTEN_SECONDS)
+    return presence.user
+
+
+def _view_without(shoal: AnyClient, name: str, user: str, disturbs: Callable[[Worker], bool]) -> WorkersView:
+    """Returns the view. If a supervisor disturbs, it first waits a moment, because that one may just have ended."""
+    until = time.monotonic() + STEADY_SECONDS
+    while True:
+        found = shoal.workers(name)
+        view = own_view(found, user)
+        if found.picture.isolated:  # an isolated node never learns that the others are gone
+            here = shoal.show().node_id
+            view = view._replace(supervisors=[s for s in view.supervisors if s.node_id == here or not disturbs(s)])
+        if time.monotonic() > until or not any(map(disturbs, view.supervisors)):
+            return view
+        time.sleep(_POLL_SECONDS)

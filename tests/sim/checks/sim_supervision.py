@@ -11,15 +11,18 @@ from functools import partial
 from random import Random
 
 from shoal.agent.client.values import Worker
-from shoal.agent.supervision.decisions import (
-    Announce,
+from shoal.agent.supervision.decisions import Supervision
+from shoal.agent.supervision.values import (
     EndWorker,
     FreeNodes,
+    NodeClosure,
+    Service,
+    StartFailure,
     StartWorker,
-    Supervision,
     WithdrawStart,
     WorkersView,
 )
+from shoal.agent.supervision.wording import text_of
 
 STEP = 0.25
 # Seconds of silence until a node is suspect, and until it is dead. That of a refusing port is in `Rumour.state`.
@@ -106,7 +109,7 @@ class World:
     def start_supervisor(self, machine):
         if machine.supervises and machine.has_power and machine.supervision is None:
             me = f"s{next(self._numbers)}"
-            machine.supervision = Supervision(me, self.count, 60)
+            machine.supervision = Supervision(me, Service("w", self.count, start_seconds=60))
             machine.entry = self._worker(machine, me, "ready", self._stamp(machine))._replace(
                 labels={"count": self.count}
             )
@@ -201,12 +204,16 @@ class World:
             self._obey(machine, core.blind("no agent"))
         elif len(machine.knows) < len(self.machines) and now < machine.agent_since + RESTARTING:
             self._obey(machine, core.blind("joining"))
-        elif silences and min(silences) >= 3:
-            self._obey(machine, core.blind("isolated", is_isolated=True))
         else:
-            self._obey(machine, core.observe(self._view(machine), now))
-            if core.lacks_workers:
-                self._obey(machine, core.place(self._free(machine, core.paused_nodes(now)), now))
+            self._obey(
+                machine,
+                core.observe(
+                    self._view(machine)._replace(isolated_on=machine.name if silences and min(silences) >= 3 else None),
+                    now,
+                ),
+            )
+            if core.search:
+                self._obey(machine, core.place(self._free(machine, core.search.avoid), now))
         for start, due in list(machine.starts.values()):
             if now >= due:
                 self._try(machine, start)
@@ -216,7 +223,7 @@ class World:
         for name, rumour in machine.knows.items():
             state = rumour.state(self.now)
             if state in ("dead", "restarting") or rumour.draining:
-                closed[name] = "is closed"
+                closed[name] = NodeClosure.DEAD
             if state != "dead":
                 workers += [each if state == "alive" else each._replace(state="suspect") for each in rumour.workers]
                 supervisors += [rumour.supervisor] if rumour.supervisor else []
@@ -241,12 +248,14 @@ class World:
                     machine.starts.pop(order.number, None)
                 case EndWorker():
                     self._end(machine, order.worker)
-                case Announce():
-                    self.log.append(f"{self.now:7.2f} {machine.name}: {order.text}")
+                case _:
+                    self.log.append(f"{self.now:7.2f} {machine.name}: {text_of(order)}")
 
     def _try(self, machine, start):
         """A start in line waits for ever, and one with a node for 3 s."""
-        wanted = [each for each in self.machines if start.node in (None, each.name) and each.name not in start.avoid]
+        wanted = [
+            each for each in self.machines if start.node in (None, each.name) and each.name not in start.within.avoid
+        ]
         for node in wanted:
             if self._reaches(machine, node) and not node.draining and node.free:
                 ready_at = self.now + self.chance.uniform(*self._load_seconds)
@@ -259,7 +268,10 @@ class World:
                 return
         if start.node is not None and self.now > machine.starts[start.number][1] + 3:
             del machine.starts[start.number]
-            self._obey(machine, machine.supervision.start_failed(start.number, "no claim", self.now, is_refusal=True))
+            self._obey(
+                machine,
+                machine.supervision.start_failed(start.number, StartFailure("no claim", is_refusal=True), self.now),
+            )
 
     def _hear_of_end(self, machine, core, start, node, process):
         """A start follows its job, so the supervisor also hears of a worker that was never in its view."""
@@ -268,7 +280,7 @@ class World:
         if process in node.processes or not self._reaches(machine, node):
             self.after(1, lambda: self._hear_of_end(machine, core, start, node, process))
         else:
-            self._obey(machine, core.start_failed(start.number, "its job has ended", self.now))
+            self._obey(machine, core.start_failed(start.number, StartFailure("its job has ended"), self.now))
 
     def _end(self, machine, worker):
         node = self._by_name[worker.node]

@@ -21,10 +21,12 @@ from ....jobs.queue.batch import Batch, check_log
 from ....jobs.queue.client import JobQueues
 from ....jobs.specify import missing_program, unread_directives
 from ....jobs.submitting import AGENT_SECONDS, Job, enqueue, log_in
-from ....supervision.decisions import Announce
+from ....supervision.events import Relayed, SupervisorEvent
 from ....supervision.loop import SupervisorLoop
 from ....supervision.room import all_of
-from ....supervision.supervisor import MAX_COUNT, START_SECONDS, check_name_and_count
+from ....supervision.supervisor import MAX_COUNT, check_name_and_count
+from ....supervision.values import START_SECONDS, Service
+from ....supervision.wording import text_of
 from ....supervision.workers import end_workers
 from ... import output
 from ...command import Subcommand, present
@@ -100,15 +102,15 @@ def _supervise(options: argparse.Namespace) -> int:
     name = options.publish
     check_name_and_count(name, options.count)
 
-    def report(line: Announce) -> None:
+    def report(line: SupervisorEvent) -> None:
         if options.output == "json":
             output.write_json(
-                {"at": time.time(), "name": name, "text": line.text, "warning": line.is_warning}, indent=None
+                {"at": time.time(), "name": name, "text": text_of(line), "warning": line.is_warning}, indent=None
             )
         elif line.is_warning:
-            output.warn(f"{name}: {line.text}")
+            output.warn(f"{name}: {text_of(line)}")
         else:
-            output.write(f"{time.strftime('%H:%M:%S')} {name}: {output.escaped(line.text)}")
+            output.write(f"{time.strftime('%H:%M:%S')} {name}: {output.escaped(text_of(line))}")
         sys.stdout.flush()
 
     with Client(options.socket or None) as shoal:
@@ -126,14 +128,14 @@ def _supervise(options: argparse.Namespace) -> int:
                     _pass_on_advice(job, name, report)
                 is_read.release()
 
-        def start(node: str | None, requirement: str) -> Job:
+        def start(node: str | None, requirement: str, _labels: object) -> Job:
             request = {**batch.spec.request, **present(node=node, requirement=requirement or None)}
             queues = JobQueues(agent)
             job = enqueue(agent, queues, batch.but(spec=batch.spec.but(request=request)), None)
             for warning in log_in(agent, queues.own, request):
                 if warning not in warned:
                     warned.add(warning)
-                    report(Announce(warning, is_warning=True))
+                    report(Relayed(warning))
             in_thread(lambda: read_log(Job(job, shoal.socket_path)))
             return Job(job, shoal.socket_path)
 
@@ -141,7 +143,7 @@ def _supervise(options: argparse.Namespace) -> int:
         if options.time is not None:  # it opens the nodes with a `max_time`
             request = {**request, "options": {"time_s": options.time}}
         loop = SupervisorLoop(
-            shoal, name, options.count, request=request, start=start, start_seconds=seconds, report=report
+            shoal, Service(name, options.count, start_seconds=seconds), request=request, start=start, report=report
         )
         with explained(agent, request, "shoal supervise"), loop.running():
             try:
@@ -154,7 +156,7 @@ def _supervise(options: argparse.Namespace) -> int:
                 raise
 
 
-def _pass_on_advice(job: Job, name: str, report: Callable[[Announce], None]) -> None:
+def _pass_on_advice(job: Job, name: str, report: Callable[[SupervisorEvent], None]) -> None:
     """Reports why a worker does not become ready, as for a wrong port. Its keeper says that only in the job's log."""
     for seconds in _LOOK_SECONDS:
         time.sleep(seconds)
@@ -162,7 +164,7 @@ def _pass_on_advice(job: Job, name: str, report: Callable[[Announce], None]) -> 
             return
         if said := re.search(rf"shoal: the worker {re.escape(name)} (.*)", job.log()):
             if not said[1].startswith("is ready"):
-                report(Announce(f"job {job} {said[1]}", is_warning=True))
+                report(Relayed(f"job {job} {said[1]}"))
             return
 
 

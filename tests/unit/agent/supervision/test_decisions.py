@@ -4,47 +4,63 @@ from itertools import pairwise, permutations
 
 import pytest
 from shoal.agent.client.values import Worker
-from shoal.agent.supervision.decisions import (
-    Announce,
+from shoal.agent.supervision.decisions import Supervision
+from shoal.agent.supervision.roles import revision_after
+from shoal.agent.supervision.values import (
     EndWorker,
     FreeNodes,
+    NodeClosure,
+    Revision,
+    Service,
+    StartFailure,
     StartWorker,
-    Supervision,
     WithdrawStart,
     WorkersView,
-    surplus,
 )
+from shoal.agent.supervision.wording import text_of
 
 STEP = 0.25
+NEW = Revision(1, "new", is_trial=True)
 
 
-def worker(instance, state="ready", *, started=1, draining=False):
+def worker(instance, state="ready", *, started=1, **labels):
     """The first letter of the instance is its node."""
-    node = instance[0]
-    return Worker("w", instance, "-", node, state, "ann", instance, {}, node, started, draining or state == "draining")
+    node, labels = instance[0], {f"shoal.{key}": value for key, value in labels.items()}
+    return Worker("w", instance, "-", node, state, "ann", instance, labels, node, started, state == "draining")
 
 
-def supervisor(instance, started, count=3):
-    return worker(instance, started=started)._replace(labels={"count": count})
+def new(instance, state="ready"):
+    return worker(instance, state, started=2, revision=1, digest="new")
+
+
+def sick(instance, health):
+    return worker(instance, "starting", served=True, health=health)
+
+
+def supervisor(instance, started, count=3, **labels):
+    row = worker(instance, started=started, **{"revision": 0} | labels)
+    return row._replace(labels={"count": count, **row.labels})
 
 
 class Scene:
     """One supervisor, and a view that the test changes by hand. `free`: the letters of the nodes with room."""
 
-    def __init__(self, count, *workers, free="abcd", is_busy=False, supervisors=(), start_seconds=600):
-        self.core, self.now = Supervision("me", count, start_seconds), 0.0
+    def __init__(self, count, *workers, free="abcd", is_busy=False, supervisors=(), revision=None, **service):
+        self.core, self.now = Supervision("me", Service("w", count, **service), revision), 0.0
         self.workers, self.free, self.is_busy = list(workers), free, is_busy
-        self.supervisors, self.closed, self.lines = supervisors, {}, []
+        self.supervisors, self.closed, self.vacating, self.isolated_on, self.lines = supervisors, {}, (), None, []
         self.run(0.5)
 
     def run(self, seconds=STEP):
         """Returns what was ordered, such as `start a`, `start None`, `withdraw 1` and `end a1`."""
         orders = []
         for _ in range(round(seconds / STEP)):
-            orders += self.core.observe(WorkersView(self.workers, self.supervisors, self.closed), self.now)
-            if self.core.lacks_workers:
-                names = {node: node for node in self.free if node not in self.core.paused_nodes(self.now)}
-                orders += self.core.place(FreeNodes(names, "no GPU is free", self.is_busy), self.now)
+            view = WorkersView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
+            orders += self.core.observe(view, self.now)
+            if search := self.core.search:
+                names = {node: node for node in self.free if node not in search.avoid and search.only in (None, node)}
+                clearable = search.clearable if self.is_busy else ()
+                orders += self.core.place(FreeNodes(names, "no GPU is free", self.is_busy, clearable), self.now)
             self.now += STEP
         return self.told(orders)
 
@@ -58,8 +74,8 @@ class Scene:
                     told.append(f"withdraw {order.number}")
                 case EndWorker():
                     told.append(f"end {order.worker.instance}")
-                case Announce():
-                    self.lines.append(order.text)
+                case _:
+                    self.lines.append(text_of(order))
         return told
 
     def said(self, words):
@@ -98,19 +114,9 @@ def test_a_suspect_worker_starts_nothing_and_is_replaced_when_it_is_hidden():
     scene.run()
     scene.workers[0] = worker("a1", "suspect")
     assert scene.run(700) == []
-    scene.workers, scene.closed = scene.workers[1:], {"a": "is dead"}
+    scene.workers, scene.closed = scene.workers[1:], {"a": NodeClosure.DEAD}
     assert scene.run() == ["start c"]
     assert scene.said("a1 on a is gone: its node is dead")
-
-
-def test_a_suspect_worker_that_is_missing_from_a_living_node_counts_for_2_s():
-    scene = Scene(2, worker("a1"), worker("b1"), free="c")
-    scene.run(20)
-    for seconds, orders in ((1.5, []), (2.5, ["start c"])):
-        scene.workers = [worker("a1", "suspect"), worker("b1")]
-        assert scene.run() == []
-        scene.workers = [worker("b1")]
-        assert scene.run(seconds) == orders
 
 
 def test_a_draining_worker_ends_when_enough_others_have_been_ready_for_2_s():
@@ -126,13 +132,13 @@ def test_a_draining_worker_ends_when_enough_others_have_been_ready_for_2_s():
 def test_without_room_a_draining_worker_runs_on_and_that_is_said_once():
     scene = Scene(1, worker("a1", "draining"), free="")
     assert scene.run(100) == []
-    assert scene.said("has room for only 0 of 1: no GPU is free; so in spite of the drain, a1 on a must run on") == 1
+    assert scene.said("has room for only 0 of 1: no GPU is free; so a1 on a must run on") == 1
 
 
 def test_a_failed_start_tries_another_node_at_once():
     scene = Scene(1, free="ab")
     assert scene.run() == ["start a"]
-    scene.told(scene.core.start_failed(1, "no such file", scene.now))
+    scene.told(scene.core.start_failed(1, StartFailure("no such file"), scene.now))
     assert scene.run() == ["start b"]
     assert scene.said("the start on a has failed: no such file")
 
@@ -142,7 +148,7 @@ def test_the_pause_of_a_failing_node_doubles_up_to_a_minute():
     while len(times) < 10:
         if scene.run():
             times.append(scene.now)
-            scene.core.start_failed(len(times), "exit code 1", scene.now)
+            scene.core.start_failed(len(times), StartFailure("exit code 1"), scene.now)
     assert [int(later - earlier) for earlier, later in pairwise(times)] == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
@@ -172,7 +178,7 @@ def test_a_start_on_a_node_that_dies_is_made_again_at_once():
     scene = Scene(1)
     scene.run()
     assert scene.core.nodes_in_doubt([]) == {"a"}
-    scene.closed, scene.free = {"a": "is dead"}, "b"
+    scene.closed, scene.free = {"a": NodeClosure.DEAD}, "b"
     assert scene.run() == ["withdraw 1", "start b"]
 
 
@@ -231,10 +237,11 @@ def test_a_surplus_is_chosen_by_one_rule_in_any_order():
         worker("c1", started=9),
         worker("a1", started=1),
     ]
-    for shuffled in permutations(workers):
-        assert surplus(shuffled, 1) == workers[:4]
-    assert surplus([worker("b1"), worker("a1")], 1) == [worker("b1")]
-    assert surplus([worker("a2"), worker("a1")], 1) == [worker("a2")]
+    for number, shuffled in enumerate(permutations(workers)):
+        count = 1 + number % 4
+        assert set(Scene(count, *shuffled).run(3)) == {f"end {each.instance}" for each in workers[:-count]}
+    assert Scene(1, worker("b1"), worker("a1")).run(3) == ["end b1"]
+    assert Scene(1, worker("a2"), worker("a1")).run(3) == ["end a2"]
 
 
 def test_nothing_is_ended_while_a_worker_is_suspect():
@@ -249,11 +256,121 @@ def test_a_worker_that_does_not_end_counts_no_more_and_is_told_again():
     assert scene.run(15) == ["end b1", "end b1"]
 
 
-def test_an_isolated_supervisor_withdraws_its_starts_but_one_without_its_agent_keeps_them():
+def test_a_supervisor_without_its_agent_keeps_its_starts():
     scene = Scene(1)
     scene.run()
-    assert scene.told(scene.core.blind("no agent")) == []
-    assert scene.told(scene.core.blind("alone", is_isolated=True)) == ["withdraw 1"]
-    assert not scene.core.lacks_workers
-    assert scene.run(0.5) == [], "it listens first"
+    assert scene.told(scene.core.blind("no agent")) == scene.run(5) == []
+
+
+def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_ends_the_surplus():
+    scene = Scene(1, worker("b1", "suspect"), free="ca", supervisors=[supervisor("a", 2, 1), supervisor("b", 1, 1)])
+    scene.supervisors[0] = scene.supervisors[0]._replace(instance="me")
+    scene.isolated_on = "a"
+    assert scene.run(10) == []
     assert scene.run() == ["start a"]
+    scene.workers += [worker("a1", started=2), worker("a2", started=3)]
+    assert scene.run(100) == ["withdraw 1"]
+    scene.isolated_on, scene.workers[0], scene.supervisors = None, worker("b1"), ()
+    assert scene.run(3) == ["end a1", "end a2"]
+
+
+def test_a_silent_worker_gets_a_replacement_only_in_free_room_and_ends_when_that_serves():
+    assert Scene(1, sick("a1", "silent"), free="", is_busy=True, start_seconds=30).run(100) == []
+    scene = Scene(1, sick("a1", "silent"))
+    assert scene.run(20) == []
+    assert scene.run() == ["start b"]
+    scene.workers.append(worker("b1", "starting"))
+    assert scene.run(60) == ["withdraw 1"]
+    scene.workers[1] = worker("b1")
+    assert scene.run(3) == ["end a1"]
+
+
+def test_when_no_worker_is_ready_the_overdue_end_one_at_a_time():
+    scene = Scene(3, *(sick(each, "overdue") for each in ("a1", "b1", "c1")), free="", start_seconds=100)
+    assert scene.run(5) == ["end c1"]
+    del scene.workers[2]
+    assert scene.run(90) == []
+    assert scene.run(10) == ["end b1"]
+
+
+@pytest.mark.parametrize("trouble", ["gpu", "time"])
+def test_a_worker_in_trouble_serves_until_its_own_replacement_does(trouble):
+    scene = Scene(2, worker("a1", trouble=trouble), worker("b1", trouble=trouble), free="c")
+    assert scene.run() == ["start c"]
+    scene.workers, scene.free = [*scene.workers, worker("c1", "starting")], ""
+    assert scene.run(100) == ["withdraw 1"]
+    scene.workers[2] = worker("c1")
+    assert scene.run(5) == ["end b1"]
+
+
+def test_a_node_whose_workers_die_young_comes_last_in_spite_of_the_spread():
+    scene, starts = Scene(2, free="ab"), []
+    for number in range(2):
+        scene.workers = [worker(f"a{number}"), worker("b1")]
+        scene.run(12)
+        del scene.workers[0]
+        starts += scene.run()
+    assert starts == ["start a", "start b"]
+
+
+def test_a_fixed_port_allows_one_worker_a_node_also_while_one_finishes_its_answers():
+    scene = Scene(3, worker("a1"), free="abc", one_per_node=True)
+    scene.vacating = ["c"]
+    assert scene.run(60) == ["start b"]
+
+
+def test_an_update_starts_first_and_ends_an_old_worker_once_the_new_one_has_proven_itself():
+    scene = Scene(2, worker("a1"), worker("b1"), free="c", revision=NEW)
+    assert scene.run(5) == ["start c"]
+    scene.workers.append(new("c1"))
+    assert scene.run(10) == ["withdraw 1"]
+    assert scene.run(3) == ["end b1", "start c"]
+    assert scene.said("revision 1 serves") == 1
+
+
+def test_an_update_without_room_ends_one_first_and_is_given_up_if_that_room_stays_unused():
+    scene = Scene(2, worker("a1"), worker("b1"), free="", is_busy=True, revision=NEW)
+    assert scene.run(5) == ["start None", "end b1"]
+    scene.workers, scene.vacating = [worker("a1")], ["b"]
+    assert scene.run(300) == []
+    scene.vacating = ()
+    assert scene.run(300) == ["withdraw 1"]
+    assert scene.said("revision 1 is given up") == 1
+
+
+def test_an_update_says_that_callers_will_wait_and_ends_nothing_for_a_line_that_fits_nowhere():
+    scene = Scene(1, worker("a1"), free="", revision=NEW)
+    assert scene.run(300) == []
+    scene.is_busy = True
+    assert "end a1" in scene.run(2)
+    assert scene.said("the update waits for room") == scene.said("callers will wait") == 1
+
+
+def test_a_changed_count_replaces_none_and_a_restart_replaces_all():
+    view, service = WorkersView([new("a1")]), Service("w", 1, "new")
+    assert Scene(1, new("a1"), revision=revision_after(service, view, restart=False)).run(60) == []
+    assert Scene(1, new("a1"), revision=revision_after(service, view, restart=True)).run(60) == ["start a"]
+
+
+def test_the_same_line_on_a_further_machine_shares_its_revision_but_a_given_up_number_is_spent():
+    view = WorkersView([], [supervisor("a", 1, revision=4, digest="x")])
+    assert revision_after(Service("w", 3, "x"), view, restart=False) == Revision(4, "x")
+    assert revision_after(Service("w", 2, "x"), view, restart=False).number == 5
+    view = WorkersView([], [supervisor("a", 1, revision=4, digest="x", given_up="5:y")])
+    assert revision_after(Service("w", 3, "y"), view, restart=False) == Revision(6, "y", is_trial=True)
+
+
+def test_another_digest_without_an_update_is_only_warned_of():
+    scene = Scene(1, worker("a1", revision=0, digest="old"), digest="new")
+    assert scene.run(60) == []
+    assert scene.said("add --update") == 1
+
+
+def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_ends_no_newer_worker():
+    others = [supervisor("me", 1), supervisor("z", 2, 2, revision=1, digest="new")]
+    scene = Scene(3, new("a1"), supervisors=others, digest="old")
+    assert scene.run(100) == []
+    scene.supervisors = others[:1]
+    assert scene.run(5) == ["start b"], "the count of the update holds"
+    scene.workers += [worker("b1"), new("c1"), new("d1")]
+    assert set(scene.run(60)) == {"withdraw 1", "end b1"}

@@ -1,0 +1,111 @@
+"""`Starter`: chooses the nodes for a supervisor's new workers, and follows each start until its worker appears."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from . import events
+from .failures import FailureMemory
+from .values import STEADY_SECONDS, FreeNodes, NodeClosure, RoomSearch, StartWorker, WithdrawStart
+
+if TYPE_CHECKING:
+    from ..client.values import Worker
+
+# Seconds between two searches for room while there is none.
+_SEARCH_SECONDS = 1.0
+
+
+class Starter:
+    """The open starts of one supervisor, and what its searches for room have found."""
+
+    def __init__(self, failures: FailureMemory, book: events.OrderBook) -> None:
+        self._failures, self._book = failures, book
+        self._open: dict[StartWorker, float] = {}
+        """Oldest first, each with its time."""
+        self._last_number = 0
+        self._room: tuple[bool, float] | None = None
+        """The searches have found room, or none, since this time."""
+        self._next_search = -math.inf
+
+    @property
+    def placed(self) -> list[StartWorker]:
+        return [start for start in self._open if start.node_id is not None]
+
+    @property
+    def in_line(self) -> list[StartWorker]:
+        return [start for start in self._open if start.node_id is None]
+
+    def age(self, start: StartWorker, now: float) -> float:
+        return now - self._open[start]
+
+    def may_search(self, now: float) -> bool:
+        return now >= self._next_search and not self._failures.pauses_all(now)
+
+    def forget_room(self) -> None:
+        self._room, self._next_search = None, -math.inf
+
+    def forget_lack(self) -> None:
+        """Notes that room is about to become free, so that the time without it does not count."""
+        if self._room is not None and not self._room[0]:
+            self._room = None
+
+    def searched(self, free: FreeNodes, now: float) -> float:
+        """Returns for how many seconds there has been room, or none."""
+        if self._room is None or self._room[0] != bool(free.names):
+            self._room = bool(free.names), now
+        if not free.names:
+            self._next_search = now + _SEARCH_SECONDS
+        return now - self._room[1]
+
+    def spread(self, free: FreeNodes, counted: Sequence[Worker], number: int, now: float) -> list[str]:
+        """Starts up to `number` workers, by failures and then by the spread. Returns the names of their nodes."""
+        failures, names = self._failures, list[str]()
+        load = Counter(each.node_id for each in (*counted, *self.placed))
+        # The room of a node that has just got a start may be gone. Another node would spoil the spread.
+        recent = {start.node_id for start in self.placed if self.age(start, now) < STEADY_SECONDS}
+        for _ in range(number):
+            best = min(free.names, key=lambda n: (failures.blame(n), load[n], n in recent, failures.streak(n)))
+            if best in recent:
+                break
+            load[best] += 1
+            recent.add(best)
+            names.append(free.names[best])
+            self._begin(best, free.names[best], RoomSearch(), now)
+        return names
+
+    def wait_in_line(self, within: RoomSearch, now: float) -> bool:
+        """Returns True if it has begun a start in line. One is enough, because the next follows it at once."""
+        if self._open or self._failures.is_paused(None, now):
+            return False
+        self._begin(None, None, within, now)
+        return True
+
+    def settle(self, worker: Worker, now: float) -> bool:
+        """Returns True if a new worker is taken for the result of a start. If it is not that, a surplus ends later."""
+        starts = [start for start in self.placed if start.node_id == worker.node_id] + self.in_line
+        if starts:
+            del self._open[starts[0]]
+            self._failures.succeeded(None, now)
+            self.forget_room()
+            self._book.add(WithdrawStart(starts[0].number))
+        return bool(starts)
+
+    def pop(self, number: int) -> StartWorker | None:
+        start = next((each for each in self._open if each.number == number), None)
+        if start is not None:
+            del self._open[start]
+        return start
+
+    def withdraw(self, *starts: StartWorker, closure: NodeClosure | None = None, is_late: bool = False) -> None:
+        for start in starts:
+            del self._open[start]
+            self._book.add(events.StartWithdrawn(start.node, closure, is_late), WithdrawStart(start.number))
+
+    def _begin(self, node_id: str | None, node: str | None, within: RoomSearch, now: float) -> None:
+        self._last_number += 1
+        start = StartWorker(self._last_number, node_id, node, within)
+        self._open[start] = now
+        self._book.add(start)

@@ -1,0 +1,26 @@
+"""Dials a worker as a caller would. Its own node checks only the server, and so cannot see a firewall."""
+
+from __future__ import annotations
+
+import socket
+
+from ..client.values import Worker
+from ..jobs.job import host_of
+
+# Limit in seconds of one connection. It allows two lost packets.
+_DIAL_SECONDS = 4.0
+
+
+def why_unreachable(worker: Worker, node_address: str) -> str:
+    """Returns why this node cannot connect to the worker, or "". Only a port of the worker's own node is dialled."""
+    host, port = host_of(worker.handle), worker.handle.rpartition(":")[2]
+    if not host or host != host_of(node_address) or not (port.isdecimal() and 0 < int(port) < 65536):
+        return ""
+    try:
+        socket.create_connection((host, int(port)), _DIAL_SECONDS).close()
+    except OSError as error:
+        return (
+            f"cannot be reached at {worker.handle} ({error.strerror or 'no answer'});"
+            f" probably a firewall blocks TCP port {port} of {worker.node}"
+        )
+    return ""

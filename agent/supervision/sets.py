@@ -1,0 +1,147 @@
+"""Follows each worker over time, and sorts the workers into the sets on which `decisions` acts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from ..client.worker_labels import ADVICE, FAULTY_GPU, HEALTH, NEAR_LIMIT, OVERDUE, SERVED, SILENT, TROUBLE, text_label
+from . import events
+from .events import Cause
+from .roles import Role
+from .values import Revision
+
+if TYPE_CHECKING:
+    from ..client.values import Worker
+
+# Seconds for which a worker must stay ready to prove itself. A server that crashes at its first request does not.
+PROVEN_SECONDS = 10.0
+# Seconds after which a worker that is shown as silent gets a replacement. Its keeper has waited 10 s before that.
+_SILENT_SECONDS = 20.0
+_TROUBLES = {FAULTY_GPU: Cause.FAULTY_GPU, NEAR_LIMIT: Cause.TIME_LIMIT}
+
+
+@dataclass(eq=False)
+class SeenWorker:
+    """A worker with its past. `since`: when it began or ceased to serve. `ended_at`: when it was last told to end."""
+
+    worker: Worker
+    revision: Revision
+    since: float
+    serves: bool = False
+    has_served: bool = False
+    is_proven: bool = False
+    retires_for: Cause | None = None
+    advice: str = ""
+    needless_since: float | None = None
+    ended_at: float | None = None
+
+    @property
+    def health(self) -> str:
+        return "" if self.serves else text_label(self.worker.labels, HEALTH)
+
+    def follow(self, worker: Worker, now: float) -> Iterator[events.SupervisorEvent]:
+        """Takes the worker's latest row, and yields what has changed."""
+        was_suspect, is_suspect, self.worker = self.worker.state == "suspect", worker.state == "suspect", worker
+        if is_suspect:
+            if not was_suspect:
+                yield events.WorkerSuspect(worker)
+        elif self.serves != (worker.state != "starting"):
+            self.serves, self.since = not self.serves, now
+            yield events.WorkerReady(worker) if self.serves else events.WorkerUnready(worker)
+        elif self.serves and was_suspect:
+            yield events.WorkerBack(worker)
+        self.has_served = self.has_served or self.serves or worker.labels.get(SERVED) is True
+        self.is_proven = self.is_proven or (self.serves and not is_suspect and now >= self.since + PROVEN_SECONDS)
+        if (advice := text_label(worker.labels, ADVICE)) not in ("", self.advice):
+            self.advice = advice
+            yield events.WorkerAdvised(worker, advice)
+        before, self.retires_for = self.retires_for, self._cause_to_retire(now)
+        if self.retires_for is not None and before is None:
+            yield events.WorkerRetires(worker, self.retires_for)
+
+    def _cause_to_retire(self, now: float) -> Cause | None:
+        if self.worker.draining:
+            return Cause.DRAIN
+        if self.health == OVERDUE or (self.health == SILENT and now >= self.since + _SILENT_SECONDS):
+            return Cause.UNHEALTHY
+        return _TROUBLES.get(text_label(self.worker.labels, TROUBLE))
+
+
+class WorkerSets(NamedTuple):
+    """Each worker is in exactly one set. `decisions` says what happens to each set."""
+
+    ending: list[SeenWorker]
+    late: list[SeenWorker]
+    retiring: list[SeenWorker]
+    outdated: list[SeenWorker]
+    current: list[SeenWorker]
+
+    @classmethod
+    def of(cls, workers: Iterable[SeenWorker], role: Role, start_seconds: float, now: float) -> WorkerSets:
+        sets = cls([], [], [], [], [])
+        for seen in workers:
+            if seen.ended_at is not None:
+                sets.ending.append(seen)
+            elif seen.worker.state == "starting" and not seen.health and now >= seen.since + start_seconds:
+                sets.late.append(seen)
+            elif seen.retires_for is not None:
+                sets.retiring.append(seen)
+            elif role.replaces(seen.revision):
+                sets.outdated.append(seen)
+            else:
+                sets.current.append(seen)
+        return sets
+
+    @property
+    def counted(self) -> list[SeenWorker]:
+        return self.outdated + self.current
+
+    @property
+    def serving(self) -> list[SeenWorker]:
+        return [seen for seen in self.retiring + self.counted if seen.serves]
+
+    @property
+    def loading(self) -> list[SeenWorker]:
+        return [seen for seen in self.counted if not seen.has_served]
+
+    def needless(self, role: Role) -> dict[SeenWorker, Cause]:
+        """Returns the workers without which the count is still met."""
+        counted = self.counted
+        # An update's extra worker is no surplus, and makes none until it has proven itself.
+        new = self.current if self.outdated else [seen for seen in counted if role.is_newer(seen.revision)]
+        if unproven := [seen for seen in new if not seen.is_proven]:
+            counted.remove(first_to_end(unproven, role, len(unproven))[-1])
+        surplus = first_to_end(counted, role, len(counted) - role.count)
+        replacing = sum(seen.serves for seen in self.counted if seen not in surplus)
+        replaced = first_to_end(self.retiring, role, len(self.retiring) + min(0, replacing - role.count))
+        return {
+            seen: seen.retires_for or (Cause.OUTDATED if seen in self.outdated else Cause.SURPLUS)
+            for seen in surplus + replaced
+            if not role.is_newer(seen.revision)
+        }
+
+
+def first_to_end(workers: Sequence[SeenWorker], role: Role, number: int) -> list[SeenWorker]:
+    """Returns the `number` workers that are worth least. Every release must choose the same ones within a revision.
+
+    `started` is stamped once, by the worker's agent, so wrong clocks cannot make two supervisors disagree.
+    """
+    left, chosen = list(workers), list[SeenWorker]()
+    on_node = Counter(seen.worker.node_id for seen in left)
+
+    def order(seen: SeenWorker) -> tuple[bool, bool, int, int, int, str, str]:
+        worker = seen.worker
+        # A changed count is a new revision too, but that must not spoil the spread of equal workers.
+        is_own = role.is_like_own(seen.revision) and not role.is_newer(seen.revision)
+        revision, _ = role.rank(role.revision if is_own else seen.revision)
+        age = worker.started or 0, worker.node_id, worker.instance
+        return not seen.serves, role.replaces(seen.revision), -revision, on_node[worker.node_id], *age
+
+    while left and len(chosen) < number:
+        chosen.append(max(left, key=order))
+        left.remove(chosen[-1])
+        on_node[chosen[-1].worker.node_id] -= 1
+    return chosen

@@ -1,0 +1,100 @@
+"""A supervisor's view of the cluster (`Lookout`), and the cluster's view of it (`Presence`)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ..client.values import Label, Worker, Workers
+from ..client.worker_labels import EDITION
+from ..errors import NoMatch, Refused, TryAgain, UnknownCall
+from .values import NodeClosure, WorkersView
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+
+# Seconds for which an agent that has just started may still be looking for the other nodes, and so for their workers.
+_JOIN_SECONDS = 10.0
+_CLOSURES = {"dead": NodeClosure.DEAD, "left": NodeClosure.LEFT, "draining": NodeClosure.DRAINING}
+
+
+def own_view(found: Workers, user: str) -> WorkersView:
+    workers = [worker for worker in found if worker.user == user and worker.claim_id]
+    return WorkersView(workers, [each for each in found.supervisors if each.user == user])
+
+
+def is_joining(status: Mapping[str, Any]) -> bool:
+    lacks_nodes = status.get("missed") or (status.get("seeds") and not status.get("joined"))
+    return bool(lacks_nodes) and status["uptime_s"] < _JOIN_SECONDS
+
+
+class Lookout:
+    """Reads the view of one name from an agent."""
+
+    def __init__(self, shoal: AnyClient, name: str) -> None:
+        self._shoal, self._name = shoal, name
+        self._generation: int | None = None
+        """That of the agent, once it knows its cluster."""
+
+    def view(self, user: str, in_doubt: Callable[[Sequence[Worker]], Iterable[str]]) -> WorkersView:
+        """Returns what the agent knows. Raises ShoalError if that cannot be trusted."""
+        found, here = self._shoal.workers(self._name), self._shoal.show()
+        if here.generation != self._generation:
+            if is_joining(self._shoal.status()):
+                raise TryAgain("the agent has just started, and looks for the other nodes")
+            is_first, self._generation = self._generation is None, here.generation
+            if not is_first:
+                raise TryAgain("the agent has restarted")
+        view = own_view(found, user)
+        return view._replace(
+            closed={node_id: why for node_id in in_doubt(view.workers) if (why := self._closure(node_id))},
+            isolated_on=here.node_id if found.picture.isolated else None,
+            other_users=tuple(sorted({each.user for each in (*found, *found.supervisors) if each.user} - {user})),
+        )
+
+    def _closure(self, node_id: str) -> NodeClosure | None:
+        try:
+            node = self._shoal.show(node_id)
+        except NoMatch:
+            return NodeClosure.FORGOTTEN
+        return _CLOSURES.get(node.state) or _CLOSURES.get(node.schedulable)
+
+
+class Presence:
+    """The publication of one supervisor. After the first `show`, `user` is what its agent calls its user."""
+
+    def __init__(self, shoal: AnyClient, name: str, instance: str) -> None:
+        self._shoal, self._name, self._instance = shoal, name, instance
+        self.user: str = ""
+        self._held, self._edition = contextlib.ExitStack(), 0
+        self._labels: Mapping[str, Label] = {}
+
+    def show(self, labels: Mapping[str, Label]) -> None:
+        """Publishes the supervisor, or changes its labels."""
+        if labels == self._labels:
+            return
+        if not self.user:
+            self._check_agent()
+        self._edition += 1
+        held, edited = contextlib.ExitStack(), {**labels, EDITION: self._edition}
+        try:
+            publication = self._shoal.published(self._name, self._instance, "-", state="supervising", labels=edited)
+            self.user = held.enter_context(publication)["user"]
+        except Refused:  # an agent of release 0.4, or a full section: the earlier labels stay
+            if not self.user:
+                raise
+        else:
+            self._held, earlier = held, self._held
+            earlier.close()
+        self._labels = labels
+
+    def close(self) -> None:
+        self._held.close()
+
+    def _check_agent(self) -> None:
+        try:
+            self._shoal.call("workers", {"name": self._name})
+        except UnknownCall:
+            text = f"the agent has release {self._shoal.status()['version']}, which knows no workers"
+            raise Refused(text, hint="upgrade and restart it") from None

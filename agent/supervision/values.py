@@ -1,0 +1,141 @@
+"""The values that go into a supervisor's decisions, and the orders that come out."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from ..client.worker_labels import DIGEST, RESTART, REVISION, TRIAL, number_label, text_label
+
+if TYPE_CHECKING:
+    from ..client.values import Label, Worker
+
+START_SECONDS = 600.0
+# Seconds for which a supervisor only listens after it was blind. Two that begin together must hear of each other first.
+LISTEN_SECONDS = 0.5
+# Seconds for which a state must hold before a worker is ended for it. Gossip has reached callers and other supervisors.
+STEADY_SECONDS = 2.0
+# Seconds for which a standby leaves a task to the acting supervisor.
+STANDBY_SECONDS = 30.0
+
+
+@dataclass(frozen=True)
+class Service:
+    """The workers that a user wants. `digest` stands for what was typed, and is "" for a `start` without a version."""
+
+    name: str
+    count: int
+    digest: str = ""
+    start_seconds: float = START_SECONDS
+    one_per_node: bool = False
+
+
+class Revision(NamedTuple):
+    """One version of a service. The `number` is 0 for a line that was never made current by an update.
+
+    `restart`: workers with a lower number are outdated, whatever their digest. `is_trial`: it can still be given up.
+    """
+
+    number: int
+    digest: str
+    restart: int = 0
+    is_trial: bool = False
+
+    @classmethod
+    def of(cls, published: Worker) -> Revision:
+        """Reads the labels of a worker or a supervisor."""
+        labels = published.labels
+        number, restart = number_label(labels, REVISION), number_label(labels, RESTART)
+        return cls(number, text_label(labels, DIGEST), restart, labels.get(TRIAL) is True)
+
+    @property
+    def rank(self) -> tuple[int, str]:
+        """The order of revisions. Without an update all lines are equal."""
+        return self.number, self.digest if self.number else ""
+
+    @property
+    def worker_labels(self) -> dict[str, Label]:
+        return {REVISION: self.number, DIGEST: self.digest} if self.digest else {}
+
+
+class NodeClosure(enum.Enum):
+    """The reason why a node takes no work."""
+
+    DEAD = enum.auto()
+    LEFT = enum.auto()
+    DRAINING = enum.auto()
+    FORGOTTEN = enum.auto()
+    OUT_OF_REACH = enum.auto()
+
+
+class WorkersView(NamedTuple):
+    """The workers with a claim, and the supervisors, of one user and name.
+
+    `closed` needs to cover only `nodes_in_doubt`. `vacating`: the nodes on which a worker that this supervisor has
+    ended still holds its room, to finish its answers. `isolated_on`: the own node, if it hears no other. All are ids.
+    """
+
+    workers: Sequence[Worker]
+    supervisors: Sequence[Worker] = ()
+    closed: Mapping[str, NodeClosure] = {}
+    vacating: Collection[str] = ()
+    isolated_on: str | None = None
+    other_users: tuple[str, ...] = ()
+
+
+class RoomSearch(NamedTuple):
+    """A request for the best `limit` nodes with room: not those in `avoid`, and `only` this one if it is given.
+
+    If there are none, it asks which nodes of `clearable` would suit a worker once other work there has ended.
+    """
+
+    limit: int = 1
+    avoid: tuple[str, ...] = ()
+    only: str | None = None
+    clearable: tuple[str, ...] = ()
+
+
+class FreeNodes(NamedTuple):
+    """The answer to a `RoomSearch`: the `names` of the nodes that have room now, by id, best first.
+
+    `why_none`: the reason if there is no such node. `is_busy`: a node would fit if other work ended.
+    """
+
+    names: Mapping[str, str]
+    why_none: str = ""
+    is_busy: bool = False
+    clearable: Collection[str] = ()
+
+
+class StartFailure(NamedTuple):
+    """The end of a start. `is_refusal`: it got no claim, so the worker's program is not at fault.
+
+    `reason` is shown to the cluster. `detail` is not, because the text of an exception may hold a command or a secret.
+    """
+
+    reason: str
+    is_refusal: bool = False
+    detail: str = ""
+
+
+class StartWorker(NamedTuple):
+    """Start a worker on this node. Without a node: wait in line for any node that is `within` the search."""
+
+    number: int
+    node_id: str | None
+    node: str | None
+    within: RoomSearch = RoomSearch()
+
+
+class WithdrawStart(NamedTuple):
+    """The start counts no more. End it, unless it has its claim already."""
+
+    number: int
+
+
+class EndWorker(NamedTuple):
+    """Cancel the claim of this worker."""
+
+    worker: Worker
