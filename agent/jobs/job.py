@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 GRACE_SECONDS = 30.0
 # Seconds from the withdrawal of a worker to its SIGTERM, in which gossip tells the callers and their requests end.
 WITHDRAW_SECONDS = 2.0
+# Limit in seconds for which SIGTERM waits for a worker's running requests. A long answer of a model takes a minute.
+DRAIN_SECONDS = 120.0
 # Stands for the port in the arguments of a worker. A shell's `${port}` is something else.
 PORT_MARK = rb"(?<!\$)\{port\}"
 # Variables that a command never inherits: they are about the job from which it was started.
@@ -49,6 +51,8 @@ class JobTerms(Plain):
     what `srun` started, or with `warns_shell` to the command's first process alone.
     `has_tmpdir`: the command gets a private directory as `SHOAL_TMPDIR`, which is removed after its end.
     `publish`: the name under which the command is a worker. `health`: the path whose GET says if it serves.
+    `labels`: those of the worker. `port`: its fixed port, or 0 for a free one.
+    `health_time_s`: for how long it may fail its check. `drain_time_s`: for how long SIGTERM waits for its requests.
     `script`: the file of the user's code, as the command names it. `script_sum`: its checksum at `submit`.
     """
 
@@ -64,6 +68,10 @@ class JobTerms(Plain):
     has_tmpdir: bool = False
     publish: str = ""
     health: str = ""
+    labels: Mapping[str, Any] | None = None
+    port: int = 0
+    health_time_s: float | None = None
+    drain_time_s: float | None = None
     script: bytes = b""
     script_sum: int | None = None
 

@@ -124,6 +124,7 @@ class PublishedWorker:
                 self._shown.pop(key).withdraw()
             for key in [key for key in wanted if key not in self._shown]:
                 names = {"runtime": self._terms.publish, "instance": self._claim_id, "claim_id": self._claim_id}
+                names |= {"labels": self._terms.labels or {}}
                 is_first = key[1] == "starting" and not self.has_served
                 refused = self._refused if is_first else None
                 self._shown[key] = _Publication(self._agent, names | {"handle": handle, "state": key[1]}, refused)
