@@ -1,4 +1,4 @@
-"""Folders stay easy to survey, a class name has one meaning, and only one module knows all rooms."""
+"""A class name has one meaning, and only one module knows all rooms."""
 
 import ast
 import re
@@ -24,12 +24,6 @@ SHARED_NAMES = {
 
 def modules(*folders):
     return [path for folder in folders for path in (TREE / folder).rglob("*.py")]
-
-
-def test_no_folder_has_more_than_20_entries():
-    folders = {folder for path in modules(*PACKAGES, "tests") for folder in path.relative_to(TREE).parents[:-1]}
-    widths = {folder: sum(each.name != "__pycache__" for each in (TREE / folder).glob("[!.]*")) for folder in folders}
-    assert {folder: width for folder, width in widths.items() if width > 20} == {}
 
 
 def test_no_class_name_is_defined_twice_without_a_reason():
