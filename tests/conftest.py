@@ -17,6 +17,8 @@ from hypothesis import settings
 from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
+from . import prerequisites
+
 settings.register_profile("shoal", deadline=None, derandomize=True, max_examples=50)
 settings.register_profile("big", deadline=None, derandomize=True, max_examples=200)
 settings.register_profile("explore", deadline=None, max_examples=3000, print_blob=True)
@@ -33,6 +35,11 @@ for name in list(os.environ):
 # Simulations and property tests make many objects that reference counting frees soon. With Python's default threshold,
 # the collector would read them first.
 gc.set_threshold(50_000)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    prerequisites.check_markers(item)
 
 
 def pytest_collection_finish():
