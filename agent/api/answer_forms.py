@@ -28,6 +28,8 @@ REVIEWED = 2000
 # Size of a placement's seed in bits. Seeds are also sent in JSON, which represents integers exactly only up to 53 bits.
 SEED_BITS = 53
 
+_may_pause_gc = False
+
 
 class PagedReply(NamedTuple):
     """One reply of an answer in pages: the fields of `head`, and the items as the list `name`.
@@ -112,13 +114,19 @@ def _parts(items: Iterator[Any], head: Answer, writer: NodeMaps | None, name: st
     yield PagedReply(head, name, page, writer, more=False)
 
 
+def allow_gc_pauses() -> None:
+    """Lets `without_gc` take effect. The collector is global, so only a process that is the agent's own calls this."""
+    global _may_pause_gc  # noqa: PLW0603 - a fact about the process
+    _may_pause_gc = True
+
+
 def without_gc(work: Callable[[], Result]) -> Result:
     """Runs a long computation without garbage collection.
 
     The many objects of an explanation would cause full collections. With ten thousand nodes, each would stop all
     threads for at least 40 ms, and an explanation would take more than twice as long.
     """
-    if not gc.isenabled():
+    if not (_may_pause_gc and gc.isenabled()):
         return work()
     gc.disable()
     try:

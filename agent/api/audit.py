@@ -9,14 +9,13 @@ import contextlib
 from collections.abc import Generator
 from typing import Any, cast
 
-import structlog
-
 from ..errors import Cancelled, Internal, ShoalError
+from ..log import Log
 from .agent_handle import AgentHandle
 from .arguments import Signature
 from .caller import Caller
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.audit")
+log: Log = Log("shoal.audit")
 
 # Window in seconds of the log's rate limits. `_SUMMED_CALLS` get one line per window, user and outcome, because a
 # runtime records many runs a second.

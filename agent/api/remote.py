@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
 import attrs
-import structlog
 import trio
 
 from ...capabilities.values.errors import ValueRefused, shown
@@ -29,13 +28,14 @@ from ...gossip.wire.codec import BODY_BYTES
 from ...placement.nodes.node_record import NodeRecord
 from ..client.frames import FrameReader, encode
 from ..errors import BadFrame, Refused, ShoalError, TryAgain, UnknownCall, from_wire, unexpected
+from ..log import Log
 from ..net.driver import Driver
 from ..node.claims.section import encode_usage
 from .agent_handle import AgentHandle
 from .caller import Caller, Level, printable_name
 from .registry import Answer, Api, Command, Reach
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
+log: Log = Log("shoal.api")
 
 # Limit in seconds to wait for another agent's answer. It allows for that agent's write to disk.
 ANSWER_SECONDS = 5.0

@@ -10,16 +10,16 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
-import structlog
 import trio
 
 from ...capabilities.values.phrases import and_more, short_id
 from ...gossip.values.effects import ChangeKind
 from ...placement.nodes.node_record import NodeRecord
+from ..log import Log
 from ..node.sections import CONFIGURED, UNKNOWN_USER, LabelSource
 from .subscriptions import changed_labels
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.cluster")
+log: Log = Log("shoal.cluster")
 
 # Limit of lines for each event name in one window, so that a mass failure does not fill the disk.
 LINES = 20

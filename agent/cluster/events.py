@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import structlog
-
 from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Changed, ChangeKind, Conflict, Reachability
 from ...gossip.values.member import Address, Identity, Member, SectionKind
 from ..errors import StateUnusable
+from ..log import Log
 from ..node.identity import save_identity
 from ..node.state.directory import StateDirectory
 from .roster import Roster
@@ -23,7 +22,7 @@ from .roster import Roster
 if TYPE_CHECKING:
     from ..node.keys.keyring import KeyManager
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Limit of id conflicts kept for the doctor, so that repeated conflicts do not fill the memory.
 _MAX_CONFLICTS = 8

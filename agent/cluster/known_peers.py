@@ -10,7 +10,6 @@ tell only that it is gone is no member here.
 from collections.abc import Callable, Iterable, Iterator
 
 import attrs
-import structlog
 import trio
 
 from ...capabilities.values.checks import of_kind
@@ -22,10 +21,11 @@ from ...placement.nodes.naming import is_id_prefix
 from ..config.addresses import NoAddress, advertised_address
 from ..config.node_name import is_name
 from ..errors import StateUnusable
+from ..log import Log
 from ..node.state.directory import StateDirectory, load_checked
 from .key_holders import ID_CHARACTERS, KeyHolders, stored_entries
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 PEERS = "peers"
 # Seconds between two writes. Members change slowly, and any valid address is enough.

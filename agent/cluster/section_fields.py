@@ -12,7 +12,6 @@ from types import MappingProxyType
 from typing import Any
 
 import attrs
-import structlog
 
 from ...capabilities.values.engines import LLAMA_CPP, LLAMA_SERVER, Engines
 from ...gossip.values.member import Member, SectionKind
@@ -21,13 +20,14 @@ from ...placement.nodes.node_record import NO_NOTE, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
 from ...placement.resources.demand import MEMORY
 from ...placement.resources.usage import Usage
+from ..log import Log
 from ..node.claims.section import decode_usage
 from ..node.clock import ClockReading, shift
 from ..node.runtime_section import RuntimesPayload
 from ..node.sections import EnginesPayload, HistoryPayload, LabelSource, PayloadError, RecordPayload, SchedulePayload
 from ..node.vitals import node_vitals
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Maps the program name that detection reports for a model to the backend name that placement uses.
 _BACKENDS = {LLAMA_SERVER: LLAMA_CPP}

@@ -15,7 +15,6 @@ import contextlib
 import socket
 from collections.abc import Callable
 
-import structlog
 import trio
 
 from ...gossip.values.member import SectionKind
@@ -25,12 +24,13 @@ from ..api.remote import send_signals
 from ..cluster.scrape_targets import encode_target
 from ..config.config import Config
 from ..errors import BadConfiguration, Refused
+from ..log import Log
 from .exception_groups import raise_as_it_was, sole_exception
 from .handle import RunningAgent
 from .listeners import open_listeners
 from .parts import AgentParts, assemble
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Limit in seconds for leaving, which takes 2 s by the protocol. A stop must end within 5 s, even without a network.
 LEAVE_SECONDS = 4.0

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
-import structlog
 import trio
 
 from ...capabilities.values.values import CapValue
@@ -28,6 +27,7 @@ from ..cluster.subscriptions import Subscriptions
 from ..config.config import Config
 from ..config.seed_sources import seed_text
 from ..errors import TryAgain
+from ..log import Log
 from ..node.clock import ahead_of_peers, apart
 from ..node.history import Histories
 from ..node.record.layers import Reloaded
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from ..node.keys.keyring import KeyManager
     from .capacity_metrics import CapacityMeter
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Limit in seconds that `join` waits for answers. A seed normally appears as a member after one or two round trips.
 JOIN_SECONDS = 5.0

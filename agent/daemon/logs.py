@@ -18,9 +18,11 @@ from typing import Any, TextIO
 import structlog
 from structlog.typing import Processor
 
+from ..log import Log
 from . import journal
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_FIRST = (structlog.contextvars.merge_contextvars, structlog.processors.add_log_level)
 
 
 def configure(
@@ -29,22 +31,20 @@ def configure(
     *,
     stream: TextIO | None = None,
     environ: Mapping[str, str] | None = None,
-    cache_loggers: bool = True,
 ) -> None:
     """Sends all events of `level` or higher to `stream`.
 
     The `json` style writes one object per line. `human` and `auto` write text, in colour on a terminal unless NO_COLOR
-    is set. If `stream` leads to the journal, `auto` sends entries with fields to the journal's socket instead. With
-    `cache_loggers=False`, loggers are not cached, so that a later configuration also applies to them.
+    is set. If `stream` leads to the journal, `auto` sends entries with fields to the journal's socket instead.
     """
     out = sys.stderr if stream is None else stream
     variables = os.environ if environ is None else environ
     logger, formatters = _logger_for(style, out, variables)
     structlog.configure(
-        processors=[structlog.contextvars.merge_contextvars, structlog.processors.add_log_level, *formatters],
+        processors=[*_FIRST, *formatters],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
         logger_factory=lambda *_names: logger,
-        cache_logger_on_first_use=cache_loggers,
+        cache_logger_on_first_use=True,
     )
 
 
@@ -59,10 +59,11 @@ def _logger_for(style: str, out: TextIO, variables: Mapping[str, str]) -> tuple[
     return lines, [stamp, _escape_fields, _renderer(colors=out.isatty() and not variables.get("NO_COLOR"))]
 
 
-def configure_unless_host_did(level: str, style: str) -> None:
-    """Configures logging for an embedded agent, unless the host did. The default of structlog would write to stdout."""
-    if not structlog.is_configured():
-        configure(level, style, cache_loggers=False)
+def prepare_for_host(level: str, style: str) -> None:
+    """Gives embedded agents a logger of their own, for as long as their host has not configured structlog."""
+    logger, formatters = _logger_for(style, sys.stderr, os.environ)
+    filtering = structlog.make_filtering_bound_logger(_LEVELS[level])
+    Log.fall_back_on(structlog.wrap_logger(logger, [*_FIRST, *formatters], filtering, dict).bind())
 
 
 @functools.cache

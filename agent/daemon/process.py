@@ -12,20 +12,21 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable
 
-import structlog
 import trio
 
+from ..api.answer_forms import allow_gc_pauses
 from ..api.socket.activation import take_activated
 from ..client.late_imports import SOON_SECONDS, load_code
 from ..config.config import Config
 from ..errors import ShoalError, TryAgain
+from ..log import Log
 from . import logs
 from .agent import Agent
 from .exception_groups import sole_exception
 from .footprint import release_startup_memory, share_one_heap
 from .systemd import Notifier
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Seconds after which a computing thread lets the others run. With Python's default of 5 ms, the event loop would wait
 # that long after each system call while a thread explains a placement: see `tests/bench/loop_delay.py`.
@@ -54,10 +55,7 @@ def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline
     Raises:
         ShoalError: the agent could not start.
     """
-    logs.configure(config.log.level, config.log.format)
-    raise_descriptor_limit()
-    share_one_heap()
-    sys.setswitchinterval(SWITCH_SECONDS)
+    own_the_process(config)
     try:
         trio.run(_run_until_stopped, config, reread, lifeline)
     except BaseExceptionGroup as group:
@@ -67,6 +65,15 @@ def main(config: Config, reread: Callable[[], Config] | None = None, *, lifeline
         log.exception("agent.crashed")
         return ShoalError.exit_code
     return 0
+
+
+def own_the_process(config: Config) -> None:
+    """Makes the global settings that an agent must not make in a host program."""
+    logs.configure(config.log.level, config.log.format)
+    raise_descriptor_limit()
+    share_one_heap()
+    allow_gc_pauses()
+    sys.setswitchinterval(SWITCH_SECONDS)
 
 
 async def _run_until_stopped(config: Config, reread: Callable[[], Config] | None, lifeline: int | None) -> None:

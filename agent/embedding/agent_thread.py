@@ -20,7 +20,6 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-import structlog
 import trio
 
 from ...capabilities.values.errors import shown
@@ -32,6 +31,7 @@ from ..client.values import Change
 from ..config.config import Config
 from ..daemon.agent import Agent
 from ..errors import AgentClosed, BadArgument, ShoalError, UsageError
+from ..log import Log
 from .arguments import label_selection
 from .changes import PolledChanges, PolledQueue
 from .embed import open_as
@@ -41,7 +41,7 @@ from .streams import ThreadStream
 if TYPE_CHECKING:
     from ..client.requests import LabelSelection
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Limit in seconds to wait for the agent's thread, so that a hung agent cannot block `stop`. Leaving takes up to 4 s.
 _STOP_SECONDS = 10.0

@@ -20,7 +20,6 @@ from collections.abc import AsyncGenerator
 from importlib import import_module
 from typing import NoReturn, TypeVar
 
-import structlog
 import trio
 
 from .. import forks
@@ -30,16 +29,18 @@ from ..client.protocol import field
 from ..config.config import Config, doubts
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_from_nursery
-from ..daemon.logs import configure_unless_host_did
+from ..daemon.logs import prepare_for_host
 from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
+from ..log import Log
 from .embedded import EmbeddedAgent
+from .stalls import StallLog
 
 # Limit of attempts to find or start an agent. Another program may start its agent between the check and the start.
 _LOCAL_TRIES = 3
 # Limit in seconds for the machine's agent to answer `hello`, so that a hung agent does not block the host program.
 _ANSWER_SECONDS = 2.0
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 __all__ = ["EmbeddedAgent", "open_agent", "open_local_agent", "run_agent"]
 
@@ -66,15 +67,17 @@ def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextM
 
 @contextlib.asynccontextmanager
 @trio.lowlevel.enable_ki_protection
-async def open_as(kind: type[Kind], config: Config | None) -> AsyncGenerator[Kind]:
+async def open_as(kind: type[Kind], config: Config | None, *, shares_process: bool = True) -> AsyncGenerator[Kind]:
     """Does the same as `open_agent`, for a subclass of `EmbeddedAgent`."""
     config = _config_of(config)
-    configure_unless_host_did(config.log.level, config.log.format)
+    prepare_for_host(config.log.level, config.log.format)
     for doubt in doubts(config):
         log.warning("config.warning", what=doubt)
     _import_calls()
     agent = Agent(config)
     embedded = kind(agent)
+    if shares_process:
+        agent.parts.driver.on_stall = StallLog().note
     scope, body = trio.CancelScope(), trio.CancelScope()
 
     @trio.lowlevel.enable_ki_protection

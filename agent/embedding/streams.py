@@ -10,15 +10,15 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-import structlog
 import trio
 
 from ..api.caller import Caller
 from ..api.registry import Answer, Api, Stream
 from ..client.protocol import ENDING_SECONDS
 from ..errors import ShoalError, Unreachable, unexpected
+from ..log import Log
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 
 class SystemTask:

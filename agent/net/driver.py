@@ -11,7 +11,6 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Protocol
 
-import structlog
 import trio
 
 from ...gossip.engine.node import Node
@@ -34,13 +33,14 @@ from ...gossip.values.effects import (
 from ...gossip.values.member import Address, Identity, Member
 from ...gossip.values.vitals import Vitals
 from ..config.seed_sources import Seed
+from ..log import Log
 from .kept_streams import KeptStreams
 from .seeds import resolve_seeds
 from .stream import FRAME_BYTES, StreamServer, ask
 from .timers import Timers, suspended_seconds
 from .udp import RECEIVE_BYTES, Traffic, UdpSocket
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.gossip")
+log: Log = Log("shoal.gossip")
 
 # A timer that is late by this many seconds shows that the loop was blocked or the process stopped. Received packets are
 # then out of date.
@@ -103,6 +103,8 @@ class Driver:
         self._left = trio.Event()
         self.answer_call: Callable[[bytes, bytes], Awaitable[bytes]] | None = None
         """Answers a call of another node's agent: takes its node id and the body, returns the body of the answer."""
+        self.on_stall: Callable[[float], None] | None = None
+        """Is told the seconds by which the loop ran late, unless the machine was suspended."""
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -289,6 +291,8 @@ class Driver:
         elif late > LAG_SECONDS:
             self._awake_at = now
             self.execute(self.node.lagged(late, now))
+            if self.on_stall is not None:
+                self.on_stall(late)
 
     @property
     def traffic(self) -> Mapping[tuple[str, str], Traffic]:

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Iterable, Sequence
 
 import attrs
-import structlog
 import trio
 
 from ...gossip.values.address import address_text
@@ -18,13 +17,14 @@ from ...gossip.values.member import Address
 from ..config.addresses import GOSSIP_PORT
 from ..config.settings import GossipConfig
 from ..errors import NoRoute, ShoalError, TryAgain
+from ..log import Log
 from .advertise import advertised, can_change
 from .choice import Choice, choose, with_port
 from .driver import Driver
 from .seeds import resolve_each, resolve_seeds
 from .udp import UdpSocket, bind_pair, zone_of
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Seconds between two checks for a changed address, such as a new DHCP lease. Other nodes need about as long to suspect
 # this node.

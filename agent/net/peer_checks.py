@@ -37,7 +37,7 @@ class PeerAnswers:
 @trio.lowlevel.enable_ki_protection
 async def ask_peers(driver: Driver, peers: Mapping[bytes, Member]) -> dict[bytes, PeerAnswers]:
     """Pings up to `PEERS_ASKED` peers by UDP, and connects to them by TCP. Returns the answers by node id."""
-    chosen = random.sample(sorted(peers), min(PEERS_ASKED, len(peers)))
+    chosen = random.SystemRandom().sample(sorted(peers), min(PEERS_ASKED, len(peers)))
     answers = {node_id: PeerAnswers() for node_id in chosen}
     wait = 2 * driver.node.settings.probe_timeout
 

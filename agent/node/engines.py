@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 import attrs
-import structlog
 import trio
 
 from ...capabilities import survey
 from ...capabilities.values.engines import Engines
 from ..config.settings import DetectConfig
+from ..log import Log
 from .clock import Clock
 from .hardware import machine
 from .sections import EnginesPayload
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
+log: Log = Log("shoal.detect")
 
 # Seconds between two checks. Models stay loaded for minutes, and each check must list all processes.
 CHECK_SECONDS = 30.0

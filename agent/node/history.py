@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import attrs
-import structlog
 import trio
 
 from ...placement.experience.cluster_state import NO_STATE, ClusterState
@@ -22,11 +21,12 @@ from ...placement.experience.failures import FailureRecord, Failures, FailureSco
 from ...placement.experience.history import History, history_from_plain, history_to_plain, joined
 from ...placement.experience.observations import Observation
 from ..errors import StateUnusable
+from ..log import Log
 from .clock import Clock
 from .sections import HistoryPayload
 from .state.directory import StateDirectory, load_checked
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 _HISTORY = "history"
 # Seconds for which records are collected before they are stored and published together. The first record after a pause

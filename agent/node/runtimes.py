@@ -18,18 +18,18 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import attrs
-import structlog
 import trio
 
 from ...gossip.values.member import SECTION_LIMIT
 from ...placement.nodes.runtimes import RESTART_SECONDS, Runtime
 from ..client.worker_labels import EDITION, number_label
 from ..errors import Refused, StateUnusable
+from ..log import Log
 from .clock import Clock
 from .runtime_section import RuntimesPayload, described_bytes, runtime_of_row, runtime_row
 from .state.directory import StateDirectory, load_checked
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.runtimes")
+log: Log = Log("shoal.runtimes")
 
 # Limit of the bytes that describe the runtimes, because the section is sent to every node after each change.
 SECTION_BYTES = 8 << 10

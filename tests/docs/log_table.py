@@ -21,6 +21,7 @@ EVENT_MEANINGS = {
     "agent.reachable": "other nodes can reach this node at its address again",
     "agent.ready": "the API answers",
     "agent.reloaded": "the configuration was read again",
+    "agent.stalled": "an embedded agent could not run for `seconds`; other nodes may declare it dead",
     "agent.stopped": "the process ends",
     "agent.stopping": "a signal, or the end of standard input, stops the agent",
     "agent.unreachable": "other nodes cannot reach this node at its announced address",

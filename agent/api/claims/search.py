@@ -161,7 +161,7 @@ class Search:
         room = await self._room(options, {})
         shown = {part.node.node_id: part.copies for part in room}
         if parts[0].node.node_id not in asked:
-            await trio.sleep(random.uniform(0, _BACKOFF_SECONDS))
+            await trio.sleep(random.SystemRandom().uniform(0, _BACKOFF_SECONDS))
         return {node_id: copies // 2 for node_id, copies in asked.items() if shown.get(node_id, 0) >= copies}
 
     async def acquire(self, parts: Sequence[Part], *, is_repeat: bool = False) -> tuple[Answer, ...]:

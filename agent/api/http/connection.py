@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any
 
-import structlog
 import trio
 
 from ...errors import BadFrame, Busy, DeadlinePassed, NoPermission, ShoalError, unexpected
+from ...log import Log
 from ..caller import Caller
 from ..registry import Answer, Command, Query, Request, Stream
 from ..socket.base_connection import RECEIVE_BYTES, BaseConnection
@@ -28,7 +28,7 @@ from .faults import PROBLEM, HttpFault, fault_of, malformed, problem
 from .loopback import UNKNOWN_UID
 from .message import Exchange, HttpRequest, header_list
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
+log: Log = Log("shoal.api")
 
 # Limit in seconds for which a connection may be idle, because each one holds a descriptor and two tasks.
 IDLE_SECONDS = 60.0

@@ -11,13 +11,13 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
-import structlog
 import trio
 
 from ....capabilities.values.errors import shown
 from ...client import compact_rows
 from ...client.frames import REQUEST_BYTES, FrameReader
 from ...errors import BadFrame, Busy, DeadlinePassed, ShoalError, UsageError, unexpected
+from ...log import Log
 from ..answer_forms import Answer, Later, PagedReply, Pages
 from ..caller import Caller
 from ..registry import Api, Command, Query, Request, Send, Stream, greeting
@@ -26,7 +26,7 @@ from .base_connection import BaseConnection
 from .first_release import is_from_first_release, without_unknowns
 from .requests import RequestId, RequestInFlight, control_of, reply_frame, request_id, scope, take_credit
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
+log: Log = Log("shoal.api")
 
 # Limit of running commands and streams on one connection, because each needs a task. Queries need none.
 IN_FLIGHT = 64

@@ -22,14 +22,14 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import structlog
 
 from ... import forks
 from ...errors import BadConfiguration, NoPermission, ShoalError, SocketInUse
+from ...log import Log
 from ...node.state.trusted import is_own, open_directory
 from ..caller import Caller, group_id, identify
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Limit of connections that wait to be accepted. It is high, because thousands of clients may come when an agent
 # restarts. The kernel's limit is net.core.somaxconn, 4096 since Linux 5.4. Clients try again when the backlog is full.

@@ -17,11 +17,11 @@ import socket
 from collections.abc import Callable, Iterable
 
 import attrs
-import structlog
 import trio
 
 from ...errors import Busy, Internal, ShoalError
 from ...forks import guard_socket
+from ...log import Log
 from ...net.stream import EXHAUSTED_SECONDS, is_exhaustion
 from ..caller import Caller
 from ..registry import Api
@@ -32,7 +32,7 @@ from .connection import ServerConnection
 from .listener import Listening
 from .requests import reply_frame
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.api")
+log: Log = Log("shoal.api")
 
 # Seconds between two checks whether the path still exists. A check is two calls of stat.
 PATH_SECONDS = 15.0

@@ -15,13 +15,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import attrs
-import structlog
 import trio
 
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.phrases import short_id
 from ....placement.resources.usage import NO_USAGE, Usage
 from ...client.methods import claim_marks
+from ...log import Log
 from ..clock import Clock
 from ..gpus import Device
 from ..state.directory import StateDirectory
@@ -35,7 +35,7 @@ from .line import PLAN_SECONDS, Key, WaitingLine, key_of
 from .store import PAUSE_SECONDS, Store, Stored
 from .tickets import Standing, WaitGroupSummary
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
+log: Log = Log("shoal.claims")
 
 # Limit in seconds between two checks for expired claims, so that a clock that jumps causes no long delay.
 _CHECK_SECONDS = 5.0

@@ -21,17 +21,17 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import attrs
-import structlog
 import trio
 
 from ...errors import StateUnusable
+from ...log import Log
 from ..clock import Clock
 from ..state.change_log import LoggedChanges
 from ..state.directory import LOSSES, StateDirectory, load_checked
 from .claim import Claim
 from .ledger import MAX_CLAIMS, Ledger
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.claims")
+log: Log = Log("shoal.claims")
 
 _CLAIMS = "claims"
 _FENCE = "fence"

@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import attrs
-import structlog
 import trio
 
 from ....capabilities.values.phrases import and_more, short_id
@@ -30,6 +29,7 @@ from ....gossip.values.member import Member
 from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ....gossip.wire.seal import Seal
 from ...errors import Refused
+from ...log import Log
 from ..state.directory import StateDirectory
 from .authority import DocumentVerdict, add_proofs, adopt, for_newcomers, is_outdated, judge, next_epoch, rank_of_proof
 from .document import MAX_REMOVED, Document, DocumentOrder, KeyReport
@@ -37,7 +37,7 @@ from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
 from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 
 # Grace period in seconds after a key is removed. This node still decrypts with the key and answers its recent users, so

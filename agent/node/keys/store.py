@@ -10,18 +10,18 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import attrs
-import structlog
 
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ...errors import StateUnusable
+from ...log import Log
 from ..state.directory import StateDirectory, load_checked
 from .document import Document
 from .facts import REPLACE
 from .source import KEYS
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Limit of removed keys that a node remembers, so that the file stays small. With one rotation a week it lasts more than
 # a year. A key that is forgotten can be installed again.

@@ -12,17 +12,17 @@ from collections.abc import Callable, Collection, Mapping
 from typing import cast
 
 import attrs
-import structlog
 
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
 from ....capabilities.values.checks import Check, by_text
 from ....capabilities.values.errors import CapabilityError, RecordError
 from ....capabilities.values.values import CapValue, check_key, check_value
 from ...errors import BadArgument, Refused
+from ...log import Log
 from ..sections import UNKNOWN_USER
 from ..state.directory import StateDirectory, load_checked
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
+log: Log = Log("shoal.detect")
 
 # Limit in bytes of labels set at run time: half of the record, so that users in `api.group` cannot fill the record.
 # Detected and configured labels need much less than the other half.

@@ -9,7 +9,6 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from pathlib import Path
 
 import attrs
-import structlog
 import trio
 
 from ....capabilities import gpu_check, survey
@@ -22,6 +21,7 @@ from ....gossip.values.vitals import Vitals
 from ... import __version__
 from ...config.settings import DetectConfig
 from ...errors import Refused, ShoalError
+from ...log import Log
 from ..clock import ClockReading
 from ..gpus import Device
 from ..hardware import detect_hardware, disk_free_mb, disk_warnings
@@ -32,7 +32,7 @@ from .dynamic_labels import DynamicLabels
 from .gpu_watch import GpuWatch
 from .layers import Layers, Reloaded
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.detect")
+log: Log = Log("shoal.detect")
 
 # Seconds that the start waits for a detection with hook programs. Detection without hooks takes a third of this time.
 PROGRAMS_SECONDS = 1.0

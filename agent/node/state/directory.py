@@ -26,17 +26,17 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, TypeVar
 
-import structlog
 import trio
 
 from ....capabilities.values.errors import ValueRefused
 from ... import forks
 from ...errors import StateInUse, StateUnusable
+from ...log import Log
 from .change_log import ChangeLog, LoggedChanges, log_name, parse_changes
 from .file_access import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
 from .trusted import is_own, open_directory
 
-log: structlog.typing.FilteringBoundLogger = structlog.get_logger("shoal.agent")
+log: Log = Log("shoal.agent")
 
 # Seconds between two retries of the writes that the disk refused.
 RETRY_SECONDS = 5.0

@@ -70,7 +70,7 @@ def _log(style, text, **more):
     stream = io.StringIO()
     before = structlog.get_config()
     try:
-        logs.configure("debug", style, stream=stream, environ={}, cache_loggers=False)
+        logs.configure("debug", style, stream=stream, environ={})
         structlog.get_logger("shoal.test").warning("node.name_conflict", name=text, **more)
     finally:
         structlog.configure(**before)

@@ -3,7 +3,8 @@ import json
 
 import pytest
 import structlog
-from shoal.agent.daemon.logs import configure, configure_unless_host_did
+from shoal.agent.daemon.logs import configure, prepare_for_host
+from shoal.agent.log import Log
 
 
 @pytest.fixture(autouse=True)
@@ -65,8 +66,8 @@ def test_a_log_stream_that_fails_does_not_stop_the_agent():
 
 def test_a_program_without_log_configuration_keeps_its_standard_output(capsys):
     structlog.reset_defaults()
-    log = structlog.get_logger("shoal.test")
-    configure_unless_host_did("info", "json")
+    log = Log("shoal.test")
+    prepare_for_host("info", "json")
     log.info("agent.ready")
     out, err = capsys.readouterr()
     assert (out, json.loads(err)["event"]) == ("", "agent.ready")
@@ -79,6 +80,6 @@ def test_a_program_without_log_configuration_keeps_its_standard_output(capsys):
 def test_a_program_that_configured_its_logs_keeps_them():
     host = io.StringIO()
     configure("warning", "json", stream=host)
-    configure_unless_host_did("debug", "human")
-    structlog.get_logger().warning("agent.isolated")
+    prepare_for_host("debug", "human")
+    Log("shoal.test").warning("agent.isolated")
     assert "agent.isolated" in host.getvalue()
