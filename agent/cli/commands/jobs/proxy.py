@@ -1,0 +1,48 @@
+"""The command `proxy`: one URL for the workers of some names."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import resource
+import signal
+import sys
+import time
+
+from ... import output
+from ...command import command, present
+from ...parser import duration, option, positional
+
+
+@command(
+    positional("names", "the workers' name; with several, a request's model chooses", nargs="+", metavar="NAME"),
+    option("--listen HOST:PORT", "where callers connect [default: 127.0.0.1:8080]"),
+    option("--user USER", "use the workers of this user [default: your own]"),
+    option("--wait TIME", "hold a request this long while no worker serves [default: 60s]", type=duration),
+    option("--resend", "send any request again whose worker fails before it answers, not only the safe ones"),
+    option("--allow-origin ORIGIN", "accept web pages of this origin, or * for all; repeatable", action="append"),
+    option("--allow-host HOST", "on loopback, accept this Host too, or * for all; repeatable", action="append"),
+)
+def proxy(options: argparse.Namespace) -> None:
+    from ....proxy.server import MAX_CALLERS, open_proxy
+
+    def report(text: str) -> None:
+        if options.output == "json":
+            output.write_json({"at": time.time(), "text": text}, indent=None)
+        else:
+            output.write(f"{time.strftime('%H:%M:%S')} {text}")
+        sys.stdout.flush()
+
+    _allow_descriptors(2 * MAX_CALLERS + 1024)  # each caller with its worker, and the dials
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    keywords = ("listen", "user", "wait", "resend", "allow_origin", "allow_host")
+    given = present(**{name: getattr(options, name) for name in keywords})
+    with open_proxy(*options.names, **given, report=report, socket_path=options.socket or None) as running:
+        running.serve_forever()
+
+
+def _allow_descriptors(wanted: int) -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < wanted:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(hard, wanted), hard))

@@ -1,0 +1,175 @@
+"""`Balancer`: which worker gets a request, which workers to dial, and which count as lost. It does no I/O.
+
+A machine without power resets no connection, so its requests would wait minutes for TCP. Gossip knows in seconds. But
+gossip is about agents, and a worker serves on while its agent restarts. So the verdict is: the node is dead, and its
+workers left the list with that. Where no verdict can come, a dial without an answer takes its place: while this node is
+isolated, and while its agent or the worker's is away.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from ...placement.index.workers import STATES, WorkerListing, WorkerRow
+from ..client.values import Worker
+from ..client.worker_labels import FAILURE, SERVED, text_label
+
+
+class ProxyView(NamedTuple):
+    """The agent's answer for the proxy's names, of all users. `here`, `dead` and `left` are ids of nodes."""
+
+    workers: tuple[Worker, ...] = ()
+    supervisors: tuple[Worker, ...] = ()
+    here: str = ""
+    dead: frozenset[str] = frozenset()
+    left: frozenset[str] = frozenset()
+    is_isolated: bool = False
+    is_stale: bool = False
+    """The agent is away, and this is the last that it said."""
+
+
+class Upstream(NamedTuple):
+    """A worker, without the fields that change during its life."""
+
+    name: str
+    node: str
+    node_id: str
+    instance: str
+    handle: str
+
+    @classmethod
+    def of(cls, worker: Worker) -> Upstream:
+        return cls(worker.name, worker.node, worker.node_id, worker.instance, worker.handle)
+
+    def __str__(self) -> str:
+        return f"the worker at {self.handle} on {self.node}"
+
+
+@functools.lru_cache(maxsize=1024)
+def address_in(handle: str) -> tuple[str, int] | None:
+    """Returns the address in `HOST:PORT` or `http://HOST:PORT`, and None for another handle, such as an actor's."""
+    try:
+        url = urlsplit(handle if "://" in handle else f"http://{handle}")
+        port = url.port or (80 if "://" in handle else None)
+    except ValueError:
+        return None
+    return (url.hostname, port) if url.scheme == "http" and url.hostname and port and url.path in ("", "/") else None
+
+
+class Balancer:
+    """The choices of one proxy among the workers of one user."""
+
+    def __init__(self, user: str) -> None:
+        self._user, self._view = user, ProxyView()
+        self._listed: dict[Upstream, Worker] = {}
+        self._has_served: dict[Upstream, bool] = {}
+        self._open: Counter[Upstream] = Counter()
+        self._turn = 0
+        self._last_turns: dict[Upstream, int] = {}
+        self._problems: dict[Upstream, str] = {}
+        """Why the last connection failed. These workers come last until a dial succeeds."""
+        self._silent: set[Upstream] = set()
+        self._without_agent: frozenset[str] = frozenset()
+
+    def see(self, view: ProxyView) -> None:
+        self._view = view
+        self._listed = {Upstream.of(w): w for w in view.workers if w.user == self._user and address_in(w.handle)}
+        still_listed = {worker.node_id for worker in view.workers}
+        self._without_agent = view.left | (view.dead & (still_listed | self._without_agent))
+        before, self._has_served = self._has_served, {}
+        for each, worker in self._listed.items():
+            if worker.state in ("ready", "draining") or worker.labels.get(SERVED) is True:
+                self._has_served[each] = True
+            elif worker.state == "starting" or each in before:  # "suspect" hides what a worker was
+                self._has_served[each] = before.get(each, False)
+        self._last_turns = {each: turn for each, turn in self._last_turns.items() if each in self._listed}
+        self._problems = {each: why for each, why in self._problems.items() if each in self._listed}
+        self._silent &= self._unwatched()
+
+    def choose(self, name: str, key: str | None, tried: Collection[Upstream] = ()) -> Upstream | None:
+        """Returns the worker for a request, or None if the request must wait."""
+        usable = [each for each in self._usable(name) if each not in tried and not self.is_lost(each)]
+        if key:
+            listing = WorkerListing(tuple(WorkerRow(*self._listed[each]) for each in usable))
+            usable = [usable[position] for position in listing.order(key)]
+        else:
+            usable.sort(key=lambda each: (self._open[each], self._last_turns.get(each, 0)))
+        return min(usable, key=self._doubt, default=None)
+
+    def _usable(self, name: str) -> list[Upstream]:
+        return [each for each in self._listed if each.name == name and self._has_served.get(each, True)]
+
+    def _doubt(self, upstream: Upstream) -> tuple[int, ...]:
+        state = self._listed[upstream].state
+        may_be_cut_off = self._view.is_isolated and upstream.node_id != self._view.here
+        return upstream in self._problems, state == "starting", may_be_cut_off, STATES.index(state)
+
+    def opened(self, upstream: Upstream) -> None:
+        self._turn += 1
+        self._last_turns[upstream] = self._turn
+        self._open[upstream] += 1
+
+    def closed(self, upstream: Upstream) -> None:
+        self._open[upstream] -= 1
+        if not self._open[upstream]:
+            del self._open[upstream]
+
+    def failed(self, upstream: Upstream, why: str, *, is_silent: bool = False) -> bool:
+        """Notes a failed connection, and returns True if that is news. `is_silent`: a dial got not even a refusal."""
+        is_news = upstream not in self._problems and upstream in self._listed
+        self._problems[upstream] = why
+        if is_silent and upstream in self._unwatched():
+            self._silent.add(upstream)
+        return is_news
+
+    def reached(self, upstream: Upstream) -> None:
+        self._problems.pop(upstream, None)
+        self._silent.discard(upstream)
+
+    def to_dial(self) -> set[Upstream]:
+        return self._unwatched() | (self._problems.keys() & self._listed.keys())
+
+    def _unwatched(self) -> set[Upstream]:
+        """Returns the workers in use on which no verdict of gossip can come."""
+        view = self._view
+        return {
+            each
+            for each in (*self._listed, *self._open)
+            if each.node_id != view.here and self._has_served.get(each, True)
+            if view.is_isolated or view.is_stale or each.node_id in self._without_agent
+        }
+
+    def is_lost(self, upstream: Upstream) -> bool:
+        node = upstream.node_id
+        return upstream in self._silent or (node in self._view.dead and node not in self._without_agent)
+
+    def summary(self, name: str) -> str:
+        """Returns how the workers of a name are, for the log and for a caller that got none."""
+        workers = [each for each in self._view.workers if each.name == name]
+        states: Mapping[str, int] = Counter(each.state for each in self._listed.values() if each.name == name)
+        parts = [", ".join(f"{states[state]} {state}" for state in STATES if state in states)]
+        if not states:
+            parts = [f"{self._user} has no worker of this name"]
+            if own := [each.handle for each in workers if each.user == self._user]:
+                parts = [f"the handle {own[0]!r} is neither HOST:PORT nor http://HOST:PORT"]
+            elif others := sorted(each.user for each in workers if each.user):
+                parts.append(f"to use those of {others[0]}, start the proxy with --user {others[0]}")
+        if self._view.is_stale:
+            parts.append("the agent is away, so this is its last view")
+        elif self._view.is_isolated:
+            parts.append("this node hears no other")
+        return "; ".join(parts)
+
+    def why_none(self, name: str) -> str:
+        parts = [self.summary(name)]
+        parts += [f"{each} {self._problems[each]}" for each in self._usable(name) if each in self._problems][:3]
+        supervisors = [each for each in self._view.supervisors if (each.name, each.user) == (name, self._user)]
+        if not supervisors:
+            parts.append("it has no supervisor")
+        elif failure := max(text_label(each.labels, FAILURE) for each in supervisors):
+            parts.append(f"the last failure: {failure}")
+        return "; ".join(parts)

@@ -1,0 +1,268 @@
+"""Carries the requests of a caller to workers, and their answers back."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import attrs
+import h11
+import trio
+
+from . import rules
+from .balancer import Upstream
+from .peer import PIECE_BYTES, CallerGone, HttpPeer, WorkerBroke
+from .rules import OwnAnswer, ProxyPolicy, error_answer
+from .upstreams import Upstreams
+
+# Limits of one body that is kept for another try, which has room for some images, and of all of them together.
+KEPT_BYTES = 16 << 20
+ALL_KEPT_BYTES = 128 << 20
+# Limit of the callers that wait for a worker. It leaves connections for the names that have workers.
+MAX_HELD = 1024
+# Limit of the further workers that get a request, which may be what crashes them.
+MAX_RESENDS = 2
+# Limit in seconds for a caller to send a head, to go on with a body, or to go on reading.
+CALLER_SECONDS = 120.0
+# Seconds after which a held request tries the same workers again.
+_RETRY_SECONDS = 0.5
+# Limit in seconds for reading the rest of a refused request. A close with unread bytes could destroy the answer.
+_LINGER_SECONDS = 2.0
+
+
+@attrs.define
+class Traffic:
+    """The state that all requests of a proxy share."""
+
+    policy: ProxyPolicy
+    upstreams: Upstreams
+    running: int = 0
+    held: int = 0
+    kept_bytes: int = 0
+    is_ending: bool = False
+
+
+async def serve_caller(traffic: Traffic, caller: HttpPeer, *, on_loopback: bool) -> None:
+    """Serves the requests of one connection, until it cannot carry another."""
+    with contextlib.suppress(CallerGone):
+        while True:
+            await _Passage(traffic, caller).run(on_loopback=on_loopback)
+            if caller.http.our_state is not h11.DONE or caller.http.their_state is not h11.DONE:
+                break
+            caller.http.start_next_cycle()
+            await trio.lowlevel.checkpoint()
+        if caller.http.our_state is not h11.SEND_BODY:
+            caller.send_eof()
+            with trio.move_on_after(_LINGER_SECONDS):
+                while await caller.receive():
+                    pass
+
+
+class _Passage:
+    """One request, from its first byte to the end of its answer."""
+
+    def __init__(self, traffic: Traffic, caller: HttpPeer) -> None:
+        self._traffic, self._caller = traffic, caller
+        self._body, self._is_whole = bytearray(), False
+        self._method = b""
+        self._own_headers: rules.HeaderList = [(b"Content-Type", b"application/json")]
+
+    async def run(self, *, on_loopback: bool) -> None:
+        try:
+            request = await self._read_head()
+            self._traffic.running += 1
+            try:
+                await self._serve(request, on_loopback=on_loopback)
+            finally:
+                self._traffic.running -= 1
+                self._drop_body()
+        except h11.RemoteProtocolError as error:
+            await self._answer(rules.head_too_large() if error.error_status_hint == 431 else rules.malformed(str(error)))
+        except OwnAnswer as answer:
+            await self._answer(answer)
+
+    async def _read_head(self) -> h11.Request:
+        http = self._caller.http
+        raw, event = bytearray(http.trailing_data[0]), None
+        with trio.move_on_after(CALLER_SECONDS):
+            while (event := http.next_event()) is h11.NEED_DATA:
+                data = await self._caller.receive()
+                http.receive_data(data)
+                raw += data
+        if not isinstance(event, h11.Request):
+            raise CallerGone
+        self._method = event.method
+        rules.check_head(event, bytes(raw[: len(raw) - len(http.trailing_data[0])]))
+        return event
+
+    async def _serve(self, request: h11.Request, *, on_loopback: bool) -> None:
+        policy = self._traffic.policy
+        fields = {name.decode(): value.decode(errors="replace") for name, value in request.headers}
+        rules.check_site(policy, fields, on_loopback=on_loopback)
+        if "origin" in fields:
+            self._own_headers.append((b"Access-Control-Allow-Origin", fields["origin"].encode()))
+        await self._keep_body()
+        name, target = rules.route_by_path(policy.names, request)
+        if name is None and len(self._body) > KEPT_BYTES:
+            text = f"a body of more than {KEPT_BYTES} bytes is not searched for its model; send it to /NAME/..."
+            raise error_answer(413, "body_too_large", text)
+        if name is None and not self._is_whole:
+            raise error_answer(503, "overloaded", "the proxy keeps too many bodies; try again, or send it to /NAME/...")
+        name = name or rules.route_by_model(policy.names, self._body)
+        head = rules.request_for_worker(request, target, len(self._body) if self._is_whole else None)
+        await self._deliver(head, name, fields.get("shoal-key"))
+
+    async def _keep_body(self) -> None:
+        """Reads as much of the body as may be kept. Small bodies always are, so large ones cannot crowd them out."""
+        traffic = self._traffic
+        if self._caller.http.they_are_waiting_for_100_continue:
+            await self._caller.send(h11.InformationalResponse(status_code=100, headers=[], reason=b"Continue"))
+        while len(self._body) <= (KEPT_BYTES if traffic.kept_bytes <= ALL_KEPT_BYTES else PIECE_BYTES):
+            event = await self._caller.next_event()
+            if not isinstance(event, h11.Data):
+                self._is_whole = True
+                return
+            self._body += event.data
+            traffic.kept_bytes += len(event.data)
+
+    def _drop_body(self) -> None:
+        self._traffic.kept_bytes -= len(self._body)
+        self._body.clear()
+
+    async def _deliver(self, head: h11.Request, name: str, key: str | None) -> None:
+        upstreams, wait_s = self._traffic.upstreams, self._traffic.policy.wait_s
+        tried: set[Upstream] = set()
+        resends, until = 0, trio.current_time() + wait_s
+        while True:
+            upstream = upstreams.balancer.choose(name, key, tried)
+            if upstream is None:
+                await self._hold(name, until)
+                tried.clear()
+                continue
+            tried.add(upstream)
+            try:
+                if await upstreams.use(upstream, partial(self._talk, head)):
+                    return
+            except WorkerBroke as error:
+                upstreams.failed(upstream, str(error))
+                if obstacle := self._why_not_again(head, resends):
+                    raise error_answer(502, "worker_failed", f"{name}: {upstream} {error}; {obstacle}") from None
+                resends, until = resends + 1, trio.current_time() + wait_s
+
+    def _why_not_again(self, head: h11.Request, resends: int) -> str:
+        if not self._can_answer:
+            return "its answer had begun"
+        if not self._is_whole:
+            return "the body was too large to keep for another try"
+        if not self._traffic.policy.resend and not rules.is_safe_to_resend(head.method, head.target):
+            return "the request may have had an effect, so only a proxy with --resend sends it again"
+        return f"the request was sent {resends + 1} times" if resends == MAX_RESENDS else ""
+
+    async def _hold(self, name: str, until: float) -> None:
+        """Waits until another try is worthwhile. Raises OwnAnswer if the caller cannot be held any longer."""
+        traffic, now = self._traffic, trio.current_time()
+        if now >= until or traffic.is_ending or traffic.held >= MAX_HELD:
+            text = f"no worker of {name} serves: {traffic.upstreams.balancer.why_none(name)}"
+            if traffic.held >= MAX_HELD:
+                text += f"; {MAX_HELD} callers wait already"
+            raise error_answer(503, "no_worker", text)
+        traffic.held += 1
+        try:
+            with trio.move_on_at(min(until, now + _RETRY_SECONDS)):
+                await _run_beside(traffic.upstreams.changed.wait, self._watch_caller)
+        finally:
+            traffic.held -= 1
+
+    async def _watch_caller(self) -> None:
+        """Raises CallerGone when the caller hangs up. What it sends meanwhile is kept for later, up to a limit."""
+        while len(self._caller.http.trailing_data[0]) < PIECE_BYTES:
+            if not (data := await self._caller.receive()):
+                raise CallerGone
+            self._caller.http.receive_data(data)
+
+    async def _talk(self, head: h11.Request, worker: HttpPeer) -> None:
+        # Both at once, because a worker may answer before it has read the body.
+        await _run_beside(partial(self._pass_answer, worker), partial(self._pass_request, head, worker))
+        if self._caller.http.our_state is h11.SWITCHED_PROTOCOL:
+            worker.set_close(resets=False)
+            await _run_beside(partial(_pipe, worker, self._caller), partial(_pipe_until_gone, self._caller, worker))
+
+    async def _pass_request(self, head: h11.Request, worker: HttpPeer) -> None:
+        with contextlib.suppress(WorkerBroke):  # its answer may still be there to read
+            await worker.send(head, h11.Data(bytes(self._body[:PIECE_BYTES])))
+            for start in range(PIECE_BYTES, len(self._body), PIECE_BYTES):
+                await worker.send(h11.Data(bytes(self._body[start : start + PIECE_BYTES])))
+            if not self._is_whole:
+                self._drop_body()
+                while isinstance(event := await self._caller.next_event(), h11.Data):
+                    await worker.send(event)
+            await worker.send(h11.EndOfMessage())
+        await self._watch_caller()
+
+    async def _pass_answer(self, worker: HttpPeer) -> None:
+        caller, is_over = self._caller, False
+        while not is_over:
+            data = await worker.receive()
+            worker.http.receive_data(data)
+            events: list[h11.Event] = []
+            try:
+                while not is_over and (event := worker.http.next_event()) is not h11.NEED_DATA:
+                    if isinstance(event, h11.Data):
+                        events.append(event)
+                    elif isinstance(event, h11.Response):
+                        events.append(self._head_of_answer(event.status_code, event.reason, rules.end_to_end(event)))
+                    elif isinstance(event, h11.EndOfMessage):
+                        events.append(h11.EndOfMessage())
+                        is_over = True
+                    elif not isinstance(event, h11.InformationalResponse):
+                        raise WorkerBroke("closed the connection")
+                    elif event.status_code == 101:
+                        events.append(h11.InformationalResponse(status_code=101, headers=event.headers, reason=event.reason))
+                        is_over = True
+            except h11.RemoteProtocolError:
+                raise WorkerBroke("does not answer in valid HTTP" if data else "closed the connection") from None
+            if caller.http.their_http_version == b"1.0" and events:
+                caller.set_close(resets=True)  # it has no chunks, so only a reset can show that an answer was cut
+            await caller.send(*events)
+        caller.set_close(resets=False)
+
+    @property
+    def _can_answer(self) -> bool:
+        return self._caller.http.our_state in (h11.IDLE, h11.SEND_RESPONSE)
+
+    def _head_of_answer(self, status: int, reason: bytes, headers: rules.HeaderList) -> h11.Response:
+        if self._traffic.is_ending or not self._is_whole:
+            headers = [*headers, (b"Connection", b"close")]
+        return h11.Response(status_code=status, reason=reason, headers=headers)
+
+    async def _answer(self, answer: OwnAnswer) -> None:
+        """Sends the proxy's own answer. If a worker's has begun, that stays without its end."""
+        if self._can_answer:
+            body = json.dumps(answer.document).encode() + b"\n"
+            headers = [*self._own_headers, *answer.headers, (b"Content-Length", b"%d" % len(body))]
+            head = self._head_of_answer(answer.status, answer.status.phrase.encode(), headers)
+            await self._caller.send(head, h11.Data(b"" if self._method == b"HEAD" else body), h11.EndOfMessage())
+
+
+async def _pipe(source: HttpPeer, sink: HttpPeer) -> None:
+    await sink.write(source.http.trailing_data[0])
+    while data := await source.receive():
+        await sink.write(data)
+
+
+async def _pipe_until_gone(caller: HttpPeer, worker: HttpPeer) -> None:
+    await _pipe(caller, worker)
+    raise CallerGone
+
+
+async def _run_beside(main: Callable[[], Awaitable[None]], side: Callable[[], Awaitable[None]]) -> None:
+    """Runs both until `main` returns, or one of them fails. Raises that first failure by itself, not in a group."""
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(side)
+            await main()
+            nursery.cancel_scope.cancel()
+    except BaseExceptionGroup as group:
+        raise group.exceptions[0] from None

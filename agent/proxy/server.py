@@ -1,0 +1,221 @@
+"""The public function `open_proxy`, with the checks of its arguments, and the thread that accepts callers."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Generator, Iterable
+from concurrent.futures import Future
+from datetime import timedelta
+
+import trio
+
+from ...capabilities.values.checks import check_name
+from ...capabilities.values.errors import ValueRefused
+from ..api.caller import user_name
+from ..client import requests
+from ..client.client import Client
+from ..config.addresses import NoAddress, is_elsewhere, port_number, split_port
+from ..errors import AddressInUse, AddressUnusable, BadArgument
+from .following import ViewReader
+from .peer import CallerGone, HttpPeer, close_socket
+from .relay import CALLER_SECONDS, Traffic, serve_caller
+from .rules import ProxyPolicy
+from .upstreams import Upstreams
+
+# Limit of the connections of callers. Further ones wait in the kernel's backlog.
+MAX_CALLERS = 4096
+# Limit in seconds for running requests when the proxy ends. It is short, because a restart serves nobody meanwhile.
+ENDING_SECONDS = 10.0
+_POLL_SECONDS = 0.05
+_ORIGIN = re.compile(r"\*|null|[a-z][a-z0-9+.-]*://[^/*,\s]+")
+_HOST = re.compile(r"\*|[\w.:-]+")
+
+
+class Proxy:
+    """A running proxy, as `open_proxy` yields it. `url` is its base URL, such as `http://127.0.0.1:8080`."""
+
+    def __init__(self, url: str, ended: Future[None]) -> None:
+        self.url: str = url
+        self._ended = ended
+
+    def serve_forever(self) -> None:
+        """Blocks for as long as the proxy runs, for a program that has nothing else to do."""
+        self._ended.result()
+
+
+@contextlib.contextmanager
+def open_proxy(  # noqa: PLR0913 - the options of the command
+    *names: str,
+    listen: str | int = "127.0.0.1:8080",
+    user: str | None = None,
+    wait: str | float | timedelta = 60,
+    resend: bool = False,
+    allow_origin: str | Iterable[str] = (),
+    allow_host: str | Iterable[str] = (),
+    report: Callable[[str], object] | None = None,
+    socket_path: str | os.PathLike[str] | None = None,
+) -> Generator[Proxy]:
+    """Serves the workers of these names at one URL during the block, from a thread of its own.
+
+    The keywords are the options of `shoal proxy`; `listen=0` takes any free port of loopback. `report` gets a line for
+    each change of the workers, and must not block; by default, the lines go to stderr.
+
+    Raises:
+        UsageError: an argument is wrong.
+        AddressInUse: another program has the port.
+        Unreachable: no agent answers at the beginning.
+    """
+    policy = policy_of(names, wait=wait, resend=resend, allow_origin=allow_origin, allow_host=allow_host)
+    address = listen_address(listen)
+
+    def tell(text: str) -> None:
+        text = "".join(c if c.isprintable() else " " for c in text)
+        with contextlib.suppress(OSError, ValueError):  # a closed terminal or a full disk must not end the proxy
+            if report is None:
+                sys.stderr.write(f"shoal proxy: {text}\n")
+            else:
+                report(text)
+
+    with Client(socket_path) as shoal, _listener(*address) as listener:
+        reader = ViewReader(shoal, policy.names)
+        url = f"http://{_address_text(*listener.getsockname()[:2])}"
+        tell(f"serving {', '.join(policy.names)} at {url}")
+        upstreams = Upstreams(policy.names, user or user_name(os.geteuid()) or str(os.geteuid()), tell)
+        with _in_thread(Traffic(policy, upstreams), listener, reader) as ended:
+            yield Proxy(url, ended)
+
+
+def policy_of(
+    names: Iterable[str],
+    *,
+    wait: object,
+    resend: bool,
+    allow_origin: str | Iterable[str],
+    allow_host: str | Iterable[str],
+) -> ProxyPolicy:
+    """Checks the options. Raises BadArgument."""
+    try:
+        names = tuple(dict.fromkeys(check_name(name, "name") for name in names))
+    except ValueRefused as error:
+        raise BadArgument(f"argument {error}", path="name") from None
+    if not names:
+        raise BadArgument("expected the name of some workers, got none", path="name")
+    seconds = requests.duration(wait, "wait")
+    if not isinstance(seconds, int | float) or not seconds >= 0:
+        raise BadArgument(f"argument wait: expected a time of 0 or more, got {wait!r}", path="wait")
+    origins = frozenset(each.removesuffix("/") for each in _lowered(allow_origin))
+    if wrong := [each for each in origins if not _ORIGIN.fullmatch(each)]:
+        raise BadArgument(f"expected an origin such as http://localhost:3000, got {wrong[0]!r}", path="allow_origin")
+    hosts = frozenset(each if "/" in each else split_port(each)[0] for each in _lowered(allow_host))
+    if wrong := [each for each in hosts if not _HOST.fullmatch(each)]:
+        raise BadArgument(f"expected a host such as chat.example, got {wrong[0]!r}", path="allow_host")
+    return ProxyPolicy(names, seconds, resend, hosts, origins)
+
+
+def _lowered(texts: str | Iterable[str]) -> list[str]:
+    return [text.lower() for text in ([texts] if isinstance(texts, str) else texts)]
+
+
+def listen_address(listen: str | int) -> tuple[str, int]:
+    """Reads HOST:PORT. A port alone is on loopback. Raises BadArgument."""
+    text = str(listen).removeprefix("http://").removesuffix("/")
+    host, port = ("", text) if text.isdecimal() else split_port(text)
+    try:
+        return "127.0.0.1" if host in ("", "localhost") else host, port_number(port or "", 0)
+    except NoAddress:
+        text = f"expected HOST:PORT to listen on, such as 127.0.0.1:8080, got {listen!r}"
+        raise BadArgument(text, path="listen") from None
+
+
+def _address_text(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _listener(host: str, port: int) -> socket.socket:
+    try:
+        family, _, _, _, address = socket.getaddrinfo(host.encode(errors="replace"), port, type=socket.SOCK_STREAM)[0]
+        return socket.create_server(address, family=family, backlog=MAX_CALLERS)
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise AddressUnusable(_address_text(host, port), str(error.strerror), error.errno, "proxy's") from None
+        in_use = AddressInUse(_address_text(host, port), "proxy's")
+        in_use.hint = "choose another port with --listen; one proxy can serve several names"
+        raise in_use from None
+
+
+@contextlib.contextmanager
+def _in_thread(traffic: Traffic, listener: socket.socket, reader: ViewReader) -> Generator[Future[None]]:
+    started, ended, ending = Future[trio.lowlevel.TrioToken](), Future[None](), trio.Event()
+
+    async def main() -> None:
+        started.set_result(trio.lowlevel.current_trio_token())
+        traffic.upstreams.see(reader.view)
+        reader.start(lambda view: call_soon(lambda: traffic.upstreams.see(view)))
+        await serve(traffic, listener, ending)
+
+    def run() -> None:
+        try:
+            ended.set_result(trio.run(main))
+        except BaseException as error:  # noqa: BLE001 - the owner of the block gets it
+            listener.close()
+            for future in (started, ended):
+                if not future.done():
+                    future.set_exception(error)
+
+    def call_soon(function: Callable[[], object]) -> None:
+        with contextlib.suppress(trio.RunFinishedError):
+            started.result().run_sync_soon(function)
+
+    threading.Thread(target=run, name="shoal-proxy", daemon=True).start()
+    with contextlib.closing(reader):
+        try:
+            yield ended
+        finally:
+            call_soon(ending.set)
+            ended.result()
+
+
+async def serve(traffic: Traffic, listener: socket.socket, ending: trio.Event) -> None:
+    """Serves until `ending`. Then it frees the port, and lets the running requests finish."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(traffic.upstreams.run)
+        async with trio.open_nursery() as accepting:
+            accepting.start_soon(_accept, traffic, listener, nursery)
+            await ending.wait()
+            accepting.cancel_scope.cancel()
+        close_socket(listener)
+        traffic.is_ending = True
+        with trio.move_on_after(ENDING_SECONDS):
+            while traffic.running:  # noqa: ASYNC110 - once in a proxy's life
+                await trio.sleep(_POLL_SECONDS)
+        nursery.cancel_scope.cancel()
+
+
+async def _accept(traffic: Traffic, listener: socket.socket, nursery: trio.Nursery) -> None:
+    places, on_loopback = trio.Semaphore(MAX_CALLERS), not is_elsewhere(listener.getsockname()[0])
+
+    async def attend(connection: socket.socket) -> None:
+        try:
+            with contextlib.closing(HttpPeer(connection, CallerGone, CALLER_SECONDS)) as caller:
+                await serve_caller(traffic, caller, on_loopback=on_loopback)
+        except Exception:  # noqa: BLE001 - a bug that one request meets must not end the others
+            traffic.upstreams.report(f"internal error: {traceback.format_exc()}")
+        finally:
+            places.release()
+
+    listener.setblocking(False)
+    while True:
+        await places.acquire()
+        await trio.lowlevel.wait_readable(listener)
+        try:
+            nursery.start_soon(attend, listener.accept()[0])
+        except OSError:  # the caller is gone again, or the descriptors are used up
+            places.release()
+            await trio.sleep(_POLL_SECONDS)

@@ -1,0 +1,100 @@
+"""`Upstreams`: the connections to workers. It tells the balancer what happens, and carries out its verdicts.
+
+Each request has a connection of its own. A pool would save one round trip. But an idle connection can hold up a
+worker's drain, and when a worker closes one just as a request is sent, nobody knows if that request was read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+
+import trio
+
+from .balancer import Balancer, ProxyView, Upstream, address_in
+from .peer import HttpPeer, WorkerBroke, close_socket, connect
+
+# Limit in seconds for a worker to accept a request. It allows one lost packet; then the next worker is tried.
+CONNECT_SECONDS = 1.5
+# Limit in seconds of a dial. It allows two lost packets, because its failure may break running requests.
+DIAL_SECONDS = 4.0
+# Seconds between two dials of a worker, and between two searches for the connections to lost workers.
+_ROUND_SECONDS = 0.5
+# A lost worker's connection breaks after this many seconds of silence. An answer that still flows refutes a verdict.
+QUIET_SECONDS = 2.0
+_NO_ANSWER = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN)
+
+
+class Upstreams:
+    """The workers of one proxy. `changed` is set, and replaced, at each new view."""
+
+    def __init__(self, names: Sequence[str], user: str, report: Callable[[str], None]) -> None:
+        self.balancer, self.changed, self.report = Balancer(user), trio.Event(), report
+        self._summaries = dict.fromkeys(names, "")
+        self._connections: dict[HttpPeer, tuple[Upstream, trio.CancelScope]] = {}
+        self._dialling: set[Upstream] = set()
+
+    def see(self, view: ProxyView) -> None:
+        self.balancer.see(view)
+        self._break_lost()
+        self.changed.set()
+        self.changed = trio.Event()
+        for name, before in self._summaries.items():
+            if (summary := self.balancer.summary(name)) != before:
+                self._summaries[name] = summary
+                self.report(f"{name}: {summary}")
+
+    async def use(self, upstream: Upstream, talk: Callable[[HttpPeer], Awaitable[None]]) -> bool:
+        """Runs `talk` on a new connection. Returns False if the worker was not reached. Raises WorkerBroke."""
+        self.balancer.opened(upstream)
+        try:
+            connection = await self._connect(upstream, is_dial=False)
+            if connection is None:
+                return False
+            with contextlib.closing(HttpPeer(connection, WorkerBroke)) as worker, trio.CancelScope() as scope:
+                # Without a reset, each request would keep a port in TIME_WAIT, and 500 a second would use them up.
+                worker.set_close(resets=True)
+                self._connections[worker] = upstream, scope
+                try:
+                    await talk(worker)
+                finally:
+                    del self._connections[worker]
+                return True
+            raise WorkerBroke("was lost with its node")
+        finally:
+            self.balancer.closed(upstream)
+
+    def failed(self, upstream: Upstream, why: str, *, is_silent: bool = False) -> None:
+        if self.balancer.failed(upstream, why, is_silent=is_silent):
+            self.report(f"{upstream.name}: {upstream} {why}")
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            while True:
+                for upstream in self.balancer.to_dial() - self._dialling:
+                    self._dialling.add(upstream)
+                    nursery.start_soon(self._dial, upstream)
+                self._break_lost()
+                await trio.sleep(_ROUND_SECONDS)
+
+    def _break_lost(self) -> None:
+        for worker, (upstream, scope) in self._connections.items():
+            if self.balancer.is_lost(upstream) and trio.current_time() - worker.heard_at >= QUIET_SECONDS:
+                scope.cancel()
+
+    async def _dial(self, upstream: Upstream) -> None:
+        if (connection := await self._connect(upstream, is_dial=True)) is not None:
+            close_socket(connection)
+            self.balancer.reached(upstream)
+        self._dialling.remove(upstream)
+
+    async def _connect(self, upstream: Upstream, *, is_dial: bool) -> socket.socket | None:
+        address = address_in(upstream.handle)
+        try:
+            return address and await connect(*address, DIAL_SECONDS if is_dial else CONNECT_SECONDS)
+        except OSError as error:
+            is_silent = is_dial and error.errno in _NO_ANSWER
+            self.failed(upstream, f"cannot be reached ({error.strerror})", is_silent=is_silent)
+            return None
