@@ -4,6 +4,7 @@
 - `open_agent` runs an agent inside a trio program, `run_agent` as a task in a nursery, `AgentThread` in a thread.
 - `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
 - `submit` queues a command, and returns its `Job`. `supervise` keeps a number of workers placed.
+- `open_proxy` serves workers at one URL.
 - `Config` holds the settings.
 
 Each name is imported at first use, so that client commands start fast.
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from .embedding.replica import AsyncReplica, Replica
     from .errors import ShoalError
     from .jobs.submitting import Job, submit
+    from .proxy.server import Proxy, open_proxy
     from .supervision.supervisor import Supervisor, supervise
 
 __version__ = "0.5.0"
@@ -44,6 +46,7 @@ __all__ = [
     "Job",
     "Node",
     "NotReserved",
+    "Proxy",
     "Replica",
     "ShoalError",
     "Supervisor",
@@ -51,6 +54,7 @@ __all__ = [
     "__version__",
     "open_agent",
     "open_local_agent",
+    "open_proxy",
     "run_agent",
     "submit",
     "supervise",
@@ -79,6 +83,8 @@ _MODULES = {
     "run_agent": "embedding.embed",
     "Job": "jobs.submitting",
     "submit": "jobs.submitting",
+    "Proxy": "proxy.server",
+    "open_proxy": "proxy.server",
     "Supervisor": "supervision.supervisor",
     "supervise": "supervision.supervisor",
 }

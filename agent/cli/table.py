@@ -23,6 +23,7 @@ SECTIONS = {
             "keep N workers of a command placed, and replace those that end",
             "shoal supervise chat --count 3 --gpus 1 -- llama-server -m model.gguf --host 0.0.0.0 --port {port}",
         ),
+        "proxy": ("proxy", "serve the workers of some names at one URL", "shoal proxy chat --listen 127.0.0.1:8080"),
         "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
         "logs": ("jobs.logs", "print the output of a submitted job", "shoal logs 17_3 --follow"),
         "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),
@@ -181,7 +182,7 @@ COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in sect
 # The commands that `shoal --help` shows, under their headings. `shoal --help --all` shows SECTIONS.
 EVERYDAY: dict[str, tuple[str, ...]] = {
     "Find nodes": ("find", "explain", "members", "show", "gpus", "top"),
-    "Keep workers running": ("supervise", "workers", "models"),
+    "Keep workers running": ("supervise", "proxy", "workers", "models"),
     "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend"),
     "Set up and operate": ("demo", "detect", "init", "doctor", "drain"),
 }

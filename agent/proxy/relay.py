@@ -79,7 +79,9 @@ class _Passage:
                 self._traffic.running -= 1
                 self._drop_body()
         except h11.RemoteProtocolError as error:
-            await self._answer(rules.head_too_large() if error.error_status_hint == 431 else rules.malformed(str(error)))
+            await self._answer(
+                rules.head_too_large() if error.error_status_hint == 431 else rules.malformed(str(error))
+            )
         except OwnAnswer as answer:
             await self._answer(answer)
 
@@ -219,7 +221,9 @@ class _Passage:
                     elif not isinstance(event, h11.InformationalResponse):
                         raise WorkerBroke("closed the connection")
                     elif event.status_code == 101:
-                        events.append(h11.InformationalResponse(status_code=101, headers=event.headers, reason=event.reason))
+                        events.append(
+                            h11.InformationalResponse(status_code=101, headers=event.headers, reason=event.reason)
+                        )
                         is_over = True
             except h11.RemoteProtocolError:
                 raise WorkerBroke("does not answer in valid HTTP" if data else "closed the connection") from None

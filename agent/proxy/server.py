@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import pwd
 import re
 import socket
 import sys
@@ -18,7 +19,6 @@ import trio
 
 from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
-from ..api.caller import user_name
 from ..client import requests
 from ..client.client import Client
 from ..config.addresses import NoAddress, is_elsewhere, port_number, split_port
@@ -87,7 +87,7 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
         reader = ViewReader(shoal, policy.names)
         url = f"http://{_address_text(*listener.getsockname()[:2])}"
         tell(f"serving {', '.join(policy.names)} at {url}")
-        upstreams = Upstreams(policy.names, user or user_name(os.geteuid()) or str(os.geteuid()), tell)
+        upstreams = Upstreams(policy.names, user or _own_user(), tell)
         with _in_thread(Traffic(policy, upstreams), listener, reader) as ended:
             yield Proxy(url, ended)
 
@@ -117,6 +117,13 @@ def policy_of(
     if wrong := [each for each in hosts if not _HOST.fullmatch(each)]:
         raise BadArgument(f"expected a host such as chat.example, got {wrong[0]!r}", path="allow_host")
     return ProxyPolicy(names, seconds, resend, hosts, origins)
+
+
+def _own_user() -> str:
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        return str(os.geteuid())
 
 
 def _lowered(texts: str | Iterable[str]) -> list[str]:

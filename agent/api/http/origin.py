@@ -42,9 +42,12 @@ def check_origin(authority: str, headers: Mapping[str, str], *, loopback: bool) 
     origin = headers.get("origin")
     if origin is not None and not (loopback and origin.lower() == f"http://{authority.lower()}"):
         raise _foreign(f"a page from {origin[:100]!r}")
-    site = headers.get("sec-fetch-site", "none")
-    if site not in _OWN_SITES and not _is_navigation(headers):
-        raise _foreign(f"a page from another site ({site[:20]})")
+    if is_from_other_site(headers):
+        raise _foreign(f"a page from another site ({headers['sec-fetch-site'][:20]})")
+
+
+def is_from_other_site(headers: Mapping[str, str]) -> bool:
+    return headers.get("sec-fetch-site", "none") not in _OWN_SITES and not _is_navigation(headers)
 
 
 def is_loopback(authority: str) -> bool:

@@ -32,6 +32,7 @@ UNTRIED = {
     "exec",
     "submit",
     "supervise",
+    "proxy",
     "jobs",
     "logs",
     "cancel",

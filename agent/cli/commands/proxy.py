@@ -9,22 +9,22 @@ import signal
 import sys
 import time
 
-from ... import output
-from ...command import command, present
-from ...parser import duration, option, positional
+from .. import output
+from ..command import command, present
+from ..parser import flag, option, positional
 
 
 @command(
     positional("names", "the workers' name; with several, a request's model chooses", nargs="+", metavar="NAME"),
     option("--listen HOST:PORT", "where callers connect [default: 127.0.0.1:8080]"),
     option("--user USER", "use the workers of this user [default: your own]"),
-    option("--wait TIME", "hold a request this long while no worker serves [default: 60s]", type=duration),
-    option("--resend", "send any request again whose worker fails before it answers, not only the safe ones"),
+    option("--wait TIME", "hold a request this long while no worker serves [default: 60s]"),
+    flag("--resend", "send any request again whose worker fails before it answers, not only the safe ones"),
     option("--allow-origin ORIGIN", "accept web pages of this origin, or * for all; repeatable", action="append"),
     option("--allow-host HOST", "on loopback, accept this Host too, or * for all; repeatable", action="append"),
 )
 def proxy(options: argparse.Namespace) -> None:
-    from ....proxy.server import MAX_CALLERS, open_proxy
+    from ...proxy.server import MAX_CALLERS, open_proxy
 
     def report(text: str) -> None:
         if options.output == "json":
