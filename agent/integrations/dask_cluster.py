@@ -15,9 +15,19 @@ from distributed import Scheduler, Security, SpecCluster
 from distributed.deploy.spec import ProcessInterface
 
 from ...capabilities.values.amounts import mebibytes, thousandths
-from ..client.requests import duration, one_requirement
+from ..client import requests
 from ..errors import ShoalError
-from ..jobs import AGENT_SECONDS, Batch, Job, JobClient, as_bytes, check_request, hand_in, host_of, job_spec, request_of
+from ..jobs import (
+    AGENT_SECONDS,
+    Batch,
+    Job,
+    JobClient,
+    check_request,
+    hand_in,
+    host_of,
+    job_options,
+    job_spec,
+)
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -112,15 +122,13 @@ class ShoalCluster(SpecCluster):
         **demand: Unpack[DemandKeywords],
     ) -> None:
         keys = security if isinstance(security, Security) else Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
+        worker = job_options(
+            [sys.executable, "-m", "distributed.cli.dask_spec"],
+            env=os.environ | _variables_of(keys), name=name, time=time, ttl=ttl,
+            require=require, requirement=requirement, node=node, avoid=avoid, **requests.demand(demand),
+        )  # fmt: skip
         with JobClient(None, AGENT_SECONDS) as agent:
-            spec = job_spec(
-                agent,
-                [sys.executable, "-m", "distributed.cli.dask_spec"],
-                request_of(demand, one_requirement(requirement, require), node, avoid, ttl),
-                name=name,
-                time_s=duration(time, "time"),
-                variables=as_bytes(os.environ | _variables_of(keys)),
-            )
+            spec = job_spec(agent, worker)
             check_request(agent, batch := Batch(spec=spec))
             host = host_of(agent.call("show", {})["node"]["addr"])
         options: dict[str, Any] = {

@@ -226,24 +226,23 @@ class ShoalExecutor(core.Executor):
 
     def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
         """Returns the job's number, the node of its queue, and the number of copies of each task."""
-        from ..client.requests import duration
-        from ..jobs import AGENT_SECONDS, Batch, JobClient, hand_in, job_spec
+        from ..jobs import AGENT_SECONDS, Batch, JobClient, hand_in, job_options, job_spec
 
         get, request = self.parameters.get, _request(self.parameters)
         with JobClient(None, AGENT_SECONDS) as agent:
             node = agent.show().name
             # Not arguments, in which `{}` would stand for the index.
             own = {"SUBMITIT_EXECUTOR": self.name(), "SUBMITIT_FOLDER": str(self.folder), _QUEUE: node}
-            spec = job_spec(
-                agent,
+            options = job_options(
                 [self.python, "-u", "-m", __name__, staging.name],
-                request,
                 name=get("name") or "submitit",
-                time_s=(get("timeout_min") or 0) * 60 or None,
-                grace_s=duration(get("grace"), "grace"),
-                is_distributed="copies" in request,
-                variables={os.fsencode(name): os.fsencode(value) for name, value in (os.environ | own).items()},
+                time=(get("timeout_min") or 0) * 60 or None,
+                grace=get("grace"),
+                distributed="copies" in request,
+                env=os.environ | own,
+                **request,
             )
+            spec = job_spec(agent, options)
             job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escaped(node)}"
             paths = utils.JobPaths(_escaped(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
             batch = Batch(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)
@@ -253,9 +252,7 @@ class ShoalExecutor(core.Executor):
 
 
 def _request(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Returns the request for one copy. Each of submitit's tasks is a copy, with its part of a node's amounts."""
-    from ..jobs import request_of
-
+    """Returns the options for one copy. Each of submitit's tasks is a copy, with its part of a node's amounts."""
     get = parameters.get
     nodes, tasks, gpus = get("nodes") or 1, get("tasks_per_node") or 1, get("gpus_per_node") or 0
     if gpus > 1 and gpus % tasks:
@@ -266,7 +263,7 @@ def _request(parameters: dict[str, Any]) -> dict[str, Any]:
         "gpus": gpus // tasks or (1000 * gpus // tasks) / 1000 or None,
     }
     demand |= {name: parameters[name] for name in _AMOUNTS if name in parameters}
-    request = request_of(demand, **{name: parameters[name] for name in _OF_REQUEST if name in parameters})
+    request = demand | {name: parameters[name] for name in _OF_REQUEST if name in parameters}
     if nodes * tasks > 1:
         strategy = "strict_pack" if nodes == 1 else "strict_spread" if tasks == 1 else "pack"
         request |= {"copies": nodes * tasks, "strategy": strategy}

@@ -16,21 +16,22 @@ from ...capabilities.values.lazy_names import lazy_names
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from .agent_client import JobClient
-    from .job import as_bytes, host_of
+    from .job import host_of
     from .messages import SIGNALLED
+    from .options import job_options
     from .processes import adopt_orphans, kill_orphans
     from .queue.batch import Batch
     from .queue.client import JobQueues
     from .queue.process.tie import CURRENT_TIE
-    from .specify import job_spec
-    from .submitting import AGENT_SECONDS, Job, check_request, hand_in, request_of
+    from .specify import checked_labels, job_spec
+    from .submitting import AGENT_SECONDS, Job, check_request, hand_in
 
 __all__ = [
     "AGENT_SECONDS", "CURRENT_TIE", "SIGNALLED", "Batch", "Job", "JobClient", "JobQueues", "adopt_orphans",
-    "as_bytes", "check_request", "hand_in", "host_of", "job_spec", "kill_orphans", "request_of",
+    "check_request", "checked_labels", "hand_in", "host_of", "job_options", "job_spec", "kill_orphans",
 ]  # fmt: skip
 # The light ones come first.
-_MODULES = (".processes", ".messages", ".job", ".agent_client", ".specify", ".submitting", ".queue.client")
+_MODULES = (".processes", ".messages", ".job", ".options", ".agent_client", ".specify", ".submitting", ".queue.client")
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
     __getattr__ = lazy_names(globals(), lambda _: _MODULES)

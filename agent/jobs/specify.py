@@ -6,12 +6,13 @@ import contextlib
 import os
 import re
 
-from ...capabilities.values.checks import check_name
+from ...capabilities.values.checks import Check, check_name, map_of
 from ...capabilities.values.errors import ValueRefused, shown
+from ..client import requests
 from ..client.models.engine_jobs import job_task
 from ..errors import BadArgument, UsageError
 from . import surroundings
-from .job import PORT_MARK, JobSpec
+from .job import PORT_MARK, JobSpec, as_bytes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..client.client import Client
-    from .job import Variables
+    from .options import JobOptions
 
 # Limit of a made-up note, which must fit a table.
 _NOTE_CHARACTERS = 32
@@ -30,78 +31,106 @@ _OF_SLURM_SCRIPTS = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID")
 _OF_SLURM = re.compile(rb"^[^#\n]*?(?:(?<![\w.-])(srun)\s|\$\{?(SLURM_\w++)(?!:?[-=+]))", re.MULTILINE)
 # Visible ASCII, as a request's line needs it. The first slash may be missing, unless a scheme or port stands there.
 _HEALTH_PATH = r"(?![^/?]*:|//)[!-~]{1,1024}"
+_OF_WORKERS = {
+    "health": "a health check",
+    "labels": "a label",
+    "port": "a fixed port",
+    "health_time": "a health time",
+    "drain_time": "a drain time",
+}
+# Limit of a health time or a drain time. A claim outlasts its cancel by the second.
+_LONGEST_LIMIT_SECONDS = 86400
+# Limit of a worker's labels. A publication has 32, and shoal adds its own.
+_MOST_LABELS = 24
 _AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
-def job_spec(  # noqa: PLR0913 - the parts of a job
-    agent: Client,
-    command: Sequence[str],
-    request: Mapping[str, Any],
-    *,
-    name: str | None = None,
-    model: str | os.PathLike[str] | None = None,
-    context: str | int | None = None,
-    time_s: float | None = None,
-    grace_s: float | None = None,
-    is_distributed: bool = False,
-    publish: str | None = None,
-    health: str | None = None,
-    directory: bytes | None = None,
-    variables: Variables | None = None,
-    reads_command: bool = True,
-) -> JobSpec:
-    """Returns the job. `request`: the demand and the choice of nodes, as arguments of `reserve`.
-
-    `reads_command`: the command of an engine tells what the job needs.
-    """
+def job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) -> JobSpec:
+    """Returns the job. `reads_command`: the command of an engine tells what the job needs."""
+    command, name, model = options.command, options.name, options.model
     if not command:
         raise UsageError("no command was given", hint="put it after --, as in: --gpus 1 -- python train.py")
-    as_worker = _worker_terms(publish, health)
-    request, words = dict(request), command if reads_command else ()
-    task = job_task(words, model, context, request, agent.hello, directory=directory, variables=variables) or {}
+    as_worker = worker_terms(options)
+    directory = os.fsencode(os.path.abspath(options.cwd)) if options.cwd else None
+    given = os.environb if options.env is None else as_bytes(options.env)
+    request, words = options.request, command if reads_command else ()
+    task = job_task(words, model, options.context, request, agent.hello, directory=directory, variables=given) or {}
     # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
     if model is None and is_nothing(request):
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}
-    request |= {"note": name or publish or note_of(command)} | ({"task": task} if task else {})
+    request |= {"note": name or options.publish or note_of(command)} | ({"task": task} if task else {})
     arguments = [os.fsencode(word) for word in command]
     directory = directory or surroundings.working_directory()
-    given = os.environb if variables is None else variables
     variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
-    terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=time_s, **as_worker)
+    terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=options.time, **as_worker)
     terms = surroundings.with_script(terms, arguments, directory)
     return JobSpec(
         arguments=arguments,
         directory=directory,
         variables=variables,
         request=request,
-        terms=terms if grace_s is None else terms.but(grace_s=grace_s),
+        terms=terms if options.grace is None else terms.but(grace_s=options.grace),
         name=name or "",
-        is_distributed=is_distributed,
+        is_distributed=options.distributed,
     )
 
 
-def _worker_terms(publish: object, health: object) -> dict[str, str]:
-    """Returns `publish` and `health` of the `JobTerms`. Raises BadArgument."""
-    if publish is None:
-        if health is not None:
-            hint = "add --publish NAME, or in Python publish=NAME"
-            raise BadArgument("a health check is only for a worker, which needs a name", hint=hint, path="health")
+def worker_terms(options: JobOptions) -> dict[str, object]:
+    """Returns the `JobTerms` that make the command a worker. Raises BadArgument."""
+    if options.publish is None:
+        for name, what in _OF_WORKERS.items():
+            if getattr(options, name) is not None:
+                hint = "add --publish NAME, or in Python publish=NAME"
+                raise BadArgument(f"{what} is only for a worker, which needs a name", hint=hint, path=name)
         return {}
     try:
-        name = check_name(publish, "publish")
+        name = check_name(options.publish, "publish")
     except ValueRefused as error:
         raise BadArgument(f"argument {error}", path="publish") from None
+    if (port := options.port) is not None and (type(port) is not int or not 0 < port < 1 << 16):
+        raise BadArgument(f"argument port: expected a number from 1 to 65535, got {shown(port)}", path="port")
+    return {
+        "publish": name,
+        "health": health_path(options.health),
+        "labels": checked_labels(options.labels) or None,
+        "port": port or 0,
+        "health_time_s": _limit(options.health_time, "health_time", least=1),
+        "drain_time_s": _limit(options.drain_time, "drain_time", least=0),
+    }
+
+
+def _limit(seconds: object, name: str, least: int) -> float | None:
+    if seconds is None or (isinstance(seconds, int | float) and least <= seconds <= _LONGEST_LIMIT_SECONDS):
+        return seconds
+    raise BadArgument(f"argument {name}: expected a time from {least}s to 24h, got {shown(seconds)}", path=name)
+
+
+def checked_labels(labels: object) -> dict[str, Any]:
+    """Returns the labels of a worker. Raises BadArgument now, where its agent would refuse them after the wait."""
+    if labels is None:
+        return {}
+    from ...capabilities.values.values import check_key, check_value
+
+    pairs = map_of(Check(check_key, {}), Check(check_value, {}), max_items=_MOST_LABELS)
+    try:
+        return dict(pairs(requests.plain(labels), "labels"))
+    except ValueRefused as error:
+        raise BadArgument(f"argument {error}", path="labels") from None
+
+
+def health_path(health: object) -> str:
+    """Returns the path of a health check as it is meant, or "" for None. Raises BadArgument."""
     if health is None:
-        return {"publish": name}
+        return ""
     if not isinstance(health, str) or not re.fullmatch(_HEALTH_PATH, health):
         raise BadArgument(
             f"argument health: expected the path of a URL, such as /health, got {shown(health)}",
             hint="leave out http://, host and port, and write a space or other special character as in a URL: %20",
             path="health",
         )
-    return {"publish": name, "health": health if health.startswith("/") else f"/{health}"}
+    return health if health.startswith("/") else f"/{health}"
 
 
 def unreplaced_port(spec: JobSpec) -> list[str]:

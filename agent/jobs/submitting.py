@@ -12,17 +12,18 @@ from ..client import requests
 from ..client.claim import NotReserved, new_id
 from ..errors import BadArgument, DeadlinePassed, NoMatch, ShoalError, UnknownCall
 from .agent_client import ANY_PEAK, JobClient, avoided, job_request, missed_text, new_secret, not_avoiding
+from .compose import compose
 from .detached import logout, places
 from .extending import extend_job
-from .job import as_bytes
 from .messages import CANCELLED
-from .queue.batch import DONE, Batch, NeededJob, check_log, checked_lines, indices, job_id
+from .options import job_options
+from .queue.batch import DONE, Batch, NeededJob, check_log, job_id
 from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch, SubmitNewBatch
 from .queue.client import JobQueues
 from .queue.everywhere.home_queue import HomeQueue
 from .queue.process.tie import CURRENT_TIE
 from .queue.task_logs import LogReader
-from .specify import is_nothing, job_spec, unread_directives, unreplaced_port
+from .specify import is_nothing
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from typing import Any, Unpack
 
     from ..client.hints import AnyRequirement, DemandKeywords, Strategy
+    from ..client.values import Label
     from .queue.client import AnyQueue
 
     AnyPath = str | os.PathLike[str]
@@ -134,6 +136,10 @@ def submit(  # noqa: PLR0913 - the options of the command
     grace: AnyTime | None = None,
     publish: str | None = None,
     health: str | None = None,
+    labels: Mapping[str, Label] | None = None,
+    port: int | None = None,
+    health_time: AnyTime | None = None,
+    drain_time: AnyTime | None = None,
     ttl: AnyTime | None = None,
     cwd: AnyPath | None = None,
     env: Mapping[str, str] | None = None,
@@ -143,61 +149,26 @@ def submit(  # noqa: PLR0913 - the options of the command
     """Puts a command into this user's queue, as `shoal submit` does with the options of the same names.
 
     `each_line`: the lines themselves, such as an open file. `cwd` and `env`: as in `subprocess`.
+    `labels`: those of the worker that `publish` names.
 
     Raises:
         UsageError: an argument is wrong.
         NotReserved: no node could ever fit.
         ShoalError: the agent cannot be reached, or the job cannot be stored.
     """
-    if isinstance(command, str | bytes) or isinstance(each_line, str | os.PathLike):
-        which = "each_line" if isinstance(each_line, str | os.PathLike) else "command"
-        raise BadArgument(f"argument {which}: expected a list of texts, got one text", path=which)
-    require = requests.one_requirement(requirement, require)
-    request = request_of(demand, require, node, avoid, ttl) | requests.given(copies=copies, strategy=strategy)
+    options = job_options(
+        command, cwd=cwd, env=env, name=name, model=model, context=context, **requests.demand(demand),
+        require=require, requirement=requirement, node=node, avoid=avoid,
+        copies=copies, strategy=strategy, distributed=distributed, time=time, grace=grace, ttl=ttl,
+        publish=publish, health=health, labels=labels, port=port, health_time=health_time, drain_time=drain_time,
+        array=array, each_line=each_line, max_running=max_running, retries=retries, after=after, after_any=after_any,
+        log=log, error_log=error_log,
+    )  # fmt: skip
     with JobClient(socket_path, AGENT_SECONDS) as agent:
-        spec = job_spec(
-            agent,
-            [os.fspath(word) if isinstance(word, os.PathLike) else str(word) for word in command],
-            request,
-            name=name,
-            model=model,
-            context=context,
-            time_s=requests.duration(time, "time"),
-            grace_s=requests.duration(grace, "grace"),
-            is_distributed=distributed,
-            publish=publish,
-            health=health,
-            directory=os.fsencode(os.path.abspath(cwd)) if cwd else None,
-            variables=None if env is None else as_bytes(env),
-        )
-        batch = Batch(
-            spec=spec, max_running=max_running or 0, retries=retries, after=_ids(after), after_any=_ids(after_any)
-        )
-        batch = batch.but(log=os.fsencode(log or ""), error_log=os.fsencode(error_log or ""))
-        lines = None if each_line is None else (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in each_line)
-        return hand_in(agent, batch, tasks_of(batch, array, lines, "each_line"), socket_path)
-
-
-def _ids(jobs: Job | str | int | Iterable[Job | str | int]) -> list[str]:
-    return [str(jobs)] if isinstance(jobs, Job | str | int) else [*map(str, jobs)]
-
-
-def request_of(
-    demand: Mapping[str, Any],
-    require: object = None,
-    node: str | None = None,
-    avoid: str | Iterable[str] = (),
-    ttl: AnyTime | None = None,
-) -> dict[str, Any]:
-    """Returns these keywords of `submit` as arguments of `reserve`."""
-    names = [avoid] if isinstance(avoid, str) else requests.plain(avoid)
-    ttl_s = requests.duration(ttl, "ttl")
-    return requests.demand(demand) | requests.given(
-        ttl_s=None if ttl_s is None else math.ceil(ttl_s),
-        requirement=None if require is None else requests.requirement_text(require),
-        node=node,
-        options={"avoid": names} if names else None,
-    )
+        submission = compose(agent, options)
+        for warning in submission.warnings:
+            warnings.warn(warning, stacklevel=2)
+        return hand_in(agent, submission.batch, submission.tasks, socket_path)
 
 
 def hand_in(
@@ -205,24 +176,13 @@ def hand_in(
 ) -> Job:
     """Queues a job for a Python program, which gets the problems of the logins as warnings."""
     queues = JobQueues(agent)
-    told = [*unread_directives(batch.spec), *unreplaced_port(batch.spec)]
+    told: list[str] = []
     job = Job(enqueue(agent, queues, batch, tasks, told.append), socket_path)
     queue = job._known = queues.own  # noqa: SLF001 - so that it needs the agent no more  # pyright: ignore[reportPrivateUsage]
     told += ended_at_once(queue, batch, int(job.id))
     for warning in (*told, *log_in(agent, queue, batch.spec.request)):
         warnings.warn(warning, stacklevel=3)
     return job
-
-
-def tasks_of(
-    batch: Batch, array: str | Iterable[int] | None, lines: Iterable[str] | None, where: str
-) -> Sequence[int] | Sequence[bytes] | None:
-    """Returns the indices or lines of an array; None for a single job. `where` names the lines. Raises BadArgument."""
-    if array is not None and lines is not None:
-        raise BadArgument("an array has indices or lines, not both", path="array")
-    if lines is not None:
-        return checked_lines(lines, batch.spec.arguments, where)
-    return None if array is None else indices(array)
 
 
 def enqueue(

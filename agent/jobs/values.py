@@ -36,6 +36,8 @@ class Plain:  # noqa: PLW1641 - its fields may be lists
         _CLASSES[cls.__name__] = cls
 
     def __init__(self, **fields: object) -> None:
+        if not fields.keys() <= self._types.keys():
+            raise TypeError(f"{type(self).__name__} has no field {min(fields.keys() - self._types.keys())!r}")
         vars(self).update(fields)
 
     def __eq__(self, other: object) -> bool:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.jobs.agent_client import JobClient
+from shoal.agent.jobs.options import JobOptions
 from shoal.agent.jobs.queue.batch import Batch
 from shoal.agent.jobs.specify import job_spec
 from shoal.agent.jobs.submitting import hand_in
@@ -87,7 +88,7 @@ def submit(lab, monkeypatch):
 
     def submit(script, **terms):
         with JobClient(lab.home.socket) as agent:
-            spec = job_spec(agent, ["bash", "-c", script], {"node": "home"})
+            spec = job_spec(agent, JobOptions(command=["bash", "-c", script], node="home"))
             return hand_in(agent, Batch(spec=spec.but(terms=spec.terms.but(**terms))), None, lab.home.socket)
 
     return submit

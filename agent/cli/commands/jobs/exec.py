@@ -19,13 +19,13 @@ from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
-from ....jobs.specify import may_run_unread, unread_directives, unreplaced_port
+from ....jobs.specify import job_spec, may_run_unread, unread_directives, unreplaced_port
 from ... import output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import TableRow
 from ..resources import texts
 from ..resources.reserving import WAIT, WaitNotice, explained, report_refusal
-from .options import JOB_OPTIONS, parse_job, spec_of
+from .options import JOB_OPTIONS, options_of, parse_job
 
 # The far ends of ssh connections: the modules of `agent.jobs` whose `serve` they run.
 _FAR_ENDS = {RELAY_FLAG: "attached.relay", RUNNER_FLAG: "detached.runner", BRIDGE_FLAG: "queue.bridge"}
@@ -68,7 +68,7 @@ class _Teller(JobObserver):
 
 def _exec(options: argparse.Namespace) -> int:
     agent = JobClient(options.socket or None, TIMEOUT_S)
-    spec = spec_of(agent, options)
+    spec = job_spec(agent, options_of(options))
     output.warn(*unread_directives(spec), *unreplaced_port(spec))
     try:
         run = _started(agent, spec, options)
@@ -99,7 +99,7 @@ def _started(agent: JobClient, spec: JobSpec, options: argparse.Namespace, *note
         if refusal.verdict != "infeasible" or is_asked_for or not may_run_unread(agent, spec, has_model=has_model):
             raise
         note = f"what the command seems to need is not claimed, and it runs all the same: {refusal.answer['reason']}"
-    return _started(agent, spec_of(agent, options, reads_command=False), options, note)
+    return _started(agent, job_spec(agent, options_of(options), reads_command=False), options, note)
 
 
 def _last_word(spec: JobSpec, run: JobRun) -> str:

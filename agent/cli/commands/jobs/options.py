@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import math
 import os
 import re
 from collections.abc import Container, Sequence
 
-from ....client.client import Client
-from ....jobs.job import JobSpec
-from ....jobs.specify import job_spec
+from ....jobs.options import JobOptions
 from ... import output
 from ...command import present
 from ...demand import DEMAND, FOREVER, demand_arguments
-from ...parser import Parser, duration, flag, option, positional
+from ...parser import Parser, between, duration, flag, option, positional
 from ..resources.reserving import GROUP_AND_MODEL
 
 # Programs whose names are far more likely meant as the value of a switch: --wait true.
@@ -46,6 +43,10 @@ _SLURM_ONLY = {
     "--signal": "write it as an #SBATCH line in the script",
     **dict.fromkeys(("--parsable", "--pty"), "leave it out; shoal needs no flag for that"),
 }
+_ALIKE = (
+    "command", "name", "model", "context", "require", "copies", "strategy", "distributed", "time", "grace", "ttl",
+    "publish", "health", "port", "health_time", "drain_time", "array", "max_running", "retries", "log", "error_log",
+)  # fmt: skip
 
 
 def _time_limit(text: str) -> float:
@@ -54,31 +55,46 @@ def _time_limit(text: str) -> float:
     return duration(text)
 
 
-def _grace(text: str) -> float:
+def _time_or_zero(text: str) -> float:
     return 0.0 if text in ("0", "0s") else duration(text)
 
 
+ON = option("--on NODE", "run on this node [default: the best node]")
+TTL = option(
+    "--ttl TIME",
+    "the lease: how long the command survives without its agent, or without the link of exec [default: 60s]",
+    type=duration,
+    default=60.0,
+)
 JOB_OPTIONS = (
     positional("command", "the program and its arguments, after --; no shell reads them", nargs="*", metavar="COMMAND"),
     *DEMAND,
     option("--require REQ", "requirement that the node and its GPUs must satisfy, such as 'gpu_vram_mb>=20GiB'"),
-    option("--on NODE", "run on this node [default: the best node]"),
+    ON,
     option("--avoid NODE", "leave out these nodes; repeatable, or with commas", action="append"),
     *GROUP_AND_MODEL,
     flag("--distributed", "give the copies the variables of PyTorch's env:// and of torchrun"),
     option("--time TIME", "end the job after this time, such as 90m or 1:30:00; it may start sooner", type=_time_limit),
-    option("--grace TIME", "time from SIGTERM to SIGKILL when shoal ends the job [default: 30s]", type=_grace),
+    option("--grace TIME", "time from SIGTERM to SIGKILL when shoal ends the job [default: 30s]", type=_time_or_zero),
     option("--name NAME", "name of this kind of job; its time and peak memory steer your later jobs of the name"),
     option("--publish NAME", "make the command a worker of this name; {port} in its arguments is the port to serve on"),
     option(
         "--health PATH", "the worker is ready while a GET of this path answers 2xx [default: while its port accepts]"
     ),
     option(
-        "--ttl TIME",
-        "the lease: how long the command survives without its agent, or without the link of exec [default: 60s]",
-        type=duration,
-        default=60.0,
+        "--port N", "the worker's port, so that a node has at most one [default: a free port]", type=between(1, 65535)
     ),
+    option(
+        "--health-time TIME",
+        "end a worker whose check has failed for this long [default: 30s, or 2m if it is silent]",
+        type=duration,
+    ),
+    option(
+        "--drain-time TIME",
+        "how long a worker's running requests may delay its SIGTERM [default: 2m]",
+        type=_time_or_zero,
+    ),
+    TTL,
 )
 
 
@@ -163,27 +179,13 @@ def _is_program(word: str, following: Sequence[str], options: Container[str]) ->
     return word not in _SWITCH_VALUES and ("/" in word or shutil.which(word) is not None)
 
 
-def spec_of(agent: Client, options: argparse.Namespace, *, reads_command: bool = True) -> JobSpec:
-    avoid = [name.strip() for names in options.avoid or () for name in names.split(",")]
-    request = demand_arguments(options) | present(
-        requirement=options.require,
-        node=options.on,
-        options={"avoid": avoid} if avoid else None,
-        copies=options.copies,
-        strategy=options.strategy,
-        ttl_s=math.ceil(options.ttl),
-    )
-    return job_spec(
-        agent,
-        options.command,
-        request,
-        name=options.name,
-        model=options.model,
-        context=options.context,
-        time_s=options.time,
-        grace_s=options.grace,
-        is_distributed=options.distributed,
-        publish=options.publish,
-        health=options.health,
-        reads_command=reads_command,
-    )
+def options_of(typed: argparse.Namespace) -> JobOptions:
+    """Returns the job of a parsed line. Most flags have the name of their option."""
+    alike = present(**{name: getattr(typed, name, None) for name in _ALIKE})
+    lists = {name: comma_parts(getattr(typed, name, None)) or None for name in ("avoid", "after", "after_any")}
+    return JobOptions(node=typed.on, **alike, **present(**lists), **demand_arguments(typed))
+
+
+def comma_parts(values: Sequence[str] | None) -> list[str]:
+    """Returns the values of an option that is repeatable, and takes commas."""
+    return [part.strip() for value in values or () for part in value.split(",")]

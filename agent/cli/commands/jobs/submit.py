@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import sys
 from collections.abc import Sequence
@@ -11,15 +10,15 @@ from collections.abc import Sequence
 from ....client.claim import NotReserved
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
-from ....jobs.queue.batch import LINES_BYTES, Batch, array_parts
+from ....jobs.compose import compose, script_in
+from ....jobs.queue.batch import LINES_BYTES
 from ....jobs.queue.client import JobQueues
-from ....jobs.specify import missing_program, unread_directives, unreplaced_port
-from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in, tasks_of
+from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in
 from ... import output
 from ...command import Subcommand, read_input, text_of
 from ...parser import between, flag, option, positive
 from ..resources.reserving import explained, report_refusal
-from .options import JOB_OPTIONS, parse_job, spec_of
+from .options import JOB_OPTIONS, options_of, parse_job
 
 _SLURM_FIELD = re.compile(r"%[0-9]*[AajJx]")
 LOG_OPTIONS = (
@@ -55,39 +54,16 @@ class _Submit(Subcommand):
 
 
 def _submit(options: argparse.Namespace) -> int:
-    if options.array is not None:
-        options.array, limit = array_parts(options.array)
-        options.max_running = options.max_running or limit
     for pattern in (options.log, options.error_log):
         if found := _SLURM_FIELD.search(pattern or ""):
             output.warn(f"{found[0]} in {pattern} is not replaced; write {{job}}, {{task}} or {{name}}")
-    script = None
-    if options.command and os.path.isfile(options.command[0]):  # noqa: PTH113
-        from .script import script_of
-
-        if script := script_of(options.command[0]):
-            output.warn(*script.late_flags(options.command[1:], submit.parser("submit").options_by_word()))
-            script.fill_in(options)
+    wanted = options_of(options).but(each_line=None if options.each_line is None else _lines(options.each_line))
+    if script := script_in(wanted):
+        output.warn(*script.late_flags(options.command[1:], submit.parser("submit").options_by_word()))
     agent = JobClient(options.socket or None, AGENT_SECONDS)
-    if script:
-        script.choose_nodes(agent, options)
-    batch = Batch(
-        spec=spec_of(agent, options),
-        max_running=options.max_running or 0,
-        retries=options.retries or 0,
-        after=[each for ids in options.after or () for each in ids.split(",")],
-        after_any=[each for ids in options.after_any or () for each in ids.split(",")],
-        log=os.fsencode(os.path.expanduser(options.log or "")),  # noqa: PTH111 - pathlib is slow to import
-        error_log=os.fsencode(os.path.expanduser(options.error_log or "")),  # noqa: PTH111
-    )
-    lines = None if options.each_line is None else _lines(options.each_line)
-    tasks = tasks_of(
-        batch, options.array, lines, "standard input" if options.each_line == "-" else f"{options.each_line}"
-    )
-    if script:
-        batch = script.completed(batch, tasks)
-    output.warn(*(script.warnings if script else unread_directives(batch.spec)), *missing_program(batch.spec))
-    output.warn(*unreplaced_port(batch.spec))
+    submission = compose(agent, wanted, "standard input" if options.each_line == "-" else f"{options.each_line}")
+    batch, tasks = submission.batch, submission.tasks
+    output.warn(*submission.warnings)
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):

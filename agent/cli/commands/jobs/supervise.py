@@ -19,7 +19,7 @@ from ....jobs.agent_client import JobClient, avoided
 from ....jobs.events import in_thread
 from ....jobs.queue.batch import Batch, check_log
 from ....jobs.queue.client import JobQueues
-from ....jobs.specify import missing_program, unread_directives
+from ....jobs.specify import job_spec, missing_program, unread_directives
 from ....jobs.submitting import AGENT_SECONDS, Job, enqueue, log_in
 from ....supervision.events import Relayed, SupervisorEvent
 from ....supervision.loop import SupervisorLoop
@@ -32,7 +32,7 @@ from ... import output
 from ...command import Subcommand, present
 from ...parser import Parser, between, duration, option, positional
 from ..resources.reserving import explained
-from .options import JOB_OPTIONS, parse_job, spec_of, split_command
+from .options import JOB_OPTIONS, options_of, parse_job, split_command
 from .submit import LOG_OPTIONS
 
 _NAME = positional("worker", "the name under which callers find the workers", metavar="NAME")
@@ -174,7 +174,7 @@ def _exit(*_signal: object) -> None:
 
 def _batch_of(agent: JobClient, options: argparse.Namespace) -> Batch:
     """Returns the job of a worker. The choice of nodes becomes its requirement, because each start names a node."""
-    spec = spec_of(agent, options)
+    spec = job_spec(agent, options_of(options))
     request = {name: value for name, value in spec.request.items() if name not in ("node", "options")}
     terms = [f'node.id!="{agent.show(node).node_id}"' for node in avoided(spec.request)]
     if options.on is not None:

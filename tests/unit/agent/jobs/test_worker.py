@@ -10,6 +10,7 @@ import pytest
 from shoal.agent.errors import BadArgument
 from shoal.agent.jobs.job import JobSpec, JobTerms, Launch
 from shoal.agent.jobs.lifecycle import worker
+from shoal.agent.jobs.options import JobOptions
 from shoal.agent.jobs.specify import job_spec, unreplaced_port
 
 
@@ -75,7 +76,7 @@ class Agent:
 
 @pytest.mark.parametrize(("typed", "meant"), [("/health", "/health"), ("v1/models", "/v1/models"), ("/a?b=c:d", None)])
 def test_the_path_of_the_check_is_read_as_meant(typed, meant):
-    spec = job_spec(Agent(), ["true"], {}, publish="chat", health=typed)
+    spec = job_spec(Agent(), JobOptions(command=["true"], publish="chat", health=typed))
     assert (spec.terms.publish, spec.terms.health, spec.features) == ("chat", meant or typed, ["publish"])
 
 
@@ -95,7 +96,7 @@ def test_the_path_of_the_check_is_read_as_meant(typed, meant):
 )
 def test_a_bad_name_or_path_is_refused(publish, health, told):
     with pytest.raises(BadArgument, match=told):
-        job_spec(Agent(), ["true"], {}, publish=publish, health=health)
+        job_spec(Agent(), JobOptions(command=["true"], publish=publish, health=health))
 
 
 def test_the_port_replaces_its_mark_but_no_variable_of_a_shell():
@@ -107,7 +108,10 @@ def test_the_port_replaces_its_mark_but_no_variable_of_a_shell():
 
 
 def test_a_worker_without_a_name_is_listed_under_what_it_publishes():
-    notes = [job_spec(Agent(), ["true"], {}, publish="web", name=name).request["note"] for name in (None, "mine")]
+    notes = [
+        job_spec(Agent(), JobOptions(command=["true"], publish="web", name=name)).request["note"]
+        for name in (None, "mine")
+    ]
     assert notes == ["web", "mine"]
 
 

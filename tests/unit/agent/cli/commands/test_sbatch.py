@@ -5,14 +5,14 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cli.commands.jobs.options import parse_job
-from shoal.agent.cli.commands.jobs.sbatch import Directives, log_pattern
-from shoal.agent.cli.commands.jobs.script import script_of
-from shoal.agent.cli.commands.jobs.slurm_shell import PROLOGUE
+from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import Unreachable, UsageError
 from shoal.agent.jobs.job import JobSpec, JobTerms
 from shoal.agent.jobs.queue.batch import Batch, check_log
+from shoal.agent.jobs.slurm.sbatch import Directives, log_pattern
+from shoal.agent.jobs.slurm.script import script_of
+from shoal.agent.jobs.slurm.shell import PROLOGUE
 
 SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho done\n"
 
@@ -37,8 +37,8 @@ def read(tmp_path, monkeypatch):
     def read(content, *flags):
         (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
         options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), script_of("job.sh")
-        script.fill_in(options)
-        script.choose_nodes(Cluster(), options)
+        options = script.filled_in(options_of(options).but(each_line=options.each_line and ["a"]))
+        options = script.with_nodes(Cluster(), options)
         terms = JobTerms(time_s=options.time)
         spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)
         return options, script.completed(Batch(spec=spec, after=options.after or ()), None), script.warnings
@@ -61,16 +61,16 @@ def script(*directives):
         ("--time=2-00:00:01  # two days, or -t 5", {"time": 2 * 86400 + 1}),
         ("--time=0", {"time": None}),
         ("--time=UNLIMITED", {"time": None}),
-        ("--gres=gpu", {"gpus": "1", "cpus": "1", "memory": None}),
-        ("--gres=gpu:2", {"gpus": "2"}),
+        ("--gres=gpu", {"gpus": 1, "cpus": "1", "memory": None}),
+        ("--gres=gpu:2", {"gpus": 2}),
         ("--gres=gpu:0", {"gpus": None}),
-        ("--gres=gpu:a100", {"gpus": "1"}),
-        ("--gres=gpu:2080ti", {"gpus": "1"}),
-        ("--gres=gpu:3090:2,scratch:10G", {"gpus": "2"}),
-        ("-G volta:3,kepler:1", {"gpus": "4"}),
-        ("-N 2 --gpus=8 -n 4 -c 3", {"gpus": "4", "cpus": "6"}),
-        ("--ntasks-per-node=2 --gpus-per-task=2 --cpus-per-gpu=3", {"gpus": "4", "cpus": "12"}),
-        ("--gpus-per-node=2 --mem-per-gpu=10g", {"gpus": "2", "memory": "20480MiB"}),
+        ("--gres=gpu:a100", {"gpus": 1}),
+        ("--gres=gpu:2080ti", {"gpus": 1}),
+        ("--gres=gpu:3090:2,scratch:10G", {"gpus": 2}),
+        ("-G volta:3,kepler:1", {"gpus": 4}),
+        ("-N 2 --gpus=8 -n 4 -c 3", {"gpus": 4, "cpus": "6"}),
+        ("--ntasks-per-node=2 --gpus-per-task=2 --cpus-per-gpu=3", {"gpus": 4, "cpus": "12"}),
+        ("--gpus-per-node=2 --mem-per-gpu=10g", {"gpus": 2, "memory": "20480MiB"}),
         ("-c4 --mem-per-cpu=500", {"cpus": "4", "memory": "2000MiB"}),
         ("--mem=16GB", {"memory": "16384MiB"}),
         ("--mem=100K", {"memory": "1MiB"}),
@@ -82,9 +82,9 @@ def script(*directives):
             "-a [1,3]%1 -o %x-%j.out -e %A_%3a.err",
             {"log": "job.sh-{job}_{task}.out", "error_log": "{job}_{task:03}.err"},
         ),
-        ("-w gpu01, -x gpu[02-03,9],login", {"on": "gpu01", "avoid": ["gpu02", "gpu03", "login"]}),
-        ("--nodelist=gpu[01-02]", {"on": None, "require": 'node.name in ("gpu01", "gpu02")'}),
-        ("--nodelist=elsewhere --exclude=", {"on": None, "require": None, "avoid": None}),
+        ("-w gpu01, -x gpu[02-03,9],login", {"node": "gpu01", "avoid": ["gpu02", "gpu03", "login"]}),
+        ("--nodelist=gpu[01-02]", {"node": None, "require": 'node.name in ("gpu01", "gpu02")'}),
+        ("--nodelist=elsewhere --exclude=", {"node": None, "require": None, "avoid": None}),
         ("--exclude=gpu[0-1][1-2]", {"avoid": ["gpu01", "gpu02"]}),
         ("--exclude=gpu01,gpu[02", {"avoid": None}),
         ("--exclude=n[1-99999999999999999999]", {"avoid": None}),
@@ -105,7 +105,7 @@ def test_flags_outrank_directives_also_in_what_follows_from_them(read):
         30,
         None,
         "b.out",
-        "0",
+        0,
     )
     assert (batch.after, batch.after_any) == (["9"], ())
     exported = {name: value for name, value in batch.spec.variables.items() if name.startswith(b"SLURM")}

@@ -5,11 +5,11 @@ import shutil
 import subprocess
 
 import pytest
-from shoal.agent.cli.commands.jobs.options import parse_job
-from shoal.agent.cli.commands.jobs.script import script_of
+from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.jobs.job import JobSpec
 from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.slurm.script import script_of
 
 
 @pytest.fixture(params=["bash", "dash", "zsh"])
@@ -22,7 +22,7 @@ def run(request, tmp_path, monkeypatch):
     def run(directives, body, tasks=None, task=0, flags="-eu", **variables):
         (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n{body}\n")
         options, script = parse_job(submit.parser("submit"), ["job.sh"]), script_of("job.sh")
-        script.fill_in(options)
+        options = script.filled_in(options_of(options))
         spec = JobSpec(arguments=[], directory=bytes(tmp_path), variables={}, request={}, name=options.name or "")
         batch = script.completed(Batch(spec=spec, is_array=tasks is not None), tasks)
         line = tasks[task] if tasks and isinstance(tasks[0], bytes) else None

@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
     from .sbatch import Directives
 
-# ruff: noqa: PTH119 - pathlib is slow to import
-
 # The redirection keeps the definitions out of the trace of `bash -x`. Errors still reach the log through 9.
 PROLOGUE = '{ eval "$SHOAL_SLURM"; } 9>&2 2>/dev/null; '
 _SHELLS = frozenset({"sh", "bash", "dash", "zsh", "ksh", "ash"})

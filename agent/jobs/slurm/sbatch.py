@@ -11,10 +11,9 @@ import re
 import shlex
 import signal
 
-from .....capabilities.values.errors import nearest
-from ....errors import ShoalError, UsageError
-from ....jobs.queue.batch import array_parts, job_id
-from ...parser import whole
+from ....capabilities.values.errors import nearest
+from ...errors import ShoalError, UsageError
+from ..queue.batch import array_parts, job_id
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,6 +46,10 @@ _HOST = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
 _MAX_HOSTS = 10_000
 # One slip in a name of four letters is this similar.
 _SLIP = 0.75
+
+
+def whole(given: object) -> int | None:
+    return int(text) if re.fullmatch("[0-9]{1,20}", text := str(given)) else None
 
 
 def _count(text: str) -> int:

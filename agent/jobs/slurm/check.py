@@ -8,13 +8,11 @@ from __future__ import annotations
 import os
 import re
 
-from .slurm_shell import REFUSED, SEVERAL_TASKS, SWITCHES
+from .shell import REFUSED, SEVERAL_TASKS, SWITCHES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
-
-# ruff: noqa: PTH111, PTH113, PTH118, PTH123 - pathlib is slow to import
 
 # Limits of the files that a script names and that are read: their number, and the bytes of each.
 _FILES, _FILE_BYTES = 20, 1 << 18

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 from collections.abc import Container, Sequence
 
-from ....errors import UsageError
-from ....jobs.agent_client import JobClient
-from ....jobs.job import as_bytes
-from ....jobs.queue.batch import Batch
-from ....jobs.specify import note_of
-from ....jobs.surroundings import with_script
-from ...parser import whole
-from . import slurm_check, slurm_shell
-from .sbatch import DIRECTIVE, Directives, log_pattern, mebibytes
-
-# ruff: noqa: PTH111, PTH118, PTH119, PTH123 - pathlib is slow to import
+from ...errors import UsageError
+from ..agent_client import JobClient
+from ..job import as_bytes
+from ..options import JobOptions
+from ..queue.batch import Batch
+from ..specify import note_of
+from ..surroundings import with_script
+from . import check, shell
+from .sbatch import DIRECTIVE, Directives, log_pattern, mebibytes, whole
 
 # Limit of a script. It is stored with the job, and sent with each task.
 _SCRIPT_BYTES = 1 << 20
@@ -49,37 +46,35 @@ class JobScript:
             return []
         return [f"{self._path} gets {', '.join(late)} among its arguments; flags for shoal go before the script"]
 
-    def fill_in(self, options: argparse.Namespace) -> None:
-        """Sets the options that no flag has set, and makes the interpreter the command."""
+    def filled_in(self, options: JobOptions) -> JobOptions:
+        """Sets the options that the user has not set, and makes the interpreter the command."""
         values = self._directives.values
-        cpus, gpus, memory = self._directives.demand(whole(options.cpus or ""), whole(options.gpus or ""))
+        cpus, gpus, memory = self._directives.demand(whole(options.cpus), whole(options.gpus))
         if options.memory:
             memory = 0
             with contextlib.suppress(ValueError):  # the agent judges the flag; this is only for SLURM_MEM_PER_NODE
-                memory = mebibytes(options.memory)
+                memory = mebibytes(str(options.memory))
         self._amounts = cpus, gpus, memory
         array, max_running = values.get("array", (None, None))
-        given: dict[str, object] = {
-            "cpus": str(cpus),
-            "gpus": gpus and str(gpus),
-            "memory": memory and f"{memory}MiB",
-            "time": values.get("time"),
-            "name": values.get("job-name"),
-            "array": options.each_line is None and array,
-            "max_running": max_running,
-        }
-        _set_defaults(options, given)
+        options = options.with_defaults(
+            cpus=str(cpus),
+            gpus=gpus,
+            memory=memory and f"{memory}MiB",
+            time=values.get("time"),
+            name=values.get("job-name"),
+            array=options.each_line is None and array,
+            max_running=max_running,
+        )
         about = {"name": options.name or self._name, "user": _user()}
         is_array = options.array is not None or options.each_line is not None
-        for name, option in (("output", "log"), ("error", "error_log")):
-            _set_defaults(options, {option: log_pattern(values.get(name, ""), **about, is_array=is_array)})
-        options.command = [*self._interpreter, *options.command]
+        log, errors = (log_pattern(values.get(name, ""), **about, is_array=is_array) for name in ("output", "error"))
+        return options.with_defaults(log=log, error_log=errors).but(command=[*self._interpreter, *options.command])
 
-    def choose_nodes(self, agent: JobClient, options: argparse.Namespace) -> None:
+    def with_nodes(self, agent: JobClient, options: JobOptions) -> JobOptions:
         """Adds `--nodelist` and `--exclude` to the options, as far as they name nodes of this cluster."""
         values = self._directives.values
         if not values.keys() & {"nodelist", "exclude"}:
-            return
+            return options
         known = {node.name for node in agent.members(labels=False)} | set(agent.missed_nodes())
         named: dict[str, list[str]] = {"nodelist": [], "exclude": []}
         for directive, flag in (("nodelist", "--on"), ("exclude", "--avoid")):
@@ -88,14 +83,15 @@ class JobScript:
                 shown = ", ".join(unknown[:3]) + (", ..." if len(unknown) > 3 else "")
                 text = f"--{directive} is ignored for {shown}, which this cluster lacks; shoal submit has {flag}"
                 self._directives.warn_of(directive, text)
-        if options.on is not None:
-            return
-        _set_defaults(options, {"avoid": named["exclude"]})
+        if options.node is not None:
+            return options
+        options = options.with_defaults(avoid=named["exclude"])
         if len(named["nodelist"]) == 1:
-            options.on = named["nodelist"][0]
-        elif named["nodelist"]:
+            return options.but(node=named["nodelist"][0])
+        if named["nodelist"]:
             listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in named["nodelist"]))
-            options.require = f"({options.require}), {listed}" if options.require else listed
+            return options.but(require=f"({options.require}), {listed}" if options.require else listed)
+        return options
 
     def completed(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> Batch:
         """Returns the job of the filled-in options with the copy of the script, and all that no option expresses."""
@@ -107,24 +103,24 @@ class JobScript:
         indices = [each for each in tasks or () if isinstance(each, int)]
         numbers = indices or range(len(tasks or ()))
         if numbers:
-            exported |= slurm_shell.array_bounds(numbers)
+            exported |= shell.array_bounds(numbers)
         visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
 
         # The job runs a copy of the script, so only an edit of the code that it starts can matter.
         text = self._text
         words = (word for line in text.splitlines() if not line.lstrip().startswith("#") for word in line.split())
         terms = with_script(spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory)
-        if slurm_shell.is_shell(self._interpreter):
-            own = slurm_shell.job_variables(self._directives, spec.name or self._name, _user(), self._amounts)
+        if shell.is_shell(self._interpreter):
+            own = shell.job_variables(self._directives, spec.name or self._name, _user(), self._amounts)
             if numbers:
-                own |= slurm_shell.array_ids(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
-            exported["SHOAL_SLURM"] = slurm_shell.definitions(own, self._directives, self._amounts[1])
+                own |= shell.array_ids(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
+            exported["SHOAL_SLURM"] = shell.definitions(own, self._directives, self._amounts[1])
             given, nodes, each = self._directives.steps(self._amounts[1])
             steps = given or nodes * each, spec.request.get("copies", 1)
-            found = slurm_check.of_shell(text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps)
-            text, terms = slurm_shell.with_prologue(text), terms.but(has_tmpdir=True)
+            found = check.of_shell(text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps)
+            text, terms = shell.with_prologue(text), terms.but(has_tmpdir=True)
         else:
-            found = slurm_check.of_program(text, visible)
+            found = check.of_program(text, visible)
         for warning, number in found.items():
             self._directives.warn(number, warning)
         if "signal" in values:
@@ -152,21 +148,21 @@ class JobScript:
         )
 
 
-def script_of(path: str) -> JobScript | None:
+def script_of(path: str, directory: str = "") -> JobScript | None:
     """Returns the script at `path` if it has `#SBATCH` lines, or could not run as a program. Raises UsageError."""
     try:
-        with open(path, "rb") as file:
+        with open(os.path.join(directory, path), "rb") as file:
             data = file.read(_SCRIPT_BYTES + 1)
     except OSError:
         return None
-    text = _text_of(data.replace(slurm_shell.PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
+    text = _text_of(data.replace(shell.PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
     first = text.partition("\n")[0]
     if "\0" in first:
         return None
     is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
     # Linux cannot run a script whose first line has what Windows adds.
     is_from_windows = text.startswith("#!") and not data.startswith(first.encode(errors="surrogateescape") + b"\n")
-    if not (DIRECTIVE.search(text) or (is_script and (is_from_windows or not _is_program(path)))):
+    if not (DIRECTIVE.search(text) or (is_script and (is_from_windows or not _is_program(path, directory)))):
         return None
     if len(data) > _SCRIPT_BYTES:
         raise UsageError(f"{path} is larger than the limit of {_SCRIPT_BYTES} bytes for a script")
@@ -175,7 +171,7 @@ def script_of(path: str) -> JobScript | None:
 
 def _text_of(data: bytes) -> str:
     """Undoes what Windows adds. Other bytes stay, because a script may be in any encoding, or end in an archive."""
-    from .....capabilities.values.saved_text import encoding_of
+    from ....capabilities.values.saved_text import encoding_of
 
     encoding = encoding_of(data)
     text = data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "replace").removeprefix("\ufeff")
@@ -184,10 +180,10 @@ def _text_of(data: bytes) -> str:
     return text.replace("\r\n" if "\n" in text else "\r", "\n")
 
 
-def _is_program(path: str) -> bool:
+def _is_program(path: str, directory: str) -> bool:
     import shutil
 
-    return shutil.which(path) is not None
+    return shutil.which(os.path.join(directory, path) if "/" in path else path) is not None
 
 
 def _user() -> str:
@@ -197,9 +193,3 @@ def _user() -> str:
         return getpass.getuser()
     except (KeyError, OSError):
         return str(os.getuid())
-
-
-def _set_defaults(options: argparse.Namespace, values: dict[str, object]) -> None:
-    for name, value in values.items():
-        if value and getattr(options, name) is None:
-            setattr(options, name, value)
