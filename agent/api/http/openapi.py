@@ -66,6 +66,15 @@ _INTERNAL = {
     "release": ("attempt", "unless_adopted"),
     "cancel": ("fence",),
     "extend": ("fence",),
+    "explain": ("features", "time_s"),
+}
+# Those of them that an earlier release described. They stay in the document, so that generated clients keep them.
+_DEPRECATED = {
+    "claim": ("adopt_s", "ticket", "place", "more_ids"),
+    "reserve": ("adopt_s",),
+    "reserve_held": ("adopt_s", "tasks"),
+    "release": ("attempt", "unless_adopted"),
+    "cancel": ("fence",),
 }
 
 
@@ -113,7 +122,9 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
     first, _, rest = (inspect.getdoc(call.run) or "").partition("\n\n")
     by_query = route.method == GET
     in_path = [argument for argument in call.arguments if f"{{{argument.name}}}" in route.parts]
-    others = [argument for argument in documented_arguments(call) if argument not in in_path]
+    documented, deprecated = documented_arguments(call), _DEPRECATED.get(call.name, ())
+    described = [argument for argument in call.arguments if argument in documented or argument.name in deprecated]
+    others = [argument for argument in described if argument not in in_path]
     parameters = [_parameter(argument, "path") for argument in in_path]
     if by_query:
         parameters += [_parameter(argument, "query") for argument in others]
@@ -127,7 +138,7 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
         **({"description": rest} if rest else {}),
         "x-shoal-level": call.level.name.lower(),
         **({"parameters": parameters} if parameters else {}),
-        **({} if by_query or not others else {"requestBody": _body(others)}),
+        **({} if by_query or not others else {"requestBody": _body(others, deprecated)}),
         "responses": {"200": _answer(call), "default": _PROBLEM_RESPONSE},
     }
 
@@ -146,11 +157,14 @@ def _parameter(argument: Argument, location: str) -> dict[str, Any]:
     return {**parameter, "schema": schema}
 
 
-def _body(arguments: Sequence[Argument]) -> dict[str, Any]:
+def _body(arguments: Sequence[Argument], deprecated: Sequence[str]) -> dict[str, Any]:
+    properties = {argument.name: argument.check.schema for argument in arguments}
+    for name in deprecated:
+        properties[name] = {**properties[name], "deprecated": True}
     required = [argument.name for argument in arguments if argument.is_required]
     schema: dict[str, Any] = {
         "type": "object",
-        "properties": {argument.name: argument.check.schema for argument in arguments},
+        "properties": properties,
         "additionalProperties": False,
         **({"required": required} if required else {}),
     }

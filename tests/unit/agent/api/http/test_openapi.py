@@ -47,5 +47,13 @@ def test_arguments_of_shoals_own_processes_are_accepted_but_not_described():
     paths = document(ROUTES)["paths"]
     described = json.dumps([paths[path] for path in ("/v1/claim", "/v1/reserve", "/v1/reserve-held", "/v1/release")])
     accepted = {argument.name for route in ROUTES for argument in route.call.arguments}
-    for name in ("adopt_s", "extendable", "features", "more_ids", "unless_adopted"):
+    for name in ("extendable", "features"):
         assert (name in accepted, name in described) == (True, False), name
+
+
+def test_those_that_a_release_described_are_marked_as_deprecated():
+    body = document(ROUTES)["paths"]["/v1/release"]["post"]["requestBody"]["content"]["application/json"]["schema"]
+    assert {name for name, each in body["properties"].items() if each.get("deprecated")} == {
+        "attempt",
+        "unless_adopted",
+    }
