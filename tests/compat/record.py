@@ -15,7 +15,7 @@ import scene
 import stored_jobs
 from releases import python
 
-from tests.system.conftest import AgentProcess
+from tests.system.conftest import AgentProcess, wait_until
 
 
 def record(release, agents, directory):
@@ -36,12 +36,26 @@ def record(release, agents, directory):
     agent.stop()
     if (agent.state / "claims.changes").exists():  # only a killed agent leaves claims in that log
         outcomes = scene.run(release, agent.start().ready(), scene.LOGGED_CLAIMS)
-        agent.kill()
+        if scene.has_workers(release):
+            kill_with_workers(agent)
+        else:
+            agent.kill()
         assert not any(outcome["code"] for outcome in outcomes), outcomes
     shutil.rmtree(folder / "state", ignore_errors=True)
     shutil.copytree(agent.state, folder / "state", ignore=shutil.ignore_patterns("lock"))
     if "command submit" in scene.lines_of(release, "surface.txt"):
         stored_jobs.record(release, agents("worker", labels=scene.GPU_BOX).of_release(release).start().ready())
+
+
+def kill_with_workers(agent):
+    stored = agent.state / "runtimes.json"
+    with (
+        agent.client() as shoal,
+        shoal.published("chat", "serving", "10.0.0.7:8000", claim_id="card", labels={"model": "small"}),
+        shoal.published("chat", "loading", "10.0.0.7:8001", claim_id="memory", state="starting"),
+    ):
+        wait_until(lambda: stored.exists() and "loading" in stored.read_text(), "the stored workers")
+        agent.kill()
 
 
 def main(release):

@@ -60,6 +60,10 @@ def lines_of(release, name):
     return [line for line in (HERE / release / name).read_text().splitlines() if not line.startswith("#")]
 
 
+def has_workers(release):
+    return "command workers" in lines_of(release, "surface.txt")
+
+
 def commands_of(release):
     """Returns the exit code and the text of each command of a release."""
     return [(int(code), text) for code, text in (line.split(" ", 1) for line in lines_of(release, "commands.txt"))]

@@ -33,11 +33,19 @@ JOBS = (
     (("--gpus", "2", "--each-line", "lines", "--", "sh", "-c", _RUN), "waiting"),
     (("--gpus", "2", "--", "sh", "-c", _RUN), "cancelled"),
 )
+_SERVE = ("--", "sh", "-c", 'exec ./python -Sm http.server --bind 127.0.0.1 --directory empty "$0"', "{port}")
+# Jobs 9 and 10, of a release that has workers.
+WORKERS = (
+    (("--publish", "web", "--health", "/", "--retries", "1", *_SERVE), "running"),  # it loses power with job 4
+    (("--publish", "web", "--after", "6", *_SERVE), "waiting"),
+)
 
 
 @contextlib.contextmanager
 def new_home():
     with tempfile.TemporaryDirectory(prefix=_PREFIX, dir="/tmp", ignore_cleanup_errors=True) as home:
+        Path(home, "python").symlink_to(sys.executable)
+        Path(home, "empty").mkdir()
         yield Path(home)
 
 
@@ -57,6 +65,10 @@ def shoal(release, agent, home, *words):
     return done.stdout
 
 
+def jobs_of(release):
+    return JOBS + WORKERS if scene.has_workers(release) else JOBS
+
+
 def tasks(release, agent, home):
     return {task["id"]: task for task in json.loads(shoal(release, agent, home, "jobs", "-o", "json"))["jobs"]}
 
@@ -71,7 +83,7 @@ def record(release, agent):
     with new_home() as home:
         (home / "site").symlink_to(unpacked(release))
         (home / "lines").write_text("a b\nc\n")
-        for number, (words, state) in enumerate(JOBS, 1):
+        for number, (words, state) in enumerate(jobs_of(release), 1):
             shoal(release, agent, home, "submit", *words)
             if state == "cancelled":
                 shoal(release, agent, home, "cancel", str(number))
@@ -82,10 +94,14 @@ def record(release, agent):
 
             wait_until(has_state, f"job {number} to be {state}")
         for queue in _processes_of(home):
+            if "shoal-queue-watcher" in queue.info["cmdline"]:
+                queue.suspend()
+        for queue in _processes_of(home):
             if "--run-queue" in queue.info["cmdline"]:
                 queue.kill()
+        running = len(agent.call("claims")["claims"])
         (home / "go").touch()
-        wait_until(lambda: len(agent.call("claims")["claims"]) == 1, "the end of job 3")
+        wait_until(lambda: len(agent.call("claims")["claims"]) == running - 1, "the end of job 3")
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for process in _processes_of(home):
                 with contextlib.suppress(psutil.NoSuchProcess):

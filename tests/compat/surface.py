@@ -6,6 +6,7 @@ error NoMatch no_match 3                              an error's kind and exit c
 flag place --rank=  |  choice place --rank exact      the command line; `=` marks a value
 argument find limit  |  required show node            the calls of the socket
 route GET /v1/members  |  setting gossip.bind
+openapi claim ttl_s                                   an argument that generated clients have
 parameter submitit max_running                        what a plug-in lets its user set
 """
 
@@ -152,6 +153,7 @@ def api_facts():
 
         calls = [table._load(name) for names in table.MODULES.values() for name in names]
         yield from (f"route {route.method} {route.path}" for route in Routes(calls).routes)
+        yield from _openapi_facts(Routes(calls).routes)
     for call in calls:
         yield f"request {call.name}"
         for argument in call.arguments:
@@ -159,6 +161,17 @@ def api_facts():
             if type(argument.default) is object:
                 yield f"required {call.name} {argument.name}"
     yield from (f"setting {section}.{key}" for section, keys in SETTINGS.items() for key in keys)
+
+
+def _openapi_facts(routes):
+    from shoal.agent.api.http.openapi import document
+
+    for path in document(routes)["paths"].values():
+        for operation in path.values():
+            names = [parameter["name"] for parameter in operation.get("parameters", ())]
+            if body := operation.get("requestBody"):
+                names += body["content"]["application/json"]["schema"]["properties"]
+            yield from (f"openapi {operation['operationId']} {name}" for name in names)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ MIXES = [
     for pair in ((TODAY, TODAY), (old, TODAY), (TODAY, old))
 ]
 # Beginnings of the JSON fields in which the next release contradicts a release. docs/internals/upgrading.md names them.
-CONTRADICTED = {"d138bc4": ("labels .",), "1004c0c": (), "78ccd073": (), "9aaedb20": ()}
+CONTRADICTED = {"d138bc4": ("labels .",)}
 
 
 def lost_fields(promised, found):
@@ -48,7 +48,7 @@ def test_the_commands_of_a_release_end_as_they_did(agent_of, written_for, client
             (command, outcome["code"], outcome["err"]) for code, command, outcome in ends if outcome["code"] != code
         ] == []
     lost = lost_fields(scene.lines_of(written_for, "fields.txt"), scene.fields(commands, outcomes))
-    assert [line for line in lost if not line.startswith(CONTRADICTED[written_for])] == []
+    assert [line for line in lost if not line.startswith(CONTRADICTED.get(written_for, ()))] == []
 
 
 @pytest.mark.parametrize(

@@ -65,6 +65,10 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
         agent.start().ready()
         assert peer.recv(2048), "the remembered peer is asked"
 
+    if scene.has_workers(release):
+        workers = {each["instance"]: each for each in agent.call("workers")["workers"]}
+        assert (workers["serving"]["handle"], workers["serving"]["labels"]) == ("10.0.0.7:8000", {"model": "small"})
+        assert (workers["loading"]["state"], workers["loading"]["claim_id"]) == ("starting", "memory")
     row = agent.rows()["gpu-box"]
     assert (row["node_id"], row["schedulable"]) == (identity["node_id"], "cordoned")
     assert row["generation"] > identity["generation"]
@@ -81,7 +85,8 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
 
     first = 2
     if release != "1004c0c":
-        first, share = {"78ccd073": 6, "9aaedb20": 17}[release], agent.call("claims")["claims"][-1]
+        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16}[release]
+        share = agent.call("claims")["claims"][-1]
         assert (share["claim_id"], share["cpus"], share["gpus"], share["gpu_share"]) == ("share", 2, [0], 0.25)
         assert agent.call("release", {"claim_id": "share"})["released"]
     assert row["weight"] == 50

@@ -27,6 +27,7 @@ EXCEPTED = {
     "1004c0c": (),
     "78ccd073": (),
     "9aaedb20": (),
+    "5eba27e6": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

@@ -17,7 +17,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 # The commits of the releases, oldest first.
-RELEASES = ("d138bc4", "1004c0c", "78ccd073", "9aaedb20")
+RELEASES = ("d138bc4", "1004c0c", "78ccd073", "9aaedb20", "5eba27e6")
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
 
@@ -35,9 +35,10 @@ def unpacked(release):
     folder = Path(sys.prefix, "shoal-releases", release)
     if folder.exists():
         return folder
-    archive = subprocess.run(["git", "-C", ROOT, "archive", release, *PACKAGES], capture_output=True, check=False)
+    git = shutil.which("git") or pytest.skip("needs git")
+    archive = subprocess.run([git, "-C", ROOT, "archive", release, *PACKAGES], capture_output=True, check=False)
     if archive.returncode != 0:
-        pytest.skip(f"git cannot give the release {release} (a shallow clone?): {archive.stderr.decode().strip()}")
+        pytest.skip("needs a clone with its history")
     folder.parent.mkdir(exist_ok=True)
     draft = Path(tempfile.mkdtemp(dir=folder.parent))
     draft.chmod(0o755)

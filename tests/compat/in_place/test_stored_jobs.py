@@ -13,7 +13,7 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
         stored_jobs.install(release, agent, home)
 
         def ended():
-            tasks = stored_jobs.tasks(TODAY, agent, home)
+            tasks = {name: task for name, task in stored_jobs.tasks(TODAY, agent, home).items() if task["job"] <= 8}
             return all(task["state"] in ("done", "failed", "lost", "cancelled") for task in tasks.values()) and tasks
 
         tasks = eventually(ended, "the end of all jobs", 90)
@@ -30,5 +30,10 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
         assert (tasks["1_0"]["name"], tasks["7_0"]["line"]) == ("first", "a b")
         for job, text in (("1_1", "task 1\n"), ("3", "begun\n"), ("4", "begun\n")):
             assert text in stored_jobs.shoal(TODAY, agent, home, "logs", job)
-        assert stored_jobs.shoal(TODAY, agent, home, "submit", "--", "true") == "9\n"
+        if scene.has_workers(release):
+            eventually(lambda: [row["state"] for row in agent.call("workers")["workers"]] == ["ready"] * 2, "workers")
+            stored_jobs.shoal(TODAY, agent, home, "cancel", "9", "10")
+            eventually(lambda: not agent.call("claims")["claims"], "the end of the workers")
+        next_id = stored_jobs.shoal(TODAY, agent, home, "submit", "--", "true")
+        assert int(next_id) == len(stored_jobs.jobs_of(release)) + 1
         assert not list(home.rglob("*damaged*"))
