@@ -16,6 +16,7 @@ import time
 from ..client.methods import claim_marks
 from . import processes, surroundings, terminal
 from .lifecycle import family
+from .lifecycle.activity import CpuActivity
 from .messages import SIGNALLED, CopyStopped
 
 TYPE_CHECKING = False
@@ -35,19 +36,26 @@ _RSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
 class RunningCommand:
     """A started command with all its descendants. `code`: the exit code of its first process, once that has ended.
 
-    `caller`: the process group that has the terminal when the command does not. `foreground`: take it at once.
+    `terminal_use`: the process group that has the terminal when the command does not, and whether to take it at once.
     """
 
     def __init__(
-        self, launch: Launch, terms: JobTerms, environment: Variables, *, caller: int, foreground: bool
+        self,
+        launch: Launch,
+        terms: JobTerms,
+        environment: Variables,
+        terminal_use: tuple[int, bool],
+        *,
+        is_detached: bool,
     ) -> None:
         self.code: int | None = None
         self.peak_mb: int = 0
         self.wall_ms: int = 0
-        self._caller, self._wants_terminal = caller, foreground
+        self._caller, self._wants_terminal = terminal_use
         self._has_children = self._has_group = True
-        self._spared: dict[int, int] = {}
-        """The workers that have not got SIGTERM yet, each with its program."""
+        self._sparing = family.Sparing((), {})
+        self._activity: CpuActivity | None = None
+        self._ignores_hangup = is_detached and terms.warning_signal != "SIGHUP"
         self._started = time.monotonic()
         switch = processes.DeadMansSwitch()
         self._pid = os.fork()
@@ -67,6 +75,8 @@ class RunningCommand:
                 terminal.hand_over(self._caller, os.getpid())
             for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and a program would inherit that
                 signal.signal(number, signal.SIG_DFL)
+            if self._ignores_hangup:  # at a shutdown, systemd sends it right after SIGTERM, which would end a save
+                signal.signal(signal.SIGHUP, signal.SIG_IGN)
             surroundings.set_limits(terms)
             claim_marks.mark_this_process(launch.socket, launch.claim["claim_id"])
             _execute(launch.arguments, environment)
@@ -96,29 +106,32 @@ class RunningCommand:
             processes.kill(pid, number)
 
     def terminate(self) -> None:
-        """Sends SIGTERM to all processes but the workers of a program that handles it (see `family`)."""
+        """Sends SIGTERM to all processes but the helpers (see `family`)."""
         found = processes.descendants()
-        self._spared = family.spared_workers(found)
-        if not self._spared:
+        self._sparing = family.Sparing(found, family.helpers(found))
+        if not self.has_spared:
             self.signal_all(signal.SIGTERM)
             return
         for pid in found:
-            if pid not in self._spared:
+            if pid not in self._sparing.spared:
                 processes.kill(pid, signal.SIGTERM)
 
     @property
     def has_spared(self) -> bool:
-        return bool(self._spared)
+        return bool(self._sparing.spared)
 
-    def terminate_spared(self) -> None:
-        """Sends SIGTERM to the spared workers whose program has ended."""
-        living = {pid for pid, process in processes.descendants().items() if not process.is_zombie}
-        for pid, program in list(self._spared.items()):
-            if pid not in living:
-                del self._spared[pid]
-            elif program not in living:
-                del self._spared[pid]
-                processes.kill(pid, signal.SIGTERM)
+    def terminate_spared(self, *, needed_too: bool) -> None:
+        """Sends SIGTERM to the spared helpers that are no longer needed, or to all."""
+        found = processes.descendants()
+        due = self._sparing.take_due(time.monotonic(), found, set(filter(processes.is_joining, found)))
+        for pid in [*due, *self._sparing.spared] if needed_too else due:
+            processes.kill(pid, signal.SIGTERM)
+
+    def idle_seconds(self) -> float:
+        """Returns for how long no process has computed, as far as the calls of this method have seen."""
+        now, cpu_s = time.monotonic(), sum(process.cpu_s for process in processes.descendants().values())
+        self._activity = self._activity or CpuActivity(now, cpu_s)
+        return self._activity.note(now, cpu_s)
 
     def warn(self, number: int, *, shell_only: bool) -> None:
         """Sends a signal as Slurm's `--signal` does: to the first process alone, or to the commands of `srun`."""

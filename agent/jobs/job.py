@@ -22,10 +22,13 @@ if TYPE_CHECKING:
 
 # Seconds from SIGTERM to SIGKILL: Slurm's KillWait, for which programs write their checkpoints.
 GRACE_SECONDS = 30.0
-# Seconds from the withdrawal of a worker to its SIGTERM, in which gossip tells the callers and their requests end.
+# The least seconds from the withdrawal of a worker to its SIGTERM, in which gossip tells the callers.
 WITHDRAW_SECONDS = 2.0
 # Limit in seconds for which SIGTERM waits for a worker's running requests. A long answer of a model takes a minute.
 DRAIN_SECONDS = 120.0
+# The default lease of a supervised command: five minutes without its agent, plus the time since the last renewal and
+# the notice in which the command ends.
+SUPERVISED_TTL_SECONDS = 330
 # Stands for the port in the arguments of a worker. A shell's `${port}` is something else.
 PORT_MARK = rb"(?<!\$)\{port\}"
 # Variables that a command never inherits: they are about the job from which it was started.
@@ -78,7 +81,16 @@ class JobTerms(Plain):
     @property
     def ending_s(self) -> float:
         """The seconds that the claim must last after a cancel or the time limit."""
-        return self.grace_s + WITHDRAW_SECONDS if self.publish else self.grace_s
+        return self.grace_s + self.longest_drain_s
+
+    @property
+    def shortest_drain_s(self) -> float:
+        return WITHDRAW_SECONDS if self.publish else 0.0
+
+    @property
+    def longest_drain_s(self) -> float:
+        wanted = DRAIN_SECONDS if self.drain_time_s is None else self.drain_time_s
+        return max(wanted, WITHDRAW_SECONDS) if self.publish else 0.0
 
     def time_up_text(self, extended_s: float | None = None) -> str:
         return f"the job reached its time limit of {exact_time(extended_s or self.time_s or 0)}"

@@ -137,10 +137,10 @@ def _keep(keeper: _CommandKeeper, orders: int, reports: int, node: str) -> NoRet
         os._exit(0)
 
 
-def _warn(text: str) -> None:
+def _tell(text: str) -> None:
     """Writes to the standard error of the job, which the keeper shares."""
     with contextlib.suppress(OSError):
-        os.write(2, f"shoal: warning: {text}\n".encode())
+        os.write(2, f"shoal: {text}\n".encode())
 
 
 class _ParentGone(JobMessage):
@@ -237,12 +237,15 @@ class _CommandKeeper:
     def _turn(self) -> bool:
         """Handles one event, and all that is due. Returns True at the end."""
         source, message = self._inbox.take(self._deadlines.next_at() - time.monotonic())
+        if self._worker is not None:  # before a cancel, whose drain depends on it
+            self._deadlines.checked(may_serve=self._worker.may_serve)
         self._follow_lease(time.monotonic())
         self._handle(message, time.monotonic(), is_order=source is self)
         if self._command is not None:
             self._follow_command(self._command)
-            if self._worker is not None:  # a refusal waits for the start: without one, the queue would try for ever
-                self._follow_worker(self._worker, time.monotonic())
+            # A refusal waits for the start: without one, the queue would try for ever.
+            if self._worker is not None and self._worker.failure:
+                self._deadlines.end(time.monotonic(), FAILED, self._worker.failure)
         steps = self._deadlines.take_due(time.monotonic())
         if self._command is not None:
             for step in steps:
@@ -255,7 +258,7 @@ class _CommandKeeper:
         deadlines.time_s = lease.time_s or deadlines.time_s
         if lease.stray_gpus and not self._is_warned:
             self._is_warned = True
-            in_thread(lambda: _warn(stray_text(lease.stray_gpus)))  # the reader of a pipe may not read
+            in_thread(lambda: _tell(f"warning: {stray_text(lease.stray_gpus)}"))  # a pipe may be full
         if lease.is_cancelled:
             deadlines.end(now, CANCELLED)
         if self._claim.lost.is_set():
@@ -269,7 +272,9 @@ class _CommandKeeper:
 
     def _publish(self, port: int) -> PublishedWorker:
         if self._worker is None:
-            self._worker = PublishedWorker(self._agent, self._terms, self._claim.claim_id, port, self._wake)
+            self._worker = PublishedWorker(
+                self._agent, self._terms.but(port=port), self._claim.claim_id, self._wake, _tell
+            )
         return self._worker
 
     def _follow_command(self, command: RunningCommand) -> None:
@@ -279,12 +284,6 @@ class _CommandKeeper:
             self._deadlines.exited(time.monotonic(), command.code)
         if command.is_gone():
             self._deadlines.gone(time.monotonic())
-
-    def _follow_worker(self, worker: PublishedWorker, now: float) -> None:
-        if worker.refusal:
-            self._deadlines.end(now, FAILED, worker.refusal)
-        elif worker.has_served:
-            self._deadlines.checked(now, worker.problem)
 
     def _handle(self, message: JobMessage | None, now: float, *, is_order: bool) -> None:
         deadlines = self._deadlines
@@ -308,7 +307,7 @@ class _CommandKeeper:
                 pass
 
     def _start(self, order: StartCopy) -> None:
-        launch, (caller, foreground) = self._launch, self._terminal
+        launch = self._launch
         network = surroundings.network_variables(launch, self._inherited, order.master_port)
         if self._terms.publish:
             launch = launch.with_port(network[b"SHOAL_PORT"])
@@ -323,7 +322,9 @@ class _CommandKeeper:
                 edited = surroundings.edited_script(self._terms, launch.directory)
                 started = started.but(edited_script=edited, tmpdir=self._tmpdir)
             self._site.record(started)
-            self._command = RunningCommand(launch, self._terms, environment, caller=caller, foreground=foreground)
+            self._command = RunningCommand(
+                launch, self._terms, environment, self._terminal, is_detached=self._site.is_detached
+            )
         except OSError as error:
             self._deadlines.end(time.monotonic(), LOST, f"{error.strerror}")
             return
@@ -331,7 +332,8 @@ class _CommandKeeper:
         self._deadlines.started(time.monotonic(), measure=order.measure)
         if self._terms.publish:
             port = int(network[b"SHOAL_PORT"])
-            self._publish(port).started(port, launch.arguments)
+            knows_port = any(b"%d" % port in word or b"SHOAL_PORT" in word for word in launch.arguments)
+            self._publish(port).started(port, knows_port=knows_port)
 
     def _carry_out(self, step: Step, command: RunningCommand) -> None:
         match step:
@@ -340,11 +342,13 @@ class _CommandKeeper:
                     command.warn(number, shell_only=self._terms.warns_shell)
             case Step.WITHDRAW:
                 self._withdraw()
+            case Step.COUNT:
+                self._deadlines.counted(self._worker.requests_in_flight(command.idle_seconds()) if self._worker else 0)
             case Step.TERMINATE:
                 command.terminate()
                 command.signal_all(signal.SIGCONT)
-            case Step.TERMINATE_SPARED:
-                command.terminate_spared()
+            case Step.TERMINATE_SPARED | Step.END_SPARING:
+                command.terminate_spared(needed_too=step is Step.END_SPARING)
             case Step.TERMINATE_OTHERS:
                 command.terminate_others(self._deadlines.passed_signal)
                 command.signal_all(signal.SIGCONT)

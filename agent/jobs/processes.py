@@ -25,9 +25,11 @@ class ProcessEntry:
 
     def __init__(self, fields: list[bytes]) -> None:
         self.is_zombie: bool = fields[0] == b"Z"
+        self.waits_for_disk: bool = fields[0] == b"D"
         self.parent: int = int(fields[1])
         self.group: int = int(fields[2])
         self.is_fork: bool = bool(int(fields[6]) & _PF_FORKNOEXEC)
+        self.cpu_s: float = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         self.born: int = int(fields[19])
 
 
@@ -88,6 +90,11 @@ def handles(pid: int, number: int) -> bool:
     return _is_in_mask(pid, b"SigCgt:", number)
 
 
+def is_joining(pid: int) -> bool:
+    """Returns True if the main thread of a process sleeps in wait(2)."""
+    return proc_file(pid, "wchan").partition(b".")[0] in (b"do_wait", b"kernel_wait4", b"kernel_waitid")
+
+
 def _is_in_mask(pid: int, label: bytes, number: int) -> bool:
     masks = (line.split()[1] for line in proc_file(pid, "status").splitlines() if line.startswith(label))
     return bool(int(next(masks, b"0"), 16) >> (number - 1) & 1)
@@ -116,14 +123,23 @@ def kill_under_claim(claim_id: str) -> None:
         kill(pid, signal.SIGKILL)
 
 
+def open_files(pid: int) -> dict[str, str]:
+    """Returns the name of each file that a process has open, with its path in /proc/PID/fd."""
+    files: dict[str, str] = {}
+    with contextlib.suppress(OSError):  # it has ended, or is another user's
+        for path in (f"/proc/{pid}/fd/{number}" for number in os.listdir(f"/proc/{pid}/fd")):
+            with contextlib.suppress(OSError):
+                files[os.readlink(path)] = path
+    return files
+
+
 def open_deleted(name: str) -> int | None:
     """Opens a deleted file with this name, if a process still has it open (proc(5): /proc/PID/fd)."""
     for pid in _all_pids():
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
-            for path in (f"/proc/{pid}/fd/{number}" for number in os.listdir(f"/proc/{pid}/fd")):
+        for opened, path in open_files(pid).items():
+            if opened.endswith(f"/{name} (deleted)"):
                 with contextlib.suppress(OSError):
-                    if os.readlink(path).endswith(f"/{name} (deleted)"):
-                        return os.open(path, os.O_RDONLY)
+                    return os.open(path, os.O_RDONLY)
     return None
 
 

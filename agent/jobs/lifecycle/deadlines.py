@@ -15,7 +15,8 @@ no timer has to be cancelled.
        |                                                               |
        +--end, or no order to start--> FINISH <--gone (from any phase)-+
 
-A worker that serves is withdrawn when its ending begins, and gets TERMINATE a moment later.
+A worker that serves is withdrawn when its ending begins, and gets TERMINATE a moment later. After a cancel,
+TERMINATE also waits for its running requests: the drain. No drain passes the time limit, or shortens the grace.
 
 Three rules hold on every path:
 
@@ -32,8 +33,7 @@ import enum
 import math
 import signal
 
-from ..job import WITHDRAW_SECONDS
-from ..messages import FAILED, LOST, SIGNALLED, TIMEOUT
+from ..messages import CANCELLED, LOST, SIGNALLED, TIMEOUT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -46,12 +46,14 @@ START_SECONDS = 60.0
 LINGER_SECONDS = 1.0
 # Seconds between two rounds of SIGKILL. A process may fork while it is killed.
 KILL_SECONDS = 0.05
-# Seconds between two looks at a program whose workers were spared. It need not be a child, so no signal tells its end.
+# Seconds between two looks at a program whose helpers were spared. It need not be a child, so no signal tells its end.
 SPARED_SECONDS = 0.2
 # Seconds between two measurements of memory. The kernel's own peak covers only the largest single process.
 MEASURE_SECONDS = 2.0
-# Seconds for which a worker that was ready may fail its checks before it is ended.
-FAILING_SECONDS = 30.0
+# The part of the grace for which helpers are spared at most. They have the rest to save.
+SPARED_PART = 2 / 3
+# Seconds between two counts of the requests of a worker that drains.
+COUNT_SECONDS = 0.25
 # Seconds before the owner ends a claim by which its command must be dead.
 MARGIN_SECONDS = 0.1
 _REQUESTS_TO_END = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -62,8 +64,10 @@ class Step(enum.Enum):
 
     WARN = "send the signal that announces the time limit"
     WITHDRAW = "withdraw the command's worker"
-    TERMINATE = "send SIGTERM to the command, and report `spared` if workers were left out"
-    TERMINATE_SPARED = "send SIGTERM to the workers whose program has ended, and report `spared` if others remain"
+    COUNT = "count the worker's requests in flight, and report `counted`"
+    TERMINATE = "send SIGTERM to the command, and report `spared` if helpers were left out"
+    TERMINATE_SPARED = "send SIGTERM to the helpers that are not needed, and report `spared` if others remain"
+    END_SPARING = "send SIGTERM to all helpers that were spared"
     TERMINATE_OTHERS = "send SIGTERM only to the processes that `Deadlines.passed_signal` has missed"
     KILL = "send SIGKILL to all processes"
     MEASURE = "measure the memory, and report `measured`"
@@ -85,9 +89,9 @@ class Deadlines:
         self.passed_signal: int = 0
         self._terms, self._is_detached, self._made_at = terms, is_detached, now
         self._code: int | None = None
-        self._shutdown = self._check_problem = ""
+        self._shutdown = ""
         self._is_published, self._serves = bool(terms.publish), False
-        self._failing_since = NEVER
+        self._counted_at, self._has_requests = -NEVER, False
         self._passed_at = self._warned_at = -NEVER
         self._started_at = self._exited_at = self._ending_at = self._gone_at = NEVER
         self._terminated_at = self._killed_at = self._lost_by = self._measure_at = self._spared_at = NEVER
@@ -106,14 +110,16 @@ class Deadlines:
         self._measure_at = began + max(MEASURE_SECONDS, (now - began) * 100)
 
     def spared(self, now: float) -> None:
-        """Notes that some workers have not got SIGTERM yet."""
+        """Notes that some helpers have not got SIGTERM yet."""
         self._spared_at = now
 
-    def checked(self, now: float, problem: str) -> None:
-        """Notes the last check of a worker that has been ready. `problem`: why it failed, or ""."""
+    def checked(self, *, may_serve: bool) -> None:
+        """Notes whether the worker may have callers."""
         if not self.is_ending:
-            self._serves, self._check_problem = not problem, problem
-            self._failing_since = min(self._failing_since, now) if problem else NEVER
+            self._serves = may_serve
+
+    def counted(self, requests: int) -> None:
+        self._has_requests = requests > 0
 
     def passed(self, now: float, number: int) -> None:
         """Notes that a signal of the caller went to the command's process group."""
@@ -152,7 +158,7 @@ class Deadlines:
         if self._started_at == NEVER or self._gone_at != NEVER:
             return self._finish_at()
         signals = self._warn_at(), self._terminate_at(), self._spared_at + SPARED_SECONDS, self._kill_at()
-        return min(self._end_at(), self._withdraw_at(), *signals, self._measure_at)
+        return min(self._end_at(), self._withdraw_at(), self._count_at(), *signals, self._measure_at)
 
     def take_due(self, now: float) -> list[Step]:
         """Returns the steps that are due, in their order, and counts them as done."""
@@ -166,19 +172,21 @@ class Deadlines:
         if now >= self._warn_at():
             self._warned_at = now
             steps.append(Step.WARN)
-        if now >= self._failed_at():
-            self.end(now, FAILED, f"the worker failed its check for {FAILING_SECONDS:g} s: {self._check_problem}")
         if now >= self._end_at():
             self.end(now, TIMEOUT if now >= self._time_up_at() else "")
         if now >= self._withdraw_at():
             self._is_published = False
             steps.append(Step.WITHDRAW)
+        if now >= self._count_at():  # TERMINATE waits for the result
+            self._counted_at, self._has_requests = now, True
+            steps.append(Step.COUNT)
         if now >= self._terminate_at():
             self._terminated_at = now
             steps.append(self._way_to_terminate(now))
         if now >= self._spared_at + SPARED_SECONDS:
             self._spared_at = NEVER
-            steps.append(Step.TERMINATE_SPARED)
+            is_late = now - self._terminated_at >= SPARED_PART * (self._kill_at() - self._terminated_at)
+            steps.append(Step.END_SPARING if is_late else Step.TERMINATE_SPARED)
         if now >= self._kill_at():
             self._killed_at = now
             steps.append(Step.KILL)
@@ -198,7 +206,8 @@ class Deadlines:
 
     def _time_up_at(self) -> float:
         """The claim's owner counts from the grant, so the way to the start has used a little of the time."""
-        return min(self._started_at + self.time_s, self._last_moment() - self._terms.ending_s)
+        ending_s = self._terms.shortest_drain_s + self._terms.grace_s
+        return min(self._started_at + self.time_s, self._last_moment() - ending_s)
 
     def _warn_at(self) -> float:
         if not self._terms.warning_signal or self.time_s == NEVER or self.is_ending or self._code is not None:
@@ -212,21 +221,29 @@ class Deadlines:
     def _end_at(self) -> float:
         if self.is_ending:
             return NEVER
-        return min(self._time_up_at(), self._exited_at + LINGER_SECONDS, self._failed_at())
-
-    def _failed_at(self) -> float:
-        return self._failing_since + FAILING_SECONDS
+        return min(self._time_up_at(), self._exited_at + LINGER_SECONDS)
 
     def _withdraw_at(self) -> float:
         return min(self._ending_at, self._exited_at) if self._is_published else NEVER
 
+    def _may_drain(self) -> bool:
+        return self._serves and self._code is None and self._lost_by == NEVER and not self._shutdown
+
+    def _count_at(self) -> float:
+        if self.cause != CANCELLED or self._terminated_at != NEVER or not self._may_drain():
+            return NEVER
+        at, earliest = max(self._ending_at, self._counted_at + COUNT_SECONDS), self._terminate_at()
+        # A request may arrive at the last moment, so the count that allows TERMINATE is never an old one.
+        return min(at, earliest) if self._counted_at < earliest else NEVER
+
     def _terminate_at(self) -> float:
         if self._terminated_at != NEVER:
             return NEVER
-        if not self._serves or self._code is not None or self._lost_by != NEVER or self._shutdown:
+        if not self._may_drain():
             return self._ending_at
-        latest = max(self._ending_at, self._last_moment() - self._terms.grace_s)
-        return min(self._ending_at + WITHDRAW_SECONDS, latest)
+        terms = self._terms
+        latest = max(self._ending_at, self._time_up_at() + terms.shortest_drain_s)
+        return min(self._ending_at + (terms.longest_drain_s if self._has_requests else terms.shortest_drain_s), latest)
 
     def _kill_at(self) -> float:
         if self._terminated_at == NEVER:

@@ -1,11 +1,15 @@
 """Chooses among the processes of a command: those that SIGTERM spares at first, and those that `srun` has started.
 
-A program that handles SIGTERM wants to finish its step and save. It needs its workers for that: PyTorch raises an
-error in the trainer, also in the middle of the save, as soon as a worker of a data loader dies. So the workers of such
-a program are spared until it has ended. A worker is a fork that has executed nothing else, or a process of Python's
-multiprocessing. Any other child is a program in its own right, whose parent may be waiting for it to end.
+One rule: a helper gets SIGTERM when the programs that it serves have ended, or only wait.
 
-A shell has no workers. Its forks are parts of the script, and a loop in one of them would start the next run.
+A program that handles SIGTERM wants to finish its step and save. It needs its helpers for that: PyTorch raises an error
+in the trainer, also in the middle of the save, as soon as a process of a data loader dies. But forks may be trainers
+themselves, whose parent only joins them. Nothing tells the two apart beforehand, so `Sparing` watches what the parent
+does. In case it errs, `Deadlines` ends all sparing while there is still time to save.
+
+A helper is a child that continues its parent's program, with no command of its own. A shell has none: its forks are
+parts of the script, and a loop in one of them would start the next run. The server of a FUSE file system, such as that
+of Apptainer's image, is a helper of all other processes.
 """
 
 from __future__ import annotations
@@ -14,29 +18,59 @@ import os
 import signal
 
 from .. import processes
+from .activity import CpuActivity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from ..processes import ProcessEntry
 
 SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
 # Parts of the command lines with which multiprocessing starts a worker, its fork server and its resource tracker.
 _OF_MULTIPROCESSING = (b"multiprocessing.spawn ", b"multiprocessing.forkserver ", b"multiprocessing.resource_tracker ")
+# Seconds without computing after which a program only waits: if it is in wait(2), and if it sleeps in any other way.
+# The second is long, because a trainer may be waiting for its last batch.
+_JOINING_SECONDS, _IDLE_SECONDS = 1.0, 10.0
 
 
-def spared_workers(family: Mapping[int, ProcessEntry]) -> dict[int, int]:
-    """Returns the pid of each worker with that of its program. `family` lists parents before their children."""
-    programs: dict[int, int] = {}
+def helpers(family: Mapping[int, ProcessEntry]) -> dict[int, set[int]]:
+    """Returns the pid of each helper with those of the programs that it serves. `family` lists parents first."""
+    served: dict[int, set[int]] = {}
     for pid, process in family.items():
-        if process.parent not in family or not (process.is_fork or _is_of_multiprocessing(pid)):
-            continue
-        if process.parent in programs:
-            programs[pid] = programs[process.parent]
-        elif processes.handles(process.parent, signal.SIGTERM) and not _is_shell(process.parent):
-            programs[pid] = process.parent
-    return programs
+        if (parent := process.parent) in family and _continues_parent(pid, process):
+            served[pid] = set(served.get(parent, ()))
+            if processes.handles(parent, signal.SIGTERM) and os.path.basename(_executable(parent)) not in SHELLS:
+                served[pid].add(parent)
+    mounts = {pid for pid in family if "/dev/fuse" in processes.open_files(pid)}
+    served = {pid: programs - mounts for pid, programs in served.items()}
+    served |= {pid: family.keys() - mounts for pid in mounts}
+    return {pid: programs for pid, programs in served.items() if programs}
+
+
+class Sparing:
+    """Decides when helpers get SIGTERM, without I/O. `spared`: those that have not got it, as `helpers` gives them."""
+
+    def __init__(self, family: Iterable[int], spared: Mapping[int, set[int]]) -> None:
+        self.spared: dict[int, set[int]] = dict(spared)
+        self._first = frozenset(family)
+        self._activity: dict[int, CpuActivity] = {}
+
+    def take_due(self, now: float, family: Mapping[int, ProcessEntry], joining: Container[int]) -> list[int]:
+        """Returns the helpers that are no longer needed. `joining`: the processes that wait for a child's end."""
+        living = {pid: process for pid, process in family.items() if not process.is_zombie}
+        # A program that has started another since the signal, such as an upload, is still saving.
+        starters = {process.parent for pid, process in living.items() if pid not in self._first and not process.is_fork}
+        finished = set(self._first - living.keys())
+        for pid in self._first & living.keys() - self.spared.keys():
+            process = living[pid]
+            activity = self._activity.setdefault(pid, CpuActivity(now, process.cpu_s))
+            idle_s = activity.note(now, process.cpu_s, is_working=process.waits_for_disk or pid in starters)
+            if idle_s >= (_JOINING_SECONDS if pid in joining else _IDLE_SECONDS):
+                finished.add(pid)
+        needed = {pid: programs - finished for pid, programs in self.spared.items() if pid in living}
+        self.spared = {pid: programs for pid, programs in needed.items() if programs}
+        return [pid for pid in needed if pid not in self.spared]
 
 
 def steps(family: Mapping[int, ProcessEntry]) -> list[int]:
@@ -48,13 +82,16 @@ def steps(family: Mapping[int, ProcessEntry]) -> list[int]:
     return [pid for pid in within if family[pid].parent not in within]
 
 
-def _is_of_multiprocessing(pid: int) -> bool:
+def _continues_parent(pid: int, process: ProcessEntry) -> bool:
     line = processes.proc_file(pid, "cmdline")
-    return any(code in line for code in _OF_MULTIPROCESSING)
+    if process.is_fork or any(code in line for code in _OF_MULTIPROCESSING):
+        return True
+    is_title = b"\0" not in line.rstrip(b"\0 ")  # it has overwritten its arguments, as vLLM's engines do
+    return is_title and _executable(pid) == _executable(process.parent)
 
 
-def _is_shell(pid: int) -> bool:
+def _executable(pid: int) -> bytes:
     try:
-        return os.path.basename(os.readlink(b"/proc/%d/exe" % pid)).removesuffix(b" (deleted)") in SHELLS
+        return os.readlink(b"/proc/%d/exe" % pid).removesuffix(b" (deleted)")
     except OSError:
-        return False
+        return b""

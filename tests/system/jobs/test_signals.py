@@ -15,10 +15,13 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere only 
 
 # At SIGTERM, it waits for the other program's end, says which workers are alive, and leaves them behind.
 TRAINER = """
-import json, multiprocessing, os, signal, subprocess, sys, time
+import ctypes, json, multiprocessing, os, signal, subprocess, sys, time
 
 def work(ready):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if multiprocessing.current_process().name == "spawn":  # sets its title, as the package setproctitle does
+        start, end = map(int, open("/proc/self/stat").read().rpartition(")")[2].split()[45:47])
+        ctypes.memmove(start, b"an engine".ljust(end - start, bytes(1)), end - start)
     ready.set()
     time.sleep(300)
 
@@ -28,7 +31,7 @@ if __name__ == "__main__":
     for method in ("fork", "spawn", "forkserver"):
         context = multiprocessing.get_context(method)
         ready = context.Event()
-        workers[method] = context.Process(target=work, args=[ready])
+        workers[method] = context.Process(target=work, args=[ready], name=method)
         workers[method].start()
         ready.wait()
     other = subprocess.Popen(["sleep", "300"])
@@ -49,9 +52,9 @@ time.sleep(300)
 """
 
 
-def cancelled_when_up(lab, *command):
-    """Cancels a command that has printed its claim. Returns its further output. The grace outlasts the test."""
-    process = lab.start("--on", "home", "--grace", "10m", "--", *command)
+def cancelled_when_up(lab, *command, grace="10m"):
+    """Cancels a command that has printed its claim. Returns its further output."""
+    process = lab.start("--on", "home", "--grace", grace, "--", *command)
     lab.home.call("cancel", {"claim_id": process.stdout.readline().decode().strip()})
     return process.communicate(timeout=45)[0]
 
@@ -81,6 +84,23 @@ def test_the_forks_of_a_program_without_a_handler_get_sigterm_at_once(lab):
     assert cancelled_when_up(lab, sys.executable, "-Sc", program) == b"15\n"
 
 
+@pytest.mark.parametrize(
+    ("parent", "grace"), [("os.wait()", "10m"), ("while not os.waitpid(-1, os.WNOHANG)[0]: pass", "3s")]
+)
+def test_a_forked_trainer_saves_whether_its_parent_waits_or_computes(lab, parent, grace):
+    program = (
+        "import os, signal, time\n"
+        "stop = []\n"
+        "signal.signal(signal.SIGTERM, lambda *_: stop.append(1))\n"
+        "if os.fork() == 0:\n"
+        "    print(os.environ['SHOAL_CLAIM'], flush=True)\n"
+        "    while not stop: time.sleep(0.02)\n"
+        "    print('saved', flush=True)\n"
+        "    os._exit(0)\n"
+    )
+    assert cancelled_when_up(lab, sys.executable, "-Sc", program + parent, grace=grace) == b"saved\n"
+
+
 @pytest.fixture
 def submit(lab, monkeypatch):
     """Submits a script of bash with terms that only `#SBATCH` lines give."""
@@ -106,6 +126,11 @@ def test_the_warning_goes_to_what_srun_started_or_to_the_shell_alone(submit, tmp
         job.cancel()
         job.wait(45)
     assert [job.log() for job in jobs] == ["step\n", "shell\n"]
+
+
+def test_a_submitted_job_ignores_a_hangup_unless_that_is_its_warning(submit):
+    jobs = [submit("kill -HUP $$", warning_signal=name) for name in ("", "SIGHUP")]
+    assert [job.wait(45) for job in jobs] == [True, False]
 
 
 def test_a_temporary_directory_is_private_and_goes_with_all_that_is_in_it(submit, tmp_path, monkeypatch):

@@ -6,7 +6,7 @@ import signal
 import pytest
 from shoal.agent.jobs.job import JobTerms
 from shoal.agent.jobs.lifecycle.deadlines import NEVER, Deadlines, Step
-from shoal.agent.jobs.messages import CANCELLED, FAILED, LOST, TIMEOUT
+from shoal.agent.jobs.messages import CANCELLED, LOST, TIMEOUT
 
 OF_SIGTERM, OF_SIGINT = 128 + signal.SIGTERM, 128 + signal.SIGINT
 
@@ -146,6 +146,16 @@ def test_spared_workers_are_looked_after_only_while_there_are_any():
     assert [next_steps(deadlines) for _ in range(2)] == [(10.2, [Step.TERMINATE_SPARED]), (40, [Step.KILL])]
 
 
+@pytest.mark.parametrize(("notice_s", "ends_at"), [(NEVER, 30), (6, 14)])
+def test_sparing_leaves_a_third_of_the_time_until_sigkill(notice_s, ends_at):
+    deadlines, now = running(grace_s=30), 10
+    deadlines.lost(now, "gone", notice_s)
+    while deadlines.take_due(now) != [Step.END_SPARING]:
+        deadlines.spared(now)
+        now = deadlines.next_at()
+    assert now == pytest.approx(ends_at, abs=0.21)
+
+
 def test_whatever_happens_sigterm_comes_once_and_sigkill_before_the_claim_ends():
     for seed in range(500):
         chance = random.Random(seed)
@@ -175,26 +185,51 @@ def test_whatever_happens_sigterm_comes_once_and_sigkill_before_the_claim_ends()
 
 def serving(**terms):
     deadlines = running(publish="chat", **terms)
-    deadlines.checked(1, "")
+    deadlines.checked(may_serve=True)
     return deadlines
 
 
 def test_a_worker_is_withdrawn_at_its_time_limit_and_keeps_its_whole_grace():
     deadlines = serving(time_s=100, grace_s=30)
-    deadlines.claim_limit = 100 + JobTerms(publish="chat", grace_s=30).ending_s
+    deadlines.claim_limit = 132  # a client of release 0.4 claims no time for a drain
     steps = [next_steps(deadlines) for _ in range(3)]
     assert steps == [(99.9, [Step.WITHDRAW]), (101.9, [Step.TERMINATE]), (131.9, [Step.KILL])]
 
 
-def test_a_cancelled_worker_serves_a_moment_longer_unless_its_claim_ends_sooner():
-    for limit, terminated in ((NEVER, 12), (41.1, 11), (20, 10)):
-        deadlines = serving(grace_s=30)
-        deadlines.claim_limit = limit
-        deadlines.end(10, CANCELLED)
-        deadlines.checked(10, "a late check changes nothing")
-        steps = deadlines.take_due(10)
-        assert steps[0] is Step.WITHDRAW
-        assert (10 if Step.TERMINATE in steps else deadlines.next_at()) == pytest.approx(terminated)
+def sigterm_after_a_cancel(deadlines, busy_from, busy_until):
+    deadlines.end(now := 10, CANCELLED)
+    deadlines.checked(may_serve=False)  # a late check changes nothing
+    while Step.TERMINATE not in (steps := deadlines.take_due(now)):
+        if Step.COUNT in steps:
+            deadlines.counted(int(busy_from <= now < busy_until))
+        now = max(now, deadlines.next_at())
+    return pytest.approx(now)
+
+
+@pytest.mark.parametrize(
+    ("terms", "busy", "terminated"),
+    [
+        ({}, (0, 0), 12),
+        ({}, (0, 50), 50),
+        ({}, (11.99, 50), 50),
+        ({}, (0, NEVER), 129.9),
+        ({"drain_time_s": 600}, (0, 400), 400),
+        ({"drain_time_s": 0}, (0, NEVER), 11.9),
+        ({"time_s": 40}, (0, NEVER), 42),
+    ],
+)
+def test_sigterm_waits_for_requests_within_the_limits_and_the_whole_grace_follows(terms, busy, terminated):
+    deadlines = serving(**terms)
+    deadlines.claim_limit = 10 + JobTerms(publish="chat", **terms).ending_s
+    assert sigterm_after_a_cancel(deadlines, *busy) == terminated
+    assert next_steps(deadlines) == (terminated + 30, [Step.KILL])
+
+
+@pytest.mark.parametrize(("limit", "terminated"), [(NEVER, 130), (41.1, 11), (20, 10)])
+def test_a_claim_that_ends_sooner_cuts_the_drain_short(limit, terminated):
+    deadlines = serving(grace_s=30)
+    deadlines.claim_limit = limit
+    assert sigterm_after_a_cancel(deadlines, 0, NEVER) == terminated
 
 
 @pytest.mark.parametrize(
@@ -202,7 +237,7 @@ def test_a_cancelled_worker_serves_a_moment_longer_unless_its_claim_ends_sooner(
     [
         lambda each: each.lost(10, "gone", 5),
         lambda each: each.shut_down(10, "halt"),
-        lambda each: each.checked(9, "500"),
+        lambda each: each.checked(may_serve=False),
     ],
 )
 def test_there_is_no_such_moment_without_a_claim_at_a_shutdown_or_for_a_worker_that_does_not_serve(fact):
@@ -216,13 +251,3 @@ def test_a_worker_is_withdrawn_when_its_first_process_exits():
     deadlines = serving()
     deadlines.exited(10, 0)
     assert [next_steps(deadlines), next_steps(deadlines)] == [(10, [Step.WITHDRAW]), (11, [Step.TERMINATE])]
-
-
-def test_a_worker_fails_after_thirty_seconds_without_one_good_check():
-    assert running(publish="chat").next_at() == NEVER  # loading a model may take any time
-    deadlines = serving()
-    for now, problem in ((10, "500"), (35, ""), (40, "500"), (60, "no answer")):
-        deadlines.checked(now, problem)
-        assert deadlines.take_due(now) == []
-    assert next_steps(deadlines) == (70, [Step.WITHDRAW, Step.TERMINATE])
-    assert (deadlines.cause, deadlines.problem) == (FAILED, "the worker failed its check for 30 s: no answer")

@@ -9,7 +9,8 @@ import threading
 import pytest
 from shoal.agent.errors import BadArgument
 from shoal.agent.jobs.job import JobSpec, JobTerms, Launch
-from shoal.agent.jobs.lifecycle import worker
+from shoal.agent.jobs.lifecycle import advice, check, sockets
+from shoal.agent.jobs.lifecycle.check import ServerCheck
 from shoal.agent.jobs.options import JobOptions
 from shoal.agent.jobs.specify import job_spec, unreplaced_port
 
@@ -48,25 +49,24 @@ def server(*parts, stays=False):
 )
 def test_only_2xx_is_healthy(parts, problem):
     with server(*parts) as (port, requests):
-        assert worker.check("127.0.0.1", port, "/up?deep=1") == (problem and f"127.0.0.1:{port} {problem}")
+        assert ServerCheck("127.0.0.1", port, "/up?deep=1").run(20) == (problem and f"127.0.0.1:{port} {problem}")
     assert requests[0].startswith(f"GET /up?deep=1 HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n".encode())
 
 
-def test_a_server_may_keep_the_connection_but_not_the_answer(monkeypatch):
+def test_a_server_may_keep_the_connection_but_not_the_answer():
     with server(b"HTTP/1.1 200 OK\r\n\r\n", stays=True) as (port, _):
-        assert worker.check("127.0.0.1", port, "/") == ""
-    monkeypatch.setattr(worker, "_CHECK_SECONDS", 0.1)
+        assert ServerCheck("127.0.0.1", port, "/").run(20) == ""
     with server(stays=True) as (port, _):
-        assert worker.check("127.0.0.1", port, "/") == f"127.0.0.1:{port} does not answer in 0.1 s"
+        assert ServerCheck("127.0.0.1", port, "/").run(0.1) is None
 
 
 def test_without_a_path_the_port_must_only_accept():
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
-        assert worker.check("127.0.0.1", port) == f"nothing listens on 127.0.0.1:{port}"
+        assert ServerCheck("127.0.0.1", port).run(20) == f"nothing listens on 127.0.0.1:{port}"
         listener.listen()
-        assert worker.check("127.0.0.1", port) == ""
+        assert ServerCheck("127.0.0.1", port).run(20) == ""
 
 
 class Agent:
@@ -116,21 +116,36 @@ def test_a_worker_without_a_name_is_listed_under_what_it_publishes():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_a_server_on_another_port_is_told_so_but_not_one_that_still_loads(monkeypatch, capfd):
-    monkeypatch.setattr(worker, "in_thread", lambda _work: None)
-    monkeypatch.setattr(worker.claim_marks, "under_claim", lambda *_: [os.getpid()])
+def test_a_server_on_another_port_is_told_so_but_not_one_that_still_loads(monkeypatch):
+    monkeypatch.setattr(advice.claim_marks, "under_claim", lambda *_: [os.getpid()])
     with socket.socket() as given, socket.create_server(("127.0.0.1", 0)) as own:
         given.bind(("127.0.0.1", 0))
         port, other = given.getsockname()[1], own.getsockname()[1]
-        assert worker.listening_ports([os.getpid()]) & {port, other} == {other}
+        assert sockets.listening_ports([os.getpid()]) & {port, other} == {other}
 
-        def told(ports, *arguments, waited=3):
-            monkeypatch.setattr(worker, "listening_ports", lambda _pids: ports)
-            published = worker.PublishedWorker(None, JobTerms(publish="web"), "id", port, print)
-            published.started(port, arguments)
-            published._explain("127.0.0.1", waited)
-            return capfd.readouterr().err
+        def told(ports, *, knows_port=False, waited=3):
+            monkeypatch.setattr(sockets, "listening_ports", lambda _pids: ports)
+            found = advice.StartAdvice(port, "id", knows_port=knows_port)
+            assert [found.look("127.0.0.1", "x" * 999, waited) for _ in range(2)] == [bool(found.text), False]
+            return found.text
 
-        assert f"the worker web listens on port 8000, but callers are sent to {port}" in told({8000})
+        assert f"listens on port 8000, but callers are sent to {port}" in told({8000})
         assert told(set()) == told({40000}) == told({8000}, waited=1) == told({8000, port}) == ""
-        assert told({8000}, b"--port=%d" % port) == told({8000}, b"serve $SHOAL_PORT") == ""
+        assert told({8000}, knows_port=True) == ""
+        assert told(set(), waited=61) == "is not ready yet: ".ljust(256, "x")
+
+
+@pytest.mark.parametrize(
+    ("listening", "checked", "loopback"),
+    [
+        (["0.0.0.0"], "127.0.0.1", ""),
+        (["172.24.0.5"], "172.24.0.5", ""),
+        (["192.0.2.7"], "", ""),
+        (["127.0.0.1"], "127.0.0.1", "127.0.0.1"),
+        ([], "127.0.0.1", ""),
+    ],
+)
+def test_without_the_nodes_address_the_check_goes_where_the_server_listens(monkeypatch, listening, checked, loopback):
+    monkeypatch.setattr(check, "is_local", lambda host: host in ("127.0.0.1", "172.24.0.5"))
+    monkeypatch.setattr(sockets, "listening_hosts", lambda _port: listening)
+    assert (check.host_to_check("192.0.2.7", 80), check.only_on_loopback("192.0.2.7", 80)) == (checked, loopback)

@@ -1,0 +1,67 @@
+"""`StartAdvice`: finds the likely mistake that keeps a server from becoming ready."""
+
+from __future__ import annotations
+
+import os
+
+from ...client.methods import claim_marks
+from . import sockets
+from .check import accepts, address_of, host_to_check, only_on_loopback
+
+# Seconds after which the advice is whatever the check finds.
+_PATIENT_SECONDS = 60.0
+# Seconds before the first search for a server on another port, and between two searches.
+_SEARCH_SECONDS = 2.0
+# Linux hands out ports from here on to programs that take any. PyTorch, Ray and vLLM talk to themselves on those.
+_FIRST_EPHEMERAL_PORT = 32768
+# The limit of a label's value.
+_LABEL_BYTES = 256
+
+
+class StartAdvice:
+    """`text` continues "the worker". Without a `claim_id`, the server is said to run already, so it gets no time.
+
+    `knows_port`: its command names its port.
+    """
+
+    def __init__(self, port: int, claim_id: str, *, knows_port: bool) -> None:
+        self.text: str = ""
+        self._port, self._claim_id, self._knows_port = port, claim_id, knows_port
+        self._search_at = _SEARCH_SECONDS
+        self._other_port: int | None = None
+
+    def look(self, host: str, problem: str, waited: float) -> bool:
+        """Returns True if there is new advice. `problem`: what the check has found."""
+        before = self.text
+        self.text = self._find(host, problem, waited).encode()[:_LABEL_BYTES].decode(errors="ignore")
+        return self.text not in ("", before)
+
+    def _find(self, host: str, problem: str, waited: float) -> str:
+        if loopback := only_on_loopback(host, self._port):
+            everywhere = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - only advice
+            return (
+                f"listens only on loopback ({address_of(loopback, self._port)}), where other nodes cannot reach it;"
+                f" let it listen on all addresses, for example with --host {everywhere}"
+            )
+        if not self._knows_port and waited >= self._search_at:
+            self._search_at, self._other_port = waited + _SEARCH_SECONDS, self._search(host)
+        if self._other_port:
+            return (
+                f"listens on port {self._other_port}, but callers are sent to {self._port};"
+                " give it its port as {port} in the command, or let it read SHOAL_PORT"
+            )
+        if self._claim_id and waited < _PATIENT_SECONDS:
+            return ""
+        hint = "" if self._knows_port else "; it gets its port as {port} and as SHOAL_PORT"
+        return f"is not ready yet: {problem}{hint}"
+
+    def _search(self, host: str) -> int | None:
+        """Returns a port that the command has chosen itself, while nothing listens on its own.
+
+        Silence proves nothing, because the command may read SHOAL_PORT once its model is loaded.
+        """
+        ports = sockets.listening_ports(claim_marks.under_claim(self._claim_id, os.getuid()))
+        # A container's port is opened by its daemon.
+        if self._port in ports or accepts(host_to_check(host, self._port), self._port):
+            return None
+        return min((port for port in ports if port < _FIRST_EPHEMERAL_PORT), default=None)

@@ -1,0 +1,120 @@
+"""One check of a server on this machine, and the choice of the address to which it goes."""
+
+from __future__ import annotations
+
+import re
+import socket
+import time
+
+from . import sockets
+
+# Seconds for the rest of an answer whose status is known.
+_REST_SECONDS = 0.05
+# Limit of the bytes that are read of an answer. A server whose answer is not read to its end logs an error.
+_ANSWER_BYTES = 64 << 10
+_STATUS = re.compile(rb"HTTP/\d\.\d (\d{3})")
+# The addresses that stand for all of a machine, each with its loopback.
+_WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing listens here
+
+
+def address_of(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _family(host: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+def _socket_address(host: str, port: int) -> tuple[object, ...]:
+    """As bytes, the host needs no codec, which Python would import now."""
+    return socket.getaddrinfo(host.encode(), port, _family(host), socket.SOCK_STREAM)[0][4]
+
+
+def is_local(host: str) -> bool:
+    """Returns True if this machine has the address at present."""
+    try:
+        with socket.socket(_family(host)) as probe:
+            probe.bind(_socket_address(host, 0))
+    except OSError:
+        return False
+    return True
+
+
+def _is_loopback(host: str) -> bool:
+    return host == "::1" or host.startswith("127.")
+
+
+def host_to_check(host: str, port: int) -> str:
+    """Returns where this machine reaches the server that callers reach at `host`; "" if it has no such address.
+
+    A node may have lost `host`, or a router may forward it. Neither is the server's fault.
+    """
+    if is_local(host):
+        return host
+    listening = sockets.listening_hosts(port) or ["127.0.0.1"]
+    return next(filter(is_local, (_WILDCARDS.get(each, each) for each in listening)), "")
+
+
+def only_on_loopback(host: str, port: int) -> str:
+    """Returns the loopback address on which the port listens, if callers of `host` cannot reach it; otherwise ""."""
+    if not is_local(host):
+        listening = sockets.listening_hosts(port)
+        return listening[0] if listening and all(map(_is_loopback, listening)) else ""
+    if accepts(host, port):
+        return ""
+    loopback = next((each for each in _WILDCARDS.values() if accepts(each, port)), "")
+    # The server may have begun to listen a moment ago.
+    return loopback if loopback and not accepts(host, port) else ""
+
+
+def accepts(host: str, port: int) -> bool:
+    return ServerCheck(host, port).run(1.0) == ""
+
+
+class ServerCheck:
+    """The server must accept, and answer a GET of `path`, if any, with 2xx. `own_port`: that of the check's end."""
+
+    def __init__(self, host: str, port: int, path: str = "") -> None:
+        self._host, self._port, self._path = host, port, path
+        self.own_port: int = 0
+
+    def run(self, seconds: float) -> str | None:
+        """Returns why the server does not serve, or "". Returns None if it was silent for all that time."""
+        address, path, until = address_of(self._host, self._port), self._path, time.monotonic() + seconds
+        try:
+            with socket.socket(_family(self._host)) as connection:
+                connection.settimeout(seconds)
+                connection.connect(_socket_address(self._host, self._port))
+                self.own_port = connection.getsockname()[1]
+                if not path:
+                    return ""
+                request = f"GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: shoal\r\nConnection: close\r\n\r\n"
+                connection.sendall(request.encode())
+                status = _STATUS.match(_answer(connection, until))
+        except ConnectionRefusedError:
+            return f"nothing listens on {address}"
+        except TimeoutError:
+            return None
+        except OSError as error:
+            return f"{address} cannot be reached: {error.strerror}"
+        if status is None:
+            return f"{address} does not answer GET {path} in HTTP"
+        return "" if status[1].startswith(b"2") else f"{address} answers GET {path} with {status[1].decode()}"
+
+
+def _answer(connection: socket.socket, until: float) -> bytes:
+    """Returns the beginning of an answer. Once its status is known, the rest gets only a moment, and may fail."""
+    answer = b""
+    while len(answer) < _ANSWER_BYTES and (left := until - time.monotonic()) > 0:
+        has_status = _STATUS.match(answer) is not None
+        connection.settimeout(min(left, _REST_SECONDS) if has_status else left)
+        try:
+            part = connection.recv(_ANSWER_BYTES)
+        except OSError:
+            if has_status:
+                break
+            raise
+        if not part:
+            break
+        answer += part
+    return answer

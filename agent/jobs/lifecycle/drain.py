@@ -1,0 +1,25 @@
+"""Decides if a withdrawn worker still has requests in flight. No I/O, and no clock.
+
+Requests do not pass through shoal, so it judges by the server's connections. If the caller has spoken last, it waits
+for its answer, however long that takes. If the server has, the connection is either kept alive after an answer, or in a
+pause of a stream: some servers send their headers, and then read a long prompt. Those two look alike, but in a pause
+the server computes, or soon sends more.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .sockets import ServerConnection
+
+# Seconds for which a stream may pause while its server does not compute.
+PAUSE_SECONDS = 15.0
+# Seconds without computing after which a server counts as idle.
+_IDLE_SECONDS = 1.5
+
+
+def is_in_flight(connection: ServerConnection, idle_s: float) -> bool:
+    """`idle_s`: the seconds since the server last computed."""
+    if connection.queued_bytes or connection.is_unanswered or connection.received_s < connection.sent_s:
+        return True
+    return connection.sent_s < PAUSE_SECONDS or idle_s < _IDLE_SECONDS

@@ -1,0 +1,99 @@
+"""`WorkerListing`: holds the publications of one worker, and changes them without a gap.
+
+The one as `starting` lasts for the worker's whole life, and the agent lets the one as `ready` cover it. Its labels
+change by a higher edition; the earlier one is withdrawn only when the agent has taken that.
+"""
+
+from __future__ import annotations
+
+import threading
+
+from ...client.methods.holding import Holding
+from ...client.worker_labels import EDITION
+from ...errors import BadArgument, NoPermission, Refused, ShoalError
+from ..events import in_thread
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from typing import Any
+
+    from ..agent_client import JobClient
+
+
+class WorkerListing:
+    """`args`: those of `publish_runtime` that never change. `changed` is called after each answer of the agent."""
+
+    def __init__(self, agent: JobClient, args: Mapping[str, Any], changed: Callable[[], None]) -> None:
+        self._agent, self._args, self._changed = agent, args, changed
+        self._lock, self._is_withdrawn = threading.Lock(), False
+        self._starting: list[_Publication] = []
+        """The latest edition comes last."""
+        self._ready: _Publication | None = None
+        self._shown: tuple[str, Mapping[str, Any]] | None = None
+        self._edition = 0
+
+    @property
+    def is_listed(self) -> bool:
+        return any(each.is_taken for each in self._starting)
+
+    @property
+    def refusal(self) -> ShoalError | None:
+        """Why the agent does not take the latest edition."""
+        return self._starting[-1].refusal if self._starting else None
+
+    def show(self, handle: str, labels: Mapping[str, Any], *, is_ready: bool) -> None:
+        """Never waits, so call it again after `changed`. The `labels` are added while the worker is not ready."""
+        with self._lock:
+            if self._is_withdrawn:
+                return
+            if (handle, labels) != self._shown:
+                edition = {EDITION: self._edition} if self._edition else {}
+                self._starting.append(self._publish("starting", handle, {**labels, **edition}))
+                self._shown, self._edition = (handle, labels), self._edition + 1
+            needed = [self._starting[-1], *[each for each in self._starting if each.is_taken][-1:]]
+            for each in self._starting:
+                if each not in needed:
+                    each.withdraw()
+            self._starting = [each for each in self._starting if each in needed]
+            if self._ready is not None and not (is_ready and self._ready.args["handle"] == handle):
+                self._ready.withdraw()
+                self._ready = None
+            if is_ready and self._ready is None:
+                self._ready = self._publish("ready", handle, {})
+
+    def withdraw(self) -> None:
+        with self._lock:
+            self._is_withdrawn = True
+            for each in filter(None, (*self._starting, self._ready)):
+                each.withdraw()
+
+    def _publish(self, state: str, handle: str, labels: Mapping[str, Any]) -> _Publication:
+        args = {**self._args, "state": state, "handle": handle, "labels": {**self._args["labels"], **labels}}
+        return _Publication(self._agent, args, self._changed)
+
+
+class _Publication(Holding):
+    """A publication that a thread holds, and makes again after any error. `refusal`: why it has never been taken."""
+
+    def __init__(self, agent: JobClient, args: Mapping[str, Any], changed: Callable[[], None]) -> None:
+        super().__init__("publish_runtime", args)
+        self.is_taken, self._changed = False, changed
+        self.refusal: ShoalError | None = None
+        in_thread(lambda: agent.maintain(self))
+
+    def take(self, answer: Mapping[str, Any]) -> None:  # noqa: ARG002 - any answer is a success
+        self.is_taken, self.refusal = True, None
+        self._changed()
+
+    def interrupted(self, error: ShoalError) -> float:
+        is_about_claim = error.details.get("path") == "claim_id"  # the keeper hears of that from its lease
+        if not self.is_taken and isinstance(error, Refused | NoPermission | BadArgument) and not is_about_claim:
+            self.refusal = error
+            self._changed()
+        return super().interrupted(error)
+
+    def withdraw(self) -> None:
+        if not self.is_over:
+            self.end()
+            self.give_up()

@@ -1,0 +1,62 @@
+"""Which connections of a server hold its SIGTERM back, and what the kernel says of real ones."""
+
+import socket
+import sys
+import time
+
+import pytest
+from shoal.agent.jobs.lifecycle import sockets
+from shoal.agent.jobs.lifecycle.drain import is_in_flight
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+
+
+@pytest.mark.parametrize(
+    ("facts", "idle_s", "counts"),
+    [
+        pytest.param({"sent_s": 100, "received_s": 90}, 90, True, id="waits for its first byte"),
+        pytest.param({"sent_s": 90, "received_s": 90, "is_unanswered": True}, 90, True, id="asked as it connected"),
+        pytest.param({"sent_s": 5, "received_s": 90}, 90, True, id="a slow stream"),
+        pytest.param({"sent_s": 90, "received_s": 90}, 0, True, id="headers, and then a long prompt"),
+        pytest.param({"sent_s": 60, "received_s": 90, "queued_bytes": 1}, 90, True, id="a slow reader"),
+        pytest.param({"sent_s": 20, "received_s": 20}, 2, False, id="kept alive"),
+    ],
+)
+def test_only_an_idle_connection_has_no_request(facts, idle_s, counts):
+    assert is_in_flight(sockets.ServerConnection(peer_port=1, **facts), idle_s) == counts
+
+
+@pytest.fixture
+def ends():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as caller,
+        listener.accept()[0] as server,
+    ):
+        yield listener.getsockname()[1], caller, server
+
+
+@on_linux
+def test_the_kernel_tells_who_has_spoken_last(ends):
+    port, caller, server = ends
+
+    def after(sender, receiver):
+        sender.send(b"x")
+        receiver.recv(1)
+        time.sleep(0.05)  # some ticks of the kernel's clock
+        (found,) = sockets.connections(port)
+        return found
+
+    (new,) = sockets.connections(port)
+    asked, answered, again = after(caller, server), after(server, caller), after(caller, server)
+    assert [each.is_unanswered for each in (new, asked, answered)] == [False, True, False]
+    assert (answered.sent_s < answered.received_s, again.received_s < again.sent_s) == (True, True)
+    assert (new.peer_port, sockets.listening_hosts(port)) == (caller.getsockname()[1], ["127.0.0.1"])
+    caller.close()
+    assert (server.recv(1), sockets.connections(port)) == (b"", [])
+
+
+@on_linux
+def test_without_sock_diag_each_connection_counts(ends, monkeypatch):
+    monkeypatch.setattr(sockets, "_SOCK_DIAG_BY_FAMILY", 99)
+    assert [is_in_flight(each, 90) for each in sockets.connections(ends[0])] == [True]
