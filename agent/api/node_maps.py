@@ -218,17 +218,14 @@ def by_name(records: Iterable[NodeRecord]) -> list[NodeRecord]:
     return sorted(records, key=lambda record: (record.name, record.node_id))
 
 
-def find_node(view: View, wanted: str, *, gone: bool = False) -> NodeRecord:
-    """Returns the node that `wanted` means (see `View.matching`). `gone`: prefer a dead or left one.
+def find_node(view: View, wanted: str) -> NodeRecord:
+    """Returns the node that `wanted` means (see `View.matching`).
 
     Raises:
         UnknownNode: no node matches; the hint is the nearest name.
         UsageError: several nodes match.
     """
     candidates = view.matching(wanted)
-    if gone:
-        dead = [record for record in view.records if record.name == wanted and record.state.is_gone]
-        candidates = dead or candidates
     if len(candidates) == 1:
         return candidates[0]
     if candidates:

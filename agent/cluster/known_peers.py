@@ -137,8 +137,10 @@ class PeerMemory:
     def _rows(self) -> list[object]:
         """Returns the content of the peers file: the addresses, the node at each address, and the nodes' key ids."""
         answered = (address_text(address) for address in self._node.snapshot() if address != self._here)
-        addresses = sorted({*answered, *(peer.address for peer in self._heard_gone())})
-        by_address = {record.addr: record for record in self._view().records}
+        records = self._view().records
+        by_address = {record.addr: record for record in records if not record.is_transient}
+        transient = {record.addr for record in records if record.is_transient} - by_address.keys()
+        addresses = sorted({*answered, *(peer.address for peer in self._heard_gone())} - transient)
         names: dict[str, list[str]] = {}
         for address in addresses:
             if record := by_address.get(address):

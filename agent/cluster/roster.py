@@ -315,6 +315,7 @@ class Roster:
             udp_broken=member.udp_broken,
             unreachable=member.unreachable,
             refused=member.refused,
+            is_transient=member.is_transient,
             **self._link_to(node_id, member),
             **volatile_fields(member),
             **fields,

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import trio
 
-from ...gossip.values.member import SectionKind
+from ...gossip.values.member import TRANSIENT_MARK, SectionKind
 from ..api.calls.table import api_for
 from ..api.registry import Api
 from ..api.remote import send_signals
@@ -50,6 +50,7 @@ class Agent:
         *,
         activated: socket.socket | None = None,
         waits: bool = False,
+        is_embedded: bool = False,
     ) -> None:
         """`reread` reads the configuration files again, for `reload`. None: always use `config`.
 
@@ -57,6 +58,7 @@ class Agent:
         the agent serves local users and waits for one, instead of raising AddressUnusable.
         """
         self._config = config
+        self._is_embedded = is_embedded
         self._starting = trio.CancelScope()
         self._stopping = trio.Event()
         self.stopped: trio.Event = trio.Event()
@@ -174,6 +176,8 @@ class Agent:
     def _publish_own_sections(self) -> None:
         """Publishes all sections of this node, before the first packet is sent."""
         parts = self.parts
+        if self._is_embedded and parts.state is None:
+            parts.driver.publish(SectionKind.TRANSIENT, TRANSIENT_MARK)
         # The record refers to the clock of the vitals, so the vitals come first.
         parts.send_vitals()
         try:

@@ -163,9 +163,11 @@ def _peer(member: Member, view: View, answers: PeerAnswers | None, lacking: Iter
 
 
 def _dead(members: Iterable[Member], roster: Roster) -> Iterable[tuple[str, float]]:
-    """Yields name and seconds since death of each dead member, the latest first."""
+    """Yields name and seconds since death of each dead member that may return, the latest first."""
     now = trio.current_time()
-    dead = sorted((m for m in members if m.state is State.DEAD), key=lambda member: -member.since)
+    dead = sorted(
+        (m for m in members if m.state is State.DEAD and not m.is_transient), key=lambda member: -member.since
+    )
     for member in dead:
         yield roster.name_of(member.node_id.hex()), now - member.since
 

@@ -74,7 +74,7 @@ async def open_as(kind: type[Kind], config: Config | None, *, shares_process: bo
     for doubt in doubts(config):
         log.warning("config.warning", what=doubt)
     _import_calls()
-    agent = Agent(config)
+    agent = Agent(config, is_embedded=True)
     embedded = kind(agent)
     if shares_process:
         agent.parts.driver.on_stall = StallLog().note

@@ -61,6 +61,7 @@ ROW_FIELDS: Mapping[str, Check] = {
     "claim_id": maybe(_printable),
     "started": maybe(integer(-INT_MAX, INT_MAX)),
     "is_unconfirmed": flag,
+    "ends_with_agent": flag,
 }
 _ROW = row_of(ROW_FIELDS, required=len(FIELDS))
 

@@ -185,7 +185,7 @@ class Node:
         That call spreads as "left a day ago". So a node is included too if another one reports that it really did.
         """
         table = self._core.table
-        gone = table.entries(table.gone)
+        gone = table.entries(table.gone.difference(table.gone_transients))
         return {each.node_id for each in gone if each.shown is State.LEFT and each.reaped and not each.has_timed_out}
 
     def forget_address(self, address: Address) -> bool:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from ..membership import transients
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
 from ..values.effects import Isolation, Purpose
@@ -35,6 +36,9 @@ class Periodic:
         # Without a living member, silence does not mean that this node is isolated.
         if core.table.living and core.health.check_isolation(now, shortest(core.settings, core.table.size)):
             core.emit(Isolation(isolated=True))
+        if core.table.gone_transients:
+            transients.reap(core, self._parts.broadcast, now)
+            transients.end_isolation_if_alone(core)
         if self._parts.pause.tick(now):
             self._parts.stream_sync.schedule_random()
         self._parts.reachability.check(now)

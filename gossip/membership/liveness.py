@@ -98,14 +98,16 @@ class Liveness:
 
     def _admit(self, row: Row, via: bytes, now: float, age: int) -> RowVerdict:
         core = self._core
-        if age > core.settings.forget_after or self._refuses(row.claim, via, now):
-            return RowVerdict.IGNORED
         claim = cap_accusers(row.claim, core.settings.max_accusers)
         ended = claim.rank in _ENDED
         entry = Entry(Row(claim, row.heads), _ENDED.get(claim.rank, State.ALIVE), now)
         entry.is_tombstone = ended
         entry.ended_at = now - age
         entry.reaped = ended and age >= core.settings.reap_after
+        # Nodes would otherwise hand back to each other the tombstones that `transients` drops.
+        is_over = age > core.settings.forget_after or (entry.reaped and entry.is_transient)
+        if is_over or self._refuses(row.claim, via, now):
+            return RowVerdict.IGNORED
         core.table.add(entry, now)
         if ended:
             core.table.gone.add(claim.node_id)

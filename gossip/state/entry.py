@@ -13,14 +13,25 @@ from types import MappingProxyType
 
 import attrs
 
-from ..values.member import NO_SECTIONS, Address, LivenessClaim, Member, Rank, Section, State
+from ..values.member import (
+    NO_SECTIONS,
+    TRANSIENT_MARK,
+    Address,
+    LivenessClaim,
+    Member,
+    Rank,
+    Section,
+    SectionKind,
+    State,
+)
 from ..values.vitals import Vitals
-from ..wire.items import pack_vitals
+from ..wire.items import digest_of, pack_vitals
 from ..wire.messages import Head, Row
 
 NEVER = float("-inf")
 _LIVENESS = struct.Struct(">16sQIBB")
 _VERSION = struct.Struct(">BQI")
+_TRANSIENT = digest_of(TRANSIENT_MARK)
 
 RoundTrip = tuple[float, float]
 """The smoothed round-trip time and its mean deviation, in seconds."""
@@ -80,6 +91,10 @@ class Entry:
         return self.shown is State.ALIVE or self.shown is State.SUSPECT
 
     @property
+    def is_transient(self) -> bool:
+        return any(head.digest == _TRANSIENT and head.kind == SectionKind.TRANSIENT for head in self.row.heads)
+
+    @property
     def pending(self) -> bool:
         """True if others claim the member dead while it still has time to refute. That claim is not passed on."""
         return self.row.claim.rank is Rank.DEAD and self.shown is State.SUSPECT
@@ -126,6 +141,7 @@ class Entry:
             udp_broken=self.udp_broken,
             accusers=claim.accusers,
             refused=self.shown is State.DEAD and self.refused_at is not None,
+            is_transient=self.is_transient,
             awaited=tuple(
                 kind
                 for kind, section in self.sections.items()

@@ -35,6 +35,8 @@ class Table:
         self.suspects: set[bytes] = set()
         self.gone: set[bytes] = set()
         """Members shown dead or left, and tombstones."""
+        self.gone_transients: dict[bytes, None] = {}
+        """The transient ones among them. A dict, so that the order of a simulation is repeatable."""
         self.hash: int = 0
         self.buckets: list[int] = [0] * BUCKETS
         self.changed_at: float = NEVER
@@ -88,6 +90,7 @@ class Table:
         self.living.discard(node_id)
         self.suspects.discard(node_id)
         self.gone.discard(node_id)
+        self.gone_transients.pop(node_id, None)
         self._set_hash(entry, 0, now)
 
     def packed(self, entry: Entry) -> bytes:
@@ -104,6 +107,10 @@ class Table:
     def touch(self, entry: Entry, now: float) -> None:
         """Updates the packed row and the hashes after any change of an entry."""
         entry.packed = None
+        if not entry.is_living and entry.is_transient:
+            self.gone_transients[entry.node_id] = None
+        elif self.gone_transients:
+            self.gone_transients.pop(entry.node_id, None)
         self._set_hash(entry, 0 if entry.reaped else entry_hash(entry), now)
 
     def _set_hash(self, entry: Entry, value: int, now: float) -> None:

@@ -146,7 +146,8 @@ class Joiner:
         """
         table = self._core.table
         entries = [entry for entry in table.entries(table.living) if self._answered_at(entry)]
-        dead = [entry for entry in table.entries(table.gone) if entry.shown is State.DEAD and self._answered_at(entry)]
+        lasting = (entry for entry in table.entries(table.gone) if not entry.is_transient)
+        dead = [entry for entry in lasting if entry.shown is State.DEAD and self._answered_at(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
         lost = [*(entry.claim.address for entry in dead), *self.missing_addresses()]
         lost = lost[: max(_MIN_LOST, len(entries))]

@@ -73,7 +73,12 @@ class SectionKind(enum.IntEnum):
     REACHABILITY = 7
     """Published by the core. Not empty while other nodes cannot reach this node."""
     CLAIMS = 8
+    TRANSIENT = 9
+    """`TRANSIENT_MARK` if the node's id ends with its process (see `membership.transients`)."""
     METRICS = 15
+
+
+TRANSIENT_MARK = b"\x01"
 
 
 @attrs.frozen(kw_only=True)
@@ -144,6 +149,8 @@ class Member:
     """True if the member is dead, and its machine had refused a connection: the machine was up, but no agent ran."""
     awaited: tuple[int, ...] = ()
     """The kinds of those `sections` that are of an earlier run, and that the current run may still replace."""
+    is_transient: bool = False
+    """True if the node cannot return once its process has ended."""
 
     @property
     def unreachable(self) -> bool:

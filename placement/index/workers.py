@@ -107,8 +107,13 @@ def listing_of(records: Iterable[NodeRecord], name: str | None, now: float) -> W
             (record.starting, STARTING, workers),
             (record.supervisors, serving, supervisors),
         ):
-            found.extend(_worker(record, runtime, state) for runtime in runtimes if name in (None, runtime.name))
+            named = (runtime for runtime in runtimes if name in (None, runtime.name))
+            found.extend(_worker(record, runtime, state) for runtime in named if not _ended_with_agent(record, runtime))
     return WorkerListing(_sorted(workers), _sorted(supervisors), until)
+
+
+def _ended_with_agent(record: NodeRecord, runtime: Runtime) -> bool:
+    return runtime.ends_with_agent and (record.state.is_gone or runtime.is_unconfirmed)
 
 
 def _hidden_at(record: NodeRecord) -> float:
@@ -119,7 +124,7 @@ def _hidden_at(record: NodeRecord) -> float:
     """
     if record.state.is_living:
         return math.inf
-    if record.since is not None and (record.state is NodeState.LEFT or record.refused):
+    if record.since is not None and not record.is_transient and (record.state is NodeState.LEFT or record.refused):
         return record.since + RESTART_SECONDS
     return -math.inf
 

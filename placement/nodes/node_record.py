@@ -148,6 +148,8 @@ class NodeRecord:
     """True if the node was declared dead after its port refused a connection, so its machine was still up."""
     since: float | None = None
     """Time at which the local agent saw the node enter its current `state`, on the clock of `now`."""
+    is_transient: bool = False
+    """True for an embedded agent without a state directory. Its node ends with its process."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, eq=False, repr=False)
     """A cache for values computed from this record. Each caller uses its own keys."""
 
@@ -163,6 +165,11 @@ class NodeRecord:
     def gone_at(self) -> float | None:
         """Time at which the node was marked dead or left, on the clock of `now`; None in other states."""
         return self.since if self.state.is_gone else None
+
+    @property
+    def has_ended(self) -> bool:
+        """True for a transient node that is gone. Nothing waits for its return."""
+        return self.is_transient and self.state.is_gone
 
     @property
     def takes_work(self) -> bool:

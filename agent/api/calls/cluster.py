@@ -106,17 +106,21 @@ async def leave(request: Request) -> Answer:
 async def forget(request: Request) -> Answer:
     """Removes a dead or left node that will not return from the member lists of all nodes.
 
-    `node` can also be a peer that this agent knew before its restart and has not heard since. The agent then stops
-    looking for that peer.
+    A name means all such nodes that have it. `node` can also be a peer that this agent knew before its restart and has
+    not heard since. The agent then stops looking for that peer.
     """
-    wanted = request.arguments["node"]
-    if not request.agent.view.matching(wanted) and (peer := request.agent.forget_missed(wanted)) is not None:
-        return {"node_id": peer.node_id, "name": peer.name or peer.address}
-    record = find_node(request.agent.view, wanted, gone=True)
-    if record.state.is_living:
-        raise Refused(f"{record.name} is {record.state.value}", hint="only dead and left nodes can be forgotten")
-    request.agent.forget(record.node_id)
-    return {"node_id": record.node_id, "name": record.name}
+    agent, wanted = request.agent, request.arguments["node"]
+    gone = [record for record in agent.view.records if record.name == wanted and record.state.is_gone]
+    is_name = all(record.name == wanted for record in agent.view.matching(wanted))
+    missed = list(iter(lambda: agent.forget_missed(wanted), None)) if is_name else []
+    if missed and not gone:
+        return {"node_id": missed[0].node_id, "name": missed[0].name or missed[0].address}
+    records = gone or [find_node(agent.view, wanted)]
+    for record in records:
+        if record.state.is_living:
+            raise Refused(f"{record.name} is {record.state.value}", hint="only dead and left nodes can be forgotten")
+        agent.forget(record.node_id)
+    return {"node_id": records[0].node_id, "name": records[0].name}
 
 
 @command(level=Level.WRITE, writes=False)  # needs write permission, because it sends packets to many nodes

@@ -214,7 +214,7 @@ async def publish_runtime(request: Request, send: Send) -> None:
 def publish_here(api: Api, given: Mapping[str, Any], caller: Caller) -> contextlib.ExitStack:
     """Publishes a runtime of the program that embeds the agent. Closing the result withdraws the runtime."""
     with api.audit.around(publish_runtime, given, caller):
-        return _published(api.request(publish_runtime, given, caller))
+        return _published(api.request(publish_runtime, given, caller), ends_with_agent=True)
 
 
 def published_answer(agent: AgentHandle, caller: Caller) -> Answer:
@@ -222,7 +222,7 @@ def published_answer(agent: AgentHandle, caller: Caller) -> Answer:
     return {"published": True, "node_id": agent.node_id, "generation": agent.generation, "user": user}
 
 
-def _published(request: Request) -> contextlib.ExitStack:
+def _published(request: Request, *, ends_with_agent: bool = False) -> contextlib.ExitStack:
     given, caller = request.arguments, request.caller
     user = caller.name or str(caller.uid)
     if (claim_id := given["claim_id"]) is not None:
@@ -234,7 +234,7 @@ def _published(request: Request) -> contextlib.ExitStack:
         check_user(request, held)
         user = held.user or str(held.uid)
     described = {name: given[name] for name in FIELDS if name != "name"}
-    runtime = Runtime(name=given["runtime"], **described, user=user, claim_id=claim_id)
+    runtime = Runtime(name=given["runtime"], **described, user=user, claim_id=claim_id, ends_with_agent=ends_with_agent)
     uid = None if caller.level is Level.ADMIN else caller.uid
     return request.agent.runtimes.published(runtime, uid, Stage(given["state"]))
 

@@ -218,7 +218,7 @@ async def gpus(request: Request) -> Answer:
 async def _gpus_of_cluster(request: Request, wanted: PlacementRequirement) -> Answer:
     agent = request.agent
     nodes = by_name(nodes_that_satisfy(agent.view, wanted, now=agent.now()))
-    nodes = [node for node in nodes if node.state is not NodeState.LEFT and stock_of(node).gpus]
+    nodes = [node for node in nodes if node.state is not NodeState.LEFT and not node.has_ended and stock_of(node).gpus]
     found = await survey(request.api.coordinator.owners, nodes, "gpus", request.caller, requirement=str(wanted))
     rows = {answer["node_id"]: answer["gpus"] for answer in found.answers}
     rows |= {

@@ -49,7 +49,7 @@ def nodes_with_claims(owners: Owners) -> list[NodeRecord]:
     view = owners.agent.view
     asks_all = len(view) <= _ALL_UP_TO
     nodes = (node for node in view if _shows_claims(node) or (asks_all and node.state is not NodeState.LEFT))
-    return sorted(nodes, key=lambda node: node.name)
+    return sorted((node for node in nodes if not node.has_ended), key=lambda node: node.name)
 
 
 async def tickets_of_cluster(owners: Owners, caller: Caller) -> Survey:

@@ -107,9 +107,13 @@ class Reports:
             report = self.of(member)
             has = own if member.node_id == here else () if report is None else report.ids
             gone.pop(member.node_id, None)
-            (live if member.state.is_living else gone)[member.node_id] = has
+            if member.state.is_living:
+                live[member.node_id] = has
+            elif not member.is_transient:
+                gone[member.node_id] = has
         return live, gone
 
     def by_node(self) -> Mapping[str, tuple[str, ...]]:
-        """Returns the keys of each member that has reported them, by its id in hex."""
-        return {m.node_id.hex(): report.ids for m in self._members() if (report := self.of(m)) is not None}
+        """Returns the keys of each lasting member that has reported them, by its id in hex."""
+        lasting = (member for member in self._members() if not member.is_transient)
+        return {m.node_id.hex(): report.ids for m in lasting if (report := self.of(m)) is not None}

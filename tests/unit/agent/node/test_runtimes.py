@@ -75,7 +75,7 @@ def test_one_user_cannot_block_the_runtimes_of_others(runtimes, actors):
 
 
 def test_rows_that_make_no_sense_are_left_out():
-    good = ["ray", "1", "h", [], ["A"], {"zone": "a"}, None, "ann", None, 7, False, "of a later version"]
+    good = ["ray", "1", "h", [], ["A"], {"zone": "a"}, None, "ann", None, 7, False, False, "of a later version"]
     bad = [
         7, [], ["ray"], ["bad name!", "1", "h", [], [], {}, None], ["ray", "1", "\x1b[31m", [], [], {}, None],
         ["ray", "1", "h", "roles", [], {}, None], ["ray", "1", "h", [], [], {"": 1}, None],

@@ -1,0 +1,54 @@
+"""Removes transient members soon after their end, and limits the number of their tombstones.
+
+A transient node keeps its id only in memory, so each run of its program is a new member. It says so with a section.
+The version of a section is part of the row, so tombstones carry the mark too, also through nodes of older releases.
+
+`engine/periodic` calls both functions once per probe interval.
+"""
+
+from __future__ import annotations
+
+from ..dissemination.broadcast import Broadcast
+from ..state.core import Core
+from ..state.entry import Entry
+from ..values.effects import Isolation
+from ..values.member import State
+from . import shown_state
+
+# Probe intervals for which a transient member is shown dead or left. By then all nodes have reported its end.
+SHOWN_INTERVALS = 5
+# Limit of the tombstones of transient nodes. They need only outlast the gossip about their nodes, which takes seconds.
+# A limit of time would end the search for a node that is cut off for longer.
+MAX_TOMBSTONES = 256
+
+
+def reap(core: Core, broadcast: Broadcast, now: float) -> None:
+    """Turns the transient members that have ended into tombstones, and drops those beyond the limit."""
+    table, settings = core.table, core.settings
+    due = now - SHOWN_INTERVALS * settings.probe_interval
+    over = [entry for entry in table.entries(table.gone_transients) if entry.shown_at <= due]
+    for node_id in [entry.node_id for entry in over if not entry.reaped]:
+        entry = table.edit(node_id)
+        entry.ended_at = min(entry.ended_at, now - settings.reap_after)  # this age makes older releases reap it too
+        shown_state.reap(core, entry, now)
+        broadcast.queue_row(node_id, now)
+    if len(over) > MAX_TOMBSTONES:
+        over.sort(key=lambda entry: (_may_be_cut_off(entry), entry.shown_at))
+        for entry in over[:-MAX_TOMBSTONES]:
+            table.remove(entry.node_id, now)
+            broadcast.rows.discard(entry.node_id)
+
+
+def _may_be_cut_off(entry: Entry) -> bool:
+    return entry.shown is State.DEAD and entry.refused_at is None
+
+
+def end_isolation_if_alone(core: Core) -> None:
+    """Stops expecting packets when the last peers were transient and have ended, as if there had never been a peer."""
+    table, health = core.table, core.health
+    if table.living or not table.gone_transients or health.last_contact is None:
+        return
+    if all(entry.is_transient or entry.shown is State.LEFT for entry in table.entries(table.gone)):
+        if health.isolated:
+            core.emit(Isolation(isolated=False))
+        health.last_contact, health.isolated = None, False

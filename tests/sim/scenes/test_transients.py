@@ -1,0 +1,89 @@
+"""Transient nodes leave nothing behind, and one that was only cut off returns."""
+
+import pytest
+from shoal.gossip import ChangeKind, Settings, State
+from shoal.gossip.membership import transients
+from shoal.gossip.simulator.cluster import Cluster
+from shoal.gossip.values.member import TRANSIENT_MARK, SectionKind
+
+
+def lasting(count):
+    cluster = Cluster(count, Settings.lan(), seed=1)
+    cluster.start()
+    cluster.run(3)
+    return cluster
+
+
+def start_transient(cluster, seconds=3):
+    index = cluster.add().index
+    cluster.publish(index, TRANSIENT_MARK, SectionKind.TRANSIENT)
+    cluster.publish(index, b"its record")
+    cluster.start([index])
+    cluster.run(seconds)
+    return index
+
+
+@pytest.mark.parametrize("count", [1, 4])
+@pytest.mark.parametrize("end", ["leave", "crash", "power_off"])
+def test_all_hear_of_the_end_and_then_drop_the_node(count, end):
+    cluster = lasting(count)
+    program = start_transient(cluster)
+    getattr(cluster, end)(program)
+    cluster.run(40)
+    ended = cluster.first_seen(ChangeKind.LEFT if end == "leave" else ChangeKind.FAILED, program)
+    dropped = cluster.first_seen(ChangeKind.FORGOTTEN, program)
+    for machine in cluster.machines[:count]:
+        assert 0 < dropped[machine.index] - ended[machine.index] < 8
+        assert not machine.node.isolated
+        assert not machine.node.forgotten()
+        assert cluster.machines[program].address not in machine.node.snapshot()
+
+
+def test_a_node_that_also_lost_a_lasting_peer_stays_isolated():
+    cluster = lasting(2)
+    cluster.partition([0], [1, start_transient(cluster)])
+    cluster.run(120)
+    assert cluster.machines[0].node.isolated
+    assert (cluster.shown(0, 1), cluster.shown(0, 2)) == (State.DEAD, None)
+
+
+@pytest.mark.parametrize("seconds", [90, 4000])
+@pytest.mark.parametrize("has_seed", [True, False])
+def test_a_node_that_was_cut_off_returns_with_its_sections(seconds, has_seed):
+    cluster = lasting(1)
+    one, other = start_transient(cluster), start_transient(cluster)
+    if not has_seed:
+        cluster.leave(0)
+        cluster.run(5)
+    cluster.partition([0, one], [other])
+    cluster.run(seconds)
+    assert cluster.shown(one, other) is None
+    cluster.heal()
+    cluster.run(60)
+    assert cluster.complete()
+    assert cluster.section(one, other).payload == cluster.section(other, one).payload == b"its record"
+
+
+def test_a_forged_mark_does_not_last():
+    cluster = lasting(2)
+    cluster.publish(1, b"", SectionKind.TRANSIENT)  # the answer of a node to a section that it never published
+    cluster.run(3)
+    cluster.crash(1)
+    cluster.run(60)
+    assert cluster.shown(0, 1) is State.DEAD
+
+
+@pytest.mark.parametrize(
+    ("runs", "limit"), [(80, 16), pytest.param(1000, transients.MAX_TOMBSTONES, marks=pytest.mark.big)]
+)
+def test_after_many_runs_the_lists_are_as_before_and_the_tables_are_bounded(runs, limit, monkeypatch):
+    monkeypatch.setattr(transients, "MAX_TOMBSTONES", limit)
+    cluster = lasting(3)
+    for run in range(runs):
+        (cluster.leave if run % 10 else cluster.crash)(start_transient(cluster, 1))
+    cluster.run(60)
+    for machine in cluster.machines[:3]:
+        assert len(list(machine.node.members())) == 3
+        assert len(machine.node.snapshot()) == 2
+        assert len(machine.node._core.table) <= 3 + limit
+        assert not machine.node.queued
