@@ -45,20 +45,23 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     *,
     now: float,
     options: Options = NO_OPTIONS,
+    cluster: View | None = None,
 ) -> Decision:
     """Returns the node or nodes for the task.
 
     An agent passes `Policy.agent`, the order by need. A suspect node can be chosen unless `options.strict` is set.
+    `cluster`: the whole view, if `view` is a part of it. Names of nodes, GPUs and models are looked up there.
     """
+    cluster = view if cluster is None else cluster
     situation = Situation(
-        as_meant(view, task, policy),
+        as_meant(cluster, task, policy),
         state,
         policy,
         now=now,
         options=options,
-        matching=view.matching,
+        matching=cluster.matching,
         packer=view.index.packer,
-        stored=partial(stored_in, view.index),
+        stored=partial(stored_in, cluster.index),
     )
     candidates = view.index.candidates(view.here)
 

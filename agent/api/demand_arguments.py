@@ -9,6 +9,7 @@ import attrs
 
 from ...capabilities.values.checks import close_to
 from ...placement.index.view import View
+from ...placement.nodes.node_record import NodeRecord
 from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
 from ...placement.wire.demands import TYPED, demand_of
@@ -25,10 +26,14 @@ def demand_in(arguments: Mapping[str, Any], view: View) -> Demand | None:
     return demand or None
 
 
+def _counters(record: NodeRecord) -> tuple[str, ...]:
+    return () if record.usage is None else tuple(name for name, _ in record.usage.counters)
+
+
 def check_counters(demand: Demand, view: View) -> None:
     if not demand.counters:
         return
-    known = {name for record in view if record.usage is not None for name, _ in record.usage.counters}
+    known = {name for names in view.index.grouped(view.index.facets.everyone, "counters", _counters) for name in names}
     for name, _ in demand.counters:
         if name not in known:
             others = f"the cluster has {', '.join(sorted(known))}" if known else "a node declares one under [resources]"

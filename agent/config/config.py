@@ -126,6 +126,12 @@ class Config:
                 yield f"{section}.{key}", value, self.origin(f"{section}.{key}")
 
 
+def config_or_default(config: object) -> Config:
+    if config is not None and not isinstance(config, Config):
+        raise BadConfiguration(f"expected a Config, got {type(config).__name__}", hint="use Config.of(settings)")
+    return config or Config()
+
+
 def _from_code(settings: Mapping[str, object]) -> Iterator[Given]:
     for section, table in settings.items():
         if section not in _ALL_SECTIONS or not isinstance(table, Mapping):

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from ..nodes.naming import NameTable
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord, NodeState
 from .bits import mask_where, with_bit
 from .facets import Facets
@@ -96,6 +97,7 @@ class Index:
     facets: Facets
     publishers: Mapping[str, Publishers]
     """The nodes that publish a runtime, by its name."""
+    names: NameTable = attrs.field(factory=NameTable, repr=False)
     _candidates: LatestCandidates = attrs.field(factory=LatestCandidates, alias="candidates", repr=False)
     _key_orders: KeyOrders = attrs.field(factory=KeyOrders, alias="key_orders", repr=False)
     _ledgers: Ledgers = attrs.field(factory=Ledgers, alias="ledgers", repr=False)
@@ -192,6 +194,7 @@ class Index:
             for name, test in _MASKS.items()
         }
         keeps_keys = old is not None and record is not None and old.record.weight == record.weight
+        keeps_name = old is not None and record is not None and old.record.name == record.name
         return Index(
             indexed_nodes=indexed_nodes,
             slot_of=slot_of,
@@ -205,6 +208,7 @@ class Index:
                 None if record is None else record.capabilities,
             ),
             publishers=publishers_after(self.publishers, slot, None if old is None else old.record, record),
+            names=self.names if keeps_name else NameTable(),
             candidates=self._candidates,
             ledgers=self._ledgers,
             key_orders=self._key_orders if keeps_keys else KeyOrders(),

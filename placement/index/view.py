@@ -61,6 +61,10 @@ class View:
         """Returns a view without the node."""
         return View(self.index.removed(node_id), self.here, self.isolated)
 
+    def only(self, node_id: str) -> View:
+        """Returns a view of this node alone; an empty one if the node is unknown."""
+        return View.of(filter(None, [self.get(node_id)]), self.here, isolated=self.isolated)
+
     def with_isolated(self, *, isolated: bool) -> View:
         return View(self.index, self.here, isolated)
 
@@ -69,11 +73,7 @@ class View:
 
     def matching(self, wanted: str) -> Sequence[NodeRecord]:
         """Returns all nodes that match an id, a name or an id prefix (see `nodes.naming`)."""
-        names: NodeNames[NodeRecord] | None = self.derived.get(NodeNames)
-        if names is None:
-            names = NodeNames(self.index.records, self.index.get)
-            self.remember(NodeNames, names)
-        return names.matching(wanted)
+        return NodeNames(self.index.records, self.index.get, self.index.names).matching(wanted)
 
     def named(self, node: str) -> NodeRecord:
         """Returns the node with this id, name or id prefix. Raises UnknownNode if none or several match."""

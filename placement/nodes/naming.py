@@ -22,25 +22,39 @@ def is_id_prefix(wanted: str, node_id: str) -> bool:
     return len(wanted) >= ID_PREFIX and node_id.startswith(wanted.lower())
 
 
-class NodeNames(Generic[Node]):
-    """Finds nodes by id, name or id prefix. The table of names is built only when a lookup by id first fails."""
+class NameTable:
+    """The node ids of each name. It is filled at first use, and holds until a node comes, goes or is renamed."""
 
-    def __init__(self, nodes: Callable[[], Iterable[Node]], by_id: Callable[[str], Node | None]) -> None:
+    def __init__(self) -> None:
+        self._ids: dict[str, list[str]] | None = None
+
+    def ids(self, name: str, nodes: Callable[[], Iterable[NodeRecord | NodeFacts]]) -> Sequence[str]:
+        if self._ids is None:
+            ids: dict[str, list[str]] = {}
+            for node in nodes():
+                ids.setdefault(node.name, []).append(node.node_id)
+            self._ids = ids  # assigned when complete, because other threads may read it
+        return self._ids.get(name, ())
+
+
+class NodeNames(Generic[Node]):
+    """Finds nodes by id, name or id prefix. Without a `table`, a name is compared with that of each node."""
+
+    def __init__(
+        self, nodes: Callable[[], Iterable[Node]], by_id: Callable[[str], Node | None], table: NameTable | None = None
+    ) -> None:
         self._nodes = nodes
         self._by_id = by_id
-        self._by_name: dict[str, list[Node]] | None = None
+        self._table = table
 
     def matching(self, wanted: str) -> Sequence[Node]:
         """Returns the nodes that match `wanted`, by the rule in the module docstring."""
         if exact := self._by_id(wanted) or self._by_id(wanted.lower()):
             return (exact,)
-        nodes = self._names().get(wanted) or [node for node in self._nodes() if is_id_prefix(wanted, node.node_id)]
+        nodes = self._called(wanted) or [node for node in self._nodes() if is_id_prefix(wanted, node.node_id)]
         return [node for node in nodes if node.state.is_living] or tuple(nodes)
 
-    def _names(self) -> dict[str, list[Node]]:
-        if self._by_name is None:
-            names: dict[str, list[Node]] = {}
-            for node in self._nodes():
-                names.setdefault(node.name, []).append(node)
-            self._by_name = names  # assigned when complete, because other threads may read it
-        return self._by_name
+    def _called(self, name: str) -> list[Node]:
+        if self._table is None:
+            return [node for node in self._nodes() if node.name == name]
+        return [node for node in map(self._by_id, self._table.ids(name, self._nodes)) if node is not None]

@@ -22,7 +22,7 @@ import tracemalloc
 from pathlib import Path
 
 import attrs
-from shoal.agent.api.answer_forms import without_gc
+from shoal.agent.api.answer_forms import allow_gc_pauses, without_gc
 from shoal.capabilities import NodeCapabilities
 from shoal.capabilities.requirement.requirement import PlacementRequirement
 from shoal.capabilities.values.devices import DeviceGroup
@@ -353,6 +353,7 @@ def against_release(count=10_000, calls=200):
 
 
 def main(counts):
+    allow_gc_pauses()
     for count in counts:
         chance = random.Random(count)
         records = cluster(chance, count)

@@ -17,10 +17,11 @@ from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay
+from ....placement.explain.warnings import task_warnings
 from ....placement.index.preselect import with_max_time
 from ....placement.index.view import View
 from ....placement.nodes.derive import facts_of
-from ....placement.nodes.node_record import NodeRecord
+from ....placement.nodes.node_record import NodeRecord, NodeState
 from ....placement.placing import as_meant
 from ....placement.request.options import MAX_COUNT, Options, Pick
 from ....placement.request.task import Task
@@ -131,7 +132,10 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None) 
             return {"verdict": Verdict.FITS.value, "reason": None, "explanation": None}
         found = Verdict.INFEASIBLE if outcome.is_infeasible else verdict(decision)
         explanation = _with_refusals(snapshot._replace(view=view).explain_decision(decision), outcome, found)
-        reason = _reason(decision.situation.task, outcome, explanation, view)
+        if asked.named_node is not None and not explanation["mistyped"]:
+            # The other hints say what no node has, which one node cannot show.
+            explanation["hints"] = list(task_warnings(decision.situation))
+        reason = outcome.reason or _reason(decision.situation.task, outcome, explanation, view, asked.named_node)
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
     answer |= await search.decide(explain)
@@ -195,6 +199,7 @@ def _asked(request: Request) -> ReserveRequest:
     named = None if arguments["node"] is None else (arguments["node"], find_node(view, arguments["node"]).node_id)
     if named is not None:
         task = attrs.evolve(task, requirement=wanted.equals("node.id", named[1]))
+        view = view.only(named[1])
     return ReserveRequest(
         claim_id=arguments["claim_id"],
         caller=request.caller,
@@ -242,11 +247,12 @@ def _with_refusals(explanation: Answer, outcome: Outcome, found: Verdict) -> Ans
     return {**explanation, "verdict": found.value, "chosen": [], "lines": lines}
 
 
-def _reason(task: Task, outcome: Outcome, explanation: Answer, view: View) -> str:
+def _reason(task: Task, outcome: Outcome, explanation: Answer, view: View, named: tuple[str, str] | None) -> str:
     """Returns the gist of an explanation in one line."""
-    if outcome.reason:
-        return outcome.reason
     what = (task.model is None and task.demand) or "what the task needs"
+    if named is not None and ((node := view.get(named[1])) is None or node.state.is_gone):
+        state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
+        return f"{named[0] if node is None else node.name} {state}, and cannot give {what}"
     head = f"no node has {what} free now" if explanation["verdict"] == Verdict.BUSY else f"no node can give {what}"
     nearest = [f"{node.name}: {reason}" for node, reason in outcome.refusals]
     misses = sorted(explanation["near_misses"], key=lambda miss: miss["lasting"])
@@ -259,6 +265,8 @@ def _reason(task: Task, outcome: Outcome, explanation: Answer, view: View) -> st
         return is_unwanted, lacks_gpus, ranks.get(row["node_id"], len(ranks)), len(row["reasons"])
 
     nearest += [f"{row['name']}: {row['reasons'][0]['text']}" for row in sorted(explanation["excluded"], key=distance)]
+    if named is not None and nearest:
+        return nearest[0]
     return f"{head}; {nearest[0]}" if nearest else head
 
 

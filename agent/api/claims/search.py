@@ -58,18 +58,27 @@ class Search:
     ) -> _Result:
         """Places the task on the current view, and returns what `then` makes of the decision, or of a `known` one."""
         agent, request = self._agent, self.request
-        view, now = agent.view, agent.now()
+        cluster, now = agent.view, agent.now()
+        view = self._judged(cluster)
         state = agent.histories.state(now, agent.unix())
         options = options or request.options
 
         def work() -> _Result:
-            return then(known or place(view, request.task, state, request.policy, now=now, options=options), view)
+            decision = known or place(
+                view, request.task, state, request.policy, now=now, options=options, cluster=cluster
+            )
+            return then(decision, view)
 
         return await trio.to_thread.run_sync(work) if len(view) > _AT_ONCE else work()
 
+    def _judged(self, cluster: View) -> View:
+        """A named node is judged alone: the others cost no time, and get no blame."""
+        named = self.request.named_node
+        return cluster if named is None else cluster.only(named[1])
+
     async def time_limit_hint(self) -> str:
         """Names a node that has room now, and that only its `max_time` excludes. Returns "" if there is none."""
-        options, index = self.request.options, self._agent.view.index
+        options, index = self.request.options, self._judged(self._agent.view).index
         if not against_terms(index, index.present, options.time_s, ()):
             return ""
         room = await self._room(attrs.evolve(options, time_s=_SHORTEST_LIMIT_SECONDS), {})

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
 from ....placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of
@@ -61,24 +62,33 @@ class ClusterShare(NamedTuple):
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
 
-def share_in(nodes: Iterable[NodeRecord], user: str, demand: Demand) -> ClusterShare:
+def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
     """Returns the user's share of the pool of which the demand asks for the largest part.
 
     CPUs and memory do not count beside GPUs. Otherwise a user would get fewer GPUs for stating what a job needs.
     """
     asked = {pool: amount for pool, amount in demand.sums if not demand.gpu_count or pool not in (CPUS, MEMORY)}
     asked |= {GPUS: demand.gpu_milli or 1} if demand.gpu_count or not asked else {}
-    living = [node for node in nodes if node.state.is_living]
-    totals = {pool: max(1, sum(_size(node, pool) for node in living)) for pool in asked}
+    totals = {pool: max(1, _total(view, pool)) for pool in asked}
     pool = max(asked, key=lambda pool: asked[pool] / totals[pool])
-    by_node = {
-        node.node_id: dict(amounts).get(pool, 0)
-        for node in living
-        if node.usage is not None
-        for name, amounts in node.usage.held
-        if name == user
-    }
-    return ClusterShare(pool, by_node, sum(by_node.values()), totals[pool])
+    if (share := view.derived.get((ClusterShare, user, pool))) is None:
+        holders = view.index.where(view.index.present, ("held by", user), lambda node: bool(_held_on(node, user)))
+        nodes = (node.record for node in view.index.indexed_nodes.chosen(holders))
+        by_node = {node.node_id: _held_on(node, user).get(pool, 0) for node in nodes}
+        share = ClusterShare(pool, by_node, sum(by_node.values()), totals[pool])
+        view.remember((ClusterShare, user, pool), share)
+    return share
+
+
+def _held_on(node: NodeRecord, user: str) -> dict[str, int]:
+    return {} if node.usage is None else dict(dict(node.usage.held).get(user, ()))
+
+
+def _total(view: View, pool: str) -> int:
+    """Each step of a wait group asks this, so the index reads only the nodes that have changed."""
+    living = view.index.present
+    by_size = view.index.grouped(living, ("size of", pool), lambda node: _size(node, pool))
+    return sum(size * (nodes & living).bit_count() for size, nodes in by_size.items())
 
 
 def _size(node: NodeRecord, pool: str) -> int:

@@ -205,7 +205,7 @@ async def test_a_waiter_for_a_named_node_takes_no_other_and_is_told_what_it_wait
     [
         ({"gpus": 4}, "no node can give 4 GPUs; two: not enough GPUs: 4 requested, 2 of 2 free, 2 short"),
         ({"gpus": 1, "copies": 4}, "the nodes have room for at most 3 of 4 copies (pack), even when idle"),
-        ({"gpus": 1, "node": "none"}, "no node can give 1 GPU; none: the node has no GPUs"),
+        ({"gpus": 1, "node": "none"}, "none: the node has no GPUs"),
         ({"gpus": 2, "options": {"avoid": ["two"]}}, None),
         ({"gpus": 1, "node": "two", "options": {"avoid": ["two"]}}, None),
     ],

@@ -306,7 +306,7 @@ class WaitGroupTask:
                 candidates_for(decision, view, job.copies, job.strategy, self.wait_group.reserves_on), now
             )
             self._look_at = now + home.pace.renew / RENEW_SECONDS
-        for effect in self.wait_group.step(now, share_in(home.records(), job.user, self.demand), home.pace):
+        for effect in self.wait_group.step(now, share_in(home.view(), job.user, self.demand), home.pace):
             if isinstance(effect, Acquire):
                 self._acquire(effect, list(effect.parts), [])
             else:
