@@ -55,7 +55,7 @@ def eligible(term: Devices, group: DeviceGroup) -> bool:
     return (
         group.kind == term.kind
         and (term.same is None or term.same in group.facts)
-        and all_hold(term.where, group.facts)
+        and all_hold(term.where, group.compared)
     )
 
 

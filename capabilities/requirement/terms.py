@@ -14,7 +14,7 @@ from typing import ClassVar, TypeAlias
 
 import attrs
 
-from ..values.devices import DEVICE_FIELDS, MAX_COUNT, check_kind
+from ..values.devices import DEVICE_FIELDS, MAX_COUNT, check_kind, model_slug
 from ..values.errors import RequirementError, ValueRefused
 from ..values.labels import nearest
 from ..values.values import CapValue, check_int, check_value, same, typed, typed_all
@@ -243,13 +243,31 @@ def _check_where(term: "Constraint") -> "Term":
     if isinstance(term, Devices):
         raise RequirementError("a device term cannot be inside another one")
     if isinstance(term, AnyOf):
-        for alternative in term.alternatives:
-            _where(alternative)
-    elif term.key not in DEVICE_FIELDS:
+        return AnyOf(map(_where, term.alternatives))
+    if term.key not in DEVICE_FIELDS:
         closest = nearest(term.key, DEVICE_FIELDS)
         hint = f"did you mean {closest}?" if closest else "the fields are " + ", ".join(DEVICE_FIELDS)
         raise RequirementError(f"a device has no field {term.key}; {hint}")
-    return term
+    return _with_slugs(term) if term.key == "model" else term
+
+
+def _with_slugs(term: "Scalar") -> "Scalar":
+    """Spells the models in a term as records do, so that agents of earlier releases match it too."""
+
+    def slug(value: CapValue) -> CapValue:
+        return (model_slug(value) or value) if isinstance(value, str) else value
+
+    match term:
+        case Equals() | NotEquals():
+            return type(term)(term.key, slug(term.value))
+        case OneOf() | NotOneOf():
+            return type(term)(term.key, map(slug, term.values))
+        case Glob():
+            return Glob(term.key, model_slug(term.pattern, is_pattern=True) or term.pattern)
+        case Not():
+            return Not(_with_slugs(term.term))
+        case _:
+            return term
 
 
 def _same(field: object) -> str | None:

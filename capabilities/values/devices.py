@@ -6,6 +6,7 @@ None is unknown.
 Probes create the groups; records, requirements, placement and the agent read them.
 """
 
+import functools
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -24,10 +25,14 @@ MAX_GROUPS = 64
 
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,31}")
 
+# Words that a slug leaves out, because drivers differ in whether they name the vendor.
+_VENDOR_WORDS = frozenset({"nvidia", "amd", "ati", "intel", "apple", "corporation", "inc"})
+_TRADE_MARK = re.compile(r"\((?:r|tm|c)\)|[®™©]")
+
 # The fields that a `Devices` term can use: `gpu[vram_mb>=24GB, compute>=8.9]`.
 _FIELDS = (
     ("vendor", Kind.STR, "", "maker: nvidia, amd, intel ..."),
-    ("model", Kind.STR, "", "model as a slug: a100-sxm4-80gb"),
+    ("model", Kind.STR, "", "model as `shoal gpus` shows it, or as a slug: a100-sxm4-80gb"),
     ("vram_mb", Kind.INT, "MiB", "dedicated memory of one device; absent if it shares main memory"),
     ("compute", Kind.INT, "a*100+b", "compute capability: 8.9 is 809"),
     ("numa", Kind.INT, "", "NUMA node of the device"),
@@ -36,6 +41,13 @@ _FIELDS = (
     ("memory_mb", Kind.INT, "MiB", "memory that a job can use on one device, dedicated or shared"),
 )
 DEVICE_FIELDS: Mapping[str, LabelDefinition] = uncoded(_FIELDS)
+
+
+@functools.lru_cache(256)  # each decoded record asks again
+def model_slug(name: str, *, is_pattern: bool = False) -> str:
+    """Returns a device's name as a slug: `NVIDIA RTX A6000` is `rtx-a6000`. The result may be ""."""
+    words = re.findall("[a-z0-9*?]+" if is_pattern else "[a-z0-9]+", _TRADE_MARK.sub(" ", name.lower()))
+    return "-".join(word for word in words if word not in _VENDOR_WORDS)
 
 
 def check_kind(kind: object, path: str = "kind") -> str:
@@ -63,7 +75,9 @@ class DeviceGroup:
     unified: bool | None = None
     memory_mb: int | None = None
     facts: Mapping[str, CapValue] = attrs.field(init=False, eq=False, repr=False)
-    """The known fields by name, for the `where` terms of a `Devices` term."""
+    """The known fields by name."""
+    compared: Mapping[str, CapValue] = attrs.field(init=False, eq=False, repr=False)
+    """The `facts` as the `where` terms of a `Devices` term see them: with the model as a slug."""
 
     def __attrs_post_init__(self) -> None:
         check_kind(self.kind)
@@ -82,6 +96,8 @@ class DeviceGroup:
             else:
                 facts[name] = check_int(value, name, low=0)
         object.__setattr__(self, "facts", MappingProxyType(facts))
+        slug = model_slug(self.model or "") or self.model
+        object.__setattr__(self, "compared", self.facts if slug == self.model else facts | {"model": slug})
 
 
 def _order(group: DeviceGroup) -> tuple[object, ...]:

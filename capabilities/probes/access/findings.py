@@ -4,20 +4,14 @@ Probes fill it through their `ProbeRun`; `survey` and `gpu_check` merge the resu
 """
 
 import enum
-import re
 from typing import NamedTuple
 
 import attrs
 
-from ...values.devices import DeviceGroup
+from ...values.devices import DeviceGroup, model_slug
 from ...values.engines import EngineServer, ResidentModel
 from ...values.errors import ValueRefused
 from ...values.values import CapValue, check_int, check_str
-
-# Words in device names that name the vendor, not the model.
-VENDOR_WORDS = frozenset({"nvidia", "amd", "ati", "intel", "apple", "corporation", "inc"})
-_TRADE_MARK = re.compile(r"\((?:r|tm|c)\)|[®™©]")
-_NOT_IN_SLUG = re.compile(r"[^a-z0-9]+")
 
 # Limit of warnings of one probe. Without it, a broken machine would fill the log.
 WARNINGS_PER_PROBE = 32
@@ -252,9 +246,3 @@ def readable(name: str | None) -> str | None:
         return None
     text = " ".join(name.split())
     return text if text and len(text) <= 128 and cleaned(text) == text else None
-
-
-def model_slug(name: str) -> str:
-    """Returns a device's name as a slug: `NVIDIA RTX A6000` is `rtx-a6000`. The result may be ""."""
-    words = _NOT_IN_SLUG.split(_TRADE_MARK.sub(" ", name.lower()))
-    return "-".join(word for word in words if word and word not in VENDOR_WORDS)

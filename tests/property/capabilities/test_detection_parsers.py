@@ -5,7 +5,7 @@ from pathlib import Path
 
 from hypothesis import example, given
 from hypothesis import strategies as st
-from shoal.capabilities.probes.access.findings import Findings, model_slug, readable
+from shoal.capabilities.probes.access.findings import Findings, readable
 from shoal.capabilities.probes.access.reader import integer, members
 from shoal.capabilities.probes.gpu.nvml_session import visible_count
 from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
@@ -15,6 +15,7 @@ from shoal.capabilities.probes.software.ollama import address_of
 from shoal.capabilities.probes.software.openai_servers import command_names
 from shoal.capabilities.probes.software.tools import TOOLS, version_in
 from shoal.capabilities.probes.vitals.readings import averages, parse_load
+from shoal.capabilities.values.devices import model_slug
 from shoal.capabilities.values.engine_commands import engine_command
 from shoal.capabilities.values.values import check_key, check_value
 

@@ -1,8 +1,8 @@
 import pytest
 from shoal.capabilities.language.parser import parse_requirement
-from shoal.capabilities.probes.access.findings import model_slug
 from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
 from shoal.capabilities.survey import detect
+from shoal.capabilities.values.devices import model_slug
 
 GIB = 1024**3
 MEMINFO = {"/proc/meminfo": "MemTotal: 32768000 kB\nMemAvailable: 20000000 kB\n"}
