@@ -23,6 +23,8 @@ SETTLE_SECONDS = 10.0
 _LOAD, _LOAD_WITH_DESKTOP = 10, 50
 # From this many MiB on, a process that also draws is taken for a job, and so is memory of which no process is known.
 _JOB_MB = 1024
+# The same limit for such memory on a GPU without a screen. The oldest drivers list no process at all.
+_HEADLESS_JOB_MB = 512
 _UNKNOWN_PID = 0
 
 
@@ -43,7 +45,7 @@ class ForeignWork:
         `strangers`: the processes that belong to no claim on it. `unknown_mb`: foreign memory without a known process.
         """
         suspects = {each.pid for each in strangers if each.computes and (not each.draws or _is_large(each))}
-        if unknown_mb >= _JOB_MB and not condition.processes:
+        if unknown_mb >= (_JOB_MB if condition.has_display else _HEADLESS_JOB_MB) and not condition.processes:
             suspects.add(_UNKNOWN_PID)
         has_desktop = condition.has_display or any(
             each.draws and each.pid not in suspects for each in condition.processes

@@ -31,6 +31,8 @@ _CONTEXT_MB = 64
 _WORKING = 30
 # AMD's driver does not list the processes that draw. Of a card with a screen, so many MiB are taken for the desktop's.
 _DESKTOP_MB = 3072
+# The same for an idle APU, whose figure includes the desktop's buffers in main memory. One laptop had 4.2 GiB.
+_IDLE_APU_DESKTOP_MB = 5120
 
 
 class ForeignUse(NamedTuple):
@@ -116,7 +118,8 @@ class MemoryOwners:
         excess = sum(max(0, size - sizes[fence]) for fence, size in taken.items())
         foreign_mb = max(used_mb - sum(sizes.values()), known + excess + foreign_use(unlisted, unlisted, before_mb))
         foreign_mb = min(used_mb, foreign_mb)
-        desktop_mb = min(unlisted, _DESKTOP_MB) if condition.has_display else 0
+        most_mb = _IDLE_APU_DESKTOP_MB if device.group.unified and not _is_working(device) else _DESKTOP_MB
+        desktop_mb = min(unlisted, most_mb) if condition.has_display else 0
         # The sizes of the processes can add up to more than the GPU has in use. Then those that compute count first.
         computing_mb = excess + sum(process.memory_mb or 0 for process in strangers if not process.draws)
         graphics_mb = desktop_mb + sum(process.memory_mb or 0 for process in strangers if process.draws)

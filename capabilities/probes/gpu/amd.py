@@ -148,14 +148,19 @@ def _used_mb(probe: ProbeRun, gpu: DetectedGpu, listed_mb: int | None) -> int | 
 
 
 def _has_display(probe: ProbeRun, gpu: DetectedGpu) -> bool:
-    """Returns True if a connector of the card, such as `drm/card0/card0-DP-1`, is switched on."""
+    """Returns True if a connector of the card, such as `drm/card0/card0-DP-1`, has a screen, even one that sleeps.
+
+    If no connector can be read, an APU is taken to have one: nearly all are in laptops and desktops.
+    """
+    connectors: list[str] = []
     for card in probe.listing(f"{gpu.source}/drm") or ():
         folder = f"{gpu.source}/drm/{card}"
         names = probe.listing(folder) if card.startswith("card") else None
-        connectors = (name for name in names or () if name.startswith(f"{card}-"))
-        if any(probe.attribute(f"{folder}/{name}/enabled") == "enabled" for name in connectors):
-            return True
-    return False
+        connectors += [f"{folder}/{name}" for name in names or () if name.startswith(f"{card}-")]
+    if not connectors:
+        return gpu.own_mb > 0
+    states = (probe.attribute(f"{connector}/{name}") for name in ("enabled", "status") for connector in connectors)
+    return any(state in ("enabled", "connected") for state in states)
 
 
 def utilisation(probe: ProbeRun, gpu: DetectedGpu) -> int | None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import cast
 
 from ..access.findings import Condition, DetectedGpu
-from ..access.nvml import GPU_IS_LOST, RESET_REQUIRED, NvmlFault
+from ..access.nvml import FUNCTION_NOT_FOUND, GPU_IS_LOST, RESET_REQUIRED, NvmlFault
 from ..access.probe import ProbeRun
 from .nvml_optional import NvmlAsk
 from .nvml_values import field_of, numbers_of
@@ -74,11 +74,14 @@ def _load(rates: object) -> int | None:
 
 def processes(ask: NvmlAsk, handle: object) -> tuple[dict[int, int | None], dict[int, int | None]]:
     """Returns the bytes by pid of the processes that compute, and of those that draw."""
-    computing = _sizes(ask("nvmlDeviceGetComputeRunningProcesses", handle))
-    return computing, _sizes(ask("nvmlDeviceGetGraphicsRunningProcesses", handle))
+    computing = _sizes(ask, "nvmlDeviceGetComputeRunningProcesses", handle)
+    return computing, _sizes(ask, "nvmlDeviceGetGraphicsRunningProcesses", handle)
 
 
-def _sizes(answer: object) -> dict[int, int | None]:
+def _sizes(ask: NvmlAsk, function: str, handle: object) -> dict[int, int | None]:
+    answer = ask(function, handle)
+    if isinstance(answer, NvmlFault) and answer.code == FUNCTION_NOT_FOUND:
+        answer = ask(f"{function}_v2", handle)  # the binding's default is _v3, which old drivers lack
     listed = cast("list[object]", answer) if isinstance(answer, list) else ()
     pairs = ((field_of(process, "pid"), field_of(process, "usedGpuMemory")) for process in listed)
     return {pid: size if type(size) is int and 0 <= size < 2**63 else None for pid, size in pairs if type(pid) is int}

@@ -50,8 +50,11 @@ FREE = {
     "unknown memory below the limit": device(LARGE, 0, unlisted=7000),
     "AMD's desktop": device(SMALL, 20, unlisted=2500, display=True),
     "a desktop on unified memory": device(UNIFIED, 4, draws(600)),
+    "an idle laptop with an APU": device(attrs.evolve(UNIFIED, memory_mb=8500), 3, unlisted=4200, display=True),
 }
 BUSY = {
+    "a small job that an old driver does not list": device(SMALL, 99, unlisted=590),
+    "a Vulkan job on a laptop": device(UNIFIED, 95, unlisted=4500, display=True),
     "a small job at full load": device(LARGE, 100, computes(7000)),
     "a tiny job that waits for its data": device(LARGE, 15, computes(300)),
     "a job beside a desktop": device(SMALL, 90, computes(400), draws(1500)),
