@@ -31,12 +31,15 @@ __all__ = [
     "look", "measure", "power", "signs", "vitals_of", "with_gpus",
 ]  # fmt: skip
 
-PROBE_SECONDS = nvidia.NVML_SECONDS + 5.0
+# Timeouts in seconds of the probe of NVIDIA, and of those that read only files.
+NVIDIA_SECONDS = nvidia.LONGEST_SECONDS + 5.0
+PROBE_SECONDS = 20.0
 
 
 def look(reader: Reader | None = None, facades: Facades | None = None) -> GpuLook:
     """Runs the probes of all vendors. They read the whole PCI bus."""
-    return GpuLook.of(run_probes({name: (probe, PROBE_SECONDS) for name, probe in PROBES.items()}, reader, facades))
+    timed = {name: (probe, NVIDIA_SECONDS if name == "nvidia" else PROBE_SECONDS) for name, probe in PROBES.items()}
+    return GpuLook.of(run_probes(timed, reader, facades))
 
 
 def measure(
@@ -47,7 +50,8 @@ def measure(
     It is much cheaper than a `look`. It also reads the links between the cards, if one of the `gpus` lacks them.
     Returns None if the drivers do not answer, or show other devices. Then it is time to look again.
     """
-    return run_one("gpu memory", partial(_measure, _probe(reader, facades), gpus), nvidia.NVML_SECONDS).answer
+    work = partial(_measure, _probe(reader, facades), gpus)
+    return run_one("gpu memory", work, nvidia.session_seconds(len(gpus))).answer
 
 
 def _measure(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> dict[str, DetectedGpu] | None:
@@ -90,7 +94,7 @@ def signs(before: object, reader: Reader | None = None, facades: Facades | None 
 
     `before`: the last result. While it holds, this costs one attempt to open NVML and two directory listings.
     """
-    return run_one("gpu signs", partial(_signs, _probe(reader, facades), before), PROBE_SECONDS).answer
+    return run_one("gpu signs", partial(_signs, _probe(reader, facades), before), NVIDIA_SECONDS).answer
 
 
 def _signs(probe: ProbeRun, before: object) -> object:

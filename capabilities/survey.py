@@ -14,7 +14,7 @@ from types import MappingProxyType
 import attrs
 
 from .probes.access.deadline import JobOutcome, run_one
-from .probes.access.findings import DetectedGpu, DetectWarning, Findings, model_slug
+from .probes.access.findings import DetectedGpu, DetectWarning, Findings
 from .probes.access.machine import Facades, boot_id, own_users, system_facades
 from .probes.access.probe import ProbeFunction, ProbeRun, findings_of, run_probes
 from .probes.access.reader import MIB, CachedReader, Reader, SystemReader
@@ -25,7 +25,7 @@ from .probes.software import engines, label_files, ollama, tools
 from .probes.vitals import readings as vitals
 from .probes.vitals.sampler import Sampler
 from .record.record import NodeCapabilities
-from .values.devices import MAX_GROUPS, group_devices
+from .values.devices import MAX_GROUPS, group_devices, model_slug
 from .values.engines import EngineServer, ResidentModel
 from .values.errors import RecordError
 from .values.values import CapValue
@@ -57,7 +57,7 @@ __all__ = [
 PROBE_SECONDS = 5.0
 # Longer timeouts for the probes that wait for NVML or for hooks, which have their own deadlines.
 SLOW_SECONDS: Mapping[str, float] = {
-    "nvidia": nvidia.NVML_SECONDS + PROBE_SECONDS,
+    "nvidia": nvidia.LONGEST_SECONDS + PROBE_SECONDS,
     "probes.d": label_files.HOOK_SECONDS + PROBE_SECONDS,
 }
 

@@ -146,6 +146,7 @@ _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (
     (74, "psi_available", BOOL, "", "the kernel reports pressure stalls"),
     (279, "gpu_memory_mb", INT, "MiB", "memory that a job can use on the smallest GPU, dedicated or shared"),
     (280, "gpu_missing_count", INT, "GPUs", "GPUs with a driver that NVML or the KFD does not show"),
+    (281, "gpu_driver_slow", BOOL, "", "opening NVML takes a second or more, as without persistence mode"),
 )
 
 # Instruction sets that all online CPUs have: (code, name after `cpu_feature_`). Without the instruction set, the label

@@ -3,7 +3,7 @@
     gpus.py [GRANTS] [IDLE_SECONDS]
 
 Prints as JSON: a grant of 4 of 16 GPUs with links, each time in another state of the node, against one without links
-and against the same of release 0.3.0; and an idle agent with 8 linked GPUs and one peer against the same of that
+and against the same of release 0.4.0; and an idle agent with 8 linked GPUs and one peer against the same of that
 release. The agents that are compared run at the same time.
 """
 
@@ -28,7 +28,7 @@ from fake_nvidia import FakeDriver, gpu
 
 # The first looks at the GPUs are more frequent.
 SETTLE_SECONDS = 35
-EARLIER = "9aaedb20"
+EARLIER = "5eba27e6"
 
 
 def cards(count, *, linked):
@@ -120,5 +120,5 @@ def compared(own, peer):
 
 
 if __name__ == "__main__":
-    count, seconds = (*map(int, sys.argv[1:]), *(200, 120)[len(sys.argv) - 1 :])
+    count, seconds = (*map(int, sys.argv[1:]), *(200, 60)[len(sys.argv) - 1 :])
     print(json.dumps(grants(count) | (idle(seconds) if seconds else {}), indent=1))

@@ -15,7 +15,7 @@ A card that is gone by a fault of its own is still listed among the `devices`, a
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import attrs
 
@@ -96,6 +96,16 @@ class _KnownGpu:
             return self
         gpu = attrs.evolve(gpu, free_mb=free_mb, condition=now.condition, links=links, cuda_number=number)
         return attrs.evolve(self, gpu=gpu)
+
+    def without_ended(self, is_running: Callable[[int], bool]) -> _KnownGpu:
+        gpu, listed = self.gpu, self.gpu.condition.processes
+        # A process without a user was never visible, as in another container. So its absence says nothing.
+        left = tuple(each for each in listed if each.uid is None or is_running(each.pid))
+        if left == listed or gpu.free_mb is None:
+            return self
+        freed_mb = min(gpu.used_mb or 0, sum(each.memory_mb or 0 for each in listed if each not in left))
+        condition = gpu.condition._replace(processes=left, utilisation=None)
+        return attrs.evolve(self, gpu=attrs.evolve(gpu, free_mb=gpu.free_mb + freed_mb, condition=condition))
 
     def device(self, number: int, machine: tuple[str | None, ...], look: GpuLook) -> Device:
         gpu = self.gpu
@@ -202,6 +212,10 @@ class GpuInventory:
         """Returns the inventory with the result of `gpu_check.measure`."""
         entries = (entry.measured(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries)
         return GpuInventory(tuple(entries), self.look, self.labels)
+
+    def without_ended(self, is_running: Callable[[int], bool]) -> GpuInventory:
+        """Returns the inventory without the processes that have ended since, and without their memory."""
+        return GpuInventory(tuple(entry.without_ended(is_running) for entry in self._entries), self.look, self.labels)
 
 
 def _loss(look: GpuLook, vendor: str, number: int) -> str:

@@ -12,8 +12,7 @@ import trio
 from ....capabilities import gpu_check
 from .gpu_inventory import GpuInventory
 
-# Seconds between two looks. Each reads the PCI bus and opens NVML, which wakes every GPU unless NVIDIA's persistence
-# daemon runs.
+# Seconds between two looks. Each reads the PCI bus and opens NVML, which wakes every GPU unless persistence mode is on.
 LOOK_SECONDS = 30.0
 # Seconds before each of the first looks. At boot, drivers are often loaded a moment after the agent.
 EARLY_SECONDS = (2.0, 4.0, 8.0, 16.0)
@@ -21,8 +20,11 @@ EARLY_SECONDS = (2.0, 4.0, 8.0, 16.0)
 MEASURE_SECONDS = 5.0
 # A measurement that takes longer than this share of `MEASURE_SECONDS` is repeated less often, in proportion.
 MEASURE_SHARE = 0.01
-# Limit in seconds of a grant's wait for a measurement. A slower driver's last figures are used instead.
+# Limit in seconds of a grant's wait for a measurement. Other nodes wait only a few seconds for an answer,
+# so for a slower driver it is the caller's agent that waits (see `api/claims/slow_drivers`).
 WAIT_SECONDS = 0.5
+# Seconds for which the figures of a slow driver count as current, so that a burst of grants waits only once.
+CURRENT_SECONDS = 2.0
 # A GPU with less than this many MiB in use holds no job. NVIDIA's driver lets it sleep with up to 200 MB.
 _IDLE_MB = 256
 
@@ -42,6 +44,7 @@ class GpuWatch:
         self._wanted = trio.Event()
         self._measured = trio.Event()
         self._power = gpu_check.Power()
+        self._measured_at = -math.inf
         self._bus: tuple[str, ...] = ()
         """The PCI devices at the last look."""
 
@@ -71,12 +74,19 @@ class GpuWatch:
         self._bus = self._bus or self._power.bus
         return self._power.sleeps and self._power.bus == self._bus
 
-    async def fresh(self) -> None:
-        """Waits for the next measurement that begins. Returns at once if no GPU reports its used memory."""
-        if self._can_measure:
-            self._wanted.set()
-            with trio.move_on_after(WAIT_SECONDS):
-                await self._measured.wait()
+    @property
+    def is_current(self) -> bool:
+        """True if a measurement has only just ended. A slow one spends its time before it reads the figures."""
+        return not self._can_measure or trio.current_time() - self._measured_at <= CURRENT_SECONDS
+
+    async def fresh(self) -> bool:
+        """Waits for the next measurement that begins, if any GPU reports its memory. Returns False if that is late."""
+        if not self._can_measure:
+            return True
+        self._wanted.set()
+        with trio.move_on_after(WAIT_SECONDS) as waiting:
+            await self._measured.wait()
+        return not waiting.cancelled_caught
 
     async def _read_links(self) -> None:
         """Measures at once after a new card has appeared, so that other nodes learn of its links."""
@@ -106,4 +116,5 @@ class GpuWatch:
                 await self._read_links()
                 pace = max(MEASURE_SECONDS, pace / 2)  # or one slow measurement would be the last
                 look_at = trio.current_time() + (MEASURE_SECONDS if self._inventory().is_in_doubt else next(pauses))
+            self._measured_at = trio.current_time()
             measured.set()

@@ -111,8 +111,18 @@ class OwnRecord:
         return not is_offered and self._layers.inventory.is_gone(identity)
 
     async def measure_gpus(self) -> None:
-        """Refreshes `gpus` and their used memory, unless the driver is slow. Concurrent callers share the work."""
-        await self._gpu_watch.fresh()
+        """Refreshes `gpus` and their used memory. Concurrent callers share the work.
+
+        If the driver is slow, its last figures stay, but for the processes that have ended since.
+        """
+        if not await self._gpu_watch.fresh():
+            inventory = self._layers.inventory.without_ended(lambda pid: Path(f"/proc/{pid}").exists())
+            self._keep(attrs.evolve(self._layers, inventory=inventory))
+
+    @property
+    def gpus_are_current(self) -> bool:
+        """False after `measure_gpus` while a slow driver is still at work."""
+        return self._gpu_watch.is_current
 
     async def gpus_sleep(self) -> bool:
         """Returns True if the GPUs are suspended, so that a measurement would only wake them."""

@@ -7,6 +7,7 @@ Older Jetson boards have no NVML. Their integrated GPU is detected by the device
 
 import contextlib
 import re
+import time
 from collections.abc import Generator, Sequence
 
 import attrs
@@ -20,9 +21,13 @@ from ..host.platform import container_kind
 from .pci import NVIDIA, PCI, PciDevice, pci_devices
 from .visibility import selected
 
-# Timeout of an NVML session in seconds. It is long, because NVML must initialise each GPU if no persistence daemon
-# runs.
-NVML_SECONDS = 15.0
+# Timeout in seconds of an NVML session with up to `_USUAL_CARDS`, and with any number. Without persistence mode,
+# opening NVML starts each idle card, which takes 1 to 3 s.
+NVML_SECONDS = 35.0
+LONGEST_SECONDS = 2 * NVML_SECONDS
+_USUAL_CARDS = 8
+# Seconds to open NVML from which a driver is slow. With persistence mode it takes milliseconds.
+_SLOW_SECONDS = 0.9
 
 # The driver that NVML needs.
 DRIVER = "nvidia"
@@ -54,7 +59,8 @@ NOUVEAU = "/sys/module/nouveau"
 def detect(probe: ProbeRun) -> None:
     """Detects NVIDIA GPUs, and sets the labels specific to NVIDIA."""
     # The session has separate findings, because a thread that hangs may write them later.
-    outcome = run_one("nvml", lambda: ProbeRun(probe.name, probe.reader, probe.facades).run(_by_nvml), NVML_SECONDS)
+    own = ProbeRun(probe.name, probe.reader, probe.facades)
+    outcome = run_one("nvml", lambda: own.run(_by_nvml), session_seconds(len(_bound(probe))))
     if outcome.answer is None:
         probe.warn("NVML", outcome.problem)
         probe.label("gpu_error", "nvml:timeout", "NVML")
@@ -65,6 +71,11 @@ def detect(probe: ProbeRun) -> None:
         probe.label("nvidia_driver", _kernel_module_version(probe), DRIVER_VERSION)
     if not probe.gpus and "gpu_failed_count" not in probe.labels:
         _without_nvml(probe)
+
+
+def session_seconds(cards: int) -> float:
+    """Returns the timeout of a session on a machine with so many cards."""
+    return NVML_SECONDS if cards <= _USUAL_CARDS else LONGEST_SECONDS
 
 
 def _kernel_module_version(probe: ProbeRun) -> str | None:
@@ -138,8 +149,11 @@ def session(probe: ProbeRun) -> Generator[None]:
 
 
 def _by_nvml(probe: ProbeRun) -> None:
+    began = time.monotonic()
     try:
         with session(probe):
+            if time.monotonic() - began >= _SLOW_SECONDS:
+                probe.label("gpu_driver_slow", True, "NVML")
             from .nvml_session import survey
 
             shown, bound = survey(probe), _bound(probe)

@@ -1,5 +1,7 @@
 """`OwnRecord` on a machine whose GPUs change, in virtual time."""
 
+import os
+
 import attrs
 import pytest
 import trio
@@ -9,7 +11,7 @@ from shoal.agent.node.record import own_record
 from shoal.agent.node.record.gpu_watch import WAIT_SECONDS
 from shoal.agent.node.sections import RecordPayload
 from shoal.capabilities import NodeCapabilities, gpu_check
-from shoal.capabilities.gpu_check import Fault, GpuLook
+from shoal.capabilities.gpu_check import Condition, Fault, GpuLook, GpuUser
 from shoal.capabilities.survey import DetectedGpu, DetectWarning
 
 
@@ -102,6 +104,19 @@ async def test_a_slow_driver_delays_no_grant_for_long_and_is_asked_less_often(ma
     assert trio.current_time() == WAIT_SECONDS
     await trio.sleep(600)
     assert len(machine.calls) - machine.calls.count("power") < 40
+
+
+async def test_the_memory_of_an_ended_process_is_free_before_a_slow_driver_says_so(machine, nursery, autojump_clock):
+    no_pid = 2**22 + 1
+    ended, running, hidden = GpuUser(no_pid, 600, uid=0), GpuUser(os.getpid(), 200, uid=0), GpuUser(no_pid + 1, 100)
+    card = attrs.evolve(gpus(900).gpus[0], condition=Condition(processes=(ended, running, hidden)))
+    record = await machine.start(nursery, GpuLook(gpus=(card,)))
+    machine.seconds = 20
+    await record.measure_gpus()
+    assert (record.gpus[0].used_mb, record.gpus[0].condition.processes) == (300, (running, hidden))
+    assert not record.gpus_are_current
+    await trio.sleep(20)
+    assert record.gpus_are_current
 
 
 async def test_a_silent_driver_withdraws_its_gpus_late_and_ends_no_claim(machine, nursery, autojump_clock):
