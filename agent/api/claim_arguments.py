@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from ...capabilities.values.checks import Check, checked, flag, integer, list_of, text
+from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, text
 from ...capabilities.values.errors import ValueRefused
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.resources.demand import WHOLE, Demand
@@ -79,8 +79,9 @@ JOB = Argument("job", text(_JOB_BYTES).where(str.isprintable, "printable text"),
 ADOPT = Argument("adopt_s", TIME.check, default=None)
 ATTACHED = Argument("attached", flag, default=False)
 EXTENDABLE = Argument("extendable", flag, default=False)
-OF_JOB = (TIME, GRACE, JOB, ADOPT, ATTACHED, EXTENDABLE)
-"""The terms of a claim that agents know from release 0.3 on; `extendable` from 0.4."""
+WORKER = Argument("worker", check_name, default="")
+OF_JOB = (TIME, GRACE, JOB, ADOPT, ATTACHED, EXTENDABLE, WORKER)
+"""The terms of a claim that agents know from release 0.3 on; `extendable` from 0.4, and `worker` from 0.5."""
 FENCE = integer(0, (1 << 63) - 1)
 FENCE_ARGUMENT = Argument("fence", FENCE, default=None)
 NAMING_DEMAND = (

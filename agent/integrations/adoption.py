@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from ...capabilities.record.features import lacks
 from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
 from ..client import requests
@@ -187,6 +188,8 @@ class _WorkerCreator(Client):
                     waiting.enter_context(tie.interrupting(self.close))
                     wanted = {"wait": wanted.get("node") is None, **wanted}
                 args = requests.reserve(wanted) | {"grace_s": _CANCEL_SECONDS, "features": ["publish"]}
+                if not lacks(self.status()["version"], "replacement"):
+                    args["worker"] = name
                 (claim,) = held.enter_context(self._reserved(args, wanted.get("on_wait")))
             yield claim
         if tie is not None:

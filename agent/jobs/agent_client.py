@@ -43,7 +43,7 @@ def job_request(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted:
         options["avoid"] = [*options.get("avoid", ()), *avoid]
     limit = given(time_s=spec.terms.time_s, grace_s=spec.terms.ending_s, options=options or None)
     limit |= given(features=([*spec.features, "submit"] if is_submitted else spec.features) or None)
-    limit |= given(extendable=True if spec.terms.time_s else None)
+    limit |= given(extendable=True if spec.terms.time_s else None, worker=spec.terms.publish or None)
     return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
 
 
@@ -111,7 +111,7 @@ class JobClient(CheckedClient):
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
-            if "handover" not in args or error.details.get("path") not in (*_NEWER, *_SINCE_0_4):
+            if "handover" not in args or error.details.get("path") not in (*_NEWER, *_SINCE_0_4, "worker"):
                 raise
             if (known := self._known_to_agent(args)) == args:
                 raise
@@ -120,6 +120,8 @@ class JobClient(CheckedClient):
     def _known_to_agent(self, args: Mapping[str, Any]) -> dict[str, Any]:
         """Leaves out what an older agent refuses. Raises Refused if the job cannot do without it."""
         version = self.version()
+        if lacks(version, "replacement"):
+            args = {name: value for name, value in args.items() if name != "worker"}
         if not lacks(version, "features"):
             return dict(args)
         for name in args.get("features", ()):

@@ -22,7 +22,7 @@ from .sections import packed, unpacked
 
 _TEXT_CHARACTERS = 256
 _MAX_NAMES = 256
-_MAX_LABELS = 32
+MAX_LABELS = 32
 # Limit of rows to decode, so that a forged section costs little time. A node publishes far fewer.
 _MAX_ROWS = 256
 
@@ -36,7 +36,7 @@ def _printable(value: object, path: str) -> str:
 
 _names = list_of(check_name, max_items=_MAX_NAMES)
 _value = Check(check_value, {"type": ["string", "integer", "boolean"]})
-_pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=_MAX_LABELS)
+_pairs = map_of(Check(check_key, {"type": "string"}), _value, max_items=MAX_LABELS)
 
 
 @checked(_pairs.schema)

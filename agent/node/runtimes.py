@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -22,11 +22,11 @@ import trio
 
 from ...gossip.values.member import SECTION_LIMIT
 from ...placement.nodes.runtimes import RESTART_SECONDS, Runtime
-from ..client.worker_labels import EDITION, number_label
+from ..client.worker_labels import EDITION, NEAR_LIMIT, TROUBLE, number_label
 from ..errors import Refused, StateUnusable
 from ..log import Log
 from .clock import Clock
-from .runtime_section import RuntimesPayload, described_bytes, runtime_of_row, runtime_row
+from .runtime_section import MAX_LABELS, RuntimesPayload, described_bytes, runtime_of_row, runtime_row
 from .state.directory import StateDirectory, load_checked
 
 log: Log = Log("shoal.runtimes")
@@ -69,6 +69,13 @@ class _Published:
     def edition(self) -> int:
         return number_label(self.runtime.labels, EDITION)
 
+    def with_trouble(self, trouble: str | None) -> _Published:
+        labels = self.runtime.labels
+        # With one label too many, other nodes would drop the whole row.
+        if trouble is None or self.runtime.claim_id is None or len(labels) >= MAX_LABELS:
+            return self
+        return attrs.evolve(self, runtime=attrs.evolve(self.runtime, labels={**labels, TROUBLE: trouble}))
+
 
 class Runtimes:
     """The runtimes on this node. `publish` is called with the encoded gossip section after each change."""
@@ -83,6 +90,7 @@ class Runtimes:
         """Oldest first."""
         self._changed = trio.Event()
         self._is_closed = False
+        self._troubles: Mapping[str, str] = {}
 
     @property
     def current(self) -> tuple[Runtime, ...]:
@@ -90,9 +98,19 @@ class Runtimes:
         return _payload(self._entries).runtimes
 
     def announce(self) -> None:
-        """Publishes the runtimes of the last run, at the start."""
-        if self._entries:
-            self._publish(_payload(self._entries).encode())
+        """Publishes the runtimes of the last run, at the start. After a reboot, it says that there are none."""
+        if self._entries or (self._state is not None and self._state.was_used(_FILE)):
+            self._show()
+
+    def troubled(self, troubles: Mapping[str, str]) -> None:
+        """Gives the label `TROUBLE` to the workers of these claim ids, and to no others."""
+        if troubles != self._troubles:
+            self._troubles = troubles
+            self.announce()
+
+    def _show(self) -> None:
+        shown = [entry.with_trouble(self._troubles.get(entry.runtime.claim_id or "")) for entry in self._entries]
+        self._publish(_payload(shown).encode())
 
     def published(self, runtime: Runtime, uid: int | None = None, stage: Stage = Stage.READY) -> contextlib.ExitStack:
         """Publishes the runtime until the end of the returned block. `uid`: its user; None for administrators.
@@ -174,7 +192,7 @@ class Runtimes:
 
     def _set(self, entries: list[_Published]) -> None:
         self._entries = entries
-        self._publish(_payload(entries).encode())
+        self._show()
         if self._state is not None:
             self._changed.set()
 
@@ -201,7 +219,7 @@ def _check_limits(entries: Sequence[_Published], uid: int | None) -> None:
             f"one user may publish at most {_USER_RUNTIMES} runtimes on this node, with {_USER_BYTES} bytes in total",
             hint="withdraw another runtime first; this limit does not apply to root and the agent's user",
         )
-    whole = len(RuntimesPayload(tuple(entry.runtime for entry in entries)).encode())
+    whole = len(RuntimesPayload(tuple(entry.with_trouble(NEAR_LIMIT).runtime for entry in entries)).encode())
     for size, limit in ((described_bytes(runtimes), SECTION_BYTES), (whole, SECTION_LIMIT - _HEADER_BYTES)):
         if size > limit:
             hint = "publish fewer actor types, or use shorter names"

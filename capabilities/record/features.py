@@ -17,6 +17,7 @@ FEATURES = {
     "max_time": ("0.4.0", "max_time"),
     "publish": ("0.4.0", "--publish"),
     "signal": ("0.4.0", "--signal"),
+    "replacement": ("0.5.0", "keeping a worker's room for its replacement"),
 }
 _RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 

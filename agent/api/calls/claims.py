@@ -47,6 +47,7 @@ from ..claim_arguments import (
     OF_JOB,
     TIME,
     TTL,
+    WORKER,
     check_ttl,
     name_or_id,
     naming_demand,
@@ -88,6 +89,7 @@ WAIT_GROUP = Argument("place", summary_from_plain, default=None)
     ADOPT,
     ATTACHED,
     EXTENDABLE,
+    WORKER,
     TICKET,
     WAIT_GROUP,
     Argument("more_ids", list_of(new_id, max_items=MAX_BATCH), default=()),
@@ -160,8 +162,9 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
     """Forwards a claim to the agent of `node`. Withdraws the claim if the outcome is unknown, as after a timeout."""
     given, ids = request.given, (request.arguments["claim_id"], *request.arguments["more_ids"])
     request.api.coordinator.owners.owed.difference_update((node.node_id, claim_id) for claim_id in ids)
-    if lacks(node.version, "extend"):
-        given = {name: value for name, value in given.items() if name != EXTENDABLE.name}
+    for feature, newer in (("extend", EXTENDABLE), ("replacement", WORKER)):
+        if newer.name in given and lacks(node.version, feature):
+            given = {name: value for name, value in given.items() if name != newer.name}
     if node.is_before_0_3:
         given = {name: value for name, value in given.items() if all(name != term.name for term in OF_JOB)}
     if node.is_basic:

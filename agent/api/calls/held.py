@@ -224,7 +224,7 @@ def published_answer(agent: AgentHandle, caller: Caller) -> Answer:
 
 def _published(request: Request, *, ends_with_agent: bool = False) -> contextlib.ExitStack:
     given, caller = request.arguments, request.caller
-    user = caller.name or str(caller.uid)
+    user, held, stage = caller.name or str(caller.uid), None, Stage(given["state"])
     if (claim_id := given["claim_id"]) is not None:
         request.agent.claims.refresh()
         held = request.agent.claims.ledger.get(claim_id)
@@ -236,7 +236,10 @@ def _published(request: Request, *, ends_with_agent: bool = False) -> contextlib
     described = {name: given[name] for name in FIELDS if name != "name"}
     runtime = Runtime(name=given["runtime"], **described, user=user, claim_id=claim_id, ends_with_agent=ends_with_agent)
     uid = None if caller.level is Level.ADMIN else caller.uid
-    return request.agent.runtimes.published(runtime, uid, Stage(given["state"]))
+    block = request.agent.runtimes.published(runtime, uid, stage)
+    if held is not None and stage is not Stage.SUPERVISING:
+        request.agent.claims.published(held, runtime, is_ready=stage is Stage.READY)
+    return block
 
 
 @trio.lowlevel.enable_ki_protection

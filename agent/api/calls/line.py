@@ -13,7 +13,7 @@ from ...node.claims.fairness import share_in
 from ...node.claims.tickets import Standing, WaitGroupSummary
 from ..arguments import Argument
 from ..caller import Level
-from ..claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, target
+from ..claim_arguments import ANY_ID, JOB, NAMING_DEMAND, NOTE, WORKER, target
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from ..task_arguments import REQUIREMENT
@@ -31,6 +31,7 @@ _USUAL_GRACE_SECONDS = 30.0
     REQUIREMENT,
     NOTE,
     JOB,
+    WORKER,
     Argument("copies", integer(0, MAX_COUNT), default=0),
     Argument("keeps", flag, default=False),
     Argument("waited_ms", integer(0, 1 << 50), default=0),

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
+from ....capabilities.record.features import lacks
 from ....capabilities.requirement.model_keys import with_plain_keys
 from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Part
@@ -99,6 +100,8 @@ class Owners:
             arguments |= _as_in_0_2(summary)
         elif summary is not None:
             arguments |= {"place": summary.to_plain(), **({"job": terms["job"]} if "job" in terms else {})}
+            if "worker" in terms and not lacks(node.version, "replacement"):
+                arguments["worker"] = terms["worker"]
         answer = await self.ask(node.node_id, "ticket", arguments, request.caller)
         if summary is None:
             return Standing()

@@ -54,6 +54,8 @@ class ReserveRequest:
         options = attrs.evolve(self.options, seed=0, time_s=None)
         what = self.task, options, self.policy, self.least_mb, self.named_gpus
         terms = self.terms.get("ttl_s"), "handover" in self.terms, tuple(sorted(self.too_long_for))
+        if "worker" in self.terms:  # a node may keep room for this name alone
+            terms = *terms, self.terms["worker"]
         return self.caller.uid, self.caller.level, what, terms, self.copies, self.strategy, self.named_node
 
     @property

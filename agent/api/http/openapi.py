@@ -57,7 +57,7 @@ _LAST_EVENT_ID: dict[str, Any] = {
     "schema": {"type": "string"},
 }
 
-_OF_JOBS = ("adopt_s", "extendable")
+_OF_JOBS = ("adopt_s", "extendable", "worker")
 # Arguments that only shoal's own processes send. The calls accept them, but the reference leaves them out.
 _INTERNAL = {
     "claim": (*_OF_JOBS, "ticket", "place", "more_ids"),

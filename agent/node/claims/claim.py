@@ -70,6 +70,8 @@ class ClaimRequest:
     """True if the claim is renewed for as long as its work runs, so that the lease says nothing about its end."""
     extendable: bool = False
     """True if the process that adopts the claim follows a time limit that moves."""
+    worker: str = ""
+    """The name under which its work will be published."""
     is_backfill: bool = False
     """True if the line lets it use what is reserved for a waiter, because it ends in time."""
 
@@ -96,6 +98,11 @@ _time = attrs.converters.optional(float)
 
 def _whole_if_any(claim: Claim) -> int:
     return WHOLE if claim.gpus else 0
+
+
+def as_asked(demand: Demand) -> tuple[int, ...]:
+    """Returns the value for `Claim.asked`."""
+    return demand.memory_mb, demand.gpu_milli, demand.gpu_memory_mb
 
 
 def _as_granted(claim: Claim) -> tuple[int, ...]:
@@ -129,6 +136,9 @@ class Claim:
     is_cancelled: bool = attrs.field(default=False, converter=bool)
     job: str = attrs.field(default="", converter=str)
     is_attached: bool = attrs.field(default=False, converter=bool)
+    worker: str = attrs.field(default="", converter=str)
+    """The name under which its work is published. `ready_at`: when that was first ready."""
+    ready_at: float | None = attrs.field(default=None, converter=_time)
 
     cpus_milli: int = attrs.field(default=0, converter=int)
     memory_mb: int = attrs.field(default=0, converter=int, validator=attrs.validators.ge(0))
@@ -165,7 +175,8 @@ class Claim:
 
     def shifted(self, seconds: float) -> Claim:
         """Returns the claim with all its times later by `seconds`."""
-        times = {name: getattr(self, name) for name in ("expires_at", "granted_at", "limit_at", "adopt_until")}
+        names = "expires_at", "granted_at", "limit_at", "adopt_until", "ready_at"
+        times = {name: getattr(self, name) for name in names}
         return attrs.evolve(self, **{name: at + seconds for name, at in times.items() if at is not None})
 
     @property
@@ -177,6 +188,21 @@ class Claim:
     def ends_at(self) -> float:
         """The time when the owner ends the claim, unless it is renewed or adopted."""
         return min(self.safe_until, math.inf if self.adopt_until is None else self.adopt_until)
+
+    @property
+    def time_up_at(self) -> float:
+        """The time limit without its grace; infinity if there is none. A cancellation does not move it."""
+        return math.inf if self.time_s is None or self.granted_at is None else self.granted_at + self.time_s
+
+    @property
+    def demand(self) -> Demand:
+        """The amounts that were asked for."""
+        memory_mb, gpu_milli, gpu_memory_mb, *_later = self.asked
+        gpus = Demand(gpu_milli=gpu_milli, gpu_memory_mb=gpu_memory_mb)
+        return attrs.evolve(gpus, cpus_milli=self.cpus_milli, memory_mb=memory_mb, counters=self.counters)
+
+    def is_of_size(self, demand: Demand) -> bool:
+        return (self.asked, self.cpus_milli, self.counters) == (as_asked(demand), demand.cpus_milli, demand.counters)
 
     def why_over(self, now: float) -> str:
         """Returns the end of a sentence about a claim that no renewal could have saved; else an empty text."""

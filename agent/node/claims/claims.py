@@ -11,7 +11,7 @@ import contextlib
 import hmac
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import attrs
@@ -19,8 +19,10 @@ import trio
 
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.phrases import short_id
+from ....placement.nodes.runtimes import Runtime
 from ....placement.resources.usage import NO_USAGE, Usage
 from ...client.methods import claim_marks
+from ...client.worker_labels import HEALTH
 from ...log import Log
 from ..clock import Clock
 from ..gpus import Device
@@ -34,6 +36,7 @@ from .ledger import MAX_CLAIMS, Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
 from .store import PAUSE_SECONDS, Store, Stored
 from .tickets import Standing, WaitGroupSummary
+from .trouble import near_limit_at, trouble_of
 
 log: Log = Log("shoal.claims")
 
@@ -99,6 +102,8 @@ class Claims:
         self.lost: Callable[[str], None] = lambda _claim_id: None
         self.ending: Callable[[str], None] = lambda _claim_id: None
         """Called when a claim is cancelled, and when it ends."""
+        self.troubled: Callable[[Mapping[str, str]], None] = lambda _troubles: None
+        """Called with the workers that should be replaced: the reasons by claim id."""
         self._notify, notices = trio.open_memory_channel[tuple[str, str]](MAX_CLAIMS)
         self.notices: trio.MemoryReceiveChannel[tuple[str, str]] = notices
         self.outcomes: Counter[str] = Counter[str]()
@@ -107,6 +112,7 @@ class Claims:
         self._endings: deque[tuple[str, str]] = deque(maxlen=MAX_CLAIMS)
         self._attempts = Attempts()
         self._waiting: dict[int, _PendingWrite] = {}
+        self._next_trouble = math.inf
         self._pause = trio.CancelScope()
         """Its deadline is the time of the next check."""
 
@@ -176,6 +182,14 @@ class Claims:
         claim = self.ledger.get(claim_id)
         if claim is not None and claim.adopted_by is None and hmac.compare_digest(claim.handover, digest(secret)):
             self.ledger.adopt(claim, uid)
+
+    def published(self, claim: Claim, worker: Runtime, *, is_ready: bool) -> None:
+        """Notes a publication of a claim's worker."""
+        if is_ready or HEALTH in worker.labels:
+            self.line.services.note_health(claim, is_healthy=is_ready)
+        if self.ledger.publish(claim, worker.name, self.now() if is_ready else None):
+            self._store.write_if_quick()
+            self.refresh()
 
     def keep_for_survivors(self, claim: Claim) -> bool:
         """Returns True if a process of the claim's job lives. The claim then lasts until the next look.
@@ -274,8 +288,10 @@ class Claims:
 
     def _plan_check(self) -> None:
         """Brings the next check forward, if a change needs an earlier one."""
-        if len(self.ledger) or self.line or self._store.is_behind or self.books.due < math.inf:
-            pause = min(PLAN_SECONDS if self.line else _CHECK_SECONDS, max(0.0, self.ledger.next_end - self.now()))
+        is_planning = self.line or self.line.services.kept
+        if len(self.ledger) or is_planning or self._store.is_behind or self.books.due < math.inf:
+            until_news = min(self.ledger.next_end, self._next_trouble) - self.now()
+            pause = min(PLAN_SECONDS if is_planning else _CHECK_SECONDS, max(0.0, until_news))
             if (due := trio.current_time() + pause) < self._pause.deadline:
                 self._pause.deadline = due
 
@@ -301,14 +317,25 @@ class Claims:
 
     def _recount(self, measured: Measured, now: float, asking: Key | None = None) -> None:
         is_new = self.books.update(list(self.ledger), measured, now)
-        if self.books.due < math.inf:  # a GPU becomes free or busy by the clock
-            self._plan_check()
         self.gpu_time.update(self.ledger, now)
         self._serve_line(now, asking)
+        self._tell_troubles(measured.devices, now)
+        if min(self.books.due, self._next_trouble) < math.inf or self.line.services.kept:  # these change by the clock
+            self._plan_check()
         of_line = {"waiters": self.line.waiters, "held": self.line.held, "kept": tuple(sorted(self.line.kept_gpus()))}
         if self.usage._replace(**of_line) != self.usage or (is_new and self.books.differs_from(self.usage)):
             self.usage = self.books.usage._replace(serial=self.usage.serial + 1, **of_line)
             self.changed(self.usage)
+
+    def _tell_troubles(self, devices: Sequence[Device], now: float) -> None:
+        troubles: dict[str, str] = {}
+        self._next_trouble = math.inf
+        for claim in self.line.services.workers.values():
+            if trouble := trouble_of(claim, devices, now):
+                troubles[claim.claim_id] = trouble
+            else:
+                self._next_trouble = min(self._next_trouble, near_limit_at(claim))
+        self.troubled(troubles)
 
     def _serve_line(self, now: float, asking: Key | None = None) -> None:
         for holder, _, ticket in self.line.update(now, asking):

@@ -23,7 +23,17 @@ from ....placement.resources.stock import Allocation, Holder, Stock
 from ....placement.resources.wording import shortage_text
 from ..gpus import Device, begins_uuid, environment
 from .books import Measured, pools_of
-from .claim import HOLD_SECONDS, LONGEST_TTL_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied, digest, fields_of_sums
+from .claim import (
+    HOLD_SECONDS,
+    LONGEST_TTL_SECONDS,
+    Claim,
+    ClaimConflict,
+    ClaimRequest,
+    Denied,
+    as_asked,
+    digest,
+    fields_of_sums,
+)
 
 # Limit of claims on a node. Each change recounts the whole ledger, so the ledger must stay small.
 MAX_CLAIMS = 1024
@@ -80,7 +90,7 @@ class Ledger:
             raise ClaimConflict("this claim id is used for another claim; choose a new id")
         names = {*existing.gpus, *existing.uuids, *existing.gpu_ids}
         has_named = all(name in names or _shortens(name, existing.uuids) for name in demand.named_gpus)
-        if existing.asked != _asked(demand) or not has_named:
+        if existing.asked != as_asked(demand) or not has_named:
             raise ClaimConflict("this claim id is used for a claim on other GPUs; choose a new id")
         return existing
 
@@ -148,12 +158,13 @@ class Ledger:
             is_extendable=request.extendable or not request.handover,
             is_backfill=request.is_backfill,
             job=request.job,
+            worker=request.worker,
             is_attached=request.attached,
             **fields_of_sums(taken.sums),
             gpus=[device.index for device in chosen],
             gpu_milli=taken.gpu_milli,
             gpu_memory_mb=taken.gpu_memory_mb,
-            asked=_asked(demand),
+            asked=as_asked(demand),
             uuids=[device.uuid for device in chosen if device.uuid is not None],
             gpu_ids=[device.identity for device in chosen],
             parents=[device.parent for device in chosen if device.parent is not None],
@@ -167,6 +178,14 @@ class Ledger:
 
     def adopt(self, claim: Claim, uid: int) -> None:
         self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None, is_attached=True)
+
+    def publish(self, claim: Claim, name: str, ready_at: float | None) -> bool:
+        """Notes that a claim's work is a worker. The first name and time stay. Returns True if the claim changed."""
+        ready_at = ready_at if claim.ready_at is None else claim.ready_at
+        if claim.worker and ready_at == claim.ready_at:
+            return False
+        self._claims[claim.claim_id] = attrs.evolve(claim, worker=claim.worker or name, ready_at=ready_at)
+        return True
 
     def extend(self, longer: Claim) -> None:
         self._claims[longer.claim_id] = longer
@@ -215,10 +234,6 @@ class Ledger:
         restored = attrs.evolve(current, ttl=before.ttl, expires_at=before.expires_at, is_held=before.is_held)
         self._claims[claim.claim_id] = restored
         return restored != current
-
-
-def _asked(demand: Demand) -> tuple[int, ...]:
-    return demand.memory_mb, demand.gpu_milli, demand.gpu_memory_mb
 
 
 def by_number(demand: Demand, devices: Sequence[Device]) -> Demand:

@@ -14,12 +14,14 @@ from collections.abc import Iterator, Sequence
 import attrs
 
 from ....placement.resources.demand import Amounts
+from ....placement.resources.stock import Stock
 from .books import Books
 from .claim import Claim, ClaimRequest, Denied
 from .fairness import Held, as_gossiped, held_by, user_key
 from .forecast import RunTimes
 from .ledger import Ledger, by_number
 from .plan import LinePlan, Ticket
+from .services import Services
 from .tickets import Blocker, Standing, WaitGroupSummary
 
 # Limit of tickets on a node, because each change looks at all of them. One user gets half of the free entries.
@@ -57,7 +59,8 @@ class WaitingLine:
         self._tickets: dict[Key, Ticket] = {}
         self._told: dict[Ticket, _Told] = {}
         self._running = RunTimes()
-        self._plan = LinePlan((), self._rank, books, self._running, 0.0)
+        self.services: Services = Services()
+        self._plan = LinePlan((), self._rank, books, self._running, self.services, 0.0)
         self._here: Held = {}
         self._published: Held = {}
         self._elsewhere: dict[tuple[str, str], int] = {}
@@ -168,7 +171,8 @@ class WaitingLine:
         self._elsewhere = {key: self._elsewhere[key] for key in waiting}
         self._totals = {pool: self._totals[pool] for _, pool in waiting}
         self._running.update(claims, now)
-        self._plan = LinePlan(list(self), self._rank, self._books, self._running, now)
+        self.services.update(claims, now)
+        self._plan = LinePlan(list(self), self._rank, self._books, self._running, self.services, now)
         # Between two tasks of a sweep, its user would seem to hold less, and other nodes would serve that user first.
         served = {ticket.user for ticket, room in self._plan.room.items() if room and not ticket.is_group}
         bridged = {key: amount for key, amount in self._published.items() if key[0] in served}
@@ -206,23 +210,34 @@ class WaitingLine:
         A request from a wait group brings its latest summary, because its user may have been served elsewhere since.
         """
         first, books = requests[0], self._books
-        if not self._tickets:
-            return self._ledger.grant(requests, books.stock, books.measured, now)
+        if not (self._tickets or self.services.kept):
+            return self._grant_from(books.stock, requests, now)
         ticket = self._tickets.get(key_of(first))
         if ticket is not None and first.wait_group is not None:
             self._note(ticket, first.wait_group, now)
         self._replan(now)
-        stock = self._plan.position(ticket).stock_until(math.inf)
+        stock = self._plan.stock_for(first, self._plan.position(ticket))
         if not self._plan.fits(stock, first, len(requests)) and first.limit_s is not None:
-            stock = self._plan.position(ticket).stock_until(now + first.limit_s)
+            stock = self._plan.stock_for(first, self._plan.position(ticket), now + first.limit_s)
             requests = [attrs.evolve(request, is_backfill=True) for request in requests]
         if not self._plan.fits(stock, first, len(requests)):
             if self._plan.fits(books.stock, first, len(requests)):
-                raise Denied(self._plan.reserved_text(ticket))
+                raise Denied(self._plan.reserved_text(first, ticket, len(requests)))
             stock = books.stock  # the ledger refuses, and names the claims that are in the way
-        claims = self._ledger.grant(requests, stock, books.measured, now)
+        claims = self._grant_from(stock, requests, now)
         if ticket is not None and not first.hold:  # a tentative claim may be given back, and its group stays in line
             self._served(ticket)
+        return claims
+
+    def _grant_from(self, stock: Stock, requests: Sequence[ClaimRequest], now: float) -> list[Claim]:
+        """Grants without the GPUs on which the service has failed, as far as the others are enough."""
+        first = requests[0]
+        for failed in self.services.failed_gpus(first):
+            gpus = tuple(gpu._replace(is_reserved=True) if gpu.number == failed else gpu for gpu in stock.gpus)
+            if self._plan.fits(without := stock._replace(gpus=gpus), first, len(requests)):
+                stock = without
+        claims = self._ledger.grant(requests, stock, self._books.measured, now)
+        self.services.granted(first, claims[0], has_passed=any(key != key_of(first) for key in self._tickets))
         return claims
 
     def delayed_by(self, longer: Claim, now: float) -> Ticket | None:
@@ -232,7 +247,7 @@ class WaitingLine:
         self._replan(now)
         running = RunTimes()
         running.update([longer if claim.fence == longer.fence else claim for claim in self._ledger], now)
-        delayed = self._plan.delayed_by(LinePlan(list(self), self._rank, self._books, running, now))
+        delayed = self._plan.delayed_by(LinePlan(list(self), self._rank, self._books, running, self.services, now))
         return next((ticket for ticket in delayed if ticket.since <= (longer.granted_at or now)), None)
 
     def _served(self, ticket: Ticket) -> None:

@@ -4,6 +4,9 @@ A ticket that fits gets a turn. One that does not fit may be passed, unless its 
 it has a backfill reservation of what it would get at its earliest start. Those behind it may use that only if their
 time limit ends before this start (EASY backfill).
 
+Supervised workers change two things (see `services`). The room of one that has just ended is left out for all but its
+replacement. And one without a time limit is taken never to end, so nobody reserves what is useless without its room.
+
 Pure. `line` makes a new plan at each change.
 """
 
@@ -24,10 +27,11 @@ from ....placement.resources.demand import GPUS, WHOLE, Demand
 from ....placement.resources.fit import Shortage, copies_that_fit, fit
 from ....placement.resources.stock import Allocation, Stock
 from ....placement.resources.wording import shortage_text
-from .books import Books
-from .claim import ClaimRequest
-from .forecast import RunTimes, TimedAmounts, end_of, forecast, without_foreign_use
+from .books import Books, pools_of
+from .claim import Claim, ClaimRequest
+from .forecast import RunTimes, TimedAmounts, end_of, forecast, room_of, with_room, without_foreign_use
 from .ledger import by_number
+from .services import Services, Vacancy
 from .tickets import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
 
 # Limit of the reservations on one node. Each costs a forecast, and only the first ticket needs one to be served.
@@ -37,6 +41,8 @@ _MAX_RESERVATIONS = 16
 _PATIENCE_SECONDS = 30.0
 # Limit in seconds of the time for which a turn is taken to occupy the node, if its work has no shorter limit.
 _TURN_GUESS_SECONDS = 3600.0
+# Limit of the workers that a reason names.
+_WORKERS_NAMED = 4
 # The waiters of release 0.2 compare a reason with these words.
 _KEPT_FOR_OLDER = "what is free is kept for an older waiter"
 _RESERVED_FOR_AHEAD = "what is free is reserved for a waiter ahead"
@@ -114,13 +120,18 @@ Order = Callable[[Ticket, int], tuple[float, ...]]
 class LinePlan:
     """The line of a node at one moment. `room`: by ticket, the copies that it would be granted."""
 
-    def __init__(self, tickets: Sequence[Ticket], order: Order, books: Books, running: RunTimes, now: float) -> None:
+    def __init__(  # noqa: PLR0913, PLR0917 - the line, and the state of its node
+        self, tickets: Sequence[Ticket], order: Order, books: Books, running: RunTimes, services: Services, now: float
+    ) -> None:
         """`tickets`: oldest first."""
         self.now: float = now
         self.room: Counter[Ticket] = Counter()
         self._stock, self._node, self._running = books.stock, books.measured, running
         self._positions: dict[Ticket, Position] = {}
-        self._last = Position(books.stock)
+        self._services = services
+        self._kept = {vacancy: room_of(vacancy.claim, self._node.devices) for vacancy in services.kept}
+        self._unkept = reduce(Stock.after, self._kept.values(), books.stock)
+        self._last = Position(self._unkept)
         self._given: Counter[tuple[str, str]] = Counter()
         """The amounts of the turns so far, by user and pool."""
         self._serve(tickets, order)
@@ -148,6 +159,8 @@ class LinePlan:
             self.room[ticket] = len(room.copies)
         elif len(room.copies) == ticket.size:
             self._give_turn(ticket, room.copies)
+            if self._vacancy_for(ticket.request):  # its room is for one turn
+                return False
             # Only one waiter is known to be short enough for backfill.
             return not ticket.is_old and room.until == math.inf and self.room[ticket] < min(summary.tasks, MAX_TURNS)
         if summary.reserves and len(last.reservations) < _MAX_RESERVATIONS:
@@ -160,10 +173,19 @@ class LinePlan:
         soonest_end = self.now + ticket.summary.limit
         ends = sorted({held.start for held in position.reservations if held.start >= soonest_end}, reverse=True)
         for end in (math.inf, *ends):
-            starts = islice(forecast(position.stock_until(end), (), demand, binding, self.now), ticket.size)
+            stock = self.stock_for(ticket.request, position, end)
+            starts = islice(forecast(stock, (), demand, binding, self.now), ticket.size)
             if len(copies := [start.amounts for start in starts]) > len(best.copies):
                 best = _Fitting(copies, end)
         return best
+
+    def stock_for(self, request: ClaimRequest, position: Position, end: float = math.inf) -> Stock:
+        """Returns the stock for a request whose work ends by this time. A replacement gets its kept room on top."""
+        stock, vacancy = position.stock_until(end), self._vacancy_for(request)
+        return stock if vacancy is None else with_room(stock, self._kept[vacancy], self._stock)
+
+    def _vacancy_for(self, request: ClaimRequest) -> Vacancy | None:
+        return next((vacancy for vacancy in self._kept if vacancy.is_for(request)), None)
 
     def _give_turn(self, ticket: Ticket, copies: Sequence[Allocation]) -> None:
         last, limit = self._last, ticket.summary.limit
@@ -206,14 +228,23 @@ class LinePlan:
         return starts
 
     @cached_property
+    def _occupants(self) -> list[Claim]:
+        """The claims, with those of the workers whose room is kept. A crash must not move a waiter's reservation."""
+        return [*self._running.claims, *(vacancy.claim for vacancy in self._kept)]
+
+    @cached_property
+    def _passing(self) -> list[Claim]:
+        return [claim for claim in self._occupants if not self._services.is_lasting(claim)]
+
+    @cached_property
     def _ends(self) -> list[TimedAmounts]:
-        return sorted(end_of(claim, self._node.devices, self.now) for claim in self._running.claims)
+        return sorted(end_of(claim, self._node.devices, self.now) for claim in self._passing)
 
     @cached_property
     def _late_ends(self) -> list[TimedAmounts]:
         """The ends by which a wait group chooses a node. Backfill does not go by them: a late guess would do harm."""
         running = self._running
-        return sorted(end_of(claim, self._node.devices, self.now, running.last_like(claim)) for claim in running.claims)
+        return sorted(end_of(claim, self._node.devices, self.now, running.last_like(claim)) for claim in self._passing)
 
     def _wanted(self, request: ClaimRequest) -> tuple[Demand, Binding | None]:
         return by_number(request.demand, self._node.devices), binding_of(request.requirement, self._node.record)
@@ -243,7 +274,7 @@ class LinePlan:
     def _latest_start(self, ticket: Ticket) -> float:
         """Returns when the ticket's copies fit if each claim uses all its time; infinity if one has no limit."""
         copies, limited = ticket.summary.reserves or 1, (end for end in self._ends if end.is_certain)
-        starts = list(islice(forecast(self._stock, limited, *self._wanted(ticket.request), self.now), copies))
+        starts = list(islice(forecast(self._unkept, limited, *self._wanted(ticket.request), self.now), copies))
         return starts[-1].at if len(starts) == copies else math.inf
 
     def delayed_by(self, other: LinePlan) -> Iterator[Ticket]:
@@ -256,11 +287,28 @@ class LinePlan:
         needed = ticket.size if ticket.is_old else max(room + 1, ticket.summary.reserves)
         fitting, left = copies_that_fit(self._stock, demand, binding, needed)
         if fitting < needed and isinstance(shortage := fit(left, demand, binding), Shortage):
-            return shortage_text(shortage)
-        return self.reserved_text(ticket)
+            return self._blocked_text(ticket.request, needed) or shortage_text(shortage)
+        return self.reserved_text(ticket.request, ticket, needed)
 
-    def reserved_text(self, ticket: Ticket | None) -> str:
+    def _blocked_text(self, request: ClaimRequest, copies: int) -> str:
+        """Names the workers without whose end the copies can never fit; "" if it is not their fault."""
+        lasting = list(filter(self._services.is_lasting, self._occupants))
+        if not lasting or not self.fits(idle := self._stock.idle(), request, copies):
+            return ""
+        at_best = reduce(Stock.after, (room_of(claim, self._node.devices) for claim in lasting), idle)
+        _, left = copies_that_fit(at_best, *self._wanted(request), copies - 1)
+        if not isinstance(shortage := fit(left, *self._wanted(request)), Shortage):
+            return ""
+        names = [_named(claim) for claim in lasting if not set(shortage.pools).isdisjoint(pools_of(claim))]
+        if len(names) > _WORKERS_NAMED:
+            names[_WORKERS_NAMED:] = [f"{len(names) - _WORKERS_NAMED} more"]
+        return f"blocked by supervised workers without a time limit: {', '.join(names)}" if names else ""
+
+    def reserved_text(self, request: ClaimRequest, ticket: Ticket | None, copies: int) -> str:
         """Returns the reason for a request that would fit without the line."""
+        others = [vacancy.claim for vacancy in self._kept if vacancy is not self._vacancy_for(request)]
+        if others and not self.fits(self.stock_for(request, Position(self._unkept)), request, copies):
+            return f"what is free is kept some seconds for the replacement of the worker {_named(others[0])}"
         first = next(self._in_the_way(ticket), None)
         words = _KEPT_FOR_OLDER if ticket is None or ticket.is_old else _RESERVED_FOR_AHEAD
         if first is None:
@@ -292,9 +340,31 @@ class LinePlan:
     def kept_gpus(self) -> dict[int, Ticket]:
         """Returns the numbers of the GPUs with a reserved free part (the state `kept`), each with its first ticket."""
         free = {gpu.number for gpu in self._stock.gpus if gpu.claimed_milli < WHOLE}
-        return {
+        kept = {
             number: held.ticket
             for held in reversed(self._last.reservations)
             for taken in held.copies
             for number in free.intersection(taken.gpus)
         }
+        for vacancy, room in self._kept.items():
+            kept |= dict.fromkeys(room.gpus, _as_ticket(vacancy))
+        return kept
+
+
+def _named(claim: Claim) -> str:
+    return f"{claim.worker} of {claim.user or claim.uid} ({claim.demand})"
+
+
+def _as_ticket(vacancy: Vacancy) -> Ticket:
+    """Returns the replacement of a worker as lists show it, before it has asked."""
+    claim = vacancy.claim
+    request = ClaimRequest(
+        claim_id=claim.claim_id,
+        holder=claim.holder,
+        uid=claim.uid,
+        user=claim.user,
+        demand=claim.demand,
+        ttl=0,
+        note=claim.worker,
+    )
+    return Ticket(request=request, summary=WaitGroupSummary(), user=claim.user, since=vacancy.since)

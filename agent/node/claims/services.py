@@ -1,0 +1,169 @@
+"""`Services`: what the line of a node knows of supervised workers. A service is the workers of one user and name.
+
+A waiter takes a free GPU within milliseconds, and a supervisor needs a second to ask for it. So one crash would give a
+service's GPU away for hours. The owner is the only one who can prevent that: a worker that ends leaves a `Vacancy`,
+whose room is kept for some seconds. The next claim of the service fills it.
+
+That must be no way round fair turns. So each replacement inherits a `_Lineage`, and nothing is kept in a crash loop,
+or past the time limit of the last worker that waited for its turn.
+
+Pure: the time is an argument, and `line` calls it. Nothing is stored, so a restart of the agent ends a vacancy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import attrs
+
+from ....placement.index.workers import WorkerListing
+from ...client.worker_labels import COUNT, HEALTH, REVISION, TROUBLE, number_label
+from .claim import Claim, ClaimRequest
+from .trouble import near_limit_at
+
+# Seconds for which room is kept. They cover gossip, a supervisor's pause after two failures, and the start of a queue.
+KEEP_SECONDS = 15.0
+# Limit of the failures in a row after which room is still kept. An update fails twice before it is taken back.
+_MAX_FAILURES = 2
+# A worker that has served for fewer seconds has died young.
+YOUNG_SECONDS = 300.0
+# Seconds for which failures count. A supervisor remembers those of nodes equally long.
+FORGET_SECONDS = 1800.0
+# Limit of the ended workers that a node remembers.
+_MAX_ENDED = 128
+# Seconds by which a keeper may end its command before the time limit.
+_EARLY_SECONDS = 1.0
+
+ListWorkers = Callable[[str], WorkerListing]
+"""Returns the workers and supervisors of a name in the whole cluster."""
+
+
+class _Lineage(NamedTuple):
+    """The `failures` in a row of a worker's predecessors, and the time `until` which their turn lasts.
+
+    `was_kept`: the worker has got kept room.
+    """
+
+    failures: int = 0
+    until: float = math.inf
+    was_kept: bool = False
+
+
+@attrs.define(eq=False)
+class Vacancy:
+    """The `claim` of a worker that has ended. `has_failed`: it never served, has hung, or has died young."""
+
+    claim: Claim
+    since: float
+    lineage: _Lineage
+    has_failed: bool
+    is_filled: bool = False
+
+    def is_for(self, request: ClaimRequest) -> bool:
+        """Earlier releases, and programs that publish by themselves, name no `worker`. They ask as they did before."""
+        claim = self.claim
+        if _user(request) != _user(claim):
+            return False
+        if request.worker:
+            return request.worker == claim.worker
+        return request.note == claim.note and claim.is_of_size(request.demand)
+
+
+def _user(asked: Claim | ClaimRequest) -> str:
+    return asked.user or str(asked.uid)
+
+
+class Services:
+    """The workers among a node's claims. `kept`: the vacancies whose room nobody else gets now."""
+
+    def __init__(self) -> None:
+        self.list_workers: ListWorkers = lambda _name: WorkerListing()
+        self.kept: list[Vacancy] = []
+        self._ended: deque[Vacancy] = deque(maxlen=_MAX_ENDED)
+        # These three are by fence.
+        self.workers: dict[int, Claim] = {}
+        self._lineages: dict[int, _Lineage] = {}
+        self._unhealthy: set[int] = set()
+
+    def note_health(self, claim: Claim, *, is_healthy: bool) -> None:
+        if is_healthy:
+            self._unhealthy.discard(claim.fence)
+        else:
+            self._unhealthy.add(claim.fence)
+
+    def update(self, claims: Sequence[Claim], now: float) -> None:
+        """Takes the node's claims. Workers that are no longer among them leave a vacancy."""
+        before = self.workers
+        self.workers = {claim.fence: claim for claim in claims if claim.worker or claim.fence in self._lineages}
+        for fence, claim in before.items():
+            if fence not in self.workers:
+                self._vacate(claim, now)
+        while self._ended and now >= self._ended[0].since + FORGET_SECONDS:
+            self._ended.popleft()
+        if self.kept:
+            self.kept = self._still_needed(now)
+
+    def _vacate(self, claim: Claim, now: float) -> None:
+        lineage, has_hung = self._lineages.pop(claim.fence, _Lineage()), claim.fence in self._unhealthy
+        self._unhealthy.discard(claim.fence)
+        if not claim.worker or claim.is_held:
+            return
+        has_served = claim.ready_at is not None
+        is_young = claim.ready_at is None or now < claim.ready_at + YOUNG_SECONDS
+        time_up_at = claim.time_up_at - _EARLY_SECONDS
+        is_planned = has_served and not has_hung and (claim.is_cancelled or now >= time_up_at)
+        failures = 0 if is_planned else 1 + (lineage.failures if is_young else 0)
+        until = min(lineage.until, near_limit_at(claim), time_up_at)
+        vacancy = Vacancy(claim, now, _Lineage(failures, until), has_failed=has_hung or (is_young and not is_planned))
+        self._ended.append(vacancy)
+        # A failed update ends its supervisor, and the earlier line may need a moment to come back.
+        is_wanted = (has_served and self._missing(claim) is not None) or (lineage.was_kept and vacancy.has_failed)
+        if is_wanted and failures <= _MAX_FAILURES and now < until:
+            self.kept.append(vacancy)
+
+    def _still_needed(self, now: float) -> list[Vacancy]:
+        """Returns the fresh vacancies, but no more of a service than it lacks workers."""
+        needed: list[Vacancy] = []
+        for vacancy in self.kept:
+            claim, missing = vacancy.claim, self._missing(vacancy.claim)
+            same = sum((_user(it.claim), it.claim.worker) == (_user(claim), claim.worker) for it in needed)
+            if now < vacancy.since + KEEP_SECONDS and (missing is None or same < missing):
+                needed.append(vacancy)
+        return needed
+
+    def _missing(self, claim: Claim) -> int | None:
+        """Returns how many sound workers a claim's service lacks without that one; None if it has no supervisor."""
+        listing, user = self.list_workers(claim.worker), _user(claim)
+        supervisors = [each.labels for each in listing.supervisors if each.user == user]
+        if not supervisors:
+            return None
+        _, count = max((number_label(labels, REVISION), number_label(labels, COUNT)) for labels in supervisors)
+        others = (each for each in listing.workers if each.user == user and each.claim_id not in (None, claim.claim_id))
+        return count - sum(not (each.draining or HEALTH in each.labels or TROUBLE in each.labels) for each in others)
+
+    def is_lasting(self, claim: Claim) -> bool:
+        """Returns True for a supervised worker without a time limit. To wait for its room is in vain."""
+        return bool(claim.worker) and claim.time_s is None and self._missing(claim) is not None
+
+    def kept_for(self, request: ClaimRequest) -> Vacancy | None:
+        return next((vacancy for vacancy in self.kept if vacancy.is_for(request)), None)
+
+    def failed_gpus(self, request: ClaimRequest) -> list[int]:
+        """Returns the numbers of the GPUs on which the request's service has failed, the latest failure first."""
+        failed = (each.claim for each in reversed(self._ended) if each.has_failed and each.is_for(request))
+        return list(dict.fromkeys(number for claim in failed for number in claim.gpus))
+
+    def granted(self, request: ClaimRequest, claim: Claim, *, has_passed: bool) -> None:
+        """Lets a new claim fill a vacancy of its service. `has_passed`: others are waiting for this node."""
+        unfilled = (each for each in reversed(self._ended) if not each.is_filled and each.is_for(request))
+        if (vacancy := self.kept_for(request) or next(unfilled, None)) is None:
+            return
+        vacancy.is_filled, was_kept = True, vacancy in self.kept
+        if was_kept:
+            self.kept.remove(vacancy)
+        until = vacancy.lineage.until if was_kept and has_passed else math.inf
+        self.workers[claim.fence] = claim
+        self._lineages[claim.fence] = _Lineage(vacancy.lineage.failures, until, was_kept)

@@ -1,0 +1,224 @@
+"""Supervised workers at their owner: kept room, failed GPUs, and trouble."""
+
+import itertools
+
+import attrs
+import pytest
+from shoal.agent.node.claims.claim import ClaimRequest, Denied
+from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.services import FORGET_SECONDS, KEEP_SECONDS, YOUNG_SECONDS
+from shoal.agent.node.claims.tickets import WaitGroupSummary
+from shoal.agent.node.clock import Clock
+from shoal.agent.node.runtime_section import MAX_LABELS, RuntimesPayload
+from shoal.agent.node.runtimes import Runtimes
+from shoal.agent.node.state.directory import StateDirectory
+from shoal.placement import Demand, NodeRecord
+from shoal.placement.index.workers import listing_of
+from shoal.placement.nodes.runtimes import Runtime
+
+
+def published(user="ann", **more):
+    return Runtime(name="chat", instance="i", handle="-", user=user, **more)
+
+
+class Box:
+    """A node, in a cluster where ann supervises one worker of chat."""
+
+    def __init__(self, machine, state=None):
+        self.machine, self.state, self.now, self._ids = machine, state, 0.0, itertools.count()
+        self.supervisors, self.elsewhere, self.troubles = [published(labels={"count": 1})], [], []
+        self.boot()
+
+    def boot(self):
+        self.claims = Claims(self.state, Clock(lambda: self.now, lambda: self.now, lambda: "boot"), self.machine)
+        self.claims.line.services.list_workers = self._listing
+        self.claims.troubled = lambda troubles: setattr(self, "troubles", list(troubles.values()))
+
+    def _listing(self, name):
+        return listing_of([NodeRecord(node_id="n", runtimes=self.elsewhere, supervisors=self.supervisors)], name, 0)
+
+    def after(self, seconds):
+        self.now += seconds
+        self.claims.refresh()
+        return self
+
+    @property
+    def kept(self):
+        return self.claims.usage.kept
+
+    def request(self, gpus=1, user="ann", worker="chat", **more):
+        more |= {"demand": Demand(gpu_milli=round(1000 * gpus), cpus_milli=1000), "grace_s": 30, "ttl": 1e6}
+        return ClaimRequest(claim_id=f"c{next(self._ids)}", holder="n", uid=len(user), user=user, worker=worker, **more)
+
+    async def start(self, **asked):
+        return (await self.claims.claim([self.request(**asked)]))[0]
+
+    async def serve(self, loads=0, **asked):
+        claim = await self.start(**asked)
+        self.after(loads).claims.published(claim, published(), is_ready=True)
+        return self.claims.ledger.get(claim.claim_id)
+
+    async def end(self, claim, *, cancel=False):
+        if cancel:
+            await self.claims.cancel(claim)
+        await self.claims.release(claim.claim_id)
+
+    def wait(self, gpus=1):
+        summary = WaitGroupSummary(reserves=1, stamp=self.now, lease=1e6)
+        return self.claims.wait(self.request(gpus, "robert", "", ticket="t", wait_group=summary), summary)
+
+
+@pytest.fixture
+def box(machine_with):
+    return Box(machine_with(1))
+
+
+@pytest.mark.parametrize("other", [{"user": "robert"}, {"worker": "embed"}, {"worker": "", "note": "x", "time_s": 1}])
+async def test_only_the_replacement_gets_the_room_of_a_crashed_worker(box, other):
+    await box.end(await box.serve())
+    with pytest.raises(Denied, match="replacement of the worker chat of ann"):
+        await box.start(**other)
+    assert not box.wait().room
+    assert (await box.start(note="another note")).gpus == (0,)
+
+
+async def test_a_replacement_that_names_no_worker_is_known_by_its_request(box):
+    await box.end(await box.serve(worker=""))
+    with pytest.raises(Denied):
+        await box.start(worker="", gpus=0.5)
+    assert await box.start(worker="")
+
+
+async def test_room_is_kept_only_for_seconds(box):
+    await box.end(await box.serve())
+    assert not box.after(KEEP_SECONDS - 1).wait().room
+    assert box.after(1).wait().room
+
+
+@pytest.mark.parametrize(
+    ("other", "kept"), [({}, ()), ({"user": "robert"}, (0,)), ({"labels": {"shoal.health": "silent"}}, (0,))]
+)
+async def test_a_sound_replacement_elsewhere_frees_the_room(box, other, kept):
+    await box.end(await box.serve())
+    box.elsewhere = [published(claim_id="other", **other)]
+    assert box.after(1).kept == kept
+
+
+async def test_nothing_is_kept_for_the_supervisor_of_another_user(box):
+    box.supervisors = [published("robert", labels={"count": 1})]
+    await box.end(await box.serve())
+    assert not box.kept
+
+
+async def test_a_surplus_by_the_newest_count_leaves_its_room(box):
+    box.supervisors = [published(labels={"count": 2}), published(labels={"count": 1, "shoal.revision": 1})]
+    box.elsewhere = [published(claim_id="other")]
+    await box.end(await box.serve(), cancel=True)
+    assert not box.kept
+
+
+async def test_the_room_lasts_through_updates_that_are_taken_back(box):
+    old, supervisors = await box.serve(), box.supervisors
+    box.wait()
+    for _ in range(2):
+        await box.end(old, cancel=True)
+        await box.end(await box.after(1).start())
+        second, box.supervisors = await box.after(2).start(), []
+        await box.end(second)
+        assert not box.after(5).wait().room
+        old, box.supervisors = await box.serve(), supervisors
+
+
+@pytest.mark.parametrize(("life", "times"), [(20, 2), (YOUNG_SECONDS, 5)])
+async def test_rare_crashes_are_no_crash_loop(box, life, times):
+    for crash in range(5):
+        worker = await box.serve()
+        await box.after(life).end(worker)
+        assert bool(box.kept) == (crash < times)
+
+
+async def test_restarts_do_not_stretch_a_time_limit(box):
+    worker = await box.serve(time_s=1000)
+    box.wait()
+    await box.after(600).end(worker, cancel=True)
+    worker = await box.serve(time_s=1000)
+    await box.after(600).end(worker, cancel=True)
+    assert box.wait().room
+
+
+async def test_a_replacement_takes_nothing_else_from_a_reservation(machine_with):
+    box = Box(machine_with(2))
+    worker = await box.serve(time_s=1000)
+    box.wait(gpus=2)
+    await box.end(worker)
+    with pytest.raises(Denied, match="robert waits"):
+        await box.start(gpus=2)
+    assert (await box.start(time_s=2000)).gpus == worker.gpus
+    assert box.kept == (1,)
+
+
+async def test_a_waiter_is_told_the_workers_that_block_it_and_reserves_nothing(machine_with):
+    box = Box(machine_with(2))
+    await box.serve()
+    assert "supervised workers without a time limit: chat of ann" in box.wait(gpus=2).reason
+    assert not box.kept
+    box.supervisors = []
+    assert box.after(1).kept == (1,)
+
+
+async def test_failed_gpus_come_last_for_that_service_for_a_while(machine_with):
+    box, tried = Box(machine_with(3)), []
+    for _ in range(4):
+        await box.end(failed := await box.start())
+        tried += failed.gpus
+    assert tried == [0, 1, 2, 0]
+    await box.end(other := await box.start(worker="embed"))
+    assert other.gpus == (await box.after(FORGET_SECONDS).start()).gpus == (0,)
+
+
+@pytest.mark.parametrize(
+    ("life", "how", "next_gpu"), [(9, "crash", 1), (9, "cancel", 0), (999, "crash", 0), (999, "hang", 1)]
+)
+async def test_a_gpu_is_blamed_for_a_young_death_and_a_hang(machine_with, life, how, next_gpu):
+    box = Box(machine_with(2))
+    worker = await box.serve()
+    if how == "hang":
+        box.claims.published(worker, published(labels={"shoal.health": "silent"}), is_ready=False)
+    await box.after(life).end(worker, cancel=how != "crash")
+    assert (await box.start()).gpus == (next_gpu,)
+    assert not box.kept
+
+
+@pytest.mark.parametrize(("limit", "loads", "near"), [(3600, 300, 2940), (100, 5, 50)])
+async def test_a_worker_is_near_its_limit_by_its_load_time_until_extended(machine_with, tmp_path, limit, loads, near):
+    box = Box(machine_with(1), StateDirectory(tmp_path / "state"))
+    worker = await box.serve(loads, time_s=limit)
+    box.claims.close()
+    box.boot()
+    assert box.after(near - loads - 1).troubles == []
+    assert box.after(1).troubles == ["time"]
+    await box.claims.extend(attrs.evolve(worker, time_s=2 * limit, limit_at=worker.limit_at + limit))
+    assert box.troubles == []
+    box.state.close()
+
+
+async def test_a_worker_is_in_trouble_while_its_own_gpu_is_faulty(machine_with):
+    box = Box(machine_with(2))
+    await box.serve()
+    sound = list(box.machine.gpus)
+    faulty = [attrs.evolve(gpu, condition=gpu.condition._replace(fault="needs a reset")) for gpu in sound]
+    box.machine.gpus = [faulty[0], sound[1]]
+    assert box.after(1).troubles == ["gpu"]
+    box.machine.gpus = [sound[0], faulty[1]]
+    assert box.after(1).troubles == []
+
+
+@pytest.mark.parametrize(("labels", "shown"), [(1, "gpu"), (MAX_LABELS, None)])
+def test_trouble_is_a_label_that_never_costs_the_row(labels, shown):
+    sections = []
+    runtimes = Runtimes(sections.append)
+    runtimes.published(published(claim_id="c", labels={f"k{number}": 1 for number in range(labels)}))
+    runtimes.troubled({"c": "gpu"})
+    runtimes.troubled({})
+    rows = [RuntimesPayload.decode(section).runtimes[0] for section in sections]
+    assert [row.labels.get("shoal.trouble") for row in rows] == [None, shown, None]
