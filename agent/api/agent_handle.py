@@ -12,6 +12,7 @@ from ...capabilities.values.values import CapValue
 from ...gossip.values.member import Address
 from ...placement.index.view import View
 from ...placement.nodes.node_record import NodeRecord
+from ..cluster.earlier_workers import EarlierWorkers
 from ..cluster.known_peers import KnownPeer
 from ..cluster.subscriptions import Subscriptions
 from ..node.history import Histories
@@ -41,6 +42,7 @@ class AgentHandle(Protocol):
     """The runs and failures that all nodes have recorded."""
     schedule: Schedule
     """The schedule of this node, which says if it takes new work."""
+    earlier_workers: EarlierWorkers
     runtimes: Runtimes
     """The runtimes that are published on this node."""
     keys: KeyManager | None

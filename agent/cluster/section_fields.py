@@ -37,6 +37,8 @@ SHIFT_SECONDS = 0.5
 # The agents of this release grant only memory and whole GPUs.
 _BASIC_RELEASE = "0.1."
 
+_OUTLIVING = (SectionKind.RUNTIMES, SectionKind.SCHEDULE, SectionKind.CLAIMS)
+
 NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
 
 
@@ -103,12 +105,14 @@ class NodeSections:
     def _fields(self, member: Member) -> dict[str, Any]:
         """Returns the fields of all sections.
 
-        From an earlier run of the node, only the record is used, until the new record arrives. Other sections, such as
-        a cordon, are valid only if the current run publishes them. Runtimes outlive their agent, so they stay for the
-        moment in which the new run's section is on its way.
+        From an earlier run of the node, the record is used until the new one arrives. Workers, cordons and claims
+        outlive their agent, so they stay while the new run's section may be on its way. Other sections do not.
         """
         fields: dict[str, Any] = {}
         for kind, section in member.sections.items():
+            if kind in _OUTLIVING and section.generation < member.generation:
+                fields |= self._of_last_run(kind, member)
+                continue
             # A section is empty if its owner replaced a forged section that it never published.
             is_valid = kind == SectionKind.RECORD or (section.generation >= member.generation and section.payload)
             if kind not in DECODERS or not is_valid:
@@ -120,11 +124,16 @@ class NodeSections:
                 if bad_name := cached[1].pop("bad_name", ""):
                     self._on_bad_name(bad_name)
             fields |= cached[1]
-        if "runtimes" not in fields and SectionKind.RUNTIMES in self._decoded:
-            if SectionKind.RUNTIMES in member.awaited:
-                fields |= {name: _unconfirmed(rows) for name, rows in self._decoded[SectionKind.RUNTIMES][1].items()}
-            else:  # a later run must not bring them back
-                del self._decoded[SectionKind.RUNTIMES]
+        return fields
+
+    def _of_last_run(self, kind: int, member: Member) -> dict[str, Any]:
+        if kind not in member.awaited:  # a later run must not bring it back
+            self._decoded.pop(kind, None)
+        fields = self._decoded[kind][1] if kind in self._decoded else {}
+        if kind == SectionKind.RUNTIMES:
+            return {name: _unconfirmed(rows) for name, rows in fields.items()}
+        if (usage := fields.get("usage")) is not None:  # each run counts from 1, and any of its books are newer
+            return fields | {"usage": usage._replace(serial=0)}
         return fields
 
 

@@ -216,9 +216,10 @@ class Agent:
             await trio.to_thread.run_sync(lambda: self.api.calls)
 
     async def _save_and_leave(self) -> None:
-        """Saves peers and history. Then leaves the cluster, if `node.leave_on_stop` is set or a leave has started."""
+        """Saves what it knows. Then leaves the cluster, if `node.leave_on_stop` is set or a leave has started."""
         if self.parts.peers is not None:
             self.parts.peers.save()
+        self.parts.earlier_workers.save(self.parts.roster.view, trio.current_time())
         self.parts.histories.close()
         if self._config.node.leave_on_stop or self.handle.leaving:
             with trio.move_on_after(LEAVE_SECONDS):

@@ -21,6 +21,7 @@ from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.hashing import request_seed
 from ..api.answer_forms import SEED_BITS
 from ..api.caller import Caller
+from ..cluster.earlier_workers import EarlierWorkers
 from ..cluster.known_peers import KnownPeer
 from ..cluster.scrape_targets import scrape_targets
 from ..cluster.subscriptions import Subscriptions
@@ -77,6 +78,7 @@ class RunningAgent:
         self.subscriptions: Subscriptions = parts.roster.subscriptions
         self.histories: Histories = parts.histories
         self.schedule: Schedule = parts.schedule
+        self.earlier_workers: EarlierWorkers = parts.earlier_workers
         self.runtimes: Runtimes = parts.runtimes
         self.keys: KeyManager | None = parts.keys
         self._parts = parts

@@ -23,10 +23,12 @@ from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.errors import SectionTooLarge
 from ...gossip.values.member import Address, Identity, SectionKind
+from ...placement.index.workers import workers_of
 from ...placement.resources.demand import CPUS, MEMORY
 from ...placement.resources.usage import Usage
 from ..api import remote
 from ..api.registry import Api
+from ..cluster.earlier_workers import EarlierWorkers
 from ..cluster.events import NodeObserver, unreachable_text
 from ..cluster.known_peers import PeerMemory, remembered
 from ..cluster.roster import Roster
@@ -89,6 +91,7 @@ class AgentParts:
         self.peers: PeerMemory | None = (
             None if state is None else PeerMemory(state, address, self.node, lambda: self.roster.view)
         )
+        self.earlier_workers: EarlierWorkers = EarlierWorkers(state, self.clock, self.node.member)
 
         # The sections that this node publishes.
         publish = {kind: partial(self.driver.publish, kind) for kind in SectionKind}
@@ -127,7 +130,8 @@ class AgentParts:
         claims = self._claims = Claims(self.state, self.clock, self.own_record, offer, by_name=self.keys is not None)
         claims.changed = self.usage_changed
         claims.lost = lambda claim_id: self.roster.claim_lost(claim_id, self.roster.view.here)
-        claims.ending = self.runtimes.claim_ends
+        claims.ending, claims.troubled = self.runtimes.claim_ends, self.runtimes.troubled
+        claims.line.services.list_workers = lambda name: workers_of(self.roster.view, name, trio.current_time())
         self.has_claims.set()
         return claims
 

@@ -19,6 +19,7 @@ from ..api.calls.snapshot import Snapshot
 from ..client.protocol import field
 from ..cluster.record_maps import record_of
 from ..errors import BadFrame
+from .earlier_nodes import EarlierNodes
 from .queries import ViewQueries
 
 # Seconds of silence after which the copy counts as cut off. The agent sends something every second.
@@ -27,8 +28,13 @@ SILENT_SECONDS = 3.0
 
 @attrs.frozen(kw_only=True)
 class _Copy:
-    """The copy after one message. `ahead`: seconds by which the agent's clock is ahead of this process's clock."""
+    """The copy after one message. `ahead`: seconds by which the agent's clock is ahead of this process's clock.
 
+    `told` is the agent's view. Queries use `view`, which has the `earlier` nodes too.
+    """
+
+    told: View
+    earlier: EarlierNodes
     view: View
     state: ClusterState
     token: str
@@ -72,7 +78,7 @@ class ReplicaState(ViewQueries):
         if message["event"] == "snapshot" or before is None:
             view, state = View.of([record_of(row, None) for row in message["nodes"]]), NO_STATE
         else:
-            view, state = before.view, before.state
+            view, state = before.told, before.state
             for node_id in message["gone"]:
                 view = view.remove(node_id)
             for row in message["nodes"]:
@@ -87,7 +93,11 @@ class ReplicaState(ViewQueries):
                 observations=history.observations, failures=history.failures, epoch=float(message["epoch"])
             )
         view = View(view.index, field(message, "here", str), field(message, "isolated", bool))
-        return _Copy(view=view, state=state, token=field(message, "token", str), ahead=ahead)
+        earlier = EarlierNodes() if before is None else before.earlier
+        if before is not None and message["event"] == "snapshot" and _run_of(before.told) != _run_of(view):
+            earlier = EarlierNodes.of(before.view, ahead - before.ahead, message["now"])
+        earlier, token = earlier.unheard(view, message["now"]), field(message, "token", str)
+        return _Copy(told=view, earlier=earlier, view=earlier.added_to(view), state=state, token=token, ahead=ahead)
 
     def cut_off(self) -> None:
         """Marks the copy as disconnected. Answers have `picture.cut_off_s` set until the next message arrives."""
@@ -104,4 +114,9 @@ class ReplicaState(ViewQueries):
         return self.snapshot()
 
 
-_NOTHING = _Copy(view=View.of(()), state=NO_STATE, token="", ahead=0.0)
+def _run_of(view: View) -> tuple[str, int | None]:
+    here = view.get(view.here)
+    return view.here, None if here is None else here.generation
+
+
+_NOTHING = _Copy(told=View.of(()), earlier=EarlierNodes(), view=View.of(()), state=NO_STATE, token="", ahead=0.0)

@@ -46,6 +46,7 @@ class Periodic:
             self._parts.prober.tick(now)
         if now >= self._ping_lost_at:
             self._ping_lost(now)
+        self._parts.liveness.confirm_old_restarts(now)
         if now - self._reaped_at >= _REAP_PAUSE:
             self._reaped_at = now
             self._parts.liveness.reap(now)

@@ -135,6 +135,8 @@ class Apply:
                 self._core.count("rows of the dead ignored")
                 continue
             verdict = self._merge_row(row, sender, now, ages.get(node_id))
+            if node_id == sender and row.heads and verdict in (RowVerdict.NEWER, RowVerdict.KNOWN):
+                self._liveness.confirm_heads(sender)
             has_news = has_news or verdict is RowVerdict.NEWER
             if verdict is RowVerdict.OUTDATED and (node_id == mine or not self._core.stale):
                 outdated.append(node_id)
@@ -170,5 +172,7 @@ class Apply:
                 news = Head(SectionKind.RECORD, summary.record_version, summary.record_digest)
                 claim = entry.claim._replace(rank=Rank.ALIVE, accusers=(), refused=())
                 self._merge_row(Row(claim, (news,)), sender.node_id, now)
+        if entry.may_lack_heads and summary.table_hash == self._core.table.hash:  # the hash covers its sections
+            self._liveness.confirm_heads(sender.node_id)
         if message.vitals:
             self._vitals.merge(VitalsItem(sender.node_id, sender.generation, 0.0, message.vitals), now)

@@ -10,6 +10,10 @@ claim left            shown left at once
 `since` is the time when this version of the claim first stopped being shown alive here. Hearing it again does not
 change `since`. `suspicion` computes the deadlines, `shown_state` changes the state and reports it.
 
+After a restart, a section that the new row does not name may be gone, or only unheard of: a ping's summary and a lone
+section each make a row with one head, and other nodes pass such rows on. So a row counts as whole only on its owner's
+word, or when gossip and syncs have had time to complete it.
+
 `apply` passes in received rows, and `detection/prober` this node's own accusations.
 """
 
@@ -38,6 +42,8 @@ from .unknown_senders import UnknownSenders
 _WARNINGS_A_SECOND = 50
 # Rate limit for pinging nodes whose rows a full table refused, for the same reason.
 _RESERVE_PINGS_A_SECOND = 10
+# Seconds after the news of a restart from which the member's row counts as whole, whoever has sent it.
+_WHOLE_ROW_SECONDS = 30.0
 _ENDED = {Rank.DEAD: State.DEAD, Rank.LEFT: State.LEFT}
 
 
@@ -68,6 +74,8 @@ class Liveness:
         self._unknown_senders = unknown_senders
         self._reserve_pings = RateLimit(_RESERVE_PINGS_A_SECOND)
         self._warnings = RateLimit(_WARNINGS_A_SECOND)
+        self._restarted_at: dict[bytes, float] = {}
+        """The members whose entries `may_lack_heads`."""
 
     def accept(self, row: Row, via: bytes, now: float, age: int | None = None) -> RowVerdict:
         """Merges a row about another node, received from `via`. `age`: seconds since that node died or left."""
@@ -83,6 +91,20 @@ class Liveness:
         if entry.unconfirmed:
             self._core.table.edit(claim.node_id).unconfirmed = False
         return verdict
+
+    def confirm_heads(self, node_id: bytes) -> None:
+        """Notes that a member's row names all its sections. Reports those of its last run that are gone."""
+        if self._restarted_at.pop(node_id, None) is None or self._core.table.get(node_id) is None:
+            return
+        entry = self._core.table.edit(node_id)
+        awaited, entry.may_lack_heads = entry.awaited(), False
+        for kind in awaited:
+            if entry.head(kind) is None and not entry.is_tombstone:
+                self._core.report_change(node_id, ChangeKind.SECTION, kind, again=True)
+
+    def confirm_old_restarts(self, now: float) -> None:
+        for node_id in [each for each, at in self._restarted_at.items() if now >= at + _WHOLE_ROW_SECONDS]:
+            self.confirm_heads(node_id)
 
     def _refuses(self, claim: LivenessClaim, via: bytes, now: float) -> bool:
         """Returns True if a limit keeps this new id out. Pings the node if the table's reserve could take it."""
@@ -150,7 +172,8 @@ class Liveness:
         claim = entry.row.claim
         renewed = claim.generation > before.generation
         if renewed:
-            self._core.restart_seen_at = now
+            self._core.restart_seen_at = self._restarted_at[entry.node_id] = now
+            entry.may_lack_heads = True
             entry.udp_broken = False
             entry.vitals = None  # the load of the previous run is no longer valid
             entry.began_at = None

@@ -72,6 +72,8 @@ class Entry:
     """True if this node has reaped the entry by its own clock, and not because it was told to."""
     unconfirmed: bool = False
     """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
+    may_lack_heads: bool = False
+    """True after a restart of the member, while its row may name only some of its sections (see `Liveness`)."""
     packed: bytes | None = None
     hash: int = 0
 
@@ -124,6 +126,14 @@ class Entry:
         generation = self.vitals_generation or self.claim.generation
         return pack_vitals(self.node_id, generation, now - self.vitals_at, self.vitals)
 
+    def awaited(self) -> tuple[int, ...]:
+        """Returns the value for `Member.awaited`."""
+        return tuple(
+            kind
+            for kind, section in self.sections.items()
+            if section.generation < self.claim.generation and (self.may_lack_heads or self.head(kind) is not None)
+        )
+
     def member(self) -> Member:
         claim = self.row.claim
         known = self.vitals is not None
@@ -142,12 +152,7 @@ class Entry:
             accusers=claim.accusers,
             refused=self.shown is State.DEAD and self.refused_at is not None,
             is_transient=self.is_transient,
-            awaited=tuple(
-                kind
-                for kind, section in self.sections.items()
-                # The first packet of a run may bring only its claim. Its row names at least the record.
-                if section.generation < claim.generation and (not self.row.heads or self.head(kind) is not None)
-            ),
+            awaited=self.awaited(),
         )
 
 

@@ -10,6 +10,7 @@ from shoal.agent.api.socket.listener import open_listener
 from shoal.agent.api.socket.server import Server
 from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
 from shoal.agent.cluster.doctor_facts import DoctorFacts
+from shoal.agent.cluster.earlier_workers import EarlierWorkers
 from shoal.agent.cluster.section_fields import usage_fields
 from shoal.agent.cluster.subscriptions import NodeEvent, Subscriptions
 from shoal.agent.errors import Refused
@@ -45,6 +46,7 @@ class FakeBackend:
         self.keys = None
         self.claims = Claims(None, Clock(self.unix, lambda: self.time, boot=lambda: "boot"), self)
         self.claims.changed = self.usage_changed
+        self.earlier_workers = EarlierWorkers(None, Clock(), lambda _node_id: None)
         self.runtimes = Runtimes(self.told.append)
         self.generation = 1
         self.answers_nodes = True

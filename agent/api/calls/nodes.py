@@ -8,7 +8,6 @@ from __future__ import annotations
 from ....capabilities.values.checks import list_of, one_of
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import nodes_that_satisfy
-from ....placement.index.workers import workers_of
 from ....placement.nodes.node_record import NodeState
 from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages
 from ..arguments import Argument
@@ -92,7 +91,7 @@ def workers(request: Request) -> Pages:
     `changes_s`: seconds until the workers of a node that did not come back are left out; otherwise null.
     """
     token, view, now = request.agent.subscriptions.token, request.agent.view, request.agent.now()
-    listing, key = workers_of(view, request.arguments["name"], now), request.arguments["key"]
+    listing, key = request.agent.earlier_workers.listing(view, request.arguments["name"], now), request.arguments["key"]
     ordered = listing.workers if key is None else [listing.workers[at] for at in listing.order(key)]
     head = {
         "supervisors": list(map(worker_map, listing.supervisors)),
