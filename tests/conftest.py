@@ -42,6 +42,11 @@ def pytest_runtest_setup(item):
     prerequisites.check_markers(item)
 
 
+def pytest_terminal_summary(terminalreporter, config):
+    if not hasattr(config, "workerinput"):  # the workers of xdist pass their reports on
+        prerequisites.note_skips(terminalreporter.stats.get("skipped", ()))
+
+
 def pytest_collection_finish():
     """Excludes modules and collected tests from garbage collection, because they stay until the end."""
     gc.collect()

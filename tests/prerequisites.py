@@ -5,6 +5,7 @@ A test has the marker `root` or `needs("cc", "nft")`. A fixture or a helper call
 
 import os
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -20,3 +21,11 @@ def check_markers(item):
     for marker in item.iter_markers("needs"):
         for name in marker.args:
             program(name)
+
+
+def note_skips(reports):
+    """Appends the reason of each skipped test to the file from which `deploy/test` makes its table."""
+    if path := os.environ.get("SHOAL_TEST_SKIPS"):
+        reasons = [" ".join(report.longrepr[2].removeprefix("Skipped: ").split()) for report in reports]
+        with Path(path).open("a") as file:
+            file.writelines(f"{reason}\n" for reason in reasons)

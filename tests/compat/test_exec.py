@@ -27,7 +27,7 @@ echo "$SHOAL_NODE $CUDA_VISIBLE_DEVICES $MINE $PWD"; echo warning >&2; cat; exit
 @pytest.mark.parametrize(
     ("here", "there"),
     [
-        pytest.param(*pair, marks=() if old == RELEASES[-1] else pytest.mark.big)
+        pytest.param(*pair, marks=() if old == RELEASES[-1] else pytest.mark.long)
         for old in WITH_EXEC
         for pair in ((old, TODAY), (TODAY, old))
     ],

@@ -37,6 +37,6 @@ def pytest_runtest_makereport(item, call):
     outcome = yield
     report = outcome.get_result()
     if report.when == "call" and report.failed:
-        mark = " -m big" if item.get_closest_marker("big") else ""
+        mark = next((f" -m {name}" for name in ("big", "long") if item.get_closest_marker(name)), "")
         seeds = ", ".join(dict.fromkeys(_SEEDS[-8:])) or "none"
         report.sections.append(("replay", f"seeds {seeds}\npytest{mark} '{item.nodeid}'"))

@@ -4,9 +4,12 @@ The agent runs the real nvidia-ml-py on a library that is built from `fake_nvidi
 """
 
 import functools
+import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+
+import pytest
 
 NOT_SUPPORTED, NOT_LOADED, NO_FUNCTION, LOST, NEEDS_RESET, MISMATCH, HANGS = 3, 9, 13, 15, 16, 18, -1
 PROHIBITED, EXCLUSIVE = 2, 3
@@ -31,6 +34,8 @@ def gpu(uuid, mb=81920, used=0, name="NVIDIA A100-SXM4-80GB", **more):
 
 @functools.cache
 def _library(version):
+    if shutil.which("cc") is None:
+        pytest.skip("needs cc")
     with tempfile.TemporaryDirectory() as directory:
         built, source = Path(directory) / "library", Path(__file__).with_suffix(".c")
         flags = ["-shared", "-fPIC", "-Wl,-soname,libnvidia-ml.so.1", f"-DVERSION={version}"]

@@ -60,8 +60,8 @@ async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(ope
 @pytest.mark.parametrize(
     ("strategies", "clocks"),
     [
-        *(pytest.param([each], "equal", marks=pytest.mark.big) for each in LARGE),
-        pytest.param(list(LARGE), "equal", marks=pytest.mark.big),
+        *(pytest.param([each], "equal", marks=pytest.mark.long) for each in LARGE),
+        pytest.param(list(LARGE), "equal", marks=pytest.mark.long),
         (list(LARGE), "different"),
     ],
     ids=str,

@@ -295,7 +295,7 @@ def test_junk_in_every_file_and_call(seed):
 
 
 @pytest.mark.big
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.big) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 def test_junk_on_very_many_processors(seed):
     found = checked(JunkReader(seed), attrs.evolve(junk_facades(seed), affinity=lambda: range(10**5)))
     assert [str(warning) for warning in found.warnings if ": probe: " in str(warning)] == []
@@ -417,7 +417,7 @@ HUGE = [
 ]
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.parametrize(
     "line", ["x" * 99 + "\n", "flags : " + "a " * 50 + "\n", "A='\"" * 20, "0-3,", "\0\n", ": \n", " - \n"]
 )

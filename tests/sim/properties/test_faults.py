@@ -13,13 +13,13 @@ def test_p8_a_quarter_stalls_up_to_10_s(count):
     checks.stalls_make_no_node_dead(0, count=count, stalled=count // 4, seconds=90.0)
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.parametrize("seed", checks.seeds(1, big=2))
 def test_p8_a_quarter_has_packets_that_wait_up_to_10_s(seed):
     checks.stalls_make_no_node_dead(seed, noticed=False)
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.parametrize("seed", checks.seeds(1, big=2))
 def test_p8_at_local_timings(seed):
     checks.stalls_make_no_node_dead(seed, count=32, stalled=8, settings=Settings.local())
@@ -36,7 +36,7 @@ def test_p9_clock_steps_drift_suspend_and_freeze(seed):
     checks.pauses_and_wrong_clocks_are_harmless(seed)
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_p10_a_day_of_churn_leaves_everything_flat():
     churn.stays_flat(0)
 

@@ -45,7 +45,7 @@ def test_the_formula_at_10_percent_loss():
     assert suspicions_per_probe(0.1) == pytest.approx(6.4e-3, rel=0.01)
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.parametrize("count", [40, 200, 1000])
 def test_p5_10_minutes_at_10_percent(monkeypatch, count):
     rate, done = p5(monkeypatch, count, 600.0, 5)
@@ -55,7 +55,7 @@ def test_p5_10_minutes_at_10_percent(monkeypatch, count):
 
 
 @pytest.mark.parametrize(
-    "profile", [Settings.lan, *(pytest.param(each, marks=pytest.mark.big) for each in (Settings.local, Settings.wan))]
+    "profile", [Settings.lan, *(pytest.param(each, marks=pytest.mark.long) for each in (Settings.local, Settings.wan))]
 )
 def test_p5_nobody_dies_of_loss_in_any_profile(profile):
     checks.loss_makes_no_node_dead(3, settings=profile(), seconds=300.0)
@@ -75,7 +75,7 @@ def test_p6_idle_traffic_is_the_same_in_every_size(count):
 
 @pytest.mark.parametrize(
     "fault",
-    [*sim_traffic.FAULTS[:2], *(pytest.param(fault, marks=pytest.mark.big) for fault in sim_traffic.FAULTS[2:])],
+    [*sim_traffic.FAULTS[:2], *(pytest.param(fault, marks=pytest.mark.long) for fault in sim_traffic.FAULTS[2:])],
     ids=lambda fault: fault.__name__,
 )
 def test_p6_bytes_are_bounded_in_every_fault_and_fall_to_rest_after_it(fault):

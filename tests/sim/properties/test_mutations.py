@@ -340,7 +340,7 @@ def name_of(checker):
     return getattr(checker, "func", checker).__name__
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mutation", "checker"),
     [*CAUGHT, *PROPERTIES],
@@ -357,7 +357,7 @@ def test_the_core_as_it_is_passes(checker, seed):
     checker(seed)
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.parametrize("checker", dict.fromkeys(c for _, c in PROPERTIES if c not in LONG), ids=name_of)
 def test_the_core_as_it_is_has_the_properties_at_these_sizes_too(checker):
     checker(0)

@@ -26,7 +26,7 @@ def unreachable_to(cluster, subject):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-@pytest.mark.parametrize("count", [2, 3, 16, pytest.param(64, marks=pytest.mark.big)])
+@pytest.mark.parametrize("count", [2, 3, 16, pytest.param(64, marks=pytest.mark.long)])
 @pytest.mark.parametrize("profile", [Settings.lan, Settings.local])
 def test_p16_a_wrong_address_is_known_everywhere_within_60_s(seed, count, profile):
     cluster = with_a_wrong_address(count, seed, settings=profile())

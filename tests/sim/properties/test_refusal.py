@@ -11,7 +11,7 @@ from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.simulator.cluster import Network
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_p15_a_killed_agent_is_known_everywhere_soon():
     times = [each for seed in range(5) for each in refusal.crash_times(seed)]
     assert statistics.median(last for _, last in times) <= 4.5
@@ -35,7 +35,7 @@ def test_p15_an_agent_that_is_back_within_2_s_is_never_shown_dead(seed, away):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-@pytest.mark.parametrize("count", [8, 32, pytest.param(64, marks=pytest.mark.big)])
+@pytest.mark.parametrize("count", [8, 32, pytest.param(64, marks=pytest.mark.long)])
 @pytest.mark.parametrize("share", [0.0, 0.25, 1.0], ids=["one peer", "a quarter", "all"])
 def test_p15_filters_that_reject_what_comes_in_kill_nobody(seed, count, share):
     refusal.filters_make_no_node_dead(seed, count=count, share=share, seconds=150.0)
@@ -71,7 +71,7 @@ def test_p15_forged_messages_make_no_node_dead_and_hide_no_death(closed):
     assert cluster.run_until(lambda: len(cluster.first_seen(ChangeKind.FAILED, 4)) == 15, 30.0)
 
 
-@pytest.mark.parametrize("loss", [pytest.param(0.05, marks=pytest.mark.big), 0.1])
+@pytest.mark.parametrize("loss", [pytest.param(0.05, marks=pytest.mark.long), 0.1])
 def test_p15_loss_with_evidence_on_kills_nobody(loss):
     checks.loss_makes_no_node_dead(7, seconds=300.0, loss=loss)
 

@@ -7,7 +7,7 @@ import sim_checks as checks
 from shoal.gossip import ChangeKind, SectionKind
 
 
-@pytest.mark.parametrize("loss", [pytest.param(0.0, marks=pytest.mark.big), 0.1])
+@pytest.mark.parametrize("loss", [pytest.param(0.0, marks=pytest.mark.long), 0.1])
 def test_p3_a_row_reaches_200_within_its_ticks(loss):
     checks.spread_is_quick(1, loss=loss)
 

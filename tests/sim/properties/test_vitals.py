@@ -79,7 +79,7 @@ def loss(cluster):
 @pytest.mark.parametrize(
     "fault",
     [
-        *(pytest.param(each, marks=pytest.mark.big) for each in (lambda _: None, one_link, one_way)),
+        *(pytest.param(each, marks=pytest.mark.long) for each in (lambda _: None, one_link, one_way)),
         two_sites_with_gateways,
         loss,
     ],

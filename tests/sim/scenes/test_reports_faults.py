@@ -13,7 +13,7 @@ from shoal.gossip import ChangeKind, Settings, State
 from shoal.gossip.simulator.cluster import Network
 
 
-@pytest.mark.parametrize("noticed", [pytest.param(True, marks=pytest.mark.big), False])
+@pytest.mark.parametrize("noticed", [pytest.param(True, marks=pytest.mark.long), False])
 @pytest.mark.parametrize("seed", range(1))
 def test_consul_1212_alertmanager_1909_four_of_64_stall(seed, noticed):
     checks.stalls_make_no_node_dead(seed, count=64, stalled=4, seconds=90.0, noticed=noticed)
@@ -116,7 +116,7 @@ def test_consul_3706_leave_under_10_percent_loss():
 
 
 @pytest.mark.parametrize(
-    ("fast", "stop"), [(1.0, "freeze"), *(pytest.param(fast, "suspend", marks=pytest.mark.big) for fast in (1.0, 3.0))]
+    ("fast", "stop"), [(1.0, "freeze"), *(pytest.param(fast, "suspend", marks=pytest.mark.long) for fast in (1.0, 3.0))]
 )
 @pytest.mark.parametrize("seed", range(1))
 def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):

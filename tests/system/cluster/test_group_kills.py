@@ -48,7 +48,7 @@ def nodes(agents, free_port, eventually):
     return nodes
 
 
-@pytest.mark.parametrize("victim", [pytest.param("desk", marks=pytest.mark.big), "a"])
+@pytest.mark.parametrize("victim", [pytest.param("desk", marks=pytest.mark.long), "a"])
 def test_one_claim_outlives_an_orderly_stop_after_each_call(nodes, eventually, victim):
     """`kill_steps.py` and `kill_forwarder.py` do this with SIGKILL."""
     dying = nodes[victim]
@@ -74,9 +74,9 @@ def test_one_claim_outlives_an_orderly_stop_after_each_call(nodes, eventually, v
 
 
 @pytest.mark.parametrize(
-    "number", [pytest.param(signal.SIGKILL, id="kill"), pytest.param(signal.SIGTERM, id="term", marks=pytest.mark.big)]
+    "number", [pytest.param(signal.SIGKILL, id="kill"), pytest.param(signal.SIGTERM, id="term", marks=pytest.mark.long)]
 )
-@pytest.mark.parametrize("victim", ["desk", pytest.param("a", marks=pytest.mark.big)])
+@pytest.mark.parametrize("victim", ["desk", pytest.param("a", marks=pytest.mark.long)])
 def test_the_group_is_served_and_nothing_else_is_lost(nodes, eventually, victim, number):
     desk, dying = nodes["desk"], nodes[victim]
 

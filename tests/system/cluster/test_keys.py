@@ -216,7 +216,7 @@ def test_a_key_is_rotated_under_load_and_nobody_notices(sealed, eventually, shoa
     assert NEW not in done.stderr
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_installed(
     sealed, eventually, shoal, key_file
 ):
@@ -258,7 +258,7 @@ def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_insta
     assert f"the key file does not hold key {ID[NEW]}" in finding["what"]
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, eventually, shoal, key_file):
     """An agent that stops leaves the cluster by default. Such a node is still expected to return with its old key."""
     one, two, three = sealed("one", "two", "three")
@@ -307,7 +307,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     eventually(lambda: three.states() == dict.fromkeys(("one", "two", "three"), "alive"), "the return of the node")
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_two_nodes_that_missed_a_rotation_together_say_so(sealed, eventually):
     """They find each other, so neither is alone. Their doctor once said that the key agrees with the peers'."""
     one, two, three = sealed("one", "two", "three")
@@ -408,7 +408,7 @@ print("cryptography" in sys.modules)
     assert done.stdout == "False\n"
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_a_node_that_stays_away_when_all_others_restart_keeps_its_way_back(sealed, eventually, shoal):
     """After a restart of the others, a rotation once ended with "the only key in the cluster (2 nodes)"."""
     agents = one, _, _ = sealed("one", "two", "three")

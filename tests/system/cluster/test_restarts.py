@@ -5,7 +5,7 @@ import os
 import pytest
 from network_lab import PORT
 
-COUNTS = [5, pytest.param(16, marks=pytest.mark.big)]
+COUNTS = [5, pytest.param(16, marks=pytest.mark.long)]
 # Events that may accompany the `replaced` event of a restart: a new address, the sections again, or a missed probe.
 ACCOMPANYING = {"address", "record", "schedule", "engines", "history", "suspected", "refuted"}
 

@@ -19,7 +19,7 @@ HOOKS = {"quick": "#!/bin/sh\necho hook-ran=true\n", "slow": "#!/bin/sh\nsleep 6
 # The container has no network, and pip writes into the clone.
 IN_A_CLONE = ("export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels", "cp -r /given/clone ~", "cd ~/clone")
 
-pytestmark = [pytest.mark.root, pytest.mark.big]
+pytestmark = [pytest.mark.root]
 
 
 def install(debian):
@@ -82,12 +82,14 @@ def test_the_hardened_unit_detects_what_the_machine_has_and_serves_by_levels(deb
     assert float(level.split(":")[1].split()[0]) <= 2.0
 
 
+@pytest.mark.long
 def test_a_member_of_the_group_may_write_although_the_sandbox_refuses_chown(debian):
     debian.run("systemctl", "start", "shoal")
     member = ["setpriv", "--reuid=1000", "--regid=1000", "--groups=shoal"]
     assert debian.run(*member, "shoal", "exec", "--", "echo", "ran") == "ran\n"
 
 
+@pytest.mark.long
 def test_nvidia_s_device_files_are_made_outside_the_sandbox_and_a_failure_stops_nothing(debian):
     program = debian.root / "usr/bin/nvidia-smi"
     program.write_text("#!/bin/sh\nmknod /dev/nvidia0 c 1 3\necho ran >> /run/nvidia-smi\nexit 9\n")
@@ -98,6 +100,7 @@ def test_nvidia_s_device_files_are_made_outside_the_sandbox_and_a_failure_stops_
     debian.run("rm", "/usr/bin/nvidia-smi", "/dev/nvidia0")
 
 
+@pytest.mark.long
 def test_the_journal_shows_who_changed_what_and_the_events_of_a_node(debian):
     debian.run("systemctl", "start", "shoal")
     debian.shoal("labels", "set", "rack-row=9")
@@ -113,6 +116,7 @@ def test_the_journal_shows_who_changed_what_and_the_events_of_a_node(debian):
     debian.eventually(lambda: debian.run(*failed), "the log line of the failure")
 
 
+@pytest.mark.long
 def test_it_comes_back_when_killed_and_stays_away_when_it_was_told_to_leave(debian):
     debian.run("systemctl", "start", "shoal")
     before = debian.property("MainPID")
@@ -124,6 +128,7 @@ def test_it_comes_back_when_killed_and_stays_away_when_it_was_told_to_leave(debi
     assert debian.property("ActiveState") == "inactive"
 
 
+@pytest.mark.long
 def test_it_restarts_after_temporary_errors_and_never_after_permanent_ones(debian):
     broken = ["sh", "-c", "printf '[gossyp]\\nx = 1\\n' > /etc/shoal/shoal.toml"]
     debian.run(*broken)
@@ -141,6 +146,7 @@ def test_it_restarts_after_temporary_errors_and_never_after_permanent_ones(debia
     debian.eventually(debian.is_active, "the start")
 
 
+@pytest.mark.long
 def test_an_unplugged_network_holds_up_neither_the_start_nor_local_answers(debian):
     settings = debian.root / "etc/shoal/shoal.toml"
     settings.write_text("[gossip]\nbind = '198.51.100.7'\nallow_plaintext = true\n")
@@ -153,6 +159,7 @@ def test_an_unplugged_network_holds_up_neither_the_start_nor_local_answers(debia
     debian.run("systemctl", "restart", "shoal")
 
 
+@pytest.mark.long
 def test_the_key_comes_as_a_credential(debian):
     debian.run("mkdir", "-p", "/etc/credstore")
     debian.run("shoal", "keys", "gen", "--out", "/etc/credstore/gossip.key")
@@ -160,6 +167,7 @@ def test_the_key_comes_as_a_credential(debian):
     assert "in use" in debian.shoal("keys")
 
 
+@pytest.mark.long
 def test_online_waits_for_the_cluster(debian):
     debian.run("systemctl", "start", "--no-block", "shoal-online")
     debian.eventually(lambda: debian.property("ActiveState", "shoal-online") == "activating", "the unit to wait")
@@ -176,6 +184,7 @@ def test_online_waits_for_the_cluster(debian):
     debian.eventually(lambda: not debian.is_active("shoal-online"), "the unit to end with the agent")
 
 
+@pytest.mark.long
 def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator(debian):
     debian.run("systemctl", "enable", "--now", "shoal")
     debian.run("sh", "-c", "printf '[log]\\nlevel = \"debug\"\\n' > /etc/shoal/shoal.toml")
@@ -190,6 +199,7 @@ def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator
     assert debian.is_active()
 
 
+@pytest.mark.long
 def test_a_user_without_root_installs_shoal_and_starts_a_node(debian_tree, given, tmp_path):
     _, without_root = pages.left_to(__file__, "docs/start/install.md")
     with booted(debian_tree, tmp_path / "log", *given) as debian:

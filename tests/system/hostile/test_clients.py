@@ -198,7 +198,7 @@ def test_a_client_that_asks_and_does_not_read_costs_a_bounded_amount(one):
     assert one.status()["name"] == "one"
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_clients_that_die_leave_nothing_in_the_agent():
     """Runs a few seconds of the soak that `tests/bench/soak.py` runs for half an hour."""
     done = subprocess.run([sys.executable, SOAK, "2", "200"], capture_output=True, text=True, check=True, timeout=120)

@@ -62,7 +62,7 @@ def members(agent):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.big if at % 4 else ()) for at, name in enumerate(HOSTILE)]
+    "name", [pytest.param(name, marks=pytest.mark.long if at % 4 else ()) for at, name in enumerate(HOSTILE)]
 )
 def test_such_a_member_is_shown_by_its_id(met, shoal, name):
     seed, _, bad = met(name)
@@ -142,7 +142,7 @@ def terminal(directory, clean_environment):
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-@pytest.mark.parametrize("name", [HOSTILE[0], pytest.param(HOSTILE[1], marks=pytest.mark.big)])
+@pytest.mark.parametrize("name", [HOSTILE[0], pytest.param(HOSTILE[1], marks=pytest.mark.long)])
 def test_a_shell_that_completes_names_runs_nothing(met, terminal, shell, name):
     seed, _, bad = met(name)
     typed, place = terminal(shell, seed)

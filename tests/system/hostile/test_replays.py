@@ -24,7 +24,7 @@ PACE_SECONDS = 0.01
 CALM = 5.0
 
 
-@pytest.fixture(params=[pytest.param("plain", marks=pytest.mark.big), "sealed"])
+@pytest.fixture(params=[pytest.param("plain", marks=pytest.mark.long), "sealed"])
 def gossip(request, directory):
     if request.param == "plain":
         return {}

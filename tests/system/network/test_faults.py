@@ -47,7 +47,7 @@ def all_alive(agents):
     return all(agent.states() == dict.fromkeys(names, "alive") for agent in agents)
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_packet_loss_alone_makes_no_node_fail(spread_out, network, watch, throughout, eventually):
     agents = spread_out("one", "two", "three", "four", "five", "six")
     watching = [watch(agent) for agent in agents]

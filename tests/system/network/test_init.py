@@ -166,7 +166,7 @@ def test_nothing_is_replaced_without_force_and_nothing_is_lost_with_it(machine, 
     assert network.dropped == 0, "choosing the address sends no packet"
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_a_join_that_fails_says_why_and_can_be_corrected(machine):
     alpha, beta = machine("alpha"), machine("beta")
     outdated = token_in(alpha.shoal("init", "--no-start"))

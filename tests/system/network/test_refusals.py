@@ -55,8 +55,8 @@ def test_one_that_its_supervisor_starts_again_is_never_dead(lan, watch, througho
 @pytest.mark.parametrize(
     ("share", "tracking"),
     [
-        pytest.param(NAMES[1:2], False, marks=pytest.mark.big),
-        pytest.param(NAMES[1:3], False, marks=pytest.mark.big),
+        pytest.param(NAMES[1:2], False, marks=pytest.mark.long),
+        pytest.param(NAMES[1:3], False, marks=pytest.mark.long),
         (NAMES[1:], True),
     ],
     ids=["one peer", "some", "all"],
@@ -70,7 +70,7 @@ def test_a_filter_that_rejects_incoming_packets_makes_no_node_dead(lan, network,
     assert network.rejected(network.hosts["one"]) > 0
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_two_nodes_whose_filters_reject_each_other_both_stay_alive(lan, network, watch, throughout):
     watching = [watch(agent) for agent in lan]
     network.reject(network.hosts["one"], ["two"], tracking=False)

@@ -113,7 +113,7 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         pytest.param("Starting five agents", signal.SIGTERM, marks=pytest.mark.big),
         pytest.param("Killing", signal.SIGINT, marks=pytest.mark.big),
         ("Killing", signal.SIGTERM),
-        pytest.param("job 2 runs", signal.SIGHUP, marks=pytest.mark.big),
+        pytest.param("job 2 runs", signal.SIGHUP, marks=pytest.mark.long),
         pytest.param("loses power", signal.SIGINT, marks=pytest.mark.big),
     ],
 )
@@ -155,7 +155,7 @@ def test_the_agents_of_a_demo_that_is_killed_stop_by_themselves(demo, directory,
     assert ours(directory) == [], "no agent was just starting"
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_a_demo_whose_output_is_closed_leaves_nothing(demo, directory):
     """As in `shoal demo | head -1`."""
     process = demo()
@@ -167,7 +167,7 @@ def test_a_demo_whose_output_is_closed_leaves_nothing(demo, directory):
     assert nothing_left(directory)
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, directory, shoal):
     process = demo("--keep")
     out, _ = process.communicate(timeout=120)

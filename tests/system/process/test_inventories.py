@@ -39,7 +39,7 @@ def tool(directory, environment, *line):
     return done.stdout
 
 
-@pytest.mark.big
+@pytest.mark.long
 @needs("ansible")
 def test_ansible_reads_hosts_groups_and_labels_as_text(asked, shoal, directory, clean_environment):
     listed = shoal("members", "-o", "ansible", agent=asked)
@@ -57,7 +57,7 @@ def test_ansible_reads_hosts_groups_and_labels_as_text(asked, shoal, directory, 
     assert json.loads(tool(directory, clean_environment, *line).partition("=>")[2])["msg"] == TEMPLATE
 
 
-@pytest.mark.big
+@pytest.mark.long
 @needs("mpirun.openmpi")
 def test_open_mpi_reads_hosts_and_slots(asked, shoal, directory, clean_environment, network):
     def written(*words):

@@ -104,7 +104,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
     shows(page, ".gpu.free", "24 GiB")
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_it_shows_the_end_of_a_job_what_is_kept_and_how_many_wait(page, cluster):
     reserve(cluster[1], "first", gpus=1, job="16", time_s=7200, attached=True)
     shows(page, ".gpu.claimed", "job 16\n2 h left")
@@ -132,7 +132,7 @@ def test_a_gpu_in_use_without_a_claim_names_the_user_of_the_process(browser, age
     shows(browser, "#facts", f"pid {os.getpid()}")
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_it_shows_what_happens_to_members(page, cluster):
     assert texts(page, "#counts, #link") == ["2 alive", "live"]
     cluster[0].call("cordon", {"reason": "new fans"})
@@ -167,7 +167,7 @@ def test_a_requirement_a_demand_or_a_model_is_answered_as_it_is_typed(page):
     shows(page, ".card.unfit", "vm")
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_all_of_it_can_be_done_by_keyboard(page):
     for stop in ("question", "filter", "", "gpu-box"):
         page.press("Tab")
@@ -193,7 +193,7 @@ def test_all_of_it_can_be_done_by_keyboard(page):
     shows(page, "#shown", "1 of 2 nodes")
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_light_and_dark_can_be_read(page):
     grounds = []
     for scheme in ("light", "dark"):
@@ -245,7 +245,7 @@ def test_nothing_is_asked_of_anybody_else_and_the_policy_holds(page):
     assert any("Content Security Policy" in str(said) for said in page.complaints)
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_it_goes_on_when_the_agent_comes_back(page, cluster):
     one = cluster[0]
     port = one.status()["http"][1]

@@ -57,7 +57,7 @@ def own_site(eventually):
 def faulty_site(eventually):
     """Machines for one test, whose clocks can step and whose homes can fail (see `machines.Switches`)."""
     if shutil.which("cc") is None:
-        pytest.skip("needs a C compiler")
+        pytest.skip("needs cc")
     with running_site(eventually, has_switches=True) as site:
         yield site
         assert not site.crashes(), site.crashes()

@@ -98,8 +98,7 @@ def test_a_caller_loses_no_request_at_a_power_failure_and_a_drain(own_site, kind
         assert known >= {("alpha", claim["claim_id"], "ready") for claim in alpha.call("claims")["claims"]}
 
 
-@pytest.mark.big
-@pytest.mark.parametrize("kind", ["http", "thespian"])
+@pytest.mark.parametrize("kind", ["http", pytest.param("thespian", marks=pytest.mark.big)])
 def test_the_standby_takes_over_when_the_acting_supervisor_loses_power(own_site, kind):
     """The worker that the dead supervisor has started elsewhere runs on, and an agent's restart starts nothing."""
     site, log = own_site, own_site.home() / "supervise.log"

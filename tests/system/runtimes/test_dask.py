@@ -37,7 +37,7 @@ def end(name):
 """
 
 
-@pytest.mark.big
+@pytest.mark.long
 def test_an_actor_lives_under_its_claim(pair, python, user, free_port, check_actors, eventually):
     one, two = pair
     local, port = ("--host", "127.0.0.1", "--no-dashboard"), str(free_port())

@@ -118,13 +118,10 @@ VARIABLES = {
 
 def why_not():
     """Returns the reason why this machine cannot make the namespaces, or None."""
-    try:
-        tried = subprocess.run(
-            [*UNSHARE, "ip", "link", "add", "eth0", "type", "bridge"], capture_output=True, check=False
-        )
-    except FileNotFoundError:
-        return "needs unshare"
-    return f"needs user namespaces and ip: {tried.stderr.decode().strip()}" if tried.returncode else None
+    if missing := [name for name in ("unshare", "ip", "curl", "jq") if shutil.which(name) is None]:
+        return f"needs {' and '.join(missing)}"
+    tried = subprocess.run([*UNSHARE, "ip", "link", "add", "eth0", "type", "bridge"], capture_output=True, check=False)
+    return f"needs user namespaces: {tried.stderr.decode().strip()}" if tried.returncode else None
 
 
 def set_up_machine():
