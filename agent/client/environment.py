@@ -22,6 +22,8 @@ OF_CLAIMS = _SELECTORS | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS}
 """The variables that the `env` of a claim may set."""
 NOT_INHERITED = _SELECTORS | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS}
 """An earlier choice of GPUs. Runtimes apply these on top of each other, so one of them could hide the claimed GPU."""
+# The default range of `SHOAL_PORT`. It lies below the ports that the kernel gives to outgoing connections.
+JOB_PORTS = 20000, 29999
 
 
 def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> dict[str, str]:

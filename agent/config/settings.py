@@ -18,6 +18,7 @@ import attrs
 from ...capabilities.values import amounts, checks
 from ...capabilities.values.phrases import exact_time
 from ...gossip.values.member import Address
+from ..client.environment import JOB_PORTS
 from ..client.socket_path import http_beside, serving_path
 from . import values as kinds
 from .addresses import GOSSIP_PORT, loopback_address, metrics_address
@@ -236,6 +237,15 @@ class ClaimsConfig:
             kinds.seconds,
             help="take only work with a time limit up to this, such as 2h; 0: take any work",
             to_file=exact_time,
+        ),
+    )
+    ports: tuple[int, int] = _field(
+        JOB_PORTS,
+        Setting(
+            kinds.port_range,
+            help="the TCP ports from which workers and other jobs on this node get theirs",
+            flag="--job-ports",
+            to_file=lambda ports: f"{ports[0]}-{ports[1]}",
         ),
     )
 

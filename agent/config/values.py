@@ -25,6 +25,8 @@ from ...gossip.values.address import address_text
 from .node_name import NAME_CHARACTERS, is_name, is_node_id
 from .seed_sources import seed_source
 
+# Only root may listen on a lower port.
+_FIRST_USER_PORT = 1024
 # Names that useradd(8) allows, and the dots and final dollar of Samba and LDAP.
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}\$?")
 # Limit of digits in a number: enough for 64 bits. Without a limit, `int` raises ValueError for very long text.
@@ -149,6 +151,14 @@ def seconds(value: object) -> int:
     if (found := read_seconds(typed)) > _LONGEST_SECONDS:
         raise ValueRefused("", f"a time of at most {_LONGEST_SECONDS} s", value)
     return math.ceil(found)
+
+
+def port_range(value: object) -> tuple[int, int]:
+    """Checks a range as firewalls write it, with a dash or a colon. Returns its first and last port."""
+    found = re.fullmatch(r"([0-9]{1,5}) *[-:\N{EN DASH}] *([0-9]{1,5})", str(value).strip())
+    if found is None or not _FIRST_USER_PORT <= int(found[1]) < int(found[2]) < 1 << 16:
+        raise ValueRefused("", f'a range of ports within {_FIRST_USER_PORT}-65535, such as "20000-20099"', value)
+    return int(found[1]), int(found[2])
 
 
 def counter(key: str, value: object) -> int:

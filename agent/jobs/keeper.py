@@ -33,6 +33,7 @@ from abc import ABC, abstractmethod
 
 from .. import forks
 from ..client.claim import Claim
+from ..client.environment import JOB_PORTS
 from ..client.late_imports import load_code_soon
 from ..client.methods.holding import Lease
 from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
@@ -41,6 +42,7 @@ from .agent_client import JobClient
 from .command import RunningCommand
 from .events import Events, in_thread
 from .lifecycle.deadlines import Deadlines, Step
+from .lifecycle.ports import JobPorts
 from .lifecycle.worker import PublishedWorker
 from .messages import (
     CANCELLED,
@@ -173,6 +175,7 @@ class _CommandKeeper:
         self._command: RunningCommand | None = None
         self._worker: PublishedWorker | None = None
         self._deadlines = Deadlines(terms, time.monotonic(), is_detached=site.is_detached)
+        self._ports = JobPorts(launch)
         self._is_ready = self._is_warned = self._has_other_agent = False
         self._warning, self._tmpdir = "", b""
 
@@ -181,6 +184,8 @@ class _CommandKeeper:
         if (problem := self._check_machine()) is not None:
             events.send(self._reports, problem)
             return
+        if self._terms.publish:
+            self._ports.hold(self._terms.port)
         with self._unless_files_hang():
             self._warning = surroundings.enter(self._launch, self._terms)
             self._terminal = self._site.arrange()
@@ -215,7 +220,8 @@ class _CommandKeeper:
         """Two machines can have one name, and the agent of the wrong one would forward each renewal."""
         node = self._launch.node
         try:
-            if self._agent.call("hello", {}, _ADOPT_SECONDS)["node_id"] == self._claim.node_id:
+            if (status := self._agent.call("status", {}, _ADOPT_SECONDS))["node_id"] == self._claim.node_id:
+                self._ports = JobPorts(self._launch, status.get("job_ports", JOB_PORTS))
                 return None
         except ShoalError as error:
             return failed(TryAgain(f"cannot take over the claim on {node}: {error.message}"), skip=True)
@@ -265,10 +271,10 @@ class _CommandKeeper:
             deadlines.lost(now, f"{self._claim.lost_reason}", lease.notice_seconds)
         elif lease.is_renewed and not (self._is_ready or deadlines.is_ending):
             self._is_ready = True
-            port = surroundings.free_port(self._launch, 1) if self._launch.cluster_host else 0
+            port = self._ports.free(1) if self._launch.cluster_host else 0
             events.send(self._reports, CopyReady(master_port=port, warning=self._warning))
             if self._terms.publish:
-                self._publish(surroundings.free_port(self._launch, 0))
+                self._publish(self._ports.held)
 
     def _publish(self, port: int) -> PublishedWorker:
         if self._worker is None:
@@ -308,7 +314,12 @@ class _CommandKeeper:
 
     def _start(self, order: StartCopy) -> None:
         launch = self._launch
-        network = surroundings.network_variables(launch, self._inherited, order.master_port)
+        try:
+            port = self._ports.hold(self._terms.port) if self._terms.publish else self._ports.free(0)
+        except ShoalError as error:
+            self._deadlines.end(time.monotonic(), LOST, error.message)
+            return
+        network = surroundings.network_variables(launch, self._inherited, port, order.master_port)
         if self._terms.publish:
             launch = launch.with_port(network[b"SHOAL_PORT"])
         try:
@@ -331,7 +342,6 @@ class _CommandKeeper:
         events.send(self._reports, started)
         self._deadlines.started(time.monotonic(), measure=order.measure)
         if self._terms.publish:
-            port = int(network[b"SHOAL_PORT"])
             knows_port = any(b"%d" % port in word or b"SHOAL_PORT" in word for word in launch.arguments)
             self._publish(port).started(port, knows_port=knows_port)
 
@@ -370,6 +380,7 @@ class _CommandKeeper:
     def _finish(self) -> None:
         """Releases the claim now, so that the caller's next command finds it free. The agent may be slow to answer."""
         self._withdraw()
+        self._ports.release()
         end = self._outcome().but(log=self._site.log_span())
         with contextlib.suppress(OSError):
             self._site.record(end)

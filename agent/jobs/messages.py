@@ -25,11 +25,13 @@ class LogSpan(Plain):
     """The bytes of a log that were written while one command ran. `end` is None as long as it runs.
 
     `is_mixed`: some of them did not come through the command's output.
+    `mark`: two offsets around `start`, and the CRC-32 of the bytes between them. If those change, the file was emptied.
     """
 
     start: int = 0
     end: int | None = None
     is_mixed: bool = False
+    mark: Sequence[int] | None = None
 
 
 class StartCopy(JobMessage, kind="start"):

@@ -14,7 +14,7 @@ from .job import JobTerms
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from .job import Launch, Variables
 
@@ -23,10 +23,6 @@ _LIMITS = tuple(
 )
 # Stands for no limit on the link; RLIM_INFINITY differs between systems.
 _UNLIMITED = -1
-# Ports for jobs. They lie below those that the kernel gives to outgoing connections, which could take one meanwhile.
-_PORTS = range(20000, 30000)
-# The step to the next port if one is in use. It has no factor in common with the number of ports.
-_PORT_STEP = 3001
 _SCRIPTS = (b".py", b".sh", b".bash", b".R", b".r", b".jl", b".pl", b".rb", b".js", b".lua", b".m")
 # Limit of the bytes of a script that are compared, because each start reads them.
 _SCRIPT_BYTES = 1 << 20
@@ -148,23 +144,9 @@ def remove_tmpdir(path: bytes) -> None:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def ports(launch: Launch, offset: int) -> Iterator[int]:
-    """Yields the ports to try. Fences count a node's grants, so jobs that start together begin at different ones."""
-    first: int = zlib.crc32(launch.claim["node"].encode()) + 2 * launch.claim["fence"] + offset
-    return (_PORTS[(first + tried * _PORT_STEP) % len(_PORTS)] for tried in range(len(_PORTS)))
-
-
-def free_port(launch: Launch, offset: int) -> int:
-    for port in ports(launch, offset):
-        with contextlib.suppress(OSError), socket.socket() as probe:
-            probe.bind(("", port))
-            return port
-    return 0
-
-
-def network_variables(launch: Launch, inherited: Variables, master_port: int) -> dict[bytes, bytes]:
+def network_variables(launch: Launch, inherited: Variables, port: int, master_port: int) -> dict[bytes, bytes]:
     """Returns the variables that only the claimed node can know."""
-    variables = {b"SHOAL_PORT": b"%d" % free_port(launch, 0)}
+    variables = {b"SHOAL_PORT": b"%d" % port}
     if launch.cluster_host:
         variables |= dict.fromkeys((b"MASTER_PORT", b"PET_MASTER_PORT"), b"%d" % master_port)
         # Otherwise gloo takes the address of the host name, which is 127.0.1.1 on Debian. To NCCL, `=` means exactly.

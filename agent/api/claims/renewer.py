@@ -21,6 +21,8 @@ from .signals import Signals
 
 # Limit in seconds between two renewals. If a node's signal is lost, only a renewal reveals that the claim has ended.
 _RENEW_SECONDS = 20.0
+# The same for an adopted claim. Its job outlives an absence of the agent only for the rest of its lease.
+_RENEW_ADOPTED_SECONDS = 5.0
 # Limits in seconds between two tries after an error.
 _RETRY_SECONDS = 0.05, 0.5
 # Limit in seconds between two tries to release a claim whose node is away.
@@ -110,7 +112,8 @@ class Renewer:
     @trio.lowlevel.enable_ki_protection
     async def _keep(self, claim: Mapping[str, Any], renewed: Callable[[], None], all_claims: trio.CancelScope) -> None:
         claim_id, signalled = claim["claim_id"], trio.Semaphore(0)
-        reason, longest = "the lease ended before a renewal was answered", _RENEW_SECONDS
+        usual = _RENEW_ADOPTED_SECONDS if self._handover else _RENEW_SECONDS
+        reason, longest = "the lease ended before a renewal was answered", usual
         with self._signals.listening(claim_id, lambda _: signalled.release()):
             # A scope for each renewal: one that is answered at the last moment must outlive the old deadline.
             while (left := self._ends[claim_id] - trio.current_time()) > 0:
@@ -119,7 +122,7 @@ class Renewer:
                         with trio.move_on_after(max(_RETRY_SECONDS[0], min(left / 3, longest))):
                             await signalled.acquire()
                         await self._renew(claim)
-                        longest = _RENEW_SECONDS
+                        longest = usual
                         renewed()
                 except ShoalError as error:
                     if _is_final(error):

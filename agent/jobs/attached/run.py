@@ -12,8 +12,9 @@ import signal
 import time
 
 from ...errors import ShoalError
-from .. import events, surroundings
+from .. import events
 from ..events import Events
+from ..lifecycle.ports import JobPorts
 from ..messages import (
     SIGNALLED,
     TIMED_OUT,
@@ -135,7 +136,7 @@ class JobRun:
     def _start(self, warn: Callable[[str], None]) -> None:
         for warning in self._barrier.warnings:
             warn(warning)
-        port = self._barrier.master_port or next(surroundings.ports(self._launches[0], 1))
+        port = self._barrier.master_port or next(JobPorts(self._launches[0]).candidates(1))
         self._tell(StartCopy(measure=bool(self._spec.name), master_port=port))
         self.has_started = True
 

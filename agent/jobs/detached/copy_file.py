@@ -10,6 +10,7 @@ import contextlib
 import os
 import stat
 import time
+import zlib
 
 from ... import forks
 from ...client.frames import FrameReader, encode
@@ -18,6 +19,7 @@ from .. import events, processes
 from ..keeper import KeeperSite
 from ..messages import LOST, CopyEnded, CopyStarted, LogSpan, failed
 from ..surroundings import file_fault
+from .bounded_log import BoundedLog
 from .orders import CopyNews
 from .places import sync_directory, try_lock
 
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 _FILE_BYTES = 8192
 # Seconds between two looks for other writers of a log that the user has named.
 _WATCH_SECONDS = 1.0
+# Bytes before the output of a command by which a reader knows that the log has not been emptied since.
+_MARK_BYTES = 1024
 SUFFIXES = (".copy", ".script")
 
 
@@ -42,6 +46,9 @@ class CopyFile(KeeperSite):
         self.news: CopyNews = CopyNews(key=order.key, log=os.path.join(os.fsencode(folder), order.log))
         self.script: bytes = os.fsencode(self._path + SUFFIXES[1])
         self._span: LogSpan | None = None
+        self._log, self._written_at = 1, 0
+        self._bounded: BoundedLog | None = None
+        self._has_error_log = order.error_log not in (b"", self.news.log)
         if order.script:
             with open(self.script, "xb", opener=lambda path, flags: os.open(path, flags, 0o700)) as script:
                 script.write(order.script)
@@ -63,28 +70,45 @@ class CopyFile(KeeperSite):
     def arrange(self) -> tuple[int, bool]:
         os.setsid()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        os.dup2(self._open_log(self.news.log), 1)
-        is_apart = self._order.error_log not in (b"", self.news.log)
-        os.dup2(self._open_log(self._order.error_log) if is_apart else 1, 2)
+        if self._order.terms.publish and not os.path.isabs(self._order.log):
+            self._log = self._open_log(self.news.log, os.O_RDWR)
+            self._bounded = BoundedLog(self._log)
+            os.dup2(self._bounded.inlet, 1)
+        else:
+            os.dup2(self._open_log(self.news.log), 1)
+        os.dup2(self._open_log(self._order.error_log) if self._has_error_log else 1, 2)
         return os.getpgrp(), False
 
-    def _open_log(self, path: bytes) -> int:
+    def _open_log(self, path: bytes, access: int = os.O_WRONLY) -> int:
         try:
             os.makedirs(os.path.dirname(path), exist_ok=True)
-            return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
+            return os.open(path, access | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
         except OSError as error:
             what = f"the log {os.fsdecode(path)} cannot be written on {self._order.launch.node}: {error.strerror}"
             raise file_fault(what, error) from None
 
     def log_span(self) -> LogSpan | None:
-        if (size := _size_of(1)) is None:
+        self._flush_log()
+        if (size := _size_of(self._log)) is None:
             return None
         if self._span is None:
-            self._span = LogSpan(start=size)
+            self._span = LogSpan(start=size, mark=self._mark(size) if size else None)
+            self._written_at = os.fstat(self._log).st_mtime_ns
             if os.path.isabs(self._order.log):  # otherwise it is the task's own file
                 events.in_thread(self._watch_log)
             return self._span
         return self._look_at_log(self._span).but(end=size)
+
+    def _flush_log(self) -> None:
+        if self._bounded is not None:
+            self._bounded.flush()
+
+    def _mark(self, start: int) -> list[int] | None:
+        """It includes the heading that is about to be written, because an attempt may repeat the last one's output."""
+        first, heading = max(0, start - _MARK_BYTES), b"" if self._has_error_log else self._order.heading.encode()
+        with contextlib.suppress(OSError), open(self.news.log, "rb") as log:
+            return [first, start + len(heading), zlib.crc32(os.pread(log.fileno(), start - first, first) + heading)]
+        return None
 
     def _watch_log(self) -> None:
         """Runs in a thread, because a file server that hangs must not hold up the time limit."""
@@ -95,8 +119,9 @@ class CopyFile(KeeperSite):
     def _look_at_log(self, span: LogSpan) -> LogSpan:
         """The command shares this descriptor, whose offset is the end of its last write. More is somebody else's."""
         with contextlib.suppress(OSError):
-            size = os.fstat(1).st_size
-            if size < span.start:  # the file was emptied
+            size = (status := os.fstat(self._log)).st_size
+            # It was emptied, and perhaps filled with the same bytes, which the mark cannot tell.
+            if size < span.start or (0 < size == span.start and status.st_mtime_ns != self._written_at):
                 return span.but(start=0)
             if os.path.isabs(self._order.log) and size > max(span.start, os.lseek(1, 0, os.SEEK_CUR)):
                 return span.but(is_mixed=True)
@@ -116,6 +141,7 @@ class CopyFile(KeeperSite):
         sync_directory(self._folder)
         with contextlib.suppress(OSError):
             events.write(2, self._order.heading.encode())
+        self._flush_log()
 
     def _write_anew(self) -> None:
         """Opens the file again: a descriptor stays broken after its file system has come back."""

@@ -170,7 +170,7 @@ class TaskAttempt(Plain):
     def log_span(self, rank: int) -> dict[str, Any]:
         """Returns the part of a log that belongs to this attempt. A keeper of release 0.3 does not tell it."""
         span = LogSpan.of(self.log_spans[rank] or {}) if self.log_spans else LogSpan()
-        return {"start": span.start, "end": span.end, "is_mixed": span.is_mixed or self.shares_log}
+        return {"start": span.start, "end": span.end, "is_mixed": span.is_mixed or self.shares_log, "mark": span.mark}
 
     def _begun(self, rank: int, log: bytes) -> Self:
         logs = [*self.logs]

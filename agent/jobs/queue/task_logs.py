@@ -1,12 +1,16 @@
 """`LogReader`: reads what the tasks of a queue have written. The command `logs` and `Job.log` share it.
 
-A log is only ever appended to, and several jobs and attempts may use one file. So each entry of a task's `logs` has the
-`start` and the `end` of its last attempt in that file. An earlier release knows neither, and the whole file counts.
+Several jobs and attempts may append to one file. So each entry of a task's `logs` has the `start` and the `end` of its
+last attempt in that file. An earlier release knows neither, and the whole file counts.
+
+Offsets mean nothing once the file has been cut, by `echo >/dev/stderr` or by the limit of a worker's log. The reader
+notices that from bytes that it knows: the entry's `mark`, and the last that it has read. Then the whole file counts.
 """
 
 from __future__ import annotations
 
 import math
+import zlib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,14 +23,12 @@ if TYPE_CHECKING:
 
 # Bytes that are searched for lines at a time: as many as one request brings.
 _BLOCK_BYTES = 1 << 20
+# Bytes by which a reader knows its place again.
+_PLACE_BYTES = 4096
 
 
 def file_of(log: TaskLog) -> tuple[str, str]:
     return log["node_id"], log["path"]
-
-
-def _bounds(log: TaskLog) -> tuple[int, float]:
-    return log.get("start") or 0, math.inf if log.get("end") is None else log["end"]
 
 
 class LogReader:
@@ -36,25 +38,31 @@ class LogReader:
         self._queue = queue
         self._done: dict[tuple[str, str], list[tuple[int, int]]] = {}
         """The ranges of each file that have been read or skipped: in order, and apart from each other."""
+        self._places: dict[tuple[str, str], tuple[int, bytes]] = {}
+        """For each file, the offset at which reading has stopped, and the bytes before it."""
+        self._cut: set[tuple[str, str]] = set()
 
     def new_parts(self, log: TaskLog) -> Iterator[bytes]:
         """Yields what has not been read of a log, in parts of limited size."""
-        at, end = _bounds(log)
+        at, end = self._bounds(log)
         for first, last in [*self._done.get(file_of(log), ()), (end, 0)]:
             for part in self._parts(log, at, min(first, end)):
                 self._note(log, at, at + len(part))
+                place, before = self._places.get(file_of(log), (at, b""))
+                known = (before if place == at else b"") + part
                 at += len(part)
+                self._places[file_of(log)] = at, known[-_PLACE_BYTES:]
                 yield part
             at = max(at, last)
 
     def skip_to_tail(self, log: TaskLog, lines: int) -> None:
         """Lets all but the last lines of a log count as read. It reads little more than those, however long the log."""
-        start, end = _bounds(log)
+        start, end = self._bounds(log)
         at = self._end_of_file(log, start) if end == math.inf else int(end)
         is_last = True
         while lines and at > start:
             first = max(start, at - _BLOCK_BYTES)
-            block = b"".join(self._parts(log, first, at))
+            block = self._read(log, first, at)
             if block and is_last:
                 block, is_last = block.removesuffix(b"\n"), False
             if (found := block.count(b"\n")) >= lines:
@@ -62,6 +70,35 @@ class LogReader:
                 break
             at, lines = first, lines - found
         self._note(log, start, at)
+        first = max(0, at - _PLACE_BYTES)
+        before = self._read(log, first, at)
+        self._places[file_of(log)] = first + len(before), before
+
+    def _bounds(self, log: TaskLog) -> tuple[int, float]:
+        """Returns the offsets between which to read, after a check that the file has not been cut."""
+        file, start = file_of(log), log.get("start") or 0
+        place, before = self._places.get(file, (0, b""))
+        if self._read(log, place - len(before), place) != before:
+            self._cut.add(file)
+            place = self._end_of_first(log, before)
+            self._done[file], self._places[file] = [(0, place)], (place, before if place else b"")
+        elif place <= start and (mark := log.get("mark")) and zlib.crc32(self._read(log, *mark[:2])) != mark[2]:
+            self._cut.add(file)
+        if file in self._cut:
+            return 0, math.inf
+        return start, math.inf if log.get("end") is None else log["end"]
+
+    def _end_of_first(self, log: TaskLog, wanted: bytes) -> int:
+        """Returns the offset behind their first occurrence; 0 without one, or if they are too few to tell."""
+        at, window = 0, b""
+        for part in self._parts(log, 0, math.inf) if len(wanted) == _PLACE_BYTES else ():
+            at, window = at + len(part), window[-len(wanted) :] + part
+            if (found := window.find(wanted)) >= 0:
+                return at - len(window) + found + len(wanted)
+        return 0
+
+    def _read(self, log: TaskLog, at: int, end: int) -> bytes:
+        return b"".join(self._parts(log, at, end))
 
     def _end_of_file(self, log: TaskLog, start: int) -> int:
         """Finds the end by steps that double and then halve, because no request tells the size of a file."""

@@ -38,6 +38,22 @@ def test_jobs_and_attempts_that_use_one_file_in_turn_have_their_own_parts(logs, 
     assert (logs(first, "-n", 1)[0], logs(second, "--tail", 2, "-f")[0]) == ("try 2\n", "two\nthree\n")
 
 
+def test_output_that_has_emptied_the_file_shows_also_while_the_job_runs(logs, tmp_path, eventually):
+    job = shell(f"echo no data >/dev/stderr; [ $SHOAL_ATTEMPT = 2 ] || exit 1; echo more; {UNTIL_GO}", retries=1)
+    eventually(lambda: job.log() == "no data\nmore\n", "both lines")
+    (tmp_path / "go").touch()
+    for _ in range(2):
+        assert (same := shell("echo no data >/dev/stderr", log="out")).wait(45)
+    assert (job.wait(45), logs(job)[0], logs(same)[0]) == (True, "no data\nmore\n", "no data\n")
+
+
+def test_only_the_default_log_of_a_worker_is_bounded(logs, tmp_path):
+    script = "yes $(printf %0999d 0) | head -n 40000; echo last >&2"
+    default, named = shell(script, publish="talker"), shell(script, publish="talker", log="out")
+    assert (default.wait(45), named.wait(45), (tmp_path / "out").stat().st_size) == (True, True, 40_000_005)
+    assert (16 << 20 < len(default.log()) <= 32 << 20, logs(default, "-n", 1)[0]) == (True, "last\n")
+
+
 def test_other_writers_are_named_also_while_the_job_runs(logs, tmp_path, eventually):
     jobs = [shell(f"echo mine; {UNTIL_GO}", log=log) for log in ("with-job", "with-editor")]
     eventually(lambda: all(job.log() for job in jobs), "the starts")

@@ -57,6 +57,14 @@ def test_a_start_that_is_heard_late_keeps_its_time(queue):
     assert queue.tasks("started_at", "run_s") == [(began, DAY)]
 
 
+def test_a_cancelled_attempt_is_never_ordered_to_start(queue):
+    queue.submit()
+    key = queue.prepare()
+    queue.dispatcher.cancel(FIRST)
+    queue.hear(key, ready=CopyReady())
+    assert [each for each in queue.links.sent if isinstance(each, StartKeeper | EndKeeper)] == [EndKeeper(key=key)]
+
+
 def test_a_link_that_ends_before_the_order_to_start_costs_neither_an_attempt_nor_the_place(queue):
     queue.submit()
     key = queue.prepare()

@@ -1,8 +1,11 @@
 """Reading the part of a log that belongs to an attempt, against a queue that has the file in memory."""
 
+import os
 import random
+import zlib
 
 import pytest
+from shoal.agent.jobs.detached import bounded_log
 from shoal.agent.jobs.queue import task_logs
 from shoal.agent.jobs.queue.task_logs import LogReader
 
@@ -25,6 +28,7 @@ class Queue:
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
     monkeypatch.setattr(task_logs, "_BLOCK_BYTES", PART)
+    monkeypatch.setattr(task_logs, "_PLACE_BYTES", PART)
 
 
 def log(**span):
@@ -68,4 +72,34 @@ def test_the_tail_is_the_last_lines_of_the_attempt():
 def test_the_tail_of_a_long_log_takes_few_requests():
     reader = LogReader(queue := Queue(b"line\n" * 1_000_000 + b"last"))
     reader.skip_to_tail(log(), 2)
-    assert (read(reader), queue.requests < 50) == (b"line\nlast", True)
+    assert (read(reader), queue.requests < 55) == (b"line\nlast", True)
+
+
+@pytest.mark.parametrize("end", [None, 8])
+@pytest.mark.parametrize("content", [b"x\n", b"new\n", b"a longer error\n"])
+def test_a_file_that_was_emptied_counts_whole(content, end):
+    span = {"start": 4, "end": end, "mark": [0, 4, zlib.crc32(b"old\n")]}
+    assert read(LogReader(Queue(b"old\nnew\n")), **span) == b"new\n"
+    assert read(LogReader(Queue(content)), **span) == content
+
+
+def test_a_follower_begins_anew_in_a_file_that_was_emptied():
+    reader = LogReader(queue := Queue(b"one\ntwo\n"))
+    reader.skip_to_tail(log(), 0)
+    for queue.content in (b"short\n", b"now more than before\n"):
+        assert (read(reader), read(reader)) == (queue.content, b"")
+
+
+def test_a_bounded_log_keeps_its_newest_lines_and_a_follower_gets_each_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_log, "LOG_BYTES", 200)
+    reader, lines = LogReader(queue := Queue(b"")), [b"line %d\n" % number for number in range(100)]
+    with (path := tmp_path / "log").open("ab+") as file:
+        bounded = bounded_log.BoundedLog(file.fileno())
+        for line in lines:
+            os.write(bounded.inlet, line)
+            bounded.flush()
+            queue.content = path.read_bytes()
+            assert (read(reader), len(queue.content) <= 200) == (line, True)
+        os.close(bounded.inlet)
+    note, *kept = queue.content.splitlines(keepends=True)
+    assert (note, kept) == (b"shoal: older lines were removed\n", lines[-max(12, len(kept)) :])
