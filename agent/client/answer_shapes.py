@@ -182,6 +182,7 @@ _ANSWERS: dict[str, Check] = {
             **dict.fromkeys(("seeds", "warnings", "http", "forgotten"), TEXTS),
             **dict.fromkeys(("gossip", "calls"), by_name(NUMBER)),
             "disk_free_mb": by_name(nullable(INT)),
+            "job_ports": many(INT),
             "missed": many(PEER),
             "uptime_s": NUMBER,
         },

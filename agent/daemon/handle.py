@@ -181,6 +181,7 @@ class RunningAgent:
             "cluster": gossip.cluster,
             "encryption": None if parts.keys is None else f"key {parts.keys.ring.in_use}",
             "profile": gossip.profile,
+            "job_ports": list(self.config.claims.ports),
             "http": list(self._http),
             "metrics": self._metrics or None,
             "state_dir": self.config.node.state_dir,
