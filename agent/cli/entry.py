@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from ..client.late_imports import load_code_soon
 from ..errors import ShoalError, TryAgain, UsageError
+from ..jobs import INSTALLED_FLAG
 from .output import aligned, report
 from .table import COMMANDS, EVERYDAY, SECTIONS
 
@@ -155,6 +156,10 @@ def _flush_or_discard(stream: TextIO) -> None:
 
 
 def run(arguments: list[str]) -> int:
+    if arguments[:-1] == [INSTALLED_FLAG]:
+        from .installing.running import run_installed
+
+        return run_installed(arguments[-1], main)
     leading, rest = split_leading(arguments)
     if not rest:
         return _without_command(arguments, leading)

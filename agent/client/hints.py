@@ -82,6 +82,30 @@ class DemandKeywords(_Amounts, total=False):
     gpus: float | str | None
 
 
+class WorkerKeywords(DemandKeywords, total=False):
+    """The further options of `supervise`. Those from `model` on are only for a `command`, and as in `submit`."""
+
+    node: str | Node | Collection[str | Node] | None
+    avoid: str | Node | Collection[str | Node]
+    version: str | int | None
+    update: bool
+    restart: bool
+    model: str | PathLike[str] | None
+    context: int | str | None
+    health: str | None
+    labels: Mapping[str, Label] | None
+    port: int | None
+    health_time: str | float | timedelta | None
+    drain_time: str | float | timedelta | None
+    time: str | float | timedelta | None
+    grace: str | float | timedelta | None
+    ttl: str | float | timedelta | None
+    log: str | PathLike[str] | None
+    error_log: str | PathLike[str] | None
+    cwd: str | PathLike[str] | None
+    env: Mapping[str, str] | None
+
+
 class ClaimKeywords(_Amounts, total=False):
     """A demand on one node, where `gpus` may also name the devices, and the terms of its lease."""
 

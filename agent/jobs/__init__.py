@@ -40,3 +40,5 @@ if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 RELAY_FLAG, RUNNER_FLAG, BRIDGE_FLAG = "--relay", "--runner", "--bridge"
 # The argument of `shoal jobs` that makes it the queue.
 QUEUE_FLAG = "--run-queue"
+# The first argument of `shoal` in a unit of `--install`. Stored units have it, so it must stay.
+INSTALLED_FLAG = "--run-installed"

@@ -3,49 +3,61 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import sys
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
 from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
 from ..client import requests
 from ..client.client import Client
-from ..client.values import Worker
+from ..client.values import Label, Worker
 from ..errors import BadArgument
-from .events import SupervisorEvent
-from .loop import SupervisorLoop
+from ..jobs.agent_client import JobClient
+from ..jobs.options import AMOUNTS, job_options, listed
+from ..jobs.submitting import AGENT_SECONDS, submit
+from .command import WorkerCommand, command_digest, digest_of, node_choice
+from .events import Relayed, SupervisorEvent
+from .loop import SupervisorLoop, WatchingClient
+from .room import all_of
 from .values import START_SECONDS, Service
 from .wording import text_of
-from .workers import end_workers
+from .workers import end_workers, next_revision
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from os import PathLike
 
-    from ..client.hints import AnyRequirement, DemandKeywords
+    from ..client.hints import AnyRequirement, WorkerKeywords
 
 # Limit of the count. Each start is a thread, and one answer of the agent names no more free nodes.
 MAX_COUNT = 1000
 # Keywords by which the supervisor chooses a node. In a `partial`, they would be overridden or passed over.
-_CHOOSING = ("publish", "node", "require", "requirement", "cpus", "memory", "gpus", "gpu_memory", "resources")
+_CHOOSING = ("publish", "node", "require", "requirement", *AMOUNTS)
+_OF_SUPERVISORS = ("node", "avoid", "version", "update", "restart")
+_OF_COMMANDS = (
+    "model", "context", "health", "labels", "port", "health_time", "drain_time", "time", "grace", "ttl", "log",
+    "error_log", "cwd", "env",
+)  # fmt: skip
 
 
 class Supervisor:
     """A running supervisor, as `supervise` yields it."""
 
-    def __init__(self, loop: SupervisorLoop) -> None:
+    def __init__(self, loop: SupervisorLoop | None) -> None:
         self._loop = loop
 
     def wait(self, timeout: float | None = None) -> tuple[Worker, ...]:
-        """Waits until `count` workers are ready, and returns them.
+        """Waits until `count` workers are ready and an update is over, and returns them.
 
         Raises:
             DeadlinePassed: fewer are ready after `timeout` seconds. The hint has the last warning.
+            UpdateFailed: the update is given up, and this supervisor has ended.
             AgentClosed: the block of `supervise` has ended.
         """
-        return self._loop.wait(timeout)
+        return () if self._loop is None else self._loop.wait(timeout)
 
 
 @contextlib.contextmanager
@@ -53,58 +65,133 @@ def supervise(  # noqa: PLR0913 - the options of the command
     name: str,
     *,
     count: int,
+    command: Sequence[str | PathLike[str]] | None = None,
     start: Callable[..., object] | None = None,
     require: AnyRequirement | None = None,
     requirement: AnyRequirement | None = None,
     start_time: str | float | timedelta = START_SECONDS,
     report: Callable[[str], object] | None = None,
     socket_path: str | PathLike[str] | None = None,
-    **demand: Unpack[DemandKeywords],
+    **options: Unpack[WorkerKeywords],
 ) -> Generator[Supervisor]:
     """Keeps `count` workers of this user and name placed during the block. They outlive it; `count=0` ends them.
 
-    `start` begins one worker, in a thread of its own. It gets the keywords `publish`, `node`, `require` and the
-    amounts, which fit `submit` and `create_actor`. `node` is None when all nodes that fit are busy.
+    Each worker runs the `command` as a job, as under `shoal supervise`, with the options of the same names. `node` and
+    `avoid` take one node or several.
 
+    Or `start` begins one worker, in a thread of its own. It gets the keywords `publish`, `node`, `require` and the
+    amounts, which fit `submit` and `create_actor`. `node` is None when all nodes that fit are busy. With a `version`,
+    it also gets `labels`, which the worker must publish.
+
+    `update` replaces the workers of another command or version, one at a time, and `restart` all of them.
     `start_time`: a worker that is not ready by then has failed. `report` gets a line for each thing that is done; by
     default, the lines go to stderr.
 
     Raises:
         UsageError: an argument is wrong.
-        Refused: `count` is 0, and another supervisor would start the workers again.
+        Refused: another supervisor would undo an update, or a `count` of 0.
         Unreachable: no agent answers at the beginning.
     """
+    with (
+        Client(socket_path) as shoal,
+        supervise_on(
+            shoal, name, count=count, command=command, start=start, require=require, requirement=requirement,
+            start_time=start_time, report=report, queue_socket=shoal.socket_path, **options,
+        ) as supervisor,
+    ):  # fmt: skip
+        yield supervisor
+
+
+@contextlib.contextmanager
+def supervise_on(  # noqa: PLR0913 - the options of the command
+    shoal: WatchingClient,
+    name: str,
+    *,
+    count: int,
+    command: Sequence[str | PathLike[str]] | None = None,
+    start: Callable[..., object] | None = None,
+    require: AnyRequirement | None = None,
+    requirement: AnyRequirement | None = None,
+    start_time: str | float | timedelta = START_SECONDS,
+    report: Callable[[str], object] | None = None,
+    queue_socket: str | None = None,
+    **options: Unpack[WorkerKeywords],
+) -> Generator[Supervisor]:
+    """Is `supervise` for any client. `queue_socket`: that of the agent at which a command's jobs are submitted."""
     check_name_and_count(name, count)
     seconds = requests.duration(start_time, "start_time")
     if not isinstance(seconds, int | float) or not seconds > 0:
         raise BadArgument(f"argument start_time: expected a time above 0, got {start_time!r}", path="start_time")
+    given: dict[str, Any] = {key: value for key, value in options.items() if value is not None or key in AMOUNTS}
+    requests.demand(dict.fromkeys(options), (*AMOUNTS, *_OF_COMMANDS, *_OF_SUPERVISORS))
+    on, avoid = (listed(requests.plain(given.pop(key, ()))) for key in ("node", "avoid"))
+    update, restart = given.pop("update", False), given.pop("restart", False)
+    version = str(given.pop("version")) if "version" in given else None
     require = requests.one_requirement(requirement, require)
-    own = "" if require is None else requests.requirement_text(require)
-    request, amounts = requests.demand(demand) | {"requirement": own}, dict(demand)
-    if count:
-        _check_start(start, amounts)
+    tell = functools.partial(_tell, name, report)
+    if not count:
+        end_workers(shoal, name, tell, on, avoid)
+        yield Supervisor(None)
+        return
+    if command is not None and start is not None:
+        raise BadArgument("a supervisor has a command or a start function, not both", path="command")
+    if command is None:
+        _check_start(start, given, has_labels=version is not None)
+        if submitted := _submitted_by(start):
+            command, keywords = submitted
+            queue_socket = keywords.pop("socket_path", queue_socket)
+            avoid += listed(keywords.pop("avoid", None) or ())
+            given |= keywords
 
-    def start_one(node: str | None, wanted: str, _labels: object) -> object:
-        return start and start(publish=name, node=node, require=require if wanted == own else wanted, **amounts)
-
-    def tell(line: SupervisorEvent) -> None:
-        text = "".join(
-            c if c.isprintable() else " " for c in f"{'warning: ' if line.is_warning else ''}{text_of(line)}"
-        )
-        if report is None:
-            sys.stderr.write(f"shoal supervise {name}: {text}\n")
+    with contextlib.ExitStack() as stack:
+        if command is None:
+            workers = _StartFunction(start, name, given, require, node_choice(shoal, on, avoid))
+            digest = "" if version is None else digest_of(version)
         else:
-            report(text)
-
-    with Client(socket_path) as shoal, contextlib.ExitStack() as stack:
-        loop = SupervisorLoop(
-            shoal, Service(name, count, start_seconds=seconds), request=request, start=start_one, report=tell
-        )
-        if count:
-            stack.enter_context(loop.running())
-        else:
-            end_workers(shoal, name, tell)
+            job = job_options(command, publish=name, require=require, avoid=avoid, **given)
+            workers = WorkerCommand(stack.enter_context(JobClient(queue_socket, AGENT_SECONDS)), job, on, tell)
+            digest = command_digest(job, on, version)
+            for warning in workers.warnings:
+                tell(Relayed(warning))
+        service = Service(name, count, digest, seconds, one_per_node=bool(given.get("port")))
+        revision = next_revision(shoal, service, restart=restart) if update or restart else None
+        loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=workers.start, report=tell)
+        stack.enter_context(loop.running())
         yield Supervisor(loop)
+
+
+class _StartFunction:
+    """The user's `start`, in the shape of a `WorkerCommand`."""
+
+    def __init__(self, start: Any, name: str, amounts: Mapping[str, object], require: object, choice: str) -> None:
+        self._start = functools.partial(start, publish=name, **amounts)
+        self._require, self._text = require, "" if require is None else requests.requirement_text(require)
+        self.request = requests.demand(amounts) | {"requirement": all_of(self._text, choice)}
+
+    def start(self, node: str | None, requirement: str, labels: Mapping[str, Label]) -> object:
+        require = self._require if requirement == self._text else requirement
+        if labels:  # they would replace those of a partial
+            labels = {**(self._start.keywords.get("labels") or {}), **labels}
+        return self._start(node=node, require=require, **requests.given(labels=labels or None))
+
+
+def _submitted_by(start: Any) -> tuple[Sequence[str], dict[str, Any]] | None:
+    """Returns the command and options of `partial(submit, ...)`. Only they tell that a model needs a GPU."""
+    if getattr(start, "func", None) is not submit:
+        return None
+    keywords = dict(start.keywords)
+    if not keywords.keys() <= {*_OF_COMMANDS, "command", "name", "avoid", "retries", "socket_path"}:
+        return None
+    return start.args[0] if start.args else keywords.pop("command"), keywords
+
+
+def _tell(name: str, report: Callable[[str], object] | None, event: SupervisorEvent) -> None:
+    text = f"warning: {text_of(event)}" if event.is_warning else text_of(event)
+    text = "".join(c if c.isprintable() else " " for c in text)
+    if report is None:
+        sys.stderr.write(f"shoal supervise {name}: {text}\n")
+    else:
+        report(text)
 
 
 def check_name_and_count(name: object, count: object) -> None:
@@ -116,8 +203,8 @@ def check_name_and_count(name: object, count: object) -> None:
         raise BadArgument(f"argument count: expected a whole number from 0 to {MAX_COUNT}, got {count!r}", path="count")
 
 
-def _check_start(start: Any, amounts: Mapping[str, object]) -> None:
-    hint = "for example start=partial(submit, command), or start=partial(create_actor, Embedder)"
+def _check_start(start: Any, amounts: Mapping[str, object], *, has_labels: bool) -> None:
+    hint = "give command=[...], or for example start=partial(create_actor, Embedder)"
     if not callable(start):
         raise BadArgument(f"argument start: expected a function, got {type(start).__name__}", hint=hint, path="start")
     if inspect.iscoroutinefunction(start):
@@ -125,7 +212,11 @@ def _check_start(start: Any, amounts: Mapping[str, object]) -> None:
     if bound := [name for name in _CHOOSING if name in getattr(start, "keywords", ())]:
         hint = "give the requirement and the amounts to supervise, which chooses the node and passes them on"
         raise BadArgument(f"argument start: {bound[0]} is fixed in its partial", hint=hint, path="start")
+    if stray := [name for name in amounts if name not in AMOUNTS]:
+        raise BadArgument(f"argument {stray[0]}: it is only for a command", hint="give it to start", path=stray[0])
     keywords = {"publish": "", "node": "", "require": "", **amounts}
+    if has_labels:
+        keywords["labels"] = {}
     try:
         inspect.signature(start).bind(**keywords)
     except TypeError as error:

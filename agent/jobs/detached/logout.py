@@ -41,7 +41,7 @@ def way_to_outlive() -> tuple[list[str], str]:
     is_doomed = bool(re.search(r"/session-\w+\.scope", cgroups)) and _says(*_ASK_LOGIND) == b"b true\n"
     if not is_doomed and "/user@" not in cgroups:
         return [], ""
-    if not _lingers():
+    if not lingers():
         return [], _ADVICE
     if not (words := _own_scope()):
         return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""
@@ -61,7 +61,7 @@ class LateEscape:
 
     def attempt(self) -> bool:
         """Returns True if they were moved now."""
-        if not (self._is_waiting and _lingers()):
+        if not (self._is_waiting and lingers()):
             return False
         self._is_waiting = False
         return any(_move_to_new_scope() for _ in range(_MOVE_TRIES))
@@ -74,7 +74,7 @@ def _move_to_new_scope() -> bool:
     return any(_says(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in ways)
 
 
-def _lingers() -> bool:
+def lingers() -> bool:
     try:
         return os.path.exists(f"/var/lib/systemd/linger/{pwd.getpwuid(os.getuid()).pw_name}")
     except KeyError:

@@ -43,6 +43,13 @@ _SLURM_ONLY = {
     "--signal": "write it as an #SBATCH line in the script",
     **dict.fromkeys(("--parsable", "--pty"), "leave it out; shoal needs no flag for that"),
 }
+_REPEATABLE = argparse._AppendAction  # noqa: SLF001 - it has no public name  # pyright: ignore[reportPrivateUsage]
+# How to say what a repeated option may have meant.
+_FOR_SEVERAL = {
+    "--array": "; for a range, write --array FIRST-LAST",
+    "--on": "; for one of several nodes, write --require 'node.name in (a, b)'",
+    "--require": "; for all of them, join them with commas",
+}
 _ALIKE = (
     "command", "name", "model", "context", "require", "copies", "strategy", "distributed", "time", "grace", "ttl",
     "publish", "health", "port", "health_time", "drain_time", "array", "max_running", "retries", "log", "error_log",
@@ -111,8 +118,11 @@ def parse_job(parser: Parser, words: Sequence[str]) -> argparse.Namespace:
 
 
 def _check_habits(parser: Parser, own: Sequence[str], command: Sequence[str]) -> None:
-    """Refuses flags of Slurm's with shoal's as the hint, and an option whose dash a word processor has replaced."""
-    known = parser.options_by_word()
+    """Refuses flags of Slurm's with shoal's as the hint, and an option whose dash a word processor has replaced.
+
+    Warns of an option that is given twice, but takes one value. Scripts may rely on that, so it is no error.
+    """
+    known, values = parser.options_by_word(), dict[str, list[str]]()
     for word, following in zip(own, (*own[1:], ""), strict=False):
         name, _, value = word.partition("=")
         if re.fullmatch(r"-[A-Za-z].+", word):
@@ -122,8 +132,11 @@ def _check_habits(parser: Parser, own: Sequence[str], command: Sequence[str]) ->
             parser.error(f"{name} is a flag of Slurm's\n  hint: write {_SLURM_FLAGS[name]}")
         if name in _SLURM_ONLY and name not in known:
             parser.error(f"{name} is a flag of Slurm's\n  hint: {_SLURM_ONLY[name]}")
-    if len(arrays := [word for word in own if re.fullmatch("--array=[0-9]+", word)]) > 1:
-        output.warn(f"only {arrays[-1]} counts; for a range, write --array FIRST-LAST")
+        if (action := known.get(name)) and action.nargs is None and not isinstance(action, _REPEATABLE):
+            values.setdefault(name, []).append(value or following)
+    for name, given in values.items():
+        if len(set(given)) > 1 and name not in ("--socket", "--output", "-o"):
+            output.warn(f"only {name} {given[-1]} counts{_FOR_SEVERAL.get(name, '')}")
     if command and command[0].startswith(("\N{EN DASH}", "\N{EM DASH}")):
         meant = "--" + command[0][1:].lstrip("-")
         parser.error(f"{command[0]!r} begins with a long dash\n  hint: write {meant}")
@@ -183,7 +196,7 @@ def options_of(typed: argparse.Namespace) -> JobOptions:
     """Returns the job of a parsed line. Most flags have the name of their option."""
     alike = present(**{name: getattr(typed, name, None) for name in _ALIKE})
     lists = {name: comma_parts(getattr(typed, name, None)) or None for name in ("avoid", "after", "after_any")}
-    return JobOptions(node=typed.on, **alike, **present(**lists), **demand_arguments(typed))
+    return JobOptions(node=getattr(typed, "on", None), **alike, **present(**lists), **demand_arguments(typed))
 
 
 def comma_parts(values: Sequence[str] | None) -> list[str]:

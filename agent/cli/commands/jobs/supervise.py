@@ -4,60 +4,74 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
-import re
+import functools
 import shlex
 import signal
 import sys
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from typing import NoReturn
 
 from ....client.client import Client
-from ....errors import ShoalError
-from ....jobs.agent_client import JobClient, avoided
+from ....errors import ShoalError, UpdateFailed
+from ....jobs.agent_client import JobClient
 from ....jobs.events import in_thread
-from ....jobs.queue.batch import Batch, check_log
-from ....jobs.queue.client import JobQueues
-from ....jobs.specify import job_spec, missing_program, unread_directives
-from ....jobs.submitting import AGENT_SECONDS, Job, enqueue, log_in
-from ....supervision.events import Relayed, SupervisorEvent
+from ....jobs.job import SUPERVISED_TTL_SECONDS
+from ....jobs.submitting import AGENT_SECONDS
+from ....supervision.command import WorkerCommand, command_digest
+from ....supervision.events import RevisionProven, SupervisorEvent
 from ....supervision.loop import SupervisorLoop
-from ....supervision.room import all_of
+from ....supervision.room import RoomFinder
 from ....supervision.supervisor import MAX_COUNT, check_name_and_count
-from ....supervision.values import START_SECONDS, Service
+from ....supervision.values import START_SECONDS, Revision, Service
 from ....supervision.wording import text_of
-from ....supervision.workers import end_workers
+from ....supervision.workers import end_workers, next_revision
 from ... import output
-from ...command import Subcommand, present
-from ...parser import Parser, between, duration, option, positional
+from ...command import Subcommand
+from ...installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
+from ...installing.installer import unit_of
+from ...installing.line import LineRevision, LineStack
+from ...installing.logins import agent_only_logins
+from ...installing.running import UnitRun
+from ...parser import Parser, between, duration, flag, option, positional
 from ..resources.reserving import explained
-from .options import JOB_OPTIONS, options_of, parse_job, split_command
+from .options import JOB_OPTIONS, ON, TTL, comma_parts, options_of, parse_job, split_command
 from .submit import LOG_OPTIONS
 
 _NAME = positional("worker", "the name under which callers find the workers", metavar="NAME")
 _OPTIONS = (
-    option("--count N", "how many workers to keep; 0 ends them", type=between(0, MAX_COUNT), required=True),
+    option("--count N", "how many workers to keep; 0 ends them [required]", type=between(0, MAX_COUNT)),
+    *INSTALL_OPTIONS,
+    flag("--update", "make this line the current one, and replace the workers of other lines one at a time"),
+    flag("--restart", "like --update, but replace all workers, as after an edit of their code"),
     option(
         "--start-time TIME",
         "a worker that is not ready after this time has failed [default: 10m]",
         type=duration,
         default=START_SECONDS,
     ),
-    *JOB_OPTIONS,
+    option("--on NODE", "use only these nodes; repeatable, or with commas", action="append", dest="nodes"),
+    *(each for each in JOB_OPTIONS if each not in (ON, TTL)),
+    option(
+        "--ttl TIME",
+        f"the lease: how long a worker survives without its agent [default: {SUPERVISED_TTL_SECONDS:.0f}s]",
+        type=duration,
+    ),
     *LOG_OPTIONS,
 )
-# Seconds between the looks into the log of a worker that is not ready. They span the keeper's first minute.
-_LOOK_SECONDS = (2, 2, 3, 5, 10, 15, 30)
 _ONE_NODE = "a worker is one process on one node; --count says how many to keep"
-# The options of `submit` that make no sense for a worker, each with the reason.
+# Options of `submit` and of other programs that a supervisor lacks, each with its hint.
 _REFUSED = {
     **dict.fromkeys(
         ("--array", "--each-line", "--max-running"), "the workers are alike; --count says how many to keep"
     ),
     **dict.fromkeys(("--copies", "--strategy", "--distributed"), _ONE_NODE),
     **dict.fromkeys(("--after", "--after-any"), "run shoal wait --job JOB before it"),
-    "--retries": "a worker that ends is always replaced",
+    **dict.fromkeys(("-n", "-N", "--nodes", "--ntasks", "--replicas", "--workers", "--scale"), "write --count N"),
+    **dict.fromkeys(("--retries", "--requeue"), "a worker that ends is always replaced"),
+    **dict.fromkeys(("-d", "--detach", "--daemon"), "--install keeps it running in the background"),
+    **dict.fromkeys(("--stop", "--rm"), "--uninstall ends an installed supervisor, and --count 0 then the workers"),
+    "-p": "write --port N for a fixed port, or --require REQUIREMENT for a part of the cluster",
     "--publish": "the workers are published under the supervisor's NAME",
 }
 
@@ -74,7 +88,7 @@ class _Supervise(Subcommand):
         parser = self.parser(name)
         at = _position_of_name(parser, words)
         rest = [word for position, word in enumerate(words) if position != at]
-        own = [word.partition("=")[0] for word in split_command(parser, rest)[0]]
+        own = [_option_in(word) for word in split_command(parser, rest)[0]]
         if "-h" in own or "--help" in own:
             parser.parse(["--help"])
         if refused := next((word for word in own if word in _REFUSED), None):
@@ -83,8 +97,32 @@ class _Supervise(Subcommand):
         options = parse_job(_Supervise(_supervise, _OPTIONS).parser(name), rest)
         if at is None:
             parser.error("the workers need a NAME, before the command")
-        options.publish = words[at]
+        options.publish, options.words = words[at], [name, *words]
+        _check_line(parser, options)
         return _supervise(options)
+
+
+def _option_in(word: str) -> str:
+    return word.partition("=")[0] if word.startswith("--") else word[:2]
+
+
+def _check_line(parser: Parser, options: argparse.Namespace) -> None:
+    """Refuses options that would have no effect together."""
+    if options.uninstall:
+        if options.nodes and not options.command and options.count != 0:
+            parser.error("--uninstall is for this machine, and takes no --on\n  hint: run it on that node")
+    elif options.count is None:
+        hint = "write the whole line, with its command" if options.update or options.restart else "add --count 1"
+        if "--count" in options.command:
+            hint = "the options of shoal go before the command"
+        parser.error(f"--count is required\n  hint: {hint}")
+    if options.count == 0:
+        for word in ("install", "update", "restart"):
+            if getattr(options, word):
+                hint = "to end an installed supervisor and its workers, write --uninstall --count 0"
+                parser.error(f"--count 0 ends the workers, and takes no --{word}\n  hint: {hint}")
+        if options.require and not options.command:  # with one, it is the supervisor's line with another count
+            parser.error("--count 0 takes no --require\n  hint: name the nodes with --on or --avoid")
 
 
 def _position_of_name(parser: Parser, words: Sequence[str]) -> int | None:
@@ -99,91 +137,108 @@ def _position_of_name(parser: Parser, words: Sequence[str]) -> int | None:
 
 
 def _supervise(options: argparse.Namespace) -> int:
-    name = options.publish
-    check_name_and_count(name, options.count)
-
-    def report(line: SupervisorEvent) -> None:
-        if options.output == "json":
-            output.write_json(
-                {"at": time.time(), "name": name, "text": text_of(line), "warning": line.is_warning}, indent=None
-            )
-        elif line.is_warning:
-            output.warn(f"{name}: {text_of(line)}")
-        else:
-            output.write(f"{time.strftime('%H:%M:%S')} {name}: {output.escaped(text_of(line))}")
-        sys.stdout.flush()
-
+    name, run = options.publish, UnitRun.current
+    check_name_and_count(name, options.count or 0)
+    if options.uninstall:
+        uninstall("supervise", [name])
+        if options.count != 0:
+            print(_how_to_end(options), file=sys.stderr)
+            return 0
+    on, avoid, report = comma_parts(options.nodes), comma_parts(options.avoid), functools.partial(_report, options)
+    unit = unit_of("supervise", [name]) if options.install else None
+    await_agent(options.socket)
     with Client(options.socket or None) as shoal:
         if not options.count:
-            end_workers(shoal, name, report)
+            end_workers(shoal, name, report, on, avoid)
             return 0
-        agent = JobClient(shoal.socket_path, AGENT_SECONDS)
-        batch = _batch_of(agent, options)
-        warned, is_read = set[str](), threading.Lock()
-
-        def read_log(job: Job) -> None:
-            """The workers are alike, so one log at a time is enough."""
-            if is_read.acquire(blocking=False):
-                with contextlib.suppress(ShoalError, OSError):
-                    _pass_on_advice(job, name, report)
-                is_read.release()
-
-        def start(node: str | None, requirement: str, _labels: object) -> Job:
-            request = {**batch.spec.request, **present(node=node, requirement=requirement or None)}
-            queues = JobQueues(agent)
-            job = enqueue(agent, queues, batch.but(spec=batch.spec.but(request=request)), None)
-            for warning in log_in(agent, queues.own, request):
-                if warning not in warned:
-                    warned.add(warning)
-                    report(Relayed(warning))
-            in_thread(lambda: read_log(Job(job, shoal.socket_path)))
-            return Job(job, shoal.socket_path)
-
-        request, seconds = batch.spec.request, options.start_time
-        if options.time is not None:  # it opens the nodes with a `max_time`
-            request = {**request, "options": {"time_s": options.time}}
-        loop = SupervisorLoop(
-            shoal, Service(name, options.count, start_seconds=seconds), request=request, start=start, report=report
-        )
-        with explained(agent, request, "shoal supervise"), loop.running():
-            try:
+        agent, job = JobClient(shoal.socket_path, AGENT_SECONDS), options_of(options)
+        workers = WorkerCommand(agent, job, on, report, was_checked=run is not None)
+        service = Service(name, options.count, command_digest(job, on), options.start_time, bool(job.port))
+        with explained(agent, workers.request, "shoal supervise"):
+            if unit is not None:
+                RoomFinder(shoal, workers.request).check()
+                revision = _revision_to_install(shoal, service, unit.read(), options)
+                output.warn(*agent_only_logins(agent, workers.request.get("requirement", "")))
+                return install("supervise", [name], options, revision)
+            output.warn(*workers.warnings)
+            if run is not None and run.line.revision is not None:
+                revision = _revision_of(run.line.revision)
+            elif options.update or options.restart:
+                revision = next_revision(shoal, service, restart=options.restart)
+            else:
+                revision = None
+            loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=workers.start, report=report)
+            with loop.running():
                 signal.signal(signal.SIGTERM, _exit)
-                loop.run_until_failure()
-            except (KeyboardInterrupt, SystemExit):
-                socket = ["--socket", options.socket] if options.socket else []
-                line = shlex.join(["shoal", "supervise", name, "--count", "0", *socket])
-                print(f"\nshoal: any workers of {name} run on; to end them: {line}", file=sys.stderr)
-                raise
+                return _run_by_hand(loop, options) if run is None else _run_under_unit(loop, run)
 
 
-def _pass_on_advice(job: Job, name: str, report: Callable[[SupervisorEvent], None]) -> None:
-    """Reports why a worker does not become ready, as for a wrong port. Its keeper says that only in the job's log."""
-    for seconds in _LOOK_SECONDS:
-        time.sleep(seconds)
-        if job.tasks()[0]["state"] not in ("waiting", "running"):
-            return
-        if said := re.search(rf"shoal: the worker {re.escape(name)} (.*)", job.log()):
-            if not said[1].startswith("is ready"):
-                report(Relayed(f"job {job} {said[1]}"))
-            return
+def _revision_of(stored: LineRevision) -> Revision:
+    return Revision(stored.number, stored.digest, stored.restart, is_trial=stored.needs_proof)
+
+
+def _revision_to_install(
+    shoal: Client, service: Service, stack: LineStack, options: argparse.Namespace
+) -> LineRevision:
+    """An unchanged line keeps its revision, so that installing it again undoes no update from another machine."""
+    stored, after = stack.current and stack.current.revision, None
+    if stored is not None:
+        if (stored.digest, stored.count) == (service.digest, service.count) and not (options.update or options.restart):
+            return stored
+        after = _revision_of(stored) if stored.number >= stack.given_up else Revision(stack.given_up, "")
+    number, digest, restart, is_trial = next_revision(shoal, service, restart=options.restart, after=after)
+    return LineRevision(number=number, digest=digest, count=service.count, restart=restart, needs_proof=is_trial)
+
+
+def _run_under_unit(loop: SupervisorLoop, run: UnitRun) -> NoReturn:
+    def await_workers() -> None:
+        with contextlib.suppress(ShoalError):  # the main thread gets it too
+            loop.wait(None)
+            serves()
+
+    if not (run.line.revision and run.line.revision.needs_proof):
+        run.prove()
+    in_thread(await_workers)
+    try:
+        loop.run_until_failure()
+    except UpdateFailed:
+        run.failure_is_final = True
+        raise
+
+
+def _run_by_hand(loop: SupervisorLoop, options: argparse.Namespace) -> NoReturn:
+    if sys.stdout.isatty():
+        print("shoal: this supervisor ends with its terminal; add --install to keep it on", file=sys.stderr)
+    else:  # its output has a place of its own, so it can do without the terminal
+        signal.signal(signal.SIGHUP, lambda _number, _frame: None)  # children would inherit SIG_IGN
+    try:
+        loop.run_until_failure()
+    except (KeyboardInterrupt, SystemExit):
+        print(f"\n{_how_to_end(options)}", file=sys.stderr)
+        raise
+
+
+def _report(options: argparse.Namespace, event: SupervisorEvent) -> None:
+    if isinstance(event, RevisionProven) and UnitRun.current is not None:
+        UnitRun.current.prove()
+    name, text = options.publish, text_of(event)
+    if options.output == "json":
+        output.write_json({"at": time.time(), "name": name, "text": text, "warning": event.is_warning}, indent=None)
+    elif event.is_warning:
+        output.warn(f"{name}: {text}")
+    else:
+        output.write(f"{time.strftime('%H:%M:%S')} {name}: {output.escaped(text)}")
+    sys.stdout.flush()
+
+
+def _how_to_end(options: argparse.Namespace) -> str:
+    socket = ["--socket", options.socket] if options.socket else []
+    line = shlex.join(["shoal", "supervise", options.publish, "--count", "0", *socket])
+    return f"shoal: any workers of {options.publish} run on; to end them: {line}"
 
 
 def _exit(*_signal: object) -> None:
     sys.exit(0)
-
-
-def _batch_of(agent: JobClient, options: argparse.Namespace) -> Batch:
-    """Returns the job of a worker. The choice of nodes becomes its requirement, because each start names a node."""
-    spec = job_spec(agent, options_of(options))
-    request = {name: value for name, value in spec.request.items() if name not in ("node", "options")}
-    terms = [f'node.id!="{agent.show(node).node_id}"' for node in avoided(spec.request)]
-    if options.on is not None:
-        terms.append(f'node.id="{agent.show(options.on).node_id}"')
-    request |= present(requirement=all_of(options.require or "", ", ".join(terms)) or None)
-    patterns = (os.path.expanduser(each or "") for each in (options.log, options.error_log))  # noqa: PTH111
-    log, error_log = (check_log(os.fsencode(each)) for each in patterns)
-    output.warn(*unread_directives(spec), *missing_program(spec))
-    return Batch(spec=spec.but(request=request), log=log, error_log=error_log)
 
 
 supervise: Subcommand = _Supervise(_supervise, (_NAME, *_OPTIONS))

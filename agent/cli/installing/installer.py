@@ -1,0 +1,145 @@
+"""The side of the user: stores the typed line, starts its unit, and shows the progress. Also removes a unit."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import pwd
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+
+from ....capabilities.values.checks import check_name
+from ....capabilities.values.errors import ValueRefused
+from ...client.client import Client
+from ...errors import NoMatch, Refused, ShoalError, UsageError
+from ...jobs import surroundings
+from ...jobs.agent_client import new_secret
+from ...jobs.detached.logout import lingers
+from ...jobs.job import portable
+from .. import output
+from ..parser import Argument, Parser
+from . import progress
+from .line import InstalledLine, LineRevision
+from .running import UnitRun, await_agent
+from .unit import UserUnit, systemctl
+
+# Limit in seconds for the start of the user's systemd, which lingering brings about where there is no login.
+_MANAGER_SECONDS = 10.0
+
+
+def _add_options(parser: Parser) -> None:
+    either = parser.add_mutually_exclusive_group()
+    about = "keep this line running as a user unit of systemd, also after a reboot"
+    # The unit runs the very words that were typed, and must not install them again.
+    either.add_argument("--install", action="store_const", const=UnitRun.current is None, default=False, help=about)
+    either.add_argument("--uninstall", action="store_true", help="stop and remove this name's unit on this machine")
+
+
+INSTALL_OPTIONS: tuple[Argument, ...] = (_add_options,)
+
+
+def unit_of(command: str, names: Sequence[str]) -> UserUnit:
+    """Returns the unit of the first name, so that a line with a further name replaces the earlier one."""
+    try:
+        return UserUnit.of(command, check_name(names[0], "NAME"))
+    except ValueRefused as error:
+        raise UsageError(f"argument {error}") from None
+
+
+def install(
+    command: str, names: Sequence[str], options: argparse.Namespace, revision: LineRevision | None = None
+) -> int:
+    """Installs `options.words`, and returns the exit code when the command serves or has failed."""
+    unit = unit_of(command, names)
+    await_agent(options.socket)
+    # Only workers and a relative socket need the directory. Other lines must not fail when it is deleted.
+    line = _line_of(options.words, revision, needs_directory=revision is not None or bool(options.socket))
+    unit.read()  # if it is of a later release, nothing may change
+    _turn_lingering_on()
+    _warn_of_own_agent(options.socket)
+    unit.enable()
+    with progress.listening(line.token) as listener:
+        unit.store(unit.read().pushed(line))
+        try:
+            unit.restart()
+            _tell(f"started {unit.name}; Ctrl-C ends only this display")
+            code = progress.show(listener, unit.has_ended)
+        except KeyboardInterrupt:
+            _tell(f"{unit.name} runs on; to follow it: journalctl --user -fu {unit.name}")
+            raise
+    if code is None:
+        raise ShoalError(
+            f"{unit.name} has ended, or was restarted, before it served",
+            hint=f"systemctl --user status {unit.name} shows what it does now",
+        )
+    if code == 0:
+        _tell(f"{unit.name} is installed; its log: journalctl --user -u {unit.name}")
+    return code
+
+
+def uninstall(command: str, names: Sequence[str]) -> int:
+    unit = unit_of(command, names)
+    if not unit.is_installed:
+        hint = f"installed are {', '.join(others)}" if (others := unit.neighbours()) else None
+        raise NoMatch(f"you have not installed {unit.name} on this machine", hint=hint)
+    is_running = _manager_problem() is None
+    if is_running:
+        unit.stop()
+    unit.remove()
+    if is_running:
+        systemctl("daemon-reload")
+    _tell(f"{unit.name} is stopped and removed")
+    return 0
+
+
+def _tell(text: str) -> None:
+    print(f"shoal: {text}", file=sys.stderr, flush=True)
+
+
+def _line_of(words: Sequence[str], revision: LineRevision | None, *, needs_directory: bool) -> InstalledLine:
+    directory = surroundings.working_directory() if needs_directory else b"/"
+    terms = surroundings.callers_terms(b"", directory, {})
+    return InstalledLine(
+        token=new_secret(),
+        words=words,
+        directory=os.fsdecode(directory),
+        variables={os.fsdecode(name): os.fsdecode(value) for name, value in portable(os.environb).items()},
+        umask=terms.umask,
+        limits=terms.limits,
+        groups=os.getgroups(),
+        revision=revision,
+    )
+
+
+def _turn_lingering_on() -> None:
+    """Without it, the user's systemd runs only during a login. Raises Refused if it does not run now."""
+    user = pwd.getpwuid(os.getuid()).pw_name
+    if not lingers():
+        with contextlib.suppress(OSError):
+            line = ["loginctl", "--no-ask-password", "enable-linger", user]
+            subprocess.run(line, capture_output=True, check=False)  # noqa: S603 - this user's name
+    advice, until = f"run: sudo loginctl enable-linger {user}", time.monotonic() + _MANAGER_SECONDS
+    while (problem := _manager_problem()) is not None:
+        if not lingers() or time.monotonic() > until:
+            hint = "on Debian, it needs the package libpam-systemd" if lingers() else advice
+            raise Refused(f"systemd runs no units for {user}, so nothing is installed: {problem}", hint=hint)
+        time.sleep(0.2)
+    if not lingers():
+        output.warn(f"the unit runs only while you are logged in; to keep it on, {advice}")
+
+
+def _manager_problem() -> str | None:
+    try:
+        systemctl("show", "--property=Version")
+    except ShoalError as error:
+        return error.message
+    return None
+
+
+def _warn_of_own_agent(socket_path: str | None) -> None:
+    with Client(socket_path or None) as shoal:
+        if not shoal.socket_path.startswith("/run/shoal/"):
+            output.warn("this agent is not the service shoal; after a reboot, the unit waits until it is started")

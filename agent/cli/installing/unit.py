@@ -1,0 +1,148 @@
+"""`UserUnit`: the files of one installed command, and the calls to the user's systemd.
+
+The unit has the same text for every line, so no argument ever meets systemd's quoting, `%` or `$`. All else lies in a
+folder under the machine's id. With a shared home, the unit therefore runs only where that folder exists, and each
+machine has its own line and interpreter.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shlex
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from ...errors import Refused, ShoalError
+from ...jobs import INSTALLED_FLAG
+from ...jobs.detached.places import make_private, sync_directory
+from ...jobs.queue.process.inheritance import queue_variables
+from ...jobs.ssh import own_command
+from .line import LineStack
+
+# In the home. The XDG variables do not move them, because systemd has not those of a login.
+_FOLDERS, _UNITS = ".local/state/shoal/installed", ".config/systemd/user"
+_LINES, _START = "lines.json", "start"
+# systemd.unit(5): %h is the home, %m the machine's id, and %N the unit's name.
+_TEXT = f"""\
+# Written by shoal's --install, and removed by --uninstall.
+[Unit]
+Description=%N
+Documentation=man:shoal(1)
+ConditionPathExists=%h/{_FOLDERS}/%m/%N/{_LINES}
+StartLimitIntervalSec=0
+
+[Service]
+ExecStart=/bin/sh %h/{_FOLDERS}/%m/%N/{_START}
+SyslogIdentifier=%N
+Restart=always
+RestartSec=2
+# The user's queue and its workers may have begun in this unit, and must outlive it.
+KillMode=process
+OOMPolicy=continue
+
+[Install]
+WantedBy=default.target
+"""
+
+
+class UserUnit:
+    """The unit whose files on this machine are in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.name: str = folder.name
+        self._service = f"{self.name}.service"
+
+    @classmethod
+    def of(cls, command: str, name: str) -> UserUnit:
+        """Raises Refused if this machine has no systemd (sd_booted(3))."""
+        if not Path("/run/systemd/system").exists():
+            hint = "let your own service manager run the line without --install"
+            raise Refused("this machine does not run systemd, so nothing is changed", hint=hint)
+        machine = Path("/etc/machine-id").read_text().strip()
+        return cls(_home() / _FOLDERS / machine / f"shoal-{command}-{name}")
+
+    @property
+    def is_installed(self) -> bool:
+        return self._folder.exists()
+
+    def neighbours(self) -> list[str]:
+        """Returns the names of all units that are installed on this machine."""
+        return sorted(path.parent.name for path in self._folder.parent.glob(f"*/{_LINES}"))
+
+    def read(self) -> LineStack:
+        path = self._folder / _LINES
+        return LineStack.of_json(path.read_bytes(), str(path)) if path.exists() else LineStack()
+
+    def store(self, stack: LineStack) -> None:
+        _write(self._folder / _LINES, stack.to_json())
+
+    def enable(self) -> None:
+        # The interpreter may need these to start at all, or to find shoal. The locale decides how it reads paths.
+        needed = (b"PYTHON", b"LD_LIBRARY_PATH", b"LANG", b"LC_")
+        pairs = (b"=".join(pair) for pair in queue_variables().items() if pair[0].startswith(needed))
+        exports = "".join(f"export {shlex.quote(os.fsdecode(pair))}\n" for pair in pairs)
+        _write(self._folder / _START, f"{exports}exec {shlex.join(own_command(INSTALLED_FLAG, str(self._folder)))}\n")
+        _write(_home() / _UNITS / self._service, _TEXT, mode=0o644)
+        systemctl("enable", self._service)
+        sync_directory(str(_home() / _UNITS / "default.target.wants"))
+
+    def restart(self) -> None:
+        systemctl("restart", "--no-block", self._service)
+
+    def stop(self, *, waits: bool = True) -> None:
+        if self._property("LoadState") != "not-found" or self._property("ActiveState") != "inactive":
+            systemctl("stop", *([] if waits else ["--no-block"]), self._service)
+
+    def has_ended(self) -> bool:
+        """Returns True if its last start is over, and no process runs."""
+        return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
+
+    def remove(self) -> None:
+        """Keeps the unit's own file while another machine of this home has a line for it."""
+        shutil.rmtree(self._folder)
+        if not any(self._folder.parents[1].glob(f"*/{self.name}/{_LINES}")):
+            for folder in (f"{_UNITS}/default.target.wants", _UNITS):
+                (_home() / folder / self._service).unlink(missing_ok=True)
+
+    def _property(self, name: str) -> str:
+        return systemctl("show", "--value", f"--property={name}", self._service).strip()
+
+
+def systemctl(*words: str) -> str:
+    """Calls the user's systemd. Raises ShoalError."""
+    line = ["systemctl", "--user", *words]
+    variables = {name: value for name, value in os.environ.items() if name != "DBUS_SESSION_BUS_ADDRESS"}
+    variables["XDG_RUNTIME_DIR"] = str(runtime_directory())
+    done = subprocess.run(line, env=variables, capture_output=True, text=True, check=False)  # noqa: S603 - checked names
+    if done.returncode:
+        raise ShoalError(f"{shlex.join(line)} failed: {done.stderr.strip()}")
+    return done.stdout
+
+
+def runtime_directory() -> Path:
+    """Returns the one that logind makes. After sudo or su, XDG_RUNTIME_DIR is missing or another user's."""
+    return Path(f"/run/user/{os.getuid()}")
+
+
+def _home() -> Path:
+    return Path(pwd.getpwuid(os.getuid()).pw_dir)
+
+
+def _write(path: Path, text: str, mode: int = 0o600) -> None:
+    """Replaces a file, so that a power cut leaves the old content or the new."""
+    make_private(str(path.parent))
+    descriptor, draft = tempfile.mkstemp(dir=path.parent, prefix=".")
+    try:
+        with open(descriptor, "wb") as file:  # noqa: PTH123 - no path
+            os.fchmod(descriptor, mode)
+            file.write(os.fsencode(text))
+            file.flush()
+            os.fsync(descriptor)
+        Path(draft).replace(path)
+    finally:
+        Path(draft).unlink(missing_ok=True)
+    sync_directory(str(path.parent))

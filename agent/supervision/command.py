@@ -1,0 +1,132 @@
+"""`WorkerCommand`: starts a supervisor's workers as submitted jobs. `shoal supervise` and Python both use it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ..client import requests
+from ..errors import BadArgument, UnknownNode
+from ..jobs.agent_client import JobClient, avoided
+from ..jobs.compose import compose
+from ..jobs.job import SUPERVISED_TTL_SECONDS
+from ..jobs.options import JobOptions
+from ..jobs.queue.client import JobQueues
+from ..jobs.specify import health_path
+from ..jobs.submitting import Job, enqueue, log_in
+from .events import Relayed, SupervisorEvent
+from .room import all_of
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+    from ..client.values import Label
+
+# A digest only has to tell the few lines of one name apart.
+_DIGEST_DIGITS = 12
+_ID_BEGINNING = re.compile(r"[0-9A-Fa-f]{4,32}")
+
+
+class WorkerCommand:
+    """The job of each worker. `options.publish` is their name. Raises UsageError.
+
+    `request`: what the supervisor asks of a node. All choice of nodes is in its requirement, because each start names
+    one node. `on` and `was_checked`: as for `node_choice`.
+    """
+
+    def __init__(
+        self,
+        agent: JobClient,
+        options: JobOptions,
+        on: Sequence[str],
+        report: Callable[[SupervisorEvent], object],
+        *,
+        was_checked: bool = False,
+    ) -> None:
+        self._agent, self._report = agent, report
+        self._warned: set[str] = set()
+        options = options.but(node=on[0] if on else None)  # so that it outranks the nodes of a script
+        submission = compose(agent, options.with_defaults(ttl=SUPERVISED_TTL_SECONDS))
+        batch, spec = submission.batch, submission.batch.spec
+        if submission.tasks is not None or batch.after or batch.after_any:
+            text = f"{options.command[0]} has #SBATCH --array or --dependency, which a worker cannot have"
+            raise BadArgument(text, hint="remove that line; the count says how many workers to keep", path="command")
+        self.warnings: Sequence[str] = submission.warnings
+
+        request = {name: value for name, value in spec.request.items() if name not in ("node", "options")}
+        of_script = [spec.request["node"]] if "node" in spec.request else []
+        choice = node_choice(agent, on or of_script, avoided(spec.request), was_checked=was_checked)
+        request |= requests.given(requirement=all_of(request.get("requirement", ""), choice) or None)
+        self._batch = batch.but(spec=spec.but(request=request), requeues=0)
+        if spec.terms.time_s is not None:  # it opens the nodes with a `max_time`
+            request = {**request, "options": {"time_s": spec.terms.time_s}}
+        self.request: Mapping[str, Any] = {**request, "features": spec.features}
+
+    def start(self, node: str | None, requirement: str, labels: Mapping[str, Label]) -> Job:
+        agent, spec = self._agent, self._batch.spec
+        request = {**spec.request, **requests.given(node=node, requirement=requirement or None)}
+        terms = spec.terms.but(labels={**(spec.terms.labels or {}), **labels})
+        queues = JobQueues(agent)
+        job = enqueue(agent, queues, self._batch.but(spec=spec.but(request=request, terms=terms)), None)
+        for warning in log_in(agent, queues.own, request):
+            if warning not in self._warned:
+                self._warned.add(warning)
+                self._report(Relayed(warning))
+        return Job(job, agent.socket_path)
+
+
+def node_choice(shoal: AnyClient, on: Sequence[str], avoid: Sequence[str], *, was_checked: bool = False) -> str:
+    """Returns the requirement for one of the nodes `on`, and none to `avoid`. Raises UnknownNode and UsageError.
+
+    `was_checked`: an unknown node is no slip, as for an installed line at boot, when other nodes may still be down.
+    """
+    terms = {node: _terms(shoal, node, was_checked=was_checked) for node in (*on, *avoid)}
+    if both := [node for node in on if any(terms[node] == terms[other] for other in avoid)]:
+        raise BadArgument(f"the node {both[0]} is both chosen and avoided", path="avoid")
+    return all_of(
+        " or ".join(f"{key}={value}" for node in on for key, value in terms[node].items()),
+        ", ".join(f"{key}!={value}" for node in avoid for key, value in terms[node].items()),
+    )
+
+
+def _terms(shoal: AnyClient, typed: str, *, was_checked: bool) -> dict[str, str]:
+    """Returns the labels that may tell the node. A name stays a name, because a reinstalled node has a new id."""
+    by_name = {"node.name": json.dumps(typed, ensure_ascii=False)}
+    try:
+        node = shoal.show(typed)
+    except UnknownNode:
+        if any(peer.get("name") == typed for peer in shoal.call("status").get("missed", ())):
+            return by_name
+        if not was_checked:
+            raise
+        return by_name | {"node.id": f'glob("{typed.lower()}*")'} if _ID_BEGINNING.fullmatch(typed) else by_name
+    return by_name if node.name == typed else {"node.id": f'"{node.node_id}"'}
+
+
+def command_digest(options: JobOptions, on: Sequence[str], version: str | None = None) -> str:
+    """Returns the digest of what was typed. The directory and the variables differ between machines, and stay out.
+
+    Another digest replaces workers, so every release must find the same one. An option that is not set is left out.
+    """
+    amounts: dict[str, Any] = {**options.demand, "model": options.model, "context": options.context}
+    counters = amounts.pop("resources", {})
+    parts: dict[str, object] = {
+        **{name: str(amount) for name, amount in amounts.items() if amount is not None},
+        "resources": {name: str(count) for name, count in counters.items()},
+        "command": [os.fsencode(word).hex() for word in options.command],
+        "require": options.require,
+        "on": sorted(set(on)),
+        "avoid": sorted(set(options.avoid or ())),
+        "health": health_path(options.health),
+        "port": options.port,
+        "labels": requests.plain(options.labels),
+        "version": version,
+    }
+    return digest_of({name: part for name, part in parts.items() if part})
+
+
+def digest_of(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:_DIGEST_DIGITS]
