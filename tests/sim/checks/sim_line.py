@@ -8,7 +8,7 @@ import itertools
 import math
 import random
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 
 import attrs
 from shoal.agent.api.claims.node_line import RENEW_SECONDS, Pace
@@ -24,6 +24,7 @@ from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Policy, Task, View, place
 from shoal.placement.claiming import Strategy, candidates_for
+from shoal.placement.index.workers import WorkerListing
 
 TIMEOUT = 3.0
 # Seconds after which a claim ends that nobody renews.
@@ -47,6 +48,7 @@ class Job:
     on_start: object = None
     on_end: object = None
     name: str = ""
+    worker: str = ""
     submitted: float = 0.0
     started: float | None = None
     claims: list = attrs.field(factory=list)
@@ -61,7 +63,7 @@ class Job:
 
     @property
     def kind(self):
-        return f"{self.user}/{self.gpus}/{self.cpus}/{self.copies}/{self.strategy}"
+        return f"{self.user}/{self.gpus}/{self.cpus}/{self.copies}/{self.strategy}{self.worker}"
 
     @property
     def waited(self):
@@ -75,6 +77,8 @@ class Lab:
         self.chance, self.delay, self.loss, self.gossip, self.slow = random.Random(seed), delay, loss, gossip, slow
         self.now, self.calls, self.jobs, self.in_use = 0.0, 0, [], Counter()
         self._events, self._numbers = [], itertools.count()
+        self.listings = defaultdict(WorkerListing)
+        """What gossip says of each service; see `sim_services`."""
         self.nodes = [Node(self, number, count, cpus) for number, count in enumerate(gpus)]
         self.by_id = {node.node_id: node for node in self.nodes}
 
@@ -175,6 +179,7 @@ class Node:
     def _boot(self):
         self.books = Books(Offer())
         self.line = WaitingLine(self.ledger, self.books, by_name=True)
+        self.line.services.list_workers = self.lab.listings.__getitem__
         self._withdrawn, self._heard, self._view, self._is_ticking = set(), {}, View.of(), False
         self.record = attrs.evolve(self.record, generation=self.generation, usage=None)
         self.refresh()
@@ -320,6 +325,7 @@ class WaitGroupTask:
 
     def _request(self, **more):
         job, holder = self.sample, self.home.node_id
+        more["worker"] = job.worker
         return ClaimRequest(
             holder=holder, uid=job.uid, user=job.user, demand=self.demand, ticket=job.kind, ttl=LEASE, **more
         )

@@ -1,11 +1,13 @@
 """The promises of the waiting line, on simulated clusters of 2 to 50 nodes. `-m big` runs more seeds."""
 
+import functools
 import random
 from collections import Counter
 
 import pytest
 from shoal.placement.claiming import MAX_LINES, Strategy
 from sim_line import Job, Lab
+from sim_services import Service
 
 SIZES = (2, 3, 5, 9, 12, 20, 50)
 MORE = [pytest.param(SIZES[seed % len(SIZES)], seed, marks=pytest.mark.big) for seed in range(4, 25)]
@@ -189,3 +191,53 @@ def test_a_seed_decides_a_run():
         return [(job.started, [node.node_id for node, _ in job.claims]) for job in lab.jobs]
 
     assert starts() == starts()
+
+
+@clusters
+def test_services_keep_their_gpus_through_crashes_while_jobs_wait(nodes, seed):
+    chance, lab = random.Random(seed), pinned(nodes, seed, min(nodes, 3), slow=4)
+
+    def crashing_twice():
+        return functools.partial(next, iter([chance.uniform(8, 20), chance.uniform(8, 20)]), 1e9)
+
+    services = [Service(lab, "chat", 2, crashing_twice()), Service(lab, "embed", 1, crashing_twice(), gpus=0.5)]
+    lab.run(3)
+    stream(lab, 20, lambda: mixed_job(chance, nodes, 100))
+    lab.run(50)
+    for service in services:
+        assert (len(service.running), len(service.jobs)) == (service.count, service.count + 2)
+        assert max(job.waited for job in service.jobs) < 1
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_limited", "lives"), [(1, False, 1), (5, False, 3), (20, True, 1)], ids=["broken", "loop", "limit"]
+)
+def test_a_service_that_keeps_ending_takes_turns_with_a_sweep(seconds, is_limited, lives):
+    lab = Lab([1])
+    Service(lab, "chat", 1, lambda: seconds, is_limited=is_limited)
+    lab.run(0.1)
+    stream(lab, 6, lambda: Job("sweep", 5))
+    lab.run(90)
+    users = [job.user for job in sorted((job for job in lab.jobs if job.started), key=lambda job: job.started)]
+    assert users[: lives + 5] == ["ann"] * lives + ["sweep", "ann", "sweep", "ann", "sweep"]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_large_job_reserves_behind_jobs_and_not_behind_a_service(seed):
+    chance, lab = random.Random(seed), Lab([4, 4], seed)
+    service = Service(lab, "chat", 1)
+    lab.run(1)
+    stream(lab, 12, lambda: Job("sweep", chance.uniform(5, 10)))
+    lab.run(5)
+    large, ((serving, _),) = lab.submit(Job("light", 1, gpus=4)), service.jobs[0].claims
+    lab.run(11, until=lambda: large.started or any(it.user == "light" for it in serving.line.kept_gpus().values()))
+    assert large.started
+
+
+def test_a_worker_that_can_never_fit_blocks_no_other_service():
+    lab = Lab([1])
+    chat = Service(lab, "chat", 2, gpus=0.7)
+    lab.run(40)
+    embed = Service(lab, "embed", 1, gpus=0.3)
+    lab.run(1)
+    assert (len(chat.running), len(embed.running)) == (1, 1)

@@ -3,6 +3,7 @@
 import pytest
 from shoal.gossip import ChangeKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
+from shoal.gossip.values.member import SectionKind
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
@@ -19,6 +20,49 @@ def test_a_quick_restart_is_not_suspected_for_the_silence_of_the_run_before(coun
         returned = cluster.machines[1].identity.node_id
         late = [shown_change for shown_change in cluster.of(ChangeKind.SUSPECTED) if shown_change.at > back + 0.05]
         assert not [shown_change for shown_change in late if shown_change.subject == returned], f"seed {seed}"
+
+
+OUTLIVING = {SectionKind.RUNTIMES, SectionKind.SCHEDULE, SectionKind.CLAIMS}
+
+
+def restarted_with(kinds, seed, *, is_cut_off=False):
+    """Restarts node 1 of four while node 3 is deaf for a second. Returns the cluster, and what node 3 shows of it."""
+    cluster = Cluster(4, Settings.lan(), seed=seed)
+    cluster.start(within=1.0)
+    cluster.run(2.0)
+    for kind in (SectionKind.RECORD, *OUTLIVING):
+        cluster.publish(1, b"first run", kind)
+    cluster.run(4.0)
+    cluster.crash(1)
+    cluster.cuts.deafen([3])
+    cluster.restart(1)
+    for kind in (SectionKind.RECORD, *kinds):
+        cluster.publish(1, b"second run", kind)
+    cluster.run(1.0)
+    cluster.heal()
+    if is_cut_off:
+        cluster.cuts.block([1], [3])
+
+    def shown():
+        member = cluster.machines[3].node.member(cluster.machines[1].identity.node_id)
+        current = {kind for kind, section in member.sections.items() if section.generation == member.generation}
+        return OUTLIVING & {*current, *member.awaited}
+
+    return cluster, shown
+
+
+def test_no_section_is_hidden_while_the_news_of_a_restart_arrives_in_parts():
+    for seed in range(60):
+        cluster, shown = restarted_with(OUTLIVING, seed)
+        assert not cluster.run_until(lambda shown=shown: shown() != OUTLIVING, 15.0), f"seed {seed}"
+        assert {cluster.section(3, 1, kind).payload for kind in OUTLIVING} == {b"second run"}, f"seed {seed}"
+
+
+@pytest.mark.parametrize(("is_cut_off", "seconds"), [(False, 15.0), (True, 45.0)])
+def test_sections_that_the_next_run_lacks_are_given_up(is_cut_off, seconds):
+    for seed in range(10):
+        cluster, shown = restarted_with((), seed, is_cut_off=is_cut_off)
+        assert cluster.run_until(lambda shown=shown: not shown(), seconds), f"seed {seed}"
 
 
 def test_the_last_node_after_a_leave_is_not_isolated():

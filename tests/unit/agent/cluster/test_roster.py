@@ -3,6 +3,7 @@ import msgpack
 import pytest
 import structlog
 from shoal.agent.cluster.roster import Roster
+from shoal.agent.node.claims.section import encode_usage
 from shoal.agent.node.clock import ClockReading
 from shoal.agent.node.runtime_section import RuntimesPayload
 from shoal.agent.node.sections import EnginesPayload, HistoryPayload, RecordPayload, SchedulePayload
@@ -26,6 +27,7 @@ from shoal.placement import (
     find_suitable_nodes,
 )
 from shoal.placement.nodes.runtimes import Runtime
+from shoal.placement.resources.usage import Usage
 
 HERE, THERE = b"\1" * 16, b"\2" * 16
 HISTORY = History(failures=Failures().recorded(FailureScope(node=THERE.hex()), "timeout", 1000.0))
@@ -649,3 +651,13 @@ def test_runtimes_of_the_last_run_stay_only_while_those_of_the_next_are_awaited(
     assert restarted.runtimes == (attrs.evolve(worker, is_unconfirmed=True),)
     assert table.show(ChangeKind.SECTION, section=SectionKind.RECORD, awaited=()).runtimes == ()
     assert table.show(ChangeKind.REPLACED, generation=9, awaited=awaited).runtimes == ()
+
+
+def test_a_cordon_and_claims_of_the_last_run_stay_until_newer_news(table):
+    table.publish(SectionKind.SCHEDULE, SchedulePayload(schedulable=Schedulable.CORDONED).encode())
+    table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=50, claims=2)))
+    restarted = table.show(ChangeKind.REPLACED, generation=8, awaited=(SectionKind.SCHEDULE, SectionKind.CLAIMS))
+    assert (restarted.schedulable, restarted.usage.claims) == (Schedulable.CORDONED, 2)
+    table.roster.usage_heard(restarted, Usage(serial=1, claims=1))
+    whole = table.show(ChangeKind.SECTION, section=SectionKind.SCHEDULE, awaited=())
+    assert (whole.schedulable, whole.usage.claims) == (Schedulable.YES, 1)

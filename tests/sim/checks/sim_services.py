@@ -1,0 +1,45 @@
+"""Services for `sim_line`: a plain supervisor that hears of each end late, and asks for a replacement in line."""
+
+from shoal.placement import NodeRecord
+from shoal.placement.index.workers import listing_of
+from shoal.placement.nodes.runtimes import Runtime
+from sim_line import Job
+
+LOAD_SECONDS = 2.0
+
+
+class Service:
+    """`count` workers. `life` returns the seconds after which the next one ends. `shape`: more fields of its job."""
+
+    def __init__(self, lab, name, count, life=lambda: 1e9, **shape):
+        self.lab, self.name, self.count, self.life, self.shape = lab, name, count, life, shape
+        self.jobs, self.running = [], []
+        self._gossip()
+        for _ in range(count):
+            self._submit()
+
+    def _submit(self):
+        job = Job("ann", self.life(), worker=self.name, on_start=self._started, on_end=self._ended, **self.shape)
+        self.jobs.append(self.lab.submit(job))
+
+    def _started(self, job):
+        self.running.append(job)
+        self.lab.after(LOAD_SECONDS, self._ready, *job.claims[0])
+        self._gossip()
+
+    def _ready(self, node, claim):
+        if node.ledger.has(claim):
+            node.ledger.publish(node.ledger.get(claim.claim_id), self.name, self.lab.now)
+            node.refresh()
+
+    def _ended(self, job):
+        self.running.remove(job)
+        self.lab.after(self.lab.gossip + self.lab.chance.uniform(0, 1), self._submit)
+        self._gossip()
+
+    def _gossip(self):
+        about = {"name": self.name, "handle": "-", "user": "ann"}
+        workers = tuple(Runtime(**about, instance=job.name, claim_id=job.claims[0][1].claim_id) for job in self.running)
+        supervisor = Runtime(**about, instance="s", labels={"count": self.count})
+        listing = listing_of([NodeRecord(node_id="", runtimes=workers, supervisors=(supervisor,))], self.name, 0.0)
+        self.lab.after(self.lab.gossip, self.lab.listings.__setitem__, self.name, listing)
