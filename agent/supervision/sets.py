@@ -111,7 +111,10 @@ class WorkerSets(NamedTuple):
         """Returns the workers without which the count is still met."""
         counted = self.counted
         # An update's extra worker is no surplus, and makes none until it has proven itself.
-        new = self.current if self.outdated else [seen for seen in counted if role.is_newer(seen.revision)]
+        oldest = min((role.rank(seen.revision) for seen in self.outdated), default=role.revision.rank)
+        new = [
+            seen for seen in counted if role.rank(seen.revision) > oldest or (self.outdated and seen in self.current)
+        ]
         if unproven := [seen for seen in new if not seen.is_proven]:
             counted.remove(first_to_end(unproven, role, len(unproven))[-1])
         surplus = first_to_end(counted, role, len(counted) - role.count)

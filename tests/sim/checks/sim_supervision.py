@@ -5,15 +5,18 @@ node is suspect and then dead, at times that differ between observers. A node th
 """
 
 import itertools
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
 from shoal.agent.client.values import Worker
+from shoal.agent.client.worker_labels import DIGEST, HEALTH, NEAR_LIMIT, OVERDUE, SERVED, SILENT, TROUBLE
 from shoal.agent.supervision.decisions import Supervision
+from shoal.agent.supervision.events import Cause, EndsWorker, RevisionProven, SupervisorEvent, UpdateGivenUp
+from shoal.agent.supervision.roles import revision_after
 from shoal.agent.supervision.values import (
-    EndWorker,
     FreeNodes,
     NodeClosure,
     Service,
@@ -28,16 +31,21 @@ STEP = 0.25
 # Seconds of silence until a node is suspect, and until it is dead. That of a refusing port is in `Rumour.state`.
 SUSPECT, DEAD = (1, 2), (4, 7)
 RESTARTING = 10
+# Seconds of a worker's silence until it is no longer ready, and until it is overdue.
+SILENCE_SHOWS, SILENCE_ENDS = 10, 120
 # Seconds for which a worker that is lost may still be in a view.
 NEWS = DEAD[1] + 1
 
 
-@dataclass
+@dataclass(eq=False)
 class Process:
     instance: str
     started: int
     ready_at: float
-    ends_at: float = float("inf")
+    labels: dict
+    limit_at: float = math.inf
+    ends_at: float = math.inf
+    silent_since: float = math.inf
     is_withdrawn: bool = False
 
 
@@ -81,17 +89,25 @@ class Machine:
     supervision: Supervision | None = None
     entry: Worker | None = None
     starts: dict = field(default_factory=dict)
+    vacating: list = field(default_factory=list)
+    others: int = 0
+    lines: list = field(default_factory=list)
+    """The installed service and revision, after the earlier ones while it is on trial."""
 
     @property
     def free(self):
-        return 0 if self.is_taken else self.slots - len(self.processes)
+        return 0 if self.is_taken else self.slots - len(self.processes) - self.others
 
 
 class World:
     """`slots`: how many workers each node holds. The first `supervisors` nodes run one each."""
 
-    def __init__(self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5)):
+    def __init__(
+        self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5), drain_seconds=1.5, limit=math.inf
+    ):
         self.chance, self.now, self.count, self._load_seconds = Random(seed), 0.0, count, load_seconds
+        self._drain_seconds, self._limit, self.start_seconds = drain_seconds, limit, max(60, 2 * load_seconds[1])
+        self.fewest_serving, self.given_up = math.inf, []
         self.machines = [
             Machine(f"n{at}", each, self.chance.uniform(-3600, 3600), at < supervisors) for at, each in enumerate(slots)
         ]
@@ -109,14 +125,51 @@ class World:
     def start_supervisor(self, machine):
         if machine.supervises and machine.has_power and machine.supervision is None:
             me = f"s{next(self._numbers)}"
-            machine.supervision = Supervision(me, Service("w", self.count, start_seconds=60))
-            machine.entry = self._worker(machine, me, "ready", self._stamp(machine))._replace(
-                labels={"count": self.count}
-            )
+            machine.lines = machine.lines or [(Service("w", self.count, "first", self.start_seconds), None)]
+            machine.supervision = Supervision(me, *machine.lines[-1])
+            labels = machine.supervision.labels(self.now)
+            machine.entry = self._worker(machine, me, "ready", self._stamp(machine), labels)
 
     def end_supervisor(self, machine):
         machine.supervision = machine.entry = None
         machine.starts.clear()
+        machine.vacating.clear()
+
+    def install(self, machine, digest, *, restart=False):
+        """Updates as `--install` does. The workers of a digest that begins with "broken" fail everywhere."""
+        service, stored = Service("w", self.count, digest, self.start_seconds), machine.lines[-1][1]
+        revision = revision_after(service, self._view(machine), restart=restart, stored=stored)
+        self.log.append(f"{self.now:7.2f} INSTALL {revision} on {machine.name}")
+        machine.lines = [*machine.lines, (service, revision)] if revision.is_trial else [(service, revision)]
+        self.end_supervisor(machine)
+        self.start_supervisor(machine)
+
+    def _fall_back(self, machine, core):
+        if machine.supervision is core:
+            self.given_up.append(machine.lines.pop()[1])
+            self.end_supervisor(machine)
+            self.start_supervisor(machine)
+
+    def overload(self, processes, seconds):
+        """These workers answer no check for a while."""
+        for process in processes:
+            process.silent_since = min(process.silent_since, max(self.now, process.ready_at))
+            self.after(seconds, partial(setattr, process, "silent_since", math.inf))
+
+    def compete(self, machine, seconds):
+        """A job, or the worker of another service, takes a free slot."""
+        if machine.free > 0:
+            machine.others += 1
+            self.after(seconds, lambda: setattr(machine, "others", machine.others - 1))
+
+    def listed(self):
+        return [process for machine in self.machines for process in machine.processes if not process.is_withdrawn]
+
+    def serving(self):
+        return [process for process in self.listed() if process.ready_at <= self.now and not self._health(process)]
+
+    def digests(self):
+        return [process.labels[DIGEST] for process in self.listed()]
 
     def power_off(self, machine):
         self.end_supervisor(machine)
@@ -161,7 +214,8 @@ class World:
             for _, action in due:
                 action()
             for machine in self.machines:
-                machine.processes = [process for process in machine.processes if self.now < process.ends_at]
+                self._keep(machine)
+            self.fewest_serving = min(self.fewest_serving, len(self.serving()))
             self._gossip()
             for machine in self.chance.sample(self.machines, len(self.machines)):
                 if machine.supervision is not None:
@@ -170,12 +224,36 @@ class World:
     def _stamp(self, machine):
         return int((self.now + machine.skew + 3600) * 1000)
 
-    def _state(self, machine, process):
-        return "starting" if self.now < process.ready_at else "draining" if machine.draining else "ready"
+    def _health(self, process):
+        silence = self.now - process.silent_since
+        return OVERDUE if silence >= SILENCE_ENDS else SILENT if silence >= SILENCE_SHOWS else ""
 
-    def _worker(self, machine, instance, state, started):
+    def _keep(self, machine):
+        """Does what keepers do. They leave an overdue worker to a supervisor while no other is ready."""
+        for process in machine.processes:
+            is_overdue = self._health(process) == OVERDUE
+            if is_overdue and (self.serving() or not any(each.supervision for each in self.machines)):
+                process.ends_at = self.now
+        left = [process for process in machine.processes if self.now < min(process.ends_at, process.limit_at)]
+        self._lost += [self.now for each in machine.processes if each not in left and not each.is_withdrawn]
+        machine.processes = left
+
+    def _state(self, machine, process):
+        if self.now < process.ready_at or self._health(process):
+            return "starting"
+        return "draining" if machine.draining else "ready"
+
+    def _row(self, machine, process):
+        labels = dict(process.labels)
+        if health := self._health(process):
+            labels |= {HEALTH: health, SERVED: True}
+        if self.now >= process.limit_at - self._limit / 2:
+            labels[TROUBLE] = NEAR_LIMIT
+        return self._worker(machine, process.instance, self._state(machine, process), process.started, labels)
+
+    def _worker(self, machine, instance, state, started, labels):
         name = machine.name
-        return Worker("w", instance, "-", name, state, "ann", instance, {}, name, started, machine.draining)
+        return Worker("w", instance, "-", name, state, "ann", instance, labels, name, started, machine.draining)
 
     def _reaches(self, one, other):
         return one.side == other.side and one.has_power and other.has_power and one.has_agent and other.has_agent
@@ -184,7 +262,7 @@ class World:
         observers = [each for each in self.machines if each.supervises and each.has_power and each.has_agent]
         for other in self.machines:
             shown = (process for process in other.processes if not process.is_withdrawn)
-            workers = tuple(self._worker(other, p.instance, self._state(other, p), p.started) for p in shown)
+            workers = tuple(self._row(other, process) for process in shown)
             for observer in observers:
                 rumour = observer.knows.get(other.name)
                 if self._reaches(observer, other):
@@ -196,47 +274,42 @@ class World:
 
     def _supervise(self, machine):
         core, now = machine.supervision, self.now
-        silences = [
-            now - (rumour.silent_since or now) for name, rumour in machine.knows.items() if name != machine.name
-        ]
         if not machine.has_agent:
             machine.agent_since = now
             self._obey(machine, core.blind("no agent"))
         elif len(machine.knows) < len(self.machines) and now < machine.agent_since + RESTARTING:
             self._obey(machine, core.blind("joining"))
         else:
-            self._obey(
-                machine,
-                core.observe(
-                    self._view(machine)._replace(isolated_on=machine.name if silences and min(silences) >= 3 else None),
-                    now,
-                ),
-            )
+            self._obey(machine, core.observe(self._view(machine), now))
             if core.search:
-                self._obey(machine, core.place(self._free(machine, core.search.avoid), now))
+                self._obey(machine, core.place(self._free(machine, core.search), now))
+            machine.entry = machine.entry._replace(labels=core.labels(now))
         for start, due in list(machine.starts.values()):
             if now >= due:
                 self._try(machine, start)
 
     def _view(self, machine):
         workers, supervisors, closed = [], [], {}
+        heard = [each.silent_since or self.now for name, each in machine.knows.items() if name != machine.name]
+        is_isolated = bool(heard) and self.now - max(heard) >= 3
         for name, rumour in machine.knows.items():
-            state = rumour.state(self.now)
+            state = "suspect" if is_isolated and name != machine.name else rumour.state(self.now)
             if state in ("dead", "restarting") or rumour.draining:
                 closed[name] = NodeClosure.DEAD
             if state != "dead":
                 workers += [each if state == "alive" else each._replace(state="suspect") for each in rumour.workers]
                 supervisors += [rumour.supervisor] if rumour.supervisor else []
-        return WorkersView(workers, supervisors, closed)
+        vacating = [node.name for node, process in machine.vacating if process in node.processes]
+        return WorkersView(workers, supervisors, closed, vacating, machine.name if is_isolated else None)
 
-    def _free(self, machine, paused):
+    def _free(self, machine, search):
         usable = {
             name: rumour
             for name, rumour in machine.knows.items()
-            if rumour.state(self.now) == "alive" and not rumour.draining and name not in paused
+            if rumour.state(self.now) == "alive" and not rumour.draining and _allows(search, name)
         }
         names = {name: name for name, rumour in usable.items() if rumour.free > 0}
-        return FreeNodes(names, "full", is_busy=any(self._by_name[name].slots for name in usable))
+        return FreeNodes(names, "full", any(self._by_name[name].slots for name in usable), search.clearable)
 
     def _obey(self, machine, orders):
         for order in orders:
@@ -246,21 +319,28 @@ class World:
                     machine.starts[order.number] = order, self.now + self.chance.uniform(0, 1)
                 case WithdrawStart():
                     machine.starts.pop(order.number, None)
-                case EndWorker():
-                    self._end(machine, order.worker)
-                case _:
-                    self.log.append(f"{self.now:7.2f} {machine.name}: {text_of(order)}")
+                case RevisionProven():
+                    machine.lines = [(machine.lines[-1][0], machine.supervision.role.revision)]
+                case UpdateGivenUp():
+                    self.after(2, partial(self._fall_back, machine, machine.supervision))
+            if isinstance(order, SupervisorEvent):
+                self.log.append(f"{self.now:7.2f} {machine.name}: {text_of(order)}")
+            if isinstance(order, EndsWorker):
+                self._end(machine, order.worker, order.cause)
 
     def _try(self, machine, start):
         """A start in line waits for ever, and one with a node for 3 s."""
         wanted = [
-            each for each in self.machines if start.node in (None, each.name) and each.name not in start.within.avoid
+            each for each in self.machines if start.node in (None, each.name) and _allows(start.within, each.name)
         ]
         for node in wanted:
             if self._reaches(machine, node) and not node.draining and node.free:
                 ready_at = self.now + self.chance.uniform(*self._load_seconds)
-                process = Process(f"w{next(self._numbers)}", self._stamp(node), ready_at)
-                if node.is_broken:
+                labels = machine.supervision.role.revision.worker_labels
+                process = Process(
+                    f"w{next(self._numbers)}", self._stamp(node), ready_at, labels, self.now + self._limit
+                )
+                if node.is_broken or labels[DIGEST].startswith("broken"):
                     process.ready_at, process.ends_at = float("inf"), self.now + 1
                 node.processes.append(process)
                 del machine.starts[start.number]
@@ -282,17 +362,19 @@ class World:
         else:
             self._obey(machine, core.start_failed(start.number, StartFailure("its job has ended"), self.now))
 
-    def _end(self, machine, worker):
+    def _end(self, machine, worker, cause):
         node = self._by_name[worker.node]
         process = next((each for each in node.processes if each.instance == worker.instance), None)
         if process is None or process.is_withdrawn or not self._reaches(machine, node):
             return
-        counted = sum(not p.is_withdrawn for each in self.machines if not each.draining for p in each.processes)
+        others = sum(each.ready_at <= self.now for each in self.listed() if each is not process)
         unheard_of = sum(self.now < at + NEWS for at in self._lost)
-        if not node.is_broken and counted + unheard_of - (not node.draining) < self.count:
+        needed = self.count - 1 if cause in (Cause.MAKES_ROOM, Cause.GIVEN_UP) else self.count
+        if process in self.serving() and self.now > process.ready_at + 2 and others + unheard_of < needed:
             self.wrong_ends.append((self.now, machine.name, worker))
         self.ended.append(worker)
-        process.is_withdrawn, process.ends_at = True, self.now + 1.5
+        machine.vacating.append((node, process))
+        process.is_withdrawn, process.ends_at = True, self.now + self._drain_seconds
 
     def drain(self, machine):
         if not machine.draining:
@@ -303,18 +385,27 @@ class World:
         return Counter(self.ready())
 
 
-def random_faults(world, number):
+def _allows(search, name):
+    return name not in search.avoid and search.only in (None, name)
+
+
+FAULTS = ("power", "power", "split", "split", "agent", "worker", "supervisor", "drain")
+
+
+def random_faults(world, number, kinds=FAULTS):
     """Runs the world through faults that overlap. Each is undone later. Returns after the last change."""
     chance, last = world.chance, 0.0
     for _ in range(number):
         machine, seconds = chance.choice(world.machines), chance.choice((1, 5, 12, 40)) * chance.uniform(0.5, 1.5)
-        kind = chance.choice(("power", "power", "split", "split", "agent", "worker", "supervisor", "drain"))
+        kind = chance.choice(kinds)
         world.log.append(f"{world.now:7.2f} FAULT {kind} {machine.name} for {seconds:.1f} s")
         if kind == "power":
             world.power_off(machine)
             world.after(seconds, lambda machine=machine: world.power_on(machine))
         elif kind == "split":
-            world.split({each.name for each in chance.sample(world.machines, chance.randint(1, 3))})
+            world.split(
+                {each.name for each in chance.sample(world.machines, chance.randint(1, min(3, len(world.machines))))}
+            )
             world.after(seconds, lambda: world.split(()))
         elif kind == "agent":
             world.restart_agent(machine, seconds)
@@ -323,6 +414,16 @@ def random_faults(world, number):
         elif kind == "supervisor":
             world.end_supervisor(machine)
             world.after(seconds, lambda machine=machine: world.start_supervisor(machine))
+        elif kind == "overload":
+            world.overload(chance.choice((machine.processes, world.listed())), seconds)
+        elif kind == "broken":
+            machine.is_broken = True
+            world.after(seconds, partial(setattr, machine, "is_broken", False))
+        elif kind == "compete":
+            world.compete(machine, seconds)
+        elif kind == "update":
+            if able := [each for each in world.machines if each.supervision and each.has_agent]:
+                world.install(chance.choice(able), chance.choice(("good", "good", "broken")) + str(len(world.log)))
         else:
             world.drain(machine)
             world.after(seconds, lambda machine=machine: setattr(machine, "draining", False))

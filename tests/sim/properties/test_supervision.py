@@ -1,16 +1,17 @@
-"""Supervisors under seeded deaths, partitions, restarts and drains."""
+"""Supervisors under seeded deaths, partitions, restarts, drains, overload and updates."""
 
 from random import Random
 
 import pytest
-from sim_supervision import World, random_faults
+from sim_supervision import FAULTS, World, random_faults
 
 SEEDS = [range(60), pytest.param(range(60, 1000), marks=pytest.mark.big)]
 
 
 def settled(seed, **how):
     world = World(seed, **how)
-    world.run(15)
+    world.run(10 + how.get("load_seconds", (0, 5))[1])
+    world.fewest_serving = world.count
     assert len(world.ready()) == world.count, story(seed, world)
     return world
 
@@ -98,3 +99,83 @@ def test_a_broken_node_with_room_does_not_keep_the_workers_from_a_busy_one():
     busy.is_taken = False
     world.run(7)
     assert world.ready() == ["n1"], story(0, world)
+
+
+def small_cluster(seed):
+    """One to four nodes, often without spare room, whose workers load and drain slowly."""
+    chance = Random(seed)
+    slots = [chance.randint(1, 2) for _ in range(chance.randint(1, 4))]
+    times = {"load_seconds": chance.choice(((1, 5), (20, 50))), "drain_seconds": chance.choice((1.5, 40))}
+    return {"slots": slots, "count": chance.randint(1, min(3, sum(slots))), "supervisors": chance.randint(1, 3)} | times
+
+
+def run_until_quiet(world):
+    for _ in range(20):
+        before = len(world.log)
+        world.run(70)
+        if len(world.log) == before:
+            return
+    pytest.fail(story("never quiet", world))
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_slow_workers_under_overload_and_competition_end_only_as_a_surplus(seeds):
+    for seed in seeds[::2]:
+        world = settled(seed, **small_cluster(seed))
+        random_faults(world, 8, (*FAULTS, "overload", "overload", "broken", "compete", "compete"))
+        run_until_quiet(world)
+        assert len(world.ready()) == len(world.running()) == world.count, story(seed, world)
+        assert not world.wrong_ends, story(seed, world)
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_updates_under_faults_end_at_one_revision(seeds):
+    given_up = 0
+    for seed in seeds:
+        world = settled(seed, **small_cluster(seed))
+        random_faults(world, 8, (*FAULTS, *["update"] * 4))
+        run_until_quiet(world)
+        lines = [machine.lines[-1] for machine in world.machines if machine.supervises]
+        latest, _ = max(lines, key=lambda line: line[1].rank if line[1] else (0, ""))
+        assert world.digests() == [latest.digest] * world.count, story(seed, world)
+        assert (len(world.ready()), world.wrong_ends) == (world.count, []), story(seed, world)
+        given_up += len(world.given_up)
+    assert given_up > len(seeds) / 10
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_updates_that_overtake_each_other_take_at_most_one_serving_worker_away(seeds):
+    for seed in seeds[::2]:
+        world = settled(seed, **small_cluster(seed))
+        random_faults(world, 4, ["update"])
+        run_until_quiet(world)
+        assert world.fewest_serving >= world.count - 1, story(seed, world)
+        assert (len(world.ready()), len(set(world.digests()))) == (world.count, 1), story(seed, world)
+
+
+@pytest.mark.parametrize(("digest", "kept"), [("second", "second"), ("broken", "first")])
+def test_an_update_with_spare_room_takes_none_away(digest, kept):
+    world = settled(0, slots=[1] * 4, drain_seconds=40)
+    world.install(world.machines[1], digest)
+    run_until_quiet(world)
+    assert (world.fewest_serving, world.digests()) == (3, [kept] * 3), story(0, world)
+
+
+def test_an_overload_beyond_the_health_time_costs_one_worker():
+    world = settled(0, slots=[1] * 3, load_seconds=(100, 120))
+    world.overload(world.listed(), 200)
+    world.run(400)
+    assert (len(world.ended), len(world.ready())) == (1, 3), story(0, world)
+
+
+def test_workers_with_a_time_limit_are_replaced_in_advance_through_one_spare_slot():
+    world = settled(0, slots=[2, 2], limit=100)
+    world.run(500)
+    assert (world.fewest_serving, len(world.ended) > 10) == (3, True), story(0, world)
+
+
+def test_the_survivor_of_two_machines_takes_over():
+    world = settled(0, slots=[2, 2], count=2)
+    world.power_off(world.machines[0])
+    world.run(25)
+    assert world.ready() == ["n1", "n1"], story(0, world)
