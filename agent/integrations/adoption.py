@@ -52,7 +52,7 @@ _GOSSIP_SECONDS = 10.0
 class ActorClaim(NamedTuple):
     """A claim on its way to an actor. `secret` lets the actor adopt it.
 
-    The name of a worker is `claim["publish"]`. A further field could not be unpickled by an actor of release 0.3.
+    A worker's `publish` and `worker_labels` are in the claim. An actor of release 0.3 could unpickle no further field.
     """
 
     claim: Claim
@@ -91,7 +91,8 @@ class ActorClaim(NamedTuple):
     ) -> None:
         if name := self.claim.get("publish"):
             shoal, claim_id = _for_life.enter_context(Client(self.claim["launch"]["socket"])), self.claim.claim_id
-            shown = shoal.published(name, claim_id, handle, claim_id=claim_id, state=state, labels=labels or {})
+            every = {**self.claim.get("worker_labels", {}), **(labels or {})}
+            shown = shoal.published(name, claim_id, handle, claim_id=claim_id, state=state, labels=every)
             _while_published.enter_context(shown)
 
     def await_ready(self, shoal: Client | None) -> None:
@@ -143,8 +144,14 @@ def _end_with(claim: Claim, dead_by: float) -> None:
 
 
 @contextlib.contextmanager
-def reserved(
-    shoal: Client | None, runtime: str, cluster: str | None, wanted: ReserveKeywords, publish: str | None = None
+def reserved(  # noqa: PLR0913 - the parts of an actor
+    shoal: Client | None,
+    runtime: str,
+    cluster: str | None,
+    wanted: ReserveKeywords,
+    publish: str | None = None,
+    *,
+    labels: object = None,
 ) -> Generator[tuple[ActorClaim, str]]:
     """Reserves a node that has the runtime, with the role `cluster`. Yields the claim, and the runtime's handle there.
 
@@ -157,10 +164,15 @@ def reserved(
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(_client(shoal))
         if publish is None:
+            if labels is not None:
+                raise BadArgument("labels are only for a worker", hint="add publish=NAME", path="labels")
             claim = Claim(stack.enter_context(client.reserve(**asked)))
         else:
+            from ..jobs import checked_labels  # an actor's own process does without the code of jobs
+
+            worker = {"publish": publish, "worker_labels": checked_labels(labels)}
             creator = stack.enter_context(_WorkerCreator(client.socket_path, client.timeout))
-            claim = Claim(stack.enter_context(creator.reserve_worker(publish, term, asked)), publish=publish)
+            claim = Claim(stack.enter_context(creator.reserve_worker(publish, term, asked)), **worker)
         instances = client.show(claim.node_id).runtimes
         handles = [each.handle for each in instances if each.runtime == runtime and cluster in (None, *each.roles)]
         if not handles:

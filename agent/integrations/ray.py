@@ -19,7 +19,7 @@ from .adoption import ActorClaim, find_worker, reserved
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
-    from ..client.values import Worker
+    from ..client.values import Label, Worker
 
 __all__ = ["create_actor", "join", "worker_of"]
 
@@ -85,6 +85,7 @@ def create_actor(  # noqa: PLR0913 - each has a default
     actor_options: Mapping[str, Any] | None = None,
     shoal: Client | None = None,
     publish: str | None = None,
+    labels: Mapping[str, Label] | None = None,
     **wanted: Unpack[ReserveKeywords],
 ) -> Any:
     """Returns the handle of a Ray actor `cls(*args, **kwargs)`, on a node where `wanted` is reserved for it.
@@ -94,6 +95,7 @@ def create_actor(  # noqa: PLR0913 - each has a default
 
     With `publish`, the actor is a worker of that name, and outlives its creator. It is ready when its constructor has
     ended, and any driver gets it by `ray.get_actor(worker.handle, namespace="shoal")`.
+    `labels`: those of that worker.
 
     Raises:
         NotReserved: no node of this Ray cluster has the demand free.
@@ -104,7 +106,7 @@ def create_actor(  # noqa: PLR0913 - each has a default
     if publish is not None and (clash := next(filter(options.get, ("name", "namespace")), None)):
         hint = "callers find a worker by its published name"
         raise BadArgument(f"with publish, shoal chooses the actor's {clash}", hint=hint, path="actor_options")
-    with reserved(shoal, "ray", _cluster(), wanted, publish) as (claim, node_id):
+    with reserved(shoal, "ray", _cluster(), wanted, publish, labels=labels) as (claim, node_id):
         if publish is not None:
             options |= {**_LASTING, "name": _name(claim)}
         runtime_env: dict[str, Any] = dict(options.get("runtime_env") or {})

@@ -33,7 +33,7 @@ from .adoption import find_worker, reserved
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
-    from ..client.values import Worker
+    from ..client.values import Label, Worker
 
 __all__ = ["address_of", "create_actor", "join", "worker_of"]
 
@@ -145,13 +145,14 @@ def join(system: Any, socket_path: str | None = None) -> None:
     _start(system, _SystemPublisher, {_SYSTEM: name}, (shoal.socket_path, name), global_name=f"shoal-{name}")
 
 
-def create_actor(
+def create_actor(  # noqa: PLR0913 - each has a default
     system: Any,
     cls: type | str,
     requirements: Mapping[str, Any] | None = None,
     *,
     shoal: Client | None = None,
     publish: str | None = None,
+    labels: Mapping[str, Label] | None = None,
     **wanted: Unpack[ReserveKeywords],
 ) -> Any:
     """Returns the address of a new actor of `cls`, on a node where `wanted` is reserved for it.
@@ -160,6 +161,7 @@ def create_actor(
 
     With `publish`, the actor is a worker of that name, and outlives its creator's system. It is ready when its
     constructor has ended, and `address_of(worker.handle)` is its address. That needs `multiprocTCPBase`.
+    `labels`: those of that worker.
 
     Raises:
         NotReserved: no node with an actor system has the demand free.
@@ -167,7 +169,7 @@ def create_actor(
     name = cls if isinstance(cls, str) else f"{cls.__module__}.{cls.__name__}"
     if publish is not None and (problem := _why_no_handles(system.capabilities)):
         raise BadArgument(f"an actor of this system cannot be published: {problem}", path="publish")
-    with reserved(shoal, "thespian", None, wanted, publish) as (claim, handle):
+    with reserved(shoal, "thespian", None, wanted, publish, labels=labels) as (claim, handle):
         required = {**(requirements or {}), _SYSTEM: handle, _CLASS: name}
         if publish is None:
             return _start(system, _ClaimHolder, required, (claim, required))

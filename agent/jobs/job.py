@@ -57,6 +57,7 @@ class JobTerms(Plain):
     `labels`: those of the worker. `port`: its fixed port, or 0 for a free one.
     `health_time_s`: for how long it may fail its check. `drain_time_s`: for how long SIGTERM waits for its requests.
     `script`: the file of the user's code, as the command names it. `script_sum`: its checksum at `submit`.
+    `follows_home`: the directory is the caller's home, and stands for the home of the login on each node.
     """
 
     time_s: float | None = None
@@ -77,6 +78,7 @@ class JobTerms(Plain):
     drain_time_s: float | None = None
     script: bytes = b""
     script_sum: int | None = None
+    follows_home: bool = False
 
     @property
     def ending_s(self) -> float:

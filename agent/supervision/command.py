@@ -60,7 +60,8 @@ class WorkerCommand:
         of_script = [spec.request["node"]] if "node" in spec.request else []
         choice = node_choice(agent, on or of_script, avoided(spec.request), was_checked=was_checked)
         request |= requests.given(requirement=all_of(request.get("requirement", ""), choice) or None)
-        self._batch = batch.but(spec=spec.but(request=request), requeues=0)
+        is_home = os.path.realpath(spec.directory) == os.path.realpath(os.path.expanduser(b"~"))  # noqa: PTH111 - bytes
+        self._batch = batch.but(spec=spec.but(request=request, terms=spec.terms.but(follows_home=is_home)), requeues=0)
         if spec.terms.time_s is not None:  # it opens the nodes with a `max_time`
             request = {**request, "options": {"time_s": spec.terms.time_s}}
         self.request: Mapping[str, Any] = {**request, "features": spec.features}
