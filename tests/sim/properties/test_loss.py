@@ -46,7 +46,7 @@ def test_the_formula_at_10_percent_loss():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("count", [40, 200, 1000])
+@pytest.mark.parametrize("count", [40, *(pytest.param(count, marks=pytest.mark.big) for count in (200, 1000))])
 def test_p5_10_minutes_at_10_percent(monkeypatch, count):
     rate, done = p5(monkeypatch, count, 600.0, 5)
     print(rate, done)

@@ -343,7 +343,7 @@ def name_of(checker):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("mutation", "checker"),
-    [*CAUGHT, *PROPERTIES],
+    [pytest.param(m, c, marks=[pytest.mark.big] if c in LONG else []) for m, c in [*CAUGHT, *PROPERTIES]],
     ids=[f"{m.__name__}-{name_of(c)}" for m, c in [*CAUGHT, *PROPERTIES]],
 )
 def test_a_mutated_core_is_caught(mutation, checker, monkeypatch):
