@@ -8,7 +8,8 @@ from typing import Any
 
 import attrs
 
-from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, text
+from ...capabilities.record.features import FEATURES
+from ...capabilities.values.checks import Check, check_name, checked, flag, integer, list_of, one_of, text
 from ...capabilities.values.errors import ValueRefused
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.resources.demand import WHOLE, Demand
@@ -73,6 +74,7 @@ TTL = Argument("ttl_s", integer(1, int(LONGEST_TTL_SECONDS)), default=60)
 HOLD = Argument("hold", flag, default=False)
 NOTE = Argument("note", text(_NOTE_BYTES, empty=True), default="")
 HANDOVER = Argument("handover", text(ID_BYTES), default="", secret=True)
+FEATURE_NAMES = Argument("features", list_of(one_of(*FEATURES), max_items=len(FEATURES)), default=())
 TIME = Argument("time_s", _seconds.where(bool, "more than 0 seconds"), default=None)
 GRACE = Argument("grace_s", _seconds, default=0.0)
 JOB = Argument("job", text(_JOB_BYTES).where(str.isprintable, "printable text"), default="")

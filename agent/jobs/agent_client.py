@@ -47,6 +47,14 @@ def job_request(spec: JobSpec, claim_id: str, avoid: list[str], *, is_submitted:
     return {**spec.request, **limit, "claim_id": claim_id, "handover": new_secret()}
 
 
+def only_with(version: str, features: Sequence[str], time_s: float | None = None) -> dict[str, Any]:
+    """Returns the arguments with which `explain` leaves out the nodes that lack a feature, or allow less time.
+
+    `version`: that of the agent. One before 0.5 cannot do that, so there the start is refused instead.
+    """
+    return {} if lacks(version, "serving") else given(features=list(features), time_s=time_s)
+
+
 def avoided(request: Mapping[str, Any]) -> list[str]:
     return request.get("options", {}).get("avoid", [])
 
@@ -111,7 +119,8 @@ class JobClient(CheckedClient):
         try:
             return self._granted(dict(args), on_wait)
         except BadArgument as error:
-            if "handover" not in args or error.details.get("path") not in (*_NEWER, *_SINCE_0_4, "worker"):
+            name = str(error.details.get("path")).partition("[")[0]
+            if "handover" not in args or name not in (*_NEWER, *_SINCE_0_4, "worker"):
                 raise
             if (known := self._known_to_agent(args)) == args:
                 raise
@@ -120,14 +129,14 @@ class JobClient(CheckedClient):
     def _known_to_agent(self, args: Mapping[str, Any]) -> dict[str, Any]:
         """Leaves out what an older agent refuses. Raises Refused if the job cannot do without it."""
         version = self.version()
+        for name in args.get("features", ()):
+            # The jobs of release 0.3 ran through older agents too, only without leaving older nodes out.
+            if lacks("0.3.0", name) and lacks(version, name):
+                raise Refused(lacking(version, name, "the agent of this node"))
         if lacks(version, "replacement"):
             args = {name: value for name, value in args.items() if name != "worker"}
         if not lacks(version, "features"):
             return dict(args)
-        for name in args.get("features", ()):
-            # The jobs of release 0.3 ran through these agents too, only without leaving older nodes out.
-            if lacks("0.3.0", name):
-                raise Refused(lacking(version, name, "the agent of this node"))
         unknown = (*_SINCE_0_4, *_NEWER) if version.startswith("0.2.") else _SINCE_0_4
         return {name: value for name, value in args.items() if name not in unknown}
 
@@ -135,7 +144,7 @@ class JobClient(CheckedClient):
         """Lets the agent judge a request, and takes nothing. Raises NotReserved unless it would be granted now."""
         if lacks(self.version(), "check"):  # such an agent can only try
             self.wait_in_line(args)[0].close()
-        elif (answer := self.call("reserve", {**args, "check": True}))["verdict"] != "fits":
+        elif (answer := self.call("reserve", {**self._known_to_agent(args), "check": True}))["verdict"] != "fits":
             raise NotReserved.of(answer)
 
     def knows(self, node: str) -> bool:

@@ -60,7 +60,7 @@ kill -KILL $PPID
 """
 # Finds shoal on the node. The agent's own interpreter comes first, because a login's PATH often has no shoal, or an
 # older one. But an agent must not choose what this user runs. So the script reads an interpreter, and the part of its
-# path to check: that must belong to root or to the user.
+# path to check: that must belong to root or to the user. The login's PYTHONHOME may be meant for another Python.
 #
 # The script has no single quote, backslash, exclamation mark or line break. In single quotes, it is therefore the same
 # word for sh, fish and csh.
@@ -68,7 +68,9 @@ _FIND_SHOAL = (
     "IFS= read -r python; IFS= read -r part; "
     'while [ -n "$part" ] && [ -n "$(find "$part" -prune -user 0 -o -prune -user "$(id -u)" 2>/dev/null)" ]; '
     'do part="${part%/*}"; done; '
-    'if [ -z "$part" ] && [ -x "$python" ]; then exec "$python" -P -m shoal.agent.cli exec FLAG; fi; '
+    'if [ -z "$part" ] && [ -x "$python" ]; then '
+    '[ -z "$PYTHONHOME" ] || "$python" -c pass 2>/dev/null || unset PYTHONHOME; '
+    'exec "$python" -P -m shoal.agent.cli exec FLAG; fi; '
     "if command -v shoal >/dev/null; then exec shoal exec FLAG; fi; "
     'echo "shoal is not on the PATH, and $python is missing or belongs to another user"; exit 127'
 )

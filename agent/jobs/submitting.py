@@ -18,7 +18,7 @@ from .extending import extend_job
 from .messages import CANCELLED
 from .options import job_options
 from .queue.batch import DONE, Batch, NeededJob, check_log, job_id
-from .queue.calls import AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch, SubmitNewBatch
+from .queue.calls import SUBMISSIONS, AwaitJob, CancelJobs, OpenLinks, RetryJob, SubmitBatch
 from .queue.client import JobQueues
 from .queue.everywhere.home_queue import HomeQueue
 from .queue.process.tie import CURRENT_TIE
@@ -211,16 +211,16 @@ def enqueue(
 
 
 def _store(queue: AnyQueue, batch: Batch, tasks: Sequence[int] | Sequence[bytes], warn: Callable[[str], object]) -> int:
-    """A queue that has run since before an upgrade ignores the fields that it does not know, so it is asked first."""
+    """An older queue would ignore new fields, so they come in a request that it refuses. `ask` then replaces it."""
     request = SubmitBatch(batch=batch, tasks=tasks, token=new_secret())
     essential, dispensable = batch.beyond_0_3(has_lines=isinstance(tasks[0], bytes))
     if not (essential or dispensable):
         return queue.ask(request)["id"]
     try:
-        return queue.ask(SubmitNewBatch(**vars(request)))["id"]
+        return queue.ask(SUBMISSIONS[batch.release or "0.4.0"](**vars(request)))["id"]
     except UnknownCall:
         what = f"your queue is of an earlier release, which lacks {' and '.join(essential or dispensable)}"
-        advice = "a new queue takes its place a minute after its last job"
+        advice = "this process cannot replace it; run shoal jobs of this release in a login, outside any container"
         if essential:
             raise UnknownCall(what, hint=advice) from None
     job = queue.ask(request)["id"]

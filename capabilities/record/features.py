@@ -18,14 +18,24 @@ FEATURES = {
     "publish": ("0.4.0", "--publish"),
     "signal": ("0.4.0", "--signal"),
     "replacement": ("0.5.0", "keeping a worker's room for its replacement"),
+    "serving": ("0.5.0", "--port, --health-time, --drain-time, labels or an update"),
 }
 _RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
 def lacks(version: str, feature: str) -> bool:
     """Returns True if this version is known to be older than the feature."""
-    has, needs = _numbers(version), _numbers(FEATURES[feature][0])
-    return bool(has) and has < needs
+    return is_older(version, FEATURES[feature][0])
+
+
+def is_older(version: str, other: str) -> bool:
+    """Returns False also if the version is not known."""
+    return () < _numbers(version) < _numbers(other)
+
+
+def release_with(features: list[str]) -> str:
+    """Returns the first release that has all of these."""
+    return max((FEATURES[name][0] for name in features), key=_numbers)
 
 
 def lacking(version: str, feature: str, who: str = "its agent") -> str:

@@ -31,6 +31,7 @@ from ....placement.wire.replies import decision_map
 from ....placement.wire.served import offer_map, served_map, server_map
 from ..answer_forms import AT_ONCE_EACH, REVIEWED, Answer, Later, Pages, in_pages, now_or_later
 from ..arguments import Argument, refuse
+from ..claim_arguments import FEATURE_NAMES, TIME
 from ..demand_arguments import DEMAND, demand_in, task_in
 from ..node_maps import (
     LABELS,
@@ -154,7 +155,7 @@ def place(request: Request) -> Answer | Pages | Later:
     return _place(request, request.arguments["explain"])
 
 
-@query(OPTIONAL_TASK, REQUIREMENT, OPTIONS, POLICY, OPTIONAL_NODE, EXPLANATION_LIMIT, *DEMAND)
+@query(OPTIONAL_TASK, REQUIREMENT, OPTIONS, POLICY, OPTIONAL_NODE, EXPLANATION_LIMIT, *DEMAND, FEATURE_NAMES, TIME)
 def explain(request: Request) -> Answer | Pages | Later:
     """Explains which nodes fit a `requirement` or a `task`, and why the others do not.
 
@@ -258,7 +259,12 @@ def _place(request: Request, when: str) -> Answer | Pages | Later:
     if task is None:
         raise refuse("task", "a value is required", "give a task, or a demand such as gpus=1")
     asked = with_default_pick(arguments["options"], task, arguments["policy"])
-    return now_or_later(Placement.of(request, task, placement_options(view, asked, request.agent.next_seed), when))
+    options = placement_options(view, asked, request.agent.next_seed)
+    if features := arguments.get("features"):
+        options = attrs.evolve(options, features=tuple(features))
+    if time_s := arguments.get("time_s"):
+        options = attrs.evolve(options, time_s=time_s)
+    return now_or_later(Placement.of(request, task, options, when))
 
 
 @query(Argument("name", text(empty=True), default=""), REQUIREMENT)

@@ -11,8 +11,7 @@ from typing import Any
 import attrs
 import trio
 
-from ....capabilities.record.features import FEATURES
-from ....capabilities.values.checks import checked, flag, integer, list_of, one_of
+from ....capabilities.values.checks import checked, flag, integer, one_of
 from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
@@ -34,6 +33,7 @@ from ..arguments import Argument, refuse
 from ..caller import Level
 from ..claim_arguments import (
     CLAIM_ID,
+    FEATURE_NAMES,
     HANDOVER,
     HOLD,
     ID_BYTES,
@@ -88,7 +88,7 @@ RESERVE_ARGUMENTS = (
     Argument("strategy", one_of(*Strategy), default=Strategy.PACK),
     HANDOVER,
     *OF_JOB,
-    Argument("features", list_of(one_of(*FEATURES), max_items=len(FEATURES)), default=()),
+    FEATURE_NAMES,
 )
 _TERMS = (TTL, NOTE, HANDOVER, *OF_JOB)
 

@@ -27,11 +27,15 @@ class OpenRunner(JobMessage, kind="open"):
 
 
 class RunnerOpened(JobMessage, kind="opened"):
-    """The answer to `OpenRunner`. With a `problem`, the runner ends. `is_elsewhere`: it is on another machine."""
+    """The answer to `OpenRunner`. With a `problem`, the runner ends. `is_elsewhere`: it is on another machine.
+
+    `release`: that of the runner, and so of the keepers that it forks. Runners tell it since 0.5.
+    """
 
     problem: str = ""
     is_elsewhere: bool = False
     warning: str = ""
+    release: str = "0.4.0"
 
 
 class WarningOver(JobMessage, kind="warning-over"):
@@ -42,6 +46,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     """Forks a keeper, which adopts the claim and waits for `StartKeeper`. A relative log is in the runner's folder.
 
     `is_local`: `variables` are of this machine. `script` is saved as a file, whose path replaces an argument.
+    `features`: what the release of the runner must have.
     """
 
     key: str
@@ -54,6 +59,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     heading: str = ""
     script: bytes = b""
     script_at: int = 0
+    features: Sequence[str] = ()
 
 
 class StartKeeper(JobMessage, kind="start-copy"):

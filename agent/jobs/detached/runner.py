@@ -19,7 +19,7 @@ import signal
 import socket
 import time
 
-from ... import forks
+from ... import __version__, forks
 from ...client.client import Client
 from ...client.frames import REPLY_BYTES, FrameReader
 from ...errors import BadFrame, Refused, ShoalError, TryAgain, Unreachable
@@ -84,7 +84,7 @@ def serve() -> int:
     except (ShoalError, OSError) as error:
         events.send(1, RunnerOpened(problem=str(error)))
         return 0
-    events.send(1, RunnerOpened(warning=warning))
+    events.send(1, RunnerOpened(warning=warning, release=__version__))
     runner.run()
     return 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from ....capabilities.record.features import FEATURES, lacks
+from ....capabilities.record.features import FEATURES, lacks, release_with
 from ...errors import BadArgument, UsageError
 from ..job import JobSpec
 from ..messages import CANCELLED, LOST
@@ -88,12 +88,19 @@ class Batch(Plain):
     tie: bytes = b""
     needs_elsewhere: Sequence[Mapping[str, Any]] = ()
 
+    @property
+    def release(self) -> str:
+        """The oldest release whose queue runs this job rightly; "" if all do."""
+        if features := [name for name in self.spec.features if lacks("0.3.0", name)]:
+            return release_with(features)
+        return "0.4.0" if self.tie else ""
+
     def beyond_0_3(self, *, has_lines: bool) -> tuple[list[str], list[str]]:
         """Names what a queue of release 0.3 would drop: what the job cannot do without, and what it can.
 
         The second kind is in scripts that ran with that release, and so must go on running.
         """
-        essential = [FEATURES[name][1] for name in self.spec.features if lacks("0.3.0", name)]
+        essential = [FEATURES[name][1] for name in self.spec.features if FEATURES[name][0] == self.release]
         if self.needs_elsewhere:
             essential.append("--after with a job of another node")
         if self.tie and not essential:

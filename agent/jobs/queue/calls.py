@@ -53,10 +53,11 @@ class KeyedCall(JobMessage, kind="keyed-call"):
 
 
 class QueueAnswer(JobMessage, kind="answer"):
-    """The `result` of a request, or an `error` as on the agent's socket."""
+    """The `result` of a request, or an `error` as on the agent's socket. Queues tell their `release` since 0.5."""
 
     result: Mapping[str, Any] | None = None
     error: Mapping[str, Any] | None = None
+    release: str = "0.4.0"
 
 
 class SubmitBatch(JobMessage, kind="submit"):
@@ -74,9 +75,17 @@ class SubmitNewBatch(SubmitBatch, kind="submit-0.4"):
     """
 
 
+class SubmitServingBatch(SubmitNewBatch, kind="submit-0.5"):
+    """The same for a job with terms that a queue of release 0.4 would drop."""
+
+
+SUBMISSIONS: dict[str, type[SubmitNewBatch]] = {"0.4.0": SubmitNewBatch, "0.5.0": SubmitServingBatch}
+"""By `Batch.release`, the kind of request that all older queues refuse."""
+
+
 def is_submission(request: Mapping[str, Any]) -> bool:
     """Takes a request as a map, because reading it would drop the fields of a later release."""
-    return request.get("kind") in ("submit", "submit-0.4")
+    return request.get("kind", "").partition("-")[0] == "submit"
 
 
 class LimitJob(JobMessage, kind="limit"):

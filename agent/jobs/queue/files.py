@@ -7,6 +7,7 @@ import errno
 import os
 import socket
 import stat
+import struct
 import sys
 
 from ...client.socket_path import LONGEST_PATH_BYTES
@@ -19,6 +20,8 @@ STORE, SOCKET, LOCK, LOG = "jobs.sqlite", "queue.sock", "queue.lock", "queue.log
 DAMAGED = f"{STORE}.damaged-"
 # Joins the ids of a node and of a queue that it has taken over, in the name of that queue's directory.
 TAKEN_OVER = "+"
+# From macOS sys/un.h.
+_SOL_LOCAL, _LOCAL_PEERPID = 0, 2
 
 
 @contextlib.contextmanager
@@ -59,6 +62,16 @@ def connect(directory: str) -> socket.socket:
         connection.connect(address)
         unless_connected.pop_all()
     return connection
+
+
+def pid_at(connection: socket.socket) -> int:
+    """Returns the process that listens at the other end; 0 if it is out of sight, as from inside a container."""
+    with contextlib.suppress(OSError):
+        if sys.platform == "linux":
+            return struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+        if sys.platform == "darwin":
+            return connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERPID)
+    return 0
 
 
 def is_listening(directory: str) -> bool:

@@ -9,12 +9,13 @@ import math
 import os
 import time
 
-from ...errors import ShoalError, UnknownNode, Unreachable
+from ....capabilities.record.features import lacking
+from ...errors import Refused, ShoalError, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..agent_client import JobClient, NodeAbsence
-from ..detached.orders import RunnerOpened, WarningOver
+from ..detached.orders import CopyNews, PrepareCopy, RunnerOpened, WarningOver
 from ..events import Events, MessageWriter, in_thread
-from ..messages import LinkPing
+from ..messages import LinkPing, failed
 from ..ssh import LOGIN_SECONDS, is_refusal
 from ..values import JobMessage
 from .far_end import FarEnd
@@ -94,7 +95,7 @@ class _NodeLink:
         self.open: RunnerSession | None = None
         self.opening: RunnerSession | None = None
         self.failure: LinkEnded | None = None
-        self.warning = ""
+        self.warning = self.release = ""
         self.unanswered = self.refusals = 0
         self.pause, self.tried_at, self.urged_at = 0.0, -math.inf, -math.inf
 
@@ -147,7 +148,23 @@ class RunnerLinks:
         node = self._nodes.get(node_id)
         if node is None or node.open is None or node.open.writer is None:
             return False
-        node.open.writer.send(message)
+        if not (isinstance(message, PrepareCopy) and self._refuses(node, node.open, message)):
+            node.open.writer.send(message)
+        return True
+
+    def _refuses(self, node: _NodeLink, session: RunnerSession, order: PrepareCopy) -> bool:
+        """Answers for a runner that would ignore terms of the job, and logs in again.
+
+        The node's agent is new enough, or it would not have been chosen. So the runner has outlived an upgrade, or else
+        the login finds an older shoal.
+        """
+        reasons = (lacking(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features)
+        if not (why := next(filter(None, reasons), "")):
+            return False
+        self._inbox.post(session, CopyNews(key=order.key, ended=failed(Refused(why), skip=True)))
+        if time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
+            node.urged_at = time.monotonic()
+            self._open(session.node_id, node)
         return True
 
     def problem(self, node_id: str) -> str:
@@ -182,7 +199,7 @@ class RunnerLinks:
             if node.open is not None:
                 node.open.far_end.kill()
             node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
-            node.refusals = 0
+            node.refusals, node.release = 0, message.release
         elif isinstance(message, WarningOver):
             node.warning = ""
         elif isinstance(message, LinkEnded):

@@ -9,6 +9,7 @@ import signal
 import time
 from queue import SimpleQueue
 
+from ... import __version__
 from ...errors import BadFrame, ShoalError, StateInUse, StateUnusable, TryAgain
 from .. import events
 from ..agent_client import JobClient
@@ -27,9 +28,10 @@ from .everywhere.needs import NeedsElsewhere, NeedsSeen
 from .everywhere.stores import StoreOrigin, home_store, write_origin
 from .files import mark_machine, open_log
 from .links import KEYS_VARIABLE, LinkEnded, RunnerLinks, RunnerSession, keys_since
-from .process.inheritance import own_inheritance, shed, should_give_way
+from .process.inheritance import inheritance_of, shed, should_give_way
 from .process.listener import QueueListener
 from .process.lock import QueueLock, is_gone
+from .process.succession import take_lock_from
 from .store import JobStore
 from .waiters import ClaimsGranted, ClaimsRefused, QueueWaiter
 
@@ -64,16 +66,21 @@ class _QueueEnds(BaseException):
         self.comes_back = comes_back
 
 
-def serve(agent_socket: str, directory: str, listening: Callable[[], None], watcher: WatcherShell | None) -> None:
+def serve(
+    agent_socket: str, directory: str, listening: Callable[[], None], watcher: WatcherShell | None, replaces: int = 0
+) -> None:
     """Runs the queue until it has had nothing to do for a minute. Raises StateInUse if it runs already.
 
-    Without a `watcher`, systemd starts it again after a failure.
+    Without a `watcher`, systemd starts it again after a failure. `replaces`: the pid of an older queue, or 0.
     """
     shed()
     with contextlib.ExitStack() as stack:
         try:
             lock = stack.enter_context(contextlib.closing(QueueLock(directory)))
-            lock.take()
+            if replaces:
+                take_lock_from(replaces, directory, lock)
+            else:
+                lock.take()
             database = stack.enter_context(contextlib.closing(open_database(directory)))
             loop = stack.enter_context(contextlib.closing(_QueueLoop(directory, agent_socket, lock, database, watcher)))
             loop.listen()
@@ -236,7 +243,7 @@ class _QueueLoop:
         """Ends this queue if the caller can start a freer one, which can also open the links again."""
         self._has_had_keys |= KEYS_VARIABLE in caller.variables
         can_log_in = keys_since(caller.variables) or not self._has_had_keys
-        if call.inheritance and self._watcher and can_log_in and should_give_way(own_inheritance(), call.inheritance):
+        if call.inheritance and self._watcher and can_log_in and should_give_way(inheritance_of(), call.inheritance):
             self._watcher.set_pause(_SUCCESSOR_SECONDS)
             raise _QueueEnds(comes_back=True)
 
@@ -284,11 +291,11 @@ class _QueueLoop:
                 while (outage := self._outage) and time.monotonic() < until:
                     time.sleep(_TICK_SECONDS / 10)
                 if outage:
-                    events.send(connection.fileno(), QueueAnswer(error=TryAgain(outage).to_wire()))
+                    events.send(connection.fileno(), QueueAnswer(error=TryAgain(outage).to_wire(), release=__version__))
                     return
                 answers: SimpleQueue[JobMessage] = SimpleQueue()
                 self._inbox.post(OpenRequest(read_message(message.request), answers.put), message)
-                events.send(connection.fileno(), answers.get())
+                events.send(connection.fileno(), answers.get().but(release=__version__))
 
     def _do_chores(self) -> None:
         """Makes the calls to the agent on which nothing depends."""

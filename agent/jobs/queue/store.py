@@ -14,6 +14,7 @@ from ..messages import CANCELLED
 from .attempt import GIVEN_UP, TaskAttempt
 from .batch import DONE, MAX_TASKS, RUNNING, STARTING, WAITING, Batch, JobId, job_id
 from .database import STORED_STATES, UNFINISHED, Database, open_database
+from .release_marks import BINDS, later_release, mark
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -162,12 +163,12 @@ class JobStore:
 
     def waiting_for_others(self, job: int | None = None) -> list[int]:
         """Returns the jobs that wait for jobs of other queues; of all, or of this one."""
-        query = "SELECT job FROM needs JOIN jobs ON id = job WHERE needed = job AND waiting > 0"
+        query = f"SELECT job FROM needs JOIN jobs ON id = job WHERE needed = job AND waiting > 0 AND {BINDS}"
         rows = self._run(query) if job is None else self._run(f"{query} AND job = ?", (job,))
         return [row[0] for row in rows]
 
     def needed_by(self, job: int) -> list[JobId]:
-        rows = self._run("SELECT needed, task FROM needs WHERE job = ? AND needed != job", (job,))
+        rows = self._run(f"SELECT needed, task FROM needs WHERE job = ? AND needed != job AND {BINDS}", (job,))
         return [JobId(job=needed, task=task) for needed, task in rows]
 
     def ready_jobs(self, apart: Iterable[int]) -> list[sqlite3.Row]:
@@ -182,7 +183,8 @@ class JobStore:
             f"""SELECT kind, min(id) AS id, name, is_array, submitted_at, sum(min(waiting, {room})) AS tasks,
             starting + running + done + failed + timeout + lost > 0 AS has_started
             FROM jobs INDEXED BY unfinished WHERE {UNFINISHED} > 0 AND waiting > 0 AND {room} > 0
-            AND id NOT IN (SELECT job FROM needs) GROUP BY kind, CASE WHEN {own_row} THEN id END ORDER BY 2"""
+            AND id NOT IN (SELECT job FROM needs WHERE {BINDS})
+            GROUP BY kind, CASE WHEN {own_row} THEN id END ORDER BY 2"""
         ).fetchall()
 
     def attempts(self) -> list[TaskAttempt]:
@@ -218,6 +220,8 @@ class JobStore:
                 self._run("INSERT INTO needs VALUES (?, ?, ?, ?)", (job, needed.job, needed.task, must_succeed))
             if batch.needs_elsewhere:
                 self._run("INSERT INTO needs VALUES (?, ?, NULL, 1)", (job, job))
+            if batch.release:
+                mark(self._database, job, batch.release)
             self._settle([needed.job for needed, _ in needs], now)
         return job
 
@@ -300,16 +304,22 @@ class JobStore:
 
     def set_time(self, job: int, time_s: float) -> None:
         """Changes the time limit of the tasks that start from now on."""
+        self._check_release(job)
         batch = self.batch(job)
         batch = batch.but(spec=batch.spec.but(terms=batch.spec.terms.but(time_s=time_s)))
         with self._database.transaction():
-            self._run("UPDATE definitions SET batch = ? WHERE job = ?", (pack_fields(batch.to_map()), job))
+            self._run("REPLACE INTO definitions VALUES (?, ?)", (job, pack_fields(batch.to_map())))
             self._run("UPDATE jobs SET kind = ? WHERE id = ?", (kind_of(batch), job))
+
+    def _check_release(self, job: int) -> None:
+        if release := later_release(self._database, job):
+            raise Refused(f"job {job} needs a queue of release {release}", hint="use the shoal that has submitted it")
 
     def retry(self, target: JobId) -> int:
         """Lets the tasks that have ended, and are not done, wait again. Returns their number."""
         again = tuple(state for state in STORED_STATES if state not in (WAITING, STARTING, RUNNING, DONE))
         counts = self.counts(target)
+        self._check_release(target.job)
         if failed := next(filter(self.is_over, self.needed_by(target.job)), None):
             raise Refused(f"job {target.job} needs {failed}, which is not done", hint=f"shoal retry {failed} {target}")
         self._check_room(count := sum(counts[state] for state in again))
@@ -337,7 +347,8 @@ class JobStore:
     def settle_elsewhere(self, met: Sequence[int], failed: Mapping[int, str], now: float) -> None:
         """Frees the jobs whose needs in other queues are met, and cancels those for which the given id has failed."""
         with self._database.transaction():
-            self._database.executemany("DELETE FROM needs WHERE job = ? AND needed = job", ((job,) for job in met))
+            query = f"DELETE FROM needs WHERE job = ? AND needed = job AND {BINDS}"
+            self._database.executemany(query, ((job,) for job in met))
             self._settle([job for job, needed in failed.items() if self._cancel_without(job, needed, now)], now)
 
     def remove_old(self, now: float) -> None:

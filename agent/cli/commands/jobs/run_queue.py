@@ -15,7 +15,7 @@ from ....jobs.detached import places
 from ....jobs.queue.calls import QueueAnswer
 from ....jobs.queue.client import JobQueues
 from ....jobs.queue.files import is_listening, open_log
-from ....jobs.queue.process.launch import launch, queue_arguments
+from ....jobs.queue.process.launch import REPLACES_VARIABLE, launch, queue_arguments
 from ....jobs.queue.process.lock import is_gone
 from ....jobs.queue.process.watcher import PAUSE_VARIABLE, WatcherShell
 from ....jobs.queue.server import serve
@@ -33,7 +33,7 @@ def run_queue(options: argparse.Namespace) -> int:
         _for_watcher(directory, agent_socket, watcher)
         return 0
     try:
-        serve(agent_socket, directory, _tell_of_start, watcher)
+        serve(agent_socket, directory, _tell_of_start, watcher, int(os.environ.pop(REPLACES_VARIABLE, 0)))
     except ShoalError as error:
         events.send(1, QueueAnswer(error=error.to_wire()))
         if not isinstance(error, StateInUse):

@@ -10,14 +10,16 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 
-from ....errors import Refused, ShoalError, Unreachable, from_wire
+from .....capabilities.record.features import is_older
+from .... import __version__
+from ....errors import Refused, ShoalError, UnknownCall, Unreachable, from_wire
 from ... import BRIDGE_FLAG, events
 from ...detached import places
 from ...detached.orders import ReadLog, log_part
 from ...ssh import LOGIN_SECONDS, SshCaller
 from ..calls import FetchLog, KeyedCall, ListTasks, QueueAnswer, QueueCall, is_submission
-from ..files import LOG, STORE, TAKEN_OVER, connect, damaged_stores
-from ..process.inheritance import own_inheritance
+from ..files import LOG, STORE, TAKEN_OVER, connect, damaged_stores, pid_at
+from ..process.inheritance import inheritance_of
 from ..process.launch import QueueDied, launch
 
 TYPE_CHECKING = False
@@ -118,6 +120,7 @@ class OwnQueue(AnyQueue):
         self.agent_socket: str = os.path.abspath(agent_socket)
         self.node_id: str = node_id
         self._key, self._directory = key, places.node_directory(key or node_id)
+        self._has_tried_to_replace = False
 
     @property
     def exists(self) -> bool:
@@ -127,16 +130,39 @@ class OwnQueue(AnyQueue):
         return list(damaged_stores(self._directory))
 
     def exchange(self, request: Mapping[str, Any]) -> QueueAnswer:
+        """A queue of an older release is replaced after its answer. If it has refused, its successor is asked."""
+        answer, pid = self._exchange(request)
+        if not (pid and self._may_start and is_older(answer.release, __version__)):
+            return answer
+        from ..process.succession import should_replace
+
+        if answer.error is not None and answer.error["kind"] == UnknownCall.kind:
+            if should_replace(pid, is_needed=True):
+                launch(self._directory, self.agent_socket, replaces=pid)
+                return self._exchange(request)[0]
+        elif answer.error is None and not self._has_tried_to_replace and should_replace(pid, is_needed=False):
+            self._has_tried_to_replace = True
+            with contextlib.suppress(ShoalError, OSError):  # the answer stands, and may be the id of a new job
+                launch(self._directory, self.agent_socket, replaces=pid)
+        return answer
+
+    @property
+    def _may_start(self) -> bool:
+        return not self._key or (self.exists and self._key.startswith(self.node_id + TAKEN_OVER))
+
+    def _exchange(self, request: Mapping[str, Any]) -> tuple[QueueAnswer, int]:
+        """Returns the answer, and the pid of the queue that gave it."""
         directory = b"/"
         with contextlib.suppress(OSError):
             directory = os.getcwdb()
         call = QueueCall(request=request, caller=SshCaller(variables=dict(os.environb), directory=directory))
         for tried in range(_MAX_CRASHES):
             if is_submission(request):
-                call = call.but(inheritance=own_inheritance() if tried < _MAX_SUCCESSORS else None)
+                call = call.but(inheritance=inheritance_of() if tried < _MAX_SUCCESSORS else None)
             elif tried:
                 time.sleep(_SUCCESSOR_SECONDS)
             with self._connect() as connection:
+                pid = pid_at(connection)
                 events.send(connection.fileno(), call)
                 connection.settimeout(_ANSWER_SECONDS + request.get("seconds", 0))
                 try:
@@ -146,7 +172,7 @@ class OwnQueue(AnyQueue):
                 except OSError:
                     continue
                 if isinstance(answer := next(events.messages(connection.fileno()), None), QueueAnswer):
-                    return answer
+                    return answer, pid
         raise Unreachable("your queue ends before it answers", hint=f"see {self._directory}/{LOG}")
 
     def _connect(self) -> socket.socket:
@@ -160,7 +186,7 @@ class OwnQueue(AnyQueue):
                     raise Unreachable(what, hint=f"see {self._directory}/{LOG}") from None
             if not self._key:
                 places.make_private(self._directory)
-            elif not (self.exists and self._key.startswith(self.node_id + TAKEN_OVER)):
+            elif not self._may_start:
                 raise Unreachable(f"the queue of {self._directory} does not run")
             try:
                 if not launch(self._directory, self.agent_socket):

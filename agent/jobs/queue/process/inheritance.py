@@ -7,6 +7,7 @@ niceness cannot, without privilege. So a queue gives way to a new one when a `su
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import resource
 import shutil
@@ -32,12 +33,15 @@ _RAISED = ("NOFILE", "AS", "CPU", "FSIZE", "DATA", "NPROC")
 _NO_LIMIT = (1 << 63) - 1
 
 
-def own_inheritance() -> Inheritance:
-    hard = {name: resource.getrlimit(number)[1] for name, number in vars(resource).items() if name[:7] == "RLIMIT_"}
+def inheritance_of(pid: int = 0) -> Inheritance:
+    """Returns that of this process, or on Linux that of another. Raises OSError if that has ended."""
+    limits = functools.partial(resource.prlimit, pid) if pid and sys.platform == "linux" else resource.getrlimit
+    folder = f"/proc/{pid or 'self'}/ns"
+    hard = {name: limits(number)[1] for name, number in vars(resource).items() if name[:7] == "RLIMIT_"}
     return Inheritance(
         hard_limits={name: _NO_LIMIT if limit == resource.RLIM_INFINITY else limit for name, limit in hard.items()},
-        niceness=max(0, os.getpriority(os.PRIO_PROCESS, 0)),
-        namespaces=[os.path.realpath(f"/proc/self/ns/{kind}").rpartition("/")[2] for kind in ("mnt", "pid", "net")],
+        niceness=max(0, os.getpriority(os.PRIO_PROCESS, pid)),
+        namespaces=[os.path.realpath(f"{folder}/{kind}").rpartition("/")[2] for kind in ("mnt", "pid", "net")],
     )
 
 
@@ -48,11 +52,15 @@ def should_give_way(queue: Inheritance, caller: Inheritance) -> bool:
 
 def queue_variables() -> dict[bytes, bytes]:
     """Returns this process's variables for a queue. PYTHONPATH keeps only what leads to shoal's own packages."""
+    # Under `python -I`, as in the Debian package, they may well describe another Python.
+    kept = () if sys.flags.ignore_environment else _OF_INSTALLATION
     variables = {
         name: value
         for name, value in os.environb.items()
-        if name not in _OF_JOB and (not name.startswith(b"PYTHON") or name in _OF_INSTALLATION)
+        if name not in _OF_JOB and (not name.startswith(b"PYTHON") or name in kept)
     }
+    if sys.flags.no_user_site:
+        variables[b"PYTHONNOUSERSITE"] = b"1"
     homes = {
         os.path.abspath(location).removesuffix(os.sep + spec.name.replace(".", os.sep))
         for spec in filter(None, map(find_spec, _NEEDED))

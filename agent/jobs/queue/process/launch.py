@@ -16,6 +16,8 @@ from .inheritance import queue_variables
 
 # Bytes at the end of the queue's log in which the last line of an error is expected.
 _TAIL_BYTES = 2000
+# Tells a new queue the pid of the older one that it is to end.
+REPLACES_VARIABLE = "SHOAL_QUEUE_REPLACES"
 
 
 class QueueDied(Unreachable):
@@ -26,8 +28,11 @@ def queue_arguments(directory: str, agent_socket: str) -> list[str]:
     return ["jobs", QUEUE_FLAG, os.path.basename(directory), "--socket", agent_socket]
 
 
-def launch(directory: str, agent_socket: str) -> bool:
+def launch(directory: str, agent_socket: str, replaces: int = 0) -> bool:
     """Returns True when the new queue listens, and False if another process has its lock. Raises its error."""
+    variables = queue_variables()
+    if replaces:
+        variables[REPLACES_VARIABLE.encode()] = b"%d" % replaces
     with contextlib.ExitStack() as stack:
         errors, logged = subprocess.DEVNULL, 0
         with contextlib.suppress(OSError):
@@ -41,7 +46,7 @@ def launch(directory: str, agent_socket: str) -> bool:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                env=queue_variables(),
+                env=variables,
                 cwd="/",
                 start_new_session=True,
             )
