@@ -45,6 +45,9 @@ class Finding:
 
 def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
     """Runs all checks, and returns their findings in a fixed order. A check that passes gives an `OK` finding."""
+    if facts.better_bind is not None:  # without an address, the silence of peers says nothing of them or of firewalls
+        unasked = (attrs.evolve(peer, udp=None, tcp=None, udp_broken=False, lacking=()) for peer in facts.peers)
+        facts = attrs.evolve(facts, peers=tuple(unasked), dead=(), missed=(), listening=(), health=0)
     return tuple(
         Finding(check=name, level=level, what=what, todo=todo)
         for name, ok_text, find in _CHECKS
@@ -58,9 +61,15 @@ def _membership_text(facts: DoctorFacts) -> str:
 
 
 def _why_alone(facts: DoctorFacts) -> Problems:
+    rebind = facts.better_bind and (
+        f'in a new network, set bind = "{facts.better_bind}" under [gossip] in shoal.toml, and restart the agent'
+    )
     if facts.no_address:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
-        yield PROBLEM, f"no gossip yet: {facts.no_address}", todo
+        yield PROBLEM, f"no gossip yet: {facts.no_address}", f"{todo}; {rebind}" if rebind else todo
+    elif rebind is not None:
+        what = f"gossip.bind is {facts.bind}, and this machine no longer has such an address"
+        yield PROBLEM, what, rebind or "connect the network"
     elif facts.seeds_elsewhere and not facts.peers:
         what = f"gossip.bind is the loopback address {facts.bound}, which cannot reach {listed(facts.seeds_elsewhere)}"
         yield PROBLEM, what, "set gossip.bind to a network address of this machine, and restart the agent"

@@ -85,6 +85,10 @@ class DoctorFacts:
     loopback: bool
     no_address: str = ""
     """The reason why gossip has no address yet."""
+    bind: str = ""
+    """The setting `gossip.bind`."""
+    better_bind: str | None = None
+    """If the machine has no address for `bind`: a value that would work, or "" without a network."""
     health: int = 0
     isolated: bool = False
     unreachable: str = ""
@@ -125,4 +129,5 @@ class DoctorFacts:
     gpus: int = 0
     """Number of GPUs that can be claimed."""
     gpu_fault: str = ""
+    has_slow_driver: bool = False
     detect_warnings: tuple[DetectWarning, ...] = ()

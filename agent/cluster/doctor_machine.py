@@ -8,6 +8,11 @@ from .doctor_check import PROBLEM, WARNING, Problems, check, listed
 from .doctor_facts import DoctorFacts
 
 _GPU_PROBES = frozenset({"nvidia", "amd", "intel"})
+# Ubuntu runs the daemon already, but with persistence mode off.
+_PERSIST = (
+    "run sudo nvidia-smi -pm 1. To keep that after a reboot, run sudo systemctl edit --full nvidia-persistenced and"
+    " remove --no-persistence-mode; if that flag is not there, enable the service"
+)
 _NOT_DETECTED = "not tested: detect.enabled is false"
 
 
@@ -74,6 +79,7 @@ def _remedy(fault: str) -> str:
         "has not joined": "start Fabric Manager (systemctl start nvidia-fabricmanager), and read its log if it fails",
         "failed to join": "when all jobs have ended, stop nvidia-fabricmanager, run nvidia-smi -r, and start it again",
         "has disappeared": "reboot the machine; if the GPU was removed on purpose, run shoal reload",
+        "within": f"if nvidia-smi hangs, reboot the machine. If it is only slow, {_PERSIST}",
         "off the bus": "run shoal drain, and reboot the machine when its jobs have ended; dmesg has the driver's Xid",
     }
     return next((remedy for words, remedy in remedies.items() if words in fault), "")
@@ -85,6 +91,8 @@ def _gpus(facts: DoctorFacts) -> Problems:
     found = [str(warning) for warning in facts.detect_warnings if _is_of_gpus(warning)]
     for what in found or filter(None, [facts.gpu_fault]):
         yield PROBLEM if facts.gpu_fault else WARNING, what, _remedy(what) or todo
+    if facts.has_slow_driver:
+        yield WARNING, "NVIDIA's driver is slow to open, as without persistence mode; this delays each job", _PERSIST
     if others := [f"{peer.name or peer.addr} ({peer.gpu_fault})" for peer in facts.peers if peer.gpu_fault]:
         yield WARNING, f"other nodes report a fault of their GPUs: {listed(others)}", "run shoal doctor on these nodes"
 

@@ -23,8 +23,9 @@ from ..cluster.events import unreachable_text
 from ..cluster.known_peers import MISSED_SECONDS
 from ..cluster.roster import Roster
 from ..config.config import Config
-from ..config.own_address import is_outward
+from ..config.own_address import host_of, is_outward
 from ..config.seed_sources import seed_text
+from ..net.advertise import bind_in_place_of
 from ..net.peer_checks import PeerAnswers, ask_peers, listening_at, missing_sections
 from ..net.seeds import on_other_machines, resolve_seeds
 from .parts import AgentParts
@@ -87,7 +88,7 @@ async def _test_gpus(agent: AgentParts, found: dict[str, Any]) -> None:
     """Asks the drivers now, instead of trusting the last periodic check."""
     with trio.move_on_after(_MACHINE_SECONDS) as waiting:
         await agent.own_record.check()
-    if waiting.cancelled_caught:
+    if waiting.cancelled_caught and "gpu_driver_slow" not in agent.own_record.detected:
         found["gpu_fault"] = f"the check of the GPUs did not end within {_MACHINE_SECONDS:.0f} s"
 
 
@@ -102,6 +103,8 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         bound=address_text(bound) if isinstance(bound, tuple) else str(bound),
         loopback=not is_outward(bound),
         no_address=agent.addresses.missing,
+        bind=host_of(gossip.bind),
+        better_bind=bind_in_place_of(gossip.bind, node.snapshot()),
         health=node.health,
         isolated=node.isolated,
         unreachable=unreachable_text(node),
@@ -125,6 +128,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         detects=config.detect.enabled,
         gpus=sum(not gpu.is_lost for gpu in agent.own_record.gpus),
         gpu_fault=gpu_fault_in(agent.own_record.detected, agent.claims.books.usage),
+        has_slow_driver="gpu_driver_slow" in agent.own_record.detected,
         detect_warnings=agent.own_record.warnings,
     )
 

@@ -3,14 +3,15 @@
 Used by `endpoint` and `shoal config check`.
 """
 
+import contextlib
 import ipaddress
 from collections.abc import Iterable
 
 from ...gossip.values.member import Address
-from ..config.addresses import is_wildcard
+from ..config.addresses import GOSSIP_PORT, is_elsewhere, is_wildcard
 from ..config.own_address import AddressSetting, OwnAddress
 from ..config.seed_sources import Seed
-from ..errors import BadConfiguration, NoRoute
+from ..errors import AddressUnusable, BadConfiguration, NoRoute
 from .choice import choose, with_port
 from .interfaces import local_addresses, source_towards
 
@@ -90,6 +91,22 @@ def own_addresses(*, v6: bool) -> list[str]:
     known = (address.host for address in local_addresses() if v6 or address.host.version == 4)
     usable = (host for host in known if not (host.is_loopback or host.is_link_local))
     return [str(host) for host in dict.fromkeys(usable) if not (host.is_multicast or host.is_unspecified)]
+
+
+def bind_in_place_of(bind: AddressSetting, peers: Iterable[Address]) -> str | None:
+    """Returns another value for `gossip.bind` if this one selects no address of this machine; otherwise None.
+
+    The value is the network on the route to the peers, and "" without such a route.
+    """
+    networks = {str(address.host): address.network for address in local_addresses()}
+    with contextlib.suppress(AddressUnusable):
+        host = choose(bind).host
+        if not networks or is_wildcard(host) or not is_elsewhere(host) or host.partition("%")[0] in networks:
+            return None
+    port = bind.port if isinstance(bind, OwnAddress) else bind[1]
+    sources = (_source("::", target) for target in (*(peer[0] for peer in peers), *_ELSEWHERE))
+    network = next((networks[source] for source in sources if source in networks and is_elsewhere(source)), None)
+    return "" if network is None else str(OwnAddress(network=network, port=None if port == GOSSIP_PORT else port))
 
 
 def can_change(configured: AddressSetting | None, bound: AddressSetting) -> bool:

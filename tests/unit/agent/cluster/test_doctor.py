@@ -116,6 +116,13 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
             "keys.json, which holds the keys 11111111",
         ),
         ({"peers": (peer("here"), peer("b"))}, "names", WARNING, "2 nodes are called here"),
+        ({"has_slow_driver": True}, "gpus", WARNING, "persistence mode"),
+        (
+            {"bind": "10.0.0.0/24", "better_bind": "10.0.1.0/24", "isolated": True, "dead": (("b", 9.0),)},
+            "membership",
+            PROBLEM,
+            "gossip.bind is 10.0.0.0/24",
+        ),
         ({"state_warnings": (("state.copied", {"from_machine": "m"}),)}, "identity", WARNING, "another machine (m)"),
         ({"conflicts": ("two processes had it",)}, "identity", PROBLEM, "two processes had it"),
         ({"state_dir": ""}, "state", WARNING, "no state directory"),

@@ -1,0 +1,26 @@
+"""The value of `gossip.bind` that the doctor offers to a machine in another network."""
+
+from ipaddress import ip_address, ip_network
+
+import pytest
+from shoal.agent.config.own_address import bind_setting
+from shoal.agent.net import advertise, choice
+from shoal.agent.net.interfaces import LocalAddress
+
+LEASE = LocalAddress(host=ip_address("10.0.1.42"), interface="eth0", network=ip_network("10.0.1.0/24"))
+
+
+@pytest.mark.parametrize(
+    ("bind", "source", "offered"),
+    [
+        ("10.0.0.0/24", "10.0.1.42", "10.0.1.0/24"),
+        ("10.0.0.7:9000", "10.0.1.42", "10.0.1.0/24:9000"),
+        ("10.0.0.0/24", None, ""),
+        *((bind, "10.0.1.42", None) for bind in ("10.0.0.0/8", "eth0", "10.0.1.42", "0.0.0.0", "127.0.0.2")),
+    ],
+)
+def test_only_a_setting_without_an_address_is_replaced(monkeypatch, bind, source, offered):
+    for module in (advertise, choice):
+        monkeypatch.setattr(module, "local_addresses", lambda: [LEASE])
+    monkeypatch.setattr(advertise, "source_towards", lambda _: source)
+    assert advertise.bind_in_place_of(bind_setting(bind), [("10.0.0.1", 7931)]) == offered
