@@ -25,6 +25,7 @@ from ..cluster.scrape_targets import encode_target
 from ..config.config import Config
 from ..errors import BadConfiguration, Refused
 from ..log import Log
+from ..net.clones import yield_to_original
 from .exception_groups import raise_as_it_was, sole_exception
 from .handle import RunningAgent
 from .listeners import open_listeners
@@ -202,6 +203,8 @@ class Agent:
             task_status.started()
             task_status = trio.TASK_STATUS_IGNORED
             await parts.addresses.wait()
+        if parts.may_be_clone:
+            await yield_to_original(parts.driver, parts.node.snapshot(), self._config.gossip.seeds)
         async with trio.open_nursery() as nursery:
             await nursery.start(parts.driver.run)
             nursery.start_soon(parts.addresses.run)

@@ -46,7 +46,7 @@ from ..node.claims.section import Publisher
 from ..node.clock import Clock, ClockReading
 from ..node.engines import watch_engines
 from ..node.history import Histories
-from ..node.identity import take_identity
+from ..node.identity import may_be_clone, take_identity
 from ..node.keys.source import ring_of
 from ..node.record.dynamic_labels import is_administrators
 from ..node.record.own_record import OwnRecord
@@ -82,6 +82,7 @@ class AgentParts:
         is_bound = isinstance(endpoint, Endpoint)
         address, udp, tcp = (endpoint.address, endpoint.udp, endpoint.tcp) if is_bound else (NOWHERE, *unbound_pair())
         self.node: Node = _node(config.gossip, identity, address, self.keys, known)
+        self.may_be_clone: bool = False
         self.links: Links = Links()
         self.roster: Roster = _roster(self.node, self.clock, self.links)
         self.observer: NodeObserver = NodeObserver(self.roster, self.keys, state, identity)
@@ -229,9 +230,10 @@ def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
     """
     directory = config.node.state_dir
     state = undo.enter_context(closing(StateDirectory(Path(directory)))) if directory else None
+    known = remembered(state)
+    is_unsure = may_be_clone(state, has_peers=bool(known))
     identity = take_identity(state, time.time_ns() // 1_000_000)
     check_seeds(config.gossip.seeds)
-    known = remembered(state)
     try:
         endpoint = undo.enter_context(closing(open_endpoint(config.gossip, known)))
     except ShoalError as error:
@@ -239,6 +241,7 @@ def assemble(config: Config, undo: ExitStack, *, waits: bool) -> AgentParts:
             raise
         endpoint = error
     parts = AgentParts(config, state, identity, endpoint, known)
+    parts.may_be_clone = is_unsure
     undo.callback(parts.driver.close)
     undo.callback(parts.close_claims)
     _connect(parts, config)

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import socket
 from pathlib import Path
 from typing import Any
 
 import attrs
 
+from ...capabilities.survey import boot_id
 from ...capabilities.values.checks import bytes_of, integer
 from ...gossip.values.member import Identity
 from ..errors import StateUnusable
@@ -30,6 +32,21 @@ class StoredIdentity:
     node_id: bytes
     generation: int
     machine: str
+    boot: str = ""
+
+
+def may_be_clone(state: StateDirectory | None, *, has_peers: bool) -> bool:
+    """Returns True if the stored id may be another machine's too. Call it before `take_identity`.
+
+    A disk image often keeps the machine id. So only a node that was a member in this very boot is sure of its id.
+    """
+    stored = load_checked(state, IDENTITY, _from_plain)
+    return stored is not None and not (has_peers and stored.boot == _this_boot())
+
+
+def _this_boot() -> str:
+    """Containers have the boot id of their host, and a name of their own."""
+    return f"{boot_id()} {socket.gethostname()!a}"
 
 
 def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
@@ -64,7 +81,12 @@ def take_identity(state: StateDirectory | None, unix_ms: int) -> Identity:
 def save_identity(state: StateDirectory | None, identity: Identity) -> None:
     """Stores the identity. Without a state directory it is only in memory."""
     if state is not None:
-        value = {"node_id": identity.node_id.hex(), "generation": identity.generation, "machine": machine_id()}
+        value = {
+            "node_id": identity.node_id.hex(),
+            "generation": identity.generation,
+            "machine": machine_id(),
+            "boot": _this_boot(),
+        }
         state.keep(IDENTITY, value)
         state.save(IDENTITY, value)
 
@@ -85,4 +107,5 @@ def _from_plain(value: Any) -> StoredIdentity:
         node_id=bytes_of(16)(bytes.fromhex(value["node_id"]), "node_id"),
         generation=integer(0, GENERATION_CAP)(value["generation"], "generation"),
         machine=str(value["machine"]),
+        boot=str(value.get("boot", "")),
     )

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from random import Random
 
+from ..membership.clone_check import CloneCheck
 from ..state.core import Core
 from ..values.address import canonical
 from ..values.effects import ChangeKind, Effect, Outcome, Purpose, Token
@@ -238,6 +239,15 @@ class Node:
     def move(self, address: Address, now: float) -> list[Effect]:
         """Changes the address of this node, and tells the others with a new incarnation."""
         self._parts.refutation.move((canonical(address[0]), address[1]), now)
+        return self._core.take_effects()
+
+    def clone_check(self) -> CloneCheck:
+        """Returns the questions to ask before `start`, if this node's identity may have been copied."""
+        return CloneCheck(self._core)
+
+    def take_new_id(self, now: float) -> list[Effect]:
+        """Leaves this node's id to the other process that has it."""
+        self._parts.refutation.take_new_id(now)
         return self._core.take_effects()
 
     def forget(self, node_id: bytes, now: float) -> list[Effect]:

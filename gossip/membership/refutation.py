@@ -198,7 +198,7 @@ class Refutation:
         is_duplicate = ack.sender.node_id == mine.node_id and theirs not in {b"", mine.boot_id}
         if is_duplicate and (mine.generation, mine.boot_id) < (ack.sender.generation, theirs):
             self._checked_claim, self._core.checking_identity = None, False
-            self._take_new_id(now)
+            self.take_new_id(now)
             return True
         if is_duplicate:
             self._core.emit(Conflict(mine.node_id, None, claim.address))
@@ -242,14 +242,14 @@ class Refutation:
     def renew(self, generation: int, now: float) -> None:
         """Starts the given generation. Takes a new node id instead if it reaches `GENERATION_LIMIT`."""
         if generation >= GENERATION_LIMIT:
-            self._take_new_id(now)
+            self.take_new_id(now)
             return
         core = self._core
         core.identity = attrs.evolve(core.identity, generation=generation)
         core.emit(Persist(core.identity))
         self._begin_generation(generation, now)
 
-    def _take_new_id(self, now: float) -> None:
+    def take_new_id(self, now: float) -> None:
         core = self._core
         old = core.identity
         node_id = core.rng.randbytes(NODE_ID_BYTES)

@@ -516,6 +516,34 @@ async def test_one_of_two_agents_with_a_copied_state_takes_a_new_id(config, tmp_
         assert again.token[0] == new[0], "the new id is on disk"
 
 
+@pytest.mark.parametrize("contact", ["a member", "the original", "an earlier peer"])
+async def test_a_clone_that_boots_leaves_the_original_its_id(config, tmp_path, eventually, monkeypatch, contact):
+    async with open_agent(config()) as one, open_agent(config("two", seeds=[seed(one)])) as two:
+        await eventually(lambda: len(one.view) == len(two.view) == 2)
+        two._agent.parts.peers.save()
+        shutil.copytree(tmp_path / "two.state", tmp_path / "clone.state")
+        if contact != "an earlier peer":
+            (tmp_path / "clone.state/peers.json").unlink()
+        monkeypatch.setattr("shoal.agent.node.identity.boot_id", lambda: "another boot")
+        seeds = {"a member": [seed(one)], "the original": [seed(two)], "an earlier peer": []}[contact]
+        token = two.token
+        async with open_agent(config("clone", seeds=seeds)) as clone:
+            assert clone.token[0] != token[0]
+            await eventually(lambda: len(one.view) == len(clone.view) == 3, 30)
+            seen = one.view.get(token[0])
+            assert (two.token, seen.generation, seen.addr) == (token, token[1], seed(two))
+
+
+async def test_a_node_that_boots_at_another_address_keeps_its_id(config, eventually, monkeypatch):
+    async with open_agent(config()) as one:
+        async with open_agent(config("two", seeds=[seed(one)])) as two:
+            await eventually(lambda: len(one.view) == 2)
+            node_id = two.token[0]
+        monkeypatch.setattr("shoal.agent.node.identity.boot_id", lambda: "another boot")
+        async with open_agent(config("two", seeds=[seed(one)])) as again:
+            assert again.token[0] == node_id
+
+
 async def test_a_disk_that_fails_does_not_stop_a_running_agent(config, monkeypatch):
     async with open_agent(config()) as agent:
         (agent._agent.parts.state.path / ".identity.draft").mkdir()

@@ -329,6 +329,7 @@ def test_the_generation_rises_also_within_a_millisecond_and_with_the_clock_a_day
 def test_the_generation_is_on_disk_before_it_is_given_out(state, machine):
     identity = take_identity(state, NOW_MS)
     stored = json.loads((state.path / "identity.json").read_text())["value"]
+    del stored["boot"]
     assert stored == {"node_id": identity.node_id.hex(), "generation": NOW_MS, "machine": "aaaa"}
 
 

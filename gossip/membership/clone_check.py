@@ -1,0 +1,49 @@
+"""The two questions by which a node finds out, before it joins, whether a running node has its id.
+
+`refutation` settles such a conflict too, but the greater generation wins there, and that is the clone's. By then all
+members have also taken the clone for a restart of the original. So a node that may be a clone asks first.
+
+Both are ordinary requests over TCP, which every release answers. They name no address, so no receiver merges them.
+"""
+
+from __future__ import annotations
+
+from ..state.core import Core
+from ..state.table import bucket_of
+from ..values.effects import Outcome
+from ..values.member import NODE_ID_BYTES, Address
+from ..wire import codec as wire
+from ..wire import items
+from ..wire.messages import ANYONE, Ack, SenderClaim, Synced
+
+
+class CloneCheck:
+    """Builds the requests and reads the replies. The caller sends them."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    def lookup(self, member: Address) -> bytes:
+        """Returns a request for a member's rows, from the bucket of this node's id on."""
+        core = self._core
+        nobody = SenderClaim(core.rng.randbytes(NODE_ID_BYTES), 1, 0)
+        body = [items.pack_hashes([0] * items.BUCKETS), items.pack_cursor(bucket_of(core.identity.node_id))]
+        return core.frames.wrap_stream(wire.message(wire.SYNC, nobody, body), member)
+
+    def address_in(self, outcome: Outcome) -> Address | None:
+        """Returns the address at which the member knows this node's id; None if the reply names none."""
+        reply = self._core.decode_reply(outcome)
+        rows = reply.items.rows if isinstance(reply, Synced) else ()
+        return next((row.claim.address for row in rows if row.claim.node_id == self._core.identity.node_id), None)
+
+    def ping(self, address: Address, now: float) -> bytes:
+        """Returns a request that asks who runs at this address."""
+        core = self._core
+        return core.frames.wrap_stream(
+            core.ping(core.me.claim._replace(node_id=ANYONE), core.request_id(), now), address
+        )
+
+    def is_original(self, outcome: Outcome) -> bool:
+        """Returns True if another process with this node's id has answered the ping."""
+        ack, mine = self._core.decode_reply(outcome), self._core.identity
+        return isinstance(ack, Ack) and ack.sender.node_id == mine.node_id and ack.items.boot_id != mine.boot_id
