@@ -68,7 +68,7 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
     if scene.has_workers(release):
         workers = {each["instance"]: each for each in agent.call("workers")["workers"]}
         assert (workers["serving"]["handle"], workers["serving"]["labels"]) == ("10.0.0.7:8000", {"model": "small"})
-        assert (workers["loading"]["state"], workers["loading"]["claim_id"]) == ("starting", "memory")
+        assert (workers["loading"]["handle"], workers["loading"]["claim_id"]) == ("10.0.0.7:8001", "memory")
     row = agent.rows()["gpu-box"]
     assert (row["node_id"], row["schedulable"]) == (identity["node_id"], "cordoned")
     assert row["generation"] > identity["generation"]
