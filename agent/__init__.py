@@ -2,6 +2,7 @@
 
 - `Client` asks a running agent from any program, `aio.Client` from an asyncio program.
 - `open_agent` runs an agent inside a trio program, `run_agent` as a task in a nursery, `AgentThread` in a thread.
+- `AgentProcess` runs it in a child process.
 - `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
 - `submit` queues a command, and returns its `Job`. `supervise` keeps a number of workers placed.
 - `open_proxy` serves workers at one URL.
@@ -21,20 +22,24 @@ if TYPE_CHECKING:
     from .client.methods.any_client import AnyClient
     from .client.values import Change, Decision, Explanation, Found, Node
     from .config.config import Config
+    from .embedding.agent_process import AgentProcess
     from .embedding.agent_thread import AgentThread, ThreadedAgent
     from .embedding.embed import EmbeddedAgent, open_agent, open_local_agent, run_agent
     from .embedding.replica import AsyncReplica, Replica
     from .errors import ShoalError
     from .jobs.submitting import Job, submit
     from .proxy.server import Proxy, open_proxy
+    from .supervision.hosted import AsyncSupervisor
     from .supervision.supervisor import Supervisor, supervise
 
 __version__ = "0.5.0"
 __all__ = [
+    "AgentProcess",
     "AgentThread",
     "AnyClient",
     "AsyncClaim",
     "AsyncReplica",
+    "AsyncSupervisor",
     "Change",
     "Claim",
     "Client",
@@ -67,6 +72,7 @@ _MODULES = {
     "NotReserved": "client.claim",
     "ShoalError": "errors",
     "ThreadedAgent": "embedding.agent_thread",
+    "AgentProcess": "embedding.agent_process",
     "AgentThread": "embedding.agent_thread",
     "AsyncReplica": "embedding.replica",
     "Change": "client.values",
@@ -85,6 +91,7 @@ _MODULES = {
     "submit": "jobs.submitting",
     "Proxy": "proxy.server",
     "open_proxy": "proxy.server",
+    "AsyncSupervisor": "supervision.hosted",
     "Supervisor": "supervision.supervisor",
     "supervise": "supervision.supervisor",
 }

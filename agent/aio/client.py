@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from ..client import late_imports, requests
 from ..client.methods.async_socket_calls import AsyncSocketCalls
+from ..client.methods.supervising import Supervising
 from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, closed, is_repeatable
 from ..client.socket_path import client_path
 from .connection import AsyncConnection, AsyncStream, connect, within
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from .. import AsyncReplica
 
 
-class Client(AsyncSocketCalls):
+class Client(AsyncSocketCalls, Supervising):
     """A client of one agent, for the tasks of one event loop at a time.
 
     It connects at the first call, and again after a lost connection, in a new event loop, or in a forked child. If the

@@ -18,6 +18,7 @@ from ..errors import Unreachable
 from . import late_imports, requests
 from .connection import ClientConnection, ClientStream
 from .methods.blocking import SocketCalls
+from .methods.supervising import Supervising
 from .methods.threads import InThreads
 from .protocol import PAUSE_SECONDS, PROTOCOL, RESTART_SECONDS, Gone, NotThere, closed, is_repeatable
 from .socket_path import client_path
@@ -37,7 +38,7 @@ __all__ = ["PROTOCOL", "Client"]
 _POOL_SIZE = 4
 
 
-class Client(InThreads, SocketCalls):
+class Client(InThreads, SocketCalls, Supervising):
     """A client of one agent. It connects when needed, also after the connection was lost and in a forked child.
 
     If the connection was closed, read-only calls, `claim`, `renew` and `release` are repeated. If the agent has

@@ -7,6 +7,7 @@ from datetime import timedelta
 from os import PathLike
 from typing import Any, Literal, Protocol, Required, TypedDict
 
+from .. import AsyncSupervisor, Supervisor
 from .values import Label, Node
 
 Strategy = Literal["pack", "spread", "strict_pack", "strict_spread"]
@@ -137,6 +138,26 @@ class ReserveKeywords(DemandKeywords, total=False):
     time: float | str | timedelta | None
     claim_id: str | None
     handover: str | None
+
+
+class SuperviseKeywords(WorkerKeywords, total=False):
+    """The options of the method `supervise`."""
+
+    command: Sequence[str | PathLike[str]] | None
+    start: Callable[..., object] | None
+    require: AnyRequirement | None
+    requirement: AnyRequirement | None
+    start_time: str | float | timedelta
+    report: Callable[[str], object] | None
+
+
+class SupervisorBlock(Protocol):
+    """A supervisor for `with` or for `async with`."""
+
+    def __enter__(self) -> Supervisor: ...
+    def __exit__(self, *exception: object) -> None: ...
+    async def __aenter__(self) -> AsyncSupervisor: ...
+    async def __aexit__(self, *exception: object) -> None: ...
 
 
 class Answers(Protocol):

@@ -26,14 +26,15 @@ from .. import forks
 from ..api.calls.table import MODULES
 from ..client.client import Client
 from ..client.protocol import field
-from ..config.config import Config, doubts
+from ..config.config import Config, config_or_default, doubts
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_from_nursery
 from ..daemon.logs import prepare_for_host
-from ..errors import AddressInUse, AgentStopped, BadConfiguration, SocketInUse, Unreachable
+from ..errors import AddressInUse, AgentStopped, SocketInUse, Unreachable
 from ..log import Log
 from .embedded import EmbeddedAgent
 from .stalls import StallLog
+from .trio_client import TrioClient
 
 # Limit of attempts to find or start an agent. Another program may start its agent between the check and the start.
 _LOCAL_TRIES = 3
@@ -69,7 +70,7 @@ def open_agent(config: Config | None = None) -> contextlib.AbstractAsyncContextM
 @trio.lowlevel.enable_ki_protection
 async def open_as(kind: type[Kind], config: Config | None, *, shares_process: bool = True) -> AsyncGenerator[Kind]:
     """Does the same as `open_agent`, for a subclass of `EmbeddedAgent`."""
-    config = _config_of(config)
+    config = config_or_default(config)
     prepare_for_host(config.log.level, config.log.format)
     for doubt in doubts(config):
         log.warning("config.warning", what=doubt)
@@ -134,19 +135,19 @@ async def run_agent(
 
 
 @contextlib.asynccontextmanager
-async def open_local_agent(config: Config | None = None) -> AsyncGenerator[EmbeddedAgent | Client]:
+async def open_local_agent(config: Config | None = None) -> AsyncGenerator[EmbeddedAgent | TrioClient]:
     """Yields a client of the machine's agent if one answers; otherwise runs an agent for the duration of the block.
 
-    This lets two libraries in one program share an agent. `Client` and `EmbeddedAgent` both have the methods of
-    `Queries`, with the same answers. A client blocks the loop during each call. An agent that
+    This lets two libraries in one program share an agent. The same lines work on both, but a client blocks the loop
+    during each plain call, even an awaited one (see `trio_client`). An agent that
     already runs in this loop is returned without a client, and still ends with the block that started it.
 
     Raises:
         ShoalError: no agent answers, and none could be started; see `open_agent`.
     """
-    config = _config_of(config)
+    config = config_or_default(config)
     for attempt in range(_LOCAL_TRIES):
-        with Client(config.api.socket if config.names_socket else None) as client:
+        with TrioClient(config.api.socket if config.names_socket else None) as client:
             if node_id := await trio.to_thread.run_sync(_answering_node, client):
                 yield _in_this_loop(node_id) or client
                 return
@@ -171,12 +172,6 @@ def _import_calls() -> None:
         *(f"api.calls.{module}" for module in MODULES),
     ):
         import_module(f"..{name}", __package__)
-
-
-def _config_of(config: object) -> Config:
-    if config is not None and not isinstance(config, Config):
-        raise BadConfiguration(f"expected a Config, got {type(config).__name__}", hint="use Config.of(settings)")
-    return config or Config()
 
 
 def _answering_node(client: Client) -> str | None:

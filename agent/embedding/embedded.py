@@ -29,6 +29,7 @@ from ..api.registry import Answer, Command, Query, Reach
 from ..client import requests
 from ..client.methods.async_claims import AsyncClaimCalls
 from ..client.methods.blocking import Queries
+from ..client.methods.supervising import Supervising
 from ..client.values import Change
 from ..cluster.subscriptions import Missed, NodeEvent, Subscription
 from ..daemon.agent import Agent
@@ -39,7 +40,7 @@ from .arguments import label_selection
 from .changes import Changes
 from .node_values import node_value, node_values
 from .queries import ViewQueries
-from .streams import SystemTask, TaskStream
+from .streams import SystemTask, TaskStream, is_in_trio
 
 if TYPE_CHECKING:
     from ..client.hints import PublishKeywords
@@ -70,7 +71,7 @@ _AT_ONCE = frozenset(
 )
 
 
-class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
+class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
     """An agent inside the host program.
 
     Queries answer from memory. They, and methods that change the node, may be called in any thread. `changes` and the
@@ -80,6 +81,7 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
 
     def __init__(self, agent: Agent) -> None:
         self.timeout: float = CALL_SECONDS
+        self.socket_path: str = agent.handle.socket_path
         self._agent = agent
         self._handle = agent.handle
         self._loop = trio.lowlevel.current_trio_token()
@@ -201,6 +203,10 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
                     change = await changes.next_change()
                 if quiet.cancelled_caught:
                     change = self._marker("bookmark", change.token)
+
+    def _for_threads(self) -> object:
+        self._must_run()
+        return _AgentForThreads(self, self._thread, functools.partial(self._run_blocking, math.inf))
 
     def _begin_watch(self, queue: Subscription, resume: str) -> ChangeKind:
         token = watch.RESUME.parse(resume) if resume else ""
@@ -356,10 +362,30 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls):
         self._is_child = True
 
 
+class _AgentForThreads:
+    """An agent for the threads of a supervisor. Of what they use, only `watch` is bound to the agent's loop."""
+
+    def __init__(self, agent: EmbeddedAgent, thread: int, run: Callable[..., Any]) -> None:
+        self._agent, self._thread, self._run = agent, thread, run
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._agent, name)
+
+    def is_in_loop(self) -> bool:
+        return threading.get_ident() == self._thread
+
+    def watch(self, **selection: Any) -> Generator[Change]:
+        changes: Any = EmbeddedAgent.watch(self._agent, **selection)
+        try:
+            while True:
+                yield self._run(anext, changes)
+        finally:
+            with contextlib.suppress(AgentClosed):
+                self._run(changes.aclose)
+
+
 def _must_be_outside_trio() -> None:
-    try:
-        trio.lowlevel.current_task()
-    except RuntimeError:
+    if not is_in_trio():
         return
     raise UsageError(
         "this call would block another trio loop that runs in this thread",

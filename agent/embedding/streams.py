@@ -21,6 +21,14 @@ from ..log import Log
 log: Log = Log("shoal.agent")
 
 
+def is_in_trio() -> bool:
+    try:
+        trio.lowlevel.current_task()
+    except RuntimeError:
+        return False
+    return True
+
+
 class SystemTask:
     """A task outside of the host's nurseries. `work` must not raise, because that would end the loop."""
 

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
 from ...capabilities.values.checks import check_name
@@ -115,9 +115,13 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
     start_time: str | float | timedelta = START_SECONDS,
     report: Callable[[str], object] | None = None,
     queue_socket: str | None = None,
+    awaiting: Callable[[Awaitable[object]], object] | None = None,
     **options: Unpack[WorkerKeywords],
 ) -> Generator[Supervisor]:
-    """Is `supervise` for any client. `queue_socket`: that of the agent at which a command's jobs are submitted."""
+    """Is `supervise` for any client. `queue_socket`: that of the agent at which a command's jobs are submitted.
+
+    `awaiting` finishes an async `start` in the program's event loop.
+    """
     check_name_and_count(name, count)
     seconds = requests.duration(start_time, "start_time")
     if not isinstance(seconds, int | float) or not seconds > 0:
@@ -136,12 +140,21 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
     if command is not None and start is not None:
         raise BadArgument("a supervisor has a command or a start function, not both", path="command")
     if command is None:
-        _check_start(start, given, has_labels=version is not None)
+        _check_start(start, given, has_labels=version is not None, may_be_async=awaiting is not None)
         if submitted := _submitted_by(start):
             command, keywords = submitted
             queue_socket = keywords.pop("socket_path", queue_socket)
             avoid += listed(keywords.pop("avoid", None) or ())
             given |= keywords
+    if command is not None and queue_socket == "":
+        hint = "set api.socket, or give a start function"
+        raise BadArgument(
+            "this agent has no socket, by which the jobs of a command reach it", hint=hint, path="command"
+        )
+
+    def start_one(node: str | None, wanted: str, labels: Mapping[str, Label]) -> object:
+        started = workers.start(node, wanted, labels)
+        return awaiting(started) if awaiting is not None and inspect.iscoroutine(started) else started
 
     with contextlib.ExitStack() as stack:
         if command is None:
@@ -155,7 +168,7 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
                 tell(Relayed(warning))
         service = Service(name, count, digest, seconds, one_per_node=bool(given.get("port")))
         revision = next_revision(shoal, service, restart=restart) if update or restart else None
-        loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=workers.start, report=tell)
+        loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=start_one, report=tell)
         stack.enter_context(loop.running())
         yield Supervisor(loop)
 
@@ -203,11 +216,12 @@ def check_name_and_count(name: object, count: object) -> None:
         raise BadArgument(f"argument count: expected a whole number from 0 to {MAX_COUNT}, got {count!r}", path="count")
 
 
-def _check_start(start: Any, amounts: Mapping[str, object], *, has_labels: bool) -> None:
+def _check_start(start: Any, amounts: Mapping[str, object], *, has_labels: bool, may_be_async: bool) -> None:
     hint = "give command=[...], or for example start=partial(create_actor, Embedder)"
     if not callable(start):
         raise BadArgument(f"argument start: expected a function, got {type(start).__name__}", hint=hint, path="start")
-    if inspect.iscoroutinefunction(start):
+    if inspect.iscoroutinefunction(start) and not may_be_async:
+        hint = "for an async one, use: async with client.supervise(...)"
         raise BadArgument("argument start: expected a plain function, got an async one", hint=hint, path="start")
     if bound := [name for name in _CHOOSING if name in getattr(start, "keywords", ())]:
         hint = "give the requirement and the amounts to supervise, which chooses the node and passes them on"

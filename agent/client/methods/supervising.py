@@ -1,0 +1,30 @@
+"""The method `supervise` of all clients and embedded agents. It loads `supervision.hosted` at first use."""
+
+from __future__ import annotations
+
+from ..late_imports import imported
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from ..hints import SuperviseKeywords, SupervisorBlock
+
+
+class Supervising:
+    """`socket_path` is "" for an embedded agent without a socket."""
+
+    socket_path: str
+
+    def supervise(self, name: str, *, count: int, **options: Unpack[SuperviseKeywords]) -> SupervisorBlock:
+        """Keeps `count` workers placed during a `with` or `async with` block, as the function `supervise` does.
+
+        Under `async with`, in trio or asyncio, `start` may be async. It then runs as a task, and is cancelled if it
+        has not returned at the end of the block.
+        """
+        hosted = imported("shoal.agent.supervision.hosted")
+        return hosted.HostedSupervision(self._for_threads(), self.socket_path, name=name, count=count, **options)
+
+    def _for_threads(self) -> object:
+        """Returns what the supervisor's threads ask. None: a client of their own."""
+        return None

@@ -1,0 +1,272 @@
+"""`TrioClient`: what `open_local_agent` yields when the machine has an agent.
+
+Lines that were written for an `EmbeddedAgent` must work on it, and so must those for a blocking `Client`. A block or a
+loop tells which is meant, by `async with` or `async for`, and then never blocks trio. A plain call such as `claim`
+cannot know whether it will be awaited. So it blocks, and returns a value that may also be awaited.
+"""
+
+# pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false, reportPrivateUsage=false
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import operator
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+
+import trio
+
+from ..client.client import Client
+from ..client.connection import ClientStream
+from ..client.methods.async_socket_calls import AsyncSocketCalls
+from ..client.methods.holding import RETRY_SECONDS
+from ..client.protocol import ENDING_SECONDS
+from ..client.values import Change
+from .streams import SystemTask, is_in_trio
+
+if TYPE_CHECKING:
+    from ..client.requests import LabelSelection
+
+_Arguments = ParamSpec("_Arguments")
+_Value = TypeVar("_Value")
+_AsyncValue = TypeVar("_AsyncValue")
+
+
+async def _in_thread(work: Callable[..., _Value], *args: Any, abandon: bool = True) -> _Value:
+    """Uses none of the host's 40 threads, because each held claim keeps one."""
+    return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=abandon, limiter=trio.CapacityLimiter(math.inf))
+
+
+class _AwaitedStream:
+    """A blocking stream for a task (see `AsyncAnswers`)."""
+
+    def __init__(self, stream: ClientStream) -> None:
+        self._stream = stream
+        self._reading = threading.Lock()  # the thread of a cancelled `receive` reads on until the stream ends
+
+    async def receive(self, timeout: float | None) -> dict[str, Any] | None:
+        return await _in_thread(self._alone, self._stream.receive, timeout)
+
+    def cancel(self) -> None:
+        self._stream.cancel()
+
+    async def close(self) -> None:
+        self.cancel()
+        with trio.move_on_after(ENDING_SECONDS, shield=True):
+            await _in_thread(self._alone, self._stream.close)
+
+    def _alone(self, work: Callable[..., _Value], *args: Any) -> _Value:
+        with self._reading:
+            return work(*args)
+
+
+class _AwaitedCalls(AsyncSocketCalls):
+    """The async methods for trio, on the connections of a blocking client."""
+
+    _has_connected = True
+
+    def __init__(self, client: Client) -> None:
+        self._client, self.timeout = client, client.timeout
+
+    async def call(
+        self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
+    ) -> dict[str, Any]:
+        return await _in_thread(self._client.call, call, args, timeout)
+
+    _run_command = call
+
+    async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> _AwaitedStream:
+        return _AwaitedStream(await _in_thread(self._client._open_stream, call, args, timeout, abandon=False))  # noqa: SLF001
+
+    async def _sleep(self, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    def _new_event(self) -> trio.Event:
+        return trio.Event()
+
+    def _start_background(self, work: Callable[[], Awaitable[None]]) -> SystemTask:
+        return SystemTask(work)
+
+
+class EitherBlock(Generic[_Value, _AsyncValue]):
+    """A block for `with` or for `async with`."""
+
+    def __init__(
+        self, blocking: AbstractContextManager[_Value], awaited: AbstractAsyncContextManager[_AsyncValue]
+    ) -> None:
+        self._blocking, self._awaited = blocking, awaited
+
+    def __enter__(self) -> _Value:
+        return self._blocking.__enter__()
+
+    def __exit__(self, *exception: object) -> None:
+        self._blocking.__exit__(*exception)
+
+    async def __aenter__(self) -> _AsyncValue:
+        return await self._awaited.__aenter__()
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._awaited.__aexit__(*exception)
+
+
+class EitherWatch(Iterator[Change], AsyncIterator[Change]):
+    """Changes for `for` or for `async for`."""
+
+    def __init__(self, blocking: Any, awaited: Any) -> None:
+        self._blocking, self._awaited = blocking, awaited
+
+    def __next__(self) -> Change:
+        return next(self._blocking)
+
+    async def __anext__(self) -> Change:
+        return await anext(self._awaited)
+
+    def close(self) -> None:
+        self._blocking.close()
+
+    async def aclose(self) -> None:
+        await self._awaited.aclose()
+
+
+class SocketChanges:
+    """`Changes` of an agent in another process. A task reads ahead, so that a cancelled wait loses no change."""
+
+    def __init__(self, client: Client, **selection: Any) -> None:
+        self._client, self._selection = client, selection
+        self._sender, self._changes = trio.open_memory_channel[Change | Exception](1)
+        self._reader: SystemTask
+
+    def __enter__(self) -> Self:
+        token = next(self._client.watch(labels=False)).token
+        self._reader = SystemTask(functools.partial(self._read, token))
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._reader.scope.cancel()
+
+    async def _read(self, token: str) -> None:
+        watch: Any = _AwaitedCalls(self._client).watch(resume=token, **self._selection)
+        try:
+            async with contextlib.aclosing(watch):
+                async for change in watch:
+                    if change.kind not in ("resumed", "disconnected"):
+                        await self._sender.send(change)
+        except Exception as error:  # noqa: BLE001 - each later read raises it
+            while True:
+                await self._sender.send(error)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        return await self.next_change()
+
+    async def next_change(self) -> Change:
+        return _raised(await self._changes.receive())
+
+    def take(self) -> Change | None:
+        with contextlib.suppress(trio.WouldBlock):
+            return _raised(self._changes.receive_nowait())
+        return None
+
+
+def _raised(change: Change | Exception) -> Change:
+    if isinstance(change, Exception):
+        raise change
+    return change
+
+
+class _Answered:
+    """Mixed into the class of an answer. Awaiting it gives the `plain` answer."""
+
+    plain: Any
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._after_other_tasks().__await__()
+
+    async def _after_other_tasks(self) -> Any:
+        await trio.lowlevel.cancel_shielded_checkpoint()  # the call has had its effect
+        return self.plain
+
+    def __repr__(self) -> str:
+        return repr(self.plain)
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
+        return operator.getitem, ([self.plain], 0)  # a copy or a pickle is plain
+
+
+@functools.cache
+def _answered(kind: type) -> type:
+    return type(kind.__name__, (_Answered, kind), {})
+
+
+def _awaitable(plain: Any) -> Any:
+    value: Any = int(bool(plain)) if plain is None or isinstance(plain, bool) else plain  # these have no subclasses
+    answer = _answered(value.__class__)(value)
+    vars(answer).update(getattr(plain, "__dict__", {}), plain=plain)
+    return answer
+
+
+def _either_call(
+    blocking: Callable[Concatenate[Client, _Arguments], object],
+) -> Callable[Concatenate[Client, _Arguments], Any]:
+    @functools.wraps(blocking)
+    def method(client: Client, /, *args: _Arguments.args, **keywords: _Arguments.kwargs) -> Any:
+        answer = blocking(client, *args, **keywords)
+        return _awaitable(answer) if is_in_trio() else answer
+
+    return method
+
+
+def _either_block(
+    blocking: Callable[Concatenate[Client, _Arguments], AbstractContextManager[_Value]],
+    awaited: Callable[..., AbstractAsyncContextManager[_AsyncValue]],
+) -> Callable[Concatenate[Client, _Arguments], EitherBlock[_Value, _AsyncValue]]:
+    @functools.wraps(blocking)
+    def method(
+        client: Client, /, *args: _Arguments.args, **keywords: _Arguments.kwargs
+    ) -> EitherBlock[_Value, _AsyncValue]:
+        return EitherBlock(blocking(client, *args, **keywords), awaited(_AwaitedCalls(client), *args, **keywords))
+
+    return method
+
+
+class TrioClient(Client):
+    """A `Client` that also has the async methods of an `EmbeddedAgent`."""
+
+    reserve = _either_block(Client.reserve, _AwaitedCalls.reserve)
+    reserve_group = _either_block(Client.reserve_group, _AwaitedCalls.reserve_group)
+    keep = _either_block(Client.keep, _AwaitedCalls.keep)
+    hold = _either_block(Client.hold, _AwaitedCalls.hold)
+
+    claim = _either_call(Client.claim)
+    renew = _either_call(Client.renew)
+    release = _either_call(Client.release)
+    cancel = _either_call(Client.cancel)
+    extend = _either_call(Client.extend)
+    claims = _either_call(Client.claims)
+    gpus = _either_call(Client.gpus)
+    place_claim = _either_call(Client.place_claim)
+    wait = _either_call(Client.wait)
+    wait_drained = _either_call(Client.wait_drained)
+    join = _either_call(Client.join)
+
+    def watch(
+        self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
+    ) -> EitherWatch:
+        """Yields a `snapshot` with all nodes, then each change. See `Client.watch`."""
+        asked: dict[str, Any] = {"labels": labels, "vitals": vitals, "bookmarks": bookmarks, "resume": resume}
+        return EitherWatch(super().watch(**asked), _AwaitedCalls(self).watch(**asked))
+
+    def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> SocketChanges:
+        """Returns the changes from now on: `with agent.changes() as changes`."""
+        return SocketChanges(self, labels=labels, vitals=vitals)
+
+    async def joined(self) -> None:
+        """Waits until the agent has joined a cluster."""
+        while not (await _in_thread(self.status))["joined"]:  # noqa: ASYNC110 - the socket has no event for it
+            await trio.sleep(RETRY_SECONDS)

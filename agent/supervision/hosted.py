@@ -1,0 +1,98 @@
+"""The block that the method `supervise` of clients and agents returns, with its async form.
+
+Both forms run the same supervisor in threads. Only an async `start` runs in the program's event loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import AsyncGenerator, Callable, Generator
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeVar
+
+from ..client.client import Client
+from ..client.values import Worker
+from ..errors import DeadlinePassed, UsageError
+from .host_loop import HostLoop, current_loop
+from .loop import WatchingClient
+from .supervisor import Supervisor, supervise_on
+
+_Result = TypeVar("_Result")
+# Seconds for which the thread of a cancelled `wait` without a timeout lives on.
+_WAIT_SECONDS = 5.0
+
+
+class _Embedded(WatchingClient, Protocol):
+    def is_in_loop(self) -> bool: ...
+
+
+class AsyncSupervisor:
+    """A running supervisor, as `async with agent.supervise(...)` gives it."""
+
+    def __init__(self, supervisor: Supervisor, loop: HostLoop) -> None:
+        self._supervisor, self._loop = supervisor, loop
+
+    async def wait(self, timeout: float | None = None) -> tuple[Worker, ...]:  # noqa: ASYNC109 - as in Supervisor
+        """Waits until `count` workers are ready and an update is over, and returns them. See `Supervisor.wait`."""
+        while timeout is None:
+            with contextlib.suppress(DeadlinePassed):
+                return await self.wait(_WAIT_SECONDS)
+        return await self._loop.result(_in_thread(lambda: self._supervisor.wait(timeout)))
+
+
+class HostedSupervision:
+    """A `SupervisorBlock`. Without an `embedded` agent, it asks the one at the socket."""
+
+    def __init__(self, embedded: _Embedded | None, socket_path: str, /, **arguments: Any) -> None:
+        self._embedded, self._socket_path, self._arguments = embedded, socket_path, arguments
+        self._block, self._async_block = self._running(None), self._running_async()
+
+    def __enter__(self) -> Supervisor:
+        if self._embedded is not None and self._embedded.is_in_loop():
+            raise UsageError("this supervisor would block the agent's event loop", hint="use async with")
+        return self._block.__enter__()
+
+    def __exit__(self, *exception: object) -> None:
+        self._block.__exit__(*exception)
+
+    async def __aenter__(self) -> AsyncSupervisor:
+        return await self._async_block.__aenter__()
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._async_block.__aexit__(*exception)
+
+    @contextlib.contextmanager
+    def _running(self, loop: HostLoop | None) -> Generator[Supervisor]:
+        with contextlib.ExitStack() as stack:
+            shoal = self._embedded or stack.enter_context(Client(self._socket_path))
+            yield stack.enter_context(
+                supervise_on(shoal, queue_socket=self._socket_path, awaiting=loop and loop.run, **self._arguments)
+            )
+
+    @contextlib.asynccontextmanager
+    async def _running_async(self) -> AsyncGenerator[AsyncSupervisor]:
+        loop, stack = current_loop(), contextlib.ExitStack()
+        entered = _in_thread(lambda: stack.enter_context(self._running(loop)))
+
+        def leave() -> None:
+            entered.exception()  # a caller that is cancelled early gets here while the supervisor still begins
+            stack.close()
+
+        try:
+            yield AsyncSupervisor(await loop.result(entered), loop)
+        finally:
+            await loop.close(after=_in_thread(leave))
+
+
+def _in_thread(work: Callable[[], _Result]) -> Future[_Result]:
+    outcome = Future[_Result]()
+
+    def run() -> None:
+        try:
+            outcome.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - the task that waits raises it
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="shoal-supervisor", daemon=True).start()
+    return outcome

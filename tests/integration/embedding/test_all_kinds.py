@@ -1,0 +1,234 @@
+"""One suite for every kind of client and agent. Each is used in its own way: blocking, in trio, or in asyncio."""
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import json
+import pickle
+import time
+from typing import NamedTuple
+
+import pytest
+import trio
+from shoal.agent import AgentProcess, AgentThread, Claim, Client, Config, NotReserved, aio, open_agent, open_local_agent
+from shoal.agent.errors import AgentClosed, BadArgument, DeadlinePassed, UsageError
+
+PATIENCE = 30
+LABELS = {"os": "linux", "ram_mb": 65536, "cpu_count": 8, "gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24576}
+OF_HOST = contextvars.ContextVar("of_host")
+
+
+def config(socket="none"):
+    gossip = {"bind": "127.0.0.1:0", "profile": "local"}
+    api = {"socket": socket, "group": "no-such-group"}
+    return Config.of(
+        {"node": {"name": "box"}, "gossip": gossip, "api": api, "detect": {"enabled": False}, "labels": LABELS}
+    )
+
+
+class Way(NamedTuple):
+    """How a kind is used. `library`: trio, asyncio, or None if it blocks. `kind` takes the service's socket."""
+
+    library: object
+    kind: object
+    has_service: bool = True
+
+    def run(self, main):
+        return trio.run(main) if self.library is trio else asyncio.run(main())
+
+    async def waited(self, answer):
+        return await answer if self.library else answer
+
+    async def asked(self, answer):
+        return await answer if self.library is asyncio else answer
+
+    def block(self, manager):
+        return manager if self.library else entered(manager)
+
+    def plain_block(self, manager):
+        return manager if self.library is asyncio else entered(manager)
+
+    def start(self, function):
+        return function if self.library else lambda **given: asyncio.run(function(**given))
+
+    async def until(self, ask):
+        ends = time.monotonic() + PATIENCE
+        while not await ask():
+            assert time.monotonic() < ends
+            await (self.library or asyncio).sleep(0.02)
+
+
+@contextlib.asynccontextmanager
+async def entered(manager):
+    with manager as value:
+        yield value
+
+
+WAYS = {
+    "Client": Way(None, Client),
+    "Replica": Way(None, lambda path: Client(path).replica()),
+    "aio.Client": Way(asyncio, aio.Client),
+    "AsyncReplica": Way(asyncio, lambda path: aio.Client(path).replica()),
+    "AgentThread": Way(None, lambda _: AgentThread(config()), has_service=False),
+    "AgentProcess": Way(None, lambda _: AgentProcess(config()), has_service=False),
+    "open_agent": Way(trio, lambda _: open_agent(config()), has_service=False),
+    "local, alone": Way(trio, lambda _: open_local_agent(config()), has_service=False),
+    "local, with service": Way(trio, lambda _: open_local_agent(config())),
+}
+
+
+@pytest.fixture(autouse=True)
+def service_socket(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHOAL_API_SOCKET", str(tmp_path / "s"))
+    return str(tmp_path / "s")
+
+
+def for_kinds(*names):
+    """Makes a test of a scene, which gets a way and its open client or agent."""
+
+    def decorate(scene):
+        @pytest.mark.parametrize("name", names or WAYS)
+        def test(name, service_socket):
+            way = WAYS[name]
+
+            async def main():
+                async with way.block(way.kind(service_socket)) as shoal:
+                    await scene(way, shoal)
+
+            with AgentThread(config(service_socket)) if way.has_service else contextlib.nullcontext():
+                way.run(main)
+
+        return test
+
+    return decorate
+
+
+@for_kinds()
+async def test_queries_and_claims(way, shoal):
+    assert await way.waited(shoal.wait(gpus=2)) == 1
+    assert [node.name for node in await way.asked(shoal.find("gpu_nvidia"))] == ["box"]
+    assert (await way.asked(shoal.place(gpus=1))).node.name == "box"
+    async with way.block(shoal.reserve_group(2, gpus=1)) as claims:
+        assert sorted(claim.gpus for claim in claims) == [[0], [1]]
+        with pytest.raises(NotReserved, match="box: "):
+            async with way.block(shoal.reserve(node="box", gpus=1)):
+                pass
+    async with way.block(shoal.hold("held", cpus=1)) as claim:
+        assert await way.waited(shoal.release("held")) is True
+        await way.waited(claim.lost.wait())
+    claim = await way.waited(shoal.claim("plain", gpus=1, time="1h"))
+    assert (await way.waited(shoal.renew("plain"))).fence == claim.fence
+    assert await way.waited(shoal.extend("plain", "1h")) > 3600
+    async with way.block(shoal.keep([claim])):
+        assert [each.claim_id for each in await way.waited(shoal.claims())] == ["plain"]
+    assert await way.waited(shoal.wait_drained("box")) is None
+    assert len(await way.waited(shoal.gpus())) == 2
+
+    changes = shoal.watch()
+    take = functools.partial(anext if way.library else next, changes)
+    assert (await way.waited(take())).kind == "snapshot"
+    await way.asked(shoal.set_labels({"shelf": "top"}))
+    while (await way.waited(take())).node.get("shelf") != "top":
+        pass
+    await way.waited(changes.aclose() if way.library else changes.close())
+
+
+@for_kinds()
+async def test_a_supervisor_starts_a_worker_and_replaces_it(way, shoal):
+    async def start(publish, **wanted):
+        async with (
+            way.block(shoal.reserve(**wanted)) as claim,
+            way.plain_block(shoal.published(publish, claim.claim_id, "here", claim_id=claim.claim_id)),
+        ):
+            await way.waited(claim.lost.wait())
+
+    async def is_replaced():
+        return first not in await way.waited(supervisor.wait(PATIENCE))
+
+    async with way.block(shoal.supervise("echo", count=1, start=way.start(start), gpus=1)) as supervisor:
+        (first,) = await way.waited(supervisor.wait(PATIENCE))
+        await way.waited(shoal.cancel(first.claim_id))
+        await way.until(is_replaced)
+    with pytest.raises(AgentClosed):
+        await way.waited(supervisor.wait())
+    assert not (await way.asked(shoal.call("workers")))["supervisors"]
+    # A thread lives on after the block, and a task does not.
+    assert len(await way.waited(shoal.claims())) == (0 if way.library else 1)
+
+
+@for_kinds("aio.Client", "open_agent")
+async def test_an_async_start_has_the_context_of_its_host_and_may_fail(way, shoal):
+    lines = []
+
+    async def start(labels, **_):
+        raise SystemExit(f"{OF_HOST.get()} {min(labels)}")
+
+    async def is_reported():
+        return any("mine shoal.digest" in line for line in lines)
+
+    OF_HOST.set("mine")
+    options = {"start": lambda **given: start(**given), "version": "1", "report": lines.append, "cpus": 1}  # noqa: PLW0108
+    async with shoal.supervise("echo", count=1, **options) as supervisor:
+        await way.until(is_reported)
+        with pytest.raises(DeadlinePassed, match="0 of 1"):
+            await supervisor.wait(0.01)
+    with pytest.raises(KeyError):
+        async with shoal.supervise("echo", count=1, **options):
+            raise KeyError
+    with pytest.raises(BadArgument, match="count"):
+        async with shoal.supervise("echo", count=-1, **options):
+            pass
+
+
+@for_kinds("open_agent")
+async def test_a_supervisor_that_cannot_work_is_refused(way, shoal):
+    with pytest.raises(UsageError, match="would block"), shoal.supervise("echo", count=1, start=dict, cpus=1):
+        pass
+    with pytest.raises(BadArgument, match="no socket"):
+        async with shoal.supervise("echo", count=1, command=["true"], cpus=1):
+            pass
+
+
+@for_kinds("local, alone", "local, with service")
+async def test_waiting_blocks_no_task_and_can_be_cancelled(way, shoal):
+    async def nobody_waits():
+        return not (await shoal.claims(all=True)).waiters
+
+    with shoal.changes() as changes:
+        async with shoal.reserve(gpus=2):
+            for block in (shoal.reserve(gpus=1, wait=True), shoal.supervise("echo", count=1, start=dict, gpus=1)):
+                with trio.move_on_after(0.2):
+                    async with block:
+                        await trio.sleep_forever()
+            await way.until(nobody_waits)
+        assert not shoal.workers().supervisors
+        with trio.move_on_after(0.2):
+            async for _ in changes:
+                pass
+        shoal.set_labels({"shelf": "top"})
+        with trio.fail_after(PATIENCE):
+            while (await changes.next_change()).node.get("shelf") != "top":
+                pass
+            async with open_agent(config()) as other:
+                assert await other.join(shoal.show().addr) == 1
+                await shoal.joined()
+
+
+@for_kinds("local, with service")
+async def test_the_lines_of_a_blocking_client_work_beside_the_service(way, shoal):
+    with shoal.reserve(gpus=1) as held:
+        assert not held.lost.wait(0)
+    claim = shoal.claim("plain", cpus=1)
+    assert isinstance(claim, Claim)
+    assert claim.granted
+    assert json.loads(json.dumps(claim)) == pickle.loads(pickle.dumps(claim)) == claim
+    assert (shoal.wait() + 1, len(shoal.claims()), shoal.claims().waiters) == (2, 1, [])
+    assert (f"{shoal.release('plain')}", bool(shoal.release("plain"))) == ("True", False)
+    assert next(iter(shoal.watch())).kind == "snapshot"
+    async with open_agent(config()) as embedded:
+        awaited = {
+            name for name, _ in inspect.getmembers(type(embedded), inspect.iscoroutinefunction) if name[0] != "_"
+        }
+    assert awaited <= vars(type(shoal)).keys()
