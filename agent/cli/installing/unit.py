@@ -12,6 +12,7 @@ import pwd
 import shlex
 import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -85,7 +86,10 @@ class UserUnit:
         needed = (b"PYTHON", b"LD_LIBRARY_PATH", b"LANG", b"LC_")
         pairs = (b"=".join(pair) for pair in queue_variables().items() if pair[0].startswith(needed))
         exports = "".join(f"export {shlex.quote(os.fsdecode(pair))}\n" for pair in pairs)
-        _write(self._folder / _START, f"{exports}exec {shlex.join(own_command(INSTALLED_FLAG, str(self._folder)))}\n")
+        line = own_command(INSTALLED_FLAG, str(self._folder))
+        if sys.flags.ignore_environment:  # so that a queue which the unit starts ignores the user's PYTHONHOME too
+            line.insert(1, "-E")
+        _write(self._folder / _START, f"{exports}exec {shlex.join(line)}\n")
         _write(_home() / _UNITS / self._service, _TEXT, mode=0o644)
         systemctl("enable", self._service)
         sync_directory(str(_home() / _UNITS / "default.target.wants"))

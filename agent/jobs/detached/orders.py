@@ -59,6 +59,16 @@ class PrepareCopy(JobMessage, kind="prepare"):
     heading: str = ""
     script: bytes = b""
     script_at: int = 0
+
+    def moved_to(self, directory: bytes) -> PrepareCopy:
+        """Returns the order with another working directory. Logs below the first one move along."""
+        old = os.path.join(self.launch.directory, b"")
+        log, error_log = (
+            os.path.join(directory, path.removeprefix(old)) if path.startswith(old) else path
+            for path in (self.log, self.error_log)
+        )
+        return self.but(launch=self.launch.but(directory=directory), log=log, error_log=error_log)
+
     features: Sequence[str] = ()
 
 

@@ -259,6 +259,8 @@ class _RunnerLoop:
                 self._unremoved.append((folder, key))
 
     def _prepare(self, order: PrepareCopy) -> None:
+        if order.terms.follows_home and not order.is_local:
+            order = order.moved_to(os.path.expanduser(b"~"))
         launch, key = order.launch, _file_name(order.key)
         inherited = order.variables if order.is_local else merged(os.environb, order.variables)
         try:

@@ -121,6 +121,7 @@ def test_each_field_that_an_earlier_queue_would_drop_is_refused_or_warned_of(spe
     of_0_3 = {"time_s", "grace_s", "umask", "limits", "venv", "needs_venv"}
     refused_terms = {"warning_signal": "SIGUSR1", "publish": "chat"}
     only_with_those = {"warning_s", "warns_shell", "health", "labels", "port", "health_time_s", "drain_time_s"}
+    only_with_those.add("follows_home")
     only_for_a_remark = {"script", "script_sum"}
     assert JobTerms._types.keys() - of_0_3 - only_with_those - only_for_a_remark == {*refused_terms, "has_tmpdir"}
 
