@@ -159,7 +159,7 @@ class Balancer:
             elif others := sorted(each.user for each in workers if each.user):
                 parts.append(f"to use those of {others[0]}, start the proxy with --user {others[0]}")
         if self._view.is_stale:
-            parts.append("the agent is away, so this is its last view")
+            parts.append("the agent is away or has just started")
         elif self._view.is_isolated:
             parts.append("this node hears no other")
         return "; ".join(parts)

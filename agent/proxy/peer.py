@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import math
 import os
 import socket
 import struct
+from collections.abc import Sequence
+from typing import Any
 
 import h11
 import trio
 
+from ..forks import guard_socket
 from .rules import HEAD_BYTES
 
 # Limit of one read. Nothing more is read until it is sent on, so a slow reader costs no more memory than this.
@@ -25,7 +29,7 @@ _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
 class CallerGone(Exception):
-    """The caller has hung up, or has stalled for too long."""
+    """The caller has hung up, has stalled for too long, or has got a cut answer."""
 
 
 class WorkerBroke(Exception):
@@ -40,7 +44,7 @@ class HttpPeer:
     ) -> None:
         self.http = h11.Connection(h11.SERVER if broken is CallerGone else h11.CLIENT, HEAD_BYTES)
         self.heard_at = trio.current_time()
-        self._socket, self._broken, self._patience_s = connection, broken, patience_s
+        self._socket, self._broken, self._patience_s = guard_socket(connection), broken, patience_s
         connection.setblocking(False)
         with contextlib.suppress(OSError):  # it is reset already, as its first use will tell
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -105,11 +109,21 @@ def close_socket(connection: socket.socket) -> None:
     connection.close()
 
 
+@functools.lru_cache(maxsize=1024)
+def _numeric(host: str, port: int) -> Sequence[tuple[Any, ...]]:
+    """Returns what `getaddrinfo` says of an IP address, which never changes; nothing for a name."""
+    try:
+        return socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        return ()
+
+
 async def connect(host: str, port: int, seconds: float) -> socket.socket:
     """Returns a connection to the first address of the host that accepts. Raises OSError."""
     with trio.move_on_after(seconds):
         number = errno.EHOSTUNREACH
-        for family, kind, _, _, address in await trio.socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM):
+        found = _numeric(host, port) or await trio.socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)
+        for family, kind, _, _, address in found:
             with contextlib.ExitStack() as undo:
                 connection = socket.socket(family, kind)
                 undo.callback(close_socket, connection)

@@ -52,12 +52,12 @@ async def serve_caller(traffic: Traffic, caller: HttpPeer, *, on_loopback: bool)
             if caller.http.our_state is not h11.DONE or caller.http.their_state is not h11.DONE:
                 break
             caller.http.start_next_cycle()
-            await trio.lowlevel.checkpoint()
-        if caller.http.our_state is not h11.SEND_BODY:
-            caller.send_eof()
-            with trio.move_on_after(_LINGER_SECONDS):
-                while await caller.receive():
-                    pass
+            if caller.http.trailing_data[0]:  # pipelined requests must let the other callers run
+                await trio.lowlevel.checkpoint()
+        caller.send_eof()
+        with trio.move_on_after(_LINGER_SECONDS):
+            while await caller.receive():
+                pass
 
 
 class _Passage:
@@ -185,15 +185,16 @@ class _Passage:
             self._caller.http.receive_data(data)
 
     async def _talk(self, head: h11.Request, worker: HttpPeer) -> None:
+        with contextlib.suppress(WorkerBroke):  # its answer may still be there to read
+            await worker.send(head, h11.Data(bytes(self._body[:PIECE_BYTES])))
         # Both at once, because a worker may answer before it has read the body.
-        await _run_beside(partial(self._pass_answer, worker), partial(self._pass_request, head, worker))
+        await _run_beside(partial(self._pass_answer, worker), partial(self._pass_rest_of_body, worker))
         if self._caller.http.our_state is h11.SWITCHED_PROTOCOL:
             worker.set_close(resets=False)
             await _run_beside(partial(_pipe, worker, self._caller), partial(_pipe_until_gone, self._caller, worker))
 
-    async def _pass_request(self, head: h11.Request, worker: HttpPeer) -> None:
-        with contextlib.suppress(WorkerBroke):  # its answer may still be there to read
-            await worker.send(head, h11.Data(bytes(self._body[:PIECE_BYTES])))
+    async def _pass_rest_of_body(self, worker: HttpPeer) -> None:
+        with contextlib.suppress(WorkerBroke):
             for start in range(PIECE_BYTES, len(self._body), PIECE_BYTES):
                 await worker.send(h11.Data(bytes(self._body[start : start + PIECE_BYTES])))
             if not self._is_whole:
@@ -230,7 +231,8 @@ class _Passage:
             if caller.http.their_http_version == b"1.0" and events:
                 caller.set_close(resets=True)  # it has no chunks, so only a reset can show that an answer was cut
             await caller.send(*events)
-        caller.set_close(resets=False)
+        if caller.http.their_http_version == b"1.0":
+            caller.set_close(resets=False)
 
     @property
     def _can_answer(self) -> bool:
@@ -242,12 +244,13 @@ class _Passage:
         return h11.Response(status_code=status, reason=reason, headers=headers)
 
     async def _answer(self, answer: OwnAnswer) -> None:
-        """Sends the proxy's own answer. If a worker's has begun, that stays without its end."""
-        if self._can_answer:
-            body = json.dumps(answer.document).encode() + b"\n"
-            headers = [*self._own_headers, *answer.headers, (b"Content-Length", b"%d" % len(body))]
-            head = self._head_of_answer(answer.status, answer.status.phrase.encode(), headers)
-            await self._caller.send(head, h11.Data(b"" if self._method == b"HEAD" else body), h11.EndOfMessage())
+        """Sends the proxy's own answer. If a worker's has begun, the connection ends without the rest."""
+        if not self._can_answer:
+            raise CallerGone
+        body = json.dumps(answer.document).encode() + b"\n"
+        headers = [*self._own_headers, *answer.headers, (b"Content-Length", b"%d" % len(body))]
+        head = self._head_of_answer(answer.status, answer.status.phrase.encode(), headers)
+        await self._caller.send(head, h11.Data(b"" if self._method == b"HEAD" else body), h11.EndOfMessage())
 
 
 async def _pipe(source: HttpPeer, sink: HttpPeer) -> None:

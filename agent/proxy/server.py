@@ -23,6 +23,7 @@ from ..client import requests
 from ..client.client import Client
 from ..config.addresses import NoAddress, is_elsewhere, port_number, split_port
 from ..errors import AddressInUse, AddressUnusable, BadArgument
+from ..forks import guard_socket
 from .following import ViewReader
 from .peer import CallerGone, HttpPeer, close_socket
 from .relay import CALLER_SECONDS, Traffic, serve_caller
@@ -148,7 +149,7 @@ def _address_text(host: str, port: int) -> str:
 def _listener(host: str, port: int) -> socket.socket:
     try:
         family, _, _, _, address = socket.getaddrinfo(host.encode(errors="replace"), port, type=socket.SOCK_STREAM)[0]
-        return socket.create_server(address, family=family, backlog=MAX_CALLERS)
+        return guard_socket(socket.create_server(address, family=family, backlog=MAX_CALLERS))
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise AddressUnusable(_address_text(host, port), str(error.strerror), error.errno, "proxy's") from None
@@ -206,7 +207,8 @@ async def serve(traffic: Traffic, listener: socket.socket, ending: trio.Event) -
 
 
 async def _accept(traffic: Traffic, listener: socket.socket, nursery: trio.Nursery) -> None:
-    places, on_loopback = trio.Semaphore(MAX_CALLERS), not is_elsewhere(listener.getsockname()[0])
+    callers: set[socket.socket] = set()
+    on_loopback = not is_elsewhere(listener.getsockname()[0])
 
     async def attend(connection: socket.socket) -> None:
         try:
@@ -215,14 +217,18 @@ async def _accept(traffic: Traffic, listener: socket.socket, nursery: trio.Nurse
         except Exception:  # noqa: BLE001 - a bug that one request meets must not end the others
             traffic.upstreams.report(f"internal error: {traceback.format_exc()}")
         finally:
-            places.release()
+            callers.remove(connection)
 
     listener.setblocking(False)
     while True:
-        await places.acquire()
         await trio.lowlevel.wait_readable(listener)
         try:
-            nursery.start_soon(attend, listener.accept()[0])
-        except OSError:  # the caller is gone again, or the descriptors are used up
-            places.release()
-            await trio.sleep(_POLL_SECONDS)
+            while len(callers) < MAX_CALLERS:  # all that wait, because a turn of a busy loop is long
+                connection, _ = listener.accept()
+                callers.add(connection)
+                nursery.start_soon(attend, connection)
+        except (BlockingIOError, ConnectionAbortedError):
+            continue
+        except OSError:  # the descriptors are used up
+            pass
+        await trio.sleep(_POLL_SECONDS)

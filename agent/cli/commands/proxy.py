@@ -34,7 +34,7 @@ def proxy(options: argparse.Namespace) -> None:
         sys.stdout.flush()
 
     _allow_descriptors(2 * MAX_CALLERS + 1024)  # each caller with its worker, and the dials
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
     keywords = ("listen", "user", "wait", "resend", "allow_origin", "allow_host")
     given = present(**{name: getattr(options, name) for name in keywords})
     with open_proxy(*options.names, **given, report=report, socket_path=options.socket or None) as running:

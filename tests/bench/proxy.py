@@ -1,0 +1,185 @@
+"""Measures `shoal proxy` beside direct calls and HAProxy, with one worker on loopback. Prints JSON.
+
+Run: `python tests/bench/proxy.py [requests]`. It exits with 1 if streams are slowed or memory grows.
+"""
+
+import asyncio
+import contextlib
+import json
+import multiprocessing
+import shutil
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import psutil
+import uvloop
+from measures import tell
+from shoal.agent import Client
+
+STREAMS, PIECES_A_SECOND, STREAM_SECONDS, CALLERS = 64, 50, 4, 16
+# Growth that still counts as flat. Over 90 000 requests, a leak of 24 bytes each exceeds it.
+FLAT_MIB = 2
+HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+PIECE, END = b"c8\r\n" + b"x" * 200 + b"\r\n", b"0\r\n\r\n"
+BODY = json.dumps({"model": "chat", "prompt": "x" * 500}).encode()
+HAPROXY = """
+listen chat
+    mode http
+    bind 127.0.0.1:{}
+    timeout connect 2s
+    timeout client 2m
+    timeout server 2m
+    option http-server-close
+    server one 127.0.0.1:{}
+"""
+
+
+async def answer(reader, writer):
+    with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
+        while True:
+            path, began = (await reader.readuntil(BODY)).split()[1], time.monotonic()
+            if path == b"/short":
+                writer.write(HEAD + PIECE + END)
+                continue
+            writer.write(HEAD)
+            while path == b"/endless":
+                writer.write(PIECE * 300)
+                await writer.drain()
+            for number in range(PIECES_A_SECOND * STREAM_SECONDS):
+                await asyncio.sleep(began + (number + 1) / PIECES_A_SECOND - time.monotonic())
+                writer.write(PIECE)
+            writer.write(END)
+
+
+def work(port):
+    async def serve():
+        await (await asyncio.start_server(answer, "127.0.0.1", port)).serve_forever()
+
+    uvloop.run(serve())
+
+
+def request(path):
+    return b"POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (path, len(BODY), BODY)
+
+
+async def calls(port, path, count, pause_s=0.0):
+    """Makes requests on one connection. Returns the seconds to each first byte."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    firsts = []
+    with contextlib.closing(writer):
+        for _ in range(count):
+            began = time.perf_counter()
+            writer.write(request(path))
+            assert await reader.readexactly(12) == HEAD[:12]
+            firsts.append(time.perf_counter() - began)
+            await reader.readuntil(b"\r\n" + END)
+            if pause_s:  # or the next request would also wait for the end of this one
+                await asyncio.sleep(pause_s)
+    return firsts
+
+
+async def timed(port, process, path, callers, count):
+    """Returns the seconds for `count` requests of each caller, and the CPU seconds of the process."""
+    began, used = time.perf_counter(), sum(process.cpu_times()[:2])
+    await asyncio.gather(*(calls(port, path, count) for _ in range(callers)))
+    return time.perf_counter() - began, sum(process.cpu_times()[:2]) - used
+
+
+async def measure(port, process, requests):
+    def mib():
+        return process.memory_info().rss / 2**20
+
+    first = statistics.median(await calls(port, b"/short", 500, pause_s=0.002))
+    streams_s, streams_cpu = await timed(port, process, b"/stream", STREAMS, 1)
+    tenth = max(1, requests // CALLERS // 10)
+    await timed(port, process, b"/short", CALLERS, tenth)
+    warm = mib()
+    seconds, cpu = await timed(port, process, b"/short", CALLERS, 9 * tenth)
+    after = mib()
+    with socket.create_connection(("127.0.0.1", port)) as deaf:
+        deaf.sendall(request(b"/endless"))
+        await asyncio.sleep(3)
+        unread = mib()
+    return {
+        "first_byte_ms": first * 1e3,
+        "streams_s": streams_s,
+        "cpu_us_a_piece": streams_cpu * 1e6 / (STREAMS * PIECES_A_SECOND * STREAM_SECONDS),
+        "requests_a_second": 9 * tenth * CALLERS / seconds,
+        "cpu_us_a_request": cpu * 1e6 / (9 * tenth * CALLERS),
+        "mib": after,
+        "mib_grown_by_requests": after - warm,
+        "mib_grown_by_unread_answer": unread - after,
+    }
+
+
+def await_listener(family, address):
+    for _ in range(600):
+        with socket.socket(family) as probe:
+            if not probe.connect_ex(address):
+                return
+        time.sleep(0.05)
+    sys.exit(f"nothing listens on {address}")
+
+
+def ways_to_call(stack):
+    """Returns the port and the process of each way. For direct calls, that is the worker."""
+
+    def start(*line):
+        process = stack.enter_context(subprocess.Popen(line, stdout=subprocess.DEVNULL))
+        stack.callback(process.terminate)
+        return process
+
+    with contextlib.ExitStack() as held:
+        direct, ours, theirs = (
+            held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)
+        )
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    shoal, path = (sys.executable, "-m", "shoal.agent"), str(folder / "api.sock")
+    worker = multiprocessing.get_context("spawn").Process(target=work, args=(direct,), daemon=True)
+    worker.start()
+    (folder / "shoal.toml").write_text(f'[node]\nstate_dir = "{folder}/state"\n[detect]\nenabled = false\n')
+    start(*shoal, "run", "--config", folder / "shoal.toml", "--bind", "127.0.0.1:0", "--socket", path)
+    await_listener(socket.AF_UNIX, path)
+    stack.enter_context(Client(path).published("chat", "one", f"127.0.0.1:{direct}"))
+    ways = {
+        "direct": (direct, worker),
+        "shoal": (ours, start(*shoal, "proxy", "chat", "--listen", str(ours), "--socket", path)),
+    }
+    if haproxy := shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy"):
+        (folder / "haproxy.cfg").write_text(HAPROXY.format(theirs, direct))
+        ways["haproxy"] = theirs, start(haproxy, "-n", "400", "-f", folder / "haproxy.cfg")
+    else:
+        tell("haproxy", "not installed")
+    return ways
+
+
+def main(requests=100_000):
+    figures = {}
+    with contextlib.ExitStack() as stack:
+        for way, (port, process) in ways_to_call(stack).items():
+            tell("measuring", way)
+            await_listener(socket.AF_INET, ("127.0.0.1", port))
+            count = requests if way == "shoal" else requests // 10  # only its memory is in question
+            own = figures[way] = uvloop.run(measure(port, psutil.Process(process.pid), count))
+            own["streams_ratio"] = own["streams_s"] / figures["direct"]["streams_s"]
+            own["first_byte_added_ms"] = own["first_byte_ms"] - figures["direct"]["first_byte_ms"]
+    ours = figures["shoal"]
+    musts = {
+        "streams_within_1.05": ours["streams_ratio"] <= 1.05,
+        "flat_over_requests": ours["mib_grown_by_requests"] <= FLAT_MIB,
+        "flat_under_unread_answer": ours["mib_grown_by_unread_answer"] <= FLAT_MIB,
+    }
+    aims = {"first_byte_within_1_ms": ours["first_byte_added_ms"] <= 1, "within_50_mib": ours["mib"] <= 50}
+    half_a_core = {f"{each}s_a_second": round(5e5 / ours[f"cpu_us_a_{each}"]) for each in ("request", "piece")}
+    rounded = {way: {name: round(value, 3) for name, value in own.items()} for way, own in figures.items()}
+    print(json.dumps({**rounded, "musts": musts, "aims": aims, "switch_to_haproxy_at": half_a_core}))
+    return not all(musts.values())
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))

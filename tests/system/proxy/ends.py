@@ -1,0 +1,64 @@
+"""The two ends of a proxy, as programs for a namespace: `serve SOCKET HOST`, and `call URL [CERTIFICATE]`."""
+
+import contextlib
+import ssl
+import sys
+import threading
+import time
+from http.client import HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+
+from shoal.agent import Client
+
+
+class Thinker(BaseHTTPRequestHandler):
+    """Answers with its address after a moment. The answer is one packet, so none has begun at a power-off."""
+
+    wbufsize = -1
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        time.sleep(0.3)
+        host = self.server.server_address[0].encode()
+        self.send_response_only(200)
+        self.send_header("Content-Length", str(len(host)))
+        self.end_headers()
+        self.wfile.write(host)
+
+
+class Server(ThreadingHTTPServer):
+    request_queue_size = 64
+
+    def server_bind(self):  # the original looks its name up
+        self.socket.bind(self.server_address)
+
+
+def serve(socket_path, host):
+    with Server((host, 9000), Thinker) as server, Client(socket_path).published("chat", "one", f"{host}:9000"):
+        server.serve_forever()
+
+
+def call(url, certificate=None):
+    """Calls from six threads until the end of stdin, and prints a line for each answer."""
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl.create_default_context(cafile=certificate)))
+    ended = threading.Event()
+
+    def repeat():
+        while not ended.is_set():
+            try:
+                with contextlib.closing(opener.open(f"{url}/v1/completions", b"{}", timeout=30)) as answer:
+                    sys.stdout.write(f"{answer.read().decode()}\n")
+            except (OSError, HTTPException) as error:
+                sys.stdout.write(f"failed: {error!r}\n")
+                time.sleep(0.1)
+
+    for _ in range(6):
+        threading.Thread(target=repeat).start()
+        time.sleep(0.05)
+    sys.stdin.read()
+    ended.set()
+
+
+if __name__ == "__main__":
+    {"serve": serve, "call": call}[sys.argv[1]](*sys.argv[2:])

@@ -1,0 +1,181 @@
+"""The proxy with real agents: power-offs and restarts under traffic, real engines, and the manual's HAProxy."""
+
+import contextlib
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pages
+import pytest
+import tiny_model
+from shoal.agent import open_proxy
+from shoal.agent.errors import AddressInUse
+
+from tests.prerequisites import program
+
+ENDS = (sys.executable, "-u", Path(__file__).with_name("ends.py"))
+
+
+@pytest.fixture
+def start(directory, clean_environment):
+    """Starts a program beside an agent. Its `said()` returns its output so far."""
+    started = []
+
+    def start(agent, *line, **variables):
+        log = directory / f"{len(started)}.out"
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        environment = clean_environment(SHOAL_API_SOCKET=str(agent.socket), PATH=path, no_proxy="*", **variables)
+        with log.open("ab") as out:
+            streams = {"stdin": subprocess.PIPE, "stdout": out, "stderr": out}
+            process = subprocess.Popen(
+                [*agent.within, *line], cwd=directory, env=environment, process_group=0, **streams
+            )
+        process.said = log.read_text
+        started.append(process)
+        return process
+
+    yield start
+    for process in started:
+        with process, contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        print(f"--- {process.args}\n{process.said()[-2000:]}")
+
+
+@pytest.fixture
+def serving(spread_out, network, start, eventually):
+    """Starts a cluster whose last two nodes have a worker."""
+
+    def serving(*names):
+        agents = spread_out(*names)
+        for agent in agents[-2:]:
+            start(agent, *ENDS, "serve", agent.socket, network.hosts[agent.name].v4)
+        eventually(lambda: len(agents[0].call("workers")["workers"]) == 2)
+        return agents
+
+    return serving
+
+
+@pytest.fixture
+def no_request_fails(start, eventually):
+    @contextlib.contextmanager
+    def traffic(agent, url="http://127.0.0.1:8080", *certificate):
+        caller = start(agent, *ENDS, "call", url, *certificate)
+        eventually(lambda: len(set(caller.said().splitlines())) >= 2, "answers of both workers")
+        yield
+        before = caller.said().count("\n")
+        eventually(lambda: caller.said().count("\n") > before + 20, "further answers")
+        caller.communicate(timeout=45)
+        assert (caller.returncode, [line for line in caller.said().splitlines() if "failed" in line]) == (0, [])
+
+    return traffic
+
+
+def example(language):
+    return [block for block in pages.left_to(__file__, "docs/reference/proxy.md") if block.language == language]
+
+
+@pytest.mark.parametrize("names", [("desk", "one", "two"), ("one", "two")], ids=["by gossip", "isolated"])
+def test_a_power_off_fails_no_request(names, serving, network, start, no_request_fails, eventually):
+    desk, *_ = serving(*names)
+    proxy = start(desk, "shoal", "proxy", "chat")
+    eventually(lambda: "2 ready" in proxy.said())
+    with no_request_fails(desk):
+        network.cut(["two"], names[:-1])
+    proxy.terminate()
+    assert proxy.wait(30) == 0
+
+
+@pytest.mark.parametrize("end", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.big)])
+def test_a_restart_of_all_agents_fails_no_request(end, serving, start, no_request_fails, eventually):
+    desk, *_ = agents = serving("desk", "one", "two")
+    proxy = start(desk, "shoal", "proxy", "chat")
+    eventually(lambda: "2 ready" in proxy.said())
+    with no_request_fails(desk):
+        for agent in reversed(agents):
+            agent.stop(end)
+        with no_request_fails(desk):
+            eventually(lambda: "agent is away" in proxy.said())
+        for agent in agents:
+            agent.start()
+        eventually(lambda: proxy.said().endswith("2 ready\n"))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several addresses on loopback")
+def test_in_python_a_key_has_the_order_of_workers(cluster, start, eventually):
+    agents = cluster("one", "two")
+    for number, agent in enumerate(agents):
+        start(agent, *ENDS, "serve", agent.socket, f"127.0.57.{number + 1}")
+    with agents[0].client() as client:
+        eventually(lambda: [each.state for each in client.workers("chat")] == ["ready"] * 2)
+        with open_proxy("chat", listen=0, socket_path=client.socket_path) as proxy:
+            for key in "abcdef":
+                with urlopen(Request(proxy.url, b"{}", {"Shoal-Key": key})) as answer:
+                    assert f"{answer.read().decode()}:9000" == client.workers("chat", key=key)[0].handle
+            with pytest.raises(AddressInUse), open_proxy("chat", listen=proxy.url, socket_path=client.socket_path):
+                pass
+
+
+@pytest.mark.big
+@pytest.mark.needs("haproxy", "jq", "openssl")
+def test_the_recipe_for_haproxy_survives_a_power_off(serving, network, start, no_request_fails, directory, eventually):
+    desk, *_ = serving("desk", "one", "two")
+    for block in (*example("haproxy"), *example("bash")):
+        (directory / block.text.split()[1]).write_text(block.text)
+    line = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -out chat.pem -keyout chat.pem.key"
+    assert start(desk, *line.split()).wait(30) == 0
+    haproxy = start(desk, "bash", "follow.sh")
+    eventually(lambda: "Loading success" in haproxy.said())
+    with no_request_fails(desk, "https://localhost:8443", "chat.pem"):
+        network.cut(["two"], ["desk", "one"])
+        eventually(lambda: haproxy.said().count("Loading success") > 1, "a reload without the dead worker")
+
+
+OPENAI = """
+import openai
+client = openai.OpenAI(base_url="http://127.0.0.1:8080/v1", api_key="secret", max_retries=0)
+print(*(model.id for model in client.models.list()))
+for model in "chat", "coder":
+    asked = dict(model=model, messages=[{"role": "user", "content": "hi"}], max_tokens=3)
+    pieces = [each.choices[0].delta.content for each in client.chat.completions.create(**asked, stream=True)]
+    print(client.chat.completions.create(**asked).choices[0].message.content.strip(), sum(map(bool, pieces)))
+for key, model in ("secret", "gpt"), ("wrong", "chat"):
+    try:
+        client.with_options(api_key=key).completions.create(model=model, prompt="hi")
+    except openai.APIStatusError as error:
+        print(type(error).__name__)
+"""
+
+
+@pytest.mark.big
+@pytest.mark.needs("llama-server", "ollama")
+def test_openai_reaches_llama_server_and_ollama_by_model(spread_out, start, directory, eventually):
+    python = program("python")  # that of deploy/heavy comes first
+    if subprocess.run([python, "-c", "import openai"], check=False).returncode:
+        pytest.skip("needs openai")
+    desk, box = spread_out("desk", "box")
+    tiny_model.write(directory / "tiny.gguf")
+    (directory / "Modelfile").write_text("FROM ./tiny.gguf\nPARAMETER num_thread 1\n")
+    own, host = {"HOME": str(directory), "OLLAMA_NO_CLOUD": "1"}, box.address.partition(":")[0]
+    llama = start(box, *shlex.split(f"llama-server -m tiny.gguf -t 1 --api-key secret --host {host} --port 9000"))
+    start(box, "ollama", "serve", OLLAMA_HOST="0.0.0.0", **own)
+    eventually(lambda: start(box, "ollama", "create", "coder", **own).wait(60) == 0)
+    eventually(lambda: "model loaded" in llama.said())
+    proxy = start(desk, *example("sh")[0].commands[0].split())
+    with (
+        box.client() as client,
+        client.published("chat", "1", f"{host}:9000"),
+        client.published("coder", "1", f"http://{host}:11434"),
+    ):
+        eventually(lambda: "serving" in proxy.said())
+        caller = start(desk, python, "-Wignore", "-c", OPENAI)
+        caller.wait(120)
+    assert caller.said().splitlines() == [
+        "chat coder",
+        *["hello hello hello 3"] * 2,
+        "NotFoundError",
+        "AuthenticationError",
+    ]

@@ -1,0 +1,101 @@
+"""The proxy's choice of a worker, and its verdicts."""
+
+import pytest
+from shoal.agent.client.values import Worker
+from shoal.agent.client.worker_labels import FAILURE, SERVED
+from shoal.agent.proxy.balancer import Balancer, ProxyView, Upstream, address_in
+
+
+def worker(node, state="ready", user="ann", **more):
+    return Worker("chat", f"on-{node}", f"{node}:80", node, state, user, node_id=node, **more)
+
+
+A, B = (Upstream.of(worker(node)) for node in "ab")
+
+
+def seeing(*workers, balancer=None, dead="", left="", **view):
+    balancer = balancer or Balancer("ann")
+    balancer.see(ProxyView(workers, here="a", dead=frozenset(dead), left=frozenset(left), **view))
+    return balancer
+
+
+def order(balancer, key=None):
+    tried = []
+    while chosen := balancer.choose("chat", key, tried):
+        tried.append(chosen)
+    return "".join(each.node for each in tried)
+
+
+def test_the_fewest_open_requests_win_and_equals_take_turns():
+    balancer = seeing(*map(worker, "abc"))
+    balancer.opened(A)
+    balancer.opened(B)
+    balancer.closed(B)
+    assert order(balancer) == "cba"
+
+
+def test_a_key_ignores_the_load():
+    balancer = seeing(*map(worker, "abc"))
+    before = [order(balancer, str(key)) for key in range(30)]
+    balancer.opened(A)
+    assert [order(balancer, str(key)) for key in range(30)] == before
+    assert {each[0] for each in before} == set("abc")
+
+
+def test_after_the_ready_come_those_that_have_served():
+    served = worker("b", "starting", labels={SERVED: True})
+    assert (
+        order(seeing(worker("a", "starting"), served, worker("c", "suspect"), worker("d", "draining"), worker("e")))
+        == "edcb"
+    )
+
+
+def test_it_remembers_who_has_served_and_forgets_the_withdrawn():
+    balancer = seeing(worker("a"), worker("b", "starting"), worker("c"))
+    assert order(seeing(worker("a", "starting"), worker("b", "suspect"), balancer=balancer)) == "a"
+
+
+def test_a_worker_that_failed_comes_last_until_a_dial_succeeds():
+    balancer = seeing(worker("a"), worker("b"))
+    balancer.failed(A, "refuses")
+    assert (order(balancer), balancer.to_dial()) == ("ba", {A})
+    balancer.reached(A)
+    assert (order(balancer), balancer.to_dial()) == ("ab", set())
+
+
+def test_only_a_death_that_takes_the_workers_along_is_a_verdict():
+    assert seeing(dead="b").is_lost(B)
+    assert not seeing().is_lost(B)
+    assert not seeing(left="b").is_lost(B)
+    crashed = seeing(worker("b", "suspect"), dead="b")
+    assert not seeing(dead="b", balancer=crashed).is_lost(B)
+    assert seeing(dead="b", balancer=seeing(worker("b"), balancer=crashed)).is_lost(B)
+
+
+def test_an_isolated_proxy_prefers_its_own_node():
+    balancer = seeing(worker("b"), worker("a"), is_isolated=True)
+    balancer.opened(A)
+    assert order(balancer) == "ab"
+
+
+@pytest.mark.parametrize("view", [{"is_isolated": True}, {"is_stale": True}, {"left": "b"}])
+def test_a_silent_dial_is_a_verdict_only_while_gossip_can_give_none(view):
+    balancer = seeing(worker("a"), worker("b"), **view)
+    assert balancer.to_dial() == {B}
+    balancer.failed(B, "refuses")
+    assert not balancer.is_lost(B)
+    balancer.failed(B, "is silent", is_silent=True)
+    assert (balancer.is_lost(B), order(balancer)) == (True, "a")
+    seeing(worker("b"), balancer=balancer).failed(B, "is silent", is_silent=True)
+    assert not balancer.is_lost(B)
+
+
+def test_another_users_worker_is_not_used_and_the_reason_says_so():
+    balancer = seeing(worker("a", user="bob"), supervisors=(worker("a", labels={FAILURE: "exit code 3"}),))
+    assert order(balancer) == ""
+    assert balancer.why_none("chat").endswith("--user bob; the last failure: exit code 3")
+
+
+def test_handles():
+    assert [address_in(each) for each in ("a:1", "[::1]:2", "http://a/")] == [("a", 1), ("::1", 2), ("a", 80)]
+    assert not any(map(address_in, ("actor", "tcp://a:1", "https://a:1", "a:99999", "[", "http://a:1/x", ":1")))

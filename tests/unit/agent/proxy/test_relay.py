@@ -1,0 +1,322 @@
+"""The proxy on real sockets, without an agent. Each test plays both the caller and the workers, byte by byte."""
+
+import json
+import random
+import socket
+from functools import partial
+
+import pytest
+import trio
+from shoal.agent import open_proxy
+from shoal.agent.client.values import Worker
+from shoal.agent.errors import BadArgument
+from shoal.agent.proxy import relay, upstreams
+from shoal.agent.proxy.balancer import ProxyView
+from shoal.agent.proxy.rules import ProxyPolicy
+from shoal.agent.proxy.server import serve
+
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+BEGUN = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\none\r\n"
+PATIENCE = 30
+
+
+def request(line="POST /v1/chat/completions", *headers, body=b"{}", host="localhost"):
+    return (
+        "\r\n".join((f"{line} HTTP/1.1", f"Host: {host}", f"Content-Length: {len(body)}", *headers, "\r\n")).encode()
+        + body
+    )
+
+
+async def read(stream, until=None):
+    """Reads up to these bytes, or to the end. A reset reads as RESET."""
+    data = b""
+    with trio.fail_after(PATIENCE):
+        try:
+            while not (until and until in data) and (piece := await stream.receive_some()):
+                data += piece
+        except trio.BrokenResourceError:
+            return data + b"RESET"
+    return data
+
+
+async def becomes(holds):
+    with trio.fail_after(PATIENCE):
+        while not holds():  # noqa: ASYNC110
+            await trio.sleep(0.005)
+
+
+class Rig:
+    def __init__(self, nursery):
+        self.nursery, self.log, self.workers, self.streams, self.ending = nursery, [], [], [], trio.Event()
+        self.arrivals = []
+        self.traffic = relay.Traffic(ProxyPolicy(("chat",), 60), upstreams.Upstreams(["chat"], "ann", self.log.append))
+        listener = socket.create_server(("127.0.0.1", 0))
+        self.address = listener.getsockname()
+        self.streams.append(listener)
+        nursery.start_soon(serve, self.traffic, listener, self.ending)
+
+    def policy(self, **changes):
+        self.traffic.policy = self.traffic.policy._replace(**changes)
+
+    def see(self, workers, **view):
+        self.traffic.upstreams.see(ProxyView(tuple(workers), **view))
+
+    async def add(self, node, name="chat"):
+        async def attend(stream):
+            if first := await stream.receive_some():  # a dial sends nothing
+                self.arrivals.append((node, stream, first))
+                await trio.sleep_forever()
+
+        (listener,) = await self.nursery.start(partial(trio.serve_tcp, attend, 0, host="127.0.0.1"))
+        handle = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+        self.workers.append(Worker(name, node, handle, node, user="ann", node_id=node))
+        self.see(self.workers)
+
+    async def call(self, data):
+        stream = await trio.open_tcp_stream(*self.address)
+        self.streams.append(stream.socket)
+        await stream.send_all(data)
+        return stream
+
+    async def arrival(self, answer=b""):
+        await becomes(lambda: self.arrivals)
+        self.node, stream, self.sent = self.arrivals.pop(0)
+        await stream.send_all(answer)
+        return stream
+
+    async def own_answer(self, caller):
+        head, _, body = (await read(caller, b"}\n")).partition(b"\r\n\r\n")
+        assert not self.arrivals
+        return int(head.split()[1]), json.loads(body)
+
+    async def refuses(self, caller, status, words):
+        got, document = await self.own_answer(caller)
+        assert got == status
+        assert words in document["error"]["message"]
+
+
+@pytest.fixture
+async def rig():
+    async with trio.open_nursery() as nursery:
+        rig = Rig(nursery)
+        for node in "abcd":
+            await rig.add(node)
+        yield rig
+        nursery.cancel_scope.cancel()
+    for each in rig.streams:
+        each.close()
+    assert not [line for line in rig.log if "internal error" in line]
+    assert (rig.traffic.kept_bytes, rig.traffic.held, rig.traffic.running) == (0, 0, 0)
+
+
+async def test_requests_pass_unchanged_and_leave_no_connection_at_the_worker(rig):
+    caller = await rig.call(2 * request("POST /chat/x?y", "authoriZation: Bearer k", "Connection: hop", "Hop: 1"))
+    for _ in range(2):
+        worker = await rig.arrival(OK)
+        assert rig.sent == request("POST /chat/x?y", "authoriZation: Bearer k", "Connection: close")
+        assert await read(caller, b"ok") == OK
+        assert await read(worker) == b"RESET"
+
+
+async def test_a_caller_that_expects_continue_gets_it_and_its_chunks_get_a_length(rig):
+    caller = await rig.call(
+        b"PUT / HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
+    )
+    await read(caller, b"100 Continue")
+    await caller.send_all(b"2\r\n{}\r\n0\r\n\r\n")
+    await rig.arrival()
+    assert rig.sent == request("PUT /", "Connection: close")
+
+
+@pytest.mark.parametrize("answer", [b"", BEGUN])
+async def test_a_caller_that_hangs_up_ends_its_request(rig, answer):
+    caller = await rig.call(request())
+    worker = await rig.arrival(answer)
+    await caller.aclose()
+    assert await read(worker) == b"RESET"
+
+
+@pytest.mark.parametrize(("version", "end"), [(b"1.1", b""), (b"1.0", b"RESET")])
+async def test_a_cut_answer_has_no_end_and_is_not_sent_again(rig, version, end):
+    caller = await rig.call(request().replace(b"1.1", version))
+    worker = await rig.arrival(BEGUN)
+    await read(caller, b"one")
+    await worker.aclose()
+    assert (await read(caller), rig.arrivals) == (end, [])
+
+
+@pytest.mark.parametrize(
+    ("line", "resend", "times"),
+    [("GET /x", False, 3), ("POST /api/chat?x", False, 3), ("POST /api/pull", False, 1), ("POST /pay", True, 3)],
+)
+async def test_only_safe_requests_are_sent_again_and_only_twice(rig, line, resend, times):
+    rig.policy(resend=resend)
+    caller = await rig.call(request(line))
+    for node in "abc"[:times]:
+        await (await rig.arrival()).aclose()
+        assert (rig.node, rig.sent) == (node, request(line, "Connection: close"))
+    await rig.refuses(caller, 502, "--resend" if times == 1 else "3 times")
+
+
+async def test_any_request_that_reached_no_worker_goes_to_the_next(rig):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        handle = f"127.0.0.1:{closed.getsockname()[1]}"
+        rig.see([*(each._replace(handle=handle) for each in rig.workers[:3]), rig.workers[3]])
+        await rig.call(request("POST /pay"))
+        await rig.arrival()
+    assert rig.node == "d"
+
+
+async def test_a_verdict_breaks_a_connection_and_a_withdrawal_does_not(rig, monkeypatch):
+    monkeypatch.setattr(upstreams, "QUIET_SECONDS", 0)
+    caller = await rig.call(request())
+    await rig.arrival()
+    rig.see(rig.workers[1:], dead=frozenset("a"))
+    second = await rig.arrival()
+    rig.see([])
+    await second.send_all(OK)
+    assert await read(caller, b"ok") == OK
+
+
+async def test_callers_are_held_within_limits(rig, monkeypatch):
+    monkeypatch.setattr(relay, "MAX_HELD", 1)
+    rig.see([])
+    impatient = await rig.call(request())
+    await becomes(lambda: rig.traffic.held)
+    await rig.refuses(await rig.call(request()), 503, "wait already")
+    await impatient.aclose()
+    await becomes(lambda: not rig.traffic.held)
+    rig.policy(wait_s=0.05)
+    await rig.refuses(await rig.call(request()), 503, "no supervisor")
+    rig.policy(wait_s=60)
+    caller = await rig.call(request())
+    await becomes(lambda: rig.traffic.held)
+    rig.see(rig.workers)
+    await rig.arrival(OK)
+    assert await read(caller, b"ok") == OK
+
+
+async def test_a_large_body_is_streamed_and_not_sent_again(rig, monkeypatch):
+    monkeypatch.setattr(relay, "KEPT_BYTES", 100_000)
+    body = random.Random(1).randbytes(150_000) + b"the end"
+    caller = await rig.call(request(body=body)[:-7])
+    worker = await rig.arrival()
+    await caller.send_all(b"the end")
+    assert (rig.sent + await read(worker, b"the end")).endswith(b"\r\n\r\n" + body)
+    await worker.aclose()
+    await rig.refuses(caller, 502, "too large")
+    caller = await rig.call(request(body=body)[:-7])
+    await rig.arrival(OK)
+    assert (await read(caller)).endswith(b"Connection: close\r\n\r\nok")
+    rig.policy(names=("chat", "embed"))
+    await rig.refuses(await rig.call(request(body=body)), 413, "/NAME/")
+
+
+async def test_several_names(rig):
+    rig.policy(names=("chat", "embed"))
+    await rig.add("e", "embed")
+    for path, body in (("/v1/x?y", b'{"a": {"model": "chat"},  "model":"embed"}'), ("/embed/v1/x?y", b"plain")):
+        await rig.call(request(f"POST {path}", body=body))
+        await rig.arrival(OK)
+        assert (rig.node, rig.sent) == ("e", request("POST /v1/x?y", "Connection: close", body=body))
+    _, listed = await rig.own_answer(await rig.call(request("GET /v1/models")))
+    assert [each["id"] for each in listed["data"]] == ["chat", "embed"]
+    for body in (b'{"model": "gpt"}', b'{"model": []}', b"[]", b"\xff", b"[" * 50_000):
+        await rig.refuses(await rig.call(request(body=body)), 404, "chat, embed")
+
+
+async def test_other_sites_need_a_flag(rig):
+    by_page, by_name = request("GET /", "Origin: http://ui.example"), request(host="chat.example:80")
+    await rig.refuses(await rig.call(by_page), 403, "--allow-origin http://ui.example")
+    await rig.refuses(await rig.call(request("GET /", "Sec-Fetch-Site: cross-site")), 403, "--allow-origin")
+    await rig.refuses(await rig.call(by_name), 421, "--allow-host chat.example")
+    rig.policy(origins=frozenset({"http://ui.example"}), hosts=frozenset({"chat.example"}))
+    for data in (by_page, by_name, request("GET /", "Origin: http://localhost")):
+        await rig.call(data)
+        await rig.arrival(OK)
+    rig.policy(names=("chat", "embed"))
+    assert b"Allow-Origin: http://ui.example" in await read(await rig.call(by_page.replace(b"GET", b"OPTIONS")), b"}")
+
+
+async def test_a_websocket_passes_both_ways(rig):
+    caller = await rig.call(request("GET /", "Connection: Upgrade", "Upgrade: websocket", body=b""))
+    switch = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\nhello"
+    worker = await rig.arrival(switch)
+    assert await read(caller, b"hello") == switch
+    await caller.send_all(b"bye")
+    await caller.aclose()
+    assert await read(worker) == b"bye"
+
+
+async def test_an_ending_proxy_finishes_its_requests(rig):
+    caller = await rig.call(request())
+    worker = await rig.arrival()
+    rig.ending.set()
+    await becomes(lambda: rig.traffic.is_ending)
+    await worker.send_all(OK)
+    assert (await read(caller)).endswith(b"ok")
+
+
+async def test_headers_have_a_limit(rig):
+    for size in (66_000, 200_000):
+        await rig.refuses(await rig.call(request("GET /", "A: " + "a" * size)), 431, "65536")
+
+
+def spoiled(chance):
+    """Returns a valid request, and the same with one fault. A second request hides in the body."""
+    pick, hidden = chance.choice, request("GET /hidden")
+    size, is_chunked = len(hidden), chance.random() < 0.5
+    length, chunked = b"Content-Length: %d" % size, b"Transfer-Encoding: chunked"
+    parts = {
+        "line": pick([b"POST", b"GET", b"PUT"]) + b" /v1/completions HTTP/1.1",
+        "host": b"Host: localhost",
+        "framing": chunked if is_chunked else length,
+        "other": b"Accept: */*",
+        "body": b"%x\r\n%s\r\n0\r\n\r\n" % (size, hidden) if is_chunked else hidden,
+    }
+    control = bytes([pick([*range(9), *range(10, 32), 127])])
+    faults = {
+        "line": [b"GET /a b HTTP/1.1", b"GET  / HTTP/1.1", b"GET /", b"GET / HTTP/2.0", b"GET x HTTP/1.1",
+                 b"CONNECT localhost:1 HTTP/1.1", b"GET http://localhost/ HTTP/1.1", b"GET /%sa HTTP/1.1" % control],
+        "host": [b"A: b", b"Host: a@localhost", b"Host: localhost, a", b"Host:"],
+        "framing": [*(parts["framing"].replace(b":", each) for each in (b" :", b":\r\n", b":" + control)),
+                    *(b"Content-Length: " + each for each in (b"-1", b"+5", b"0x5", b"5, 6", b"1_0", b"")),
+                    *(b"Transfer-Encoding: " + each for each in (b"xchunked", b"chunked, gzip", b"identity"))],
+        "other": [chunked, b"Content-Length: %d" % chance.randrange(size), b"Host: a", b"no colon", b": a", b" folded",
+                  b"A: b%sC: d" % control, b"Connection: content-length"],
+    }  # fmt: skip
+    if is_chunked:
+        faults["line"].append(b"POST / HTTP/1.0")
+        chunks = (b"0x1\r\na\r\n", b"1\r\nabc", b"-1\r\na\r\n", b"1\na\r\n", b"1\r\na\n", b"1;\n\r\na\r\n")
+        faults["body"] = [b"1\r\na\r\n" * chance.randrange(3) + each + parts["body"] for each in chunks]
+
+    def written(parts):
+        case = pick([bytes, bytes.lower, bytes.upper])
+        headers = [case(parts[name]) for name in chance.sample(["host", "framing", "other"], 3)]
+        return b"\r\n".join([parts["line"], *headers, b"", parts["body"]])
+
+    where = pick(list(faults))
+    return written(parts), written(parts | {where: pick(faults[where])})
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_malformed_or_ambiguous_http_gets_a_400_and_reaches_no_worker(rig, seed):
+    chance = random.Random(seed)
+    for _ in range(80):
+        valid, faulty = spoiled(chance)
+        cut = chance.randrange(len(faulty))
+        async with await rig.call(valid + faulty[:cut]) as caller, await rig.arrival(OK):
+            await caller.send_all(faulty[cut:] + request())
+            answers = await read(caller)
+        assert answers.startswith(OK + b"HTTP/1.1 400 "), faulty
+        assert (answers.count(b"\r\n\r\n"), rig.arrivals) == (2, []), faulty
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"listen": "desk"}, {"listen": 70000}, {"wait": -1}, {"allow_origin": "ui"}, {"allow_host": "http://a"}]
+)
+def test_a_wrong_option_is_named(wrong):
+    with pytest.raises(BadArgument) as caught, open_proxy("chat", **wrong):
+        pass
+    assert caught.value.details["path"] in wrong
