@@ -30,6 +30,8 @@ from .relay import CALLER_SECONDS, Traffic, serve_caller
 from .rules import ProxyPolicy
 from .upstreams import Upstreams
 
+LISTEN = "127.0.0.1:8080"
+_WAIT_SECONDS = 60
 # Limit of the connections of callers. Further ones wait in the kernel's backlog.
 MAX_CALLERS = 4096
 # Limit in seconds for running requests when the proxy ends. It is short, because a restart serves nobody meanwhile.
@@ -54,9 +56,9 @@ class Proxy:
 @contextlib.contextmanager
 def open_proxy(  # noqa: PLR0913 - the options of the command
     *names: str,
-    listen: str | int = "127.0.0.1:8080",
+    listen: str | int = LISTEN,
     user: str | None = None,
-    wait: str | float | timedelta = 60,
+    wait: str | float | timedelta = _WAIT_SECONDS,
     resend: bool = False,
     allow_origin: str | Iterable[str] = (),
     allow_host: str | Iterable[str] = (),
@@ -96,10 +98,10 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
 def policy_of(
     names: Iterable[str],
     *,
-    wait: object,
-    resend: bool,
-    allow_origin: str | Iterable[str],
-    allow_host: str | Iterable[str],
+    wait: object = _WAIT_SECONDS,
+    resend: bool = False,
+    allow_origin: str | Iterable[str] = (),
+    allow_host: str | Iterable[str] = (),
 ) -> ProxyPolicy:
     """Checks the options. Raises BadArgument."""
     try:

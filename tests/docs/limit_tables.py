@@ -35,6 +35,19 @@ LIMITS = {
         "a key of `workers`": "{node_maps._KEY_BYTES:bytes}",
         "the path of `--health`": "{specify._HEALTH_PATH:longest} visible ASCII characters",
     },
+    "proxy": {
+        "the headers of a request": "{rules.HEAD_BYTES:bytes}",
+        "a body that is kept": (
+            "{relay.KEPT_BYTES:bytes}, or {peer.PIECE_BYTES:bytes} while {relay.ALL_KEPT_BYTES:bytes} are kept in all."
+            " A larger one is streamed, and not sent again"
+        ),
+        "callers that are held": "{relay.MAX_HELD}; further ones get their 503 at once",
+        "connections of callers": "{server.MAX_CALLERS}; further ones wait",
+        "a caller that is idle, stalls in its request, or does not read": "closed after {relay.CALLER_SECONDS:time}",
+        "connecting to a worker": "{upstreams.CONNECT_SECONDS:time}; {upstreams.DIAL_SECONDS:time} for a dial",
+        "silence of a worker on a dead node": "{upstreams.QUIET_SECONDS:time}",
+        "running requests when the proxy ends": "get {server.ENDING_SECONDS:time}",
+    },
     "claims": {
         "nodes asked for one claim": (
             "{claiming.TRIES}, within {coordinator.CALL_SECONDS:time}; one that does not answer in"

@@ -5,7 +5,7 @@ import re
 
 from pages import table
 from shoal import placement
-from shoal.agent import Claim, Job, Supervisor, submit, supervise
+from shoal.agent import Claim, Job, Proxy, Supervisor, open_proxy, submit, supervise
 from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
 from shoal.capabilities import NodeCapabilities, PlacementRequirement
@@ -85,6 +85,11 @@ def value_reference():
 def job_reference():
     methods = table(("method of a `Job`", "gives", "meaning"), [_row(*each) for each in _public(Job, callable)])
     return "\n\n".join((_row("submit", submit)[0], _paragraphs(submit), f"### Job\n\n{_paragraphs(Job)}", methods))
+
+
+def proxy_reference():
+    methods = table(("method of a `Proxy`", "gives", "meaning"), [_row(*each) for each in _public(Proxy, callable)])
+    return "\n\n".join((_row("open_proxy", open_proxy)[0], _paragraphs(open_proxy), _paragraphs(Proxy), methods))
 
 
 def supervision_reference():

@@ -24,6 +24,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "python": python_reference.reference,
     "python-values": python_reference.value_reference,
     "python-jobs": python_reference.job_reference,
+    "python-proxy": python_reference.proxy_reference,
     "python-supervision": python_reference.supervision_reference,
     "python-libraries": python_reference.library_reference,
     "commands": command_reference.reference,

@@ -33,7 +33,7 @@ PRELOADED = (
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
 # The folders whose tests are about what agents do with each other, and not about the process (see `forked_agent`).
-FORKING = ("cluster", "hostile", "jobs", "network")
+FORKING = ("cluster", "hostile", "jobs", "network", "proxy")
 # Fixtures that take up to a minute.
 SHARED = ("debian_tree", "debian_package", "wheel")
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")

@@ -11,6 +11,7 @@ import time
 
 from .. import output
 from ..command import command, present
+from ..installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
 from ..parser import flag, option, positional
 
 
@@ -22,9 +23,19 @@ from ..parser import flag, option, positional
     flag("--resend", "send any request again whose worker fails before it answers, not only the safe ones"),
     option("--allow-origin ORIGIN", "accept web pages of this origin, or * for all; repeatable", action="append"),
     option("--allow-host HOST", "on loopback, accept this Host too, or * for all; repeatable", action="append"),
+    *INSTALL_OPTIONS,
 )
-def proxy(options: argparse.Namespace) -> None:
-    from ...proxy.server import MAX_CALLERS, open_proxy
+def proxy(options: argparse.Namespace) -> int:
+    from ...proxy.server import LISTEN, MAX_CALLERS, listen_address, open_proxy, policy_of
+
+    listen = options.listen or LISTEN
+    given = present(**{name: getattr(options, name) for name in ("wait", "resend", "allow_origin", "allow_host")})
+    policy_of(options.names, **given)  # a wrong line is refused before it is installed, or waits for the agent
+    listen_address(listen)
+    if options.uninstall:
+        return uninstall("proxy", options.names)
+    if options.install:
+        return install("proxy", options.names, options)
 
     def report(text: str) -> None:
         if options.output == "json":
@@ -35,10 +46,13 @@ def proxy(options: argparse.Namespace) -> None:
 
     _allow_descriptors(2 * MAX_CALLERS + 1024)  # each caller with its worker, and the dials
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
-    keywords = ("listen", "user", "wait", "resend", "allow_origin", "allow_host")
-    given = present(**{name: getattr(options, name) for name in keywords})
-    with open_proxy(*options.names, **given, report=report, socket_path=options.socket or None) as running:
+    await_agent(options.socket)
+    with open_proxy(
+        *options.names, **given, listen=listen, user=options.user, report=report, socket_path=options.socket or None
+    ) as running:
+        serves()
         running.serve_forever()
+    return 0
 
 
 def _allow_descriptors(wanted: int) -> None:

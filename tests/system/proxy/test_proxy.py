@@ -89,7 +89,7 @@ def test_a_power_off_fails_no_request(names, serving, network, start, no_request
     assert proxy.wait(30) == 0
 
 
-@pytest.mark.parametrize("end", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.big)])
+@pytest.mark.parametrize("end", [signal.SIGTERM, pytest.param(signal.SIGKILL, marks=pytest.mark.long)])
 def test_a_restart_of_all_agents_fails_no_request(end, serving, start, no_request_fails, eventually):
     desk, *_ = agents = serving("desk", "one", "two")
     proxy = start(desk, "shoal", "proxy", "chat")
@@ -119,7 +119,7 @@ def test_in_python_a_key_has_the_order_of_workers(cluster, start, eventually):
                 pass
 
 
-@pytest.mark.big
+@pytest.mark.long
 @pytest.mark.needs("haproxy", "jq", "openssl")
 def test_the_recipe_for_haproxy_survives_a_power_off(serving, network, start, no_request_fails, directory, eventually):
     desk, *_ = serving("desk", "one", "two")
