@@ -35,10 +35,10 @@ GREETING = b"\0shoal exec link 1\0"
 LOGIN_SECONDS = 30.0
 # Each option is one word, so that a simple replacement of ssh can skip them. Like scp, exec switches off the parts of
 # the user's configuration that are meant for logins. It may use a shared connection but never offers one,
-# which would end with this job. And it needs ssh's errors, which `LogLevel QUIET` hides.
+# which would end with this job. And it needs ssh's reasons: below INFO, a failed negotiation is silent.
 _OPTIONS = (
     "-T", "-oConnectTimeout=10", "-oRemoteCommand=none", "-oClearAllForwardings=yes", "-oControlMaster=no",
-    "-oLogLevel=ERROR",
+    "-oLogLevel=INFO",
 )  # fmt: skip
 # Names and addresses that are safe as HOST. ssh puts HOST into the shell command of a ProxyCommand.
 _NAME, _ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*"), re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
@@ -78,6 +78,9 @@ _FIND_SHOAL = (
 _IGNORING_KEYS = ("/bin/sh", "-c", 'trap "" INT QUIT TSTP; exec "$@"', "sh")
 # Limit in bytes of the login's output that is kept for an error message.
 _NOISE_BYTES = 2000
+# Limit of the lines of a login that are held back. The warning of a changed host key has about 20.
+_LOGIN_LINES = 200
+_NO_SHOAL = 127
 
 
 def command(flag: str) -> str:
@@ -169,8 +172,8 @@ class SshCaller(Plain):
 class Ssh:
     """One run of ssh, as a process of `caller` with its variables. `flag`: see `command`. No `host` means here.
 
-    `may_ask`: it shares the terminal, so that it can ask for a password or about a host key. `show` gets each line of
-    its errors; without that, only the last one is kept for `failure`.
+    `may_ask`: it shares the terminal, so that it can ask for a password or about a host key. `show` gets its errors,
+    but not the banner and notices of a login that succeeds. `failure` has the line that explains most.
     """
 
     def __init__(
@@ -215,6 +218,8 @@ class Ssh:
         self._show = show
         self.is_unresolved: bool = False
         self._noise = b""
+        self._of_login: list[bytes] | None = []
+        """The lines that `show` gets if the login fails; None once it has succeeded."""
         self._errors = events.in_thread(lambda: self._pass_errors(errors))
 
     def _pass_errors(self, descriptor: int) -> None:
@@ -224,15 +229,22 @@ class Ssh:
             for line in lines:
                 if _UNRESOLVED in line and not self.is_unresolved:
                     self.is_unresolved, self._noise = True, line
-                elif self._show is not None:
-                    with contextlib.suppress(OSError):
-                        self._show(line)
-                elif line.strip() and not (self.is_unresolved or is_explained):
+                    continue
+                if (held := self._of_login) is None:
+                    self._tell(line)
+                elif len(held) < _LOGIN_LINES:
+                    held.append(line)
+                if line.strip() and not (self.is_unresolved or is_explained):
                     # After a refusal, or a jump host's own error, ssh only adds that the connection was closed.
                     is_early = line.startswith(b"kex_exchange_identification")
                     is_explained = is_early or is_refusal(line.decode(errors="replace"))
                     self._noise = self._noise if is_early and self._noise else line[-_NOISE_BYTES:]
         events.close(descriptor)
+
+    def _tell(self, line: bytes) -> None:
+        if self._show is not None:
+            with contextlib.suppress(OSError):
+                self._show(line)
 
     def greet(self, python: str) -> bytes | None:
         """Starts the far end, and skips the login's output. Returns what follows the greeting; None if none came."""
@@ -242,10 +254,15 @@ class Ssh:
         while data := events.read(self.reading):
             seen = seen[-_NOISE_BYTES:] + data
             if GREETING in seen:
+                self._of_login = None
                 return seen.partition(GREETING)[2]
         self.process.wait()
         self._errors.join(1.0)  # the master of a shared connection keeps the pipe open
-        self._noise = self._noise or seen
+        # Where shoal is missing, `_FIND_SHOAL` says so, and the errors may have only a banner.
+        self._noise = (seen or self._noise) if self.process.returncode == _NO_SHOAL else (self._noise or seen)
+        for line in self._of_login or ():
+            if line != self._noise:
+                self._tell(line)
         return None
 
     def failure(self) -> str:

@@ -29,7 +29,9 @@ class Server:
         (self.home / "sshd_config").write_text(
             f"ListenAddress {host.v4}:{PORT}\nHostKey {self.home}/host\nAuthorizedKeysFile {self.home}/user.pub\n"
             "StrictModes no\nPidFile none\nUsePAM no\nPasswordAuthentication no\nKexAlgorithms curve25519-sha256\n"
+            f"Banner {self.home}/banner\n"
         )
+        (self.home / "banner").write_text("For members of the lab only.\n")
         self.reset()
         lab.variables["SHOAL_SSH"] = shlex.join(["ssh", "-F", str(self._config)])
 
@@ -126,6 +128,11 @@ def test_a_node_with_a_closed_port_is_skipped(lab):
     code, out, err = lab.run(*words, variables=variables)
     assert (code, out) == (0, b"home\nhome\n")
     assert b"Connection refused" in err
+
+
+def test_a_failed_login_has_the_reason_that_ssh_gives(lab):
+    variables = {"SHOAL_SSH": lab.variables["SHOAL_SSH"] + " -oKexAlgorithms=ecdh-sha2-nistp256"}
+    assert b"no matching key exchange method" in lab.run("--on", "away", "true", variables=variables)[2]
 
 
 def test_a_signal_reaches_the_command_without_a_terminal(lab):
