@@ -21,8 +21,10 @@ _MARGIN_MB = 1024
 _STEP = 1024
 _CACHED = 4096
 
+VLLM_DEFAULT_FRACTION = 1.0
+"""The part of each GPU that vLLM 0.36 may fill unless it is limited (`CacheConfig.gpu_memory_utilization`)."""
 VLLM_FRACTION = 0.9
-"""The least part of each GPU that vLLM takes unless it is limited; newer releases take more."""
+"""The least default of any release. From this part on, vLLM gets the whole GPU."""
 
 _NAMES = {Engine.OLLAMA: "ollama", Engine.LLAMA_CPP: "llama.cpp", Engine.VLLM: "vLLM"}
 _SETTINGS = {

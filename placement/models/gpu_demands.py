@@ -61,7 +61,9 @@ def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: b
         if size >= need.total_mb and is_share:
             yield demand_with(own, math.ceil(round(part * WHOLE, 3)), int(part * size)), False
         elif size >= need.total_mb:
-            each_mb = int(part * size) if unified else load.total_mb if own.is_share else need.total_mb
+            # Unified memory is never all free, because the system lives in it too.
+            unified_mb = max(load.total_mb, int((VLLM_FRACTION if part == 1 else part) * size))
+            each_mb = unified_mb if unified else load.total_mb if own.is_share else need.total_mb
             yield demand_with(own, own.gpu_milli or WHOLE, each_mb), False
     if own.gpu_count:
         return

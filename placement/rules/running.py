@@ -13,7 +13,7 @@ from typing import NamedTuple
 import attrs
 
 from ...capabilities.values.engines import LLAMA_SERVER, ResidentModel, StoredModel
-from ..models.defaults import VLLM_FRACTION, depends_on_node
+from ..models.defaults import VLLM_DEFAULT_FRACTION, depends_on_node
 from ..models.gpu_state import GpuState, state_of
 from ..models.load import Load, Speed
 from ..models.model import CACHE_BITS, Engine, Model, model_key
@@ -140,7 +140,7 @@ def load_of(task: Task) -> Load | None:
             trains=trains,
             may_use_gpus=may_use_gpus,
             least_speed=task.least_speed,
-            gpu_part=(model.gpu_fraction or VLLM_FRACTION) if engine is Engine.VLLM else 0,
+            gpu_part=(model.gpu_fraction or VLLM_DEFAULT_FRACTION) if engine is Engine.VLLM else 0,
             replicas=model.replicas,
             may_split=model.may_split,
             model=model if engine is Engine.OLLAMA or depends_on_node(model) else None,

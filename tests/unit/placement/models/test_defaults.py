@@ -106,6 +106,12 @@ def test_vllm_takes_a_whole_gpu_unless_it_is_limited(on):
     assert not on("rtx", f"vllm serve {SMALL} --gpu-memory-utilization 0.2").ok
 
 
+def test_vllm_may_fill_its_card_by_default(on):
+    command = "vllm serve Qwen/Qwen3-8B --max-model-len 40960"
+    assert on("rtx", command).ok
+    assert not on("rtx", f"{command} --gpu-memory-utilization 0.9").ok
+
+
 def test_vllm_on_a_card_with_a_large_desktop_gets_advice(on):
     desktop = Usage(gpus=(GpuUsage(0, 0, foreign_mb=6 * GIB, graphics_mb=6 * GIB),))
     assert advice(on("rtx", f"vllm serve {SMALL}", usage=desktop)).endswith("pass --gpu-memory-utilization 0.72")
