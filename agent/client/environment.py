@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 _THREADS = "OMP_NUM_THREADS"
 # Repeats the number of threads that a claim has set, so that a job within that job does not take it for the user's.
 _CLAIMED_THREADS = "SHOAL_THREADS"
+# Apptainer passes a variable with this prefix into its container, also with --cleanenv or --containall.
+_FOR_APPTAINER = "APPTAINERENV_"
 _SELECTORS = frozenset({
     "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK",
     "GGML_VK_VISIBLE_DEVICES", "DRI_PRIME",
@@ -20,6 +22,7 @@ _SELECTORS = frozenset({
 
 OF_CLAIMS = _SELECTORS | {"ZE_FLAT_DEVICE_HIERARCHY", "OLLAMA_VULKAN", _THREADS}
 """The variables that the `env` of a claim may set."""
+_OF_GPUS = (OF_CLAIMS | {"CUDA_DEVICE_ORDER"}) - {_THREADS}
 NOT_INHERITED = _SELECTORS | {"GPU_DEVICE_ORDINAL", "SHOAL_GPU_UUIDS", _CLAIMED_THREADS}
 """An earlier choice of GPUs. Runtimes apply these on top of each other, so one of them could hide the claimed GPU."""
 # The default range of `SHOAL_PORT`. It lies below the ports that the kernel gives to outgoing connections.
@@ -39,11 +42,12 @@ def environment_for(claim: Mapping[str, Any], inherited: Mapping[str, str]) -> d
 
 def without_claim(inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables without an earlier choice of GPUs, and without what an outer claim has set."""
-    kept = {name: value for name, value in inherited.items() if name not in NOT_INHERITED}
+    kept = {name: value for name, value in inherited.items() if name.removeprefix(_FOR_APPTAINER) not in NOT_INHERITED}
     if kept.get(_THREADS) in ("", inherited.get(_CLAIMED_THREADS)):
         kept.pop(_THREADS, None)
     if inherited.get("GGML_VK_VISIBLE_DEVICES") == "":  # an outer claim has closed Vulkan
         kept.pop("OLLAMA_VULKAN", None)
+        kept.pop(f"{_FOR_APPTAINER}OLLAMA_VULKAN", None)
     return kept
 
 
@@ -55,7 +59,8 @@ def set_by_claim(claim: Mapping[str, Any], kept: Mapping[str, str]) -> dict[str,
     elif _THREADS in assigned:
         assigned[_CLAIMED_THREADS] = assigned[_THREADS]
     assigned["SHOAL_GPU_UUIDS"] = ",".join(claim.get("gpu_uuids") or ())
-    return assigned | _by_number(claim)
+    assigned |= _by_number(claim)
+    return assigned | {_FOR_APPTAINER + name: value for name, value in assigned.items() if name in _OF_GPUS}
 
 
 def _by_number(claim: Mapping[str, Any]) -> dict[str, str]:

@@ -40,3 +40,10 @@ def test_the_environment_of_another_node_s_claim_warns_where_it_was_granted():
         claim.environ()
     assert claim.environ({})["SHOAL_GPU_UUIDS"] == "GPU-a,GPU-b"
     assert pickle.loads(pickle.dumps(claim)).environ() == received(Claim(claim, holder="2")).environ()
+
+
+def test_apptainer_gets_the_claimed_gpus_in_place_of_an_earlier_choice():
+    claim = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a"}, "cuda_numbers": [3]}
+    found = environment_for(claim, {"APPTAINERENV_HIP_VISIBLE_DEVICES": "0", "APPTAINERENV_OWN": "1"})
+    passed = {name.partition("_")[2]: value for name, value in found.items() if name.startswith("APPTAINERENV_")}
+    assert passed == {"CUDA_VISIBLE_DEVICES": "3", "CUDA_DEVICE_ORDER": "PCI_BUS_ID", "OWN": "1"}

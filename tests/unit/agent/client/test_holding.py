@@ -294,5 +294,6 @@ def test_a_claim_is_still_the_dict_that_it_was():
     assert claim.environ({"HOME": "/h", "HIP_VISIBLE_DEVICES": "0"}).keys() == {
         "HOME",
         "ROCR_VISIBLE_DEVICES",
+        "APPTAINERENV_ROCR_VISIBLE_DEVICES",
         "SHOAL_GPU_UUIDS",
     }
