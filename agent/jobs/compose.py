@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from ..errors import BadArgument
+from .gpu_programs import checked_for_gpus
 from .queue.batch import Batch, array_parts, check_log, checked_lines, indices
 from .specify import job_spec, missing_program, unread_directives, unreplaced_port
 from .values import Plain
@@ -32,9 +33,10 @@ def compose(agent: JobClient, options: JobOptions, lines_from: str = "each_line"
         ranges, limit = array_parts(options.array)
         options = options.but(array=ranges).with_defaults(max_running=limit)
     if script := script_in(options):
-        options = script.with_nodes(agent, script.filled_in(options))
+        options = script.with_gpu_type(agent, script.with_nodes(agent, script.filled_in(options)))
+    spec, of_gpus = checked_for_gpus(agent, options, job_spec(agent, options))
     batch = Batch(
-        spec=job_spec(agent, options),
+        spec=spec,
         max_running=options.max_running or 0,
         retries=options.retries,
         after=options.after,
@@ -46,7 +48,7 @@ def compose(agent: JobClient, options: JobOptions, lines_from: str = "each_line"
     if script:
         batch = script.completed(batch, tasks)
     of_script = script.warnings if script else unread_directives(batch.spec)
-    warnings = [*of_script, *missing_program(batch.spec), *unreplaced_port(batch.spec)]
+    warnings = [*of_script, *of_gpus, *missing_program(batch.spec), *unreplaced_port(batch.spec)]
     return Submission(batch=batch, tasks=tasks, warnings=warnings)
 
 

@@ -21,8 +21,11 @@ _LINE_CHARACTERS = 4096
 _NAME = re.compile(r"\bSLURMD?_[A-Z0-9_]+")
 # A use with a default, as in ${SLURM_NTASKS:-1}, works without the variable.
 _USE = re.compile(r"\$\{?(SLURMD?_\w++)(?!:?[-=+])")
-# A variable that Python or Perl reads, and without which it fails or goes wrong. `environ.get` has a default.
-_READ = re.compile(r"""(?:environ\[|ENV\{)\\?["']?(SLURMD?_\w+)""")
+# A variable that Python or Perl reads. With a default, as in `environ.get`, the program goes wrong without a word.
+_READ = re.compile(
+    r"""(?:environ\[|ENV\{|environ\.get\(|getenv\(|(?=\\?["']\w+\\?["'] (?:not )?in (?:os\.)?environ))"""
+    r"""\s*\\?["']?(SLURMD?_\w+)"""
+)
 _ASSIGNED = re.compile(r"\b(SLURMD?_\w+)=")
 _EXPORT = re.compile(r"\bexport\s[^;&|\n]*")
 _SRUN = re.compile(r"(?<![\w.$-])srun(?=[\s\"'])")
@@ -37,6 +40,13 @@ _SWITCH = SWITCHES.replace("*", r"\S*")
 _OPTIONS = re.compile(rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)")
 _TASKS = re.compile(r"\s(?:-n\s*|--ntasks[=\s])([0-9]{1,9})\b")
 _REFUSED = re.compile(rf"\s({REFUSED})(?![\w-])")
+_ON_NODE = re.compile(r"\s(-w|--nodelist|-r|--relative)")
+# The rest of a command, up to an `&` that is no part of `&&` or of a redirection.
+_IN_BACKGROUND = re.compile(r"""(?:"[^"]*"|'[^']*'|&&|[<>|]&|&>|;\s*[})]|[^;&"'])*+&""")
+# This machine's name as the value of a variable or flag. In a message, each copy's own name is what is meant.
+_OWN_HOST = re.compile(r"(?:\$\(|`)\s*(?:/\S*/)?hostname\b")
+_MESSAGE = re.compile(r"\b(?:echo|printf)\s[^;&|]*")
+_FIRST_NODE = "with --distributed, $MASTER_ADDR is the address of the first"
 _INSTEAD = {
     "sbatch": "use shoal submit",
     "scancel": "use shoal cancel",
@@ -73,6 +83,8 @@ def of_shell(
     found: dict[str, int] = {}
     exported = {*exported, *_NAME.findall(" ".join(_EXPORT.findall(text)).replace("$SLURM", "").replace("{SLURM", ""))}
     known, files = {*exported, *own, *_ASSIGNED.findall(text)}, set[str]()
+    code = "\n".join(line for _, line in _code(text))
+    is_only_step = len(_SRUN.findall(code)) == 1 and not re.search(r"(?m)(?:^|;)[ \t]*do\s", code)
     for number, line in _code(text):
         warnings = [f"{name} will be empty" for name in _USE.findall(line) if name not in known]
         warnings += (
@@ -80,8 +92,11 @@ def of_shell(
             for name in (*_READ.findall(line), *_USE.findall(" ".join(_OTHER_SHELL.findall(line))))
             if name in own and name not in exported
         )
+        warnings += (f"{name} will not be set" for name in _READ.findall(line) if name not in known)
+        if steps[1] > 1 and _OWN_HOST.search(_MESSAGE.sub("", line)):
+            warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_FIRST_NODE}")
         warnings += (f"shoal has no {name}; {_INSTEAD[name]}" for name in _COMMAND.findall(line))
-        warnings += _of_srun(line, *steps)
+        warnings += _of_srun(line, *steps, is_only_step=is_only_step)
         for runner, path in _FILE.findall(_FOLDER.sub(lambda folder: "~" if folder[1] == "HOME" else ".", line)):
             if directory is None or path in files or len(files) == _FILES:
                 continue
@@ -97,7 +112,7 @@ def of_shell(
     return found
 
 
-def _of_srun(line: str, tasks: int, copies: int) -> list[str]:
+def _of_srun(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
     if behind := _BEHIND.search(line):
         what = "a path" if behind[1] == "/" else behind[1].strip()
         return [f"srun is a function of the shell, and is not found behind {what}; leave srun out"]
@@ -107,9 +122,15 @@ def _of_srun(line: str, tasks: int, copies: int) -> list[str]:
         return [f"shoal has no srun {refused[1]}, so it will fail the job"]
     if (int(given[1]) if (given := _TASKS.search(options[1])) else tasks) > copies:
         return [f"srun of several tasks will fail the job; {SEVERAL_TASKS}"]
-    if line.rstrip().endswith("&") and re.search(r"\s(--gres|--gpus|-G)", options[1]):
+    if copies > 1 and (chosen := _ON_NODE.search(options[1])):
+        return [f"srun {chosen[1]} is ignored, and each copy runs this step on its own node; {_FIRST_NODE}"]
+    if not _IN_BACKGROUND.match(line, options.end()):
+        return []
+    if re.search(r"\s(--gres|--gpus|-G)", options[1]):
         return ["each srun sees all GPUs of the job; for one GPU each, submit an --array"]
-    return []
+    if is_only_step:  # as in `srun train & wait`, which lets the shell take signals
+        return []
+    return ["steps in the background all start at once, and wait for no free CPU; submit an --array with --max-running"]
 
 
 def of_program(text: str, exported: Collection[str], own: Collection[str] = ()) -> dict[str, int]:

@@ -133,26 +133,26 @@ def _dependency(text: str) -> dict[str, list[str]]:
     return needed
 
 
-def _gpus(text: str) -> tuple[int, list[str]]:
-    """Returns the number of GPUs in `[type:]number,...`, and what shoal leaves out."""
+def _gpus(text: str) -> tuple[int, list[str], list[str]]:
+    """Returns the number of GPUs in `[type:]number,...`, their types, and what shoal leaves out."""
     entries = [entry.rpartition(":") for entry in text.split(",")]
-    return sum(_count(number) for _, _, number in entries), [f"the GPU type {kind}" for kind, _, _ in entries if kind]
+    return sum(_count(number) for _, _, number in entries), [kind for kind, _, _ in entries if kind], []
 
 
-def _gres(text: str) -> tuple[int, list[str]]:
+def _gres(text: str) -> tuple[int, list[str], list[str]]:
     """Reads `name[:type][:count],...` as `_gpus` does."""
-    total, left_out = 0, list[str]()
+    total, types, left_out = 0, list[str](), list[str]()
     for entry in text.split(","):
         name, *rest = entry.removeprefix("gres/").removeprefix("gres:").split(":")
         if name.lower() == "gpu":
             has_count = len(rest) > 1 or (rest and not re.search("[A-Za-z]", rest[0]))
-            count, kinds = _gpus(":".join(rest if has_count else [*rest, "1"]))
-            total, left_out = total + count, left_out + kinds
+            count, kinds, _ = _gpus(":".join(rest if has_count else [*rest, "1"]))
+            total, types = total + count, types + kinds
         elif not re.fullmatch(r"[\w-]+", name):
             raise ValueError("gpu, gpu:COUNT or gpu:TYPE:COUNT")
         else:
             left_out.append(entry)
-    return total, left_out
+    return total, types, left_out
 
 
 _READERS: dict[str, Callable[[str], object]] = {
@@ -179,6 +179,8 @@ class Directives:
     def __init__(self, text: str, path: str) -> None:
         self.values: dict[str, Any] = {}
         self.warnings: list[str] = []
+        self.gpu_types: dict[str, list[str]] = {}
+        """The types of GPUs that each directive names."""
         self._path = path
         self._numbers: dict[str, int] = {}
         self._harmless: list[str] = []
@@ -231,11 +233,9 @@ class Directives:
             self.warn(number, f"{error}; it is ignored")
             return
         if _READERS[name] in (_gpus, _gres):
-            value, left_out = value
+            value, self.gpu_types[name], left_out = value
             for part in left_out:
                 self.warn(number, f"{part} is ignored; shoal submit has --require and --resource")
-        elif name == "nodes" and value > 1:
-            self.warn(number, "the script gets only one node; shoal submit has --copies and --distributed")
         elif name.startswith("mem") and not value:
             self.warn(number, f"{option}=0, all memory of a node, is ignored; name an amount")
         self.values[name], self._numbers[name] = value, number

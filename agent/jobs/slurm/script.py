@@ -55,6 +55,10 @@ class JobScript:
             with contextlib.suppress(ValueError):  # the agent judges the flag; this is only for SLURM_MEM_PER_NODE
                 memory = mebibytes(str(options.memory))
         self._amounts = cpus, gpus, memory
+        if values.get("nodes", 1) > 1 and (options.copies or 1) == 1:
+            self._directives.warn_of(
+                "nodes", "the script gets only one node; shoal submit has --copies and --distributed"
+            )
         array, max_running = values.get("array", (None, None))
         options = options.with_defaults(
             cpus=str(cpus),
@@ -91,6 +95,21 @@ class JobScript:
         if named["nodelist"]:
             listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in named["nodelist"]))
             return options.but(require=f"({options.require}), {listed}" if options.require else listed)
+        return options
+
+    def with_gpu_type(self, agent: JobClient, options: JobOptions) -> JobOptions:
+        """Adds the type of `--gres=gpu:TYPE:N` to the requirement, if the job's nodes have such cards."""
+        types = {kind: directive for directive, kinds in self._directives.gpu_types.items() for kind in kinds}
+        if not types or not self._amounts[1]:
+            return options
+        from ..cards import with_type  # slow to import
+
+        if len(types) == 1 and (narrowed := with_type(agent, options, next(iter(types)))) is not None:
+            return narrowed
+        why = "no node for the job has it" if len(types) == 1 else "the script names several"
+        for kind, directive in types.items():
+            text = f"the GPU type {kind} is ignored, because {why}; shoal submit has --require 'gpu[model=...]'"
+            self._directives.warn_of(directive, text)
         return options
 
     def completed(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> Batch:

@@ -145,6 +145,7 @@ def definitions(variables: Mapping[str, str], directives: Directives, gpus: int)
     tasks, nodes, each = directives.steps(gpus)
     # A bash that the script starts keeps what the script has exported, such as SLURM_JOB_NAME=bash for Lightning.
     assignments = "".join(f'[ -n "${{{name}+set}}" ] || {name}={value}\n' for name, value in variables.items())
+    assignments += '[ "$SLURM_RESTART_COUNT" != 0 ] || unset SLURM_RESTART_COUNT\n'  # scripts resume if it is set
     assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={each}"
     functions = _FUNCTIONS.replace("@SWITCHES@", SWITCHES).replace("@REFUSED@", REFUSED)
     return _SETUP + assignments + functions.replace("@SEVERAL@", SEVERAL_TASKS)

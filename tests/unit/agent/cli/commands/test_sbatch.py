@@ -13,13 +13,17 @@ from shoal.agent.jobs.queue.batch import Batch, check_log
 from shoal.agent.jobs.slurm.sbatch import Directives, log_pattern
 from shoal.agent.jobs.slurm.script import script_of
 from shoal.agent.jobs.slurm.shell import PROLOGUE
+from shoal.capabilities import NodeCapabilities
 
 SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho done\n"
 
 
 class Cluster:
-    def members(self, labels):
-        return [SimpleNamespace(name=name) for name in ("gpu01", "gpu02", "login")]
+    def members(self, *_requirement, **_options):
+        return [
+            SimpleNamespace(name=name, node_id="", capabilities=NodeCapabilities())
+            for name in ("gpu01", "gpu02", "login")
+        ]
 
     def missed_nodes(self):
         return ["gpu03"]
@@ -38,7 +42,7 @@ def read(tmp_path, monkeypatch):
         (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
         options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), script_of("job.sh")
         options = script.filled_in(options_of(options).but(each_line=options.each_line and ["a"]))
-        options = script.with_nodes(Cluster(), options)
+        options = script.with_gpu_type(Cluster(), script.with_nodes(Cluster(), options))
         terms = JobTerms(time_s=options.time)
         spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)
         return options, script.completed(Batch(spec=spec, after=options.after or ()), None), script.warnings
@@ -211,7 +215,7 @@ def test_requeue_runs_only_a_lost_task_again(read):
     ],
 )
 def test_what_the_shell_cannot_reach_gets_a_warning(read, tmp_path, line, word):
-    (tmp_path / "train.py").write_text("os.environ.get('SLURM_NTASKS'); os.environ['SLURM_JOB_ID']")
+    (tmp_path / "train.py").write_text("os.environ.get('SLURM_JOB_ID', 0); os.environ['SLURM_SUBMIT_DIR']")
     (tmp_path / "inner.sh").write_text("rm -rf scratch/$SLURM_JOB_ID")
     (tmp_path / "bashful.sh").write_text("#!/bin/bash\nrm -rf scratch/$SLURM_JOB_ID")
     (tmp_path / "limited.sh").write_text("timeout 1h srun train $SLURM_JOB_ID; bash limited.sh")

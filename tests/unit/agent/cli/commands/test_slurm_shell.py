@@ -125,3 +125,8 @@ def test_a_temporary_directory_that_cannot_be_made_ends_the_script_with_the_reas
 
 def test_an_error_has_the_number_of_its_line(run):
     assert "3: " in run("-c 1", "no-such-program")[2].replace(":3: ", " 3: ")
+
+
+def test_the_restart_count_is_set_only_after_a_restart(run):
+    body = """echo ${SLURM_RESTART_COUNT-unset}; SHOAL_ATTEMPT=3 bash -c 'echo $SLURM_RESTART_COUNT'"""
+    assert run("--requeue", body)[:2] == (0, ["unset", "2"])

@@ -1,0 +1,120 @@
+"""Programs that need a GPU or take a whole one, and the warnings for a job whose claim will not do for them.
+
+It looks for their names in the command and in its shell script, and reads none of their flags.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+
+from .values import Plain
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from ..client.client import Client
+    from .job import JobSpec
+    from .options import JobOptions
+
+# Limit of the bytes that are read of a script.
+_SCRIPT_BYTES = 1 << 16
+_ALL_GPUS = r"""\b(?:docker|podman)\b[^;&|\n]{0,2000}--gpus[= ]+["']?all\b"""
+# Commands to which a program's name is only a text, and comments.
+_MENTION = r"(?:^|(?<=[\s;&|(]))(?:#.*|(?:echo|printf|grep|pgrep|pkill|killall|which)\s[^;&|\n]*)"
+
+
+class _Program(Plain):
+    """`limit`: the flag without which it fills a card. `least_compute`: of NVIDIA's cards; 705 is 7.5."""
+
+    name: str
+    commands: tuple[str, ...]
+    limit: str = ""
+    least_compute: int = 0
+
+
+_PROGRAMS = (
+    # The wheel of vLLM 0.36 has no kernels for older cards.
+    _Program(
+        name="vLLM", commands=("vllm serve", "vllm.entrypoints."), limit="--gpu-memory-utilization", least_compute=705
+    ),
+    _Program(name="SGLang", commands=("sglang serve", "sglang.launch_server"), limit="--mem-fraction-static"),
+    _Program(name="TGI", commands=("text-generation-launcher",), limit="--cuda-memory-fraction"),
+    _Program(name="ollama", commands=("ollama serve", "ollama start")),
+)
+
+
+def checked_for_gpus(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+    """Returns the job of these options, kept from cards that its program cannot use, and the warnings about it."""
+    text = _text_of(spec)
+    program = _program_in(text)
+    is_read = "command" in spec.request.get("task", {})
+    warnings = [] if is_read else _of_amounts(program, options, text)
+    if "--gpus" in text and re.search(_ALL_GPUS, text):
+        warnings.append(
+            "with --gpus all, the container also uses the GPUs of others; in a script or sh -c, write: "
+            r'--gpus "\"device=$SHOAL_GPU_UUIDS\""'
+        )
+    if program and program.least_compute and (is_read or options.model or options.gpu_memory or _gpus(options)):
+        from .cards import with_compute  # slow to import
+
+        if (narrowed := with_compute(agent, options, program.least_compute)) is None:
+            least = "{}.{}".format(*divmod(program.least_compute, 100))
+            warnings.append(
+                f"{program.name} needs compute capability {least}, unless it is an old or special build;"
+                " every GPU that the job may get is older"
+            )
+        elif narrowed.require:
+            spec = spec.but(request={**spec.request, "requirement": narrowed.require})
+    return spec, warnings
+
+
+def _program_in(text: str) -> _Program | None:
+    for program in _PROGRAMS:
+        if any(command in text and command in re.sub(_MENTION, "", text) for command in program.commands):
+            return program
+    return None
+
+
+def _of_amounts(program: _Program | None, options: JobOptions, text: str) -> list[str]:
+    """Returns the warning for a command that the agent does not read."""
+    gpus = _gpus(options)
+    if gpus is not None and not 0 < gpus < 1:  # the user has asked for none, or for whole ones
+        return []
+    is_stated = bool(gpus or options.gpu_memory)
+    if program and not (is_stated or options.model):
+        return [f"{program.name} gets no GPU; add --gpus 1, or as many as it uses (--gpus 0 for the CPU)"]
+    if program and program.limit and not is_stated:
+        advice = "add --gpus 1, or as many as it uses"
+        return [f"--model claims only what the model needs, but {program.name} fills each GPU; {advice}"]
+    if program and program.limit and program.limit not in text.lower().replace("_", "-"):
+        limit = f"{program.limit} {gpus:g}" if gpus else program.limit
+        return [f"the job gets a share of a GPU, but {program.name} fills it; give it {limit}, or ask for --gpus 1"]
+    if not program and options.publish and options.model and not is_stated:
+        return ["with --model, workers may share a GPU; if this command fills one, as vLLM does, add --gpus 1"]
+    return []
+
+
+def _gpus(options: JobOptions) -> float | None:
+    try:
+        return None if options.gpus is None else float(str(options.gpus).replace(",", "."))
+    except ValueError:  # the agent judges it
+        return 1
+
+
+def _text_of(spec: JobSpec) -> str:
+    """Returns the command as a line, and the lines of a shell script among its first words, as in `env bash job.sh`."""
+    parts = [b" ".join(spec.arguments)]
+    for word in spec.arguments[:3]:
+        with contextlib.suppress(OSError, ValueError):
+            if os.path.isfile(path := os.path.join(spec.directory, word)):
+                with open(path, "rb") as file:
+                    lines = file.read(_SCRIPT_BYTES).removeprefix(b"\xef\xbb\xbf").splitlines()
+                if word.endswith(b".sh") or (lines and lines[0].startswith(b"#!") and _names_shell(lines[0])):
+                    parts += (line for line in lines if not line.lstrip().startswith(b"#"))
+    lines = os.fsdecode(b"\n".join(parts)).replace("\\\n", " ").split("\n")
+    return "\n".join(" ".join(line.split()) for line in lines)
+
+
+def _names_shell(first_line: bytes) -> bool:
+    return any(word.endswith(b"sh") for word in first_line.split())

@@ -1,0 +1,109 @@
+"""A job gets cards that its program can use, or its user a warning."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.jobs.cards import is_of_type
+from shoal.agent.jobs.compose import compose
+from shoal.agent.jobs.options import JobOptions
+from shoal.capabilities import DeviceGroup, NodeCapabilities
+
+CARDS = {"old": ("tesla-p40", 601), "new": ("a100-sxm4-80gb", 800)}
+VLLM = "vllm serve Qwen/Qwen3-4B"
+
+
+class Cluster:
+    def hello(self):
+        return {"calls": ["models"]}
+
+    def members(self, *_requirement, **_options):
+        for name, (model, compute) in CARDS.items():
+            have = NodeCapabilities({}, [DeviceGroup(kind="gpu", model=model, compute=compute)])
+            yield SimpleNamespace(name=name, node_id="0" * 32, capabilities=have)
+
+
+@pytest.fixture
+def job(tmp_path):
+    """Returns the requirement and the warnings of a command, or of a script with these lines."""
+
+    def job(text, **options):
+        (tmp_path / "job").write_text(f"#!/bin/bash\n{text}")
+        (tmp_path / "job").chmod(0o755)
+        command = ["./job"] if "\n" in text else ["env", *text.split()]
+        made = compose(Cluster(), JobOptions(command=command, cwd=str(tmp_path), **options))
+        return made.batch.spec.request.get("requirement"), "\n".join(made.warnings)
+
+    return job
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "warning"),
+    [
+        ("ollama serve", {}, "ollama gets no GPU; add --gpus 1"),
+        ("text-generation-launcher --model-id a/b", {"cpus": 4}, "TGI gets no GPU"),
+        ("python -m sglang.launch_server", {"model": "qwen3:8b"}, "SGLang fills each GPU"),
+        (VLLM, {"gpus": "0.5"}, "--gpu-memory-utilization 0.5"),
+        (VLLM, {"gpu_memory": "8GiB"}, "--gpu-memory-utilization,"),
+        (VLLM, {"node": "old"}, "compute capability 7.5"),
+        ("exec vllm \\\r\n  serve a/b\r\n", {"model": "qwen3:8b"}, "vLLM fills each GPU"),
+        ("python app.py", {"model": "qwen3:8b", "publish": "web"}, "may share a GPU"),
+        ("docker run --rm --gpus=all image", {"gpus": 1}, "SHOAL_GPU_UUIDS"),
+        ("#SBATCH --gres=gpu:h100:1\n", {}, "line 2 of ./job: the GPU type h100 is ignored"),
+        ("#SBATCH -N 2\n", {}, "only one node"),
+        ("#SBATCH -n 2\nfor i in 1 2 3; do srun -n1 work >log 2>&1 & done\n", {}, "line 3 of ./job: steps in the back"),
+        ("#SBATCH -N 2\nip=$(srun -N1 -n1 -w $first hostname -i)\n", {"copies": 2}, "srun -w is ignored"),
+        ("#SBATCH -N 2\nexport MASTER_ADDR=$(hostname -s)\n", {"copies": 2}, "$(hostname) differs"),
+        ("#SBATCH -c 1\npython -c 'os.getenv(\"SLURM_JOB_ID\", 0)'\n", {}, "add: export SLURM_JOB_ID"),
+        ("#SBATCH -c 1\npython -c '\"SLURM_STEP_ID\" in os.environ'\n", {}, "SLURM_STEP_ID will not be set"),
+    ],
+)
+def test_what_cannot_work_gives_a_warning(job, text, options, warning):
+    assert warning in job(text, **options)[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        (VLLM, {}),
+        ("ollama serve", {"gpus": 0}),
+        ("ollama serve", {"gpus": 0.5}),
+        ("python -m sglang.launch_server", {"gpus": "8"}),
+        (f"{VLLM} --gpu_memory_utilization=0.4", {"gpus": 0.5}),
+        ("# ollama serve\npkill -f 'vllm serve'\n", {}),
+        ("python app.py", {"model": "qwen3:8b"}),
+        ("#SBATCH -N 2\necho on $(hostname)\nsrun work -w 3\n", {"copies": 2}),
+        ("#SBATCH -c 1\nhead=$(hostname)\nsrun work &\nwait\n", {}),
+        ("#SBATCH -c 1\nsrun a 'b&c' 2>&1 && srun d &>log\n", {}),
+    ],
+)
+def test_what_works_gives_none(job, text, options):
+    assert job(text, **options)[1] == ""
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "requirement"),
+    [
+        (VLLM, {}, "gpu[not compute<=7.4]"),
+        (f"{VLLM}\n", {"gpus": 2, "require": "gpu[numa=0]*2"}, "gpu[numa=0, not compute<=7.4]*2"),
+        (VLLM, {"require": "gpu[model=*P40]"}, "gpu[model=*P40]"),
+        (VLLM, {"node": "old"}, None),
+        (VLLM, {"gpus": 0}, None),
+        ("#SBATCH --gres=gpu:A100:2\n", {}, "gpu[model in (a100-sxm4-80gb)]"),
+        ("#SBATCH --gres=gpu:a100:2\n", {"require": "gpu_name=*P40"}, "gpu_name=*P40"),
+        ("#SBATCH --gpus=a100:2\n", {"node": "old"}, None),
+    ],
+)
+def test_the_cards_are_narrowed_unless_the_user_has_chosen(job, text, options, requirement):
+    assert job(text, **options)[0] == requirement
+
+
+@pytest.mark.parametrize(
+    ("model", "types", "others"),
+    [
+        ("a100-sxm4-80gb", "a100 A100_80GB nvidia_a100-sxm4-80gb", "a10 a100_40gb nvidia"),
+        ("geforce-rtx-2080-ti", "rtx2080ti 2080ti rtx_2080", "rtx3080 208"),
+        ("a100-sxm4-40gb-mig-1g-5gb", "1g.5gb a100_1g.5gb", "a100"),
+    ],
+)
+def test_a_type_of_slurm_matches_whole_words(model, types, others):
+    assert [each for each in f"{types} {others}".split() if is_of_type(model, each)] == types.split()
