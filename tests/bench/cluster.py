@@ -62,6 +62,8 @@ class ShoalAgent(Watched):
                     self._take(message)
         except trio.BrokenResourceError:
             pass  # the agent was killed
+        finally:
+            await trio.aclose_forcefully(stream)
 
     async def change_mark(self, value: int) -> None:
         stream = await trio.open_unix_socket(self.socket)

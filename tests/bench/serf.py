@@ -76,6 +76,8 @@ class SerfAgent(Watched):
                         self._take(item[b"Log"].decode(errors="replace"))
         except trio.BrokenResourceError:
             pass  # the agent was killed
+        finally:
+            await trio.aclose_forcefully(stream)
 
     async def change_mark(self, value: int) -> None:
         self.ordered[self.name] = value
