@@ -130,4 +130,10 @@ class DoctorFacts:
     """Number of GPUs that can be claimed."""
     gpu_fault: str = ""
     has_slow_driver: bool = False
+    gpu_owners: tuple[str, ...] = ()
+    """The names of the other agents on this machine to which this one leaves GPUs."""
+    gpus_of_other_clusters: tuple[str, ...] = ()
+    """The GPUs that an agent of another cluster on this machine has detected too."""
+    offered_twice: Mapping[str, list[str]] = attrs.field(factory=dict[str, list[str]])
+    """The names of the nodes for each GPU that several offer, by its uuid."""
     detect_warnings: tuple[DetectWarning, ...] = ()

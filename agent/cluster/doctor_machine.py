@@ -62,6 +62,8 @@ def _state(facts: DoctorFacts) -> Problems:
 def _gpus_text(facts: DoctorFacts) -> str:
     if not facts.detects:
         return _NOT_DETECTED
+    if facts.gpu_owners:
+        return f"{counted(facts.gpus, 'GPU')} on this machine; claims go to their owner, {listed(facts.gpu_owners)}"
     return f"{counted(facts.gpus, 'GPU')} usable on this machine" if facts.gpus else "none found on this machine"
 
 
@@ -95,6 +97,12 @@ def _gpus(facts: DoctorFacts) -> Problems:
         yield WARNING, "NVIDIA's driver is slow to open, as without persistence mode; this delays each job", _PERSIST
     if others := [f"{peer.name or peer.addr} ({peer.gpu_fault})" for peer in facts.peers if peer.gpu_fault]:
         yield WARNING, f"other nodes report a fault of their GPUs: {listed(others)}", "run shoal doctor on these nodes"
+    todo = "stop one of the agents, or list the GPU in its reserve.gpus"
+    for names in dict.fromkeys(map(tuple, facts.offered_twice.values())):
+        uuids = listed([uuid for uuid, offering in facts.offered_twice.items() if tuple(offering) == names])
+        yield WARNING, f"two claims can get the same GPU: each of {listed(names)} offers {uuids}", todo
+    if shared := facts.gpus_of_other_clusters:
+        yield WARNING, f"an agent of another cluster on this machine may also grant {listed(shared)}", todo
 
 
 @check("detection", lambda facts: "no warnings" if facts.detects else _NOT_DETECTED)

@@ -7,6 +7,7 @@ With a list of listeners in the driver instead, each listener would have to igno
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ...gossip.engine.node import Node
@@ -39,13 +40,18 @@ class NodeObserver:
     ) -> None:
         self.current: Identity = current
         self.conflicts: tuple[str, ...] = ()
+        self.member_changed: Callable[[Changed, Member | None], None] = lambda _change, _member: None
+        """Called after each change other than of vitals."""
         self._roster = roster
         self._keys = keys
         self._state = state
 
     def changed(self, change: Changed, member: Member | None) -> None:
         self._roster.changed(change, member)
-        if self._keys is None or change.what is ChangeKind.VITALS:
+        if change.what is ChangeKind.VITALS:
+            return
+        self.member_changed(change, member)
+        if self._keys is None:
             return
         if change.what is not ChangeKind.SECTION:
             self._keys.wake()

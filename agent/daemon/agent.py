@@ -27,6 +27,7 @@ from ..errors import BadConfiguration, Refused
 from ..log import Log
 from ..net.clones import yield_to_original
 from .exception_groups import raise_as_it_was, sole_exception
+from .gpu_ownership import GpuOwnership
 from .handle import RunningAgent
 from .listeners import open_listeners
 from .parts import AgentParts, assemble
@@ -56,7 +57,8 @@ class Agent:
         """`reread` reads the configuration files again, for `reload`. None: always use `config`.
 
         `activated` is the local socket if systemd has made it. The caller keeps it open. `waits`: without an address,
-        the agent serves local users and waits for one, instead of raising AddressUnusable.
+        the agent serves local users and waits for one, instead of raising AddressUnusable. `is_embedded`: it runs for
+        a host program, so it leaves GPUs to other agents, and is transient without a state directory.
         """
         self._config = config
         self._is_embedded = is_embedded
@@ -79,6 +81,8 @@ class Agent:
                 metrics="" if listeners.metrics is None else listeners.metrics.path,
             )
             self.handle.socket_path = "" if listeners.local is None else listeners.local.path
+            self._gpus = GpuOwnership(self.parts, config, self.handle.socket_path, is_embedded=is_embedded)
+            undo.callback(self._gpus.close)
             self.api: Api = api_for(self.handle)
             self._servers = listeners.servers(self.api, config)
             self.parts.connect_api(self.api)
@@ -158,12 +162,15 @@ class Agent:
         await nursery.start(self._run_gossip)
         for task in parts.tasks(self._config):
             nursery.start_soon(task)
+        nursery.start_soon(self._gpus.run)
         nursery.start_soon(send_signals, self.api, parts.has_claims)
         self.api.background = nursery
         for server in self._servers:
             await nursery.start(server.run)
         nursery.start_soon(parts.own_record.complete)
         nursery.start_soon(self._load_calls)
+        if self._is_embedded:  # its program may claim a GPU in its next line
+            await self._gpus.settled.wait()
         self.handle.ready = True
         log.info(
             "agent.ready",
@@ -186,6 +193,7 @@ class Agent:
         except Refused as error:
             raise BadConfiguration(f"this node's record: {error.message}", hint=error.hint) from error
         parts.schedule.announce()
+        self._gpus.announce()
         parts.refresh_claims()
         parts.usage.flush()
         parts.histories.announce()
@@ -224,6 +232,7 @@ class Agent:
             self.parts.peers.save()
         self.parts.earlier_workers.save(self.parts.roster.view, trio.current_time())
         self.parts.histories.close()
+        self._gpus.review()  # others take no news from a node that has left
         if self._config.node.leave_on_stop or self.handle.leaving:
             with trio.move_on_after(LEAVE_SECONDS):
                 await self.parts.driver.leave()

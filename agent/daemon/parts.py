@@ -45,6 +45,7 @@ from ..net.udp import unbound_pair
 from ..node.claims.section import Publisher
 from ..node.clock import Clock, ClockReading
 from ..node.engines import watch_engines
+from ..node.gpu_owner.offered import OfferedMachine
 from ..node.history import Histories
 from ..node.identity import may_be_clone, take_identity
 from ..node.keys.source import ring_of
@@ -98,6 +99,7 @@ class AgentParts:
         publish = {kind: partial(self.driver.publish, kind) for kind in SectionKind}
         self.own_record: OwnRecord = OwnRecord(self.name, config.detect, config.labels, state, self._send_record)
         self.own_record.reserved_gpus = config.reserve.gpus
+        self.offered: OfferedMachine = OfferedMachine(self.own_record)
         self.schedule: Schedule = Schedule(state, publish[SectionKind.SCHEDULE], self.clock)
         self.histories: Histories = Histories(
             state, publish[SectionKind.HISTORY], lambda: self.roster.histories, self.clock
@@ -128,7 +130,7 @@ class AgentParts:
         reserved = {CPUS: reserve.cpus, MEMORY: reserve.memory}
         max_time_s = self._config.claims.max_time
         offer = Offer(counters=counters, reserved=reserved, reserved_gpus=reserve.gpus, max_time_s=max_time_s)
-        claims = self._claims = Claims(self.state, self.clock, self.own_record, offer, by_name=self.keys is not None)
+        claims = self._claims = Claims(self.state, self.clock, self.offered, offer, by_name=self.keys is not None)
         claims.changed = self.usage_changed
         claims.lost = lambda claim_id: self.roster.claim_lost(claim_id, self.roster.view.here)
         claims.ending, claims.troubled = self.runtimes.claim_ends, self.runtimes.troubled
@@ -283,7 +285,6 @@ def _connect(parts: AgentParts, config: Config) -> None:
     record = parts.own_record
     record.may_override = partial(_may_override, config.api.group_calls)
     record.read_clock = partial(_read_clock, parts.clock, parts.node)
-    record.gpus_changed = parts.refresh_claims
     if parts.keys is not None:
         _connect_keys(parts.keys, parts)
 

@@ -167,6 +167,7 @@ def _import_calls() -> None:
     for name in (
         "client.answer_shapes",
         "cluster.doctor",
+        "api.calls.offered_twice",
         "daemon.examine",
         "node.claims.claims",
         *(f"api.calls.{module}" for module in MODULES),

@@ -168,7 +168,8 @@ class Runtimes:
     def _store(self, entries: Sequence[_Published]) -> None:
         if self._state is None:
             return
-        rows = [[entry.stage.value, entry.uid, runtime_row(entry.runtime)] for entry in entries]
+        lasting = (entry for entry in entries if not entry.runtime.ends_with_agent)
+        rows = [[entry.stage.value, entry.uid, runtime_row(entry.runtime)] for entry in lasting]
         value = {"boot": self._clock.boot, "entries": rows}
         try:
             self._state.save(_FILE, value)

@@ -75,6 +75,7 @@ class SectionKind(enum.IntEnum):
     CLAIMS = 8
     TRANSIENT = 9
     """`TRANSIENT_MARK` if the node's id ends with its process (see `membership.transients`)."""
+    OWNERSHIP = 10
     METRICS = 15
 
 

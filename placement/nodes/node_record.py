@@ -150,6 +150,8 @@ class NodeRecord:
     """Time at which the local agent saw the node enter its current `state`, on the clock of `now`."""
     is_transient: bool = False
     """True for an embedded agent without a state directory. Its node ends with its process."""
+    gpu_owners: tuple[str, ...] = ()
+    """The ids of the other agents on the node's machine that own GPUs of its record."""
     derived: dict[object, Any] = attrs.field(factory=dict[object, Any], init=False, eq=False, repr=False)
     """A cache for values computed from this record. Each caller uses its own keys."""
 

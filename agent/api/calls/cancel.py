@@ -14,6 +14,7 @@ from ..claims.waiting_rows import request_of
 from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from .leases import tell_of_end
+from .passed_on import at_granting_node
 
 
 @command(OPTIONAL_NODE, ANY_ID, FENCE_ARGUMENT, level=Level.WRITE, reach=Reach.CLUSTER)
@@ -50,7 +51,7 @@ async def _check_not_of_old_agent(request: Request) -> None:
 async def _find_and_cancel(request: Request) -> Answer:
     agent, coordinator, wanted = request.agent, request.api.coordinator, request.arguments["claim_id"]
     await coordinator.settle()
-    named = [] if request.arguments["node"] is None else [target(request)]
+    named = [] if request.arguments["node"] is None else [target(await at_granting_node(request))]
     nodes = {node.node_id: node for node in named or await nodes_to_search(coordinator.owners, request.caller)}
     found = await find_claims(coordinator.owners, list(nodes.values()), wanted, request.caller, IdReading.EXACT)
 

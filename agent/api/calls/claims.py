@@ -21,7 +21,9 @@ from ....capabilities.record.features import lacks
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer, list_of
 from ....placement.explain.wording import reason_text
+from ....placement.index.gpu_owners import granting_node, passed_on
 from ....placement.nodes.node_record import NodeRecord
+from ....placement.nodes.stocks import stock_of
 from ....placement.request.task import Task
 from ....placement.resources.demand import Demand
 from ....placement.resources.wording import TOO_OLD
@@ -60,6 +62,7 @@ from ..node_maps import OPTIONAL_NODE, node_to_map
 from ..registry import Answer, Reach, Request, command
 from ..remote import ATTEMPT_LENGTH
 from ..task_arguments import REQUIREMENT, parse
+from .passed_on import node_with_own_claim
 
 _NO_CLAIM = Claim(claim_id="", holder="", uid=0, fence=0, ttl=0, expires_at=0)
 _BEFORE_0_3 = dict.fromkeys(("limit_s", "job", "idle_s", "cuda_numbers", "peak_gpu_memory_mb", "stray_gpus")) | {
@@ -113,6 +116,9 @@ async def claim(request: Request) -> Answer:
     asked = claim_request(request)
     if not request.caller.node:
         check_counters(asked.demand, agent.view)
+        if node.gpu_owners and (at_owner := await _at_gpu_owner(request, node, asked)) is not None:
+            request, arguments = at_owner, at_owner.arguments
+            node, asked = target(request), claim_request(request)
     if node.node_id != agent.node_id:
         return await _forward_claim(request, node, asked.demand)
     if arguments["generation"] not in (None, node.generation):
@@ -130,6 +136,19 @@ async def claim(request: Request) -> Answer:
     launch = launch_of(agent) if asked.handover else {}
     first, *more = (claim_map(agent, node, held) | launch for held in granted)
     return {"granted": True, "reason": None, "vitals": None, **first, **({"copies": more} if more else {})}
+
+
+async def _at_gpu_owner(request: Request, named: NodeRecord, asked: ClaimRequest) -> Request | None:
+    """Returns the request for the owner of the named node's GPUs; None if that node should decide."""
+    agent, generation = request.agent, request.arguments["generation"]
+    owner = granting_node(agent.view, named, asked.demand)
+    if asked.demand.gpu_count and stock_of(named).gpus:  # either of them can have granted a repeated request
+        owner = named if generation else await node_with_own_claim(request, named) or owner
+    if owner.node_id == named.node_id or generation not in (None, named.generation):
+        return None
+    wanted = passed_on(parse(request.arguments["requirement"]), named, owner, agent.now())
+    there = {"node": owner.node_id, "generation": owner.generation, "requirement": str(wanted)}
+    return request.api.request(claim, {**request.given, **there}, request.caller)
 
 
 def launch_of(agent: AgentHandle) -> Answer:

@@ -34,6 +34,7 @@ from ..claims.renewer import Loss, Renewer
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Api, Request, Send, stream
 from .claims import CLAIM_ARGUMENTS, claim
+from .passed_on import own_gpu_owners, while_claim_lasts
 from .reserve import RESERVE_ARGUMENTS, answer_to_reserve
 
 _ENDED = "the process that opened this connection has ended"
@@ -228,6 +229,8 @@ def _published(request: Request, *, ends_with_agent: bool = False) -> contextlib
     if (claim_id := given["claim_id"]) is not None:
         request.agent.claims.refresh()
         held = request.agent.claims.ledger.get(claim_id)
+    is_passed_on = claim_id is not None and held is None and bool(own_gpu_owners(request))
+    if claim_id is not None and not is_passed_on:
         if held is None or held.is_cancelled:
             problem = f"this node has no claim {claim_id!r}" if held is None else f"{claim_id!r} was cancelled"
             raise refuse("claim_id", problem, "publish a worker on the node of its claim, while the claim lasts")
@@ -239,6 +242,8 @@ def _published(request: Request, *, ends_with_agent: bool = False) -> contextlib
     block = request.agent.runtimes.published(runtime, uid, stage)
     if held is not None and stage is not Stage.SUPERVISING:
         request.agent.claims.published(held, runtime, is_ready=stage is Stage.READY)
+    if is_passed_on:
+        while_claim_lasts(request, block)
     return block
 
 

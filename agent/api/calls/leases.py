@@ -36,6 +36,7 @@ from ..node_maps import OPTIONAL_NODE
 from ..registry import Answer, Reach, Request, command
 from ..remote import ATTEMPT_LENGTH
 from .claims import claim_map, completed, note_process
+from .passed_on import at_granting_node
 
 # Seconds before its time is up from which a claim is not extended. Its job must hear of it before SIGTERM is due.
 _TOO_LATE_SECONDS = 0.5
@@ -52,6 +53,7 @@ async def renew(request: Request) -> Answer:
     that has ended cannot be renewed: the call fails with `refused`. The claim is found as by `release`.
     """
     await _until_node_is_known(request)
+    request = await at_granting_node(request)
     check_ttl(request, target(request))
     if (found := await _look_up(request)) is not None:
         if not (renewed := await _on_each(request, "renew", found)):
@@ -105,6 +107,7 @@ async def release(request: Request) -> Answer:
     only that grant is released.
     """
     await _until_node_is_known(request)
+    request = await at_granting_node(request)
     node, agent, claim_id = target(request), request.agent, request.arguments["claim_id"]
     answer: Answer = {
         "claim_id": claim_id,
@@ -237,7 +240,7 @@ async def extend(request: Request) -> Answer:
         return await _extend_here(request)
     agent, coordinator, wanted = request.agent, request.api.coordinator, request.arguments["claim_id"]
     await coordinator.settle()
-    named = [] if request.arguments["node"] is None else [target(request)]
+    named = [] if request.arguments["node"] is None else [target(await at_granting_node(request))]
     nodes = {node.node_id: node for node in named or await nodes_to_search(coordinator.owners, request.caller)}
     found = await find_claims(coordinator.owners, list(nodes.values()), wanted, request.caller, IdReading.TYPED)
     if found.waiters:

@@ -17,6 +17,7 @@ from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay
 from ....placement.explain.warnings import task_warnings
+from ....placement.index.gpu_owners import granting_node_of_task, passed_on
 from ....placement.index.preselect import with_max_time
 from ....placement.index.view import View
 from ....placement.nodes.derive import facts_of
@@ -196,8 +197,11 @@ def _asked(request: Request) -> ReserveRequest:
     if len(arguments["claim_id"]) + len(f".{arguments['copies']}") > ID_BYTES and arguments["copies"] > 1:
         raise refuse("claim_id", f"with the number of a copy, the id has more than {ID_BYTES} characters")
     options = _options(request, task)
-    named = None if arguments["node"] is None else (arguments["node"], find_node(view, arguments["node"]).node_id)
-    if named is not None:
+    named = None
+    if arguments["node"] is not None:
+        node = find_node(view, arguments["node"])
+        granting = granting_node_of_task(view, node, task)
+        named, wanted = (arguments["node"], granting.node_id), passed_on(wanted, node, granting, request.agent.now())
         task = attrs.evolve(task, requirement=wanted.equals("node.id", named[1]))
         view = view.only(named[1])
     return ReserveRequest(

@@ -15,6 +15,7 @@ import trio
 
 from ....placement.claiming import Part
 from ....placement.explain.feasibility import Verdict, verdict_of
+from ....placement.index.gpu_owners import awaits_handover
 from ....placement.rules.select import Decision
 from ...errors import ShoalError
 from ..agent_handle import AgentHandle
@@ -208,7 +209,11 @@ class Coordinator:
     async def _can_wait(self, request: ReserveRequest) -> bool:
         """Returns False if no known node can ever fit."""
         search = Search(self.owners, request)
-        return self.is_starting or await search.decide(lambda decision, _: verdict(decision)) is not Verdict.INFEASIBLE
+        if self.is_starting or await search.decide(lambda decision, _: verdict(decision)) is not Verdict.INFEASIBLE:
+            return True
+        return request.names_other_node(self._agent.view) or awaits_handover(
+            self._agent.view, request.task, self._agent.now()
+        )
 
     @property
     def is_starting(self) -> bool:

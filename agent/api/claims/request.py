@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ....placement.claiming import Part, Strategy
+from ....placement.index.gpu_owners import granting_node_of_task
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.request.options import Options
@@ -40,7 +41,7 @@ class ReserveRequest:
     copies: int = 1
     strategy: Strategy = Strategy.PACK
     named_node: tuple[str, str] | None = None
-    """The word by which the caller has named a node, and that node's id."""
+    """The word by which the caller has named a node, and the id of that node or of the owner of its GPUs."""
     too_long_for: frozenset[int] = frozenset()
     """The values of `max_time` in the cluster that the time limit exceeds. Only these divide a wait group by time."""
     ticket: str = ""
@@ -68,9 +69,10 @@ class ReserveRequest:
         return self.terms.get("time_s", math.inf) + self.terms.get("grace_s", 0.0)
 
     def names_other_node(self, view: View) -> bool:
-        """Returns True if the caller's word means another node now, as after that machine was installed anew."""
-        meant = () if self.named_node is None else view.matching(self.named_node[0])
-        return self.named_node is not None and len(meant) == 1 and meant[0].node_id != self.named_node[1]
+        """Returns True if the caller's word means another node now, as after a new installation or a handover."""
+        if self.named_node is None or len(meant := view.matching(self.named_node[0])) != 1:
+            return False
+        return granting_node_of_task(view, meant[0], self.task).node_id != self.named_node[1]
 
     @property
     def claim_ids(self) -> list[str]:

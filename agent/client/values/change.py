@@ -11,6 +11,7 @@ from .old_names import change_map
 ChangeKind = Literal[
     "joined", "suspected", "refuted", "failed", "left", "replaced", "forgotten", "address", "record", "schedule",
     "runtimes", "engines", "history", "keys", "claims", "vitals", "load", "claim-lost", "udp-broken", "udp-works",
+    "transient", "ownership",
     "name-conflict", "isolated", "connected", "conflict", "snapshot", "resync", "resumed", "bookmark", "disconnected",
 ]  # fmt: skip
 

@@ -1,0 +1,79 @@
+"""The section in which an agent tells the others on its machine which GPUs it has detected, and which it owns."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any, NamedTuple
+
+from ....capabilities.values.checks import Check, flag, integer, list_of, row_of, text
+from ....placement.resources.usage import MAX_GPUS
+from ..sections import PayloadError, packed, unpacked
+
+# Limit in seconds for which the leases of an agent that has ended keep its GPU from the next owner.
+MAX_LEASE_SECONDS = 3600
+_KEY_BYTES = 6
+_PATH_BYTES = 4096
+
+
+def key_of(name: str) -> str:
+    """Returns a short digest of a GPU's identity, or of another name that agents only compare."""
+    return hashlib.blake2b(name.encode(), digest_size=_KEY_BYTES).hexdigest()
+
+
+class GpuStatus(NamedTuple):
+    """One detected GPU. Only embedded agents tell the last two fields.
+
+    `is_in_use`: it has claims, or processes of earlier ones. `lease_s`: for how long a claim can outlive the agent.
+    """
+
+    key: str
+    is_owned: bool = True
+    is_in_use: bool = False
+    lease_s: int = 0
+
+
+class OwnershipPayload(NamedTuple):
+    """The decoded section."""
+
+    owners: tuple[str, ...] = ()
+    """The ids of the nodes to which this one leaves GPUs."""
+    machine: str = ""
+    """The key of the kernel's boot id, which containers share with their host."""
+    gpus: tuple[GpuStatus, ...] = ()
+    is_embedded: bool = False
+    namespace: str = ""
+    """The network namespace of the agent's beacons; empty if it has none."""
+    socket: str = ""
+    """The agent's local socket, with which the processes of its jobs are marked."""
+
+    def encode(self) -> bytes:
+        return packed(list(self))
+
+    @classmethod
+    def decode(cls, data: bytes) -> OwnershipPayload:
+        """Decodes the section. One that is malformed names no machine."""
+        try:
+            return cls(**unpacked(_SECTION, data, "ownership"))
+        except PayloadError:
+            return cls()
+
+
+def decode_owners(data: bytes) -> Any:
+    """Returns only the `owners`, which is all that other machines need. Raises PayloadError."""
+    return unpacked(_HEAD, data, "ownership")["owners"]
+
+
+_WORD = text(64, empty=True)
+_OWNERS = list_of(_WORD, max_items=MAX_GPUS)
+_GPU = row_of({"key": _WORD, "is_owned": flag, "is_in_use": flag, "lease_s": integer(0, MAX_LEASE_SECONDS)})
+_HEAD = row_of({"owners": _OWNERS})
+_SECTION = row_of(
+    {
+        "owners": _OWNERS,
+        "machine": _WORD,
+        "gpus": list_of(Check(lambda value, path: GpuStatus(**_GPU(value, path))), max_items=MAX_GPUS),
+        "is_embedded": flag,
+        "namespace": _WORD,
+        "socket": text(_PATH_BYTES, empty=True),
+    }
+)

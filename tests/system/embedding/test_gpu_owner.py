@@ -1,0 +1,188 @@
+"""Agents that share a machine's GPUs: services, and programs that embed an agent."""
+
+import base64
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import uuid
+
+import pytest
+from fake_nvidia import FakeDriver, gpu
+
+pytestmark = pytest.mark.needs("cc")
+
+HOST = """
+import contextlib, json, sys
+from shoal.agent import AgentThread, Config
+with AgentThread(Config.of(json.loads(sys.argv[1]))) as agent, contextlib.ExitStack() as stack:
+    keep = stack.enter_context
+    for line in sys.stdin:
+        print(json.dumps(eval(line), default=str), flush=True)
+"""
+
+
+class Program(subprocess.Popen):
+    """A host program. Calling it returns the value of an expression there."""
+
+    def __call__(self, expression):
+        print(expression, file=self.stdin, flush=True)
+        return json.loads(self.stdout.readline())
+
+
+class Machine:
+    """A machine with one GPU, in the cluster of `desk`."""
+
+    def __init__(self, agents, directory, stack):
+        self._agents, self._stack = agents, stack
+        self.uuid = f"GPU-{uuid.uuid4()}"  # other tests share this machine's beacons
+        self.driver = FakeDriver(directory / "driver", gpu(self.uuid))
+        key = directory / "key"
+        key.touch(0o600)
+        key.write_bytes(base64.b64encode(os.urandom(32)))
+        self.desk = agents("desk", gossip={"key_file": str(key)}).start().ready()
+        self._gossip = {"key_file": str(key), "seeds": [self.desk.address]}
+        self.shoal = stack.enter_context(self.desk.client())
+
+    def service(self, name="box", release=None, **settings):
+        agent = self._agents(name, gossip=self._gossip, detect={"enabled": True}, **settings)
+        return (agent.of_release(release) if release else agent).start(**self.driver.environment).ready()
+
+    def program(self, name, **gossip):
+        gossip = {"bind": "127.0.0.1:0", "profile": "local", **self._gossip, **gossip}
+        settings = {"node": {"name": name}, "gossip": gossip, "api": "none", "labels": {"app": name}}
+        command, pipe = [sys.executable, "-c", HOST, json.dumps(settings)], subprocess.PIPE
+        program = Program(command, stdin=pipe, stdout=pipe, text=True, env=os.environ | self.driver.environment)
+        self._stack.enter_context(program)
+        self._stack.callback(program.kill)
+        return program
+
+    def computes(self, *pids):
+        self.driver.set(gpu(self.uuid, processes=[[pid, 100] for pid in pids]))
+
+    def offering(self):
+        rows = self.shoal.call("capacity")["nodes"]
+        return [row["name"] for row in rows if row["gpus"] and row["state"] == "alive"]
+
+
+@pytest.fixture
+def machine(agents, directory):
+    with contextlib.ExitStack() as stack:
+        yield Machine(agents, directory, stack)
+
+
+def about_gpus(report):
+    return " ".join(each["what"] for each in report["findings"] if each["check"] == "gpus")
+
+
+def test_beside_the_service_claims_and_workers_of_a_program_go_to_the_owner(machine, eventually, throughout):
+    machine.service()
+    app, shoal = machine.program("app"), machine.shoal
+    assert app("keep(agent.hold('w', gpus=0.5)).node") == "box"
+    assert app("keep(agent.reserve(cpus=0.1, node='app')).node") == "app"
+    assert "their owner, box" in about_gpus(app("agent.call('doctor')"))
+    eventually(lambda: shoal.show("app").labels["gpu_count"] == 1 and machine.offering() == ["box"])
+
+    with shoal.reserve(gpus=0.5, node="app", requirement="app=app,gpu_nvidia") as claim:
+        assert (claim.node, claim.gpu_uuids) == ("box", [machine.uuid])
+        assert not app("agent.call('claim', {'claim_id': 'third', 'gpus': 0.5})['granted']")
+    eventually(lambda: len(shoal.call("claims", {"node": "box"})["claims"]) == 1)
+    about = {"claim_id": "named", "node": "app"}
+    assert shoal.call("claim", about | {"gpus": 0.5, "requirement": "app=app"})["name"] == "box"
+    assert shoal.call("renew", about)["name"] == "box"
+    assert shoal.call("release", about)["released"]
+
+    app("keep(agent.published('actor', 'a', 'handle', claim_id='w'))")
+    app("keep(agent.published('actor', 'b', 'handle', claim_id='unknown'))")
+    eventually(lambda: [worker.instance for worker in shoal.workers("actor")] == ["a"])
+    throughout(1, lambda: app("len(agent.workers('actor'))"))
+    worker = shoal.workers("actor")[0]
+    shoal.call("cancel", {"claim_id": worker.claim_id, "node": worker.node_id})  # as a supervisor does
+    eventually(lambda: not shoal.workers("actor"))
+    assert not shoal.call("claims", {"node": "box"})["claims"]
+
+
+def test_a_program_gives_way_to_a_service_after_its_claim_and_process(machine, eventually, throughout):
+    app = machine.program("app")
+    assert app("(claim := keep(agent.hold('w', gpus=1))).node") == "app"
+    machine.computes(os.getpid())
+    box = machine.service()
+    assert not box.call("claim", {"claim_id": "early", "gpus": 1})["granted"]
+    eventually(lambda: "box" in machine.desk.living() and machine.offering() == ["app"])
+    assert app("agent.call('renew', {'claim_id': 'w'})['name']") == "app"
+    app("stack.close()")
+    throughout(1.5, lambda: machine.offering() == ["app"])
+    machine.computes()
+    app("agent.call('gpus')")  # measures now
+    eventually(lambda: machine.offering() == ["box"])
+    assert app("keep(agent.reserve(gpus=1, node='app', wait=20)).node") == "box"
+
+
+def test_a_program_takes_over_when_the_owner_and_its_processes_have_gone(machine, eventually, throughout):
+    first = machine.program("first")
+    first("keep(agent.hold('w', gpus=1))")
+    second = machine.program("second")
+    assert second("agent.call('gpus', {'node': 'second'})['gpus']") == []
+    machine.computes(os.getpid())
+    first.kill()
+    eventually(lambda: "first" not in machine.desk.living())
+    throughout(1.5, lambda: not machine.offering())
+    machine.computes()
+    with machine.shoal.reserve(gpus=1, wait=30) as claim:
+        assert claim.node == "second"
+
+
+@pytest.mark.long
+def test_the_next_run_of_a_killed_program_has_the_gpu_at_once(machine):
+    for name in ("first", "second", "third"):
+        app = machine.program(name)
+        assert app("keep(agent.hold('w', gpus=1)).node") == name
+        app.kill()
+        app.wait()
+
+
+@pytest.mark.long
+def test_programs_that_start_together_grant_once(machine, eventually):
+    programs = [machine.program(f"app{number}") for number in range(4)]
+    claim = "agent.call('claim', {'claim_id': agent.token[0], 'gpus': 1})['granted']"
+    assert sum(program(claim) for program in programs) == 1
+    eventually(lambda: len(machine.offering()) == 1)
+
+
+@pytest.mark.long
+def test_an_owner_that_hangs_keeps_its_gpu_and_its_leases_outlast_it(machine, eventually, throughout):
+    first = machine.program("first")
+    first("1")
+    assert machine.program("second")("agent.call('claim', {'claim_id': 'w', 'gpus': 1, 'ttl_s': 8})['name']") == "first"
+    throughout(1, lambda: "second" not in machine.offering())
+    first.send_signal(signal.SIGSTOP)
+    eventually(lambda: "first" not in machine.desk.states())
+    first.kill()
+    throughout(5, lambda: not machine.offering())
+    eventually(lambda: machine.offering() == ["second"])
+
+
+@pytest.mark.long
+def test_a_program_leaves_the_gpu_to_a_service_of_an_older_release(machine, eventually):
+    machine.service(release="5eba27e6")
+    eventually(machine.offering)
+    assert machine.program("app")("keep(agent.hold('w', gpus=1)).node") == "box"
+
+
+@pytest.mark.long
+def test_a_gpu_that_the_service_sets_aside_is_the_programs(machine):
+    machine.service(reserve={"gpus": [0]})
+    assert machine.program("app")("keep(agent.hold('w', gpus=1)).node") == "app"
+    assert machine.uuid not in about_gpus(machine.desk.call("doctor"))
+
+
+def test_two_services_and_other_clusters_only_get_warnings(machine, eventually, capfd):
+    box = machine.service()
+    machine.service("twin")
+    assert machine.program("app", cluster="other", seeds=[])("keep(agent.hold('w', gpus=1)).node") == "app"
+    assert "gpu.other_cluster" in capfd.readouterr().err
+    eventually(lambda: machine.offering() == ["box", "twin"])
+    assert f"each of box, twin offers {machine.uuid}" in about_gpus(machine.desk.call("doctor"))
+    assert "another cluster" in about_gpus(box.call("doctor"))
