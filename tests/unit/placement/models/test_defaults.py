@@ -107,7 +107,7 @@ def test_vllm_takes_a_whole_gpu_unless_it_is_limited(on):
 
 
 def test_vllm_may_fill_its_card_by_default(on):
-    command = "vllm serve Qwen/Qwen3-8B --max-model-len 40960"
+    command = "vllm serve Qwen/Qwen3-8B --max-model-len 49152"
     assert on("rtx", command).ok
     assert not on("rtx", f"{command} --gpu-memory-utilization 0.9").ok
 
