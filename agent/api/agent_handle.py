@@ -81,6 +81,10 @@ class AgentHandle(Protocol):
         """Returns who set each of a node's operator labels, by key. Detected labels have no entry."""
         ...
 
+    def gpus_are_current(self) -> bool:
+        """Returns False after a call for a measurement, while a slow driver is still at work."""
+        ...
+
     async def gpus_sleep(self) -> bool:
         """Returns True if this node's GPUs are suspended, so that a measurement would only wake them."""
         ...

@@ -117,6 +117,9 @@ class RunningAgent:
         # This node's sources are known before the record is published.
         return self._parts.own_record.sources if node_id == self.node_id else self._parts.roster.label_sources(node_id)
 
+    def gpus_are_current(self) -> bool:
+        return self._parts.own_record.gpus_are_current
+
     async def gpus_sleep(self) -> bool:
         return await self._parts.own_record.gpus_sleep()
 

@@ -73,6 +73,9 @@ class FakeBackend:
     async def measure_gpus(self):
         pass
 
+    def gpus_are_current(self):
+        return True
+
     async def gpus_sleep(self):
         return False
 

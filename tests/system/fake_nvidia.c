@@ -52,6 +52,7 @@ static int trouble(Gpu gpu, const char *function) {
 
 int nvmlInitWithFlags(unsigned flags) {
     load();
+    if (!sessions && number(0, "open_ms")) usleep(1000 * number(0, "open_ms")), load();
     if (number(0, "error")) return number(0, "error");
     if (number(0, "kernel") != VERSION) return MISMATCH;
     return sessions++, 0;
@@ -113,6 +114,10 @@ static int processes(Gpu gpu, const char *key, unsigned *count, Process *to) {
 int nvmlDeviceGetComputeRunningProcesses_v3(Gpu gpu, unsigned *count, Process *to) {
     CHECK(gpu);
     return processes(gpu, "processes", count, to);
+}
+
+int nvmlDeviceGetComputeRunningProcesses_v2(Gpu gpu, unsigned *count, Process *to) {
+    return number(0, "is_old") ? processes(gpu, "processes", count, to) : 13;
 }
 
 int nvmlDeviceGetGraphicsRunningProcesses_v3(Gpu gpu, unsigned *count, Process *to) {

@@ -31,6 +31,7 @@ from ..claim_arguments import ANY_ID, FENCE, HANDOVER, check_user
 from ..claims.owners import WITHDRAW_SECONDS
 from ..claims.prospect import Prospect, prospect_fields
 from ..claims.renewer import Loss, Renewer
+from ..claims.slow_drivers import HELD_EXTRA_SECONDS
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Api, Request, Send, stream
 from .claims import CLAIM_ARGUMENTS, claim
@@ -122,7 +123,9 @@ async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]
         nursery.start_soon(news.run)
         try:
             outcomes.append(
-                answer := await answer_to_reserve(request, waiting if request.arguments["progress"] else None)
+                answer := await answer_to_reserve(
+                    request, waiting if request.arguments["progress"] else None, HELD_EXTRA_SECONDS
+                )
             )
             granted += answer["claims"]
         except ShoalError as error:  # the nursery would wrap it

@@ -110,9 +110,9 @@ async def reserve(request: Request) -> Answer:
     return await answer_to_reserve(request)
 
 
-async def answer_to_reserve(request: Request, progress: Progress | None = None) -> Answer:
+async def answer_to_reserve(request: Request, progress: Progress | None = None, driver_seconds: float = 0.0) -> Answer:
     arguments, coordinator = request.arguments, request.api.coordinator
-    asked, outcome = await _outcome(request, progress)
+    asked, outcome = await _outcome(request, progress, driver_seconds)
     denied = [{"name": node.name, "node_id": node.node_id, "reason": reason} for node, reason in outcome.refusals]
     claims = [
         {name: value for name, value in claim.items() if name not in ("granted", "reason", "vitals")}
@@ -158,7 +158,9 @@ async def _need_of_grant(search: Search, outcome: Outcome) -> Answer | None:
         return await search.decide(lambda decision, _: need_map(decision, slowest))
 
 
-async def _outcome(request: Request, progress: Progress | None) -> tuple[ReserveRequest, Outcome]:
+async def _outcome(
+    request: Request, progress: Progress | None, driver_seconds: float
+) -> tuple[ReserveRequest, Outcome]:
     arguments, coordinator = request.arguments, request.api.coordinator
     check_ttl(request, None)
     if arguments["node"] is not None:
@@ -173,7 +175,8 @@ async def _outcome(request: Request, progress: Progress | None) -> tuple[Reserve
             check_counters(asked.task.demand, request.agent.view)
         if arguments.get("check"):
             return asked, await coordinator.check(asked)
-        outcome = await coordinator.reserve(asked, Patience(seconds, waited, progress, arguments.get("tasks", 1)))
+        patience = Patience(seconds, waited, progress, arguments.get("tasks", 1), driver_seconds)
+        outcome = await coordinator.reserve(asked, patience)
         if not outcome.is_outdated:
             return asked, outcome
         passed = trio.current_time() - began

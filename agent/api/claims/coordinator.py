@@ -23,6 +23,7 @@ from .owners import WITHDRAW_SECONDS, Later, Owners, Run
 from .request import Outcome, Refusal, ReserveRequest
 from .search import Search
 from .signals import Signals
+from .slow_drivers import DriverWait
 from .survey import nodes_with_claims, survey
 from .waiters import Waiter
 from .waitlist import Progress, Waitlist
@@ -48,6 +49,8 @@ class Patience(NamedTuple):
     waited: float = 0.0
     progress: Progress | None = None
     tasks: int = 1
+    driver_seconds: float = 0.0
+    """The time by which a slow GPU driver may delay the answer beyond `CALL_SECONDS`."""
 
 
 NO_PATIENCE = Patience()
@@ -117,9 +120,8 @@ class Coordinator:
         if not (may_wait and (kind in self.waitlist.wait_groups or (kind in self._searching and is_plain))):
             self._searching.add(kind)
             try:
-                outcome = await self._search(
-                    request, began + CALL_SECONDS - WITHDRAW_SECONDS, waits=bool(patience.seconds)
-                )
+                drivers = DriverWait(began + CALL_SECONDS - WITHDRAW_SECONDS, patience.driver_seconds)
+                outcome = await self._search(request, drivers, waits=bool(patience.seconds))
             finally:
                 self._searching.discard(kind)
             is_repeat = (request.caller.uid, request.claim_id) in self._grants
@@ -129,12 +131,12 @@ class Coordinator:
                 return outcome
         return await self.waitlist.wait(request, waiter, began + patience.seconds, patience.progress)
 
-    async def _search(self, request: ReserveRequest, deadline: float, *, waits: bool) -> Outcome:
-        search, key = Search(self.owners, request), (request.caller.uid, request.claim_id)
-        outcome = await self._try(search, key, deadline)
+    async def _search(self, request: ReserveRequest, drivers: DriverWait, *, waits: bool) -> Outcome:
+        search, key = Search(self.owners, request, drivers), (request.caller.uid, request.claim_id)
+        outcome = await self._try(search, key, drivers)
         if not (outcome.claims or outcome.refusals or waits) and self.is_starting:
             await self.settle()
-            outcome = await self._try(search, key, deadline)
+            outcome = await self._try(search, key, drivers)
         return outcome
 
     def _oldest_since(self, uid: int) -> float:
@@ -166,8 +168,8 @@ class Coordinator:
             [row for row in rows if (row["claim_id"], row["holder"], row["uid"]) in own], request.caller
         )
 
-    async def _try(self, search: Search, key: tuple[int, str], deadline: float) -> Outcome:
-        with trio.move_on_at(deadline):
+    async def _try(self, search: Search, key: tuple[int, str], drivers: DriverWait) -> Outcome:
+        with drivers.time_limit():
             return await self._repeat(search, key) or await search.run()
         return search.refused()
 

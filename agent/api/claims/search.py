@@ -31,6 +31,7 @@ from ...errors import ShoalError
 from ..answer_forms import Answer
 from .owners import MAX_BATCH, Owners, for_each
 from .request import Outcome, Refusal, ReserveRequest
+from .slow_drivers import DriverWait
 
 # Limit of nodes for a placement in the event loop. Larger placements would delay gossip, and run in a thread.
 _AT_ONCE = 200
@@ -47,7 +48,9 @@ _Result = TypeVar("_Result")
 class Search:
     """One request, and the refusals that it has met."""
 
-    def __init__(self, owners: Owners, request: ReserveRequest) -> None:
+    def __init__(self, owners: Owners, request: ReserveRequest, drivers: DriverWait | None = None) -> None:
+        # Room is kept for the successor of a worker only for a few seconds, so it does not wait.
+        self._drivers = None if "worker" in request.terms else drivers
         self.owners: Owners = owners
         self._agent = owners.agent
         self.request: ReserveRequest = request
@@ -111,10 +114,15 @@ class Search:
                 is_refreshed = True
                 await self.owners.refresh([part.node for part in parts], self.request.caller)
                 continue
+            if await self._awaited_drivers(parts[:1]):
+                continue
             if claims := await self.acquire(parts[:1]):
                 return Outcome(claims, (parts[0],), tuple(self.refusals.values()), decision)
             asked.append(parts[0].node.node_id)
         return self.refused()
+
+    async def _awaited_drivers(self, parts: Sequence[Part]) -> bool:
+        return self._drivers is not None and await self._drivers.measure(self.owners, parts, self.request.caller)
 
     async def _group(self, options: Options) -> Outcome:
         request, limits, is_refreshed = self.request, dict[str, int](), False
@@ -122,6 +130,7 @@ class Search:
         for _ in range(TRIES):
             room = await self._room(options, limits)
             if parts := lay_out(room, request.copies, request.strategy, self._agent.now()):
+                await self._awaited_drivers(parts)
                 self.refusals.clear()
                 if claims := await self.acquire(parts):
                     return Outcome(claims, tuple(parts))
@@ -132,6 +141,7 @@ class Search:
             is_refreshed, idle = True, await self.room_if_idle()
             if (most := most_copies(idle, request.strategy)) < request.copies:
                 return await self._too_few(most) if most else Outcome()
+            await self._awaited_drivers(idle[:REFRESHED])
             await self.owners.refresh([part.node for part in idle[:REFRESHED]], request.caller)
         else:
             return self.refused()

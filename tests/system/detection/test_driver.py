@@ -189,3 +189,16 @@ def test_a_job_on_a_gpu_that_it_was_not_given_is_charged_and_told(machine, shoal
             assert warning in stray.stderr.readline(), "while it runs"
             assert warning in stray.communicate("\n")[1], "and at its end"
         assert victim.communicate("\n")[1] == ""
+
+
+def test_an_old_driver_lists_its_processes_by_an_earlier_function(machine):
+    working = gpu(0, used=300, utilisation=99, processes=[[os.getpid(), 290]])
+    agent, _ = machine(working, is_old=1, nvmlDeviceGetComputeRunningProcesses_v3=NO_FUNCTION)
+    assert [(row["state"], len(row["processes"])) for row in rows(agent)] == [("busy", 1)]
+
+
+def test_a_slow_driver_delays_a_grant_and_does_not_falsify_it(machine):
+    agent, driver = machine(gpu(0), gpu(1, used=60_000), open_ms=1500)
+    driver.set(gpu(0, used=60_000), gpu(1), open_ms=1500)
+    assert [each["gpus"] for each in agent.call("reserve", {"claim_id": "a", "gpus": 1})["claims"]] == [[1]]
+    assert "nvidia-smi -pm 1" in str(agent.call("doctor"))

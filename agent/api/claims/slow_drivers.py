@@ -1,0 +1,56 @@
+"""Waits until nodes with a slow GPU driver have measured, so that a request is judged by the present use of the cards.
+
+The owner cannot wait by itself: a node that takes more than a few seconds to answer counts as down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import trio
+
+from ....placement.claiming import Part
+from ..caller import Caller
+from .owners import Owners, for_each
+
+# Seconds of a request's own time that it may spend on such a wait.
+_SPARE_SECONDS = 5.0
+# Seconds by which the answer of `reserve_held` may be later than that of other calls. Its clients wait 30 s.
+HELD_EXTRA_SECONDS = 20.0
+_POLL_SECONDS = 0.2
+
+
+class DriverWait:
+    """The waits of one request. They move its `deadline` by up to `extra_seconds`."""
+
+    def __init__(self, deadline: float, extra_seconds: float) -> None:
+        self._scope = trio.CancelScope(deadline=deadline)
+        self._latest = deadline + extra_seconds
+        self._until = trio.current_time() + _SPARE_SECONDS + extra_seconds
+        self._asked: set[str] = set()
+
+    def time_limit(self) -> trio.CancelScope:
+        """Returns a scope that ends at the request's deadline."""
+        self._scope = trio.CancelScope(deadline=self._scope.deadline)
+        return self._scope
+
+    async def measure(self, owners: Owners, parts: Iterable[Part], caller: Caller) -> bool:
+        """Waits for the slow ones of these nodes, once for each. Returns True if the view may have changed."""
+        slow = {part.node.node_id for part in parts if _is_slow(part)} - self._asked
+        if not slow:
+            return False
+        self._asked |= slow
+
+        async def poll(node_id: str) -> None:
+            while (await owners.ask(node_id, "ticket", {}, caller)).get("measuring"):  # noqa: ASYNC110 - another node
+                await trio.sleep(_POLL_SECONDS)
+
+        self._scope.deadline = self._latest
+        with trio.move_on_at(self._until):
+            await for_each(slow, poll)
+        return True
+
+
+def _is_slow(part: Part) -> bool:
+    have = part.node.capabilities
+    return bool(part.demand.gpu_count) and have is not None and have.get("gpu_driver_slow") is True
