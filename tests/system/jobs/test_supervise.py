@@ -11,7 +11,7 @@ import psutil
 import pytest
 from shoal.agent import Client, Job, submit, supervise
 from shoal.agent.cli import main
-from shoal.agent.errors import AgentClosed, BadArgument, BadRequirement, DeadlinePassed, Refused
+from shoal.agent.errors import AgentClosed, BadArgument, BadRequirement, DeadlinePassed, Refused, UpdateFailed
 from shoal.agent.integrations.adoption import reserved
 
 SERVER = [sys.executable, "-Sm", "http.server", "--bind", "127.0.0.1", "{port}"]
@@ -52,8 +52,9 @@ def waiting_jobs(lab):
 
 
 def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, client, eventually):
-    process = started(lab, "--count 2 web --gpus 1", *SERVER)
+    process = started(lab, "--count 2 web --gpus 1 --on home --on away", *SERVER)
     eventually(lambda: ready(client) == ["away", "home"], "a worker on each node")
+    process.send_signal(signal.SIGHUP)  # its output is no terminal, so it goes on
     assert b"shoal supervise web --count 0" in lab.run("web", command="cancel")[2]
     ids = lab.run("web", command="logs")[2].decode().split()[-1]
     assert (ids.count(","), lab.run(ids, command="logs")[0]) == (1, 0)
@@ -68,8 +69,10 @@ def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, cli
     for worker in client.workers("web"):
         urllib.request.urlopen(f"http://{worker.handle}/").close()
     assert b"did you mean web?" in lab.run("wbe", "--count", "0", command="supervise")[1]
+    lab.run("web", "--count", "0", "--on", "away", command="supervise")
+    eventually(lambda: ready(client) == ["home"], "the end of one worker")
     code, out, _ = lab.run("web", "--count", "0", command="supervise")
-    assert (code, out.count(b"the count is 0"), client.workers("web")) == (0, 2, ())
+    assert (code, out.count(b"the count is 0"), client.workers("web")) == (0, 1, ())
 
 
 def test_a_server_on_a_port_of_its_own_is_named_and_its_job_is_cancelled_by_name(lab, client):
@@ -122,6 +125,23 @@ def test_submit_fits_as_start_and_a_busy_node_is_waited_for(client, eventually):
     with pytest.raises(AgentClosed):
         supervisor.wait()
     assert ready(client) == ["away", "home"]
+
+
+@pytest.mark.long
+def test_python_updates_and_restarts_workers_and_gives_a_broken_command_up(client):
+    def served(**how):
+        with supervise("web", count=1, node="away", cpus=0.1, report=print, **how) as supervisor:
+            (worker,) = supervisor.wait(120)
+        return worker.instance, worker.labels["shoal.revision"], worker.labels.get("model")
+
+    first = served(command=SERVER, labels={"model": "a"})
+    assert served(command=SERVER, labels={"model": "b"}) == first
+    with pytest.raises(UpdateFailed, match="no such model"):
+        served(command=["sh", "-c", "echo no such model; exit 3"], update=True)
+    assert [each.instance for each in client.workers("web") if each.state == "ready"] == [first[0]]
+    restarted = served(start=partial(submit, SERVER, labels={"model": "a"}), restart=True)
+    assert (restarted[1] > first[1], restarted[2]) == (True, "a")
+    assert served(start=lambda **how: submit(SERVER, **how), version=2, update=True)[1:] == (restarted[1] + 1, None)
 
 
 def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(client, eventually):
@@ -177,6 +197,15 @@ def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_
         ("web --count 1 --log {nod} -- true", "{nod}"),
         ("web --count 1 --require gpu_count>> -- true", "column"),
         ("web --count 1 --require gpu_nvdia -- true", "gpu_nvidia"),
+        ("web -n 2 -- true", "write --count N"),
+        ("-n2 web -- true", "write --count N"),
+        ("web true --count 1", "before the command"),
+        ("web --restart", "the whole line"),
+        ("web --count 0 --install", "--uninstall --count 0"),
+        ("web --count 0 --require gpu_nvidia", "--on or --avoid"),
+        ("web --count 1 --install --uninstall -- true", "not allowed with"),
+        ("web --uninstall --on away", "run it on that node"),
+        ("web --count 1 --on home --avoid away,home -- true", "both chosen and avoided"),
         ("web --count 1 --on hoem -- true", "home"),
     ],
 )
@@ -201,6 +230,10 @@ def test_a_wrong_line_is_refused_before_anything_starts(client, capfd, line, wor
         ({"start": lambda publish, node: None}, BadArgument, "require"),
         ({"start": partial(submit, ["true"], require="gpu_nvidia")}, BadArgument, "require is fixed"),
         ({"start_time": "soon"}, BadArgument, "start_time"),
+        ({"command": ["true"]}, BadArgument, "not both"),
+        ({"health": "/up"}, BadArgument, "only for a command"),
+        ({"update": True}, BadArgument, "needs a version"),
+        ({"version": 2, "start": lambda publish, node, require: None}, BadArgument, "labels"),
         ({"start_time": 0}, BadArgument, "start_time"),
         ({"gpu": 1}, TypeError, "did you mean 'gpus'"),
         ({"gpus": -1}, BadArgument, "gpus"),

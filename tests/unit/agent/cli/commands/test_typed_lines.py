@@ -54,6 +54,12 @@ def test_a_slip_is_refused_with_the_right_form(line, hint, capsys, tmp_path, mon
     assert hint in capsys.readouterr().err
 
 
+def test_a_value_that_a_repeated_option_drops_gets_a_warning(capsys):
+    parsed("--on a --on=b --avoid c --avoid d --gpus 1 --gpus 1 true --x 1 --x 2")
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "only --on b counts" in warning
+
+
 def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
     assert (array_parts("0-9%2"), array_parts("0-9")) == (("0-9", 2), ("0-9", None))
     assert check_log(b"{task:03d}.log") == b"{task:03}.log"

@@ -1,0 +1,85 @@
+"""The stored lines of `--install`. `tests/system/queue/test_systemd.py` runs them under a real systemd."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from shoal.agent.cli.installing import running
+from shoal.agent.cli.installing.line import InstalledLine, LineRevision, LineStack
+from shoal.agent.cli.installing.unit import UserUnit
+from shoal.agent.errors import BadConfiguration, Unreachable
+
+# As release 0.5.0 writes it, with a field of a later one.
+STORED = b"""{"format": 1, "given_up": 4, "lines": [{"token": "t", "words": ["supervise", "\\udcff"], "directory": "/w",
+"variables": {"A": "b"}, "umask": 18, "limits": {}, "groups": [7], "is_trial": false, "later": 1,
+"revision": {"number": 3, "digest": "d", "count": 2, "restart": 1, "needs_proof": false}}]}"""
+
+
+def line(number, **more):
+    revision = LineRevision(number=number, digest=f"d{number}", count=1, needs_proof=True)
+    return InstalledLine(token=f"t{number}", words=[], directory="/", variables={}, revision=revision).but(**more)
+
+
+def numbers(stack):
+    return [each.revision.number for each in stack.lines]
+
+
+def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all():
+    stack = LineStack().pushed(line(1)).proven().pushed(line(2)).pushed(line(3)).pushed(line(3, token="again"))
+    assert (numbers(stack.popped()), stack.popped().current.is_trial) == ([1, 2], True)
+    assert (numbers(stack.popped().popped()), stack.popped().popped().given_up) == ([1], 3)
+    (proven,) = stack.proven().lines
+    assert (proven.token, proven.is_trial, proven.revision.needs_proof) == ("again", False, False)
+
+
+def test_a_stored_line_opens_whole():
+    stack = LineStack.of_json(STORED, "f")
+    assert (stack.given_up, stack.current.revision) == (4, LineRevision(number=3, digest="d", count=2, restart=1))
+    assert os.fsencode(stack.current.words[1]) == b"\xff"
+    assert LineStack.of_json(stack.to_json().encode(), "f") == stack
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (STORED[:-9], "damaged"),
+        (b"[]", "damaged"),
+        (STORED.replace(b"words", b"w"), "words"),
+        (b'{"format": 2}', "later"),
+    ],
+)
+def test_a_file_that_cannot_be_run_is_refused_with_the_reason(data, why):
+    with pytest.raises(BadConfiguration, match=why):
+        LineStack.of_json(data, "f")
+
+
+def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tmp_path):
+    unit = UserUnit(tmp_path / "unit")
+    unit.store(LineStack(lines=[line(1), line(2), line(3)]))
+    replaced, at_boot, failed = (running.UnitRun(unit, line(number)) for number in (2, 3, 3))
+    replaced.failure_is_final = failed.failure_is_final = True
+    replaced.prove()
+    replaced.fail(1)
+    at_boot.fail(1)
+    assert numbers(unit.read()) == [1, 2, 3]
+    failed.fail(1)
+    assert numbers(unit.read()) == [1, 2]
+    assert [path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")] == [0, 0]
+
+
+def test_a_line_runs_with_its_directory_and_variables(tmp_path):
+    (tmp_path / "plain").touch()
+    stored = line(1, words=["members"], directory=str(tmp_path), variables={"SHOAL_API_SOCKET": "plain"})
+    UserUnit(tmp_path).store(LineStack(lines=[stored]))
+    start = [sys.executable, "-m", "shoal.agent.cli", "--run-installed", tmp_path]
+    done = subprocess.run(start, capture_output=True, text=True, check=False)
+    assert (done.returncode, "plain: the path is not a socket" in done.stderr) == (69, True)
+
+
+def test_outside_a_unit_the_wait_for_the_agent_is_told_and_ends(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(running, "_AGENT_SECONDS", 1.0)
+    with pytest.raises(Unreachable):
+        running.await_agent("none.sock")
+    assert capsys.readouterr().err.count("waiting for the agent") == 1

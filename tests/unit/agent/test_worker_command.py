@@ -1,0 +1,95 @@
+"""Options become the job of a supervisor's workers, in the same way for the command line and for Python."""
+
+import shlex
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli.commands.jobs.options import options_of, parse_job
+from shoal.agent.cli.commands.jobs.submit import submit
+from shoal.agent.errors import BadArgument, UnknownNode
+from shoal.agent.jobs.compose import compose
+from shoal.agent.jobs.detached.orders import PrepareCopy
+from shoal.agent.jobs.job import JobTerms, Launch
+from shoal.agent.jobs.options import job_options
+from shoal.agent.supervision.command import WorkerCommand, command_digest, node_choice
+
+IDS = {"a": "aaaa01", "b": "bbbb02"}
+
+
+class Cluster:
+    def hello(self):
+        return {"calls": ["models"], "version": "0.5.0"}
+
+    def call(self, _status):
+        return {"missed": [{"name": "down"}]}
+
+    def show(self, typed):
+        for name, node_id in IDS.items():
+            if typed in (name, node_id[:4]):
+                return SimpleNamespace(name=name, node_id=node_id)
+        raise UnknownNode(typed)
+
+
+def typed(line):
+    return options_of(parse_job(submit.parser("submit"), shlex.split(line)))
+
+
+def test_python_reads_a_slurm_script_and_a_tilde_as_the_command_line_does(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/ann")
+    (tmp_path / "job.sh").write_text("#!/bin/sh\n#SBATCH -G 2 --mem-per-cpu=1G\nrm -r scratch/$SLURM_JOB_ID\n")
+    batch = compose(Cluster(), job_options(["./job.sh"], cwd=tmp_path, cpus=3, log="~/x", array="0-3%2")).batch
+    assert (batch.spec.request["gpus"], batch.spec.request["memory"]) == (2, "3072MiB")
+    assert (batch.log, batch.max_running) == (b"/home/ann/x", 2)
+    assert b"SLURM_JOB_ID=" in batch.spec.variables[b"SHOAL_SLURM"]
+
+
+def test_a_supervisor_asks_for_what_an_engine_needs():
+    options = job_options(["llama-server", "-m", "qwen3-8b-q4_k_m.gguf"], publish="chat", require="x", avoid="b")
+    request = WorkerCommand(Cluster(), options, [], print).request
+    assert request["task"]["command"][0] == "llama-server"
+    assert (request["requirement"], request["ttl_s"] > 300) == ('(x), (node.name!="b")', True)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [{"port": 0}, {"port": "80"}, {"health_time": 0}, {"drain_time": -1}, {"labels": {"a": []}}, {"labels": "a"}],
+)
+def test_a_wrong_option_of_a_worker_is_refused_by_its_name(wrong):
+    with pytest.raises(BadArgument, match=f"argument {next(iter(wrong))}"):
+        compose(Cluster(), job_options(["true"], publish="web", **wrong))
+    with pytest.raises(BadArgument, match="only for a worker"):
+        compose(Cluster(), job_options(["true"], **wrong))
+
+
+def test_a_name_stays_a_name_and_an_id_an_id():
+    assert node_choice(Cluster(), ["a", "bbbb", "down"], []) == 'node.name="a" or node.id="bbbb02" or node.name="down"'
+    assert node_choice(Cluster(), [], ["cafe"], was_checked=True) == 'node.name!="cafe", node.id!=glob("cafe*")'
+    with pytest.raises(UnknownNode):
+        node_choice(Cluster(), [], ["cafe"])
+
+
+def test_the_digest_is_that_of_release_0_5_for_the_command_line_and_for_python():
+    line = typed("--cpus 2 --gpus 1 --resource x=1 --health up --port 80 --require r --avoid c,d --grace 5s -- run a")
+    amounts = {"cpus": 2, "gpus": 1, "resources": {"x": 1}}
+    python = job_options(["run", "a"], health="/up", port=80, require="r", avoid=["d", "c"], cwd="/else", **amounts)
+    assert command_digest(line, ["a", "b"]) == command_digest(python, ["b", "a"]) == "c4fe63ff0598"
+
+
+def test_each_part_of_a_line_changes_the_digest():
+    flags = ("--cpus 1", "--gpus 1", "--gpus 0", "--require r", "--avoid a", "--health /", "--port 1", "--model m")
+    lines = ["a b", "'a b'", *(f"{each} a b" for each in flags)]
+    digests = [command_digest(typed(each), []) for each in lines]
+    digests += [command_digest(typed("a b"), ["a"]), command_digest(typed("a b"), [], "v2")]
+    assert len(set(digests)) == len(digests)
+
+
+def test_only_the_logs_in_a_home_move_to_another_one():
+    order = PrepareCopy(launch=Launch(directory=b"/home/ann"), log=b"/home/ann/l", error_log=b"/home/anna/e")
+    moved = order.moved_to(b"/u/bob")
+    assert (moved.launch.directory, moved.log, moved.error_log) == (b"/u/bob", b"/u/bob/l", b"/home/anna/e")
+
+
+def test_an_unknown_field_is_refused_in_code_but_not_from_another_release():
+    with pytest.raises(TypeError, match="has no field 'time'"):
+        JobTerms().but(time=5)
+    assert JobTerms.of({"time_s": 5, "later": 1}) == JobTerms(time_s=5)
