@@ -44,11 +44,12 @@ ListWorkers = Callable[[str], WorkerListing]
 class _Lineage(NamedTuple):
     """The `failures` in a row of a worker's predecessors, and the time `until` which their turn lasts.
 
-    `was_kept`: the worker has got kept room.
+    `follows_cancel`: the last of them that served was ended on purpose. `was_kept`: the worker has got kept room.
     """
 
     failures: int = 0
     until: float = math.inf
+    follows_cancel: bool = False
     was_kept: bool = False
 
 
@@ -115,12 +116,16 @@ class Services:
         is_young = claim.ready_at is None or now < claim.ready_at + YOUNG_SECONDS
         time_up_at = claim.time_up_at - _EARLY_SECONDS
         is_planned = has_served and not has_hung and (claim.is_cancelled or now >= time_up_at)
-        failures = 0 if is_planned else 1 + (lineage.failures if is_young else 0)
+        # The failures of an update that was taken back are no crash loop of the worker that serves again.
+        is_loop = is_young and not (has_served and lineage.follows_cancel)
+        failures = 0 if is_planned else 1 + (lineage.failures if is_loop else 0)
+        follows_cancel = is_planned if has_served else lineage.follows_cancel
         until = min(lineage.until, near_limit_at(claim), time_up_at)
-        vacancy = Vacancy(claim, now, _Lineage(failures, until), has_failed=has_hung or (is_young and not is_planned))
+        has_failed = has_hung or (is_young and not is_planned)
+        vacancy = Vacancy(claim, now, _Lineage(failures, until, follows_cancel), has_failed)
         self._ended.append(vacancy)
         # A failed update ends its supervisor, and the earlier line may need a moment to come back.
-        is_wanted = (has_served and self._missing(claim) is not None) or (lineage.was_kept and vacancy.has_failed)
+        is_wanted = (has_served and self._missing(claim) is not None) or (lineage.was_kept and has_failed)
         if is_wanted and failures <= _MAX_FAILURES and now < until:
             self.kept.append(vacancy)
 
@@ -166,4 +171,4 @@ class Services:
             self.kept.remove(vacancy)
         until = vacancy.lineage.until if was_kept and has_passed else math.inf
         self.workers[claim.fence] = claim
-        self._lineages[claim.fence] = _Lineage(vacancy.lineage.failures, until, was_kept)
+        self._lineages[claim.fence] = vacancy.lineage._replace(until=until, was_kept=was_kept)

@@ -127,6 +127,8 @@ async def test_the_room_lasts_through_updates_that_are_taken_back(box):
         await box.end(second)
         assert not box.after(5).wait().room
         old, box.supervisors = await box.serve(), supervisors
+    await box.end(old)
+    assert box.kept, "the first crash of the earlier command is no loop"
 
 
 @pytest.mark.parametrize(("life", "times"), [(20, 2), (YOUNG_SECONDS, 5)])
