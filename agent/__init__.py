@@ -5,7 +5,7 @@
 - `AgentProcess` runs it in a child process.
 - `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
 - `submit` queues a command, and returns its `Job`. `supervise` keeps a number of workers placed.
-- `open_proxy` serves workers at one URL.
+- `open_proxy` serves workers at one URL. `publish` makes a running server a worker.
 - `Config` holds the settings.
 
 Each name is imported at first use, so that client commands start fast.
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from .embedding.embed import EmbeddedAgent, open_agent, open_local_agent, run_agent
     from .embedding.replica import AsyncReplica, Replica
     from .errors import ShoalError
+    from .jobs.publishing import publish
     from .jobs.submitting import Job, submit
     from .proxy.server import Proxy, open_proxy
     from .supervision.hosted import AsyncSupervisor
@@ -60,6 +61,7 @@ __all__ = [
     "open_agent",
     "open_local_agent",
     "open_proxy",
+    "publish",
     "run_agent",
     "submit",
     "supervise",
@@ -87,6 +89,7 @@ _MODULES = {
     "open_agent": "embedding.embed",
     "open_local_agent": "embedding.embed",
     "run_agent": "embedding.embed",
+    "publish": "jobs.publishing",
     "Job": "jobs.submitting",
     "submit": "jobs.submitting",
     "Proxy": "proxy.server",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from ...capabilities.values.phrases import short_id
@@ -111,6 +112,15 @@ def write_outcome(form: str, answer: TableRow, *lines: str) -> None:
         write_json(answer)
     else:
         write(*lines)
+
+
+def write_event(text: str, form: str) -> None:
+    """Writes one piece of news of a command that runs on, with its time, and at once."""
+    if form == "json":
+        write_json({"at": time.time(), "text": text}, indent=None)
+    else:
+        write(f"{time.strftime('%H:%M:%S')} {text}")
+    sys.stdout.flush()
 
 
 def write_json(value: object, *, indent: int | None = 2) -> None:

@@ -24,6 +24,7 @@ SECTIONS = {
             "shoal supervise chat --count 3 --gpus 1 -- llama-server -m model.gguf --host 0.0.0.0 --port {port}",
         ),
         "proxy": ("proxy", "serve the workers of some names at one URL", "shoal proxy chat --listen 127.0.0.1:8080"),
+        "publish": ("jobs.publish", "make a server that already runs here a worker", "shoal publish chat --port 11434"),
         "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
         "logs": ("jobs.logs", "print the output of a submitted job", "shoal logs 17_3 --follow"),
         "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),

@@ -10,6 +10,7 @@ import re
 
 from ...capabilities.values.phrases import exact_time
 from ..client.environment import set_by_claim, without_claim
+from ..client.worker_labels import REVISION
 from .values import Plain
 
 TYPE_CHECKING = False
@@ -94,6 +95,13 @@ class JobTerms(Plain):
         wanted = DRAIN_SECONDS if self.drain_time_s is None else self.drain_time_s
         return max(wanted, WITHDRAW_SECONDS) if self.publish else 0.0
 
+    @property
+    def needs_serving(self) -> bool:
+        """True if a keeper of release 0.4 would run it wrongly. Until an update, shoal's own labels may be missing."""
+        labels = self.labels or {}
+        has_labels = labels.get(REVISION) or any(not key.startswith("shoal.") for key in labels)
+        return bool(has_labels or self.port or self.health_time_s or self.drain_time_s is not None)
+
     def time_up_text(self, extended_s: float | None = None) -> str:
         return f"the job reached its time limit of {exact_time(extended_s or self.time_s or 0)}"
 
@@ -119,6 +127,8 @@ class JobSpec(Plain):
             names.append("signal")
         if self.terms.publish:
             names.append("publish")
+        if self.terms.needs_serving:
+            names.append("serving")
         return names
 
     def launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> Launch:

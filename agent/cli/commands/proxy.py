@@ -7,7 +7,6 @@ import contextlib
 import resource
 import signal
 import sys
-import time
 
 from .. import output
 from ..command import command, present
@@ -38,11 +37,7 @@ def proxy(options: argparse.Namespace) -> int:
         return install("proxy", options.names, options)
 
     def report(text: str) -> None:
-        if options.output == "json":
-            output.write_json({"at": time.time(), "text": text}, indent=None)
-        else:
-            output.write(f"{time.strftime('%H:%M:%S')} {text}")
-        sys.stdout.flush()
+        output.write_event(text, options.output)
 
     _allow_descriptors(2 * MAX_CALLERS + 1024)  # each caller with its worker, and the dials
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))

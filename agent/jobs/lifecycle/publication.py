@@ -38,6 +38,10 @@ class WorkerListing:
         return any(each.is_taken for each in self._starting)
 
     @property
+    def is_ready(self) -> bool:
+        return (ready := self._ready) is not None and ready.is_taken
+
+    @property
     def refusal(self) -> ShoalError | None:
         """Why the agent does not take the latest edition."""
         return self._starting[-1].refusal if self._starting else None

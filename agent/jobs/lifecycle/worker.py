@@ -42,6 +42,11 @@ class _Checked(JobMessage):
     error: str | None
 
 
+def instance_at(port: int) -> str:
+    """Returns the instance of a worker without a claim. It is the same after a restart, so its keys stay."""
+    return f"port-{port}"
+
+
 class PublishedWorker:
     """A worker at `terms.port`. Without a `claim_id`, nobody can end it, and so it is never overdue.
 
@@ -62,7 +67,7 @@ class PublishedWorker:
         self._agent, self._terms, self._claim_id, self._changed, self._tell = agent, terms, claim_id, changed, tell
         self._host, self._port, self._inbox = "", terms.port, Events()
         self._health = WorkerHealth(terms.health_time_s if claim_id else math.inf)
-        names = {"instance": claim_id, "claim_id": claim_id} if claim_id else {"instance": f"port-{terms.port}"}
+        names = {"instance": claim_id, "claim_id": claim_id} if claim_id else {"instance": instance_at(terms.port)}
         args = {"runtime": terms.publish, "labels": terms.labels or {}, **names}
         self.listing: WorkerListing = WorkerListing(agent, args, self._wake)
         self._advice = StartAdvice(terms.port, claim_id, knows_port=True)
@@ -122,15 +127,19 @@ class PublishedWorker:
         if not (host := host_to_check(self._host, self._port)):
             health.excused()
             self._check_at = now + _READY_SECONDS
-        elif host != self._host and only_on_loopback(self._host, self._port):
-            self._take("it listens only on loopback", now)
         else:
             check = ServerCheck(host, self._port, self._terms.health)
-            seconds = min(max(self._terms.health_time_s or 0, SILENT_SECONDS), _CHECK_SECONDS)
-            in_thread(lambda: self._inbox.post(check, _Checked(error=check.run(seconds))))
+            in_thread(lambda: self._run(check, host))
             self._open |= {check}
             health.asked(now)
             self._check_at = now + UNREADY_SECONDS
+
+    def _run(self, check: ServerCheck, host: str) -> None:
+        error = check.run(min(max(self._terms.health_time_s or 0, SILENT_SECONDS), _CHECK_SECONDS))
+        # Only afterwards, because the server may begin to listen at any moment.
+        if error == "" and host != self._host and only_on_loopback(self._host, self._port):
+            error = "it listens only on loopback"
+        self._inbox.post(check, _Checked(error=error))
 
     def _take(self, error: str | None, now: float) -> None:
         if error is not None:

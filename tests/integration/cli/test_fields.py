@@ -33,6 +33,7 @@ UNTRIED = {
     "submit",
     "supervise",
     "proxy",
+    "publish",
     "jobs",
     "logs",
     "cancel",

@@ -4,13 +4,16 @@ import contextlib
 import json
 import shutil
 import signal
+import socket
 import sys
 import time
 import urllib.request
 
 import pytest
 import tiny_model
-from shoal.agent import submit
+from shoal.agent import publish, submit
+from shoal.agent.client.worker_labels import ADVICE, HEALTH, REVISION, SERVED
+from shoal.agent.errors import Refused
 
 # Is healthy while the file `well` exists. At SIGTERM, it says which workers its agent still lists, and exits with 0.
 SERVER = """
@@ -102,6 +105,68 @@ def test_a_submitted_worker_follows_its_check_and_is_withdrawn_before_its_sigter
         f"shoal: the worker chat is ready at {ready['handle']}",
         "listed at SIGTERM: 0",
     ]
+
+
+def test_sigterm_waits_for_a_request_that_has_no_answer_yet(submitted, becomes, well):
+    well.touch()
+    job = submitted(server(), health="/health")
+    host, port = becomes("ready")["handle"].split(":")
+    with socket.create_connection((host, int(port))) as caller:
+        caller.sendall(b"GET / HTTP/1.0\r\n")  # the server waits for the rest, and so answers no check either
+        job.cancel()
+        becomes()
+        time.sleep(3)
+        caller.sendall(b"\r\n")
+        assert caller.recv(12) == b"HTTP/1.0 200"
+    assert not job.wait(45)
+
+
+def test_an_overdue_worker_is_left_to_its_supervisor_for_as_long_as_that_lives(
+    lab, submitted, becomes, well, eventually
+):
+    well.touch()
+    job = submitted(server(), health="/health", health_time=1, labels={"size": 7})
+    assert becomes("ready")["labels"] == {"size": 7}
+    with lab.away.client() as client, client.published("chat", "s", "-", state="supervising", labels={REVISION: 0}):
+        well.unlink()
+        wanted = {"size": 7, SERVED: True, HEALTH: "overdue"}
+        eventually(lambda: becomes("starting")["labels"].items() >= wanted.items(), "the labels")
+        well.touch()
+        becomes("ready")
+    well.unlink()
+    assert not job.wait(45)
+    assert job.tasks()[0]["reason"].startswith("the worker failed its check for 1 s")
+
+
+def test_a_fixed_port_is_refused_while_a_program_has_it_or_a_worker_that_still_loads(
+    lab, submitted, becomes, free_port
+):
+    port = free_port()
+    with socket.create_server(("127.0.0.1", port)):
+        assert not (job := submitted(["true"], port=port)).wait(45)
+    assert f"port {port} is in use on away" in job.tasks()[0]["reason"]
+    submitted(["sleep", "300"], port=port)
+    assert becomes("starting")["handle"] == f"127.0.0.1:{port}"
+    code, out, err = lab.run("--on", "away", "--publish", "other", "--port", str(port), "--", "echo", "started")
+    assert (code != 0, out, b"port %d is in use on away" % port in err) == (True, b"", True)
+
+
+def test_a_running_server_is_published_without_a_claim(lab, becomes, free_port, eventually):
+    port = free_port()
+    process = lab.start("chat", "--port", str(port), command="publish")
+    advice = f"is not ready yet: nothing listens on 127.0.0.1:{port}"
+    assert advice in process.stdout.readline().decode()
+    eventually(lambda: becomes("starting")["labels"].get(ADVICE) == advice, "the advice")
+    with socket.create_server(("127.0.0.1", port)):
+        assert (becomes("ready")["handle"], lab.claims()) == (f"127.0.0.1:{port}", [])
+        with pytest.raises(Refused, match="already"), publish("chat", port=port, socket_path=lab.home.socket):
+            pass
+        process.terminate()
+        assert process.wait(45) == 0
+        with publish("chat", port=port, socket_path=lab.home.socket) as published:
+            assert published.wait("45s")
+            assert [row["state"] for row in lab.home.call("workers")["workers"]] == ["ready"]
+        becomes()
 
 
 def test_exec_is_ready_when_its_port_accepts_and_ends_with_its_claim(lab, node, becomes):

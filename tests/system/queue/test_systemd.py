@@ -126,3 +126,19 @@ def test_with_linger_jobs_outlive_the_logout_and_the_user_unit_goes_on_after_a_r
             alpha.eventually(lambda: began(alpha) == ["1", "3"], "a start without a login")
             log_in(alpha, "systemctl --user restart shoal-queue; touch go; shoal wait --job 3")
             assert states(alpha) == ["lost", "done", "done"]
+
+
+def test_at_a_shutdown_a_job_saves_for_longer_than_its_lease(boot, tmp_path, eventually):
+    home = tmp_path / "alpha/home/ann"
+    (home / "train.sh").write_text(
+        "trap 'trap \"\" TERM; sleep 15; touch saved; exit' TERM; echo 1 >began; sleep 300 & wait"
+    )
+    with boot("alpha") as alpha:
+        script = "shoal submit --ttl 10s -- sh train.sh; sleep 300"
+        alpha.run(
+            "systemd-run", "--uid=ann", "--property=PAMName=login", "--working-directory=/home/ann", "sh", "-c", script
+        )
+        alpha.eventually(lambda: began(alpha), "the start")
+        alpha.run("systemctl", "poweroff", check=False)
+        eventually(lambda: not alpha.root.exists(), "the power-off")
+    assert (home / "saved").exists(), (tmp_path / "alpha.log").read_text()[-4000:]

@@ -149,3 +149,12 @@ def test_without_the_nodes_address_the_check_goes_where_the_server_listens(monke
     monkeypatch.setattr(check, "is_local", lambda host: host in ("127.0.0.1", "172.24.0.5"))
     monkeypatch.setattr(sockets, "listening_hosts", lambda _port: listening)
     assert (check.host_to_check("192.0.2.7", 80), check.only_on_loopback("192.0.2.7", 80)) == (checked, loopback)
+
+
+def test_only_terms_that_an_older_keeper_would_ignore_leave_its_node_out():
+    def needs(**terms):
+        return "serving" in JobSpec(terms=JobTerms(publish="chat", **terms)).features
+
+    assert not needs(labels={"shoal.digest": "abc", "shoal.revision": 0})
+    assert all([needs(port=80), needs(health_time_s=5), needs(drain_time_s=0)])
+    assert all([needs(labels={"shoal.revision": 1}), needs(labels={"size": 7})])

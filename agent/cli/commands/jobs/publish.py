@@ -1,0 +1,41 @@
+"""The command `publish`: makes a server that already runs here a worker."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+
+from ... import output
+from ...command import command
+from ...installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
+from ...parser import between, option, positional
+
+
+@command(
+    positional("name", "the name under which callers find the server", metavar="NAME"),
+    option("--port N", "the port on which the server listens", type=between(1, 65535)),
+    option("--health PATH", "it is ready while a GET of this path answers 2xx [default: while its port accepts]"),
+    *INSTALL_OPTIONS,
+)
+def publish(options: argparse.Namespace) -> int:
+    from ....jobs import publishing
+
+    if options.uninstall:
+        return uninstall("publish", [options.name])
+    publishing.server_terms(options.name, options.port, options.health)
+    if options.install:
+        return install("publish", [options.name], options)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    await_agent(options.socket)
+    with publishing.publish(
+        options.name,
+        port=options.port,
+        health=options.health,
+        report=lambda text: output.write_event(text, options.output),
+        socket_path=options.socket or None,
+    ) as server:
+        server.wait()
+        serves()
+        while True:
+            signal.pause()

@@ -1,0 +1,98 @@
+"""`publish`: makes a server that already runs on this node a worker. It has a keeper's checks, but no claim."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable, Generator, Mapping
+
+from ..client import requests
+from ..errors import BadArgument, Refused, TryAgain
+from .agent_client import JobClient
+from .job import JobTerms
+from .lifecycle.worker import PublishedWorker, instance_at
+from .options import JobOptions
+from .specify import worker_terms
+
+# Seconds for which an earlier publication of the same port may still be listed after its end.
+_LEAVING_SECONDS = 2.0
+# Limit in seconds for the agent to list the worker.
+_LISTING_SECONDS = 15.0
+
+
+class PublishedServer:
+    """A server during the block of `publish`."""
+
+    def __init__(self, worker: PublishedWorker, news: threading.Condition) -> None:
+        self._worker, self._news = worker, news
+
+    def wait(self, timeout: float | str | None = None) -> bool:
+        """Waits until the worker is ready. Returns False after the timeout."""
+        with self._news:
+            return self._news.wait_for(lambda: self._worker.listing.is_ready, requests.duration(timeout, "timeout"))
+
+
+def server_terms(
+    name: str, port: int | None, health: str | None, labels: Mapping[str, object] | None = None
+) -> JobTerms:
+    """Checks the arguments of `publish`. Raises BadArgument."""
+    if port is None:
+        raise BadArgument("the server's port is missing", hint="give it with --port N", path="port")
+    return JobTerms().but(
+        **worker_terms(JobOptions(command=(), publish=name or "", port=port, health=health, labels=labels))
+    )
+
+
+@contextlib.contextmanager
+def publish(  # noqa: PLR0913 - the options of the command
+    name: str,
+    *,
+    port: int,
+    health: str | None = None,
+    labels: Mapping[str, str | int | bool] | None = None,
+    report: Callable[[str], object] | None = None,
+    socket_path: str | os.PathLike[str] | None = None,
+) -> Generator[PublishedServer]:
+    """Lists the server on a port of this node as a worker during the block. It claims nothing, and ends nothing.
+
+    The worker is ready while the port accepts, or while a GET of `health` answers 2xx. `report` gets a line at each
+    change, in another thread.
+
+    Raises:
+        Refused: this port is already published under the name, or the node has too many workers.
+    """
+    terms, news = server_terms(name, port, health, labels), threading.Condition()
+
+    def changed() -> None:
+        with news:
+            news.notify_all()
+
+    def tell(text: str) -> None:
+        with contextlib.suppress(Exception):  # a closed pipe or a faulty callback must not stop the checks
+            if report is not None:
+                report(text)
+
+    with JobClient(socket_path) as agent:
+        _refuse_double(agent, name, port)
+        worker = PublishedWorker(agent, terms, "", changed, tell)
+        try:
+            with news:
+                if not news.wait_for(lambda: worker.listing.is_listed or worker.failure, _LISTING_SECONDS):
+                    raise TryAgain(f"cannot publish {name}: this node has no address, or its agent does not answer")
+            if worker.failure:
+                raise Refused(worker.failure)
+            worker.started(port, knows_port=True)
+            yield PublishedServer(worker, news)
+        finally:
+            worker.withdraw()
+
+
+def _refuse_double(agent: JobClient, name: str, port: int) -> None:
+    """The agent would take a second publisher for another edition of the first."""
+    own, until = (agent.hello()["node_id"], instance_at(port)), time.monotonic() + _LEAVING_SECONDS
+    while any((each.node_id, each.instance) == own and each.state != "suspect" for each in agent.workers(name)):
+        if time.monotonic() > until:
+            raise Refused(f"port {port} of this node is already published as {name}")
+        time.sleep(0.1)

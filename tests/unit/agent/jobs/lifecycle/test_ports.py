@@ -1,0 +1,38 @@
+"""The choice of a worker's port, and the setting that bounds it."""
+
+import sys
+
+import pytest
+from shoal.agent.config.values import port_range
+from shoal.agent.errors import TryAgain
+from shoal.agent.jobs.job import Launch
+from shoal.agent.jobs.lifecycle.ports import JobPorts
+from shoal.capabilities.values.errors import ValueRefused
+
+LAUNCH = Launch(claim={"node": "a", "fence": 7}, assigned={b"SHOAL_NODE": b"alpha"})
+
+
+@pytest.mark.parametrize("last", [2001, 2099, 5000, 65535])
+def test_each_port_of_the_range_is_tried_once(last):
+    assert sorted(JobPorts(LAUNCH, (2000, last)).candidates(0)) == list(range(2000, last + 1))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
+def test_no_job_gets_the_port_of_a_worker_that_does_not_listen_yet():
+    port = (first := JobPorts(LAUNCH)).hold(0)
+    second = JobPorts(LAUNCH, (port, port))
+    with pytest.raises(TryAgain, match=rf"claims.ports \({port}-{port}\) are in use on alpha"):
+        second.hold(0)
+    assert second.free(0) == 0
+    first.release()
+    assert second.free(0) == port
+
+
+def test_a_range_is_read_as_firewalls_write_it():
+    assert {port_range(typed) for typed in ("8000-8009", "8000:8009", " 8000 - 8009 ")} == {(8000, 8009)}
+
+
+@pytest.mark.parametrize("typed", ["", 8000, "9000-8000", "80-90", "8000-70000", [8000, 8009]])
+def test_anything_else_is_refused(typed):
+    with pytest.raises(ValueRefused, match="a range of ports"):
+        port_range(typed)
