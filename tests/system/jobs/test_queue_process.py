@@ -20,9 +20,9 @@ HELD = "until [ -e go ]; do sleep 0.05; done"
 def run(lab, tmp_path):
     """Runs a command of a user who has no queue yet. Returns its output; its errors if it is to fail."""
 
-    def run(*words, before=(), python=sys.executable, code=0, **variables):
+    def run(*words, before=(), python=sys.executable, flag="-P", code=0, **variables):
         done = subprocess.run(
-            [*before, python, "-P", "-m", "shoal.agent.cli", *words],
+            [*before, python, flag, "-m", "shoal.agent.cli", *words],
             env=lab.variables | {"XDG_STATE_HOME": str(tmp_path)} | variables,
             cwd=tmp_path,
             capture_output=True,
@@ -91,6 +91,13 @@ def test_a_shoal_on_the_pythonpath_alone_runs_jobs_also_after_its_environment_is
     second = run("submit", "--on", "home", "--", "true")
     (tmp_path / "go").touch()
     run("wait", "--job", f"{first},{second}")
+
+
+@pytest.mark.parametrize("node", ["home", "away"])
+def test_a_pythonhome_that_the_command_line_ignores_reaches_only_the_job(run, node):
+    job = run("submit", "--on", node, "--", "printenv", "PYTHONHOME", flag="-I", PYTHONHOME="/opt/another-python")
+    run("wait", "--job", job)
+    assert run("logs", job) == "/opt/another-python"
 
 
 def test_the_user_reads_why_the_queue_cannot_start(run, tmp_path):
