@@ -5,9 +5,10 @@ import re
 
 from pages import table
 from shoal import placement
-from shoal.agent import Claim, Job, Proxy, Supervisor, open_proxy, submit, supervise
+from shoal.agent import Claim, Job, Proxy, Supervisor, open_proxy, publish, submit, supervise
 from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
+from shoal.agent.jobs.publishing import PublishedServer
 from shoal.capabilities import NodeCapabilities, PlacementRequirement
 
 SECTIONS = (
@@ -90,6 +91,11 @@ def job_reference():
 def proxy_reference():
     methods = table(("method of a `Proxy`", "gives", "meaning"), [_row(*each) for each in _public(Proxy, callable)])
     return "\n\n".join((_row("open_proxy", open_proxy)[0], _paragraphs(open_proxy), _paragraphs(Proxy), methods))
+
+
+def publish_reference():
+    methods = table(("method", "gives", "meaning"), [_row(*each) for each in _public(PublishedServer, callable)])
+    return "\n\n".join((_row("publish", publish)[0], _paragraphs(publish), methods))
 
 
 def supervision_reference():
