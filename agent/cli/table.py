@@ -192,7 +192,7 @@ _JOB = "--gpus --gpu-memory --cpus --memory --require --on"
 EVERYDAY_OPTIONS = {
     "exec": f"{_JOB} --time --wait",
     "submit": f"{_JOB} --time --array --each-line --retries --after --name --log",
-    "supervise": f"--count --health {_JOB}",
+    "supervise": f"--count --install --update --health {_JOB}",
     "claim": "--gpus --gpu-memory --cpus --memory --anywhere --wait --ttl --note",
     "find": "--gpus --gpu-memory --cpus --memory --limit --key --columns --quiet",
     "place": "--gpus --gpu-memory --cpus --memory --model --require --count --explain",

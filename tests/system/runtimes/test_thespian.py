@@ -85,12 +85,13 @@ def test_a_published_actor_is_ready_after_its_constructor(network, hosts, direct
     assert first("create_actor(system, 'resizer.Picky', gpus=1, publish='resize')").startswith("NoCompatibleSystem")
     eventually(lambda: not two.client().claims() and not states(), "the end of their claims")
 
-    create = "lambda: actors.update(a=create_actor(system, 'resizer.Slow', gpus=1, publish='resize'))"
+    create = "lambda: actors.update(a=create_actor(system, 'resizer.Slow', gpus=1, publish='resize', labels={'v': 2}))"
     assert first(f"threading.Thread(target={create}).start()") is None
     eventually(lambda: states() == ["starting"], "the worker before the end of its constructor")
     (directory / "loaded").touch()
     eventually(lambda: first("'a' in actors"), "the end of create_actor")
     (worker,) = one.client().workers("resize")
+    assert worker.labels["v"] == 2
     assert first("[worker_of(actors['a']).node, worker_of(actors['a']).claim_id]") == ["two", worker.instance]
     assert first(f"system.ask(address_of({worker.handle!r}), 'where', 30)")[1] == "two"
 
