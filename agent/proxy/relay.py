@@ -33,7 +33,7 @@ _LINGER_SECONDS = 2.0
 
 
 @attrs.define
-class Traffic:
+class ProxyState:
     """The state that all requests of a proxy share."""
 
     policy: ProxyPolicy
@@ -44,7 +44,7 @@ class Traffic:
     is_ending: bool = False
 
 
-async def serve_caller(traffic: Traffic, caller: HttpPeer, *, on_loopback: bool) -> None:
+async def serve_caller(traffic: ProxyState, caller: HttpPeer, *, on_loopback: bool) -> None:
     """Serves the requests of one connection, until it cannot carry another."""
     with contextlib.suppress(CallerGone):
         while True:
@@ -63,7 +63,7 @@ async def serve_caller(traffic: Traffic, caller: HttpPeer, *, on_loopback: bool)
 class _Passage:
     """One request, from its first byte to the end of its answer."""
 
-    def __init__(self, traffic: Traffic, caller: HttpPeer) -> None:
+    def __init__(self, traffic: ProxyState, caller: HttpPeer) -> None:
         self._traffic, self._caller = traffic, caller
         self._body, self._is_whole = bytearray(), False
         self._method = b""

@@ -26,7 +26,7 @@ from ..errors import AddressInUse, AddressUnusable, BadArgument
 from ..forks import guard_socket
 from .following import ViewReader
 from .peer import CallerGone, HttpPeer, close_socket
-from .relay import CALLER_SECONDS, Traffic, serve_caller
+from .relay import CALLER_SECONDS, ProxyState, serve_caller
 from .rules import ProxyPolicy
 from .upstreams import Upstreams
 
@@ -91,7 +91,7 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
         url = f"http://{_address_text(*listener.getsockname()[:2])}"
         tell(f"serving {', '.join(policy.names)} at {url}")
         upstreams = Upstreams(policy.names, user or _own_user(), tell)
-        with _in_thread(Traffic(policy, upstreams), listener, reader) as ended:
+        with _in_thread(ProxyState(policy, upstreams), listener, reader) as ended:
             yield Proxy(url, ended)
 
 
@@ -161,7 +161,7 @@ def _listener(host: str, port: int) -> socket.socket:
 
 
 @contextlib.contextmanager
-def _in_thread(traffic: Traffic, listener: socket.socket, reader: ViewReader) -> Generator[Future[None]]:
+def _in_thread(traffic: ProxyState, listener: socket.socket, reader: ViewReader) -> Generator[Future[None]]:
     started, ended, ending = Future[trio.lowlevel.TrioToken](), Future[None](), trio.Event()
 
     async def main() -> None:
@@ -192,7 +192,7 @@ def _in_thread(traffic: Traffic, listener: socket.socket, reader: ViewReader) ->
             ended.result()
 
 
-async def serve(traffic: Traffic, listener: socket.socket, ending: trio.Event) -> None:
+async def serve(traffic: ProxyState, listener: socket.socket, ending: trio.Event) -> None:
     """Serves until `ending`. Then it frees the port, and lets the running requests finish."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(traffic.upstreams.run)
@@ -208,7 +208,7 @@ async def serve(traffic: Traffic, listener: socket.socket, ending: trio.Event) -
         nursery.cancel_scope.cancel()
 
 
-async def _accept(traffic: Traffic, listener: socket.socket, nursery: trio.Nursery) -> None:
+async def _accept(traffic: ProxyState, listener: socket.socket, nursery: trio.Nursery) -> None:
     callers: set[socket.socket] = set()
     on_loopback = not is_elsewhere(listener.getsockname()[0])
 

@@ -49,7 +49,9 @@ class Rig:
     def __init__(self, nursery):
         self.nursery, self.log, self.workers, self.streams, self.ending = nursery, [], [], [], trio.Event()
         self.arrivals = []
-        self.traffic = relay.Traffic(ProxyPolicy(("chat",), 60), upstreams.Upstreams(["chat"], "ann", self.log.append))
+        self.traffic = relay.ProxyState(
+            ProxyPolicy(("chat",), 60), upstreams.Upstreams(["chat"], "ann", self.log.append)
+        )
         listener = socket.create_server(("127.0.0.1", 0))
         self.address = listener.getsockname()
         self.streams.append(listener)
