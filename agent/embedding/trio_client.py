@@ -103,13 +103,13 @@ class EitherBlock(Generic[_Value, _AsyncValue]):
     def __enter__(self) -> _Value:
         return self._blocking.__enter__()
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
         self._blocking.__exit__(*exception)
 
     async def __aenter__(self) -> _AsyncValue:
         return await self._awaited.__aenter__()
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
         await self._awaited.__aexit__(*exception)
 
 
@@ -206,8 +206,8 @@ def _answered(kind: type) -> type:
 
 def _awaitable(plain: Any) -> Any:
     value: Any = int(bool(plain)) if plain is None or isinstance(plain, bool) else plain  # these have no subclasses
-    answer = _answered(value.__class__)(value)
-    vars(answer).update(getattr(plain, "__dict__", {}), plain=plain)
+    answer: Any = _answered(value.__class__)(value)
+    answer.__dict__.update(getattr(plain, "__dict__", {}), plain=plain)
     return answer
 
 

@@ -53,13 +53,13 @@ class HostedSupervision:
             raise UsageError("this supervisor would block the agent's event loop", hint="use async with")
         return self._block.__enter__()
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
         self._block.__exit__(*exception)
 
     async def __aenter__(self) -> AsyncSupervisor:
         return await self._async_block.__aenter__()
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
         await self._async_block.__aexit__(*exception)
 
     @contextlib.contextmanager

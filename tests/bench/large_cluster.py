@@ -20,8 +20,8 @@ from shoal.placement import NodeState, View
 
 SMALL, MOST_RATIO = 100, 3.0
 CLAIMS = 200
-# Seconds in which a supervisor listens for others, makes its first search, and goes into the line.
-SETTLE_SECONDS = 7.0
+# Seconds after the first search and the first tickets, which read every node once and are not measured.
+SETTLE_SECONDS = 2.0
 SETTINGS = {
     "node": {"name": "desk"},
     "gossip": {"bind": "127.0.0.1:0"},
@@ -42,11 +42,15 @@ def fill(agent, nodes):
     gc.collect()
 
 
+def touch(roster):
+    roster._view = roster.view.replace(attrs.evolve(roster.view.get(f"{2:032x}")))
+
+
 def claim_ms(agent, *, is_granted, **wanted):
     """Returns the median of a claim and its release. The view changes before each, so that no answer is cached."""
     times = []
-    for number in range(CLAIMS):
-        agent.set_labels({"round": number})
+    for _ in range(CLAIMS):
+        agent._in_loop(touch, agent._agent.parts.roster)
         began, granted = time.process_time(), False
         with contextlib.suppress(NotReserved), agent.reserve(**wanted):
             granted = True
@@ -62,12 +66,20 @@ def supervisor_ms(agent, seconds, *, is_in_line, **demand):
         with agent.reserve(wait=True, **wanted):
             raise AssertionError(f"there is room for {publish}")
 
-    with agent.supervise("chat", count=1, start=start, report=lambda _: None, **demand):
+    def has_begun():
+        if is_in_line:
+            return any(task.wait_group.tickets for task in list(groups.values()))
+        return any("has room for only" in line for line in lines)
+
+    lines, groups = [], agent._agent.api.coordinator.waitlist.wait_groups
+    with agent.supervise("chat", count=1, start=start, report=lines.append, **demand):
+        while not has_begun():
+            time.sleep(0.1)
         time.sleep(SETTLE_SECONDS)
         began = time.process_time()
         time.sleep(seconds)
         spent = time.process_time() - began
-        assert bool(agent._agent.api.coordinator.waitlist.wait_groups) == is_in_line
+        assert bool(groups) == is_in_line
     return 1000 * spent / seconds
 
 

@@ -83,6 +83,7 @@ def test_no_processor_of_the_host_stops_the_agent():
     assert "agent.stopped" in done.stderr
 
 
+@pytest.mark.long
 def test_with_a_child_process_the_node_and_its_claims_outlast_a_stall():
     with AgentThread(Config.of(settings("other"))) as other:
         kinds = []

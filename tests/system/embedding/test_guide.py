@@ -9,7 +9,7 @@ import time
 import pytest
 from shoal.agent.net.udp import bind_pair
 
-from tests.docs import pages
+import pages
 
 PATIENCE = 90
 WORDS = [f"word{number}" for number in range(30)]
@@ -25,7 +25,7 @@ labels = {{ ram_mb = 65536, cpu_count = 8, gpu_nvidia = true, gpu_count = 2, gpu
 
 def free_port():
     udp, tcp = bind_pair("127.0.0.1", 0)
-    with contextlib.closing(udp), tcp:
+    with udp.sock, tcp:
         return tcp.getsockname()[1]
 
 
