@@ -18,9 +18,10 @@ _MOST_NODES = 1000
 _ASKED = ("cpus", "memory", "gpus", "gpu_memory", "resources", "options")
 _SLOW_WAYS = ("offload", "cpu")
 _NODE_CHOICE = ("node.id", "node.name")
-# A search reads every node. So after one that found nothing, the next waits for a multiple of its time: a small one if
-# the cluster has changed, and otherwise a large one, because free memory can appear without an event.
-_REST_IF_CHANGED, _REST_IF_UNCHANGED = 5, 1000
+# A search reads every node. So after one that found nothing, the next waits for a multiple of its time. It is small if
+# a change has freed the amounts somewhere. Another change can only alter the reason, and a large cluster always has
+# some. Without a change it is still finite, because free memory can appear without an event.
+_REST_IF_FREED, _REST_IF_CHANGED, _REST_IF_UNCHANGED = 5, 100, 1000
 
 
 def all_of(*requirements: str) -> str:
@@ -41,6 +42,7 @@ class RoomFinder:
         self.learned: str = ""
         self._last: tuple[RoomSearch | None, FreeNodes] = None, FreeNodes({})
         self._searched_at, self._took = -math.inf, 0.0
+        self._rest = _REST_IF_UNCHANGED
 
     def check(self) -> None:
         """Raises UsageError if the request is wrong, also if a label's name seems to be mistyped."""
@@ -57,10 +59,9 @@ class RoomFinder:
 
     def find(self, search: RoomSearch) -> FreeNodes:
         began, (last_search, free) = time.monotonic(), self._last
-        rest = self._took * (_REST_IF_CHANGED if self.has_changed else _REST_IF_UNCHANGED)
-        if search == last_search and not free.names and began < self._searched_at + rest:
+        if search == last_search and not free.names and self._rests(search, began - self._searched_at):
             return free
-        self.has_changed = False
+        self.has_changed, self._rest = False, _REST_IF_UNCHANGED
         try:
             free = self._free_nodes(search)
             if not free.names:
@@ -71,6 +72,21 @@ class RoomFinder:
         self._last, self._searched_at = (search, free), time.monotonic()
         self._took = self._searched_at - began
         return free
+
+    def _rests(self, search: RoomSearch, seconds: float) -> bool:
+        if self.has_changed and self._rest > _REST_IF_FREED:
+            self.has_changed = False
+            self._rest = _REST_IF_FREED if self._has_amounts_free(search) else _REST_IF_CHANGED
+        return seconds < self._took * self._rest
+
+    def _has_amounts_free(self, search: RoomSearch) -> bool:
+        """Asks the index, which is quick at any size, but knows nothing of a model."""
+        amounts = {name: self._request[name] for name in _ASKED if name in self._request and name != "options"}
+        asked = {"requirement": all_of(self.requirement(search), self.learned), "limit": 1, "labels": False}
+        try:
+            return bool(self._shoal.call("find", asked | amounts)["nodes"])
+        except ShoalError:  # the search will report it
+            return True
 
     def _explain(self, search: RoomSearch) -> Mapping[str, Any]:
         request = self._request

@@ -8,12 +8,14 @@ from shoal import placement
 from shoal.agent import Claim, Job, Proxy, Supervisor, open_proxy, publish, submit, supervise
 from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
+from shoal.agent.client.methods.supervising import Supervising
 from shoal.agent.jobs.publishing import PublishedServer
 from shoal.capabilities import NodeCapabilities, PlacementRequirement
 
 SECTIONS = (
     (Queries, "Queries and changes of the node. All clients and agents have them; only `aio.Client` awaits them."),
     (ClaimCalls, "Calls that wait for other nodes. All clients and agents have them; asyncio and trio await them."),
+    (Supervising, "All clients and agents can [supervise](#supervision)."),
     (SocketCalls, "Methods of `Client` and `aio.Client`. Embedded agents have `published` and `watch` too."),
 )
 

@@ -6,10 +6,9 @@ import subprocess
 import sys
 import time
 
+import pages
 import pytest
 from shoal.agent.net.udp import bind_pair
-
-import pages
 
 PATIENCE = 90
 WORDS = [f"word{number}" for number in range(30)]
