@@ -313,8 +313,8 @@ class LinePlan:
         words = _KEPT_FOR_OLDER if ticket is None or ticket.is_old else _RESERVED_FOR_AHEAD
         if first is None:
             return words
-        copies = f"{first.size} x " if first.size > 1 else ""
-        return f"{words}: {first.request.user or first.request.uid} waits for {copies}{first.request.demand}"
+        times = f"{first.size} x " if first.size > 1 else ""
+        return f"{words}: {first.request.user or first.request.uid} waits for {times}{first.request.demand}"
 
     def _in_the_way(self, ticket: Ticket | None) -> Iterator[Ticket]:
         position = self.position(ticket)
