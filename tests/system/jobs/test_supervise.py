@@ -200,6 +200,7 @@ def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_
         ("web -n 2 -- true", "write --count N"),
         ("-n2 web -- true", "write --count N"),
         ("web true --count 1", "before the command"),
+        ("web --count 1 --on hoem -- true --update", "gets --update as its argument"),
         ("web --restart", "the whole line"),
         ("web --count 0 --install", "--uninstall --count 0"),
         ("web --count 0 --require gpu_nvidia", "--on or --avoid"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import os
 import shlex
 import signal
 import sys
@@ -18,6 +19,7 @@ from ....jobs.agent_client import JobClient
 from ....jobs.events import in_thread
 from ....jobs.job import SUPERVISED_TTL_SECONDS
 from ....jobs.submitting import AGENT_SECONDS
+from ....jobs.surroundings import working_directory
 from ....supervision.command import WorkerCommand, command_digest
 from ....supervision.events import RevisionProven, SupervisorEvent
 from ....supervision.loop import SupervisorLoop
@@ -108,6 +110,8 @@ def _option_in(word: str) -> str:
 
 def _check_line(parser: Parser, options: argparse.Namespace) -> None:
     """Refuses options that would have no effect together."""
+    if options.command and (last := options.command[-1]) in ("--install", "--uninstall", "--update", "--restart"):
+        output.warn(f"the command gets {last} as its argument; the options of shoal go before the command")
     if options.uninstall:
         if options.nodes and not options.command and options.count != 0:
             parser.error("--uninstall is for this machine, and takes no --on\n  hint: run it on that node")
@@ -157,7 +161,8 @@ def _supervise(options: argparse.Namespace) -> int:
         with explained(agent, workers.request, "shoal supervise"):
             if unit is not None:
                 RoomFinder(shoal, workers.request).check()
-                revision = _revision_to_install(shoal, service, unit.read(), options)
+                revision = _revision_to_install(shoal, service, stack := unit.read(), options)
+                output.warn(*_untried_directory(stack, revision))
                 output.warn(*agent_only_logins(agent, workers.request.get("requirement", "")))
                 return install("supervise", [name], options, revision)
             output.warn(*workers.warnings)
@@ -165,6 +170,7 @@ def _supervise(options: argparse.Namespace) -> int:
                 revision = _revision_of(run.line.revision)
             elif options.update or options.restart:
                 revision = next_revision(shoal, service, restart=options.restart)
+                output.warn(*_stays_installed(name, service))
             else:
                 revision = None
             loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=workers.start, report=report)
@@ -183,11 +189,31 @@ def _revision_to_install(
     """An unchanged line keeps its revision, so that installing it again undoes no update from another machine."""
     stored, after = stack.current and stack.current.revision, None
     if stored is not None:
-        if (stored.digest, stored.count) == (service.digest, service.count) and not (options.update or options.restart):
+        if _is_same(stored, service) and not (options.update or options.restart):
             return stored
         after = _revision_of(stored) if stored.number >= stack.given_up else Revision(stack.given_up, "")
     number, digest, restart, is_trial = next_revision(shoal, service, restart=options.restart, after=after)
     return LineRevision(number=number, digest=digest, count=service.count, restart=restart, needs_proof=is_trial)
+
+
+def _untried_directory(stack: LineStack, revision: LineRevision) -> list[str]:
+    """Returns a warning if the line moves, and no worker shows now that it works there."""
+    if revision.needs_proof or stack.current is None or stack.current.directory == os.fsdecode(working_directory()):
+        return []
+    return [f"later workers start in this directory, and not in {stack.current.directory}; add --restart to try it now"]
+
+
+def _stays_installed(name: str, service: Service) -> list[str]:
+    """Returns a warning if an update by hand leaves another line installed here."""
+    with contextlib.suppress(ShoalError, OSError):  # no systemd
+        line = unit_of("supervise", [name]).read().current
+        if line and line.revision and not _is_same(line.revision, service):
+            return [f"the installed line of {name} stays, and a reboot can bring it back; add --install to replace it"]
+    return []
+
+
+def _is_same(stored: LineRevision, service: Service) -> bool:
+    return (stored.digest, stored.count) == (service.digest, service.count)
 
 
 def _run_under_unit(loop: SupervisorLoop, run: UnitRun) -> NoReturn:
