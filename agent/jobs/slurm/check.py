@@ -130,7 +130,7 @@ def _of_srun(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[
         return ["each srun sees all GPUs of the job; for one GPU each, submit an --array"]
     if is_only_step:  # as in `srun train & wait`, which lets the shell take signals
         return []
-    return ["steps in the background all start at once, and wait for no free CPU; submit an --array with --max-running"]
+    return ["each srun in the background starts at once, free CPUs or not; submit an --array with --max-running"]
 
 
 def of_program(text: str, exported: Collection[str], own: Collection[str] = ()) -> dict[str, int]:

@@ -84,7 +84,9 @@ class SystemNvml:
             raise
         except Exception as error:
             # NVMLError has `value`. Any other exception is a failure of the module on unexpected data.
-            code = getattr(error, "value", UNKNOWN)
+            # For some functions that a driver lacks, the module raises an exception of its own in place of that error.
+            is_missing = type(error).__name__ == "NVMLLibraryMismatchError"
+            code = FUNCTION_NOT_FOUND if is_missing else getattr(error, "value", UNKNOWN)
             raise NvmlFault(code if isinstance(code, int) else UNKNOWN) from error
 
     def _loaded(self) -> ModuleType:

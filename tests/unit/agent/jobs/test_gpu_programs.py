@@ -50,7 +50,7 @@ def job(tmp_path):
         ("docker run --rm --gpus=all image", {"gpus": 1}, "SHOAL_GPU_UUIDS"),
         ("#SBATCH --gres=gpu:h100:1\n", {}, "line 2 of ./job: the GPU type h100 is ignored"),
         ("#SBATCH -N 2\n", {}, "only one node"),
-        ("#SBATCH -n 2\nfor i in 1 2 3; do srun -n1 work >log 2>&1 & done\n", {}, "line 3 of ./job: steps in the back"),
+        ("#SBATCH -n 2\nfor i in 1 2 3; do srun -n1 work >log 2>&1 & done\n", {}, "line 3 of ./job: each srun in the"),
         ("#SBATCH -N 2\nip=$(srun -N1 -n1 -w $first hostname -i)\n", {"copies": 2}, "srun -w is ignored"),
         ("#SBATCH -N 2\nexport MASTER_ADDR=$(hostname -s)\n", {"copies": 2}, "$(hostname) differs"),
         ("#SBATCH -c 1\npython -c 'os.getenv(\"SLURM_JOB_ID\", 0)'\n", {}, "add: export SLURM_JOB_ID"),
