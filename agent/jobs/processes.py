@@ -25,7 +25,7 @@ class ProcessEntry:
 
     def __init__(self, fields: list[bytes]) -> None:
         self.is_zombie: bool = fields[0] == b"Z"
-        self.waits_for_disk: bool = fields[0] == b"D"
+        self.is_active: bool = fields[0] in (b"R", b"D")  # it runs, or waits for a CPU or a disk
         self.parent: int = int(fields[1])
         self.group: int = int(fields[2])
         self.is_fork: bool = bool(int(fields[6]) & _PF_FORKNOEXEC)

@@ -29,9 +29,11 @@ if TYPE_CHECKING:
 SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
 # Parts of the command lines with which multiprocessing starts a worker, its fork server and its resource tracker.
 _OF_MULTIPROCESSING = (b"multiprocessing.spawn ", b"multiprocessing.forkserver ", b"multiprocessing.resource_tracker ")
-# Seconds without computing after which a program only waits: if it is in wait(2), and if it sleeps in any other way.
-# The second is long, because a trainer may be waiting for its last batch.
-_JOINING_SECONDS, _IDLE_SECONDS = 1.0, 10.0
+# Seconds without computing after which a program only waits: if it is in wait(2), if its helper computes, and otherwise.
+# The last two are long, because a trainer may be waiting for its last batch, or for the storage of its checkpoint.
+_JOINING_SECONDS, _WATCHING_SECONDS, _IDLE_SECONDS = 1.0, 10.0, 30.0
+# A helper computes if it has done so within these seconds.
+_LATELY_SECONDS = 2.0
 
 
 def helpers(family: Mapping[int, ProcessEntry]) -> dict[int, set[int]]:
@@ -61,16 +63,24 @@ class Sparing:
         living = {pid: process for pid, process in family.items() if not process.is_zombie}
         # A program that has started another since the signal, such as an upload, is still saving.
         starters = {process.parent for pid, process in living.items() if pid not in self._first and not process.is_fork}
-        finished = set(self._first - living.keys())
-        for pid in self._first & living.keys() - self.spared.keys():
-            process = living[pid]
+        idle_s: dict[int, float] = {}
+        for pid, process in living.items():
             activity = self._activity.setdefault(pid, CpuActivity(now, process.cpu_s))
-            idle_s = activity.note(now, process.cpu_s, is_working=process.waits_for_disk or pid in starters)
-            if idle_s >= (_JOINING_SECONDS if pid in joining else _IDLE_SECONDS):
-                finished.add(pid)
-        needed = {pid: programs - finished for pid, programs in self.spared.items() if pid in living}
+            idle_s[pid] = activity.note(now, process.cpu_s, is_working=process.is_active or pid in starters)
+
+        def needs(program: int, helper: int) -> bool:
+            if program not in living or program in self.spared:
+                return program in living
+            if program in joining:
+                return idle_s[program] < _JOINING_SECONDS
+            return idle_s[program] < (_WATCHING_SECONDS if idle_s[helper] < _LATELY_SECONDS else _IDLE_SECONDS)
+
+        needed = {pid: {each for each in self.spared[pid] if needs(each, pid)} for pid in self.spared if pid in living}
         self.spared = {pid: programs for pid, programs in needed.items() if programs}
-        return [pid for pid in needed if pid not in self.spared]
+        due = [pid for pid in needed if pid not in self.spared]
+        for pid in due:  # its own helpers are spared from now on
+            del self._activity[pid]
+        return due
 
 
 def steps(family: Mapping[int, ProcessEntry]) -> list[int]:
