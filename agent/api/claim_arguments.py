@@ -168,8 +168,14 @@ def check_owner(request: Request, held: Holding | None) -> None:
 
 def is_owner(request: Request, held: Holding) -> bool:
     caller = request.caller
-    has_adopted = not caller.node and isinstance(held, Claim) and caller.uid == held.adopted_by
+    has_adopted = isinstance(held, Claim) and caller.uid == held.adopted_by and may_adopt(request)
     return has_adopted or (held.holder, held.uid) == (caller.node or request.agent.node_id, caller.uid)
+
+
+def may_adopt(request: Request) -> bool:
+    """Returns True for a caller on this node, or on one that leaves its GPUs to this node."""
+    node = request.agent.view.get(request.caller.node)
+    return not request.caller.node or (node is not None and request.agent.node_id in node.gpu_owners)
 
 
 def who(request: Request) -> str:

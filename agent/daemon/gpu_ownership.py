@@ -161,7 +161,7 @@ class GpuOwnership:
                 left_to[key] = owner.node_id
             elif not (me.owns or me.is_in_use) and (is_joining or key in unheard):
                 left_to[key] = unheard.get(key, "")
-            use = (me.is_in_use, lease_s) if self._is_embedded else ()
+            use = (me.is_in_use, lease_s) if self._is_embedded else (False, 0)
             gpus.append(GpuStatus(key, key not in left_to, *use))
         if detected or self._told.gpus:
             self._tell(tuple(gpus), {detected[key].identity: owner for key, owner in left_to.items()})
@@ -218,7 +218,10 @@ class GpuOwnership:
         return me, min(math.ceil(lease), MAX_LEASE_SECONDS)
 
     def _statuses(self, key: str) -> list[tuple[Neighbour, GpuStatus]]:
-        return [(each, gpu) for each in self._neighbours.values() if (gpu := each.status(key)) is not None]
+        found = [(each, gpu) for each in self._neighbours.values() if (gpu := each.status(key)) is not None]
+        # A service that was installed anew has another id, and its old one stays listed.
+        has_service = any(each.is_living and not each.told.is_embedded for each, _ in found)
+        return [(each, gpu) for each, gpu in found if each.is_living or each.told.is_embedded or not has_service]
 
     def _contenders(self, key: str, now: float) -> Iterator[Contender]:
         """Yields the neighbours that have detected a GPU. One that has ended counts while its work may go on."""

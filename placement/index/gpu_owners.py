@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import attrs
 
+from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ..nodes.node_labels import meets
 from ..nodes.node_record import NodeRecord
@@ -14,6 +17,10 @@ from ..resources.fit import fits
 from .view import View
 
 _ANY_GPU = Demand(gpu_milli=1)
+# A node that meets only the terms that exclude others, such as `node.name!=box`.
+_BLANK = NodeRecord(node_id="-", name="-", capabilities=NodeCapabilities())
+# Limit of the owners that one requirement lists, which keeps it within the limits of the language.
+_MAX_LISTED = 32
 
 
 def owners_of(view: View, node: NodeRecord) -> list[NodeRecord]:
@@ -51,6 +58,46 @@ def passed_on(wanted: PlacementRequirement, named: NodeRecord, owner: NodeRecord
         return wanted
     alone = ((term, PlacementRequirement((term,))) for term in wanted.constraints)
     return PlacementRequirement(term for term, only in alone if meets(owner, only, now) or not meets(named, only, now))
+
+
+def _selected_without_owner(view: View, task: Task, now: float) -> Iterator[tuple[NodeRecord, NodeRecord]]:
+    """Yields each node that the task selects by a label or runtime which its GPU owner lacks, with that owner."""
+    wanted, index = task.requirement, view.index
+    if wanted is None or wanted.is_empty() or not _demand_of(task).gpu_count:
+        return
+    sharing = index.where(index.present, "gpu_owners", lambda record: bool(record.gpu_owners))
+    for node in (each.record for each in index.indexed_nodes.chosen(sharing) if meets(each.record, wanted, now)):
+        owner = granting_node_of_task(view, node, task)
+        alone = (PlacementRequirement((term,)) for term in wanted.constraints)
+        lacked = [term for term in alone if not meets(owner, term, now)]
+        if (
+            lacked
+            and owner.takes_work
+            and owner.state.is_living
+            and not any(meets(_BLANK, term, now) for term in lacked)
+        ):
+            yield node, owner
+
+
+def with_owners_gpus(view: View, task: Task, now: float) -> View:
+    """Returns a view for placing the task, in which such nodes show what a claim that names them would get."""
+    for node, owner in list(_selected_without_owner(view, task, now)):
+        view = view.replace(attrs.evolve(node, usage=owner.usage, gpus_taken=owner.gpus_taken))
+    return view
+
+
+def admitting_owners(view: View, task: Task, now: float) -> Task:
+    """Returns the task for a claim that names no node: its requirement also admits the owners for such nodes."""
+    owners = {owner.node_id: owner for _, owner in _selected_without_owner(view, task, now)}
+    if not owners or task.requirement is None:
+        return task
+    free_first = sorted(owners, key=lambda node_id: not fits(stock_of(owners[node_id]), _demand_of(task), None))
+    ids, terms = sorted(free_first[:_MAX_LISTED]), task.requirement.constraints
+    met = [term for term in terms if all(meets(owners[each], PlacementRequirement((term,)), now) for each in ids)]
+    rest = PlacementRequirement(term for term in terms if term not in met)
+    return attrs.evolve(
+        task, requirement=PlacementRequirement(met).any_of(rest, PlacementRequirement().one_of("node.id", ids))
+    )
 
 
 def awaits_handover(view: View, task: Task, now: float) -> bool:

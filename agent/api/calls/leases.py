@@ -27,6 +27,7 @@ from ..claim_arguments import (
     check_ttl,
     check_user,
     is_owner,
+    may_adopt,
     target,
     who,
 )
@@ -67,7 +68,7 @@ async def renew(request: Request) -> Answer:
     )
     if node.node_id != agent.node_id:
         return completed(agent, await _forward(request, node, "renew"))
-    if request.arguments["handover"] and not request.caller.node:
+    if request.arguments["handover"] and may_adopt(request):
         agent.claims.adopt(claim_id, request.arguments["handover"], request.caller.uid)
     check_owner(request, agent.claims.ledger.get(claim_id))
     longest = LONGEST_TTL_SECONDS if request.caller.level is Level.ADMIN else GROUP_TTL_SECONDS

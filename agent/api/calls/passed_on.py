@@ -80,6 +80,8 @@ def while_claim_lasts(request: Request, publication: contextlib.ExitStack) -> No
     async def follow() -> None:
         await _until_claim_ends(request, lambda: is_published)
         publication.close()
+        # The owner signals only the node that asked for the claim, but a caller here may have adopted it.
+        request.api.coordinator.signals.send(request.arguments["claim_id"], request.agent.node_id)
 
     request.api.coordinator.owners.later(follow)
 

@@ -17,7 +17,7 @@ from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay
 from ....placement.explain.warnings import task_warnings
-from ....placement.index.gpu_owners import granting_node_of_task, passed_on
+from ....placement.index.gpu_owners import admitting_owners, granting_node_of_task, passed_on
 from ....placement.index.preselect import with_max_time
 from ....placement.index.view import View
 from ....placement.nodes.derive import facts_of
@@ -200,8 +200,9 @@ def _asked(request: Request) -> ReserveRequest:
     if len(arguments["claim_id"]) + len(f".{arguments['copies']}") > ID_BYTES and arguments["copies"] > 1:
         raise refuse("claim_id", f"with the number of a copy, the id has more than {ID_BYTES} characters")
     options = _options(request, task)
-    named = None
-    if arguments["node"] is not None:
+    if arguments["node"] is None:
+        named, task = None, admitting_owners(view, task, request.agent.now())
+    else:
         node = find_node(view, arguments["node"])
         granting = granting_node_of_task(view, node, task)
         named, wanted = (arguments["node"], granting.node_id), passed_on(wanted, node, granting, request.agent.now())

@@ -17,6 +17,7 @@ from ....placement.experience.cluster_state import ClusterState
 from ....placement.explain.explanation import DEFAULT_CAP, explain_decision, explain_find
 from ....placement.explain.warnings import likely_mistakes
 from ....placement.find import Found
+from ....placement.index.gpu_owners import with_owners_gpus
 from ....placement.index.view import View
 from ....placement.placing import place
 from ....placement.request.options import Options, Pick
@@ -77,7 +78,8 @@ class Snapshot(NamedTuple):
 
     def place(self, task: Task, policy: Policy, options: Options) -> Decision:
         """Chooses nodes for a task. `options` come from `placement_options`."""
-        return without_gc(lambda: place(self.view, task, self.state(), policy, now=self.now, options=options))
+        view = with_owners_gpus(self.view, task, self.now)
+        return without_gc(lambda: place(view, task, self.state(), policy, now=self.now, options=options))
 
     def explain_find(
         self,

@@ -60,7 +60,7 @@ class Machine:
         return program
 
     def computes(self, *pids):
-        self.driver.set(gpu(self.uuid, processes=[[pid, 100] for pid in pids]))
+        self.driver.set(gpu(self.uuid, used=100 * len(pids), processes=[[pid, 100] for pid in pids]))
 
     def offering(self):
         rows = self.shoal.call("capacity")["nodes"]
@@ -102,6 +102,29 @@ def test_beside_the_service_claims_and_workers_of_a_program_go_to_the_owner(mach
     shoal.call("cancel", {"claim_id": worker.claim_id, "node": worker.node_id})  # as a supervisor does
     eventually(lambda: not shoal.workers("actor"))
     assert not shoal.call("claims", {"node": "box"})["claims"]
+
+
+def test_a_runtime_beside_the_service_is_supervised_by_its_own_labels(machine, eventually):
+    machine.service()
+    app, shoal, nodes = machine.program("app"), machine.shoal, []
+    app("keep(agent.published('tiny', 'a', 'handle'))")
+    eventually(lambda: shoal.call("place", {"task": {"requirement": "runtime(tiny)"}, "gpus": 1})["ok"])
+    with shoal.reserve(gpus=1, requirement="runtime(tiny),gpu_nvidia") as claim:
+        assert claim.node == "box"
+    assert not shoal.call("reserve", {"claim_id": "c", "gpus": 1, "requirement": "node.name!=box"})["ok"]
+
+    def start(publish, **wanted):
+        nodes.append(wanted.get("node"))
+        with machine.desk.client() as own, own.reserve(wait=True, handover="secret", **wanted) as claim:
+            app(f"keep(agent.keep([{dict(claim)}], handover='secret'))")
+            app(f"keep(agent.published({publish!r}, {claim.claim_id!r}, 'handle', claim_id={claim.claim_id!r}))")
+
+    with shoal.supervise("actor", count=1, start=start, require="runtime(tiny)", gpus=1) as supervisor:
+        supervisor.wait(30)
+        (first,) = shoal.workers("actor")
+        assert shoal.show(nodes[0]).name == first.node == "app"
+        shoal.call("cancel", {"claim_id": first.claim_id, "node": first.node_id})
+        eventually(lambda: [worker.claim_id != first.claim_id for worker in shoal.workers("actor")] == [True])
 
 
 def test_a_program_gives_way_to_a_service_after_its_claim_and_process(machine, eventually, throughout):
