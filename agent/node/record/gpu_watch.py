@@ -92,6 +92,7 @@ class GpuWatch:
         """Measures at once after a new card has appeared, so that other nodes learn of its links."""
         if gpu_check.lacks_links(self._inventory().answering):
             await self._measure()
+            self._measured_at = trio.current_time()
 
     async def run(self) -> None:
         pauses: Iterator[float] = chain(EARLY_SECONDS, repeat(LOOK_SECONDS))
