@@ -146,7 +146,8 @@ class Services:
         if not supervisors:
             return None
         _, count = max((number_label(labels, REVISION), number_label(labels, COUNT)) for labels in supervisors)
-        others = (each for each in listing.workers if each.user == user and each.claim_id not in (None, claim.claim_id))
+        left_out = {None, claim.claim_id, *(vacancy.claim.claim_id for vacancy in self.kept)}  # the view may be behind
+        others = (each for each in listing.workers if each.user == user and each.claim_id not in left_out)
         return count - sum(not (each.draining or HEALTH in each.labels or TROUBLE in each.labels) for each in others)
 
     def is_lasting(self, claim: Claim) -> bool:

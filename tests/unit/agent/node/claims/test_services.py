@@ -104,6 +104,15 @@ async def test_a_sound_replacement_elsewhere_frees_the_room(box, other, kept):
     assert box.after(1).kept == kept
 
 
+async def test_workers_that_crash_together_keep_their_room_while_they_are_still_listed(machine_with):
+    box = Box(machine_with(2))
+    workers, box.supervisors = [await box.serve(), await box.serve()], [published(labels={"count": 2})]
+    box.elsewhere = [published(claim_id=worker.claim_id) for worker in workers]
+    for worker in workers:
+        await box.end(worker)
+    assert box.kept == (0, 1)
+
+
 async def test_nothing_is_kept_for_the_supervisor_of_another_user(box):
     box.supervisors = [published("robert", labels={"count": 1})]
     await box.end(await box.serve())
