@@ -20,7 +20,8 @@ def test_a_busy_and_a_lost_gpu_are_seen_and_not_granted(agents, directory, event
     def gossiped():
         return [each["foreign_mb"] for node in asker.call("capacity")["nodes"] for each in node["gpus"]]
 
-    eventually(lambda: gossiped() == [3000, 0], "the two GPUs that are left")
+    lost = [0] if RELEASES.index(release) >= RELEASES.index("5eba27e6") else []  # listed since 0.4.0
+    eventually(lambda: gossiped() == [3000, 0, *lost], "the GPUs that are left")
     rows = asker.call("gpus")["gpus"]
     assert [row["state"] for row in rows] == ["busy", "free", "faulty"]
     assert (rows[2]["model"], rows[2]["fault"]) == ("NVIDIA GeForce RTX 3090", "has fallen off the bus")
