@@ -170,7 +170,7 @@ def test_a_node_that_ssh_cannot_reach_is_skipped_before_any_copy_starts(lab):
     words = ("--gpus", "1", "--copies", "2", "--strategy", "spread", "sh", "-c", "echo $SHOAL_NODE")
     code, out, err = lab.run(*words, variables={"UNREACHABLE": "away"})
     assert (code, out) == (0, b"home\nhome\n")
-    assert b"No route to host\nshoal: cannot start the command on away by ssh: " in err
+    assert b"on away by ssh: ssh ended with 255: ssh: connect to host away port 22: No route to host" in err
     code, out, err = lab.run("--on", "away", "true", variables={"UNREACHABLE": "away"})
     assert (code, out) == (3, b"")
     assert b"shoal: no other node fits; skipped: away" in err
