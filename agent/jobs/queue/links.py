@@ -10,7 +10,7 @@ import os
 import time
 
 from ....capabilities.record.features import lacking
-from ...errors import Refused, ShoalError, UnknownNode, Unreachable
+from ...errors import ShoalError, TryAgain, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..agent_client import JobClient, NodeAbsence
 from ..detached.orders import CopyNews, PrepareCopy, RunnerOpened, WarningOver
@@ -161,7 +161,7 @@ class RunnerLinks:
         reasons = (lacking(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features)
         if not (why := next(filter(None, reasons), "")):
             return False
-        self._inbox.post(session, CopyNews(key=order.key, ended=failed(Refused(why), skip=True)))
+        self._inbox.post(session, CopyNews(key=order.key, ended=failed(TryAgain(why), skip=True)))
         if time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
             node.urged_at = time.monotonic()
             self._open(session.node_id, node)

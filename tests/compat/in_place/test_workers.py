@@ -41,6 +41,7 @@ def ending_all_jobs(site, agent):
     try:
         yield
     finally:
+        print(site.shoal(agent, "jobs"))
         site.shoal(agent, "cancel", "--all")
         wait_until(lambda: not agent.call("claims", {"all": True})["claims"], "the end of all jobs")
 
