@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from os import PathLike
-from typing import Any, Literal, Protocol, Required, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Required, TypedDict
 
-from .. import AsyncSupervisor, Supervisor
 from .values import Label, Node
+
+if TYPE_CHECKING:
+    from .. import AsyncSupervisor, Supervisor
 
 Strategy = Literal["pack", "spread", "strict_pack", "strict_spread"]
 

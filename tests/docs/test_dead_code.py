@@ -20,6 +20,7 @@ EXCEPTIONS = {
     **dict.fromkeys(("__spec__", "create_module", "has_location"), "used by the import system"),
     "completion": "a command, found by its name in cli/table.py",
     **dict.fromkeys(("readinto", "seekable"), "io's buffered reader calls it"),
+    "dispatch_table": "pickle reads it",
     "row_factory": "sqlite3 reads it",
     "maxlong": "reprlib reads it",
     "maxother": "reprlib reads it",
