@@ -10,7 +10,7 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from .sockets import ServerConnection
+    from .sockets import CallerConnection
 
 # Seconds for which a stream may pause while its server does not compute.
 PAUSE_SECONDS = 15.0
@@ -18,7 +18,7 @@ PAUSE_SECONDS = 15.0
 _IDLE_SECONDS = 1.5
 
 
-def is_in_flight(connection: ServerConnection, idle_s: float) -> bool:
+def is_in_flight(connection: CallerConnection, idle_s: float) -> bool:
     """`idle_s`: the seconds since the server last computed."""
     if connection.queued_bytes or connection.is_unanswered or connection.received_s < connection.sent_s:
         return True

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 SHELLS = frozenset({b"sh", b"bash", b"dash", b"zsh", b"ksh", b"ash", b"fish", b"csh", b"tcsh"})
 # Parts of the command lines with which multiprocessing starts a worker, its fork server and its resource tracker.
 _OF_MULTIPROCESSING = (b"multiprocessing.spawn ", b"multiprocessing.forkserver ", b"multiprocessing.resource_tracker ")
-# Seconds without computing after which a program only waits: if it is in wait(2), if its helper computes, and otherwise.
+# Seconds without computing after which a program only waits: in wait(2), if its helper computes, and otherwise.
 # The last two are long, because a trainer may be waiting for its last batch, or for the storage of its checkpoint.
 _JOINING_SECONDS, _WATCHING_SECONDS, _IDLE_SECONDS = 1.0, 10.0, 30.0
 # A helper computes if it has done so within these seconds.

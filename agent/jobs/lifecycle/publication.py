@@ -1,4 +1,4 @@
-"""`WorkerListing`: holds the publications of one worker, and changes them without a gap.
+"""`WorkerPublications`: holds the publications of one worker, and changes them without a gap.
 
 The one as `starting` lasts for the worker's whole life, and the agent lets the one as `ready` cover it. Its labels
 change by a higher edition; the earlier one is withdrawn only when the agent has taken that.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ..agent_client import JobClient
 
 
-class WorkerListing:
+class WorkerPublications:
     """`args`: those of `publish_runtime` that never change. `changed` is called after each answer of the agent."""
 
     def __init__(self, agent: JobClient, args: Mapping[str, Any], changed: Callable[[], None]) -> None:

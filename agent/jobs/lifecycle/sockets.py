@@ -25,7 +25,7 @@ _SOCKET = struct.Struct("=6x2s48xII8x")
 _INFO = struct.Struct("=44xI4xI96xII")
 
 
-class ServerConnection(Plain):
+class CallerConnection(Plain):
     """The server's end of a connection. `sent_s` and `received_s`: the seconds since data last went either way.
 
     `is_unanswered`: the caller has sent data, and the server never has.
@@ -38,16 +38,16 @@ class ServerConnection(Plain):
     received_s: float = 0.0
 
 
-def connections(port: int) -> list[ServerConnection]:
+def connections(port: int) -> list[CallerConnection]:
     """Returns the open connections to a port. On a kernel without sock_diag, each looks as if it had just been used."""
     try:
         return [*_diagnosed(socket.AF_INET, port), *_diagnosed(socket.AF_INET6, port)]
     except OSError:
         rows = _table(_ESTABLISHED)
-        return [ServerConnection(peer_port=_port(peer)) for local, peer, _ in rows if _port(local) == port]
+        return [CallerConnection(peer_port=_port(peer)) for local, peer, _ in rows if _port(local) == port]
 
 
-def _diagnosed(family: int, port: int) -> Iterator[ServerConnection]:
+def _diagnosed(family: int, port: int) -> Iterator[CallerConnection]:
     if sys.platform != "linux":
         return
     wanted = family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _ESTABLISHED, port.to_bytes(2)
@@ -62,11 +62,11 @@ def _diagnosed(family: int, port: int) -> Iterator[ServerConnection]:
                 yield _connection(body)
 
 
-def _connection(message: bytes) -> ServerConnection:
+def _connection(message: bytes) -> CallerConnection:
     peer, unread, unsent = _SOCKET.unpack_from(message)
     info = dict(_records(message[_SOCKET.size :], _ATTRIBUTE)).get(_INET_DIAG_INFO, b"")
     sent_ms, received_ms, segments_in, segments_out = _INFO.unpack_from(info.ljust(_INFO.size, b"\0"))
-    return ServerConnection(
+    return CallerConnection(
         peer_port=int.from_bytes(peer),
         queued_bytes=unread + unsent,
         is_unanswered=segments_in > 0 and not segments_out,

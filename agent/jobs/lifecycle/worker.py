@@ -19,7 +19,7 @@ from . import drain, sockets
 from .advice import StartAdvice
 from .check import ServerCheck, address_of, host_to_check, is_local, only_on_loopback
 from .health import SILENT_SECONDS, UNREADY_SECONDS, WorkerHealth, is_left_to_supervisor
-from .publication import WorkerListing
+from .publication import WorkerPublications
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class PublishedWorker:
         self._health = WorkerHealth(terms.health_time_s if claim_id else math.inf)
         names = {"instance": claim_id, "claim_id": claim_id} if claim_id else {"instance": instance_at(terms.port)}
         args = {"runtime": terms.publish, "labels": terms.labels or {}, **names}
-        self.listing: WorkerListing = WorkerListing(agent, args, self._wake)
+        self.listing: WorkerPublications = WorkerPublications(agent, args, self._wake)
         self._advice = StartAdvice(terms.port, claim_id, knows_port=True)
         self._open: frozenset[ServerCheck] = frozenset()
         self._began = self._check_at = math.inf

@@ -26,7 +26,7 @@ def publish(options: argparse.Namespace) -> int:
     publishing.server_terms(options.name, options.port, options.health)
     if options.install:
         return install("publish", [options.name], options)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
     await_agent(options.socket)
     with publishing.publish(
         options.name,

@@ -23,7 +23,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
     ],
 )
 def test_only_an_idle_connection_has_no_request(facts, idle_s, counts):
-    assert is_in_flight(sockets.ServerConnection(peer_port=1, **facts), idle_s) == counts
+    assert is_in_flight(sockets.CallerConnection(peer_port=1, **facts), idle_s) == counts
 
 
 @pytest.fixture
