@@ -80,6 +80,8 @@ class LineStack(Plain):
         hint = "remove it with --uninstall, and install the line again"
         try:
             stored = json.loads(data)
+            if type(stored["format"]) is not int:
+                raise BadConfiguration(f"{path} is damaged: its format is no whole number", hint=hint)
             if stored["format"] > FORMAT:
                 raise BadConfiguration(f"{path} is from a later release of shoal", hint=f"upgrade, or {hint}")
             return cls(lines=[InstalledLine.of(each) for each in stored["lines"]], given_up=stored["given_up"])

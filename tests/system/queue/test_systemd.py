@@ -1,4 +1,4 @@
-"""Submitted jobs under a real systemd that ends a user's processes at logout, and across a reboot."""
+"""Submitted jobs and installed lines under a real systemd that ends a user's processes at logout, and across a reboot."""
 
 import contextlib
 import json
@@ -142,3 +142,119 @@ def test_at_a_shutdown_a_job_saves_for_longer_than_its_lease(boot, tmp_path, eve
         alpha.run("systemctl", "poweroff", check=False)
         eventually(lambda: not alpha.root.exists(), "the power-off")
     assert (home / "saved").exists(), (tmp_path / "alpha.log").read_text()[-4000:]
+
+
+# Text that systemd or a shell would change, and a byte that is not UTF-8.
+ODD = r"""'%h $HOME ${X} "q" \n ;
+ExecStart=/bin/false'"$(printf '\377')" """
+SERVE = """cat >serve <<'E'
+#!/bin/sh
+printf '%s|' "$1" "$WORD" "$(umask)" >"said.$SHOAL_PORT"
+[ "$1" != broken ] || { echo no such model; exit 3; }
+exec python3 -m http.server "$SHOAL_PORT"
+E
+chmod +x serve"""
+UNIT = "shoal-supervise-web"
+
+
+def serving(machine):
+    workers = json.loads(machine.shoal("workers", "-o", "json"))["workers"]
+    return {each["instance"]: each["labels"]["shoal.revision"] for each in workers if each["state"] == "ready"}
+
+
+def supervising(machine):
+    supervisors = json.loads(machine.shoal("workers", "-o", "json"))["supervisors"]
+    return [each["labels"]["shoal.revision"] for each in supervisors]
+
+
+def test_an_installed_line_outlasts_a_logout_a_broken_update_and_a_reboot(boot):
+    install = "cd 'a %i dir'; shoal supervise web --install --count 1 --cpus 0.1 -- ./serve"
+    with boot("alpha") as alpha:
+        log_in(alpha, f"mkdir 'a %i dir'; cd a*; {SERVE}")
+        output = log_in(alpha, f"{install} broken || echo exit $?; find ~ -name 'shoal-supervise*'")
+        assert "no such model" in output
+        assert output.endswith("it has never served\nexit 1\n")
+
+        same = f"printf '%s|' {ODD} {ODD} 0027 | cmp - said.*"
+        assert "is installed" in log_in(alpha, f"rm a*/said.*; umask 027; export WORD={ODD}; {install} {ODD}; {same}")
+        assert alpha.run("find", "/home/ann/.local/state/shoal/installed", "-perm", "/077") == ""
+        first = serving(alpha)
+        output = log_in(alpha, f"{install} broken || echo exit $?")
+        assert output.endswith("returns to its earlier line\nexit 1\n")
+        alpha.eventually(lambda: supervising(alpha) == [1], "the earlier line")
+        log_in(alpha, f"systemctl --user restart {UNIT}")
+        assert serving(alpha) == first != {}
+        log_in(alpha, f"{install} better")
+        alpha.eventually(lambda: [*serving(alpha).values()] == [3], "the update")
+        before = serving(alpha)
+    with boot("alpha") as alpha:
+        alpha.eventually(lambda: serving(alpha) not in (before, {}), "a worker without a login")
+        assert "shoal supervise web --count 0" in log_in(alpha, "shoal supervise web --uninstall")
+        assert ([*serving(alpha).values()], supervising(alpha)) == ([3], [])
+        assert alpha.run("find", "/home/ann", "-name", f"{UNIT}*") == ""
+
+
+def test_with_a_shared_home_a_unit_runs_only_where_it_was_installed(boot, tmp_path):
+    shutil.rmtree(tmp_path / "beta/home")
+    (tmp_path / "beta/home").symlink_to(tmp_path / "alpha/home")
+    install = "shoal supervise web --install --count 1 --cpus 0.1 --on alpha -- ./serve good"
+    with boot("alpha") as alpha, boot("beta") as beta:
+        alpha.shoal("wait", "--members", "2")
+        log_in(alpha, f"{SERVE}; {install}")
+        assert log_in(beta, f"systemctl --user is-active {UNIT} || :") == "inactive\n"
+        key_in_agent = "eval $(ssh-agent); ssh-add; mv .ssh/id_ed25519 key"
+        output = log_in(beta, f"{key_in_agent}; {install}; mv key .ssh/id_ed25519")
+        assert "ssh to alpha works only through this login's ssh agent" in output
+        assert "stands by" in output
+        log_in(alpha, "shoal supervise web --uninstall")
+        assert log_in(beta, f"systemctl --user is-enabled {UNIT}") == "enabled\n"
+        beta.eventually(lambda: len(supervising(beta)) == 1, "the end of one supervisor")
+        assert "the count is 0" in log_in(beta, "shoal supervise web --uninstall --count 0")
+
+
+def test_a_unit_waits_for_its_agent_and_its_stop_ends_no_worker_without_lingering(boot):
+    with boot("alpha") as alpha:
+        alpha.run("systemctl", "mask", "--now", "polkit")
+        alpha.run("systemd-run", "runuser", "-u", "ann", "--", "ssh", "localhost", "sleep 600")
+        alpha.eventually(lambda: sessions(alpha), "a login that stays")
+        output = log_in(alpha, f"{SERVE}; shoal supervise web --install --count 1 -- ./serve good")
+        assert "sudo loginctl enable-linger ann" in output
+        first = serving(alpha)
+        log_in(alpha, f"systemctl --user stop {UNIT}")
+        alpha.run("systemctl", "stop", "shoal.socket", "shoal")
+        script = f"systemctl --user start {UNIT}; sleep 25; systemctl --user show --value -p NRestarts {UNIT}"
+        assert log_in(alpha, script) == "0\n"
+        alpha.run("systemctl", "start", "shoal")
+        alpha.eventually(lambda: supervising(alpha) and serving(alpha) == first, "the same worker, supervised")
+
+
+def test_a_proxy_and_a_published_server_are_installed_and_a_failed_line_falls_back(boot):
+    fetch = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"http://127.0.0.1:8080\").status)'"
+    with boot("alpha") as alpha:
+        alpha.run("loginctl", "enable-linger", "ann")
+        alpha.run("runuser", "-u", "ann", "--", "shoal", "proxy", "docs", "--install")  # as by sudo, without a login
+        alpha.run("systemd-run", "python3", "-m", "http.server", "-d", "/mnt", "9000")
+        assert log_in(alpha, f"shoal publish docs --port 9000 --install; {fetch}").endswith("200\n")
+        output = log_in(alpha, "shoal proxy docs --install --listen 127.0.0.1:9000 || echo failed")
+        assert output.endswith("returns to its earlier line\nfailed\n")
+        alpha.eventually(lambda: alpha.run("sh", "-c", fetch, check=False) == "200\n", "the earlier proxy")
+        output = log_in(alpha, "shoal publish docs --uninstall; shoal proxy dosc --uninstall || :")
+        assert output.endswith("installed are shoal-proxy-docs\n")
+
+
+def test_another_count_replaces_no_worker_and_a_restart_goes_on_after_ctrl_c(boot):
+    def line(options):
+        return f"shoal supervise web {options} --cpus 0.1 -- ~/serve good"
+
+    def interrupted(options, words):
+        wait = f"until grep -q '{words}' out; do sleep 0.1; done"
+        return f": >out; env --default-signal {line(options)} >out 2>&1 & {wait}; kill -INT $!; wait; cat out"
+
+    with boot("alpha") as alpha:
+        log_in(alpha, f"{SERVE}; {line('--install --count 1')}")
+        first = serving(alpha)
+        assert "and not in /home/ann;" in log_in(alpha, f"mkdir other; cd other; {line('--install --count 2')}")
+        assert first.keys() < serving(alpha).keys()
+        assert f"{UNIT} runs on" in log_in(alpha, interrupted("--install --restart --count 1", "Ctrl-C"))
+        alpha.eventually(lambda: [*serving(alpha).values()] == [3], "a new worker")
+        assert "installed line of web stays" in log_in(alpha, interrupted("--update --count 2", "keeps 2"))
