@@ -1,4 +1,4 @@
-"""Submitted jobs and installed lines under a real systemd that ends a user's processes at logout, and across a reboot."""
+"""Submitted jobs and installed lines under a real systemd, across a logout that ends processes, and a reboot."""
 
 import contextlib
 import json
