@@ -25,7 +25,7 @@ def check_markers(item):
 
 def note_skips(reports):
     """Appends the reason of each skipped test to the file from which `deploy/test` makes its table."""
-    if path := os.environ.get("SHOAL_TEST_SKIPS"):
+    if path := os.environ.get("TEST_SKIPS_FILE"):
         reasons = [" ".join(report.longrepr[2].removeprefix("Skipped: ").split()) for report in reports]
         with Path(path).open("a") as file:
             file.writelines(f"{reason}\n" for reason in reasons)

@@ -18,7 +18,7 @@ from ..jobs.options import JobOptions
 from ..jobs.queue.client import JobQueues
 from ..jobs.specify import health_path
 from ..jobs.submitting import Job, enqueue, log_in
-from .events import Relayed, SupervisorEvent
+from .events import PassedOn, SupervisorEvent
 from .room import all_of
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class WorkerCommand:
         for warning in log_in(agent, queues.own, request):
             if warning not in self._warned:
                 self._warned.add(warning)
-                self._report(Relayed(warning))
+                self._report(PassedOn(warning))
         return Job(job, agent.socket_path)
 
 

@@ -47,7 +47,7 @@ class SupervisorWarning(SupervisorEvent):
     is_warning = True
 
 
-class Relayed(SupervisorWarning):
+class PassedOn(SupervisorWarning):
     """A warning in the words of another part, such as ssh."""
 
     text: str

@@ -62,6 +62,8 @@ class SupervisorLoop:
         instance = new_id()
         self._decisions = Supervision(instance, service, revision)
         self._presence, self._lookout = Presence(shoal, service.name, instance), Lookout(shoal, service.name)
+        if revision is not None and "features" in request:  # an older keeper would drop the labels of an update
+            request = {**request, "features": sorted({*request["features"], "serving"})}
         self._room = RoomFinder(shoal, request)
         self._inbox: SimpleQueue[tuple[int, StartFailure] | None] = SimpleQueue()
         self._ties: dict[int, Tie] = {}
@@ -178,6 +180,7 @@ class SupervisorLoop:
                     self._vacating.append(worker)
                     _in_thread(partial(self._end, worker))
                 case events.UpdateGivenUp():
+                    self._announce(order)
                     _in_thread(partial(self._give_up, order))
                 case events.WorkerReady(worker):
                     self._announce(order)
@@ -216,7 +219,7 @@ class SupervisorLoop:
 
     def _end(self, worker: Worker) -> None:
         if problem := end_worker(self._shoal, worker):
-            self._announce(events.Relayed(problem))
+            self._announce(events.PassedOn(problem))
         while not problem and self._failure is None and holds_room(self._shoal, worker):
             time.sleep(2 * _LOOK_SECONDS)
         self._vacating.remove(worker)
@@ -231,7 +234,7 @@ class SupervisorLoop:
 
     def _give_up(self, event: events.UpdateGivenUp) -> None:
         time.sleep(STEADY_SECONDS)  # for the other supervisors to hear of it, and for the job's end to be known
-        lines = [f"{self._name}: {text_of(event)}", str(self._last_failure.get(FAILURE, ""))]
+        lines = [f"revision {event.revision} of {self._name} is given up", str(self._last_failure.get(FAILURE, ""))]
         if self._latest_job is not None:
             lines.append(end_of_log(self._latest_job))
         self._fail(UpdateFailed("\n".join(filter(None, lines))))

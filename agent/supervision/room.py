@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from ..errors import BadRequirement, ShoalError
+from ..jobs.agent_client import only_with
 from .values import FreeNodes, RoomSearch
 
 if TYPE_CHECKING:
@@ -94,9 +95,10 @@ class RoomFinder:
         task = {name: value for name, value in request.get("task", {}).items() if name != "workload_class"}
         task["requirement"] = all_of(self.requirement(search), self.learned)
         asked = {name: request[name] for name in _ASKED if name in request}
-        return self._shoal.call("explain", asked | {"task": task, "limit": min(search.limit, _MOST_NODES)})[
-            "explanation"
-        ]
+        asked |= {"task": task, "limit": min(search.limit, _MOST_NODES)}
+        time_s = request.get("options", {}).get("time_s")
+        asked |= only_with(self._shoal.status()["version"], request.get("features", ["publish"]), time_s)
+        return self._shoal.call("explain", asked)["explanation"]
 
     def _would_suit(self, node_id: str) -> bool:
         try:

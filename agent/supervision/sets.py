@@ -112,9 +112,8 @@ class WorkerSets(NamedTuple):
         counted = self.counted
         # An update's extra worker is no surplus, and makes none until it has proven itself.
         oldest = min((role.rank(seen.revision) for seen in self.outdated), default=role.revision.rank)
-        new = [
-            seen for seen in counted if role.rank(seen.revision) > oldest or (self.outdated and seen in self.current)
-        ]
+        new = [seen for seen in self.current if self.outdated or role.is_newer(seen.revision)]
+        new += [seen for seen in self.outdated if seen.serves and role.rank(seen.revision) > oldest]  # overtaken
         if unproven := [seen for seen in new if not seen.is_proven]:
             counted.remove(first_to_end(unproven, role, len(unproven))[-1])
         surplus = first_to_end(counted, role, len(counted) - role.count)

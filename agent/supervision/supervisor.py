@@ -19,7 +19,7 @@ from ..jobs.agent_client import JobClient
 from ..jobs.options import AMOUNTS, job_options, listed
 from ..jobs.submitting import AGENT_SECONDS, submit
 from .command import WorkerCommand, command_digest, digest_of, node_choice
-from .events import Relayed, SupervisorEvent
+from .events import PassedOn, SupervisorEvent
 from .loop import SupervisorLoop, WatchingClient
 from .room import all_of
 from .values import START_SECONDS, Service
@@ -165,7 +165,7 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
             workers = WorkerCommand(stack.enter_context(JobClient(queue_socket, AGENT_SECONDS)), job, on, tell)
             digest = command_digest(job, on, version)
             for warning in workers.warnings:
-                tell(Relayed(warning))
+                tell(PassedOn(warning))
         service = Service(name, count, digest, seconds, one_per_node=bool(given.get("port")))
         revision = next_revision(shoal, service, restart=restart) if update or restart else None
         loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=start_one, report=tell)

@@ -37,7 +37,7 @@ def named(worker: Worker) -> str:
 def text_of(event: SupervisorEvent) -> str:
     """Returns the line, which follows the name of the workers."""
     match event:
-        case events.Relayed(text):
+        case events.PassedOn(text):
             return text
         case events.Blind(reason):
             return f"starts and ends nothing for now: {reason}"
@@ -102,7 +102,7 @@ def text_of(event: SupervisorEvent) -> str:
             return f"ends {named(worker)}: {_CAUSES[cause]}"
         case events.WorkerHidden(instance, node):
             return f"cannot reach {instance} on {node}, which is down or cut off; repeat this when that node is back"
-        case events.NothingToEnd(close):
+        case events.NothingToEnd(close_name=close):
             return "has no worker of yours to end" + (f"; did you mean {close}?" if close else "")
         case events.UpdateProgress(revision, outdated):
             return f"updates to revision {revision}: {outdated} left to replace"

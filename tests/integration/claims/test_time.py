@@ -6,7 +6,8 @@ import pytest
 import structlog
 import trio
 from shoal.agent.errors import NoMatch, Refused
-from shoal.agent.supervision.room import free_nodes
+from shoal.agent.supervision.room import RoomFinder
+from shoal.agent.supervision.values import RoomSearch
 
 HOUR = 3600
 SHORT = {"claims": {"max_time": "2h"}}
@@ -78,9 +79,10 @@ async def test_a_supervisor_names_the_limit_of_the_node_that_it_asks_for(open_la
     async with open_lab(desk=1, box=1) as lab:
         await with_short_node(lab)
         request = {"gpus": 1, "requirement": f'node.id="{lab["short"].token[0]}"'}
-        why = free_nodes(lab["desk"], request, 1).why_none
+        why = RoomFinder(lab["desk"], request).find(RoomSearch()).why_none
         assert why == "no node that takes work fits (short: takes only work with a --time of at most 2h)"
-        assert [*free_nodes(lab["desk"], request | {"options": {"time_s": HOUR}}, 1).names.values()] == ["short"]
+        limited = RoomFinder(lab["desk"], request | {"options": {"time_s": HOUR}})
+        assert [*limited.find(RoomSearch()).names.values()] == ["short"]
 
 
 async def test_a_short_waiter_gets_the_short_node_although_a_long_one_has_waited_longer(open_lab):

@@ -112,7 +112,7 @@ def small_cluster(seed):
 def run_until_quiet(world):
     for _ in range(20):
         before = len(world.log)
-        world.run(70)
+        world.run(100)  # a drain and the loading after it pass without a line
         if len(world.log) == before:
             return
     pytest.fail(story("never quiet", world))

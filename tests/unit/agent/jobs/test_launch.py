@@ -50,7 +50,7 @@ def test_a_claim_sets_only_the_variables_of_devices():
     claim["env"] = {"CUDA_VISIBLE_DEVICES": "", "LD_PRELOAD": "/x", "OMP_NUM_THREADS": "8"}
     spec = JobSpec(arguments=[b"x"], directory=b"/", variables={b"OMP_NUM_THREADS": b"1"}, request={})
     expected = {b"CUDA_VISIBLE_DEVICES": b"", b"SHOAL_GPU_UUIDS": b"", b"SHOAL_NODE": b"n", b"SHOAL_CLAIM": b"c"}
-    assert spec.launch([claim], 0, "secret").assigned == expected
+    assert spec.launch([claim], 0, "secret").assigned == expected | {b"APPTAINERENV_CUDA_VISIBLE_DEVICES": b""}
 
 
 def test_the_callers_variables_go_along_but_not_those_of_the_login():

@@ -31,6 +31,7 @@ def test_the_view_tells_of_isolation():
 def room_among(*ways, gpus_taken=0):
     eligible = [{"node_id": way, "name": way, "way": way} for way in ways]
     shoal = Mock(call=Mock(return_value={"explanation": {"eligible": eligible}}))
+    shoal.status.return_value = {"version": "0.5.0"}
     shoal.find.return_value = [SimpleNamespace(gpus_taken=gpus_taken)]
     return RoomFinder(shoal, {}).find(RoomSearch(9))
 
