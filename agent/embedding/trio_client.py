@@ -2,7 +2,8 @@
 
 Lines that were written for an `EmbeddedAgent` must work on it, and so must those for a blocking `Client`. A block or a
 loop tells which is meant, by `async with` or `async for`, and then never blocks trio. A plain call such as `claim`
-cannot know whether it will be awaited. So it blocks, and returns a value that may also be awaited.
+cannot know whether it will be awaited. So it blocks, and returns a value that may also be awaited. `release` and
+`wait_drained` cannot: released programs get a bool and None from them, and these have no subclasses.
 """
 
 # pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false, reportPrivateUsage=false
@@ -205,8 +206,7 @@ def _answered(kind: type) -> type:
 
 
 def _awaitable(plain: Any) -> Any:
-    value: Any = int(bool(plain)) if plain is None or isinstance(plain, bool) else plain  # these have no subclasses
-    answer: Any = _answered(value.__class__)(value)
+    answer: Any = _answered(plain.__class__)(plain)
     answer.__dict__.update(getattr(plain, "__dict__", {}), plain=plain)
     return answer
 
@@ -245,14 +245,12 @@ class TrioClient(Client):
 
     claim = _either_call(Client.claim)
     renew = _either_call(Client.renew)
-    release = _either_call(Client.release)
     cancel = _either_call(Client.cancel)
     extend = _either_call(Client.extend)
     claims = _either_call(Client.claims)
     gpus = _either_call(Client.gpus)
     place_claim = _either_call(Client.place_claim)
     wait = _either_call(Client.wait)
-    wait_drained = _either_call(Client.wait_drained)
     join = _either_call(Client.join)
 
     def watch(

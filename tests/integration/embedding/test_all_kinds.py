@@ -41,6 +41,10 @@ class Way(NamedTuple):
     async def waited(self, answer):
         return await answer if self.library else answer
 
+    async def ended(self, answer):
+        """Beside the service, a bool and None stay as they were released."""
+        return answer if self.library is trio and self.has_service else await self.waited(answer)
+
     async def asked(self, answer):
         return await answer if self.library is asyncio else answer
 
@@ -116,14 +120,14 @@ async def test_queries_and_claims(way, shoal):
             async with way.block(shoal.reserve(node="box", gpus=1)):
                 pass
     async with way.block(shoal.hold("held", cpus=1)) as claim:
-        assert await way.waited(shoal.release("held")) is True
+        assert await way.ended(shoal.release("held")) is True
         await way.waited(claim.lost.wait())
     claim = await way.waited(shoal.claim("plain", gpus=1, time="1h"))
     assert (await way.waited(shoal.renew("plain"))).fence == claim.fence
     assert await way.waited(shoal.extend("plain", "1h")) > 3600
     async with way.block(shoal.keep([claim])):
         assert [each.claim_id for each in await way.waited(shoal.claims())] == ["plain"]
-    assert await way.waited(shoal.wait_drained("box")) is None
+    assert await way.ended(shoal.wait_drained("box")) is None
     assert len(await way.waited(shoal.gpus())) == 2
 
     changes = shoal.watch()
@@ -225,10 +229,10 @@ async def test_the_lines_of_a_blocking_client_work_beside_the_service(way, shoal
     assert claim.granted
     assert json.loads(json.dumps(claim)) == pickle.loads(pickle.dumps(claim)) == claim
     assert (shoal.wait() + 1, len(shoal.claims()), shoal.claims().waiters) == (2, 1, [])
-    assert (f"{shoal.release('plain')}", bool(shoal.release("plain"))) == ("True", False)
+    assert json.dumps([shoal.release("plain"), shoal.release("plain")]) == "[true, false]"
     assert next(iter(shoal.watch())).kind == "snapshot"
     async with open_agent(config()) as embedded:
         awaited = {
             name for name, _ in inspect.getmembers(type(embedded), inspect.iscoroutinefunction) if name[0] != "_"
         }
-    assert awaited <= vars(type(shoal)).keys()
+    assert awaited - vars(type(shoal)).keys() == {"release", "wait_drained"}
