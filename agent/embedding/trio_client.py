@@ -15,9 +15,9 @@ import functools
 import math
 import operator
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
 
 import trio
 
@@ -30,7 +30,9 @@ from ..client.values import Change
 from .streams import SystemTask, is_in_trio
 
 if TYPE_CHECKING:
-    from ..client.requests import LabelSelection
+    from ..client.claim import AsyncClaim, Claim
+    from ..client.hints import ClaimKeywords, ReserveKeywords, Strategy
+    from ..client.requests import AnyNode, LabelSelection
 
 _Arguments = ParamSpec("_Arguments")
 _Value = TypeVar("_Value")
@@ -222,36 +224,38 @@ def _either_call(
     return method
 
 
-def _either_block(
-    blocking: Callable[Concatenate[Client, _Arguments], AbstractContextManager[_Value]],
-    awaited: Callable[..., AbstractAsyncContextManager[_AsyncValue]],
-) -> Callable[Concatenate[Client, _Arguments], EitherBlock[_Value, _AsyncValue]]:
-    @functools.wraps(blocking)
-    def method(
-        client: Client, /, *args: _Arguments.args, **keywords: _Arguments.kwargs
-    ) -> EitherBlock[_Value, _AsyncValue]:
-        return EitherBlock(blocking(client, *args, **keywords), awaited(_AwaitedCalls(client), *args, **keywords))
-
-    return method
-
-
 class TrioClient(Client):
     """A `Client` that also has the async methods of an `EmbeddedAgent`."""
 
-    reserve = _either_block(Client.reserve, _AwaitedCalls.reserve)
-    reserve_group = _either_block(Client.reserve_group, _AwaitedCalls.reserve_group)
-    keep = _either_block(Client.keep, _AwaitedCalls.keep)
-    hold = _either_block(Client.hold, _AwaitedCalls.hold)
+    claim: Callable[..., Any] = _either_call(Client.claim)
+    renew: Callable[..., Any] = _either_call(Client.renew)
+    cancel: Callable[..., Any] = _either_call(Client.cancel)
+    extend: Callable[..., Any] = _either_call(Client.extend)
+    claims: Callable[..., Any] = _either_call(Client.claims)
+    gpus: Callable[..., Any] = _either_call(Client.gpus)
+    place_claim: Callable[..., Any] = _either_call(Client.place_claim)
+    wait: Callable[..., Any] = _either_call(Client.wait)
+    join: Callable[..., Any] = _either_call(Client.join)
 
-    claim = _either_call(Client.claim)
-    renew = _either_call(Client.renew)
-    cancel = _either_call(Client.cancel)
-    extend = _either_call(Client.extend)
-    claims = _either_call(Client.claims)
-    gpus = _either_call(Client.gpus)
-    place_claim = _either_call(Client.place_claim)
-    wait = _either_call(Client.wait)
-    join = _either_call(Client.join)
+    def reserve(self, **wanted: Unpack[ReserveKeywords]) -> EitherBlock[Claim, AsyncClaim]:
+        return EitherBlock(super().reserve(**wanted), _AwaitedCalls(self).reserve(**wanted))
+
+    def reserve_group(
+        self, copies: int, *, strategy: Strategy = "pack", **wanted: Unpack[ReserveKeywords]
+    ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
+        asked: dict[str, Any] = {"strategy": strategy, **wanted}
+        return EitherBlock(super().reserve_group(copies, **asked), _AwaitedCalls(self).reserve_group(copies, **asked))
+
+    def keep(
+        self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None
+    ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
+        return EitherBlock(super().keep(claims, handover=handover), _AwaitedCalls(self).keep(claims, handover=handover))
+
+    def hold(
+        self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]
+    ) -> EitherBlock[Claim, AsyncClaim]:
+        asked: dict[str, Any] = {"node": node, **wanted}
+        return EitherBlock(super().hold(claim_id, **asked), _AwaitedCalls(self).hold(claim_id, **asked))
 
     def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""

@@ -24,7 +24,7 @@ class ViewReader:
     def __init__(self, shoal: Client, names: Sequence[str]) -> None:
         self._shoal, self._names = shoal, names
         self._changed, self._closed = threading.Event(), threading.Event()
-        self.view = self._read()
+        self.view: ProxyView = self._read()
 
     def start(self, see: Callable[[ProxyView], object]) -> None:
         """Calls `see` in a thread with each new view."""

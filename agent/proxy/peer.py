@@ -42,8 +42,8 @@ class HttpPeer:
     def __init__(
         self, connection: socket.socket, broken: type[CallerGone | WorkerBroke], patience_s: float = math.inf
     ) -> None:
-        self.http = h11.Connection(h11.SERVER if broken is CallerGone else h11.CLIENT, HEAD_BYTES)
-        self.heard_at = trio.current_time()
+        self.http: h11.Connection = h11.Connection(h11.SERVER if broken is CallerGone else h11.CLIENT, HEAD_BYTES)
+        self.heard_at: float = trio.current_time()
         self._socket, self._broken, self._patience_s = guard_socket(connection), broken, patience_s
         connection.setblocking(False)
         with contextlib.suppress(OSError):  # it is reset already, as its first use will tell

@@ -47,7 +47,9 @@ class OwnAnswer(Exception):
     """The proxy answers this request itself, with a JSON document."""
 
     def __init__(self, status: int, document: object, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
-        self.status, self.document, self.headers = HTTPStatus(status), document, headers
+        self.status: HTTPStatus = HTTPStatus(status)
+        self.document: object = document
+        self.headers: Sequence[tuple[bytes, bytes]] = headers
 
 
 def error_answer(status: int, code: str, message: str) -> OwnAnswer:

@@ -31,7 +31,9 @@ class Upstreams:
     """The workers of one proxy. `changed` is set, and replaced, at each new view."""
 
     def __init__(self, names: Sequence[str], user: str, report: Callable[[str], None]) -> None:
-        self.balancer, self.changed, self.report = Balancer(user), trio.Event(), report
+        self.balancer: Balancer = Balancer(user)
+        self.changed: trio.Event = trio.Event()
+        self.report: Callable[[str], None] = report
         self._summaries = dict.fromkeys(names, "")
         self._connections: dict[HttpPeer, tuple[Upstream, trio.CancelScope]] = {}
         self._dialling: set[Upstream] = set()
