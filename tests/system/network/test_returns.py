@@ -117,11 +117,8 @@ def places(agent):
     }
 
 
-def test_one_of_two_nodes_with_the_same_id_takes_a_new_id(spread_out, on_host, watch, throughout, eventually):
-    """As after a copy of the state directory to another machine, while the original still runs.
-
-    The original asks the copy for its boot id while the copy still starts. With `lan`, it waits a second.
-    """
+def test_the_copy_of_a_running_node_takes_a_new_id(spread_out, on_host, watch, throughout, eventually):
+    """As after a copy of the state directory to another machine, while the original still runs."""
     agents = one, _, _, twin = spread_out("one", "two", "three", "twin", gossip={"profile": "lan"})
     shared = twin.node_id
     clone = on_host("clone", gossip={"seeds": [one.address], "profile": "lan"})
@@ -129,8 +126,8 @@ def test_one_of_two_nodes_with_the_same_id_takes_a_new_id(spread_out, on_host, w
     agents = (*agents, clone)
     watching = [watch(agent) for agent in agents[:-1]]
     clone.start().ready()
-    eventually(lambda: twin.node_id != shared, "the original to take another id", 10)
-    assert clone.node_id == shared, "the copy has the greater generation"
+    eventually(lambda: clone.node_id != shared, "the copy to take another id", 10)
+    assert twin.node_id == shared, "the claims of the original go by its id"
 
     def settled():
         shown = [places(agent) for agent in agents]
@@ -140,12 +137,12 @@ def test_one_of_two_nodes_with_the_same_id_takes_a_new_id(spread_out, on_host, w
     eventually(settled, "five nodes, each at its address", 20)
     before = places(one)
     throughout(5, lambda: all(places(agent) == before for agent in agents), "an unchanged view")
-    assert [agent.output().count("node.id_conflict") for agent in agents[:4]] == [0, 0, 0, 1]
+    assert [agent.output().count("node.id_conflict") for agent in agents] == [0, 0, 0, 0, 1]
     kinds = {
         agent.name: [event["event"] for event in seen.events] for agent, seen in zip(agents[:4], watching, strict=True)
     }
-    assert kinds["twin"].count("conflict") == 1
+    assert "conflict" not in kinds["twin"]
     for name in ("one", "two", "three"):
-        assert kinds[name].count("replaced") == 1, "the copy is reported as a restart"
-        assert kinds[name].count("joined") == 1, "the original is reported as a new node"
+        assert "replaced" not in kinds[name], "the copy is not taken for a restart"
+        assert kinds[name].count("joined") == 1, "the copy is reported as a new node"
         assert "failed" not in kinds[name]

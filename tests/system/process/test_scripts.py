@@ -31,13 +31,16 @@ SMALL = {
     "jobs/failover.py": None,
     "jobs/submitit_map.py": ["--calls", "2"],
     "jobs/sweep.py": ["--tasks", "6", "--backlog", "200", "--idle", "1"],
+    "large_cluster.py": None,  # as for the proxy
     "line/orders.py": None,
     "line/waiters.py": ["--seconds", "1"],
     "loop_delay.py": ["50", "0.5"],
     "measures.py": None,
     "packing.py": None,
     "placement.py": ["50"],
+    "proxy.py": None,  # its exit code judges times, which a test must not
     "replica.py": ["5", "5"],
+    "scale.py": None,  # it needs root, and minutes for its faults
     "serf.py": [*SMALL_CLUSTER, "--profile", "local"],
     "slow_clients.py": ["50"],
     "soak.py": None,
