@@ -28,7 +28,7 @@ def run(request, tmp_path, monkeypatch):
         line = tasks[task] if tasks and isinstance(tasks[0], bytes) else None
         named = batch.task_spec(17, task, line, 1)[1]
         (tmp_path / "copy").write_bytes(batch.script)
-        given = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "SHOAL_NODE": "alpha", **variables}
+        given = {"PATH": os.defpath, "TMPDIR": str(tmp_path), "SHOAL_NODE": "alpha", **variables}
         done = subprocess.run(
             [shell, flags, "copy"],
             env=given | batch.spec.variables | named,
