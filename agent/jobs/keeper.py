@@ -75,8 +75,8 @@ if TYPE_CHECKING:
 CANCEL_SIGNAL = signal.SIGUSR1
 # Limits in seconds for one answer of the agent, and for the adoption of the claim.
 _ANSWER_SECONDS, _ADOPT_SECONDS = 5.0, 15.0
-# Seconds between two tries to note an end that could not be written, and the limit of all tries.
-_REWRITE_SECONDS, _GIVE_UP_SECONDS = 1.0, 7 * 86400.0
+# Seconds between two tries to note an end or to release a claim, and the limit of all tries.
+_RETRY_SECONDS, _GIVE_UP_SECONDS = 1.0, 7 * 86400.0
 
 
 class KeeperSite(ABC):
@@ -384,23 +384,35 @@ class _CommandKeeper:
         end = self._outcome().but(log=self._site.log_span())
         with contextlib.suppress(OSError):
             self._site.record(end)
-        if not self._has_other_agent:
-            with contextlib.suppress(ShoalError):  # the lease then runs out
-                about = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
-                released = self._agent.call("release", about)
-                end = end.but(
-                    peak_gpu_mb=released.get("peak_gpu_memory_mb"), strayed=stray_text(released.get("stray_gpus") or ())
-                )
+        if released := self._release():
+            end = end.but(
+                peak_gpu_mb=released.get("peak_gpu_memory_mb"), strayed=stray_text(released.get("stray_gpus") or ())
+            )
         is_stored = self._store(end)
         if self._tmpdir:
             surroundings.remove_tmpdir(self._tmpdir)
         events.send(self._reports, end)
         # The parent may be gone. As long as this process lives, the next runner waits for the result.
+        # An agent that is away would come back with the claim, and deny a replacement its GPUs for the whole lease.
+        awaits_agent = released is None and self._site.is_detached and not self._deadlines.is_shutting_down
         give_up = time.monotonic() + _GIVE_UP_SECONDS
-        while not is_stored and time.monotonic() < give_up:
-            if self._inbox.take(_REWRITE_SECONDS)[1] == PassSignal(name="SIGTERM"):
+        while (awaits_agent or not is_stored) and time.monotonic() < give_up:
+            if self._inbox.take(_RETRY_SECONDS)[1] == PassSignal(name="SIGTERM"):
                 give_up = 0.0
-            is_stored = self._store(end)
+            is_stored = is_stored or self._store(end)
+            awaits_agent = awaits_agent and not self._claim.lost.is_set() and self._release() is None
+
+    def _release(self) -> Mapping[str, Any] | None:
+        """Returns what the agent has measured of the claim, or None if it does not answer."""
+        if self._has_other_agent:
+            return {}
+        about = {"claim_id": self._claim.claim_id, "node": self._claim.node_id, "fence": self._claim.fence}
+        try:
+            return self._agent.call("release", about)
+        except (Unreachable, TryAgain):
+            return None
+        except ShoalError:  # the lease then runs out
+            return {}
 
     def _store(self, end: CopyEnded) -> bool:
         try:

@@ -153,6 +153,10 @@ class Deadlines:
         self._shutdown = problem
         self.end(now, LOST, problem)
 
+    @property
+    def is_shutting_down(self) -> bool:
+        return bool(self._shutdown)
+
     def next_at(self) -> float:
         """Returns the time at which `take_due` has a step, unless a new fact comes first."""
         if self._started_at == NEVER or self._gone_at != NEVER:

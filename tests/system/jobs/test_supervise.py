@@ -144,6 +144,25 @@ def test_python_updates_and_restarts_workers_and_gives_a_broken_command_up(clien
     assert served(start=lambda **how: submit(SERVER, **how), version=2, update=True)[1:] == (restarted[1] + 1, None)
 
 
+@pytest.mark.long
+def test_neither_an_update_nor_a_failed_one_gives_the_only_room_to_a_waiting_job(client, eventually):
+    def kept(**how):
+        return supervise("web", count=1, node="away", gpus=2, report=print, **how)
+
+    with kept(command=SERVER) as first:
+        first.wait(60)
+        job = submit(["sleep", "600"], node="away", gpus=2)
+        with kept(command=[*SERVER, "--directory", "."], update=True) as second:
+            (updated,) = second.wait(120)
+            with pytest.raises(UpdateFailed), kept(command=["sh", "-c", "sleep 1; exit 3"], update=True) as broken:
+                broken.wait(120)
+            eventually(lambda: ready(client) == ["away"], "the worker of the earlier line")
+            (restored,) = client.workers("web")
+            assert restored.instance != updated.instance
+            assert restored.labels["shoal.digest"] == updated.labels["shoal.digest"]
+            assert [task["state"] for task in job.tasks()] == ["waiting"]
+
+
 def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(client, eventually):
     def start(publish, **wanted):
         with reserved(None, "troupe", None, wanted, publish):

@@ -62,3 +62,20 @@ def test_a_result_that_cannot_be_written_is_written_later(lab, tmp_path, monkeyp
     keeper.rlimit(resource.RLIMIT_FSIZE, limits)
     job.wait(45)
     assert [(task["state"], task["exit_code"]) for task in job.tasks()] == [("failed", 7)]
+
+
+def test_a_job_that_ends_while_its_agent_is_away_frees_its_gpu_before_the_end_of_the_lease(
+    make_lab, tmp_path, monkeypatch, eventually
+):
+    with make_lab() as lab:
+        for name in ("XDG_STATE_HOME", "SHOAL_SSH"):
+            monkeypatch.setenv(name, lab.variables[name])
+        script = "echo $PPID; until [ -e go ]; do sleep 0.05; done"
+        job = submit(["sh", "-c", script], gpus=1, ttl=600, node="away", cwd=tmp_path, socket_path=lab.home.socket)
+        keeper = psutil.Process(int(eventually(job.log, "the start")))
+        lab.away.kill()
+        (tmp_path / "go").touch()
+        job.wait(45)
+        lab.away.start().ready()
+        eventually(lambda: lab.claims() == [], "the release")
+        eventually(lambda: not keeper.is_running(), "the end of the keeper")
