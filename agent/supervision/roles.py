@@ -5,39 +5,23 @@ There is no election. The highest revision acts, and among equals the oldest, so
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ..client.worker_labels import COUNT, GIVEN_UP, RESTART, REVISION, TRIAL, number_label, text_label
+from ..client.acting import BELOW_ALL, acting_supervisor, given_up_revisions, reported_given_up, seniority
+from ..client.worker_labels import COUNT, GIVEN_UP, RESTART, REVISION, TRIAL, number_label
 from . import events
 from .values import STANDBY_SECONDS, Revision, Service, WorkersView
 
 if TYPE_CHECKING:
-    from ..client.values import Label, Worker
+    from ..client.values import Label
 
 # Limit of the given-up revisions that a supervisor passes on. They must fit one label.
 _MOST_GIVEN_UP = 3
-_BELOW_ALL = -1, ""
-
-
-def has_revisions(supervisor: Worker) -> bool:
-    """Returns False for a supervisor of release 0.4."""
-    return REVISION in supervisor.labels
-
-
-def _seniority(supervisor: Worker) -> tuple[int, str, str]:
-    return supervisor.started or 0, supervisor.node_id, supervisor.instance
-
-
-def _given_up(supervisors: Sequence[Worker]) -> set[tuple[int, str]]:
-    words = " ".join(text_label(each.labels, GIVEN_UP) for each in supervisors)
-    return {(int(number), digest) for number, digest in re.findall(r"([0-9]{1,9}):([!-~]{1,64})", words)}
 
 
 def revision_after(service: Service, view: WorkersView, *, restart: bool, stored: Revision | None = None) -> Revision:
     """Returns the revision that makes this service the current one. `stored`: that of an installed line."""
-    given_up = _given_up(view.supervisors)
+    given_up = reported_given_up(view.supervisors)
     known = [*map(Revision.of, (*view.supervisors, *view.workers)), stored or Revision(0, "")]
     top = max(each.rank for each in known)
     for supervisor in () if restart or top in given_up else view.supervisors:
@@ -61,7 +45,7 @@ class Role:
         self.is_first: bool = True
         self.is_outdated: bool = False
         self._given_up: set[tuple[int, str]] = set()
-        self._latest = _BELOW_ALL, 0
+        self._latest = BELOW_ALL, 0
         """The rank and count of the highest proven revision so far. They hold when its supervisor is gone."""
         self._undone_since: float | None = None
         self._has_stepped_in = False
@@ -86,7 +70,7 @@ class Role:
         self._book.add(events.RevisionProven(self.revision.number))
 
     def rank(self, revision: Revision) -> tuple[int, str]:
-        return _BELOW_ALL if revision.rank in self._given_up else revision.rank
+        return BELOW_ALL if revision.rank in self._given_up else revision.rank
 
     def is_newer(self, revision: Revision) -> bool:
         return self.rank(revision) > self.revision.rank
@@ -101,10 +85,9 @@ class Role:
         return self.revision.number > 0 or revision.rank in self._given_up
 
     def choose(self, view: WorkersView) -> None:
-        supervisors = sorted(view.supervisors, key=_seniority)
-        # A revision can prove itself on one side of a partition. Its earlier line is then gone, so the proof wins.
+        supervisors = sorted(view.supervisors, key=seniority)
         proven = [each for each in supervisors if not Revision.of(each).is_trial]
-        self._given_up = (self._given_up | _given_up(supervisors)) - {Revision.of(each).rank for each in proven}
+        self._given_up = given_up_revisions(supervisors, self._given_up)
         for each in proven:
             if Revision.of(each).rank > self._latest[0]:
                 self._latest = Revision.of(each).rank, number_label(each.labels, COUNT, self._service.count)
@@ -117,9 +100,7 @@ class Role:
         highest = max(self.rank(top), self._latest[0])
         self.is_outdated = highest > self.revision.rank
 
-        first = max(supervisors, key=lambda each: self.rank(Revision.of(each)), default=None)
-        if supervisors and not has_revisions(supervisors[0]):
-            first = supervisors[0]  # it acts whatever others do
+        first = acting_supervisor(supervisors, self._given_up)
         was_first, own_count = self.is_first, self._service.count
         if first is None or first.instance == self._me:
             self.is_first, self._undone_since, self._has_stepped_in = True, None, False

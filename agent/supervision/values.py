@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from ..client.acting import revision_rank
 from ..client.worker_labels import DIGEST, RESTART, REVISION, TRIAL, number_label, text_label
 
 if TYPE_CHECKING:
@@ -52,8 +53,7 @@ class Revision(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, str]:
-        """The order of revisions. Without an update all lines are equal."""
-        return self.number, self.digest if self.number else ""
+        return revision_rank(self.number, self.digest)
 
     @property
     def worker_labels(self) -> dict[str, Label]:

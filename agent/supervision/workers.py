@@ -8,12 +8,13 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from ...capabilities.values.errors import nearest
+from ..client.acting import has_revisions
 from ..client.claim import new_id
 from ..client.values import Worker
 from ..client.worker_labels import COUNT, REVISION
 from ..errors import BadArgument, NoMatch, Partial, Refused, ShoalError
 from . import events
-from .roles import has_revisions, revision_after
+from .roles import revision_after
 from .sight import Presence, is_joining, own_view
 from .values import LISTEN_SECONDS, STEADY_SECONDS, Revision, Service, WorkersView
 from .wording import named

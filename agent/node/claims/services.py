@@ -20,7 +20,8 @@ from typing import NamedTuple
 import attrs
 
 from ....placement.index.workers import WorkerListing
-from ...client.worker_labels import COUNT, HEALTH, REVISION, TROUBLE, number_label
+from ...client.acting import acting_supervisor
+from ...client.worker_labels import COUNT, HEALTH, TROUBLE, number_label
 from .claim import Claim, ClaimRequest
 from .trouble import near_limit_at
 
@@ -142,10 +143,9 @@ class Services:
     def _missing(self, claim: Claim) -> int | None:
         """Returns how many sound workers a claim's service lacks without that one; None if it has no supervisor."""
         listing, user = self.list_workers(claim.worker), _user(claim)
-        supervisors = [each.labels for each in listing.supervisors if each.user == user]
-        if not supervisors:
+        if (acting := acting_supervisor([each for each in listing.supervisors if each.user == user])) is None:
             return None
-        _, count = max((number_label(labels, REVISION), number_label(labels, COUNT)) for labels in supervisors)
+        count = number_label(acting.labels, COUNT)
         left_out = {None, claim.claim_id, *(vacancy.claim.claim_id for vacancy in self.kept)}  # the view may be behind
         others = (each for each in listing.workers if each.user == user and each.claim_id not in left_out)
         return count - sum(not (each.draining or HEALTH in each.labels or TROUBLE in each.labels) for each in others)

@@ -120,7 +120,7 @@ async def test_nothing_is_kept_for_the_supervisor_of_another_user(box):
 
 
 async def test_a_surplus_by_the_newest_count_leaves_its_room(box):
-    box.supervisors = [published(labels={"count": 2}), published(labels={"count": 1, "shoal.revision": 1})]
+    box.supervisors = [published(labels={"count": count, "shoal.revision": n}) for n, count in enumerate((2, 1))]
     box.elsewhere = [published(claim_id="other")]
     await box.end(await box.serve(), cancel=True)
     assert not box.kept

@@ -1,0 +1,146 @@
+"""`ServiceStatus`: sums up a service, which is the workers and supervisors of one user and name.
+
+`workers`, `top`, `doctor`, the status page and the metrics all show this value, so they agree.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+from ...capabilities.values.phrases import and_more, counted
+from ..errors import UnknownCall
+from .acting import acting_supervisor, given_up_revisions
+from .requests import given
+from .values import Worker, Workers
+from .worker_labels import COUNT, FAILED_AT, FAILURE, OUTDATED, REVISION, TRIAL, number_label, text_label
+
+if TYPE_CHECKING:
+    from .methods.any_client import AnyClient
+
+# The states of a service, worst first.
+SERVICE_STATES = "down", "short", "unsupervised", "updating", "starting", "ok"
+
+
+class ServiceStatus(NamedTuple):
+    """One service. `ready`, `draining`, `suspect` and `starting` count its workers; draining ones still serve."""
+
+    name: str
+    user: str | None = None
+    ready: int = 0
+    draining: int = 0
+    suspect: int = 0
+    starting: int = 0
+    wanted: int | None = None
+    """The count of the acting supervisor, or else of the one that was lost with its node."""
+    supervisor: str | None = None
+    """The node of the acting supervisor."""
+    is_supervised: bool = False
+    """It has a supervisor, or had one. Workers that were only published or submitted need none."""
+    lost_on: Sequence[str] = ()
+    """The nodes, dead or suspect, of its supervisors, if it has no other."""
+    revision: int = 0
+    outdated: int | None = None
+    """The workers that an update has yet to replace; None without an update."""
+    given_up: int | None = None
+    """The revision of the latest update, if that was given up."""
+    failure: str | None = None
+    failed_at: int | None = None
+    """Unix seconds, by the clock of the supervisor."""
+
+    @property
+    def lacks_supervisor(self) -> bool:
+        return self.is_supervised and self.supervisor is None
+
+    @property
+    def state(self) -> Literal["down", "short", "unsupervised", "updating", "starting", "ok"]:
+        if not self.ready + self.draining:
+            return "down" if self.is_supervised or self.suspect else "starting"
+        if self.ready < (self.wanted or 0):
+            return "short"
+        if self.lacks_supervisor:
+            return "unsupervised"
+        return "ok" if self.outdated is None else "updating"
+
+    @property
+    def level(self) -> Literal["ok", "warning", "problem"]:
+        """The state in the terms of `doctor`."""
+        if self.state == "down":
+            return "problem" if self.is_supervised else "warning"
+        return "warning" if self.state in ("short", "unsupervised") else "ok"
+
+    @property
+    def text(self) -> str:
+        """All but the last failure, in words: `1 of 2 ready, 1 starting; no supervisor`."""
+        counts = [f"{self.ready} ready" if self.wanted is None else f"{self.ready} of {self.wanted} ready"]
+        others = {"draining": self.draining, "suspect": self.suspect, "starting": self.starting}
+        parts = [", ".join(counts + [f"{count} {state}" for state, count in others.items() if count])]
+        if self.lost_on:
+            parts.append(f"no supervisor: no answer from {and_more(self.lost_on[:3], len(self.lost_on))}")
+        elif self.lacks_supervisor:
+            parts.append("no supervisor")
+        if self.outdated is not None:
+            left = f"{counted(self.outdated, 'worker')} to replace" if self.outdated else "on trial"
+            parts.append(f"update to revision {self.revision}: {left}")
+        if self.given_up is not None:
+            parts.append(f"the update to revision {self.given_up} was given up")
+        return "; ".join(parts)
+
+    def to_map(self) -> dict[str, Any]:
+        derived = {"state": self.state, "level": self.level, "text": self.text}
+        return {**self._asdict(), "lost_on": list(self.lost_on), **derived}
+
+    @classmethod
+    def of(cls, row: Mapping[str, Any]) -> ServiceStatus:
+        """Reads one row of the `services` call."""
+        return cls(**{name: row[name] for name in cls._fields})._replace(lost_on=tuple(row["lost_on"]))
+
+
+def service_statuses(workers: Iterable[Worker], supervisors: Iterable[Worker]) -> list[ServiceStatus]:
+    """Returns the status of each service, worst first.
+
+    `supervisors` should include those of dead nodes, as suspect. Otherwise a service that ran on one node would vanish
+    just when it is down.
+    """
+    by_service: defaultdict[tuple[str, str | None], tuple[list[Worker], list[Worker]]] = defaultdict(lambda: ([], []))
+    for worker in workers:
+        by_service[worker.name, worker.user][0].append(worker)
+    for supervisor in supervisors:
+        if number_label(supervisor.labels, COUNT) > 0:  # `--count 0` and `--update` publish one with 0 for a moment
+            by_service[supervisor.name, supervisor.user][1].append(supervisor)
+    found = (_status(name, user, *published) for (name, user), published in by_service.items())
+    return sorted(found, key=lambda it: (SERVICE_STATES.index(it.state), not it.is_supervised, it.name, it.user or ""))
+
+
+def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors: Sequence[Worker]) -> ServiceStatus:
+    states = Counter(worker.state for worker in workers)
+    status = ServiceStatus(name, user, states["ready"], states["draining"], states["suspect"], states["starting"])
+    living = [each for each in supervisors if each.state != "suspect"]
+    if (acting := acting_supervisor(living or supervisors)) is None:
+        return status._replace(is_supervised=any(REVISION in worker.labels for worker in workers))
+
+    labels = acting.labels
+    failed = max((each.labels for each in living or supervisors), key=lambda each: number_label(each, FAILED_AT))
+    status = status._replace(
+        wanted=number_label(labels, COUNT),
+        is_supervised=True,
+        revision=number_label(labels, REVISION),
+        failure=text_label(failed, FAILURE) or None,
+        failed_at=number_label(failed, FAILED_AT) or None,
+    )
+    if not living:
+        return status._replace(lost_on=tuple(sorted({each.node for each in supervisors})))
+    given_up = max((number for number, _ in given_up_revisions(living) if number >= status.revision), default=None)
+    is_updating = given_up is None and (OUTDATED in labels or labels.get(TRIAL) is True)
+    outdated = number_label(labels, OUTDATED) if is_updating else None
+    return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up)
+
+
+def ask_services(shoal: AnyClient, name: str | None = None) -> list[ServiceStatus]:
+    """Returns the services of a name, or all. Raises UnknownCall if the agent is too old to know workers."""
+    try:
+        return [ServiceStatus.of(row) for row in shoal.call("services", given(name=name))["services"]]
+    except UnknownCall:  # release 0.4
+        found = Workers.of(shoal.call("workers", given(name=name)))
+        return service_statuses(found, found.supervisors)
