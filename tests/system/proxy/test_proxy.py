@@ -75,7 +75,8 @@ def no_request_fails(start, eventually):
 
 
 def example(language):
-    return [block for block in pages.left_to(__file__, "docs/reference/proxy.md") if block.language == language]
+    blocks = pages.left_to(__file__, "docs/reference/proxy.md") + pages.left_to(__file__, "docs/guides/serve.md")
+    return [block for block in blocks if block.language == language]
 
 
 @pytest.mark.parametrize("names", [("desk", "one", "two"), ("one", "two")], ids=["by gossip", "isolated"])

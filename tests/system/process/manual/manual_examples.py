@@ -80,12 +80,15 @@ def own_steps(block, output):
             yield Step("python example.py")
 
 
-def steps(text, *, big=False):
-    """Yields the steps of a page: those of its big blocks, or of the others. Files are saved for both."""
+def steps(text, *, big=False, left_to=None):
+    """Yields the steps of a page: those of its big blocks, or of the others. Files are saved for both.
+
+    `left_to`: take only the blocks that are marked `tested in` this file.
+    """
     blocks = pages.blocks(text)
     for block, following in zip(blocks, [*blocks[1:], None], strict=False):
         named = FILE_NAME.match(block.text)
-        if "tested in" in block.remarks or (not named and ("big" in block.remarks) != big):
+        if block.remarks.get("tested in") != left_to or (not named and ("big" in block.remarks) != big):
             continue
         if "meanwhile" in block.remarks:
             yield Step(block.remarks["meanwhile"])
