@@ -325,6 +325,20 @@ def debian_package():
     return root / done.stdout.split("'")[-2]
 
 
+@pytest.fixture(scope="session")
+def login_tree(debian_package, tmp_path_factory):
+    """Makes a Debian tree with the package and a user (see `logins`). Tests must not change it."""
+    import debian_container
+    import logins
+
+    tree = tmp_path_factory.mktemp("logins") / "tree"
+    if why := debian_container.why_not() or debian_container.make_tree(tree, *logins.PACKAGES):
+        pytest.skip(why)
+    logins.install(tree, debian_package)
+    yield tree
+    shutil.rmtree(tree)
+
+
 @pytest.fixture
 def on_host(network, agents):
     """Makes an agent that runs on a host of the network. The host has the agent's name unless `place` is given."""

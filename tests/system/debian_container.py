@@ -2,10 +2,12 @@
 
 import contextlib
 import os
+import shlex
 import shutil
 import signal
 import subprocess
 import time
+import uuid
 from pathlib import Path
 
 import pytest
@@ -90,9 +92,9 @@ def booted(tree, log, *options):
     command = ["systemd-nspawn", "-q", "-D", str(tree), "--volatile=overlay", "--boot", "--register=no", "--keep-unit"]
     command.append("--kill-signal=SIGKILL")  # its files are discarded, so its services need not stop in order
     options = options or ("--private-network",)
-    with log.open("wb") as output:
+    with log.open("wb") as output, _own_cgroup() as enter:
         process = subprocess.Popen(
-            [*command, *FLAGS, *options],
+            [*enter, *command, *FLAGS, *options],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -107,6 +109,29 @@ def booted(tree, log, *options):
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait(20)
+
+
+@contextlib.contextmanager
+def _own_cgroup():
+    """Yields the prefix of a command that runs in a new cgroup below ours.
+
+    Otherwise all containers share one tree, and a systemd takes the processes of another's unit for its own.
+    """
+    ours = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    mounts = {"": "unified", "name=systemd": "systemd"} if "name=systemd" in ours else {"": ""}
+    parents = [Path(f"/sys/fs/cgroup/{mount}{ours[key]}") for key, mount in mounts.items() if key in ours]
+    name = f"shoal-test-{uuid.uuid4().hex[:8]}"
+    groups = [parent / name for parent in parents if os.access(parent, os.W_OK)]
+    for group in groups:
+        group.mkdir()
+    try:
+        moves = "".join(f"echo $$ >{shlex.quote(str(group))}/cgroup.procs; " for group in groups)
+        yield "sh", "-ec", f'{moves}exec "$@"', "sh"
+    finally:
+        for group in groups:
+            for folder, _, _ in os.walk(group, topdown=False):
+                with contextlib.suppress(OSError):
+                    Path(folder).rmdir()
 
 
 def _leader(process, log):

@@ -1,77 +1,25 @@
 """Submitted jobs and installed lines under a real systemd, across a logout that ends processes, and a reboot."""
 
-import contextlib
 import json
 import shutil
-import subprocess
-import uuid
 
-import debian_container
+import logins
 import pages
 import pytest
+from logins import log_in, sessions
 
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
-PACKAGES = ("libpam-systemd", "dbus-user-session", "polkitd", "openssh-server")
-SETUP = """
-dpkg --install /shoal.deb
-rm /etc/hostname
-mkdir -p /etc/credstore /var/lib/shoal /var/lib/systemd/linger
-shoal keys gen --out /etc/credstore/gossip.key
-printf '[gossip]\nbind = "10.79.0.0/16"\nseeds = ["10.79.0.1", "10.79.0.2"]\n' >/etc/shoal/shoal.toml
-printf '127.0.0.1 localhost\n10.79.0.1 alpha\n10.79.0.2 beta\n' >/etc/hosts
-echo KillUserProcesses=yes >>/etc/systemd/logind.conf
-echo UserStopDelaySec=0 >>/etc/systemd/logind.conf
-echo "* $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >/etc/ssh/ssh_known_hosts
-useradd --create-home --groups shoal ann
-runuser -u ann -- sh -ec 'cd; mkdir .ssh; cd .ssh; ssh-keygen -qN "" -t ed25519 -f id_ed25519; cp *.pub authorized_keys'
-"""
-# What a machine keeps across a reboot.
-KEPT = ("home", "var/lib/shoal", "var/lib/systemd/linger")
 HELD = "sh -c 'echo $SHOAL_JOB >>began; until [ -e go ]; do sleep 0.1; done'"
 
 
-@pytest.fixture(scope="module")
-def image(debian_package, tmp_path_factory):
-    tree = tmp_path_factory.mktemp("logins") / "tree"
-    if why := debian_container.why_not() or debian_container.make_tree(tree, *PACKAGES):
-        pytest.skip(why)
-    shutil.copy(debian_package, tree / "shoal.deb")
-    done = subprocess.run(["chroot", tree, "sh", "-ec", SETUP], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    yield tree
-    shutil.rmtree(tree)
-
-
 @pytest.fixture
-def boot(image, network, tmp_path):
+def boot(login_tree, network, tmp_path):
     """Returns a context manager that runs alpha or beta. Each has a home of its own."""
     for name in ("alpha", "beta"):
         network.host(name)
-        (tmp_path / name).mkdir()
-        subprocess.run(["cp", "-a", "--parents", *KEPT, tmp_path / name], cwd=image, check=True)
-
-    @contextlib.contextmanager
-    def boot(name):
-        options = [f"--hostname={name}", f"--network-namespace-path=/run/netns/{network.hosts[name].namespace}"]
-        options += [f"--uuid={uuid.uuid5(uuid.NAMESPACE_DNS, name)}"]
-        options += [f"--bind={tmp_path / name / path}:/{path}" for path in KEPT]
-        with debian_container.booted(image, tmp_path / f"{name}.log", *options) as machine:
-            yield machine
-
-    return boot
-
-
-def log_in(machine, script):
-    """Runs a script in a session of ann, and returns all its output after the session's processes were ended."""
-    before = sessions(machine)
-    output = machine.run("runuser", "-u", "ann", "--", "ssh", "localhost", f"exec 2>&1; set -e; {script}")
-    machine.eventually(lambda: sessions(machine) <= before, "the end of the session")
-    return output
-
-
-def sessions(machine):
-    return {each["session"] for each in json.loads(machine.run("loginctl", "list-sessions", "-o", "json") or "[]")}
+        logins.make_disk(login_tree, tmp_path / name)
+    return lambda name: logins.booted(login_tree, tmp_path / name, network.hosts[name])
 
 
 def states(machine):

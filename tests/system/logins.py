@@ -1,0 +1,56 @@
+"""Debian containers with shoal's package, sshd and the user ann. A logout ends the processes of her session."""
+
+import json
+import shutil
+import subprocess
+import uuid
+
+import debian_container
+
+PACKAGES = ("libpam-systemd", "dbus-user-session", "polkitd", "openssh-server")
+SETUP = """
+dpkg --install /shoal.deb
+rm /etc/hostname
+mkdir -p /etc/credstore /var/lib/shoal /var/lib/systemd/linger
+shoal keys gen --out /etc/credstore/gossip.key
+printf '[gossip]\nbind = "10.79.0.0/16"\nseeds = ["10.79.0.1", "10.79.0.2"]\n' >/etc/shoal/shoal.toml
+printf '127.0.0.1 localhost\n10.79.0.1 alpha\n10.79.0.2 beta\n10.79.0.3 gamma\n' >/etc/hosts
+echo KillUserProcesses=yes >>/etc/systemd/logind.conf
+echo UserStopDelaySec=0 >>/etc/systemd/logind.conf
+echo "* $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >/etc/ssh/ssh_known_hosts
+useradd --create-home --groups shoal ann
+runuser -u ann -- sh -ec 'cd; mkdir .ssh; cd .ssh; ssh-keygen -qN "" -t ed25519 -f id_ed25519; cp *.pub authorized_keys'
+"""
+# What a machine keeps across a reboot.
+KEPT = ("home", "var/lib/shoal", "var/lib/systemd/linger", "var/log/journal")
+
+
+def install(tree, package):
+    shutil.copy(package, tree / "shoal.deb")
+    done = subprocess.run(["chroot", tree, "sh", "-ec", SETUP], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def make_disk(tree, disk):
+    disk.mkdir()
+    subprocess.run(["cp", "-a", "--parents", *KEPT, disk], cwd=tree, check=True)
+
+
+def booted(tree, disk, host, *more):
+    """Returns a context manager that runs a machine on a host of `network_lab`. `more`: options of systemd-nspawn."""
+    options = [f"--hostname={host.name}", f"--network-namespace-path=/run/netns/{host.namespace}"]
+    options += [f"--uuid={uuid.uuid5(uuid.NAMESPACE_DNS, host.name)}", "--link-journal=no"]
+    options += [f"--bind={disk / path}:/{path}" for path in KEPT]
+    return debian_container.booted(tree, disk.with_suffix(".log"), *options, *more)
+
+
+def log_in(machine, script):
+    """Runs a script in a session of ann, and returns all its output after the session's processes were ended."""
+    before = sessions(machine)
+    output = machine.run("runuser", "-u", "ann", "--", "ssh", "localhost", f"exec 2>&1; set -e; {script}")
+    machine.eventually(lambda: sessions(machine) <= before, "the end of the session")
+    return output
+
+
+def sessions(machine):
+    return {each["session"] for each in json.loads(machine.run("loginctl", "list-sessions", "-o", "json") or "[]")}
