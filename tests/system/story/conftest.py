@@ -1,0 +1,35 @@
+"""The fixture of the story (see `home_lab`)."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.prerequisites import program
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+
+@pytest.fixture
+def home_lab(login_tree, network, tmp_path):
+    """Returns a function that boots the named machines as a cluster. A failed test shows their journals."""
+    from home_lab import HomeLab
+
+    if subprocess.run([program("python"), "-c", "import openai"], check=False).returncode:
+        pytest.skip("needs openai")
+    labs = []
+
+    def home_lab(*names):
+        labs.append(lab := HomeLab(login_tree, network, tmp_path, names))
+        lab.power_on(*names)
+        lab.desk.shoal("wait", "--members", str(len(names)))
+        return lab
+
+    yield home_lab
+    for lab in labs:
+        lab.power_off(*lab.names)
+        journals = "".join(map(lab.journal, lab.names))
+        print(journals)
+        assert "shoal-proxy-chat" in journals
+        assert "Traceback" not in journals
