@@ -41,9 +41,14 @@ def _readable(queues: JobQueues) -> list[HomeQueue]:
     return found
 
 
+def home_queues(queues: JobQueues) -> list[AnyQueue]:
+    """Returns the other queues of the home. One that has finished is read from its store, which needs no login."""
+    return [queue if queue.has_unfinished() else queue.as_stored("") for queue in _readable(queues)]
+
+
 def other_queues(queues: JobQueues, *, logs_in: bool) -> list[AnyQueue]:
     """Returns the queues to list besides this node's. Without `logs_in`, it only names those outside the home."""
-    found: list[AnyQueue] = [queue if queue.has_unfinished() else queue.as_stored("") for queue in _readable(queues)]
+    found = home_queues(queues)
     nodes = sorted(queues.out_of_sight())
     if nodes and not logs_in:
         output.warn(f"you also have jobs that were submitted on {listed(nodes)}; to list them, add --everywhere")

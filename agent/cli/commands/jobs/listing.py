@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import shlex
 import time
 from collections.abc import Iterator, Sequence
 
-from ....errors import ShoalError, UsageError
+from ....errors import UsageError
 from ....jobs import QUEUE_FLAG
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import MAX_TASKS, JobId, job_id
 from ....jobs.queue.calls import ListJobs
 from ....jobs.queue.client import AnyQueue, JobQueues
-from ... import claim_texts, output
+from ... import output
 from ...command import FORMATS, TIMEOUT_S, command
 from ...demand import demand_text
 from ...output import Answer, Column, TableRow
@@ -132,15 +131,6 @@ def _is_of(claim: TableRow, target: JobId, queues: JobQueues) -> bool:
 def job_ids(words: Sequence[str]) -> list[JobId]:
     """Reads ids, which commas may separate too. Raises UsageError."""
     return [job_id(each) for word in words for each in word.strip(",").split(",")]
-
-
-def jobs_of_workers(queues: JobQueues, name: str) -> list[str]:
-    """Returns the ids of the user's jobs that are workers of this name, for a hint."""
-    with contextlib.suppress(ShoalError), JobClient(queues.own.agent_socket, TIMEOUT_S) as agent:
-        if claim_ids := {worker.claim_id for worker in agent.workers(name)}:
-            claims = [claim for claim in queues.own_claims if claim["claim_id"] in claim_ids]
-            return sorted(map(claim_texts.job, claims))
-    return []
 
 
 def _of_queues(queues: JobQueues, node: str, options: argparse.Namespace) -> list[Answer]:

@@ -1,4 +1,4 @@
-"""The command `logs`: prints the output of a submitted job, from whichever node has it."""
+"""The command `logs`: prints the output of a submitted job or of the workers of a name, from whichever node has it."""
 
 from __future__ import annotations
 
@@ -8,47 +8,57 @@ import contextlib
 import sys
 import time
 
-from ....errors import ShoalError, Unreachable, UsageError
+from ....errors import ShoalError, TryAgain, Unreachable, UsageError
+from ....jobs.agent_client import JobClient
 from ....jobs.messages import CANCELLED, LOST, TIMEOUT
 from ....jobs.queue.batch import FAILED, JobId
-from ....jobs.queue.client import AnyQueue
+from ....jobs.queue.client import AnyQueue, JobQueues
 from ....jobs.queue.task_logs import LogReader, file_of
 from ... import output
-from ...command import command
-from ...output import TableRow
+from ...command import TIMEOUT_S, command
+from ...output import Answer, TableRow
 from ...parser import between, flag, option, positional
-from .listing import job_ids, jobs_of_workers, queues_of
+from .listing import job_ids
+from .of_name import NamedJobs
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable, Generator, Iterator, Sequence
 
 _POLL_SECONDS = 0.25
 _UNFINISHED = ("waiting", "running", "unknown")
+_Jobs = list[tuple[JobId, list[Answer]]]
 
 
 @command(
-    positional("job", "a job, or a task of an array such as 17_3; several with commas", metavar="JOB"),
+    positional(
+        "job", "a job, or a task of an array such as 17_3, several with commas; or a name of workers", metavar="JOB"
+    ),
     flag("-f --follow", "go on printing until the job has ended; the tasks of an array come one after the other"),
     option("-n --tail N", "begin with the last N lines of each log [default: all]", type=between(0, 10**9)),
 )
 def logs(options: argparse.Namespace) -> int:
-    queues, code = queues_of(options), 0
+    agent = JobClient(options.socket or None, TIMEOUT_S)
+    queues, named, code = JobQueues(agent), None, 0
     try:
         targets = job_ids([options.job])
-    except UsageError as error:
-        if ids := jobs_of_workers(queues, options.job):
-            raise UsageError(error.message, hint=f"for the workers of that name: shoal logs {','.join(ids)}") from None
-        raise
-    jobs = [(target, list(queues.of(target).tasks(target))) for target in targets]
+    except UsageError:
+        named = NamedJobs(agent, queues, options.job)
+        targets = named.find()
+        jobs, code = _within_reach(queues, targets)
+    else:
+        jobs = [(target, list(queues.of(target).tasks(target))) for target in targets]
     with _as_json() if options.output == "json" else contextlib.nullcontext(_write_bytes) as write:
+        sheet = _Sheet(write)
+        if named and jobs and options.follow and named.is_published():
+            return _follow_workers(named, queues, jobs, sheet, options.tail) or code
         for target, tasks in jobs:
-            printer = _LogPrinter(queues.of(target), write, has_headings=len(tasks) > 1 or len(jobs) > 1)
+            printer = _LogPrinter(queues.of(target), sheet, has_headings=len(tasks) > 1 or len(targets) > 1)
             for task in tasks:
-                if options.tail is not None:
-                    printer.skip_to_tail(task, options.tail)
+                printer.skip_to_tail(task, options.tail)
                 if options.follow:
-                    printer.follow(target.but(task=task["task"]))
+                    for _ in printer.following(target.but(task=task["task"])):
+                        time.sleep(_POLL_SECONDS)
                 else:
                     printer.print_new(task)
                     printer.print_notes(task)
@@ -57,6 +67,39 @@ def logs(options: argparse.Namespace) -> int:
         if not options.follow and not any(task["logs"] for task in tasks):
             output.warn(f"job {target} has no log: {tasks[0]['reason'] or tasks[0]['state']}")
     return code
+
+
+def _within_reach(queues: JobQueues, targets: Sequence[JobId]) -> tuple[_Jobs, int]:
+    """Returns the jobs whose queues answer, and the exit code for the others."""
+    jobs: _Jobs = []
+    code = 0
+    for target in targets:
+        try:
+            jobs.append((target, list(queues.of(target).tasks(target))))
+        except ShoalError as error:
+            hint = f"it was started from {target.node}; run shoal logs {target} there" if target.node else error.hint
+            output.report(ShoalError(f"cannot read the log of {target}: {error.message}", hint=hint))
+            code = error.exit_code
+    return jobs, code
+
+
+def _follow_workers(named: NamedJobs, queues: JobQueues, jobs: _Jobs, sheet: _Sheet, tail: int | None) -> int:
+    """Follows the workers side by side, and their replacements, until the name has neither worker nor supervisor."""
+    printers: dict[str, _LogPrinter] = {}
+    followed: list[Iterator[bool]] = []
+    while True:
+        for target, tasks in jobs:
+            for task in (task for task in tasks if task["id"] not in printers):
+                printer = printers[task["id"]] = _LogPrinter(queues.of(target), sheet, has_headings=True)
+                printer.skip_to_tail(task, tail)
+                followed.append(printer.following(target.but(task=task["task"])))
+        followed = [each for each in followed if next(each, False)]
+        time.sleep(_POLL_SECONDS)
+        jobs, tail = [], None
+        with contextlib.suppress(TryAgain, Unreachable):  # the agent restarts
+            if not followed and not named.is_published():
+                return max(printer.code for printer in printers.values())
+            jobs, _ = _within_reach(queues, named.new_workers())
 
 
 def _write_bytes(part: bytes) -> None:
@@ -86,24 +129,41 @@ def _as_json() -> Generator[Callable[[bytes], None]]:
         sys.stdout.write('"\n}\n')
 
 
+class _Sheet:
+    """The output. With several logs, a heading as of tail(1) says whose part follows."""
+
+    def __init__(self, write: Callable[[bytes], None]) -> None:
+        self._write, self._heading = write, ""
+        self.line_is_open = False
+
+    def print(self, heading: str, part: bytes) -> None:
+        if heading != self._heading:
+            line_end = "\n" if self.line_is_open else ""
+            self._write(f"{line_end}==> {output.escaped(heading)} <==\n".encode())
+        self._heading, self.line_is_open = heading, not part.endswith(b"\n")
+        self._write(part)
+
+
 class _LogPrinter:
-    """Prints each part of a log once. With several logs, a heading as of tail(1) says whose it is.
+    """Prints each part of a log once.
 
     It reports errors and does not raise them, because the output has begun. `code`: the exit code that they call for.
     """
 
-    def __init__(self, queue: AnyQueue, write: Callable[[bytes], None], *, has_headings: bool) -> None:
-        self._queue, self._reader, self._write, self._has_headings = queue, LogReader(queue), write, has_headings
-        self._heading, self._line_is_open = "", False
+    def __init__(self, queue: AnyQueue, sheet: _Sheet, *, has_headings: bool) -> None:
+        self._queue, self._reader, self._sheet, self._has_headings = queue, LogReader(queue), sheet, has_headings
         self._said: set[str] = set()
         self.code = 0
 
-    def skip_to_tail(self, task: TableRow, lines: int) -> None:
+    def skip_to_tail(self, task: TableRow, lines: int | None) -> None:
+        if lines is None:
+            return
         for log in task["logs"]:
             with contextlib.suppress(ShoalError):  # `print_new` meets it too
                 self._reader.skip_to_tail(log, lines)
 
-    def follow(self, target: JobId) -> None:
+    def following(self, target: JobId) -> Iterator[bool]:
+        """Prints what is new at each step, until the task has ended."""
         before = None
         while True:
             try:
@@ -118,7 +178,7 @@ class _LogPrinter:
                 self.print_notes(task)
                 return
             before = task
-            time.sleep(_POLL_SECONDS)
+            yield True
 
     def print_new(self, task: TableRow, *, is_last: bool = True) -> None:
         copies = len(task["logs"])
@@ -127,7 +187,7 @@ class _LogPrinter:
             heading = f"{whose} on {log['node']}" if self._has_headings or copies > 1 else ""
             try:
                 for part in self._reader.new_parts(log):
-                    self._print(heading, part)
+                    self._sheet.print(heading, part)
             except ShoalError as error:
                 is_final = is_last or not isinstance(error, Unreachable)
                 self._report(error, f"cannot read the log of {task['id']}: ", is_final=is_final)
@@ -142,17 +202,10 @@ class _LogPrinter:
             label = "" if state in (task["reason"] or "") else f" ({state})"
             self._say(f"{task['id']} was ended{label}: {task['reason']}")
 
-    def _print(self, heading: str, part: bytes) -> None:
-        if heading != self._heading:
-            line_end = "\n" if self._line_is_open else ""
-            self._write(f"{line_end}==> {output.escaped(heading)} <==\n".encode())
-        self._heading, self._line_is_open = heading, not part.endswith(b"\n")
-        self._write(part)
-
     def _say(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)
-            if self._line_is_open and sys.stdout.isatty():
+            if self._sheet.line_is_open and sys.stdout.isatty():
                 print(file=sys.stderr)
             output.report(ShoalError(text))
 

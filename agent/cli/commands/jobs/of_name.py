@@ -1,0 +1,115 @@
+"""`NamedJobs`: finds the jobs that `logs` means by a name.
+
+A worker's claim names its job. After its end only the queue that submitted it knows it, on the supervisor's node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+from .....capabilities.values.errors import nearest
+from ....errors import BadArgument, Refused, ShoalError, UnknownCall, UsageError
+from ....jobs.agent_client import JobClient
+from ....jobs.messages import CANCELLED
+from ....jobs.queue.batch import JobId, job_id
+from ....jobs.queue.calls import ListJobs
+from ....jobs.queue.client import AnyQueue, FarQueue, JobQueues, is_own
+from ... import claim_texts, output
+from ...output import TableRow
+from .elsewhere import from_each, home_queues, listed
+
+# Limit of the finished jobs that are searched in each queue, newest first.
+_SEARCHED_JOBS = 1000
+
+
+class NamedJobs:
+    """The user's jobs that are workers of a name, or are called so."""
+
+    def __init__(self, agent: JobClient, queues: JobQueues, name: str) -> None:
+        self._agent, self._queues, self._name = agent, queues, name
+        self._known_claims: set[str | None] = {None}
+
+    def find(self) -> list[JobId]:
+        """Returns those that run, or else the last that failed. Raises ShoalError if there is none."""
+        if found := self.new_workers():
+            return found
+        jobs = self._in_queues()
+        if running := [target for target, job in jobs if "running" in job["counts"]]:
+            return running
+        if ended := [(target, job["shown"]) for target, job in jobs if _failed_at(job["shown"])]:
+            target, task = max(ended, key=lambda each: _failed_at(each[1]))
+            output.warn(f"no job of {self._name} runs; this is job {target} ({task['state']})")
+            return [target]
+        if waiting := [target for target, job in jobs if not job["is_over"]]:
+            return waiting
+        raise self._why_none()
+
+    def new_workers(self) -> list[JobId]:
+        """Returns the jobs of the workers that no earlier call has seen."""
+        found: set[str] = set()
+        for worker in filter(is_own, self._published(self._name)["workers"]):
+            if worker["claim_id"] in self._known_claims:
+                continue
+            self._known_claims.add(worker["claim_id"])
+            try:
+                answer = self._agent.call("claims", {"claim_id": worker["claim_id"], "node": worker["node_id"]})
+            except ShoalError as error:
+                output.warn(f"the worker on {worker['node']} is left out: {error.message}")
+            else:
+                found |= {claim_texts.job(claim) for claim in answer["claims"] if claim.get("job")}
+        return [job_id(each) for each in sorted(found)]
+
+    def is_published(self) -> bool:
+        answer = self._published(self._name)
+        return any(map(is_own, (*answer["workers"], *answer["supervisors"])))
+
+    def _published(self, name: str | None) -> TableRow:
+        with contextlib.suppress(UnknownCall, BadArgument):  # an old agent, or a name that only a job can have
+            return self._agent.call("workers", {} if name is None else {"name": name})
+        return {"workers": [], "supervisors": []}
+
+    def _supervisor_nodes(self) -> list[str]:
+        return sorted({row["node"] for row in self._published(self._name)["supervisors"] if is_own(row)})
+
+    def _in_queues(self) -> list[tuple[JobId, TableRow]]:
+        queues = [self._queues.own, *home_queues(self._queues)]
+        for node in self._supervisor_nodes():
+            with contextlib.suppress(ShoalError):  # `_why_none` names the node
+                if isinstance(queue := self._queues.at(node), FarQueue):
+                    queues.append(queue)
+
+        def read(queue: AnyQueue) -> Sequence[TableRow]:
+            return queue.ask(ListJobs(limit=_SEARCHED_JOBS))["jobs"] if queue.exists else ()
+
+        return [
+            (job_id(job["id"] + self._queues.suffix_of(queue, job["shown"]["job"])), job)
+            for queue, jobs in from_each(queues, read)
+            for job in jobs
+            if job["shown"]["name"] == self._name
+        ]
+
+    def _why_none(self) -> ShoalError:
+        name, everything = self._name, self._published(None)
+        rows = [*everything["workers"], *everything["supervisors"]]
+        named = [row for row in rows if row["name"] == name]
+        if nodes := self._supervisor_nodes():
+            hint = f"shoal workers {name} shows its last failure; its jobs are in your queue on {listed(nodes)}"
+            return Refused(f"found no job of {name}", hint=hint)
+        if any(map(is_own, named)):
+            return Refused(f"the workers of {name} are no submitted jobs, so shoal has no log of them")
+        if named:
+            users = listed(sorted({row["user"] or "another user" for row in named}))
+            return Refused(f"{name} belongs to {users}, and you can read only your own logs")
+        close = nearest(name, sorted({row["name"] for row in rows}))
+        hint = "ids are 17, 17_3 or 17@NODE; shoal jobs lists them, and shoal jobs @NODE those submitted on that node"
+        text = f"{name!r} is no id of a job, and no name of your workers or of your jobs here"
+        return UsageError(text, hint=f"did you mean {close}?" if close else hint)
+
+
+def _failed_at(task: TableRow) -> float:
+    """Returns the time by which the last failure is chosen; 0 for a job that has nothing to tell.
+
+    A supervisor cancels a worker that hangs, but also a sound one. So that counts only if it began after all failures.
+    """
+    return (task["state"] != CANCELLED and task["ended_at"]) or task["started_at"] or 0
