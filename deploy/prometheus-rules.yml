@@ -146,3 +146,35 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the memory of {{ $labels.instance }} is in use without a claim"
           todo: "look for a process on that machine that was started without a claim, or has outgrown it"
+      # Every agent reports each service of the cluster, so these take the best view and fire once.
+      - alert: ShoalServiceDown
+        expr: max by (name, user) (shoal_workers{state=~"ready|draining"}) == 0 and on (name, user) shoal_supervised
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker of {{ $labels.name }} of {{ $labels.user }} serves"
+          todo: "shoal workers {{ $labels.name }} shows the last failure; as that user, shoal logs {{ $labels.name }}"
+      - alert: ShoalTooFewWorkers
+        expr: >-
+          max by (name, user) (shoal_workers{state="ready"}) < max by (name, user) (shoal_workers_wanted)
+          and on (name, user) shoal_workers{state=~"ready|draining"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }} of {{ $labels.user }} has too few ready workers: {{ $value }}"
+          todo: "shoal workers {{ $labels.name }} shows the wanted number and the last failure"
+      - alert: ShoalNoSupervisor
+        expr: max by (name, user) (shoal_supervised) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }} of {{ $labels.user }} has no supervisor, so a worker that ends is not replaced"
+          todo: "as that user, run its shoal supervise line again, with --install"
+      # After a reboot that brings nothing back, only Prometheus remembers the service.
+      - alert: ShoalServiceGone
+        expr: max by (name, user) (max_over_time(shoal_supervised[1h])) unless on (name, user) shoal_workers
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }} of {{ $labels.user }} has neither a worker nor a supervisor any more"
+          todo: "if nobody ended it on purpose, run its shoal supervise line again; this alert ends after an hour"

@@ -42,6 +42,16 @@ if TYPE_CHECKING:
     from typing import Any
 
 
+_SERVICE = Fields(
+    {
+        **dict.fromkeys(("name", "state", "level", "text"), TEXT),
+        **dict.fromkeys(("user", "supervisor", "failure"), nullable(TEXT)),
+        **dict.fromkeys(("ready", "draining", "suspect", "starting", "revision"), INT),
+        **dict.fromkeys(("wanted", "outdated", "given_up", "failed_at"), nullable(INT)),
+        "is_supervised": FLAG,
+        "lost_on": TEXTS,
+    }
+)
 _FOUND = Fields(
     {
         "nodes": many(NODE),
@@ -192,6 +202,7 @@ _ANSWERS: dict[str, Check] = {
     "workers": Fields(
         {"workers": many(WORKER), "supervisors": many(WORKER), "changes_s": nullable(NUMBER), "view": VIEW}
     ),
+    "services": Fields({"services": many(_SERVICE), "view": VIEW}),
     "find": _FOUND,
     "place": _PLACED,
     "explain": Fields({"explanation": EXPLANATION, "view": VIEW}),

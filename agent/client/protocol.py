@@ -52,6 +52,7 @@ REPEATABLE = frozenset(
     {
         "hello", "version", "status", "members", "show", "find", "place", "explain", "history", "wait", "labels_list",
         "doctor", "keys_list", "claim", "renew", "release", "claims", "gpus", "capacity", "models", "workers",
+        "services",
     }
 )  # fmt: skip
 # Calls and arguments that only agents with the feature "demand" know.

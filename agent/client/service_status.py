@@ -39,7 +39,7 @@ class ServiceStatus(NamedTuple):
     is_supervised: bool = False
     """It has a supervisor, or had one. Workers that were only published or submitted need none."""
     lost_on: Sequence[str] = ()
-    """The nodes, dead or suspect, of its supervisors, if it has no other."""
+    """The nodes of its supervisors, if all of these are suspect, dead or have left."""
     revision: int = 0
     outdated: int | None = None
     """The workers that an update has yet to replace; None without an update."""
@@ -75,9 +75,15 @@ class ServiceStatus(NamedTuple):
         """All but the last failure, in words: `1 of 2 ready, 1 starting; no supervisor`."""
         counts = [f"{self.ready} ready" if self.wanted is None else f"{self.ready} of {self.wanted} ready"]
         others = {"draining": self.draining, "suspect": self.suspect, "starting": self.starting}
-        parts = [", ".join(counts + [f"{count} {state}" for state, count in others.items() if count])]
+        counts += [f"{count} {state}" for state, count in others.items() if count]
+        return "; ".join((", ".join(counts), *self.notes))
+
+    @property
+    def notes(self) -> list[str]:
+        """What is unusual about its supervisor and its update."""
+        parts: list[str] = []
         if self.lost_on:
-            parts.append(f"no supervisor: no answer from {and_more(self.lost_on[:3], len(self.lost_on))}")
+            parts.append(f"no supervisor (lost with {and_more(self.lost_on[:3], len(self.lost_on))})")
         elif self.lacks_supervisor:
             parts.append("no supervisor")
         if self.outdated is not None:
@@ -85,7 +91,7 @@ class ServiceStatus(NamedTuple):
             parts.append(f"update to revision {self.revision}: {left}")
         if self.given_up is not None:
             parts.append(f"the update to revision {self.given_up} was given up")
-        return "; ".join(parts)
+        return parts
 
     def to_map(self) -> dict[str, Any]:
         derived = {"state": self.state, "level": self.level, "text": self.text}

@@ -1,4 +1,4 @@
-"""The addresses at which the nodes serve metrics, in the form of Prometheus's HTTP service discovery.
+"""The addresses at which nodes and workers serve metrics, in the form of Prometheus's HTTP service discovery.
 
 Each node with `api.metrics` publishes that address as a section. `daemon` publishes it, and reads all for `/targets`.
 """
@@ -13,6 +13,9 @@ from ...capabilities.values.checks import integer, row_of, text
 from ...capabilities.values.values import CapValue
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address, Member, SectionKind, State
+from ...placement.index.view import View
+from ...placement.index.workers import STARTING, WorkerRow
+from ..client.worker_labels import SERVED
 from ..config.addresses import NoAddress, bind_address, is_elsewhere, is_wildcard
 from ..node.sections import PayloadError, packed, unpacked
 from .roster import Roster
@@ -20,6 +23,7 @@ from .roster import Roster
 _SECTION = row_of({"host": text(64), "port": integer(1, 65535)})
 # Prometheus refuses the whole list if one label name has another character.
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
+_HANDLE = re.compile(r"(?:http://)?(?P<target>(?P<host>[^/]+):[0-9]{1,5})/?")
 
 
 def encode_target(listening: Address) -> bytes:
@@ -37,6 +41,21 @@ def scrape_targets(members: Iterable[Member], roster: Roster, cluster: str) -> l
         if member.state is not State.LEFT and (target := _target(member)):
             groups[target] = {"targets": [target], "labels": _labels(member, roster, cluster)}
     return [groups[target] for target in sorted(groups)]
+
+
+def worker_targets(workers: Iterable[WorkerRow], view: View) -> list[Mapping[str, Any]]:
+    """Returns one target group for each worker that serves or has served.
+
+    Any user can publish any handle. So only a port of the worker's own node is given to Prometheus.
+    """
+    groups: list[Mapping[str, Any]] = []
+    for worker in workers:
+        node, handle = view.get(worker.node_id), _HANDLE.fullmatch(worker.handle)
+        has_served = worker.state != STARTING or SERVED in worker.labels
+        if has_served and node and handle and handle["host"] == node.addr.rpartition(":")[0]:
+            labels = {"name": worker.name, "user": worker.user or "", "node": worker.node}
+            groups.append({"targets": [handle["target"]], "labels": {**labels, "__meta_shoal_state": worker.state}})
+    return groups
 
 
 def _target(member: Member) -> str | None:

@@ -80,8 +80,7 @@ def workers_of(view: View, name: str | None, now: float) -> WorkerListing:
     """Returns the workers of a name, or of all names for None. `now` is a time of the clock of `NodeRecord.since`."""
     index = view.index
     if name is None:
-        nodes = index.indexed_nodes.chosen(union(each.mask for each in index.publishers.values()))
-        return listing_of((node.record for node in nodes), None, now)
+        return listing_of(_publishing(view), None, now)
     publishers = index.publishers.get(name)
     if publishers is None:
         return _NONE
@@ -90,6 +89,17 @@ def workers_of(view: View, name: str | None, now: float) -> WorkerListing:
         records = (node.record for node in index.indexed_nodes.chosen(publishers.mask))
         cached = publishers.derived[WorkerListing] = now, listing_of(records, name, now)
     return cached[1]
+
+
+def lost_supervisors(view: View, name: str | None) -> list[WorkerRow]:
+    """Returns the supervisors that nodes had when they died or left, as suspect. A listing soon leaves them out."""
+    gone = (record for record in _publishing(view) if record.state.is_gone)
+    return [_worker(record, it, SUSPECT) for record in gone for it in record.supervisors if name in (None, it.name)]
+
+
+def _publishing(view: View) -> Iterable[NodeRecord]:
+    mask = union(each.mask for each in view.index.publishers.values())
+    return (node.record for node in view.index.indexed_nodes.chosen(mask))
 
 
 def listing_of(records: Iterable[NodeRecord], name: str | None, now: float) -> WorkerListing:

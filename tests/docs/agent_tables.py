@@ -93,13 +93,13 @@ def settings() -> str:
 
 def metrics() -> str:
     """Lists the metrics, with their kinds and labels."""
-    from shoal.agent.api.http import api_metrics
+    from shoal.agent.api.http import api_metrics, service_metrics
     from shoal.agent.daemon import capacity_metrics
     from shoal.agent.daemon import metrics as of_parts
 
     rows = [
         (f"`{metric.name}`", str(metric.kind), ", ".join(f"`{label}`" for label in metric.labels), metric.help)
-        for metric in (*capacity_metrics.METRICS, *of_parts.METRICS, *api_metrics.METRICS)
+        for metric in (*capacity_metrics.METRICS, *service_metrics.METRICS, *of_parts.METRICS, *api_metrics.METRICS)
     ]
     return table(("metric", "kind", "labels", "meaning"), rows)
 

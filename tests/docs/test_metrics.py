@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 import yaml
-from shoal.agent.api.http import api_metrics
+from shoal.agent.api.http import api_metrics, service_metrics
 from shoal.agent.api.metrics.metric import MetricKind
 from shoal.agent.daemon import capacity_metrics, metrics
 
 TREE = Path(__file__).parents[2]
-METRICS = {metric.name: metric for metric in (*capacity_metrics.METRICS, *metrics.METRICS, *api_metrics.METRICS)}
+MODULES = capacity_metrics, service_metrics, metrics, api_metrics
+METRICS = {metric.name: metric for module in MODULES for metric in module.METRICS}
 # Prometheus adds this metric and these labels itself.
 NOT_OURS = {"up"}
 OF_THE_SCRAPE = {"job", "instance", "node"}

@@ -15,6 +15,7 @@ from ..registry import Api, Call
 MODULES: dict[str, tuple[str, ...]] = {
     "cluster": ("hello", "version", "status", "join", "leave", "forget", "doctor"),
     "nodes": ("members", "show", "workers"),
+    "services": ("services",),
     "wait": ("wait",),
     "placement": ("find", "place", "explain", "models"),
     "watch": ("watch",),

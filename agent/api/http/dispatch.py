@@ -13,8 +13,11 @@ from typing import Any
 import attrs
 import trio
 
+from ....capabilities.values.checks import text
+from ...cluster.scrape_targets import worker_targets
 from ...errors import UnknownCall
-from ..arguments import check_arguments
+from ..arguments import Argument, check_arguments
+from ..node_maps import WORKER_NAME
 from ..registry import Api, Call, Command
 from .bodies import JSON, json_line
 from .documents import HttpResponse, metrics, readiness, status_page
@@ -26,6 +29,7 @@ from .routes import GET, Routes, allow, no_such_method
 
 _Document = HttpResponse | Awaitable[HttpResponse]
 _MakeDocument = Callable[[HttpRequest], _Document]
+_USER = Argument("user", text(256), default=None)
 
 
 @attrs.frozen
@@ -95,7 +99,7 @@ class MonitoringDispatch:
         check_origin(request.authority, request.headers, loopback=False)
         make = self._documents.get(request.path)
         if make is None:
-            served = ", ".join(f"/{path[0]}" for path in self._documents)
+            served = ", ".join("/" + "/".join(path) for path in self._documents)
             raise UnknownCall(f"this port serves only {served}", hint="the API and the page are at api.http")
         return _document(make, request)
 
@@ -106,7 +110,16 @@ def _monitoring_documents(api: Api) -> dict[tuple[str, ...], _MakeDocument]:
         ("healthz",): lambda _: HttpResponse(b"ok\n"),
         ("readyz",): lambda _: readiness(api.agent),
         ("targets",): lambda _: HttpResponse(json_line(api.agent.scrape_targets()), JSON),
+        ("targets", "workers"): lambda request: _worker_targets(api, request),
     }
+
+
+def _worker_targets(api: Api, request: HttpRequest) -> HttpResponse:
+    agent, declared = api.agent, (WORKER_NAME, _USER)
+    asked = check_arguments(declared, from_query(declared, request.query))
+    listed = agent.earlier_workers.listing(agent.view, asked["name"], agent.now()).workers
+    workers = (worker for worker in listed if asked["user"] in (None, worker.user))
+    return HttpResponse(json_line(worker_targets(workers, agent.view)), JSON)
 
 
 def _document(make: _MakeDocument, request: HttpRequest) -> _Document:

@@ -97,6 +97,9 @@ def _why_not_ready(agent: AgentHandle) -> str:
 
 async def metrics(api: Api, accept: str) -> HttpResponse:
     """Answers `/metrics` in the format that the `Accept` header prefers."""
+    from ..calls.services import services_of  # an agent that nobody scrapes does not load these
+    from .service_metrics import service_families
+
     openmetrics = wants_openmetrics(accept)
-    families = (*await api.agent.metrics(), *read_all(METRICS, api))
+    families = (*await api.agent.metrics(), *service_families(services_of(api.agent)), *read_all(METRICS, api))
     return HttpResponse(encode_metrics(families, openmetrics=openmetrics), OPENMETRICS if openmetrics else PROMETHEUS)

@@ -5,7 +5,7 @@ table in `docs/reference/metrics.md`, the alert rules and the dashboard with the
 Prometheus: base units, the unit as a suffix, `_total` for counters. A counter has all its series from the start,
 because Prometheus computes an increase between two samples, and would miss the events before the first one.
 
-`daemon.metrics`, `daemon.capacity_metrics` and `http.api_metrics` declare the metrics.
+`daemon.metrics`, `daemon.capacity_metrics`, `http.api_metrics` and `http.service_metrics` declare the metrics.
 """
 
 from __future__ import annotations

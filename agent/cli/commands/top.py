@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import NoReturn
 
 from ...client.checked_client import CheckedClient
+from ...client.service_status import ask_services
 from ...errors import BadRequirement, NoPermission, ShoalError, UsageError
 from ..columns import LIVING_STATES, column_named
 from ..command import client, command
@@ -115,7 +116,9 @@ def _ask(shoal: CheckedClient, state: TopState) -> TableRow:
     # The last vitals of a dead or left node are out of date, so they are hidden.
     state.rows = [row if row["state"] in LIVING_STATES else {**row, "vitals": None} for row in answer["nodes"]]
     hello = shoal.hello()
-    state.workers = shoal.call("workers")["workers"] if "workers" in hello["calls"] else []
+    if "workers" in hello["calls"]:
+        state.workers, state.services = shoal.call("workers")["workers"], ask_services(shoal)
+        state.asked_at = time.time()
     stocks: list[TableRow] = shoal.call("capacity")["nodes"] if knows_demands(hello) else []
     state.stocks = {stock["node_id"]: stock for stock in stocks if stock["state"] in LIVING_STATES}
     state.problem = "; ".join(answer["warnings"])

@@ -1,47 +1,119 @@
-"""The command `workers`: one row for each worker, in the order in which a caller should try them."""
+"""The command `workers`: the workers in the order in which a caller should try them, and their services."""
 
 from __future__ import annotations
 
 import argparse
+import sys
+import time
 from collections.abc import Sequence
+from typing import NoReturn
 
 from ....capabilities.values.errors import nearest
+from ...client.checked_client import CheckedClient
 from ...client.requests import given
-from ...errors import NoMatch
-from .. import output
+from ...client.service_status import ServiceStatus, ask_services
+from ...errors import NoMatch, TryAgain, Unreachable
+from .. import output, service_texts
 from ..command import FORMATS, client, command
 from ..output import TableRow
-from ..parser import option, positional
+from ..parser import flag, option, positional
 
+_LISTS = "workers", "supervisors", "services"
+# Seconds between two looks of `--watch`.
+_WATCH_SECONDS = 0.5
 _NONE_HINT = "start one with shoal submit --publish NAME -- COMMAND"
 
 
 @command(
     positional("name", "only the workers that were published under this name [default: all]", nargs="?"),
     option("--key KEY", "order the workers for this key, such as a user's id; every node gives the same order"),
+    option("--user USER", "only the workers of this user [default: all]"),
+    flag("--watch", "print the list again whenever it changes, until Ctrl-C"),
     formats=FORMATS,
 )
 def workers(options: argparse.Namespace) -> int:
     shoal = client(options)
+    answer = _ask(shoal, options)
+    if options.watch:
+        _watch(shoal, options, answer)
+    _write(answer, options.output)
+    if answer["workers"]:
+        return 0
+    code = output.report(_why_none(shoal, options, answer))
+    return 0 if options.name is None else code
+
+
+def _ask(shoal: CheckedClient, options: argparse.Namespace) -> TableRow:
     answer = shoal.call("workers", given(name=options.name, key=options.key))
+    answer["services"] = [service.to_map() for service in ask_services(shoal, options.name)]
+    return {**answer, **{key: [row for row in answer[key] if options.user in (None, row["user"])] for key in _LISTS}}
+
+
+def _why_none(shoal: CheckedClient, options: argparse.Namespace, answer: TableRow) -> NoMatch:
+    name, whose = options.name, "" if options.user is None else f" of {options.user}"
+    text = f"there are no workers{whose}" if name is None else f"there is no worker {name!r}{whose}"
+    if answer["services"]:
+        return NoMatch(text)
+    services = ask_services(shoal)
+    if users := sorted({each.user for each in services if each.user and name in (None, each.name)}):
+        return NoMatch(text, hint=f"try --user {nearest(options.user or '', users) or users[0]}")
+    close = name and nearest(name, sorted({each.name for each in services}))
+    return NoMatch(text, hint=f"did you mean {close}?" if close else _NONE_HINT)
+
+
+def _watch(shoal: CheckedClient, options: argparse.Namespace, answer: TableRow) -> NoReturn:
+    shown, is_away = None, False
+    while True:
+        current = [answer["view"]["isolated"], *(answer[key] for key in _LISTS)]
+        if current != shown:
+            shown = current
+            _write_change(answer, options.output)
+        time.sleep(_WATCH_SECONDS)
+        try:
+            answer = _ask(shoal, options)
+        except (TryAgain, Unreachable) as error:
+            if not is_away:
+                output.warn(f"{error.message}; waiting for the agent")
+            is_away = True
+        else:
+            if is_away:
+                shown, is_away = None, False
+
+
+def _write_change(answer: TableRow, form: str) -> None:
+    if form in ("json", "jsonl"):
+        output.write_json(answer, indent=None)
+    elif form == "name":
+        output.write(" ".join(handles_of(answer["workers"])))
+    else:
+        output.write(time.strftime("%H:%M:%S") + ("" if answer["workers"] else "  no workers"))
+        _write(answer, form)
+        output.write("")
+    sys.stdout.flush()
+
+
+def _write(answer: TableRow, form: str) -> None:
     rows: list[TableRow] = answer["workers"]
-    if options.output == "name":
+    if form == "name":
         output.write(*handles_of(rows))
-    elif rows or options.output in output.FOR_PROGRAMS:
-        output.write_rows(answer, rows, options.output, _WIDE if options.output == "wide" else _COLUMNS)
-    if answer["supervisors"] and options.output not in output.FOR_PROGRAMS:
+    elif rows or form in output.FOR_PROGRAMS:
+        output.write_rows(answer, rows, form, _WIDE if form == "wide" else _COLUMNS)
+    if form not in output.FOR_PROGRAMS and (supervised := [row for row in answer["services"] if row["is_supervised"]]):
         if rows:
             output.write("")
-        output.write(*map(_supervisor_line, answer["supervisors"]))
+        _write_services(supervised, answer["supervisors"])
     output.warn_of(answer, isolated=answer["view"]["isolated"])
-    if rows:
-        return 0
-    if options.name is None:
-        output.report(NoMatch("there are no workers", hint=_NONE_HINT))
-        return 0
-    close = nearest(options.name, sorted({row["name"] for row in shoal.call("workers")["workers"]}))
-    hint = f"did you mean {close}?" if close else None if answer["supervisors"] else _NONE_HINT
-    return output.report(NoMatch(f"there is no worker {options.name!r}", hint=hint))
+
+
+def _write_services(rows: Sequence[TableRow], supervisors: Sequence[TableRow]) -> None:
+    output.write_table(rows, (*_SERVICE_COLUMNS, ("SUPERVISOR", lambda row: _supervisors_text(row, supervisors))))
+    notes = [
+        output.escaped(f"{service_texts.title(service)}: {note}")
+        for service in map(ServiceStatus.of, rows)
+        for note in filter(None, (*service.notes, service_texts.last_failure(service, time.time())))
+    ]
+    if notes:
+        output.write("", *notes)
 
 
 def handles_of(rows: Sequence[TableRow]) -> list[str]:
@@ -50,12 +122,20 @@ def handles_of(rows: Sequence[TableRow]) -> list[str]:
     return [each for each in handles if output.is_word(each.removeprefix("[").replace("]:", ":", 1))]
 
 
-def _supervisor_line(row: TableRow) -> str:
-    doubt = " (suspect)" if row["state"] == "suspect" else ""
-    count = row["labels"].get("count", "?")
-    return output.escaped(f"{row['name']} is supervised by {row['user']} on {row['node']}{doubt}, count {count}")
+def _supervisors_text(service: TableRow, supervisors: Sequence[TableRow]) -> str:
+    if service["supervisor"] is None:
+        return "none"
+    own = (row for row in supervisors if (row["name"], row["user"]) == (service["name"], service["user"]))
+    others = sorted({row["node"] for row in own if row["state"] != "suspect"} - {service["supervisor"]})
+    return service["supervisor"] + (f" (standby: {', '.join(others)})" if others else "")
 
 
+_SERVICE_COLUMNS: Sequence[output.Column] = (
+    ("SERVICE", lambda row: row["name"]),
+    ("USER", lambda row: row["user"] or "-"),
+    ("STATE", lambda row: row["state"]),
+    ("READY", lambda row: f"{row['ready']}/{row['wanted'] or '?'}"),
+)
 _COLUMNS: Sequence[output.Column] = (
     ("NAME", lambda row: row["name"]),
     ("STATE", lambda row: row["state"]),

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from .. import claim_texts
+from .. import claim_texts, service_texts
 from ..columns import GONE_STATES, LIVING_STATES, NodeColumn
 from ..output import TableRow, aligned, amount, labels, node_name, printable, vital
 from . import amounts
@@ -15,6 +14,7 @@ from .state import BUSY, SHOWN, USED, TopState, count_text, memory_text
 # Minimum terminal size in columns and lines. A smaller terminal shows only a message.
 MIN_WIDTH, MIN_HEIGHT = 40, 8
 _TITLE, _HEAD, _DIM, _BAD, _WARN = "1", "7", "2", "31", "33"
+_LEVELS = {"ok": "", "warning": _WARN, "problem": _BAD}
 # Columns that are left out in a narrow terminal, in this order. Only the first and the last column are shortened.
 _DROPPED = (
     *("address", "ram", "since", "gpu", "cpus", "free", "note", "mem", "cpu", "model"),
@@ -61,7 +61,7 @@ def frame(state: TopState, width: int, height: int, clock: str) -> list[StyledLi
         return _filled([(text, _WARN)], width, height)
     rows = state.in_order
     totals = _totals(rows, width)[: None if height >= _TALL else 1]
-    head = [(_title(state, clock), _TITLE), *((line, "") for line in totals), *_notice(state)]
+    head = [(_title(state, clock), _TITLE), *((line, "") for line in totals), *_notice(state), *_outage(state)]
     foot = [_prompt(state)]
     middle = height - len(head) - len(foot)
     if state.shows_help:
@@ -98,6 +98,12 @@ def _notice(state: TopState) -> list[StyledLine]:
     if state.status.get("isolated"):
         return [("ISOLATED: this node hears no other node", _BAD)]
     return [(f"{len(state.rows)} shown: {state.wanted}", _WARN)] if state.wanted else []
+
+
+def _outage(state: TopState) -> list[StyledLine]:
+    """Names the services that are down. Their rows may find no room in a small terminal."""
+    down = [service_texts.title(service) for service in state.services if service.level == "problem"]
+    return [(f"DOWN: {', '.join(down)}", _BAD)] if down else []
 
 
 def _totals(rows: Sequence[TableRow], width: int) -> list[str]:
@@ -154,22 +160,23 @@ def _whose(waiter: TableRow) -> str:
 
 
 def _workers(state: TopState, spare: int) -> list[StyledLine]:
-    """Returns a line for each name that the shown nodes have workers of, in about half of the spare lines."""
+    """Returns the services that are unwell or have workers on the shown nodes, in about half of the spare lines."""
     shown = {row["node_id"] for row in state.rows}
-    by_name: dict[str, list[TableRow]] = {}
-    for worker in state.workers:
-        if worker["node_id"] in shown:
-            by_name.setdefault(worker["name"], []).append(worker)
-    if not by_name or spare < 2:
+    workers = [worker for worker in state.workers if worker["node_id"] in shown]
+    nodes: dict[tuple[str, str | None], set[str]] = {}
+    for worker in workers:
+        nodes.setdefault((worker["name"], worker["user"]), set()).add(worker["node"])
+    room = spare // 2
+    services = [each for each in state.services if each.level != "ok" or (each.name, each.user) in nodes][:room]
+    if not services or spare < 2:
         return []
-    names = sorted(by_name)[: max(1, spare // 2)]
-    lines: list[StyledLine] = [(f"WORKERS: {sum(map(len, by_name.values()))}", _HEAD)]
-    width = max(map(len, names))
-    for name in names:
-        states = Counter(worker["state"] for worker in by_name[name])
-        counts = ", ".join(f"{count} {kind}" for kind, count in states.items())
-        nodes = ", ".join(sorted({worker["node"] for worker in by_name[name]}))
-        lines.append((f"{name:<{width}}  {counts} on {nodes}", "" if states.keys() == {"ready"} else _WARN))
+    rows = [(it.name, it.user or "-", it.text, ", ".join(sorted(nodes.get((it.name, it.user), ())))) for it in services]
+    explained = [each for each in services if each.failure][: room - len(services)]
+    lines: list[StyledLine] = [(f"WORKERS: {len(workers)}", _HEAD)]
+    for service, line in zip(services, aligned(rows), strict=True):
+        lines.append((line, _LEVELS[service.level]))
+        if service in explained:
+            lines.append((f"  {service_texts.last_failure(service, state.asked_at)}", _DIM))
     return lines
 
 

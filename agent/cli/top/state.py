@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from ...client.service_status import ServiceStatus
 from ..columns import COLUMNS, NodeColumn, Value, in_order
 from ..output import Answer, TableRow, amount, labels, vital
 from . import amounts
@@ -112,6 +113,9 @@ class TopState:
         self.waiters: Sequence[TableRow] = ()
         self.workers: Sequence[TableRow] = ()
         """The rows of `workers`. Empty if the agent is too old."""
+        self.services: Sequence[ServiceStatus] = ()
+        self.asked_at: float = 0.0
+        """The Unix time of `services`."""
         self.events: list[str] = []
 
     @property

@@ -29,13 +29,20 @@ def test_a_restart_never_looks_like_the_death_of_a_worker(cluster, eventually, w
     assert len({node["generation"] for node in nodes if node["runtimes"]}) == 3
 
 
-def test_death_by_silence_hides_the_workers_at_once(cluster, eventually):
+def test_death_by_silence_hides_the_workers_at_once_but_not_their_service(cluster, eventually, shoal):
     one, two, _three = cluster("one", "two", "three")
-    with two.client() as client, client.published("embed", "w", "h:1"):
+    with (
+        two.client() as client,
+        client.published("embed", "s", "-", state="supervising", labels={"count": 1}),
+        client.published("embed", "w", "h:1"),
+    ):
         eventually(lambda: states(one) == ["ready"], "the worker")
         two.send(signal.SIGSTOP)
         eventually(lambda: one.states()["two"] == "dead", "the verdict")
         assert states(one) == []
+        shown = shoal("workers", "embed", agent=one)
+        assert (shown.returncode, shown.stdout.splitlines()[1].split()[2:]) == (3, ["down", "0/1", "none"])
+        assert "no supervisor (lost with two)" in shown.stdout
         two.send(signal.SIGCONT)
         eventually(lambda: states(one) == ["ready"], "its return")
 
@@ -54,8 +61,12 @@ def test_the_commands_and_http_show_them(agents, shoal):
             ["NAME", "STATE", "NODE", "HANDLE", "USER", "INSTANCE"],
             ["embed", "ready", "one", "10.0.0.7:8000", user, "w1"],
             [],
-            f"embed is supervised by {user} on one, count 2".split(),
+            ["SERVICE", "USER", "STATE", "READY", "SUPERVISOR"],
+            ["embed", user, "short", "1/2", "one"],
         ]
+        assert shoal("workers", "--user", user, "-o", "name", agent=one).stdout == "10.0.0.7:8000\n"
+        other = shoal("workers", "embed", "--user", "nobody", agent=one)
+        assert (other.returncode, other.stdout, f"try --user {user}" in other.stderr) == (3, "", True)
         assert f"embed/w1  ready at 10.0.0.7:8000, of {user}" in shoal("show", agent=one).stdout
         mistyped = shoal("workers", "embd", "-o", "json", agent=one)
         assert (mistyped.returncode, json.loads(mistyped.stdout)["workers"]) == (3, [])

@@ -56,8 +56,6 @@ def test_the_command_keeps_workers_that_outlive_it_until_the_count_is_0(lab, cli
     eventually(lambda: ready(client) == ["away", "home"], "a worker on each node")
     process.send_signal(signal.SIGHUP)  # its output is no terminal, so it goes on
     assert b"shoal supervise web --count 0" in lab.run("web", command="cancel")[2]
-    ids = lab.run("web", command="logs")[2].decode().split()[-1]
-    assert (ids.count(","), lab.run(ids, command="logs")[0]) == (1, 0)
     first = client.workers("web")[0]
     client.cancel(first.claim_id)
     read_until(process.stdout, f"{first.instance} on {first.node} has ended")
@@ -263,3 +261,30 @@ def test_a_wrong_line_is_refused_before_anything_starts(client, capfd, line, wor
 def test_wrong_arguments_are_refused_before_anything_starts(client, wrong, error, words):
     with pytest.raises(error, match=words), supervise(**{"name": "web", "count": 1, "start": dict} | wrong):
         pass
+
+
+def test_logs_and_watch_follow_a_name_through_a_replacement(lab, client, eventually):
+    watching = lab.start("--watch", "web", command="workers", text=True)
+    read_until(watching.stdout, "no workers")
+    with supervise("web", command=["sh", "-c", 'echo "I am $SHOAL_CLAIM"; exec "$@"', "-", *SERVER], count=2) as web:
+        first, second = web.wait(60)
+        read_until(watching.stdout, "2/2")
+        code, out, _ = lab.run("web", command="logs")
+        assert (code, out.count(b"==> "), out.count(b"I am ")) == (0, 2, 2)
+        following = lab.start("web", "--follow", command="logs", text=True)
+        assert {read_until(following.stdout, "I am").split()[-1] for _ in "12"} == {first.claim_id, second.claim_id}
+        client.cancel(first.claim_id)
+        assert read_until(following.stdout, "I am").split()[-1] not in (first.claim_id, second.claim_id)
+    read_until(watching.stdout, "no supervisor")
+    assert b"did you mean web?" in lab.run("wbe", command="logs")[2]
+    lab.run("web", "--count", "0", command="supervise")
+    eventually(lambda: following.poll() == 0, "the end of --follow")
+
+
+def test_a_name_without_a_worker_shows_its_last_failure(lab, client, eventually):
+    with supervise("broken", command=["sh", "-c", "echo no such model; exit 7"], count=1):
+        eventually(lambda: b"last failure" in lab.run("broken", command="workers")[1], "a failure")
+    eventually(lambda: b"no job of broken runs" in lab.run("broken", command="logs")[2], "the end of all tries")
+    assert lab.run("broken", command="logs")[:2] == (0, b"no such model\n")
+    with client.published("own", "w", "h:1"):
+        assert b"no submitted jobs" in lab.run("own", command="logs")[2]

@@ -13,6 +13,8 @@ from fake_nvidia import FakeDriver, gpu
 pytestmark = [pytest.mark.root, pytest.mark.skipif(not shutil.which("prometheus"), reason="needs Debian's prometheus")]
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
+READY = 'shoal_workers{name="chat",state="ready"}'
+WANTED, SUPERVISED = 'shoal_workers_wanted{name="chat"}', 'shoal_supervised{name="chat"}'
 
 
 def fetch(host, url, *options):
@@ -39,10 +41,11 @@ def prometheus(network, directory):
             "http_sd_configs": [{"url": url, "refresh_interval": "1s"}],
             "relabel_configs": [{"source_labels": ["__meta_shoal_label_rack_row"], "target_label": "row"}],
         }
+        workers = {"url": f"{url}/workers?name=chat", "refresh_interval": "1s"}
         settings = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": [str(DEPLOY / "prometheus-rules.yml")],
-            "scrape_configs": [job],
+            "scrape_configs": [job, {"job_name": "chat", "http_sd_configs": [workers]}],
         }
         (directory / "prometheus.yml").write_text(json.dumps(settings))
         flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:9090"]
@@ -75,17 +78,26 @@ def test_prometheus_scrapes_three_nodes_from_one_address(network, on_host, prome
     for panel in json.loads((DEPLOY / "grafana-dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
             query(re.sub(r"\$__(rate_interval|range)", "1m", target["expr"]).replace("$instance", ".*"))
-    three.kill()
+    with (
+        three.client() as client,
+        client.published("chat", "s", "-", state="supervising", labels={"count": 2}),
+        # The agent's own port stands in for a server that has metrics.
+        client.published("chat", "w", f"{hosts['three'].v4}:{three.status()['metrics'].rpartition(':')[2]}"),
+    ):
+        eventually(lambda: query('up{job="chat",name="chat"}') == {"three": 1}, "the worker to be scraped")
+        eventually(lambda: query('ALERTS{alertname="ShoalTooFewWorkers",name="chat"}'), "the alert about 1 of 2")
+        three.kill()
     eventually(lambda: one.states()["three"] == "dead", "the death of a node")
     eventually(lambda: query('ALERTS{alertname="ShoalAgentDown"}') == {"three": 1}, "the alert about the dead node")
+    eventually(lambda: query('ALERTS{alertname="ShoalServiceDown",name="chat"}'), "the alert about its service")
     assert fetch(hosts["two"], f"{url}/targets")[1].count('"targets"') == 3
 
 
-def test_the_port_serves_four_documents_and_changes_nothing(network, on_host):
+def test_the_port_serves_only_documents_and_changes_nothing(network, on_host):
     agent = on_host("one", api={"metrics": "7933"}).start().ready()
     other, url = network.host("other"), f"http://{network.hosts['one'].v4}:7933"
     assert agent.status()["metrics"] == "0.0.0.0:7933"
-    for path in ("metrics", "healthz", "readyz", "targets"):
+    for path in ("metrics", "healthz", "readyz", "targets", "targets/workers"):
         assert fetch(other, f"{url}/{path}")[0] == 200
         assert fetch(other, f"{url}/{path}", "-X", "POST")[0] == 405
     for path in ("", "v1/members", "v1/openapi.json", "v1/cordon"):
@@ -136,6 +148,10 @@ def test_metrics_show_pools_gpus_and_waiters(network, on_host, directory, eventu
         ("ShoalClientsTurnedAway", {'shoal_api_incidents_total{incident="connections turned away"}': "0x65 9x10"}),
         ("ShoalGpuFault", {"shoal_gpu_fault": "1x70"}),
         ("ShoalGpuFaulty", {"shoal_gpu_fault": "1x70", 'shoal_gpu_faulty{gpu="0",reason="needs a reset"}': "1x70"}),
+        ("ShoalServiceDown", {READY: "0x70", WANTED: "2x70", SUPERVISED: "1x70"}),
+        ("ShoalTooFewWorkers", {READY: "1x70", WANTED: "2x70", SUPERVISED: "1x70"}),
+        ("ShoalNoSupervisor", {READY: "1x70", SUPERVISED: "0x70", 'shoal_workers{name="plain",state="ready"}': "0x70"}),
+        ("ShoalServiceGone", {READY: "1x30", WANTED: "1x30", SUPERVISED: "1x30"}),
         ("ShoalLongWait", {"shoal_longest_wait_seconds": "20000+60x70"}),
         ("ShoalGpuUsedWithoutClaim", {'shoal_gpus{state="busy"}': "1x70", "shoal_waiters": "1x70"}),
         (

@@ -270,3 +270,14 @@ def test_it_shows_workers_while_there_are_some(page, cluster):
         open_details(page)
         shows(page, "#facts", HOSTILE)
     page.until(is_hidden)
+
+
+def test_a_service_without_a_worker_raises_the_alarm(page, cluster):
+    labels = {"count": 2, "shoal.failure": HOSTILE, "shoal.failed_at": 1}
+    with cluster[1].client() as there, there.published("chat", "s", "-", state="supervising", labels=labels):
+        shows(page, "#alarm", f"chat of {USER} is down: 0 of 2 ready")
+        shows(page, "#workers", f" ago: {HOSTILE}")
+        shows(page, "#counts", "1 service down")
+        with there.published("chat", "w", "h:1"):
+            shows(page, "#counts", "1 service degraded")
+            assert texts(page, "#alarm") == [""]

@@ -1,7 +1,7 @@
 "use strict";
 // Keeps the state of the cluster current, and derives what the views share.
 //
-// Members arrive by `watch`, amounts by `capacity` and workers by `workers`; the agent answers these from gossip.
+// Members arrive by `watch`, amounts by `capacity`, workers by `workers` and `services`; all come from gossip.
 // Only the owners know who holds a claim, so those questions are paced by the number of nodes that they disturb.
 
 const LABELS = "arch,cpu_count,ram_mb,gpu_count,gpu_name";
@@ -30,6 +30,7 @@ const cluster = {
   activity: new Map(), // rows of `gpus` by node id and number
   waiters: [],
   workers: [],
+  services: [], // worst first
   unanswered: [],
   claimsAt: 0,
   events: [],
@@ -138,7 +139,8 @@ async function readCapacity() {
 }
 
 async function readWorkers() {
-  ({ workers: cluster.workers } = await ask("workers"));
+  const [{ workers }, { services }] = await Promise.all([ask("workers"), ask("services")]);
+  Object.assign(cluster, { workers, services });
 }
 
 // Asks owners again when the books of the nodes that `subjects` returns have changed, and now and then otherwise.

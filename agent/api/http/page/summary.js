@@ -8,13 +8,21 @@ const EVENT_STYLES = { failed: "bad", suspected: "warn", "claim-lost": "bad", is
 function drawHeader(nodes) {
   const own = nodes.find((n) => n.here),
     states = grouped(nodes, (n) => n.state);
+  const down = cluster.services.filter((service) => service.level === "problem"),
+    unwell = cluster.services.filter((service) => service.level === "warning");
   fill($("here"), own && joined([cluster.name !== "shoal" && cluster.name, `seen from ${nameOf(own)}`]));
   fill(
     $("counts"),
     STATES.map((s) => states.has(s) && h(`span.${s}`, `${number(states.get(s).length)} ${s}`)),
+    down.length > 0 && h("strong.bad", `${counted(down.length, "service")} down`),
+    unwell.length > 0 && h("span.warn", `${counted(unwell.length, "service")} degraded`),
   );
   fill($("link"), cluster.problem || "live");
-  fill($("alarm"), cluster.isolated && "This node hears no other node, so the page may be out of date.");
+  fill(
+    $("alarm"),
+    cluster.isolated && h("span", "This node hears no other node, so the page may be out of date."),
+    down.slice(0, LISTED).map((it) => h("span", h("strong", it.name), ` of ${userOf(it)} is down: ${it.text}.`)),
+  );
   document.body.classList.toggle("live", !cluster.problem);
   document.title = own ? `shoal: ${nameOf(own)}` : "shoal";
 }
@@ -158,26 +166,27 @@ function drawUsers(nodes) {
   );
 }
 
-const WORKER_STYLES = { ready: "good", draining: "warn", suspect: "warn", starting: "soft" };
+const LEVEL_STYLES = { warning: "warn", problem: "bad" };
 
 function drawWorkers() {
-  const names = [...grouped(cluster.workers, (worker) => worker.name)].sort(([a], [b]) => byName(a, b));
-  const counts = (workers) =>
-    [...grouped(workers, (worker) => worker.state)].flatMap(([state, some], at) => [
-      at > 0 && ", ",
-      h(`span.${WORKER_STYLES[state] ?? ""}`, `${number(some.length)} ${state}`),
-    ]);
-  const places = (nodes) => (nodes.length > LISTED ? counted(nodes.length, "node") : nodes.sort(byName).join(", "));
-  $("workers").parentElement.hidden = !names.length;
+  const keyOf = (row) => JSON.stringify([row.name, row.user]),
+    workers = grouped(cluster.workers, keyOf);
+  $("workers").parentElement.hidden = !cluster.services.length;
   fill(
     $("workers"),
-    listed(names, ([name, workers]) =>
-      h(
-        "li",
-        pair(h("strong.cut", name), h("span", counts(workers))),
-        h("span.soft", `on ${places(unique(workers.map((worker) => worker.node)))}`),
-      ),
-    ),
+    listed(cluster.services, (service) => serviceItem(service, workers.get(keyOf(service)) ?? [])),
+  );
+}
+
+function serviceItem(service, workers) {
+  const nodes = unique(workers.map((worker) => worker.node)).sort(byName),
+    ago = service.failed_at ? ` ${time(Math.max(0, Date.now() / 1000 - service.failed_at))} ago` : "";
+  return h(
+    "li",
+    h("span.cut", h("strong", service.name), " ", h("span.soft", userOf(service))),
+    h(`span.${LEVEL_STYLES[service.level] ?? (service.ready ? "good" : "")}`, service.text),
+    nodes.length > 0 && h("span.soft", `on ${nodes.length > LISTED ? counted(nodes.length, "node") : nodes.join(", ")}`),
+    service.failure && h("span.soft", `last failure${ago}: ${service.failure}`),
   );
 }
 

@@ -1,7 +1,8 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.cluster.scrape_targets import encode_target, scrape_targets
+from shoal.agent.client.values import Worker
+from shoal.agent.cluster.scrape_targets import encode_target, scrape_targets, worker_targets
 from shoal.gossip.values.member import Member, Section, SectionKind, State
 
 ROSTER = SimpleNamespace(view={}, name_of=lambda node_id: f"n{node_id[-1]}", label_sources=lambda _: {})
@@ -40,3 +41,14 @@ def test_a_node_is_listed_where_prometheus_can_reach_it(node, target):
 
 def test_a_living_node_replaces_the_dead_one_that_had_its_address():
     assert targets(member(1), member(2, state=State.DEAD)) == {"n1": "10.0.0.1:7933"}
+
+
+def test_a_worker_is_a_target_once_it_has_served_at_its_own_nodes_address():
+    view = {"a": SimpleNamespace(addr="10.0.0.1:7931"), "b": SimpleNamespace(addr="[fd00::2]:7931")}
+    handles = "10.0.0.1:1", "http://10.0.0.1:2/", "10.0.0.9:1", "tcp://10.0.0.1:1", "10.0.0.1:1/x", "actor"
+    workers = [
+        *(Worker("chat", "w", handle, node_id="a") for handle in handles),
+        Worker("chat", "w", "[fd00::2]:3", node_id="b", state="starting", labels={"shoal.served": True}),
+        Worker("chat", "w", "[fd00::2]:4", node_id="b", state="starting"),
+    ]
+    assert [each["targets"][0] for each in worker_targets(workers, view)] == ["10.0.0.1:1", "10.0.0.1:2", "[fd00::2]:3"]

@@ -8,6 +8,8 @@ from shoal.agent.cli.top.amounts import CLAIMED, COLOURS, FREE, bar
 from shoal.agent.cli.top.frame import frame
 from shoal.agent.cli.top.screen import keys
 from shoal.agent.cli.top.state import BUSY, SORTS, USED, TopState
+from shoal.agent.client.service_status import service_statuses
+from shoal.agent.client.values import Worker
 
 
 def row(name, *, state="alive", busy=0, free=500, load=0, note=100, **fields):
@@ -243,14 +245,20 @@ def test_it_shows_the_load_of_every_gpu_and_the_programs_on_a_busy_one():
     assert "4% free\n" in text
 
 
-def test_the_workers_of_the_shown_nodes_are_counted_by_name(state):
+def test_it_shows_the_services_of_the_shown_nodes_and_those_that_are_down(state):
     assert not any(line.startswith("WORKERS") for line in shown(state))
     rows = (("embed", "n2", "ready"), ("embed", "n1", "ready"), ("llm", "n1", "ready"), ("embed", "n1", "starting"))
-    state.workers = [
-        {"name": name, "node": node, "node_id": node * 4, "state": now}
-        for name, node, now in (*rows, ("embed", "filtered", "ready"))
-    ]
+    rows += (("hidden", "filtered", "ready"),)
+    workers = [Worker(name, "w", "h:1", node, now, "ann", node_id=node * 4) for name, node, now in rows]
+    labels = {"count": 1, "shoal.failure": "exit code 7", "shoal.failed_at": 10}
+    state.services = service_statuses(workers, [Worker("web", "s", "-", user="bob", labels=labels)])
+    state.workers, state.asked_at = [worker._asdict() for worker in workers], 130
     lines = shown(state)
-    at = lines.index("WORKERS: 4")
-    assert lines[at + 1 : at + 4] == ["embed  2 ready, 1 starting on n1, n2", "llm    1 ready on n1", "EVENTS"]
+    assert lines[lines.index("WORKERS: 4") + 1 : lines.index("EVENTS")] == [
+        "web    bob  0 of 1 ready",
+        "  last failure 2m ago: exit code 7",
+        "embed  ann  2 ready, 1 starting  n1, n2",
+        "llm    ann  1 ready              n1",
+    ]
+    assert "DOWN: web of bob" in shown(state, height=8)
     assert all(len(shown(state, height=height)) == height for height in range(8, 20))

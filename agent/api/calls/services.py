@@ -1,0 +1,28 @@
+"""The call `services`. The registry loads it through `table`, and the metrics report the same."""
+
+from __future__ import annotations
+
+from ....placement.index.workers import lost_supervisors
+from ...client.service_status import ServiceStatus, service_statuses
+from ...client.values import Worker
+from ..agent_handle import AgentHandle
+from ..answer_forms import Pages, in_pages
+from ..node_maps import WORKER_NAME, view_map
+from ..registry import Request, query
+
+
+@query(WORKER_NAME)
+def services(request: Request) -> Pages:
+    """Sums up the workers and supervisors of each user and name, or of one `name`, worst first.
+
+    A service stays listed while a node that is dead or has left is known to have had its supervisor.
+    """
+    agent = request.agent
+    head = {"view": view_map(agent.view, agent.now(), agent.subscriptions.token)}
+    return in_pages(map(ServiceStatus.to_map, services_of(agent, request.arguments["name"])), head, name="services")
+
+
+def services_of(agent: AgentHandle, name: str | None = None) -> list[ServiceStatus]:
+    listing = agent.earlier_workers.listing(agent.view, name, agent.now())
+    supervisors = (*listing.supervisors, *lost_supervisors(agent.view, name))
+    return service_statuses(map(Worker._make, listing.workers), map(Worker._make, supervisors))

@@ -1,0 +1,90 @@
+"""Workers and supervisors are summed up to the status of each service."""
+
+import pytest
+from shoal.agent.api.http.service_metrics import MAX_SERVICES, service_families
+from shoal.agent.client.service_status import ServiceStatus, ask_services, service_statuses
+from shoal.agent.client.values import Worker
+from shoal.agent.errors import UnknownCall
+
+
+def worker(state="ready", name="chat", user="ann", **labels):
+    return Worker(name, "w", "h:1", "a", state, user, labels={f"shoal.{key}": it for key, it in labels.items()})
+
+
+def supervisor(count, node="a", state="ready", **labels):
+    """The supervisor on a is the oldest. Without a `revision`, it is of release 0.4."""
+    row = worker(state, digest="d", **labels)
+    return row._replace(node=node, started=ord(node), labels={**row.labels, "count": count})
+
+
+@pytest.mark.parametrize(
+    ("workers", "supervisors", "expected"),
+    [
+        ([worker()], [], "ok ok: 1 ready"),
+        ([worker("starting")], [], "starting ok: 0 ready, 1 starting"),
+        ([worker("suspect")], [], "down warning: 0 ready, 1 suspect"),
+        ([worker(revision=0)], [], "unsupervised warning: 1 ready; no supervisor"),
+        ([], [supervisor(1)], "down problem: 0 of 1 ready"),
+        ([worker("draining")], [supervisor(1)], "short warning: 0 of 1 ready, 1 draining"),
+        ([], [supervisor(2, state="suspect")], "down problem: 0 of 2 ready; no supervisor (lost with a)"),
+        (
+            [worker()],
+            [supervisor(1, revision=2, outdated=1)],
+            "updating ok: 1 of 1 ready; update to revision 2: 1 worker to replace",
+        ),
+        (
+            [worker()],
+            [supervisor(1, revision=1, given_up="2:e")],
+            "ok ok: 1 of 1 ready; the update to revision 2 was given up",
+        ),
+        ([worker()], [supervisor(1, revision=3, given_up="2:e")], "ok ok: 1 of 1 ready"),
+        ([worker()], [supervisor(1, revision="x", given_up=1, failure=2, failed_at="y")], "ok ok: 1 of 1 ready"),
+    ],
+)
+def test_state_and_words(workers, supervisors, expected):
+    (status,) = service_statuses(workers, supervisors)
+    assert f"{status.state} {status.level}: {status.text}" == expected
+    assert ServiceStatus.of({**status.to_map(), "later": 1}) == status
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "acts"),
+    [
+        ({"revision": 0}, {"revision": 0}, "a"),
+        ({"revision": 0}, {"revision": 1}, "b"),
+        ({}, {"revision": 1}, "a"),
+        ({"revision": 1, "state": "suspect"}, {"revision": 1}, "b"),
+        ({"revision": 1, "given_up": "2:d"}, {"revision": 2, "trial": True}, "a"),
+        ({"revision": 1, "given_up": "2:d"}, {"revision": 2}, "b"),
+    ],
+)
+def test_the_count_of_the_acting_supervisor_is_wanted(older, newer, acts):
+    (status,) = service_statuses([], [supervisor(5, "b", **newer), supervisor(2, "a", **older)])
+    assert (status.supervisor, status.wanted) == (acts, {"a": 2, "b": 5}[acts])
+
+
+def test_the_latest_failure_counts_whoever_saw_it():
+    supervisors = [supervisor(1, failure="old", failed_at=1), supervisor(1, "b", failure="new", failed_at=2)]
+    assert service_statuses([], supervisors)[0].failure == "new"
+
+
+def test_users_are_apart_and_the_worst_comes_first():
+    found = service_statuses([worker(user="al"), worker(user=None)], [supervisor(1), supervisor(0, name="passing")])
+    assert [(each.user, each.state) for each in found] == [("ann", "down"), (None, "ok"), ("al", "ok")]
+
+
+def test_the_client_sums_up_for_an_agent_of_release_0_4():
+    class OldAgent:
+        def call(self, name, _arguments):
+            if name != "workers":
+                raise UnknownCall(name)
+            return {"workers": [worker()._asdict()], "supervisors": [supervisor(2)._asdict()]}
+
+    assert [each.text for each in ask_services(OldAgent())] == ["1 of 2 ready"]
+
+
+def test_many_names_do_not_push_a_supervised_one_out_of_the_metrics():
+    actors = [worker("starting", f"actor{number}") for number in range(2 * MAX_SERVICES)]
+    by_state, wanted, supervised = service_families(service_statuses([*actors, worker()], [supervisor(1)]))
+    assert len(by_state.readings) == 4 * MAX_SERVICES
+    assert wanted.readings == supervised.readings == ((("chat", "ann"), 1),)
