@@ -26,7 +26,7 @@ SECTIONS = {
         "proxy": ("proxy", "serve the workers of some names at one URL", "shoal proxy chat --listen 127.0.0.1:8080"),
         "publish": ("jobs.publish", "make a server that already runs here a worker", "shoal publish chat --port 11434"),
         "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
-        "logs": ("jobs.logs", "print the output of a submitted job", "shoal logs 17_3 --follow"),
+        "logs": ("jobs.logs", "print the output of a submitted job, or of workers", "shoal logs 17_3 --follow"),
         "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),
         "extend": ("jobs.extend", "add time to the limit of a job or a claim", "shoal extend 17 2h"),
         "retry": ("jobs.control", "run the tasks of a job again that are not done", "shoal retry 17"),
