@@ -11,13 +11,20 @@ from ..jobs.job import host_of
 _DIAL_SECONDS = 4.0
 
 
-def why_unreachable(worker: Worker, node_address: str) -> str:
-    """Returns why this node cannot connect to the worker, or "". Only a port of the worker's own node is dialled."""
+def own_port(worker: Worker, node_address: str) -> int | None:
+    """Returns the port of a handle that is HOST:PORT of the worker's own node. No other handle is ever dialled."""
     host, port = host_of(worker.handle), worker.handle.rpartition(":")[2]
-    if not host or host != host_of(node_address) or not (port.isdecimal() and 0 < int(port) < 65536):
+    if host and host == host_of(node_address) and port.isdecimal() and 0 < int(port) < 65536:
+        return int(port)
+    return None
+
+
+def why_unreachable(worker: Worker, node_address: str) -> str:
+    """Returns why this node cannot connect to the worker's `own_port`, or ""."""
+    if (port := own_port(worker, node_address)) is None:
         return ""
     try:
-        socket.create_connection((host, int(port)), _DIAL_SECONDS).close()
+        socket.create_connection((host_of(node_address), port), _DIAL_SECONDS).close()
     except OSError as error:
         return (
             f"cannot be reached at {worker.handle} ({error.strerror or 'no answer'});"

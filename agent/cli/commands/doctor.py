@@ -1,16 +1,21 @@
-"""`shoal doctor`: finds problems of a node and its cluster, and says what to do."""
+"""`shoal doctor`: finds problems of a node and its cluster, and says what to do.
+
+The agent checks the node and its gossip. This process adds the checks that need a caller's view, or the user's ssh.
+"""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from ...errors import NoPermission, Unreachable
+from ...errors import NoPermission, ShoalError, UnknownCall, Unreachable
 from .. import output
 from ..command import client, command
 from ..demand import require_support
 from ..output import TableRow
 from ..parser import flag
+from .doctor_ssh import check_logins
+from .doctor_workers import check_ports, check_services
 
 _COLUMNS: Sequence[output.Column] = (
     ("CHECK", lambda row: row["check"]),
@@ -20,7 +25,9 @@ _COLUMNS: Sequence[output.Column] = (
 
 
 @command(
-    flag("--gpus", "instead, claim each free GPU of this node, and check that CUDA or HIP then sees only that one")
+    flag("--gpus", "instead, claim each free GPU of this node, and check that CUDA or HIP then sees only that one"),
+    flag("--ssh", "try your ssh to other nodes in any case, such as for root, or soon after a refused login"),
+    flag("--no-ssh", "do not try your ssh to other nodes; wins over --ssh"),
 )
 def doctor(options: argparse.Namespace) -> int:
     """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""
@@ -51,8 +58,25 @@ def _try_gpus(options: argparse.Namespace) -> int:
 
 def _answer(options: argparse.Namespace) -> TableRow:
     try:
-        return client(options).doctor()
+        shoal = client(options)
+        answer = shoal.doctor()
     except (Unreachable, NoPermission) as error:
         todo = error.hint or "start an agent with shoal run"
         finding = {"check": "agent", "level": "problem", "what": error.message, "todo": todo}
         return {"well": False, "findings": [finding]}
+    added = [*_findings("workers", check_services(shoal)), *_findings("ports", check_ports(shoal))]
+    is_well = answer["well"] and all(finding["level"] == "ok" for finding in added)
+    if not options.no_ssh:  # it does not count for `well`, because many clusters need no ssh
+        added += _findings("ssh", check_logins(shoal, insists=options.ssh))
+    return {**answer, "well": is_well, "findings": [*answer["findings"], *added]}
+
+
+def _findings(check: str, found: Iterator[tuple[str, str, str]]) -> Iterator[TableRow]:
+    """Runs a check. An error becomes a finding, so that the other findings are still shown."""
+    try:
+        rows = list(found)
+    except UnknownCall:
+        rows = [("ok", "not checked: the agent's release is too old", "")]
+    except ShoalError as error:
+        rows = [("warning", error.message, error.hint or "")]
+    return ({"check": check, "level": level, "what": what, "todo": todo} for level, what, todo in rows)

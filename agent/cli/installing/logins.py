@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import threading
-from collections.abc import Mapping
 
 from ...client.client import Client
-from ...errors import ShoalError
-from ...jobs import BRIDGE_FLAG, events, ssh
-from ...jobs.queue.far_end import FarEnd
+from ...jobs import ssh
+from ...jobs.queue.far_end import login_failure
 
 _AGENT_VARIABLE = b"SSH_AUTH_SOCK"
 # Limit of the nodes that are tried, one after the other. Most users have one key for all.
@@ -23,24 +20,9 @@ def agent_only_logins(shoal: Client, requirement: str) -> list[str]:
     without = {name: value for name, value in os.environb.items() if name != _AGENT_VARIABLE}
     here, nodes = shoal.show().node_id, shoal.find(requirement, labels=False)
     for node in [each for each in nodes if each.node_id != here][:_MOST_NODES]:
-        if ssh.is_refusal(_login_failure(shoal, node.node_id, without)):
-            if _login_failure(shoal, node.node_id, dict(os.environb)):
+        if ssh.is_refusal(login_failure(shoal, node, without)):
+            if login_failure(shoal, node, dict(os.environb)):
                 return []  # the supervisor says that, with the reason
             advice = f"use a key without a passphrase, so that `SSH_AUTH_SOCK= ssh {node.name} true` works"
             return [f"ssh to {node.name} works only through this login's ssh agent, which the unit lacks; {advice}"]
     return []
-
-
-def _login_failure(shoal: Client, node_id: str, variables: Mapping[bytes, bytes]) -> str:
-    far_end = FarEnd(node_id)
-    timer = threading.Timer(ssh.LOGIN_SECONDS, far_end.kill)
-    timer.start()
-    try:
-        far_end.open(shoal, ssh.SshCaller(variables=variables, directory=b"."), BRIDGE_FLAG)
-        events.close(far_end.writing)
-        list(far_end.messages)  # up to the end of ssh
-    except ShoalError as error:
-        return error.message
-    finally:
-        timer.cancel()
-    return ""

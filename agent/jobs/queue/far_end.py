@@ -6,8 +6,8 @@ import contextlib
 import itertools
 import os
 
-from ...errors import TryAgain, Unreachable
-from .. import events, ssh
+from ...errors import ShoalError, TryAgain, Unreachable
+from .. import BRIDGE_FLAG, events, ssh
 from ..detached.orders import OpenRunner, RunnerOpened
 
 TYPE_CHECKING = False
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from ...client.client import Client
+    from ...client.values import Node
+    from ..job import Variables
     from ..values import JobMessage
 
 
@@ -72,3 +74,24 @@ class FarEnd:
         if (connection := self._login.stop()) is not None:
             with contextlib.suppress(OSError):
                 connection.process.kill()
+
+
+def login_failure(agent: Client, node: Node, variables: Variables, seconds: float = ssh.LOGIN_SECONDS) -> str:
+    """Logs in at a node as a job would, and leaves nothing there. Returns why that failed, or ""."""
+    far_end, failure = FarEnd(node.node_id), f"cannot start shoal on {node.name}: the login took over {seconds:g} s"
+
+    def log_in() -> None:
+        nonlocal failure
+        try:
+            far_end.open(agent, ssh.SshCaller(variables=variables, directory=b"."), BRIDGE_FLAG)
+            failure = ""
+            events.close(far_end.writing)
+            list(far_end.messages)  # up to the end of ssh
+        except ShoalError as error:
+            failure = error.message
+
+    try:
+        events.in_thread(log_in).join(seconds)  # a child of ssh can keep the pipes open after the kill
+        return failure
+    finally:
+        far_end.kill()

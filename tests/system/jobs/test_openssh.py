@@ -1,6 +1,7 @@
-"""`shoal exec` through a real OpenSSH server, between two network namespaces, with keys and files of its own."""
+"""`exec` and `doctor` through a real OpenSSH server, between two network namespaces, with its own keys and files."""
 
 import contextlib
+import json
 import shlex
 import shutil
 import subprocess
@@ -163,3 +164,38 @@ def test_the_command_ends_before_its_claim(lab, site, victim, eventually):
     if victim != "exec":
         assert family.exec.wait(45) == 69
         assert b"shoal: lost the connection to away" in family.exec.stderr.read()
+
+
+def doctor(lab, check, *words, ssh_options=""):
+    """Returns the one finding of a check, as text."""
+    variables = {"SHOAL_SSH": f"{lab.variables['SHOAL_SSH']} {ssh_options}"}
+    _, out, err = lab.run("-o", "json", *words, command="doctor", variables=variables)
+    assert err == b""
+    (finding,) = [each for each in json.loads(out)["findings"] if each["check"] == check]
+    return "{level}: {what} | {todo}".format(**finding)
+
+
+@pytest.mark.parametrize(
+    ("option", "reason", "step"),
+    [
+        ("-oUserKnownHostsFile=/dev/null -oStrictHostKeyChecking=ask", "Host key verification failed", "host key"),
+        ("-oPubkeyAuthentication=no", "Permission denied (publickey", "ssh-copy-id away"),
+    ],
+)
+def test_the_doctor_shows_the_reason_of_ssh_and_does_not_repeat_a_refused_login(lab, option, reason, step):
+    found = doctor(lab, "ssh", ssh_options=option)
+    assert (found.startswith("warning"), reason in found, step in found) == (True, True, True), found
+    assert reason in doctor(lab, "ssh")
+    assert doctor(lab, "ssh", "--ssh") == "ok: logged in at 1 node | "
+
+
+def test_the_doctor_names_the_firewall_in_front_of_a_ready_worker(lab, site, eventually):
+    network, server = site[2], "import socket, sys; kept = socket.create_server(('', 8123)); sys.stdin.read()"
+    lab.start("--on", "away", "--publish", "web", "--port", "8123", "--", sys.executable, "-Sc", server)
+    eventually(lambda: [each["state"] for each in lab.home.call("workers")["workers"]] == ["ready"], "the worker")
+    assert doctor(lab, "ports", "--no-ssh") == "ok: connected to 1 of 1 worker on other nodes | "
+    network.drop_where("tcp dport 8123 counter drop")
+    found = doctor(lab, "ports", "--no-ssh")
+    assert found.startswith("problem: web cannot be reached")
+    assert "probably a firewall blocks TCP port 8123 of away" in found
+    assert network.dropped
