@@ -22,6 +22,7 @@ from types import MappingProxyType
 from ...client.client import Client
 from ...client.values import Worker
 from ...errors import ShoalError
+from .caller import DemoCaller
 from .processes import DemoCluster, DemoFailed
 
 # The simulated hardware. Amounts in MiB. As on real cards, the driver keeps some of `gpu_vram_mb` for itself.
@@ -64,14 +65,22 @@ _TASK = """\
 echo "seed $1 on $SHOAL_NODE, attempt $SHOAL_ATTEMPT"
 if [ "$1" = 3 ] && [ "$SHOAL_ATTEMPT" = 1 ]; then echo "loss is NaN" >&2; exit 1; fi
 """
-# It ends with the demo, and when its node "loses power".
+# It answers with its handle, and ends with the demo. While its node has "no power" it is silent, and then it ends.
 _SERVER = """\
-import http.server, os, sys
-server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), http.server.BaseHTTPRequestHandler)
-server.timeout = 0.1
-while os.path.exists("serve.py") and not os.path.exists(os.environ["SHOAL_NODE"] + ".off"):
+import http.server, os, sys, time
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b"127.0.0.1:%d" % server.server_port)
+server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Handler)
+server.timeout, off = 0.1, os.environ["SHOAL_NODE"] + ".off"
+while os.path.exists("serve.py") and not os.path.exists(off):
     os.kill({demo}, 0)
     server.handle_request()
+while os.path.exists("serve.py") and os.path.exists(off):
+    os.kill({demo}, 0)
+    time.sleep(0.1)
 """
 KEYS = tuple(f"user-{number}" for number in range(60))
 POLL_SECONDS = 0.02
@@ -271,9 +280,6 @@ def _sweep(cluster: DemoCluster, own: str) -> None:
 
 
 def _supervise(cluster: DemoCluster, own: str) -> None:
-    def ready(key: str | None = None) -> list[Worker]:
-        return [worker for worker in cluster.client(own).workers("embed", key=key) if worker.state == "ready"]
-
     _print("Three workers, which a supervisor keeps placed. Each is a small web server ...\n")
     server = cluster.directory / "serve.py"
     server.write_text(_SERVER.format(demo=os.getpid()), encoding="utf-8")
@@ -281,22 +287,14 @@ def _supervise(cluster: DemoCluster, own: str) -> None:
     _print(f"$ shoal {shlex.join(arguments)} python serve.py {{port}} &\n")
     try:
         supervisor = cluster.ask(own, *arguments, sys.executable, "-S", "serve.py", "{port}", until_eof=True)
-        _wait("three workers", lambda: len(ready()) == 3)
+        _wait("three workers", lambda: len(_ready(cluster, own)) == 3)
         _run(cluster, own, "workers", "embed")
-        before, victim = {key: ready(key)[0] for key in KEYS}, ready()[0]
-        _print(f"A caller takes the first worker for its key. Now {victim.node} loses power ...")
-        began = time.monotonic()
-        with cluster.silenced(victim.node):
-            (cluster.directory / f"{victim.node}.off").touch()
-            _wait("the replacement", lambda: len(workers := ready()) == 3 and victim not in workers)
-        seconds, after = time.monotonic() - began, {key: ready(key)[0] for key in KEYS}
-        stayed = [key for key in KEYS if after[key] == before[key]]
-        _print(
-            f"Its worker was replaced after {seconds:.1f} s. Of {len(KEYS)} keys, {len(stayed)} stay where they were, "
-            f"such as {stayed[0]} on {before[stayed[0]].node}.\n"
-            "The others were the lost worker's, or are the new one's.\n"
-        )
-        _run(cluster, own, "workers", "embed", "--key", stayed[0])
+        arguments = ("proxy", "embed", "--listen", "127.0.0.1:0")
+        _print(f"$ shoal {shlex.join(arguments)} &")
+        proxy = cluster.ask(own, *arguments, until_eof=True)
+        _print(serving := proxy.stdout.readline())  # pyright: ignore[reportOptionalMemberAccess]
+        victim = _lose_power(cluster, own, DemoCaller(serving.partition("http://")[2].strip()))
+        _print(f"The proxy has said:\n{cluster.finish(proxy)}")
         _print("The supervisor has said, until its end:")
         said = cluster.finish(supervisor).splitlines()
         # The lost worker's job can tell of its end only because its node is simulated.
@@ -306,6 +304,37 @@ def _supervise(cluster: DemoCluster, own: str) -> None:
         server.unlink()
     cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(own))
     _wait("all five nodes again", lambda: _knows_all(cluster.client(own)))
+
+
+def _lose_power(cluster: DemoCluster, own: str, caller: DemoCaller) -> Worker:
+    """Silences a worker and its agent while requests go through the proxy. Returns that worker."""
+
+    def three_others_answer() -> bool:
+        return len(set(caller.ask(KEYS).values()) - {victim.handle}) == 3
+
+    nodes = {worker.handle: worker.node for worker in _ready(cluster, own)}
+    before, victim = caller.ask(KEYS), _ready(cluster, own)[0]
+    _print(f"A caller asks that URL with {len(KEYS)} keys, and never retries. Now {victim.node} loses power ...")
+    began, off = time.monotonic(), cluster.directory / f"{victim.node}.off"
+    with cluster.silenced(victim.node):
+        off.touch()
+        _wait("the replacement", three_others_answer)
+    off.unlink()
+    seconds, after = time.monotonic() - began, caller.ask(KEYS)
+    stayed = [key for key in KEYS if after[key] == before[key]]
+    _print(
+        f"All {len(caller.seconds)} requests were answered. The slowest took {max(caller.seconds):.1f} s: "
+        "the proxy sent it again when gossip had declared the node dead.\n"
+        f"A replacement answered after {seconds:.1f} s. Of {len(KEYS)} keys, {len(stayed)} stay where they were, "
+        f"such as {stayed[0]} on {nodes[before[stayed[0]]]}.\n"
+        "The others were the lost worker's, or are the new one's.\n"
+    )
+    _run(cluster, own, "workers", "embed", "--key", stayed[0])
+    return victim
+
+
+def _ready(cluster: DemoCluster, own: str) -> list[Worker]:
+    return [worker for worker in cluster.client(own).workers("embed") if worker.state == "ready"]
 
 
 def _run(cluster: DemoCluster, name: str, *arguments: str) -> int:
