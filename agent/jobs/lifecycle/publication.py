@@ -32,6 +32,8 @@ class WorkerPublications:
         self._ready: _Publication | None = None
         self._shown: tuple[str, Mapping[str, Any]] | None = None
         self._edition = 0
+        self.answers: int = 0
+        """Counts the agent's answers. An agent that has restarted answers each publication again."""
 
     @property
     def is_listed(self) -> bool:
@@ -74,7 +76,11 @@ class WorkerPublications:
 
     def _publish(self, state: str, handle: str, labels: Mapping[str, Any]) -> _Publication:
         args = {**self._args, "state": state, "handle": handle, "labels": {**self._args["labels"], **labels}}
-        return _Publication(self._agent, args, self._changed)
+        return _Publication(self._agent, args, self._answered)
+
+    def _answered(self) -> None:
+        self.answers += 1
+        self._changed()
 
 
 class _Publication(Holding):

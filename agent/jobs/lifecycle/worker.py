@@ -17,7 +17,7 @@ from ..job import host_of
 from ..values import JobMessage
 from . import drain, sockets
 from .advice import StartAdvice
-from .check import ServerCheck, address_of, host_to_check, is_local, only_on_loopback
+from .check import ServerCheck, accepts, address_of, host_to_check, is_local, only_on_loopback
 from .health import SILENT_SECONDS, UNREADY_SECONDS, WorkerHealth, is_left_to_supervisor
 from .publication import WorkerPublications
 
@@ -74,6 +74,7 @@ class PublishedWorker:
         self._open: frozenset[ServerCheck] = frozenset()
         self._began = self._check_at = math.inf
         self._is_ready = self._is_withdrawn = False
+        self._answers_seen = 0
         in_thread(self._follow)
 
     def started(self, port: int, *, knows_port: bool) -> None:
@@ -119,10 +120,21 @@ class PublishedWorker:
             return host_of(self._agent.call("status").get("addr") or "")
         return ""
 
+    def _follow_address(self) -> None:
+        """Takes the node's new address, if it has one."""
+        if not (self._is_ready and is_local(self._host)):
+            self._host = self._node_host() or self._host
+        elif (answers := self.listing.answers) != self._answers_seen and (host := self._node_host()):
+            # `init` restarts the agent at a new address, while loopback still works. A server that listens only at
+            # the old address keeps that, because the check would end it.
+            self._answers_seen = answers
+            if host != self._host and is_local(host) and accepts(host, self._port):
+                self._host = host
+
     def _begin_check(self) -> None:
         health = self._health
-        if health.has_served and not (self._is_ready and is_local(self._host)):  # the node may have another address
-            self._host = self._node_host() or self._host
+        if health.has_served:
+            self._follow_address()
         now = time.monotonic()
         if not (host := host_to_check(self._host, self._port)):
             health.excused()

@@ -5,6 +5,7 @@ import json
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import time
 import urllib.request
@@ -215,6 +216,27 @@ def test_a_server_on_loopback_is_told_so(make_lab, network):
         process = lab.start("--on", "away", "--publish", "chat", "--", *server())
         assert b"the worker chat listens only on loopback (127.0.0.1:" in process.stderr.readline()
         assert [row["state"] for row in lab.away.call("workers")["workers"]] == ["starting"]
+
+
+@pytest.mark.root
+def test_a_handle_leaves_loopback_with_its_agent_if_the_server_can_follow(network, on_host, eventually, throughout):
+    def handles():
+        return {row["handle"] for row in agent.call("workers")["workers"] if row["state"] == "ready"}
+
+    agent, host = on_host("box"), network.hosts["box"]
+    agent.configure({"gossip": {"bind": "127.0.0.1:7931"}})
+    agent.start().ready()
+    with contextlib.ExitStack() as stack:
+        for address, port in (("0.0.0.0", 9000), ("127.0.0.1", 9001)):
+            for line in (f"http.server -b {address} {port}", f"shoal.agent.cli publish web --port {port}"):
+                command = [*host.within, "env", f"SHOAL_API_SOCKET={agent.socket}", sys.executable, "-m", *line.split()]
+                stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
+        eventually(lambda: handles() == {"127.0.0.1:9000", "127.0.0.1:9001"})
+        agent.kill()
+        agent.configure({"gossip": {"bind": host.address, "allow_plaintext": True}})
+        agent.start().ready()
+        eventually(lambda: handles() == {f"{host.v4}:9000", "127.0.0.1:9001"})
+        throughout(4, lambda: "127.0.0.1:9001" in handles())
 
 
 @pytest.mark.big
