@@ -208,6 +208,17 @@ class _WorkerCreator(Client):
             tie.has_published = True
 
 
+def await_published(runtime: str, instances: set[str]) -> None:
+    """Waits until this machine's agent shows these instances, so that the next `reserved` considers their nodes.
+
+    It gives up without an error: the caller may have no agent, and a node may have died meanwhile.
+    """
+    until = time.monotonic() + _GOSSIP_SECONDS
+    with contextlib.suppress(ShoalError), Client() as client:
+        while instances - {each.instance for each in client.workers(runtime)} and time.monotonic() < until:
+            time.sleep(_READY_POLL_SECONDS)
+
+
 def find_worker(shoal: Client | None, is_meant: Callable[[Worker], bool]) -> Worker:
     with _client(shoal) as client:
         if (worker := next(filter(is_meant, client.workers()), None)) is None:

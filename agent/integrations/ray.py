@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from ..client.client import Client
 from ..errors import BadArgument, Unreachable
-from .adoption import ActorClaim, find_worker, reserved
+from .adoption import ActorClaim, await_published, find_worker, reserved
 
 if TYPE_CHECKING:
     from ..client.hints import ReserveKeywords
@@ -67,14 +67,16 @@ def join() -> list[str]:
     """
     publisher = _ray.remote(num_cpus=0)(_NodePublisher)
     lasting = {**_LASTING, "get_if_exists": True}
+    nodes = [node for node in _ray.nodes() if node["Alive"]]
     asked = [
         publisher.options(name=node["NodeID"], scheduling_strategy=_on(node["NodeID"]), **lasting)
         .remote()
         .publish.remote(_cluster(), node)
-        for node in _ray.nodes()
-        if node["Alive"]
+        for node in nodes
     ]
-    return sorted(name for name in _ray.get(asked) if name is not None)
+    names = {node["NodeID"]: name for node, name in zip(nodes, _ray.get(asked), strict=True) if name is not None}
+    await_published("ray", set(names))
+    return sorted(names.values())
 
 
 def create_actor(  # noqa: PLR0913 - each has a default

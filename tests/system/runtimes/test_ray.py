@@ -20,6 +20,7 @@ class Trainer:
 USER = """
 import os, sys, time
 import ray, training
+from shoal.agent import Client
 from shoal.agent.integrations.ray import create_actor, join
 
 @ray.remote(max_restarts=3, num_gpus=1)
@@ -61,9 +62,10 @@ def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_acto
         assert any("Ray runtime started" in line for line in node.stdout)
     evaluate = user(USER, head, on=one)
 
-    assert evaluate("join()") == evaluate("join()") == ["one", "two"]
+    # In one expression, so that gossip has no time to catch up after the call.
+    assert evaluate("[join(), len(Client().find('runtime(ray)'))]") == [["one", "two"], 2]
+    assert evaluate("join()") == ["one", "two"]
     assert [runtime.slots for runtime in two.client().show().runtimes] == [1]
-    eventually(lambda: len(one.client().find("runtime(ray)")) == 2, "the runtime on both nodes")
     assert evaluate("ray.get((actor := create_actor(training.Trainer, gpus=2)).gpus.remote())") == "0,1"
     assert evaluate("(actor := None)") is None
     eventually(lambda: not two.client().claims(), "the end of its claim")
