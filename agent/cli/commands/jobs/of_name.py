@@ -9,7 +9,8 @@ import contextlib
 from collections.abc import Sequence
 
 from .....capabilities.values.errors import nearest
-from ....errors import BadArgument, Refused, ShoalError, UnknownCall, UsageError
+from ....client.service_status import ServiceStatus, ask_services
+from ....errors import BadArgument, Refused, ShoalError, UnknownCall, Unreachable, UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.messages import CANCELLED
 from ....jobs.queue.batch import JobId, job_id
@@ -48,7 +49,7 @@ class NamedJobs:
     def new_workers(self) -> list[JobId]:
         """Returns the jobs of the workers that no earlier call has seen."""
         found: set[str] = set()
-        for worker in filter(is_own, self._published(self._name)["workers"]):
+        for worker in filter(is_own, self._published()["workers"]):
             if worker["claim_id"] in self._known_claims:
                 continue
             self._known_claims.add(worker["claim_id"])
@@ -61,23 +62,25 @@ class NamedJobs:
         return [job_id(each) for each in sorted(found)]
 
     def is_published(self) -> bool:
-        answer = self._published(self._name)
+        answer = self._published()
         return any(map(is_own, (*answer["workers"], *answer["supervisors"])))
 
-    def _published(self, name: str | None) -> TableRow:
+    def _published(self) -> TableRow:
         with contextlib.suppress(UnknownCall, BadArgument):  # an old agent, or a name that only a job can have
-            return self._agent.call("workers", {} if name is None else {"name": name})
+            return self._agent.call("workers", {"name": self._name})
         return {"workers": [], "supervisors": []}
 
     def _supervisor_nodes(self) -> list[str]:
-        return sorted({row["node"] for row in self._published(self._name)["supervisors"] if is_own(row)})
+        return sorted({row["node"] for row in self._published()["supervisors"] if is_own(row)})
 
     def _in_queues(self) -> list[tuple[JobId, TableRow]]:
         queues = [self._queues.own, *home_queues(self._queues)]
         for node in self._supervisor_nodes():
-            with contextlib.suppress(ShoalError):  # `_why_none` names the node
+            try:
                 if isinstance(queue := self._queues.at(node), FarQueue):
                     queues.append(queue)
+            except ShoalError as error:
+                output.warn(f"your jobs of {node} are left out: {error.message}")
 
         def read(queue: AnyQueue) -> Sequence[TableRow]:
             return queue.ask(ListJobs(limit=_SEARCHED_JOBS))["jobs"] if queue.exists else ()
@@ -90,18 +93,22 @@ class NamedJobs:
         ]
 
     def _why_none(self) -> ShoalError:
-        name, everything = self._name, self._published(None)
-        rows = [*everything["workers"], *everything["supervisors"]]
-        named = [row for row in rows if row["name"] == name]
-        if nodes := self._supervisor_nodes():
-            hint = f"shoal workers {name} shows its last failure; its jobs are in your queue on {listed(nodes)}"
-            return Refused(f"found no job of {name}", hint=hint)
-        if any(map(is_own, named)):
-            return Refused(f"the workers of {name} are no submitted jobs, so shoal has no log of them")
+        name, services = self._name, list[ServiceStatus]()
+        with contextlib.suppress(UnknownCall):
+            services = ask_services(self._agent)
+        named = [each for each in services if each.name == name]
+        own = next((each for each in named if is_own(each.to_map())), None)
+        if own and own.lost_on:
+            return Unreachable(f"the jobs of {name} were started from {listed(own.lost_on)}, which does not answer")
+        if own and own.supervisor:
+            hint = f"its supervisor starts them from {own.supervisor}; shoal workers {name} shows its last failure"
+            return Refused(f"found no jobs of {name}", hint=hint)
+        if own:
+            return Refused(f"found no submitted jobs among the workers of {name}, and only those have a log")
         if named:
-            users = listed(sorted({row["user"] or "another user" for row in named}))
+            users = listed([each.user or "another user" for each in named])
             return Refused(f"{name} belongs to {users}, and you can read only your own logs")
-        close = nearest(name, sorted({row["name"] for row in rows}))
+        close = nearest(name, sorted({each.name for each in services}))
         hint = "ids are 17, 17_3 or 17@NODE; shoal jobs lists them, and shoal jobs @NODE those submitted on that node"
         text = f"{name!r} is no id of a job, and no name of your workers or of your jobs here"
         return UsageError(text, hint=f"did you mean {close}?" if close else hint)
