@@ -56,6 +56,7 @@ def test_a_supervised_worker_serves_on_through_an_upgrade(agents, directory, sit
         (handle,) = wait_until(lambda: handles(agent), "the worker")
         site.shoal(agent, "exec", "--", "sleep", "5")  # by then, each process has loaded all its code
         site.install(TODAY)
+        assert site.shoal(agent, "workers").split()[-3:] == ["ok", "1/1", "box"]
         refusal = site.shoal(agent, "submit", "--publish", "fixed", "--port", port, *SERVER, fails=True)
         assert "the agent of this node has the older release 0.4.0; upgrade it to 0.5.0 for --port" in refusal
         agent.stop()
