@@ -14,8 +14,9 @@ Used by every part that stores or publishes times, and by the roster, which conv
 from __future__ import annotations
 
 import contextlib
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 import attrs
@@ -55,6 +56,8 @@ class Clock:
         self._elapsed = passed
         self.boot: str = boot()
         """The `boot_id` of this run."""
+        self.boot_ids: Mapping[str, str] = {"boot": self.boot, "system_boot": os.environ.get("SYSTEM_BOOT_ID", "")}
+        """To store with whatever a reboot ends. The second is from shoal.service, and differs in a container."""
         self.zero: float = wall() - passed()
         """Unix time at which the elapsed time was 0, by the wall clock at the start. Relates the times of two runs."""
 
@@ -65,6 +68,11 @@ class Clock:
     def step(self) -> float:
         """Seconds by which the wall clock was set forward since the start. Add it to a time to show it to people."""
         return self._wall() - self.unix()
+
+    def has_rebooted(self, stored: Mapping[str, Any]) -> bool:
+        """Returns True if the machine or its container has booted since these `boot_ids` were stored."""
+        then, now = stored.get("system_boot"), self.boot_ids["system_boot"]
+        return stored["boot"] != self.boot or bool(then and now and then != now)
 
     def mark(self) -> dict[str, str | float]:
         """Returns the clock data to store beside wall times, so that `set_since` can detect a changed wall clock."""

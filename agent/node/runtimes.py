@@ -170,14 +170,14 @@ class Runtimes:
             return
         lasting = (entry for entry in entries if not entry.runtime.ends_with_agent)
         rows = [[entry.stage.value, entry.uid, runtime_row(entry.runtime)] for entry in lasting]
-        value = {"boot": self._clock.boot, "entries": rows}
+        value = {**self._clock.boot_ids, "entries": rows}
         try:
             self._state.save(_FILE, value)
         except StateUnusable:
             self._state.keep(_FILE, value)
 
     def _restored(self, value: Any) -> list[_Published]:
-        if value["boot"] != self._clock.boot:  # no process outlives a reboot
+        if self._clock.has_rebooted(value):  # no process outlives a reboot
             return []
         return [
             _Published(attrs.evolve(runtime_of_row(row, "entries"), is_unconfirmed=True), Stage(stage), uid)

@@ -146,7 +146,7 @@ class Store:
 
     def _whole(self, contents: Stored) -> dict[str, Any]:
         return {
-            "boot": self._clock.boot,
+            **self._clock.boot_ids,
             "zero": self._clock.zero,
             "fence": contents.ledger.fence,
             "claims": [claim.to_plain() for claim in contents.ledger],
@@ -190,7 +190,7 @@ class Store:
         shift = self._clock.zero - float(value["zero"]) if self._clock.boot and "zero" in value else 0.0
         claims = [self._shifted(Claim.from_plain(row), shift) for row in value["claims"][:MAX_CLAIMS]]
         fence, ended = int(value["fence"]), [str(claim_id) for claim_id in value.get("ended", ())]
-        if value["boot"] != self._clock.boot:
+        if self._clock.has_rebooted(value):
             return Stored(Ledger((), max(fence, self._last_fence)), {}, [*ended, *(claim.claim_id for claim in claims)])
         foreign = {name: int(mb) for name, mb in value.get("foreign", {}).items()}
         paused_until = float(value["paused_until"]) + shift if value.get("paused_until") else 0.0

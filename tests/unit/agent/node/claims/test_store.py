@@ -173,6 +173,14 @@ async def test_the_log_ends_with_a_reboot(start, state, log):
     assert again.ledger.fence >= claims.ledger.fence
 
 
+@pytest.mark.parametrize(("then", "now", "kept"), [("1", "2", ""), ("1", "1", "ab"), ("", "1", "ab"), ("1", "", "ab")])
+async def test_claims_end_with_the_reboot_of_a_container_if_that_is_sure(start, monkeypatch, then, now, kept):
+    monkeypatch.setenv("SYSTEM_BOOT_ID", then)
+    await grant(start(), *"ab")
+    monkeypatch.setenv("SYSTEM_BOOT_ID", now)
+    assert ids(start()) == kept
+
+
 async def test_a_deleted_log_is_not_written_to(start, log):
     await grant(claims := start(), *"ab")
     log.unlink()
