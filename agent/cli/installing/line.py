@@ -6,13 +6,17 @@ rises only if an earlier reader would run the line wrongly.
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Mapping, Sequence
+from types import UnionType
+from typing import Any, get_args, get_origin
 
 from ...errors import BadConfiguration, BadFrame
 from ...jobs.values import Plain
 
 FORMAT = 1
+_JSON_NAMES = {str: "text in quotes", int: "a whole number", bool: "true or false", list: "a list", dict: "an object"}
 
 
 class LineRevision(Plain):
@@ -84,6 +88,24 @@ class LineStack(Plain):
                 raise BadConfiguration(f"{path} is damaged: its format is no whole number", hint=hint)
             if stored["format"] > FORMAT:
                 raise BadConfiguration(f"{path} is from a later release of shoal", hint=f"upgrade, or {hint}")
+            _check_types(stored, cls, "")
             return cls(lines=[InstalledLine.of(each) for each in stored["lines"]], given_up=stored["given_up"])
         except (ValueError, KeyError, TypeError, BadFrame) as error:
             raise BadConfiguration(f"{path} is damaged: {error}", hint=hint) from None
+
+
+def _check_types(value: Any, annotation: Any, path: str) -> None:
+    """Raises TypeError. After an edit by hand, a wrong type would otherwise crash the unit at each of its starts."""
+    if get_origin(annotation) is UnionType:  # with None, which is never stored
+        annotation = get_args(annotation)[0]
+    origin = get_origin(annotation)
+    expected: Any = list if origin is Sequence else annotation if annotation in _JSON_NAMES else dict
+    if value.__class__ is not expected:
+        raise TypeError(f"{path.lstrip('.')} must be {_JSON_NAMES[expected]}")
+    if origin is not None:
+        for key, item in enumerate(value) if expected is list else value.items():
+            _check_types(item, get_args(annotation)[-1], f"{path}[{key}]")
+    elif expected is dict:
+        for name, field in inspect.get_annotations(annotation, eval_str=True).items():
+            if name in value:
+                _check_types(value[name], field, f"{path}.{name}")

@@ -46,6 +46,10 @@ def test_a_stored_line_opens_whole():
         (STORED[:-9], "damaged"),
         (b"[]", "damaged"),
         (STORED.replace(b"words", b"w"), "words"),
+        (STORED.replace(b'"supervise"', b"2"), r"lines\[0\].words\[0\] must be text in quotes"),
+        (STORED.replace(b'"b"', b"null"), r"variables\[A\] must be text"),
+        (STORED.replace(b"3", b'"3"'), "revision.number must be a whole number"),
+        (STORED.replace(b"false", b'"false"'), "must be true or false"),
         (b'{"format": 2}', "later"),
     ],
 )
