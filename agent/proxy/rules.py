@@ -109,6 +109,8 @@ def check_site(policy: ProxyPolicy, fields: Mapping[str, str], *, on_loopback: b
 
 def route_by_path(names: Sequence[str], request: h11.Request) -> tuple[str | None, bytes]:
     """Returns the name, or None if the body must tell it; and the target for the worker. Raises OwnAnswer."""
+    if (b"max-forwards", b"0") in request.headers:  # the agent, which looks for the engines of this machine
+        raise error_answer(404, "not_forwarded", "this is shoal proxy, and the request has Max-Forwards: 0")
     if len(names) == 1:
         return names[0], request.target
     path, mark, query = request.target.decode().partition("?")

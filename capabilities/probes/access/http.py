@@ -62,7 +62,8 @@ def _exchange(url: str, sent: bytes | None, seconds: float) -> HttpAnswer:
 
 def _request(peer: h11.Connection, url: str, body: bytes | None) -> bytes:
     path, host = _target(url)
-    headers = [("Host", host), ("Accept", "application/json"), ("Connection", "close")]
+    # Without Max-Forwards, `shoal proxy` on an engine's port would pass for that engine, with another node's models.
+    headers = [("Host", host), ("Accept", "application/json"), ("Connection", "close"), ("Max-Forwards", "0")]
     if body is not None:
         headers += [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
     try:

@@ -14,6 +14,7 @@ import pytest
 import tiny_model
 from shoal.agent import open_proxy
 from shoal.agent.errors import AddressInUse
+from shoal.capabilities.probes.access.http import get as probing_get
 
 from tests.prerequisites import program
 
@@ -118,6 +119,12 @@ def test_in_python_a_key_has_the_order_of_workers(cluster, start, eventually):
                     assert f"{answer.read().decode()}:9000" == client.workers("chat", key=key)[0].handle
             with pytest.raises(AddressInUse), open_proxy("chat", listen=proxy.url, socket_path=client.socket_path):
                 pass
+
+
+def test_the_search_for_local_engines_is_neither_passed_on_nor_held(cluster):
+    (agent,) = cluster("one")
+    with open_proxy("chat", listen=0, socket_path=str(agent.socket)) as proxy:
+        assert probing_get(f"{proxy.url}/v1/models", 30).json["error"]["code"] == "not_forwarded"
 
 
 @pytest.mark.long
