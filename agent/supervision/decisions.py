@@ -7,7 +7,7 @@ Loading a model takes minutes, so a worker that may still serve is worth more th
 workers are first sorted into sets (`sets`), and then each set gets its treatment:
 
     set       has                                          counts  ends
-    ending    been told to end                             no      is told again
+    ending    been told to end                             no      is told again, unless it is needed by then
     late      not become ready within the start time       no      at once
     retiring  a draining node, a faulty GPU, a near time   no      when its replacement serves; or, if it is overdue
               limit, or 30 s of silence                            and none serves, one at a time
@@ -107,6 +107,7 @@ class Supervision:
         self.role.choose(view)
         self._follow_workers(view, now)
         self._follow_starts(view, now)
+        self._take_back_ends(now)
 
         sets = self._sets(now)
         has_suspects = any(worker.state == "suspect" for worker in view.workers)
@@ -230,6 +231,14 @@ class Supervision:
             elif self._starter.age(start, now) >= self._service.start_seconds:
                 self._starter.withdraw(start, is_late=True)
                 self._note_failure(start.node_id, self.role.revision, now)
+
+    def _take_back_ends(self, now: float) -> None:
+        """Judges a worker anew if the order to end has not reached it, and too few others serve by now."""
+        for seen in self._seen.values():
+            is_unheeded = seen.ended_at is not None and now >= seen.ended_at + _REPEAT_SECONDS
+            serves = seen.serves and seen.worker.state != "suspect"
+            if is_unheeded and serves and len(self._sets(now).serving) < self.role.count:
+                seen.ended_at = None
 
     def _steady(self, needless: dict[SeenWorker, Cause], now: float) -> dict[SeenWorker, Cause]:
         """Returns those that have been needless for long enough."""

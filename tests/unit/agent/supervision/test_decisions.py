@@ -256,6 +256,14 @@ def test_a_worker_that_does_not_end_counts_no_more_and_is_told_again():
     assert scene.run(15) == ["end b1", "end b1"]
 
 
+def test_a_surplus_that_was_out_of_reach_stays_if_it_is_needed_by_now():
+    scene = Scene(1, worker("a1"), worker("b1"), free="")
+    assert scene.run(3) == ["end b1"]
+    del scene.workers[0]
+    assert scene.run(60) == []
+    assert scene.core.ready(scene.now) == (worker("b1"),)
+
+
 def test_a_supervisor_without_its_agent_keeps_its_starts():
     scene = Scene(1)
     scene.run()
