@@ -127,13 +127,13 @@ def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors:
         return status._replace(is_supervised=any(REVISION in worker.labels for worker in workers))
 
     labels = acting.labels
-    failed = max((each.labels for each in living or supervisors), key=lambda each: number_label(each, FAILED_AT))
+    failure, failed_at = last_failure_of(living or supervisors)
     status = status._replace(
         wanted=number_label(labels, COUNT),
         is_supervised=True,
         revision=number_label(labels, REVISION),
-        failure=text_label(failed, FAILURE) or None,
-        failed_at=number_label(failed, FAILED_AT) or None,
+        failure=failure or None,
+        failed_at=failed_at or None,
     )
     if not living:
         return status._replace(lost_on=tuple(sorted({each.node for each in supervisors})))
@@ -141,6 +141,12 @@ def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors:
     is_updating = given_up is None and (OUTDATED in labels or labels.get(TRIAL) is True)
     outdated = number_label(labels, OUTDATED) if is_updating else None
     return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up)
+
+
+def last_failure_of(supervisors: Sequence[Worker]) -> tuple[str, int]:
+    """Returns the text and the time of the latest failure that any of them reports; "" and 0 without one."""
+    labels = max((each.labels for each in supervisors), key=lambda each: number_label(each, FAILED_AT))
+    return text_label(labels, FAILURE), number_label(labels, FAILED_AT)
 
 
 def ask_services(shoal: AnyClient, name: str | None = None) -> list[ServiceStatus]:

@@ -15,8 +15,9 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from ...placement.index.workers import STATES, WorkerListing, WorkerRow
+from ..client.service_status import last_failure_of
 from ..client.values import Worker
-from ..client.worker_labels import FAILURE, SERVED, text_label
+from ..client.worker_labels import SERVED
 
 
 class ProxyView(NamedTuple):
@@ -170,6 +171,6 @@ class Balancer:
         supervisors = [each for each in self._view.supervisors if (each.name, each.user) == (name, self._user)]
         if not supervisors:
             parts.append("it has no supervisor")
-        elif failure := max(text_label(each.labels, FAILURE) for each in supervisors):
+        elif failure := last_failure_of(supervisors)[0]:
             parts.append(f"the last failure: {failure}")
         return "; ".join(parts)

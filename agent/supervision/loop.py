@@ -191,7 +191,7 @@ class SupervisorLoop:
     def _announce(self, event: events.SupervisorEvent) -> None:
         if event.is_warning:
             self._last_warning = text_of(event)
-        if text := "".join(c if c.isprintable() else " " for c in failure_of(event)):
+        if text := "".join(c if c.isprintable() else " " for c in failure_of(event, self._lookout.node)):
             self._last_failure = {
                 FAILURE: text.encode()[:STR_BYTES].decode(errors="ignore"),
                 FAILED_AT: int(time.time()),

@@ -30,16 +30,18 @@ def is_joining(status: Mapping[str, Any]) -> bool:
 
 
 class Lookout:
-    """Reads the view of one name from an agent."""
+    """Reads the view of one name from an agent. After the first `view`, `node` is the name of its node."""
 
     def __init__(self, shoal: AnyClient, name: str) -> None:
         self._shoal, self._name = shoal, name
+        self.node: str = ""
         self._generation: int | None = None
         """That of the agent, once it knows its cluster."""
 
     def view(self, user: str, in_doubt: Callable[[Sequence[Worker]], Iterable[str]]) -> WorkersView:
         """Returns what the agent knows. Raises ShoalError if that cannot be trusted."""
         found, here = self._shoal.workers(self._name), self._shoal.show()
+        self.node = here.name
         if here.generation != self._generation:
             if is_joining(self._shoal.status()):
                 raise TryAgain("the agent has just started, and looks for the other nodes")

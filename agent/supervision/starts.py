@@ -55,7 +55,7 @@ def _follow(job: Job, tie: Tie, *, has_node: bool, cares: Callable[[], bool]) ->
             return StartFailure(f"job {job} did not begin: {waited_for or task['reason']}", is_refusal=True)
         if task["state"] == "cancelled":
             return StartFailure(f"job {job} was cancelled", is_refusal=True)
-        return StartFailure(f"job {job} on {task['node']}: {task['reason'] or 'exit code 0'}; see shoal logs {job}")
+        return StartFailure(f"job {job} on {task['node']}: {task['reason'] or 'exit code 0'}", job=str(job))
     return None
 
 

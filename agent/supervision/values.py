@@ -113,11 +113,13 @@ class StartFailure(NamedTuple):
     """The end of a start. `is_refusal`: it got no claim, so the worker's program is not at fault.
 
     `reason` is shown to the cluster. `detail` is not, because the text of an exception may hold a command or a secret.
+    `job`: the one whose log says more.
     """
 
     reason: str
     is_refusal: bool = False
     detail: str = ""
+    job: str = ""
 
 
 class StartWorker(NamedTuple):

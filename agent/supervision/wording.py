@@ -121,11 +121,14 @@ def text_of(event: SupervisorEvent) -> str:
             raise TypeError(f"{event!r} has no wording")
 
 
-def failure_of(event: SupervisorEvent) -> str:
-    """Returns what the cluster may see of an event as the name's last failure; "" if the event is no failure."""
+def failure_of(event: SupervisorEvent, here: str) -> str:
+    """Returns what the cluster may see of an event as the name's last failure; "" if the event is no failure.
+
+    `here`: the supervisor's node. On a node with another home, the number of a job alone means another job.
+    """
     match event:
         case events.StartFailed(_, failure) | events.EndExplained(failure):
-            return failure.reason
+            return f"{failure.reason}; see shoal logs {failure.job}@{here}" if failure.job else failure.reason
         case events.EndsWorker(worker, Cause.LATE | Cause.OVERDUE | Cause.UNHEALTHY | Cause.FAULTY_GPU):
             return f"{named(worker)}: {_CAUSES[event.cause]}"
         case events.LacksRoom() | events.WorkerLost() | events.WorkerAdvised() | events.StartWithdrawn(is_late=True):
@@ -139,4 +142,6 @@ def _start(node: str | None) -> str:
 
 
 def _whole(failure: StartFailure) -> str:
+    if failure.job:
+        return f"{failure.reason}; see shoal logs {failure.job}"
     return f"{failure.reason}: {failure.detail}" if failure.detail else failure.reason

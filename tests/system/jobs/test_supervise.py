@@ -106,10 +106,13 @@ def test_a_start_in_line_ends_with_a_supervisor_that_is_killed(lab, client, even
     assert [(task["state"], task["attempt"]) for task in Job(job).tasks()] == [("cancelled", 0)]
 
 
-def test_a_command_that_fails_is_named_with_its_log(lab, client):
+def test_a_command_that_fails_is_named_with_its_log(lab, client, eventually):
     process = started(lab, "web --count 1 -o json", "sh", "-c", "echo no model; exit 3")
     job = json.loads(read_until(process.stdout, "exit code 3; see shoal logs"))["text"].split()[-1]
     assert "no model" in Job(job).log()
+    shown = eventually(lambda: client.call("services")["services"][0]["failure"]).split()[-1]
+    assert shown.endswith("@home")
+    assert "no model" in Job(shown).log()
 
 
 def test_submit_fits_as_start_and_a_busy_node_is_waited_for(client, eventually):

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.client.values import Worker
-from shoal.agent.client.worker_labels import FAILURE, SERVED
+from shoal.agent.client.worker_labels import FAILED_AT, FAILURE, SERVED
 from shoal.agent.proxy.balancer import Balancer, ProxyView, Upstream, address_in
 
 
@@ -94,6 +94,11 @@ def test_another_users_worker_is_not_used_and_the_reason_says_so():
     balancer = seeing(worker("a", user="bob"), supervisors=(worker("a", labels={FAILURE: "exit code 3"}),))
     assert order(balancer) == ""
     assert balancer.why_none("chat").endswith("--user bob; the last failure: exit code 3")
+
+
+def test_the_reason_has_the_latest_failure_of_any_supervisor():
+    old, new = worker("a", labels={FAILURE: "old", FAILED_AT: 1}), worker("b", labels={FAILURE: "new", FAILED_AT: 2})
+    assert seeing(supervisors=(old, new)).why_none("chat").endswith("the last failure: new")
 
 
 def test_handles():

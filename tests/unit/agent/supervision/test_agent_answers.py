@@ -14,7 +14,9 @@ ANNS, BOBS = (Worker("w", user, "-", "a", user=user, claim_id=user) for user in 
 
 
 def view_of(found):
-    shoal = Mock(workers=lambda name: found, show=lambda: SimpleNamespace(node_id="a", generation=1), status=dict)
+    shoal = Mock(
+        workers=lambda name: found, show=lambda: SimpleNamespace(name="desk", node_id="a", generation=1), status=dict
+    )
     return Lookout(shoal, "w").view("ann", lambda workers: ())
 
 
