@@ -1,8 +1,10 @@
 """The part that the actors of all runtimes share: a process that has adopted a claim."""
 
 import signal
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
+from shoal.agent.integrations.adoption import await_published
 
 ACTOR = """
 import signal, time
@@ -50,3 +52,14 @@ def test_an_actor_whose_claim_is_released_has_time_for_a_checkpoint(agents, pyth
     actor = python(SAVING_ACTOR, on=agent)
     assert agent.call("release", {"claim_id": actor.stdout.readline().strip()})["released"]
     assert (actor.wait(120), actor.stdout.read()) == (0, "saved\n")
+
+
+def test_a_join_waits_until_its_agent_shows_every_instance(agents, monkeypatch):
+    agent = agents("one")
+    monkeypatch.setenv("SHOAL_API_SOCKET", str(agent.socket))
+    await_published("ray", {"a"})  # a driver without an agent gets no error
+    with agent.start().ready().client() as client, client.published("ray", "a", "a"), ThreadPoolExecutor() as pool:
+        joining = pool.submit(await_published, "ray", {"a", "b"})
+        assert not wait([joining], 0.5).done
+        with client.published("ray", "b", "b"):
+            joining.result(5)
