@@ -1,16 +1,29 @@
 """Runs "Serve a model" and the README's two lines as they are written. The manual's own lab has no systemd."""
 
 import importlib
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 
 import pages
 import pytest
 
+from tests.prerequisites import program
+
 sys.path.insert(0, str(Path(__file__).parents[1] / "process/manual"))
 examples = importlib.import_module("manual_examples")
 
 pytestmark = [pytest.mark.root, pytest.mark.big, pytest.mark.needs("cc", "llama-server")]
+
+# A real embedder's file names its pooling, but the tiny model does not.
+VARIABLES = "export LLAMA_ARG_POOLING=mean OLLAMA_NO_CLOUD=1"
+OLLAMA_MODEL = """
+ollama serve >/dev/null 2>&1 &
+printf 'FROM ./model.gguf\nPARAMETER num_thread 1\n' >Modelfile
+timeout 60 sh -c 'until ollama create coder >/dev/null 2>&1; do sleep 1; done'
+kill $! && scp -qr .ollama beta:
+""".strip()
 
 
 def steps(page):
@@ -25,3 +38,34 @@ def test_the_two_lines_of_the_readme(home_lab):
         lab.ann_types(step.command)
     with lab.callers() as callers:
         assert callers.answering_models() == {"model.gguf"}
+
+
+@pytest.mark.needs("ollama")
+def test_the_guide(home_lab, network, tmp_path):
+    def check(step):
+        def shows():
+            may_fail = "" if step.shown is None else " || true"  # as in the manual's lab, the output then decides
+            printed = lab.ann_types(f"{VARIABLES}; {{ {step.command}\n}}{may_fail}")
+            return step.shown is None or examples.matches(step, printed)
+
+        if step.command == "python example.py":  # the containers lack openai
+            line = [*network.hosts["alpha"].within, program("python"), "example.py"]
+            printed = subprocess.check_output(line, cwd=tmp_path / "alpha/home/ann", env={}, text=True)
+            assert examples.matches(step, printed)
+            assert printed.endswith(" hello\n64 dimensions\n")
+        elif examples.LOOKS.match(step.command):
+            lab.desk.eventually(shows, step.shown)
+        else:
+            assert shows(), step.shown
+
+    lab = home_lab("alpha", "beta")
+    shutil.copytree(Path(program("ollama")).resolve().parents[1], tmp_path / "bin/ollama.d", symlinks=True)
+    (tmp_path / "bin/ollama").symlink_to("ollama.d/bin/ollama")
+    lab.as_root_everywhere("rm /home/ann/key && chown ann /home/ann/model.gguf")
+    lab.ann_types(f"{VARIABLES}; cp model.gguf embed.gguf; {OLLAMA_MODEL}")
+    lab.desk.shoal("cordon", "beta")  # the guide begins with one machine
+    for step in steps("docs/guides/serve.md"):
+        if step.command.startswith("scp"):
+            lab.desk.shoal("uncordon", "beta")
+        check(step)
+    lab.desk.eventually(lambda: not lab.workers(), "the end of the workers")
