@@ -82,6 +82,9 @@ class Supervision:
         outdated = len(self._sets(now).outdated)
         return {**self.role.labels, OUTDATED: outdated} if outdated else self.role.labels
 
+    def is_updating(self, now: float) -> bool:
+        return self.role.revision.is_trial or self._rollout.is_under_way or bool(self._sets(now).outdated)
+
     def ready(self, now: float) -> tuple[Worker, ...]:
         """Returns the ready workers that stay."""
         return tuple(seen.worker for seen in self._sets(now).current if seen.worker.state == "ready")
@@ -311,7 +314,8 @@ class Supervision:
 
     def _lack_room(self, sets: WorkerSets, free: FreeNodes, lasted: float, now: float) -> None:
         placed, count, paused = len(sets.counted), self.role.count, self._failures.paused_nodes(now)
-        if (outdated := self._rollout.make_room(sets, free.clearable, lasted, now)) is not None:
+        is_held = free.clearable and self._rollout.is_held_by([node for node in paused if self._failures.blame(node)])
+        if not is_held and (outdated := self._rollout.make_room(sets, free.clearable, lasted, now)) is not None:
             self._end(outdated, Cause.MAKES_ROOM, now)
             return
         # For a moment, the view lacks the room of a worker that has just ended.

@@ -200,6 +200,10 @@ class UpdateWaits(SupervisorWarning):
     why: str
 
 
+class UpdateHeld(SupervisorWarning):
+    nodes: tuple[str, ...]
+
+
 class CallersWait(SupervisorWarning):
     pass
 
@@ -237,6 +241,9 @@ class OrderBook:
         if self._states.get(topic) != (state or event):
             self._states[topic] = state or event
             self.add(event)
+
+    def is_open(self, topic: str) -> bool:
+        return topic in self._states
 
     def close(self, topic: str) -> bool:
         """Forgets the state of a topic. Returns True if it had one."""

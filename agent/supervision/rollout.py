@@ -29,7 +29,11 @@ class Rollout:
         self._failures = 0
         self._gap_since: float | None = None
         """Set from the end of a worker to the proof of its replacement: since when nothing has used that room."""
+        self._served_on: dict[str, str] = {}
+        """The names by id of the nodes on which outdated workers have served."""
         self.wants_worker: bool = False
+        self.is_under_way: bool = False
+        """True until the last new worker has proven itself."""
 
     def failed(self) -> None:
         """Notes that a worker of this revision has failed before its proof."""
@@ -55,9 +59,18 @@ class Rollout:
         self.wants_worker = bool(sets.outdated) and role.is_first and may_end and not is_proving
         if sets.outdated and role.is_first:
             self._book.once("update", events.UpdateProgress(number, len(sets.outdated)))
+            self._served_on |= {seen.worker.node_id: seen.worker.node for seen in sets.outdated if seen.serves}
         is_over = not (is_proving or sets.outdated) and self._gap_since is None
+        self.is_under_way = role.is_first and not (is_over or role.is_outdated) and self._book.is_open("update")
         if is_over and self._book.close("update") and not role.is_outdated:
             self._book.add(events.UpdateDone(number))
+
+    def is_held_by(self, failing: Collection[str]) -> bool:
+        """Returns True if new workers fail where an old one served. They would probably fail in the next one's room."""
+        nodes = tuple(name for node_id, name in self._served_on.items() if node_id in failing)
+        if is_held := bool(nodes) and not self._role.revision.is_trial:
+            self._book.once("held", events.UpdateHeld(nodes))
+        return is_held
 
     def make_room(self, sets: WorkerSets, nodes: Collection[str], lacked_s: float, now: float) -> SeenWorker | None:
         """Returns the outdated worker on one of these nodes that ends first, if it is time for that."""

@@ -108,6 +108,9 @@ def text_of(event: SupervisorEvent) -> str:
             return f"updates to revision {revision}: {outdated} left to replace"
         case events.UpdateWaits(why):
             return f"the update waits for room: {why}"
+        case events.UpdateHeld(nodes):
+            advice = "mend that, or leave such a node out with --avoid"
+            return f"new workers fail on {' and '.join(nodes)}, so the remaining old ones serve on; {advice}"
         case events.CallersWait():
             return "has no room for a second worker, so callers will wait until the new one is ready"
         case events.RevisionProven(revision):

@@ -382,3 +382,28 @@ def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_ends_no_newer_w
     assert scene.run(5) == ["start b"], "the count of the update holds"
     scene.workers += [worker("b1"), new("c1"), new("d1")]
     assert set(scene.run(60)) == {"withdraw 1", "end b1"}
+
+
+@pytest.mark.parametrize(("failing", "ends"), [("a", []), ("d", ["end b1"])])
+def test_an_update_makes_no_more_room_while_its_workers_fail_where_an_old_one_served(failing, ends):
+    old = worker("a1", started=2), worker("b1")
+    scene = Scene(2, *old, new("c1"), free=failing, is_busy=True, revision=NEW, digest="new")
+    assert "end a1" in scene.run(13)
+    orders = []
+    for number in range(2, 6):
+        scene.workers = [worker("b1"), new("c1"), new(f"{failing}{number}", "starting")]
+        orders += scene.run(1)
+        scene.workers.pop()
+        orders += scene.run(5)
+    assert sorted({order for order in orders if order.startswith("end")}) == ends
+    assert scene.said("new workers fail on a, so the remaining old ones serve on") == (not ends)
+
+
+def test_an_update_lasts_until_its_last_worker_has_proven_itself():
+    scene = Scene(2, new("a1"), worker("b1"), free="", is_busy=True, revision=NEW, digest="new")
+    assert "end b1" in scene.run(15)
+    scene.workers[1] = new("b2")
+    scene.run(5)
+    assert scene.core.is_updating(scene.now)
+    scene.run(6)
+    assert (scene.core.is_updating(scene.now), scene.said("is done")) == (False, 1)
