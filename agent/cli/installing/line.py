@@ -56,6 +56,18 @@ class LineStack(Plain):
     def current(self) -> InstalledLine | None:
         return self.lines[-1] if self.lines else None
 
+    def has_proven(self, line: InstalledLine) -> bool:
+        """Returns True if the current line has served, and this one would do the same.
+
+        That is never sure of a supervisor, whose workers get all variables. Other commands read only those of shoal.
+        """
+
+        def meaning(each: InstalledLine) -> object:
+            return [*each.words], each.directory, {k: v for k, v in each.variables.items() if k.startswith("SHOAL_")}
+
+        current = self.current
+        return current is not None and not (current.is_trial or line.revision) and meaning(current) == meaning(line)
+
     def pushed(self, line: InstalledLine) -> LineStack:
         """The same line again continues a trial. If both stayed, a failed one would fall back to itself."""
         earlier = [

@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 from ...errors import Refused, ShoalError
@@ -26,6 +27,8 @@ from .line import LineStack
 # In the home. The XDG variables do not move them, because systemd has not those of a login.
 _FOLDERS, _UNITS = ".local/state/shoal/installed", ".config/systemd/user"
 _LINES, _START = "lines.json", "start"
+# Seconds after which a running unit is in no loop of failing starts.
+_STEADY_SECONDS = 10.0
 # systemd.unit(5): %h is the home, %m the machine's id, and %N the unit's name.
 _TEXT = f"""\
 # Written by shoal's --install, and removed by --uninstall.
@@ -100,6 +103,11 @@ class UserUnit:
     def stop(self, *, waits: bool = True) -> None:
         if self._property("LoadState") != "not-found" or self._property("ActiveState") != "inactive":
             systemctl("stop", *([] if waits else ["--no-block"]), self._service)
+
+    def runs_steadily(self) -> bool:
+        if self._property("SubState") != "running":
+            return False
+        return time.monotonic() - int(self._property("ExecMainStartTimestampMonotonic")) / 1e6 > _STEADY_SECONDS
 
     def has_ended(self) -> bool:
         """Returns True if its last start is over, and no process runs."""

@@ -33,6 +33,16 @@ def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all
     assert (proven.token, proven.is_trial, proven.revision.needs_proof) == ("again", False, False)
 
 
+def test_only_the_same_line_of_a_proxy_that_has_served_needs_no_restart():
+    proxy = line(1, words=["proxy", "chat"], revision=None)
+    stack = LineStack().pushed(proxy).proven()
+    assert stack.has_proven(proxy.but(token="next", variables={"PWD": "/tmp"}))
+    assert not stack.has_proven(proxy.but(words=["proxy", "chat", "embed"]))
+    assert not stack.has_proven(proxy.but(variables={"SHOAL_API_SOCKET": "/other"}))
+    assert not LineStack().pushed(proxy).has_proven(proxy)
+    assert not LineStack().pushed(line(1)).proven().has_proven(line(1))
+
+
 def test_a_stored_line_opens_whole():
     stack = LineStack.of_json(STORED, "f")
     assert (stack.given_up, stack.current.revision) == (4, LineRevision(number=3, digest="d", count=2, restart=1))
