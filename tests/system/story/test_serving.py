@@ -25,12 +25,18 @@ def test_three_machines(home_lab):
         # With a spare GPU, an update starts each new worker first.
         assert "needs the room" not in lab.ann_types(f"{supervise(2)} --alias second")
         assert callers.answering_models() == {"second"}
-        lab.settles(2, revision=2)
+        workers = lab.settles(2, revision=2)
+
+        # Both lines once more, as from a script, change nothing.
+        lab.ann_types(f"{supervise(2)} --alias second && {PROXY}")
+        assert lab.settles(2, revision=2) == workers
 
         # A training job takes that GPU, so an old worker must end first.
         lab.ann_types("shoal submit --name training --gpus 1 -- sleep infinity >job")
         lab.ann_types("until shoal jobs $(cat job) | grep -q running; do sleep 1; done")
-        assert "needs the room" in lab.ann_types(f"{supervise(2)} --alias third")
+        output = lab.ann_types(f"{supervise(2)} --alias third")
+        assert "needs the room" in output
+        assert "the update to revision 3 is done" in output
         assert callers.answering_models() == {"third"}
         lab.settles(2, revision=3)
 
