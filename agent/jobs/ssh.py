@@ -44,6 +44,8 @@ _OPTIONS = (
 _NAME, _ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*"), re.compile(r"[0-9A-Fa-f:][0-9A-Za-z:.%_-]*")
 # OpenSSH's words for a name that is neither in the user's configuration nor in DNS.
 _UNRESOLVED = b"Could not resolve hostname"
+# Begins the reason of a failed login, as against that of a node which is down.
+LOGIN_FAILED = "cannot start shoal on"
 # OpenSSH's words for a login that a server has counted against this machine. A connection that is closed without a
 # word after the key exchange is one too: so ends an expired account, or one that PAM denies.
 _REFUSAL = re.compile(

@@ -24,6 +24,7 @@ from .queue.everywhere.home_queue import HomeQueue
 from .queue.process.tie import CURRENT_TIE
 from .queue.task_logs import LogReader
 from .specify import is_nothing
+from .ssh import LOGIN_FAILED
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -298,7 +299,7 @@ def log_in(agent: JobClient, queue: AnyQueue, request: Mapping[str, Any]) -> lis
         links = queue.ask(OpenLinks(nodes=_nodes_for(agent, known)))
         problems = links["problems"]
         told += [*links["warnings"], *problems[:_NAMED_PROBLEMS]]
-        if problems and not links["open"]:
+        if not links["open"] and any(problem.startswith(LOGIN_FAILED) for problem in problems):
             told.append(
                 "no node lets you in without a prompt, so the job waits; `ssh -oBatchMode=yes NODE true` must work"
             )

@@ -50,7 +50,7 @@ class FarEnd:
                     break
         except OSError as error:
             self._login.failure = f"{error.strerror}"
-        raise Unreachable(f"cannot start shoal on {name}: {self._login.failure}")
+        raise Unreachable(f"{ssh.LOGIN_FAILED} {name}: {self._login.failure}")
 
     def _introduce(self, connection: ssh.Ssh, first: bytes, order: OpenRunner) -> RunnerOpened:
         """Returns the far end's answer to the order. After a problem, the connection is closed."""

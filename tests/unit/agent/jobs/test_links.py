@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from shoal.agent.jobs import submitting
 from shoal.agent.jobs.queue import links
 from shoal.agent.jobs.ssh import SshCaller
 
@@ -83,3 +84,19 @@ def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_pat
     assert logs_in_after(keys)
     denied.take(denied._nodes["a"].opening, links.LinkEnded(reason="Permission denied (publickey)."))
     assert not logs_in_after(keys)
+
+
+@pytest.mark.parametrize(
+    ("problem", "blames_ssh"),
+    [
+        (f"cannot start shoal on alpha: {DENIED}", True),
+        ("alpha is dead", False),
+        ("alpha is not in the cluster", False),
+    ],
+)
+def test_ssh_is_not_blamed_for_a_node_that_was_down(monkeypatch, problem, blames_ssh):
+    monkeypatch.setattr(submitting, "_nodes_for", lambda *_: {"a": "alpha"})
+    queue = SimpleNamespace(warnings=list, ask=lambda _: {"open": 0, "problems": [problem], "warnings": []})
+    told = submitting.log_in(None, queue, {})
+    assert problem in told
+    assert ("without a prompt" in told[-1]) == blames_ssh
