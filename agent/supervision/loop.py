@@ -204,7 +204,7 @@ class SupervisorLoop:
 
         def start() -> object:
             labels = self._decisions.role.revision.worker_labels
-            started = self._start(order.node, self._room.requirement(order.within), labels)
+            started = self._start(self._name_or_id(order), self._room.requirement(order.within), labels)
             if isinstance(started, Job):
                 jobs.append(started)
                 self._latest_job = started
@@ -216,6 +216,13 @@ class SupervisorLoop:
             if jobs and not failure.is_refusal:
                 self._latest_job = jobs[0]
             self._inbox.put((order.number, failure))
+
+    def _name_or_id(self, order: StartWorker) -> str | None:
+        """Returns the id only if the name is ambiguous: all agents of a machine have its host name by default."""
+        with contextlib.suppress(ShoalError):
+            if order.node is None or self._shoal.show(order.node).node_id == order.node_id:
+                return order.node
+        return order.node_id
 
     def _end(self, worker: Worker) -> None:
         if problem := end_worker(self._shoal, worker):

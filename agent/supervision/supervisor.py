@@ -80,8 +80,9 @@ def supervise(  # noqa: PLR0913 - the options of the command
     `avoid` take one node or several.
 
     Or `start` begins one worker, in a thread of its own. It gets the keywords `publish`, `node`, `require` and the
-    amounts, which fit `submit` and `create_actor`. `node` is None when all nodes that fit are busy. With a `version`,
-    it also gets `labels`, which the worker must publish.
+    amounts, which fit `submit` and `create_actor`. `node` is a name, or an id if several nodes have that name; it is
+    None when all nodes that fit are busy. The worker counts only if it is published with a `claim_id`. With a
+    `version`, `start` also gets `labels`, which the worker must publish.
 
     `update` replaces the workers of another command or version, one at a time, and `restart` all of them.
     `start_time`: a worker that is not ready by then has failed. `report` gets a line for each thing that is done; by

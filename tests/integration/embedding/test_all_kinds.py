@@ -187,6 +187,20 @@ async def test_an_async_start_has_the_context_of_its_host_and_may_fail(way, shoa
 
 
 @for_kinds("open_agent")
+async def test_a_supervisor_starts_workers_on_nodes_that_share_a_name(way, shoal):
+    async def start(publish, node, **amounts):
+        async with shoal.reserve(node=node, **amounts) as claim:
+            with shoal.published(publish, "one", "here", claim_id=claim.claim_id):
+                await claim.lost.wait()
+
+    async with open_agent(config()) as namesake:
+        await namesake.join(shoal.show().addr)
+        await shoal.wait(2, requirement="gpu_nvidia")
+        async with shoal.supervise("echo", count=1, start=start, gpus=1, node=shoal.show().node_id) as supervisor:
+            assert [worker.node for worker in await supervisor.wait(PATIENCE)] == ["box"]
+
+
+@for_kinds("open_agent")
 async def test_a_supervisor_that_cannot_work_is_refused(way, shoal):
     with pytest.raises(UsageError, match="would block"), shoal.supervise("echo", count=1, start=dict, cpus=1):
         pass
