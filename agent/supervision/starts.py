@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from typing import cast
 
 from ..client.claim import NotReserved
 from ..errors import AgentClosed, DeadlinePassed, ShoalError
@@ -68,6 +69,8 @@ def _has_ended(job: Job, seconds: float) -> bool:
 
 def _failure_of(error: BaseException) -> StartFailure:
     """Keeps one line. That of shoal's errors is the first; those of runtimes end with the actor's own exception."""
+    if isinstance(error, BaseExceptionGroup):  # of a nursery or a task group; its own text names no cause
+        return _failure_of(cast("BaseExceptionGroup[BaseException]", error).exceptions[0])
     if isinstance(error, ShoalError):
         return StartFailure(error.message.partition("\n")[0], is_refusal=isinstance(error, NotReserved | AgentClosed))
     last = (str(error).strip().splitlines() or [""])[-1].strip()

@@ -1,0 +1,21 @@
+"""What a supervisor makes of an error in the user's start function."""
+
+import contextvars
+from unittest.mock import Mock
+
+import pytest
+from shoal.agent.errors import AgentClosed
+from shoal.agent.supervision.starts import run_start
+from shoal.agent.supervision.values import StartFailure
+
+
+@pytest.mark.parametrize(
+    ("error", "failure"),
+    [
+        (OSError("no route"), StartFailure("OSError", detail="no route")),
+        (AgentClosed("has ended"), StartFailure("has ended", is_refusal=True)),
+    ],
+)
+def test_an_error_is_found_inside_nurseries(error, failure):
+    start = Mock(side_effect=ExceptionGroup("outer", [ExceptionGroup("inner", [error]), KeyError()]))
+    assert contextvars.copy_context().run(run_start, start, Mock(), has_node=True, cares=bool) == failure
