@@ -5,9 +5,11 @@ import select
 import subprocess
 import sys
 import time
+import uuid
 
 import pages
 import pytest
+from fake_nvidia import FakeDriver, gpu
 from shoal.agent.net.udp import bind_pair
 
 PATIENCE = 90
@@ -16,8 +18,10 @@ SETTINGS = """
 api = "none"
 node = {{ name = "{name}" }}
 gossip = {{ bind = "127.0.0.1:{port}", seeds = {seeds}, profile = "local" }}
-detect = {{ enabled = false }}
 log = {{ level = "warning" }}
+"""
+SIMULATED = """
+detect = {{ enabled = false }}
 labels = {{ ram_mb = 65536, cpu_count = 8, gpu_nvidia = true, gpu_count = 2, gpu_vram_mb = {vram} }}
 """
 
@@ -30,15 +34,16 @@ def free_port():
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    """Starts one process of the runtime. The first is the seed."""
+    """Starts one process of the runtime. The first is the seed. Without `vram`, it detects its GPUs."""
     (block,) = pages.left_to(__file__, "docs/guides/embed.md")
     (tmp_path / "tiny.py").write_text(block.text)
     monkeypatch.setenv("SHOAL_API_SOCKET", str(tmp_path / "no-service.sock"))
     seeds = []
 
-    def run(name, vram):
-        port = free_port()
-        (tmp_path / name).write_text(SETTINGS.format(name=name, port=port, seeds=seeds, vram=vram))
+    def run(name, vram=None, joins=()):
+        port, settings = free_port(), SETTINGS + (SIMULATED if vram else "")
+        seeds.extend(joins)
+        (tmp_path / name).write_text(settings.format(name=name, port=port, seeds=seeds, vram=vram))
         seeds.append(f"127.0.0.1:{port}")
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         process = stack.enter_context(subprocess.Popen([sys.executable, "tiny.py", name], cwd=tmp_path, **pipes))
@@ -77,3 +82,19 @@ def test_actors_are_placed_by_hardware_found_by_key_and_replaced(run):
     assert set(counts(spare)) == {(1, "spare")}
     spare.communicate(timeout=PATIENCE)
     assert (small.returncode, spare.returncode) == (0, 0)
+
+
+@pytest.mark.needs("cc")
+def test_actors_get_the_gpus_of_an_owner_that_lacks_the_runtime(run, agents, directory, monkeypatch):
+    driver = FakeDriver(directory / "driver", *(gpu(f"GPU-{uuid.uuid4()}") for _ in range(2)))
+    owner = agents("owner", detect={"enabled": True}).start(**driver.environment).ready()
+    for name, value in driver.environment.items():
+        monkeypatch.setenv(name, value)
+    with owner.client() as shoal:
+        with shoal.reserve(gpus=2):  # so the first start waits in line, and names no node
+            guest, until = run("guest", joins=[owner.address]), time.monotonic() + PATIENCE
+            while not shoal.claims(all=True).waiters:
+                assert time.monotonic() < until
+                time.sleep(0.1)
+        assert set(counts(guest)) == {(1, "guest")}
+        assert len(shoal.claims()) == 2
