@@ -131,7 +131,7 @@ class DoctorFacts:
     gpu_fault: str = ""
     has_slow_driver: bool = False
     gpu_owners: tuple[str, ...] = ()
-    """The names of the other agents on this machine to which this one leaves GPUs."""
+    """For each GPU that this agent leaves to another on its machine, the name of that one."""
     gpus_of_other_clusters: tuple[str, ...] = ()
     """The GPUs that an agent of another cluster on this machine has detected too."""
     offered_twice: Mapping[str, list[str]] = attrs.field(factory=dict[str, list[str]])

@@ -63,7 +63,8 @@ def _gpus_text(facts: DoctorFacts) -> str:
     if not facts.detects:
         return _NOT_DETECTED
     if facts.gpu_owners:
-        return f"{counted(facts.gpus, 'GPU')} on this machine; claims go to their owner, {listed(facts.gpu_owners)}"
+        owners = listed([f"{name} owns {facts.gpu_owners.count(name)}" for name in dict.fromkeys(facts.gpu_owners)])
+        return f"{counted(facts.gpus, 'GPU')} on this machine, of which {owners}; claims go to the owner"
     return f"{counted(facts.gpus, 'GPU')} usable on this machine" if facts.gpus else "none found on this machine"
 
 

@@ -129,7 +129,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         gpus=sum(not gpu.is_lost for gpu in agent.own_record.gpus),
         gpu_fault=gpu_fault_in(agent.own_record.detected, agent.claims.books.usage),
         has_slow_driver="gpu_driver_slow" in agent.own_record.detected,
-        gpu_owners=tuple(sorted(set(map(agent.roster.name_of, filter(None, agent.offered.left_to.values()))))),
+        gpu_owners=tuple(sorted(map(agent.roster.name_of, filter(None, agent.offered.left_to.values())))),
         gpus_of_other_clusters=tuple(agent.offered.shared_with_other_clusters()),
         detect_warnings=agent.own_record.warnings,
     )

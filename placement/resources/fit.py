@@ -29,6 +29,8 @@ class Shortage(NamedTuple):
     stock: Stock
     demand: Demand
     binding: Binding | None
+    has_gpu_owners: bool = False
+    """The node leaves GPUs to other agents of its machine, so its stock lacks them."""
 
     @property
     def is_lasting(self) -> bool:

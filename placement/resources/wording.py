@@ -122,7 +122,7 @@ def _gpus_text(shortage: Shortage) -> str:
     stock, demand = shortage.stock, shortage.demand
     gpus = suitable(stock, demand, shortage.binding)
     if not stock.gpus:
-        return "the node has no GPUs"
+        return "leaves its GPUs to another agent on its machine" if shortage.has_gpu_owners else "the node has no GPUs"
     for number in demand.named_gpus:
         if problem := _named_text(shortage, number, gpus):
             return problem

@@ -200,7 +200,7 @@ def shortage_reasons(
         Reason(
             _SHORT_OF.get(pool, ReasonKind.COUNTER),
             *amounts_short(shortage, pool),
-            shortage=shortage._replace(pools=(pool,)),
+            shortage=shortage._replace(pools=(pool,), has_gpu_owners=bool(record.gpu_owners)),
         )
         for pool in shortage.pools
     ]

@@ -82,8 +82,9 @@ def test_beside_the_service_claims_and_workers_of_a_program_go_to_the_owner(mach
     app, shoal = machine.program("app"), machine.shoal
     assert app("keep(agent.hold('w', gpus=0.5)).node") == "box"
     assert app("keep(agent.reserve(cpus=0.1, node='app')).node") == "app"
-    assert "their owner, box" in about_gpus(app("agent.call('doctor')"))
+    assert "box owns 1" in about_gpus(app("agent.call('doctor')"))
     eventually(lambda: shoal.show("app").labels["gpu_count"] == 1 and machine.offering() == ["box"])
+    eventually(lambda: "leaves its GPUs to another agent" in str(shoal.explain(gpus=2, node="app").asked))
 
     with shoal.reserve(gpus=0.5, node="app", requirement="app=app,gpu_nvidia") as claim:
         assert (claim.node, claim.gpu_uuids) == ("box", [machine.uuid])
