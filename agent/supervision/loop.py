@@ -19,7 +19,7 @@ from ..client import requests
 from ..client.claim import new_id
 from ..client.methods.any_client import AnyClient
 from ..client.values import Change, Label, Worker
-from ..client.worker_labels import FAILED_AT, FAILURE, OUTDATED
+from ..client.worker_labels import FAILED_AT, FAILURE
 from ..errors import AgentClosed, DeadlinePassed, ShoalError, UpdateFailed
 from ..jobs.queue.process.tie import Tie
 from ..jobs.submitting import Job
@@ -165,7 +165,7 @@ class SupervisorLoop:
         with contextlib.suppress(ShoalError):  # the next look tries again
             self._presence.show({**labels, **self._last_failure})
         with self._changed:
-            self._ready, self._is_updating = ready, OUTDATED in labels or decisions.role.revision.is_trial
+            self._ready, self._is_updating = ready, decisions.is_updating(time.monotonic())
             self._changed.notify_all()
 
     def _obey(self, orders: Sequence[events.SupervisorOrder]) -> None:
