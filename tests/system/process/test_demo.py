@@ -177,7 +177,7 @@ def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, dir
     talk = [line.split() for line in out.splitlines() if line.startswith("  shoal --socket ")]
     assert len(talk) == 5
     assert shoal(*talk[0][1:]).stdout.count("alive") == 5
-    with urllib.request.urlopen(re.search(r"http://127\S+", out)[0]) as page:
+    with urllib.request.urlopen(re.search(r"status page:\s+(\S+)", out)[1]) as page:
         assert page.headers.get_content_type() == "text/html"
     stop = next(line for line in out.splitlines() if line.startswith("  kill "))
     pids = [int(word.rstrip(";")) for word in stop.split() if word.rstrip(";").isdigit()]
