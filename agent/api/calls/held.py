@@ -153,14 +153,15 @@ async def _hold(
             news.put(renewer.news())
 
     try:
-        if first is not None:
-            await send(first)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
-            nursery.start_soon(news.run)
-            renewed()
-            loss = await renewer.run(renewed)
-            nursery.cancel_scope.cancel()
+        with renewer.listening():
+            if first is not None:
+                await send(first)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
+                nursery.start_soon(news.run)
+                renewed()
+                loss = await renewer.run(renewed)
+                nursery.cancel_scope.cancel()
     finally:
         await renewer.release()
     # Sent after the release, because `send` waits for flow-control credit, which a dead client never gives.

@@ -5,8 +5,9 @@ An error that can pass is retried as long as the lease lasts, so a restart of a 
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -49,6 +50,7 @@ class Renewer:
         self._caller = caller
         self._claims = claims
         self._handover = handover
+        self._signalled = [(claim, trio.Semaphore(0)) for claim in claims]
         self._ends: dict[str, float] = {}
         self._limits: dict[str, float] = {}
         self._times: dict[str, float] = {}
@@ -101,34 +103,49 @@ class Renewer:
             raise errors[0][1]
         return None
 
+    @contextlib.contextmanager
+    def listening(self) -> Generator[None]:
+        """Collects signals for `run`. Enter it before the caller hears of the claims, which may end at once."""
+        with contextlib.ExitStack() as stack:
+            for claim, signalled in self._signalled:
+                stack.enter_context(
+                    self._signals.listening(claim["claim_id"], lambda _, each=signalled: each.release())
+                )
+            yield
+
     async def run(self, renewed: Callable[[], None]) -> Loss:
         """Renews until a claim is lost. `renewed` is called after each renewal."""
         async with trio.open_nursery() as nursery:
-            for claim in self._claims:
-                nursery.start_soon(self._keep, claim, renewed, nursery.cancel_scope)
+            for claim, signalled in self._signalled:
+                nursery.start_soon(self._keep, claim, signalled, renewed, nursery.cancel_scope)
         assert self._loss is not None  # noqa: S101 - only a loss ends the nursery
         return self._loss
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self, claim: Mapping[str, Any], renewed: Callable[[], None], all_claims: trio.CancelScope) -> None:
-        claim_id, signalled = claim["claim_id"], trio.Semaphore(0)
+    async def _keep(
+        self,
+        claim: Mapping[str, Any],
+        signalled: trio.Semaphore,
+        renewed: Callable[[], None],
+        all_claims: trio.CancelScope,
+    ) -> None:
+        claim_id = claim["claim_id"]
         usual = _RENEW_ADOPTED_SECONDS if self._handover else _RENEW_SECONDS
         reason, longest = "the lease ended before a renewal was answered", usual
-        with self._signals.listening(claim_id, lambda _: signalled.release()):
-            # A scope for each renewal: one that is answered at the last moment must outlive the old deadline.
-            while (left := self._ends[claim_id] - trio.current_time()) > 0:
-                try:
-                    with trio.move_on_at(self._ends[claim_id]):
-                        with trio.move_on_after(max(_RETRY_SECONDS[0], min(left / 3, longest))):
-                            await signalled.acquire()
-                        await self._renew(claim)
-                        longest = usual
-                        renewed()
-                except ShoalError as error:
-                    if _is_final(error):
-                        reason = error.message
-                        break
-                    longest = _RETRY_SECONDS[1]
+        # A scope for each renewal: one that is answered at the last moment must outlive the old deadline.
+        while (left := self._ends[claim_id] - trio.current_time()) > 0:
+            try:
+                with trio.move_on_at(self._ends[claim_id]):
+                    with trio.move_on_after(max(_RETRY_SECONDS[0], min(left / 3, longest))):
+                        await signalled.acquire()
+                    await self._renew(claim)
+                    longest = usual
+                    renewed()
+            except ShoalError as error:
+                if _is_final(error):
+                    reason = error.message
+                    break
+                longest = _RETRY_SECONDS[1]
         if self._limits.get(claim_id, math.inf) <= trio.current_time():
             reason = "the claim was cancelled" if self._is_cancelled else "the claim has reached its time limit"
         self._loss = self._loss or self._lose(claim, reason)

@@ -114,3 +114,12 @@ async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, m
         False,
         "cancelled",
     )
+
+
+async def test_a_holder_hears_at_once_of_an_end_right_after_the_grant(open_lab):
+    async with open_lab(box=0) as lab:
+        for number in range(20):  # the order of the tasks is random
+            async with lab["box"].hold(f"brief-{number}", cpus=1) as claim:
+                await lab["box"].release(claim.claim_id)
+                with trio.fail_after(10):  # sooner than the next renewal
+                    await claim.lost.wait()
