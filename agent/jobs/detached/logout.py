@@ -27,7 +27,8 @@ _NEW_SCOPE = (
 # in it (systemd.scope(5)). An older systemd does not, and refuses the property.
 _OOM_POLICY, _GO_ON = "OOMPolicy", "continue"
 # systemd refuses the whole list if one of the processes has just ended.
-_MOVE_TRIES = 3
+_MOVE_TRIES = 30
+_ESCAPED = re.compile(rb"/shoal-[0-9a-f]{16}\.scope")
 _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
 
 
@@ -57,18 +58,24 @@ class LateEscape:
     """Moves a process that was warned, and its descendants, out of the session once the user has taken the advice."""
 
     def __init__(self, warning: str) -> None:
-        self._is_waiting = warning == _ADVICE
+        self._tries_left = _MOVE_TRIES if warning == _ADVICE else 0
 
     def attempt(self) -> bool:
-        """Returns True if they were moved now."""
-        if not (self._is_waiting and lingers()):
+        """Returns True once, when all have arrived. systemd moves them only after its answer, and may fail then."""
+        if not (self._tries_left and lingers()):
             return False
-        self._is_waiting = False
-        return any(_move_to_new_scope() for _ in range(_MOVE_TRIES))
+        living = [pid for pid, entry in processes.descendants().items() if not entry.is_zombie]
+        cgroups = {pid: processes.proc_file(pid, "cgroup") for pid in (os.getpid(), *living)}
+        if not (behind := [pid for pid, text in cgroups.items() if text and not _ESCAPED.search(text)]):
+            self._tries_left = 0
+            return True
+        self._tries_left -= 1
+        _move_to_new_scope(behind)
+        return False
 
 
-def _move_to_new_scope() -> bool:
-    name, pids = f"shoal-{os.urandom(8).hex()}.scope", [os.getpid(), *processes.descendants()]
+def _move_to_new_scope(pids: list[int]) -> bool:
+    name = f"shoal-{os.urandom(8).hex()}.scope"
     members = ("PIDs", "au", *map(str, (len(pids), *pids)))
     ways = (("2", *members, _OOM_POLICY, "s", _GO_ON), ("1", *members))
     return any(_says(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in ways)

@@ -3,6 +3,7 @@
 import errno
 import os
 import sys
+from types import SimpleNamespace
 
 import pytest
 from shoal.agent.errors import Refused, TryAgain
@@ -40,7 +41,7 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
 
     monkeypatch.setattr(logout, "_says", systemd)
     assert " ".join((*logout._own_scope(), "true")) == made[0]
-    assert logout._move_to_new_scope()
+    assert logout._move_to_new_scope([1])
     assert ["OOMPolicy" in line for line in made] == [has_policy] * 2
 
 
@@ -48,3 +49,19 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
 @pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", b"lo"), ("192.0.2.9", b""), ("2001:db8::9", b"")])
 def test_the_interface_of_an_address_is_found(host, expected):
     assert surroundings._interface_of(host) == expected
+
+
+def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(monkeypatch):
+    cgroups, moves = dict.fromkeys((os.getpid(), 1), b"0::/user.slice/session-3.scope"), []
+
+    def move_only_the_first(pids):
+        moves.append(pids)
+        cgroups[pids[0]] = b"0::/user@1000.service/app.slice/shoal-0123456789abcdef.scope"
+
+    monkeypatch.setattr(logout, "lingers", lambda: True)
+    monkeypatch.setattr(logout, "_move_to_new_scope", move_only_the_first)
+    monkeypatch.setattr(logout.processes, "descendants", lambda: {1: SimpleNamespace(is_zombie=False)})
+    monkeypatch.setattr(logout.processes, "proc_file", lambda pid, _name: cgroups[pid])
+    escape = logout.LateEscape(logout._ADVICE)
+    assert [escape.attempt() for _ in range(4)] == [False, False, True, False]
+    assert moves == [[os.getpid(), 1], [1]]
