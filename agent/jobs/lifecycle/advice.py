@@ -6,7 +6,7 @@ import os
 
 from ...client.methods import claim_marks
 from . import sockets
-from .check import accepts, address_of, host_to_check, only_on_loopback
+from .check import accepts, address_of, host_to_check, is_path_refused, only_on_loopback
 
 # Seconds after which the advice is whatever the check finds.
 _PATIENT_SECONDS = 60.0
@@ -50,6 +50,8 @@ class StartAdvice:
                 f"listens on port {self._other_port}, but callers are sent to {self._port};"
                 " give it its port as {port} in the command, or let it read SHOAL_PORT"
             )
+        if is_path_refused(problem):
+            return f"is not ready yet: {problem}; --health needs a path that answers 2xx without an API key"
         if self._claim_id and waited < _PATIENT_SECONDS:
             return ""
         hint = "" if self._knows_port else "; it gets its port as {port} and as SHOAL_PORT"

@@ -102,6 +102,11 @@ class ServerCheck:
         return "" if status[1].startswith(b"2") else f"{address} answers GET {path} with {status[1].decode()}"
 
 
+def is_path_refused(problem: str) -> bool:
+    """Returns True if a check has found a redirect, a demand for a key, or an unknown path. Loading seldom does so."""
+    return re.search(r" with (3\d\d|40[1345])$", problem) is not None
+
+
 def _answer(connection: socket.socket, until: float) -> bytes:
     """Returns the beginning of an answer. Once its status is known, the rest gets only a moment, and may fail."""
     answer = b""

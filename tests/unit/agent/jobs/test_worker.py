@@ -158,3 +158,10 @@ def test_only_terms_that_an_older_keeper_would_ignore_leave_its_node_out():
     assert not needs(labels={"shoal.digest": "abc", "shoal.revision": 0})
     assert all([needs(port=80), needs(health_time_s=5), needs(drain_time_s=0)])
     assert all([needs(labels={"shoal.revision": 1}), needs(labels={"size": 7})])
+
+
+@pytest.mark.parametrize(("status", "is_told"), [(307, True), (401, True), (404, True), (400, False), (503, False)])
+def test_a_wrong_health_path_is_told_at_once_but_not_a_server_that_loads(status, is_told):
+    found = advice.StartAdvice(1, "id", knows_port=True)
+    assert found.look("127.0.0.1", f"127.0.0.1:1 answers GET /healthz with {status}", 1) == is_told
+    assert ("--health needs a path" in found.text) == is_told
