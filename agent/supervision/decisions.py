@@ -194,7 +194,7 @@ class Supervision:
                 is_own = self._starter.settle(worker, now) and REVISION not in worker.labels
                 seen = self._seen[key] = SeenWorker(worker, self.role.revision if is_own else Revision.of(worker), now)
             was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
-            self._book.add(*seen.follow(worker, now))
+            self._book.add(*seen.follow(worker, now, is_outdated=self.role.replaces(seen.revision)))
             if seen.retires_for is Cause.UNHEALTHY and not was_unhealthy:
                 self._failures.blamed(worker.node_id, now)
             if seen.is_proven and not was_proven:

@@ -42,7 +42,7 @@ class SeenWorker:
     def health(self) -> str:
         return "" if self.serves else text_label(self.worker.labels, HEALTH)
 
-    def follow(self, worker: Worker, now: float) -> Iterator[events.SupervisorEvent]:
+    def follow(self, worker: Worker, now: float, *, is_outdated: bool) -> Iterator[events.SupervisorEvent]:
         """Takes the worker's latest row, and yields what has changed."""
         was_suspect, is_suspect, self.worker = self.worker.state == "suspect", worker.state == "suspect", worker
         if is_suspect:
@@ -55,7 +55,8 @@ class SeenWorker:
             yield events.WorkerBack(worker)
         self.has_served = self.has_served or self.serves or worker.labels.get(SERVED) is True
         self.is_proven = self.is_proven or (self.serves and not is_suspect and now >= self.since + PROVEN_SECONDS)
-        if (advice := text_label(worker.labels, ADVICE)) not in ("", self.advice):
+        # Advice on an earlier line would read as if the corrected one had the same mistake.
+        if not is_outdated and (advice := text_label(worker.labels, ADVICE)) not in ("", self.advice):
             self.advice = advice
             yield events.WorkerAdvised(worker, advice)
         before, self.retires_for = self.retires_for, self._cause_to_retire(now)

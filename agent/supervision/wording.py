@@ -98,6 +98,8 @@ def text_of(event: SupervisorEvent) -> str:
             return f"{named(worker)} has ended"
         case events.WorkerEnded(worker, has_served):
             return f"{named(worker)} has ended {'soon after' if has_served else 'before'} it was ready"
+        case events.EndsWorker(worker, Cause.OUTDATED) if worker.state == "starting":
+            return f"ends {named(worker)}: it is outdated, and does not serve"
         case events.EndsWorker(worker, cause):
             return f"ends {named(worker)}: {_CAUSES[cause]}"
         case events.WorkerHidden(instance, node):

@@ -354,6 +354,15 @@ def test_an_update_says_that_callers_will_wait_and_ends_nothing_for_a_line_that_
     assert scene.said("the update waits for room") == scene.said("callers will wait") == 1
 
 
+def test_a_corrected_line_is_not_blamed_for_the_workers_that_it_replaces():
+    stuck = [worker(each, "starting", advice="listens only on loopback") for each in ("a1", "b1")]
+    same, corrected = Scene(2, *stuck), Scene(1, *stuck, revision=NEW)
+    same.run(5)
+    corrected.run(5)
+    assert (same.said("loopback"), corrected.said("loopback")) == (2, 0)
+    assert corrected.said("it is outdated, and does not serve") == 1
+
+
 def test_a_changed_count_replaces_none_and_a_restart_replaces_all():
     view, service = WorkersView([new("a1")]), Service("w", 1, "new")
     assert Scene(1, new("a1"), revision=revision_after(service, view, restart=False)).run(60) == []
