@@ -14,7 +14,7 @@ from ..errors import UnknownCall
 from .acting import acting_supervisor, given_up_revisions
 from .requests import given
 from .values import Worker, Workers
-from .worker_labels import COUNT, FAILED_AT, FAILURE, OUTDATED, REVISION, TRIAL, number_label, text_label
+from .worker_labels import ADVICE, COUNT, FAILED_AT, FAILURE, OUTDATED, REVISION, TRIAL, number_label, text_label
 
 if TYPE_CHECKING:
     from .methods.any_client import AnyClient
@@ -68,6 +68,8 @@ class ServiceStatus(NamedTuple):
         """The state in the terms of `doctor`."""
         if self.state == "down":
             return "problem" if self.is_supervised else "warning"
+        if self.state == "starting" and self.failure:
+            return "warning"
         return "warning" if self.state in ("short", "unsupervised") else "ok"
 
     @property
@@ -124,7 +126,8 @@ def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors:
     status = ServiceStatus(name, user, states["ready"], states["draining"], states["suspect"], states["starting"])
     living = [each for each in supervisors if each.state != "suspect"]
     if (acting := acting_supervisor(living or supervisors)) is None:
-        return status._replace(is_supervised=any(REVISION in worker.labels for worker in workers))
+        is_supervised = any(REVISION in worker.labels for worker in workers)
+        return status._replace(is_supervised=is_supervised, failure=advice_of(workers) or None)
 
     labels = acting.labels
     failure, failed_at = last_failure_of(living or supervisors)
@@ -147,6 +150,14 @@ def last_failure_of(supervisors: Sequence[Worker]) -> tuple[str, int]:
     """Returns the text and the time of the latest failure that any of them reports; "" and 0 without one."""
     labels = max((each.labels for each in supervisors), key=lambda each: number_label(each, FAILED_AT))
     return text_label(labels, FAILURE), number_label(labels, FAILED_AT)
+
+
+def advice_of(workers: Iterable[Worker]) -> str:
+    """Returns why one of the workers does not become ready, or "". A supervisor reports that as its last failure."""
+    for worker in workers:
+        if advice := text_label(worker.labels, ADVICE):
+            return f"{worker.instance} on {worker.node} {advice}"
+    return ""
 
 
 def ask_services(shoal: AnyClient, name: str | None = None) -> list[ServiceStatus]:

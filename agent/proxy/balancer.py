@@ -15,7 +15,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from ...placement.index.workers import STATES, WorkerListing, WorkerRow
-from ..client.service_status import last_failure_of
+from ..client.service_status import advice_of, last_failure_of
 from ..client.values import Worker
 from ..client.worker_labels import SERVED
 
@@ -170,7 +170,8 @@ class Balancer:
         parts += [f"{each} {self._problems[each]}" for each in self._usable(name) if each in self._problems][:3]
         supervisors = [each for each in self._view.supervisors if (each.name, each.user) == (name, self._user)]
         if not supervisors:
-            parts.append("it has no supervisor")
+            advice = advice_of(each for each in self._listed.values() if each.name == name)
+            parts.append(advice or "it has no supervisor")
         elif failure := last_failure_of(supervisors)[0]:
             parts.append(f"the last failure: {failure}")
         return "; ".join(parts)

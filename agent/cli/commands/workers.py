@@ -98,10 +98,12 @@ def _write(answer: TableRow, form: str) -> None:
         output.write(*handles_of(rows))
     elif rows or form in output.FOR_PROGRAMS:
         output.write_rows(answer, rows, form, _WIDE if form == "wide" else _COLUMNS)
-    if form not in output.FOR_PROGRAMS and (supervised := [row for row in answer["services"] if row["is_supervised"]]):
+    if form not in output.FOR_PROGRAMS and (
+        services := [row for row in answer["services"] if row["is_supervised"] or row["failure"]]
+    ):
         if rows:
             output.write("")
-        _write_services(supervised, answer["supervisors"])
+        _write_services(services, answer["supervisors"])
     output.warn_of(answer, isolated=answer["view"]["isolated"])
 
 

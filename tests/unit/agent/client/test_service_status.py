@@ -68,6 +68,11 @@ def test_the_latest_failure_counts_whoever_saw_it():
     assert service_statuses([], supervisors)[0].failure == "new"
 
 
+def test_a_published_server_that_cannot_become_ready_is_a_warning():
+    (status,) = service_statuses([worker("starting", advice="listens only on loopback")], [])
+    assert (status.level, status.failure) == ("warning", "w on a listens only on loopback")
+
+
 def test_users_are_apart_and_the_worst_comes_first():
     found = service_statuses([worker(user="al"), worker(user=None)], [supervisor(1), supervisor(0, name="passing")])
     assert [(each.user, each.state) for each in found] == [("ann", "down"), (None, "ok"), ("al", "ok")]

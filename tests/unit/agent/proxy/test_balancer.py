@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.client.values import Worker
-from shoal.agent.client.worker_labels import FAILED_AT, FAILURE, SERVED
+from shoal.agent.client.worker_labels import ADVICE, FAILED_AT, FAILURE, SERVED
 from shoal.agent.proxy.balancer import Balancer, ProxyView, Upstream, address_in
 
 
@@ -99,6 +99,11 @@ def test_another_users_worker_is_not_used_and_the_reason_says_so():
 def test_the_reason_has_the_latest_failure_of_any_supervisor():
     old, new = worker("a", labels={FAILURE: "old", FAILED_AT: 1}), worker("b", labels={FAILURE: "new", FAILED_AT: 2})
     assert seeing(supervisors=(old, new)).why_none("chat").endswith("the last failure: new")
+
+
+def test_without_a_supervisor_the_reason_is_the_workers_own():
+    stuck = worker("a", "starting", labels={ADVICE: "listens only on loopback"})
+    assert seeing(stuck).why_none("chat") == "1 starting; on-a on a listens only on loopback"
 
 
 def test_handles():
