@@ -156,7 +156,10 @@ def _listener(host: str, port: int) -> socket.socket:
         if error.errno != errno.EADDRINUSE:
             raise AddressUnusable(_address_text(host, port), str(error.strerror), error.errno, "proxy's") from None
         in_use = AddressInUse(_address_text(host, port), "proxy's")
-        in_use.hint = "choose another port with --listen; one proxy can serve several names"
+        in_use.hint = (
+            "choose another port with --listen. If an earlier proxy has this one, end it or --uninstall it;"
+            " one proxy can serve several names"
+        )
         raise in_use from None
 
 

@@ -42,6 +42,10 @@ def _next_step(service: ServiceStatus) -> str:
         return f"run `shoal supervise {name} --install ...`{as_user}, so that workers that end are replaced"
     if service.suspect:
         return f"check the nodes that `shoal workers {name}` shows as suspect"
+    if not service.is_supervised:
+        return "start the server, or correct its address or the options that publish it"
+    if service.starting and service.failure:
+        return f"mend the cause of the last failure, if it still holds; `shoal logs {name}`{as_user} has the output"
     if service.starting:
         return f"wait for the workers to become ready; `shoal logs {name}`{as_user} shows their output"
     return (

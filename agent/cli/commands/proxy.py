@@ -8,6 +8,8 @@ import resource
 import signal
 import sys
 
+from ....capabilities.values.errors import nearest
+from ...errors import ShoalError
 from .. import output
 from ..command import command, present
 from ..installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
@@ -45,9 +47,22 @@ def proxy(options: argparse.Namespace) -> int:
     with open_proxy(
         *options.names, **given, listen=listen, user=options.user, report=report, socket_path=options.socket or None
     ) as running:
+        _warn_of_typos(options.names, options.socket or None)
         serves()
         running.serve_forever()
     return 0
+
+
+def _warn_of_typos(names: list[str], socket_path: str | None) -> None:
+    """An unknown name is no error, because a proxy may start before its workers."""
+    from ...client.client import Client
+    from ...client.service_status import ask_services
+
+    with contextlib.suppress(ShoalError), Client(socket_path) as shoal:
+        known = {service.name for service in ask_services(shoal)}
+        for name in names:
+            if name not in known and (close := nearest(name, sorted(known.difference(names)))):
+                output.warn(f"there is no worker {name!r}; did you mean {close}?")
 
 
 def _allow_descriptors(wanted: int) -> None:

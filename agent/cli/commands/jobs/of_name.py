@@ -6,6 +6,7 @@ A worker's claim names its job. After its end only the queue that submitted it k
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Sequence
 
 from .....capabilities.values.errors import nearest
@@ -18,6 +19,7 @@ from ....jobs.queue.calls import ListJobs
 from ....jobs.queue.client import AnyQueue, FarQueue, JobQueues, is_own
 from ... import claim_texts, output
 from ...output import TableRow
+from ...service_texts import last_failure
 from .elsewhere import from_each, home_queues, listed
 
 # Limit of the finished jobs that are searched in each queue, newest first.
@@ -34,6 +36,7 @@ class NamedJobs:
     def find(self) -> list[JobId]:
         """Returns those that run, or else the last that failed. Raises ShoalError if there is none."""
         if found := self.new_workers():
+            self._warn_if_down()
             return found
         jobs = self._in_queues()
         if running := [target for target, job in jobs if "running" in job["counts"]]:
@@ -64,6 +67,12 @@ class NamedJobs:
     def is_published(self) -> bool:
         answer = self._published()
         return any(map(is_own, (*answer["workers"], *answer["supervisors"])))
+
+    def _warn_if_down(self) -> None:
+        """While workers fail in a row, the log of the one that runs does not have the error yet."""
+        for service in ask_services(self._agent, self._name):
+            if service.state == "down" and service.failure and is_own(service.to_map()):
+                output.warn(f"{self._name} is down; {last_failure(service, time.time())}")
 
     def _published(self) -> TableRow:
         with contextlib.suppress(UnknownCall, BadArgument):  # an old agent, or a name that only a job can have

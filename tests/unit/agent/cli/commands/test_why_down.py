@@ -1,0 +1,40 @@
+"""What `doctor`, `logs` and `proxy` say about a service whose workers do not become ready."""
+
+import os
+import pwd
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli.commands.doctor_workers import check_services
+from shoal.agent.cli.commands.jobs.of_name import NamedJobs
+from shoal.agent.cli.commands.proxy import _warn_of_typos
+from shoal.agent.client.service_status import ServiceStatus
+
+LOADING = ServiceStatus("chat", pwd.getpwuid(os.getuid()).pw_name, starting=1, supervisor="a", is_supervised=True)
+FAILING = LOADING._replace(failure="exit code 1; see shoal logs 7@a")
+PUBLISHED = ServiceStatus("chat", starting=1, failure="listens only on loopback")
+
+
+def agent_with(service):
+    return SimpleNamespace(call=lambda *_: {"services": [service.to_map()]})
+
+
+@pytest.mark.parametrize(("service", "step"), [(LOADING, "wait"), (FAILING, "mend"), (PUBLISHED, "start the server")])
+def test_doctor_advises_to_wait_only_if_nothing_has_failed(service, step):
+    ((_, _, told),) = check_services(agent_with(service))
+    assert told.startswith(step)
+
+
+@pytest.mark.parametrize(("service", "warns"), [(FAILING, True), (LOADING, False), (FAILING._replace(ready=1), False)])
+def test_logs_names_the_failed_job_while_the_next_one_starts(service, warns, monkeypatch, capsys):
+    monkeypatch.setattr(NamedJobs, "new_workers", lambda _: ["8"])
+    assert NamedJobs(agent_with(service), None, "chat").find() == ["8"]
+    assert ("see shoal logs 7@a" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(("names", "warns"), [("chta", True), ("chat", False), ("embed", False), ("chat chat2", False)])
+def test_the_proxy_suggests_a_close_name(names, warns, monkeypatch, capsys):
+    monkeypatch.setattr("shoal.agent.client.client.Client", lambda _: nullcontext(agent_with(LOADING)))
+    _warn_of_typos(names.split(), None)
+    assert ("did you mean chat?" in capsys.readouterr().err) == warns
