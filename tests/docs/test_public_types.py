@@ -65,8 +65,8 @@ def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
         (tmp_path / f"program{number}.py").write_text(program)
     told = pyright(tmp_path, "--pythonpath", sys.executable, *(path.name for path in tmp_path.glob("*.py"))).stdout
     assert " errors, " in told or " error, " in told
-    # Ray is not installed, and Thespian's own `receiveMessage` is inferred never to return.
-    foreign = ('Import "ray"', 'Method "receiveMessage"')
+    # Ray and openai are not installed, and Thespian's own `receiveMessage` is inferred never to return.
+    foreign = ('Import "ray"', 'Import "openai"', 'Method "receiveMessage"')
     assert [line for line in told.splitlines() if "error:" in line and not any(each in line for each in foreign)] == []
 
 

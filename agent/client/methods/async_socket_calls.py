@@ -137,6 +137,10 @@ class AsyncSocketCalls(AsyncQueries, AsyncClaimCalls):
         """Checks the node and cluster. Returns `well`, and `findings` with check, level, what and todo."""
         return await self.call("doctor", {}, timeout)
 
+    async def services(self, name: str | None = None) -> dict[str, Any]:
+        """Returns `services`: for each user and name, the ready and wanted workers and the last failure."""
+        return await self.call("services", {} if name is None else {"name": name})
+
     async def keys_list(self) -> dict[str, Any]:
         """Returns `keys` with member counts, and the ids of the key `in_use` and of the rotation `target`."""
         return await self.call("keys_list")

@@ -638,6 +638,10 @@ class SocketCalls(Queries, ClaimCalls):
         """Checks the node and cluster. Returns `well`, and `findings` with check, level, what and todo."""
         return self.call("doctor", {}, timeout)
 
+    def services(self, name: str | None = None) -> dict[str, Any]:
+        """Returns `services`: for each user and name, the ready and wanted workers and the last failure."""
+        return self.call("services", {} if name is None else {"name": name})
+
     def keys_list(self) -> dict[str, Any]:
         """Returns `keys` with member counts, and the ids of the key `in_use` and of the rotation `target`."""
         return self.call("keys_list")
