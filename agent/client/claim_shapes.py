@@ -61,7 +61,7 @@ _NEWER = {
 }
 _CLAIM = Fields({**_NODE, **_OF_CLAIM}, _NEWER)
 # Of grants, only those that are handed over say how to reach the node's agent.
-_LAUNCH = Fields({"python": TEXT, "socket": TEXT})
+_LAUNCH = Fields({"python": TEXT, "socket": TEXT}, {"version": TEXT})
 _OF_GRANT = {**_NEWER, "launch": _LAUNCH}
 _GRANT = Fields(_CLAIM.must, _OF_GRANT)
 CLAIMED = any_of(

@@ -29,6 +29,7 @@ from ....placement.resources.demand import Demand
 from ....placement.resources.wording import TOO_OLD
 from ....placement.rules.filter import standing_against, terms_against
 from ....placement.rules.situation import Situation
+from ... import __version__
 from ...errors import BadFrame, Internal, ShoalError, TryAgain
 from ...node.claims.claim import Claim, ClaimRequest, Denied
 from ...node.claims.tickets import summary_from_plain
@@ -152,8 +153,8 @@ async def _at_gpu_owner(request: Request, named: NodeRecord, asked: ClaimRequest
 
 
 def launch_of(agent: AgentHandle) -> Answer:
-    """Returns how a login on this node starts shoal, and reaches this agent."""
-    return {"launch": {"python": sys.executable, "socket": agent.socket_path}}
+    """Returns how a login on this node starts shoal, which version it should find, and how it reaches this agent."""
+    return {"launch": {"python": sys.executable, "socket": agent.socket_path, "version": __version__}}
 
 
 def claim_request(request: Request) -> ClaimRequest:

@@ -46,7 +46,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     """Forks a keeper, which adopts the claim and waits for `StartKeeper`. A relative log is in the runner's folder.
 
     `is_local`: `variables` are of this machine. `script` is saved as a file, whose path replaces an argument.
-    `features`: what the release of the runner must have.
+    `features`: what the release of the runner must have. `agent_release`: that of the node's agent, since 0.5.
     """
 
     key: str
@@ -59,6 +59,8 @@ class PrepareCopy(JobMessage, kind="prepare"):
     heading: str = ""
     script: bytes = b""
     script_at: int = 0
+    features: Sequence[str] = ()
+    agent_release: str = ""
 
     def moved_to(self, directory: bytes) -> PrepareCopy:
         """Returns the order with another working directory. Logs below the first one move along."""
@@ -68,8 +70,6 @@ class PrepareCopy(JobMessage, kind="prepare"):
             for path in (self.log, self.error_log)
         )
         return self.but(launch=self.launch.but(directory=directory), log=log, error_log=error_log)
-
-    features: Sequence[str] = ()
 
 
 class StartKeeper(JobMessage, kind="start-copy"):

@@ -9,7 +9,7 @@ import math
 import os
 import time
 
-from ....capabilities.record.features import lacking
+from ....capabilities.record.features import is_older, lacking
 from ...errors import ShoalError, TryAgain, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..agent_client import JobClient, NodeAbsence
@@ -88,14 +88,17 @@ class RunnerSession:
 
 
 class _NodeLink:
-    """The state of one node. `failure`: the last one, until a link is open again."""
+    """The state of one node. `failure`: the last one, until a link is open again.
+
+    `release`: that of the runner. `renewed_for`: the last release of the agent for which a new login was tried.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.open: RunnerSession | None = None
         self.opening: RunnerSession | None = None
         self.failure: LinkEnded | None = None
-        self.warning = self.release = ""
+        self.warning = self.release = self.renewed_for = ""
         self.unanswered = self.refusals = 0
         self.pause, self.tried_at, self.urged_at = 0.0, -math.inf, -math.inf
 
@@ -148,24 +151,35 @@ class RunnerLinks:
         node = self._nodes.get(node_id)
         if node is None or node.open is None or node.open.writer is None:
             return False
-        if not (isinstance(message, PrepareCopy) and self._refuses(node, node.open, message)):
+        if isinstance(message, PrepareCopy) and (
+            why := self._outdated(node_id, node, message) or self._lacking(node_id, node, message)
+        ):
+            self._inbox.post(node.open, CopyNews(key=message.key, ended=failed(TryAgain(why), skip=True)))
+        else:
             node.open.writer.send(message)
         return True
 
-    def _refuses(self, node: _NodeLink, session: RunnerSession, order: PrepareCopy) -> bool:
-        """Answers for a runner that would ignore terms of the job, and logs in again.
+    def _outdated(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
+        """Replaces a runner that has outlived an upgrade, and meanwhile says why the order waits.
 
-        The node's agent is new enough, or it would not have been chosen. So the runner has outlived an upgrade, or else
-        the login finds an older shoal.
+        Otherwise its keepers would have the old code for as long as the link lasts. If that one login fails, the old
+        runner serves on. So it does after a `warning`, where the end of its login would end its jobs.
         """
+        if node.warning or not is_older(node.release, order.agent_release):
+            return ""
+        if node.renewed_for != order.agent_release:
+            node.renewed_for = order.agent_release
+            self._open(node_id, node)
+        return f"{node.name} was upgraded, so your queue logs in there again" if node.opening else ""
+
+    def _lacking(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
+        """Says why the runner would ignore terms of the job, and then keeps trying to replace it."""
         reasons = (lacking(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features)
-        if not (why := next(filter(None, reasons), "")):
-            return False
-        self._inbox.post(session, CopyNews(key=order.key, ended=failed(TryAgain(why), skip=True)))
-        if time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
+        why = next(filter(None, reasons), "")
+        if why and time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
             node.urged_at = time.monotonic()
-            self._open(session.node_id, node)
-        return True
+            self._open(node_id, node)
+        return why
 
     def problem(self, node_id: str) -> str:
         """Says why a node is not heard; "" if it is, or if the first login is under way."""

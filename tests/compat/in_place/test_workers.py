@@ -117,6 +117,10 @@ def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agen
     (directory / "ssh").write_text(f'#!/bin/sh\nexec env {there.command[1]} {directory}/there/ssh "$@"\n')
     near, far = scene.start(agents, directory, near=(TODAY, scene.PLAIN), far=(WITH_WORKERS, scene.GPU_BOX))
 
+    def runner():
+        (lock,) = directory.glob(f"home/**/{far.node_id}/*/runner.lock")
+        return int(lock.read_text())
+
     def explained():
         return near.call("explain", {"task": {}, "gpus": 1, **only_with(__version__, ["serving"])})["explanation"]
 
@@ -129,6 +133,9 @@ def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agen
         far.of_release(TODAY).start().ready()
         near.call("join", {"addresses": [far.address]})
         wait_until(lambda: explained()["eligible"], "the upgraded node")
+        old = runner()
+        site.shoal(near, "wait", "--job", site.shoal(near, "submit", "--gpus", "1", "--", "true").strip())
+        assert runner() != old, "also a job that needs nothing new gets the new keeper"
         site.shoal(near, "submit", "--gpus", "1", "--publish", "fixed", "--port", port, *SERVER)
         assert wait_until(lambda: handles(near, "fixed"), "the second worker") == [f"127.0.0.1:{port}"]
         assert handles(near) == before

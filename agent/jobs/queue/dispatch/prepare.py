@@ -57,6 +57,7 @@ def prepare_orders(  # noqa: PLR0913 - the parts of an order
             script=batch.script,
             script_at=batch.script_at,
             features=spec.features,
+            agent_release=claim["launch"].get("version", ""),
         )
         encode(order.to_map(), REPLY_BYTES)  # in the link's own thread, this error would silence the node for all jobs
         orders.append(order)

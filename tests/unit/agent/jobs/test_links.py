@@ -100,3 +100,44 @@ def test_ssh_is_not_blamed_for_a_node_that_was_down(monkeypatch, problem, blames
     told = submitting.log_in(None, queue, {})
     assert problem in told
     assert ("without a prompt" in told[-1]) == blames_ssh
+
+
+class OldRunner:
+    """A node with an open link to a runner of 0.4.0, whose agent has been upgraded since."""
+
+    def __init__(self, warning=""):
+        self._sent, inbox = [], SimpleNamespace(post=lambda *_: None)
+        self.links = links.RunnerLinks(inbox, "", "", SshCaller(variables={}, directory=b"/"))
+        self.links.want("a", "alpha")
+        self.end_login(links.RunnerOpened(warning=warning))
+
+    def end_login(self, message):
+        session = self.links._nodes["a"].opening
+        session.writer = SimpleNamespace(send=self._sent.append)
+        self.links.take(session, message)
+
+    def gets(self, *features):
+        self._sent.clear()
+        order = links.PrepareCopy(key="k", launch=None, terms=None, variables={}, is_local=False, log=b"")
+        self.links.send("a", order.but(features=features, agent_release="0.5.0"))
+        return bool(self._sent)
+
+
+def test_jobs_wait_for_the_new_runner_of_an_upgraded_node(clock):
+    node = OldRunner()
+    assert [node.gets(), node.gets()] == [False, False]
+    node.end_login(links.RunnerOpened(release="0.5.0"))
+    assert (node.gets("serving"), node.links.is_opening()) == (True, False)
+
+
+@pytest.mark.parametrize("outcome", [links.LinkEnded(reason=DENIED), links.RunnerOpened(release="0.4.0")])
+def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outcome):
+    node = OldRunner()
+    node.gets()
+    node.end_login(outcome)
+    assert (node.gets(), node.links.is_opening(), node.gets("serving")) == (True, False, False)
+
+
+def test_a_runner_whose_jobs_would_end_with_it_is_not_renewed_without_need(clock):
+    node = OldRunner(warning="systemd ends your processes at logout")
+    assert (node.gets(), node.links.is_opening()) == (True, False)
