@@ -205,8 +205,10 @@ def query(call: str, *, key: object = None, seed: object = None, **arguments: An
     return call, given(**arguments), imported(_OUTCOME).READERS[call]
 
 
-def workers(name: str | None, key: str | None) -> Question:
-    return "workers", given(name=name, key=key), imported(_OUTCOME).READERS["workers"]
+def workers(name: str | None, key: str | None, user: str | None = None) -> Question:
+    """The client selects by user, so that it works with an agent of 0.4 too."""
+    make, of_user = imported(_OUTCOME).READERS["workers"], imported(f"{_VALUES}.worker").of_user
+    return "workers", given(name=name, key=key), lambda answer: of_user(make(answer), user)
 
 
 def place(claim: Any, **arguments: Any) -> Question:

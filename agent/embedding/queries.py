@@ -47,6 +47,7 @@ from ..api.task_arguments import (
 from ..client import requests
 from ..client.values import Decision, Explanation, Found, Node, Picture, Worker, Workers
 from ..client.values.old_names import origin_of
+from ..client.values.worker import of_user
 from .arguments import call_options, demand_on, find_options, label_selection, policy_of, requirement_of
 from .node_values import node_values
 
@@ -200,7 +201,7 @@ class ViewQueries(ABC):
             reasons = snapshot.explain_decision(placed, node_id, cap)
         return Explanation.of(reasons, _picture(snapshot))
 
-    def workers(self, name: str | None = None, *, key: str | None = None) -> Workers:
+    def workers(self, name: str | None = None, *, key: str | None = None, user: str | None = None) -> Workers:
         """Returns the workers of a name, or all workers, in the order in which to try them (see `Queries.workers`)."""
         snapshot = self._snapshot()
         listing = workers_of(
@@ -214,7 +215,8 @@ class ViewQueries(ABC):
         ordered = (
             workers if key is None else map(workers.__getitem__, listing.order(WORKER_KEY.parse(requests.plain(key))))
         )
-        return Workers(ordered, supervisors, listing.seconds_left(snapshot.now), lambda: _picture(snapshot))
+        found = Workers(ordered, supervisors, listing.seconds_left(snapshot.now), lambda: _picture(snapshot))
+        return of_user(found, user)
 
     def _decide(self, snapshot: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Placed:
         task = attrs.evolve(task, user=user_of(os.geteuid()))

@@ -160,13 +160,14 @@ class Queries(ABC):
         """Returns one node by name, id or id prefix; by default the agent's own."""
         return self._ask(requests.query("show", node=node))
 
-    def workers(self, name: str | None = None, *, key: str | None = None) -> Workers:
+    def workers(self, name: str | None = None, *, key: str | None = None, user: str | None = None) -> Workers:
         """Returns the workers of a name, or all workers: first the ready ones, then draining, suspect and starting.
 
         `key`: the identity of a request, such as a user's id. It orders the workers of each state in the same way on
         every node, and gives each worker an equal part of the keys. If a worker goes, only its own keys move.
+        `user`: leaves out the workers and supervisors of other users.
         """
-        return self._ask(requests.workers(name, key))
+        return self._ask(requests.workers(name, key, user))
 
     def capacity(self) -> list[dict[str, Any]]:
         """Returns each node's total, claimed and available amounts, as gossip has brought them."""

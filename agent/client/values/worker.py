@@ -7,6 +7,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, Never, Self
 
+from ...errors import BadArgument
 from .node import Label, reduce_fields
 from .picture import OfPicture, Picture
 
@@ -86,3 +87,13 @@ class Workers(tuple[Worker, ...], OfPicture):  # noqa: SLOT001 - a tuple cannot 
         supervisors = tuple(map(Worker.of, answer.get("supervisors") or ()))
         picture = partial(Picture.of, answer.get("view") or {})
         return cls(map(Worker.of, answer["workers"]), supervisors, answer.get("changes_s"), picture)
+
+
+def of_user(workers: Workers, user: object) -> Workers:
+    """Returns one user's workers and supervisors in the same order, or all for None."""
+    if user is None:
+        return workers
+    if not isinstance(user, str):
+        raise BadArgument(f"argument user: expected a user's name, got {user!r}", path="user")
+    own, supervisors = (tuple(each for each in rows if each.user == user) for rows in (workers, workers.supervisors))
+    return Workers(own, supervisors, workers.changes_s, lambda: workers.picture)

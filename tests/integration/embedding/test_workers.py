@@ -52,6 +52,12 @@ async def test_every_way_in_gives_the_same_answer(pair):
                 pickle.loads(pickle.dumps(embedded)),
             ]
             assert [runtime.instance for runtime in first.show("two").runtimes] == ["a", "b"]
+            answers.append(second.workers("embed", key="user-42", user=supervisor["user"]))
+            answers.append(await ask(lambda client: client.workers("embed", key="user-42", user=supervisor["user"])))
+            for none in (second.workers(user="other"), await ask(lambda client: client.workers(user="other"))):
+                assert (none, none.supervisors) == ((), ())
+            (service,) = (await ask(lambda client: client.services("embed")))["services"]
+            assert (service["ready"], service["wanted"]) == (3, 3)
     for answer in answers:
         assert (answer, answer.supervisors, answer.picture.known) == (embedded, embedded.supervisors, 2)
     assert [worker.state for worker in embedded] == ["ready", "ready", "ready", "starting"]
