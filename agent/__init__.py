@@ -6,6 +6,7 @@
 - `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
 - `submit` queues a command, and returns its `Job`. `supervise` keeps a number of workers placed.
 - `open_proxy` serves workers at one URL. `publish` makes a running server a worker.
+- `install` keeps a supervisor, a proxy or a published server on through reboots, until `uninstall`.
 - `Config` holds the settings.
 
 Each name is imported at first use, so that client commands start fast.
@@ -17,6 +18,7 @@ from ..capabilities.values.lazy_names import lazy_names
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from .cli.installing.functions import install, uninstall
     from .client.claim import AsyncClaim, Claim, NotReserved
     from .client.client import Client
     from .client.methods.any_client import AnyClient
@@ -58,6 +60,7 @@ __all__ = [
     "Supervisor",
     "ThreadedAgent",
     "__version__",
+    "install",
     "open_agent",
     "open_local_agent",
     "open_proxy",
@@ -65,6 +68,7 @@ __all__ = [
     "run_agent",
     "submit",
     "supervise",
+    "uninstall",
 ]
 
 _MODULES = {
@@ -97,6 +101,8 @@ _MODULES = {
     "AsyncSupervisor": "supervision.hosted",
     "Supervisor": "supervision.supervisor",
     "supervise": "supervision.supervisor",
+    "install": "cli.installing.functions",
+    "uninstall": "cli.installing.functions",
 }
 
 

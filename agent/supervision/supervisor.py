@@ -128,6 +128,8 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
     if not isinstance(seconds, int | float) or not seconds > 0:
         raise BadArgument(f"argument start_time: expected a time above 0, got {start_time!r}", path="start_time")
     given: dict[str, Any] = {key: value for key, value in options.items() if value is not None or key in AMOUNTS}
+    if word := next((word for word in ("install", "uninstall") if word in options), None):
+        raise TypeError(f'unexpected keyword argument {word!r}; call shoal.agent.{word}("supervise", {name!r}, ...)')
     requests.demand(dict.fromkeys(options), (*AMOUNTS, *_OF_COMMANDS, *_OF_SUPERVISORS))
     on, avoid = (listed(requests.plain(given.pop(key, ()))) for key in ("node", "avoid"))
     update, restart = given.pop("update", False), given.pop("restart", False)

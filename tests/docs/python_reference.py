@@ -5,7 +5,7 @@ import re
 
 from pages import table
 from shoal import placement
-from shoal.agent import Claim, Job, Proxy, Supervisor, open_proxy, publish, submit, supervise
+from shoal.agent import Claim, Job, Proxy, Supervisor, install, open_proxy, publish, submit, supervise, uninstall
 from shoal.agent.client import values
 from shoal.agent.client.methods.blocking import ClaimCalls, Queries, SocketCalls
 from shoal.agent.client.methods.supervising import Supervising
@@ -98,6 +98,10 @@ def proxy_reference():
 def publish_reference():
     methods = table(("method", "gives", "meaning"), [_row(*each) for each in _public(PublishedServer, callable)])
     return "\n\n".join((_row("publish", publish)[0], _paragraphs(publish), methods))
+
+
+def install_reference():
+    return "\n\n".join(f"{_row(each.__name__, each)[0]}\n\n{_paragraphs(each)}" for each in (install, uninstall))
 
 
 def supervision_reference():

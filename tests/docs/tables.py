@@ -25,6 +25,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "python-values": python_reference.value_reference,
     "python-jobs": python_reference.job_reference,
     "python-proxy": python_reference.proxy_reference,
+    "python-install": python_reference.install_reference,
     "python-publish": python_reference.publish_reference,
     "python-supervision": python_reference.supervision_reference,
     "python-libraries": python_reference.library_reference,

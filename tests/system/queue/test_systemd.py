@@ -190,6 +190,38 @@ def test_a_proxy_and_a_published_server_are_installed_and_a_failed_line_falls_ba
         assert output.endswith("installed are shoal-proxy-docs\n")
 
 
+IN_PYTHON = """
+import os, subprocess
+from urllib.request import urlopen
+from shoal.agent import Client, ShoalError, install, uninstall
+
+def serve(word, **more):
+    try:
+        install("supervise", "web", count=1, cpus=0.1, command=["./serve", word], cwd="app", **more)
+    except ShoalError as error:
+        return repr(error)
+
+assert serve("good", env=os.environ | {"WORD": "given"}) is None
+install("proxy", "web", listen=8081)
+(first,) = Client().workers("web", user="ann")
+assert urlopen("http://127.0.0.1:8081/said." + first.handle.split(":")[1]).read().startswith(b"good|given|")
+subprocess.run("shoal supervise web --install --count 1 --cpus 0.1 -- ./serve good".split(), cwd="app", check=True)
+assert "no such model" in serve("broken")
+assert [each.instance for each in Client().workers("web") if each.state == "ready"] == [first.instance]
+assert serve("good", health="/never", timeout=5).startswith("DeadlinePassed")
+uninstall("proxy", "web")
+uninstall("supervise", "web", count=0)
+"""
+
+
+def test_python_installs_the_same_lines_as_the_commands(boot, tmp_path):
+    (tmp_path / "alpha/home/ann/setup.py").write_text(IN_PYTHON)
+    with boot("alpha") as alpha:
+        print(log_in(alpha, f"mkdir app; cd app; {SERVE}; cd; /opt/shoal/bin/python setup.py"))
+        alpha.eventually(lambda: not serving(alpha), "the end of the workers")
+        assert alpha.run("find", "/home/ann", "-name", "shoal-*-web*") == ""
+
+
 def test_another_count_replaces_no_worker_and_a_restart_goes_on_after_ctrl_c(boot):
     def line(options):
         return f"shoal supervise web {options} --cpus 0.1 -- ~/serve good"

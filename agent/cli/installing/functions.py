@@ -1,0 +1,188 @@
+"""The public functions `install` and `uninstall`. They turn keywords into a command line, and run it in a child.
+
+So a unit has the same line whoever has installed it. They are no keywords of `supervise` and the others, because those
+do nothing until a `with` block begins, and end with it.
+"""
+
+from __future__ import annotations
+
+import collections
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from typing import Any, Literal, get_args
+
+from ....capabilities.values.checks import check_name
+from ....capabilities.values.errors import ValueRefused
+from ...client import requests
+from ...errors import BadArgument, DeadlinePassed, ShoalError
+from ...jobs.options import job_options, listed
+from ...jobs.ssh import own_command
+from ..command import command_of
+
+LineKind = Literal["supervise", "proxy", "publish"]
+
+# The other flags have the name of their keyword.
+_KEYWORDS = {"--on": "node", "--resource": "resources", "--socket": "socket_path"}
+_NO_KEYWORDS = ("--install", "--uninstall", "--help", "--output")
+_ONLY_IN_PYTHON = ("start", "labels", "version")
+# Lines of the output that an error repeats: enough for its cause, with the end of a worker's log.
+_TAIL_LINES = 30
+# Limit in seconds for the child's end after SIGINT, which it ignores if this program does.
+_END_SECONDS = 3.0
+
+
+def install(
+    kind: LineKind,
+    /,
+    *names: str,
+    cwd: str | os.PathLike[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    timeout: float | str | timedelta | None = None,
+    report: Callable[[str], object] | None = None,
+    **options: Any,
+) -> None:
+    """Keeps a supervisor, a proxy or a published server on, as `--install` does. Returns when it serves.
+
+    `kind` is "supervise", "proxy" or "publish". The names and `options` are those of `supervise`, `open_proxy` or
+    `publish`, except `start`, `labels` and `version`, which no command line has. `cwd` and `env` are as in
+    `subprocess`, and hold for the whole line. `report` gets each line of the progress; by default, they go to stderr.
+
+    Raises:
+        UsageError: an argument is wrong.
+        Refused: there is no systemd, or a supervisor of 0.4.0 has the name.
+        DeadlinePassed: it does not serve after `timeout`. A unit that has started goes on trying.
+        ShoalError: the line has failed, and the earlier one runs again.
+    """
+    if env is not None:  # these choose the agent and the user's queue
+        env = {name: value for name, value in os.environ.items() if name.startswith(("SHOAL_", "XDG_"))} | dict(env)
+    seconds = None if timeout is None else requests.seconds(requests.duration(timeout, "timeout"))
+    _run(command_line(kind, names, "--install", options), report, cwd=cwd, env=env, seconds=seconds)
+
+
+def uninstall(
+    kind: LineKind,
+    name: str,
+    /,
+    *,
+    count: Literal[0] | None = None,
+    report: Callable[[str], object] | None = None,
+    socket_path: str | os.PathLike[str] | None = None,
+) -> None:
+    """Removes the unit of a name on this machine, as `--uninstall` does. `count=0` also ends a supervisor's workers.
+
+    Raises:
+        NoMatch: no such unit is installed.
+    """
+    if count:
+        raise BadArgument(f"argument count: expected 0, which ends the workers, got {count!r}", path="count")
+    _run(command_line(kind, [name], "--uninstall", {"count": count, "socket_path": socket_path}), report)
+
+
+def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[str, Any]) -> list[str]:
+    """Returns the words after `shoal`. Raises BadArgument, and TypeError for an unknown keyword."""
+    if kind not in get_args(LineKind):
+        raise BadArgument(f"argument kind: expected 'supervise', 'proxy' or 'publish', got {kind!r}", path="kind")
+    if not names or (len(names) > 1 and kind != "proxy"):
+        raise BadArgument(f"expected a name after {kind!r}, got {len(names)} names", path="name")
+    try:
+        words = [kind, *(check_name(name, "name") for name in names), action]
+    except ValueRefused as error:
+        raise BadArgument(f"argument {error}", path="name") from None
+    given = {keyword: value for keyword, value in requests.with_requirement(options).items() if value is not None}
+    if stray := next((keyword for keyword in _ONLY_IN_PYTHON if keyword in given), None):
+        hint = "leave it out, or run this program under a unit of your own"
+        raise BadArgument(f"argument {stray}: an installed line cannot have it", hint=hint, path=stray)
+    if "requirement" in given:
+        given["require"] = requests.requirement_text(given.pop("requirement"))
+    command = job_options(given.pop("command", ())).command if kind == "supervise" else ()
+    return [*words, *_flags(kind, given), *(["--", *command] if command else [])]
+
+
+def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
+    actions = command_of(kind).parser(kind).options_by_word()
+    flags = {
+        _KEYWORDS.get(flag, flag[2:].replace("-", "_")): flag
+        for flag in actions
+        if flag.startswith("--") and flag not in _NO_KEYWORDS
+    }
+    words: list[str] = []
+    for keyword, value in requests.demand(given, flags).items():
+        flag = flags[keyword]
+        if actions[flag].nargs == 0:
+            words += [flag] if value else []
+            continue
+        values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else listed(value)
+        # Joined by "=", a value that begins with a dash is no option.
+        words += [f"{flag}={_text(each, is_time=actions[flag].metavar == 'TIME')}" for each in values]
+    return words
+
+
+def _text(value: Any, *, is_time: bool) -> str:
+    if is_time and not isinstance(value, str):
+        return str(requests.duration(value, "time")).removesuffix(".0") + "s"
+    return os.fsdecode(value) if hasattr(value, "__fspath__") else str(value)
+
+
+def _run(
+    words: Sequence[str],
+    report: Callable[[str], object] | None,
+    *,
+    cwd: str | os.PathLike[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    seconds: float | None = None,
+) -> None:
+    line = own_command(*words)
+    if sys.flags.ignore_environment:
+        line.insert(1, "-E")
+    try:
+        child = subprocess.Popen(  # noqa: S603 - this interpreter
+            line, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+    except (OSError, ValueError) as error:  # no such directory, or a NUL character
+        raise BadArgument(f"cannot run the line: {error}") from None
+    tail, is_late = collections.deque[str](maxlen=_TAIL_LINES), threading.Event()
+
+    def give_up() -> None:
+        is_late.set()
+        _interrupt(child)
+
+    timer = threading.Timer(seconds or 0, give_up)
+    with child:
+        try:
+            if seconds is not None:
+                timer.start()
+            for data in child.stdout or ():
+                tail.append(data.decode(errors="replace").rstrip("\n"))
+                (report or _to_stderr)(tail[-1])
+            child.wait()
+        finally:
+            timer.cancel()
+            _interrupt(child)
+    if child.returncode and is_late.is_set():
+        raise DeadlinePassed("\n".join([f"{words[1]} does not serve after {seconds:g} s", *tail]))
+    if child.returncode:
+        raise _error_of(child.returncode)("\n".join(tail) or f"shoal {words[0]} has ended with {child.returncode}")
+
+
+def _to_stderr(text: str) -> None:
+    sys.stderr.write(f"{text}\n")
+
+
+def _interrupt(child: subprocess.Popen[bytes]) -> None:
+    """Ends the display as Ctrl-C does, unless it has ended. The unit runs on."""
+    child.send_signal(signal.SIGINT)
+    try:
+        child.wait(_END_SECONDS)
+    except subprocess.TimeoutExpired:
+        child.kill()
+
+
+def _error_of(exit_code: int) -> type[ShoalError]:
+    """Returns the most general class with this code."""
+    kinds = (ShoalError, *ShoalError.by_kind.values())
+    return next((kind for kind in kinds if kind.exit_code == exit_code), ShoalError)

@@ -1,0 +1,89 @@
+"""`install` and `uninstall` in Python. `tests/system/queue/test_systemd.py` runs them under a real systemd."""
+
+import inspect
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from shoal.agent import install, open_proxy, publish, supervise, uninstall
+from shoal.agent.cli.commands.jobs import supervise as command
+from shoal.agent.cli.commands.jobs.options import options_of
+from shoal.agent.cli.installing import functions
+from shoal.agent.client.hints import WorkerKeywords
+from shoal.agent.errors import BadArgument, DeadlinePassed, Refused, ShoalError, UsageError
+from shoal.agent.jobs.options import job_options
+from shoal.agent.supervision.command import command_digest
+
+
+def test_a_line_means_what_the_same_keywords_of_supervise_mean(monkeypatch):
+    words = [Path("./serve"), "--count", "-- $HOME\n", "", "--", 7]
+    job = {
+        "gpus": 1, "cpus": 0.5, "memory": "8GiB", "resources": {"a": 1, "b": 2}, "require": "gpu_nvidia, x='- y'",
+        "avoid": ["c", "d"], "health": "/up?a=b", "port": 9000, "model": Path("m.gguf"), "context": 4096,
+        "time": timedelta(hours=2), "grace": 0, "drain_time": 0.0, "health_time": "1m", "ttl": 90.5, "log": "-out",
+    }  # fmt: skip
+    own = {"command": words, "count": 2, "node": ("a", "b"), "restart": True, "update": False, "gpu_memory": None}
+    monkeypatch.setattr(command, "_supervise", lambda typed: typed)
+    name, *line = functions.command_line("supervise", ["chat"], "--install", job | own)
+    typed = command.supervise.main(name, line)
+    assert (typed.count, typed.nodes, typed.install, typed.restart, typed.update) == (2, ["a", "b"], True, True, False)
+    direct = job_options(words, publish="chat", **job)
+    assert options_of(typed) == direct.but(cpus="0.5", model="m.gguf", context="4096")
+    assert command_digest(options_of(typed), typed.nodes) == command_digest(direct, own["node"])
+
+
+@pytest.mark.parametrize(("kind", "function"), [("supervise", supervise), ("proxy", open_proxy), ("publish", publish)])
+def test_each_keyword_of_the_function_has_its_flag(kind, function):
+    keywords = {name for name, each in inspect.signature(function).parameters.items() if each.kind is each.KEYWORD_ONLY}
+    if function is supervise:
+        keywords |= WorkerKeywords.__optional_keys__
+    for keyword in keywords - {"command", *functions._ONLY_IN_PYTHON, *inspect.signature(install).parameters}:
+        assert functions.command_line(kind, ["chat"], "--install", {keyword: "1"})[3].startswith("--")
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "why"),
+    [
+        (lambda: install("chat", count=1), BadArgument, "expected 'supervise', 'proxy' or 'publish'"),
+        (lambda: install("supervise", "a", "b"), BadArgument, "got 2 names"),
+        (lambda: install("proxy", "--uninstall"), BadArgument, "argument name"),
+        (lambda: install("supervise", "a", count=1, start=print), BadArgument, "start: an installed line cannot"),
+        (lambda: install("supervise", "a", count=1, command="ollama serve"), BadArgument, "a list of texts"),
+        (lambda: install("proxy", "a", lisen=1), TypeError, "did you mean 'listen'"),
+        (lambda: install("proxy", "a", cwd="/no/such"), BadArgument, "/no/such"),
+        (lambda: install("publish", "a", port=70000), UsageError, "65535"),
+        (lambda: uninstall("supervise", "a", count=1), BadArgument, "expected 0"),
+    ],
+)
+def test_a_mistake_is_refused_with_its_cause(call, error, why):
+    with pytest.raises(error, match=why):
+        call()
+
+
+def running(monkeypatch, script):
+    monkeypatch.setattr(functions, "own_command", lambda *_: [sys.executable, "-uSc", f"import os, time; {script}"])
+
+
+@pytest.mark.parametrize(("code", "kind"), [(1, ShoalError), (2, UsageError), (5, Refused), (99, ShoalError)])
+def test_a_failure_has_the_class_of_its_exit_code_and_the_last_lines(monkeypatch, code, kind):
+    running(monkeypatch, f"print('starts'); os.write(2, b'no model'); os._exit({code})")
+    told = []
+    with pytest.raises(kind, match="no model") as raised:
+        install("proxy", "chat", report=told.append)
+    assert (raised.type, told) == (kind, ["starts", "no model"])
+
+
+def test_the_timeout_ends_the_display(monkeypatch):
+    running(monkeypatch, "time.sleep(600)")
+    with pytest.raises(DeadlinePassed, match=r"chat does not serve after 0\.1 s"):
+        install("proxy", "chat", timeout=0.1)
+
+
+def test_other_variables_do_not_choose_another_agent(monkeypatch):
+    running(monkeypatch, "print(*map(os.getenv, ('SHOAL_API_SOCKET', 'A', 'B')))")
+    monkeypatch.setenv("SHOAL_API_SOCKET", "/own")
+    monkeypatch.setenv("B", "b")
+    told = []
+    install("proxy", "chat", env={"A": "a"}, report=told.append)
+    assert told == ["/own a None"]
