@@ -55,7 +55,14 @@ def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
     )
 
 
+def _is_single(facts: DoctorFacts) -> bool:
+    """Returns True if nothing says that this node should have others."""
+    return not (facts.seeds or facts.joined or facts.peers or facts.dead or facts.missed)
+
+
 def _membership_text(facts: DoctorFacts) -> str:
+    if _is_single(facts):
+        return f"a single machine without seeds; to add others, run shoal {'init' if facts.loopback else 'invite'}"
     known = f"{counted(len(facts.peers), 'other node')} known" if facts.peers else "no other node is known to be up"
     return f"{known}; known from the last run but not seen yet: {listed(facts.missed)}" if facts.missed else known
 
@@ -76,6 +83,8 @@ def _why_alone(facts: DoctorFacts) -> Problems:
     elif facts.isolated:
         todo = "check this machine's network and firewall"
         yield PROBLEM, "this node hears no other node, so its data about other nodes is out of date", todo
+    elif _is_single(facts):
+        return
     elif not facts.peers and not facts.seeds:
         yield (
             WARNING,

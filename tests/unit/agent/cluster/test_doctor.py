@@ -59,6 +59,15 @@ def test_a_node_without_known_peers_is_not_called_the_first_node():
     assert (found["membership"].level, found["membership"].what) == (OK, "no other node is known to be up")
 
 
+@pytest.mark.parametrize(
+    "sign", [{"seeds": ("a:1",)}, {"joined": True}, {"dead": (("a", 9.0),)}, {"missed": ("a",), "is_starting": True}]
+)
+def test_a_single_machine_is_well_without_a_sign_of_others(sign):
+    single = {"seeds": (), "peers": (), "joined": False}
+    assert wrong(**single) == ([], "")
+    assert {check for check, _ in wrong(**single | sign)[0]} == {"membership"}
+
+
 def test_without_an_address_no_peer_is_reported_to_have_another_key():
     found = wrong(peers=(), listening=("10.0.0.3:7931",), no_address="no interface eth9")
     assert found == ([("membership", PROBLEM)], "no gossip yet: no interface eth9")
