@@ -14,7 +14,7 @@ from types import MappingProxyType
 import attrs
 
 from .probes.access.deadline import JobOutcome, run_one
-from .probes.access.findings import DetectedGpu, DetectWarning, Findings
+from .probes.access.findings import DetectedGpu, DetectWarning, Findings, IgnoredEngine
 from .probes.access.machine import Facades, boot_id, own_users, system_facades
 from .probes.access.probe import ProbeFunction, ProbeRun, findings_of, run_probes
 from .probes.access.reader import MIB, CachedReader, Reader, SystemReader
@@ -40,6 +40,7 @@ __all__ = [
     "Directories",
     "EngineFacts",
     "Facades",
+    "IgnoredEngine",
     "available_memory_mb",
     "boot_id",
     "detect",

@@ -39,10 +39,13 @@ async def watch_engines(
     while True:
         facts = await trio.to_thread.run_sync(_sample, settings(), facts, abandon_on_cancel=True)
         of_detection = set(map(str, logged()))
-        for warning in map(str, facts.warnings):
-            if warning not in warned | of_detection and len(warned) < survey.WARNINGS:
-                warned.add(warning)
-                log.warning("engines.warning", what=warning)
+        for warning in facts.warnings:
+            if (what := str(warning)) not in warned | of_detection and len(warned) < survey.WARNINGS:
+                warned.add(what)
+                if isinstance(warning, survey.IgnoredEngine):
+                    log.info("engines.ignored", what=what)
+                else:
+                    log.warning("engines.warning", what=what)
         current = engines(facts, round(clock.step))
         is_any_seen = current.ollama_running or current.llama_server_running or current.models or current.servers
         if current != published and (is_any_seen or published != Engines()):

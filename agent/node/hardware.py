@@ -55,7 +55,8 @@ async def detect_hardware(config: DetectConfig) -> Detected:
         return _simulated(detection, config.labels_dir)
     return Detected(
         record=detection.record,
-        warnings=detection.warnings,
+        # They would fail the doctor on every node that serves a model. `engines` logs them.
+        warnings=tuple(each for each in detection.warnings if not isinstance(each, survey.IgnoredEngine)),
         gpu_look=detection.gpu_look,
         given=detection.given,
         seconds=detection.seconds,

@@ -29,6 +29,10 @@ class DetectWarning:
         return f"{self.probe}: {self.source}: {self.reason}"
 
 
+class IgnoredEngine(DetectWarning):
+    """An engine of a user who is not trusted. That is no fault: most workers are such engines."""
+
+
 class Fault(enum.Enum):
     """The kind of an error of a GPU's driver, by what it says about the device."""
 
@@ -176,11 +180,11 @@ class Findings:
     hidden_gpus: bool = attrs.field(init=False, default=False)
     """True if the machine may have GPUs that no probe can see. An empty result then does not mean "no GPU"."""
 
-    def warn(self, source: str, reason: object) -> None:
+    def warn(self, source: str, reason: object, kind: type[DetectWarning] = DetectWarning) -> None:
         """Adds a warning that `source` could not be read or is not plausible. The same warning is added once."""
         if len(self.warnings) >= WARNINGS_PER_PROBE:
             return
-        warning = DetectWarning(self.name, source, cleaned(str(reason)) or type(reason).__name__)
+        warning = kind(self.name, source, cleaned(str(reason)) or type(reason).__name__)
         if warning not in self.warnings:
             self.warnings.append(warning)
 

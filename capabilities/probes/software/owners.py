@@ -11,6 +11,7 @@ import ipaddress
 import sys
 import urllib.parse
 
+from ..access.findings import IgnoredEngine
 from ..access.probe import ProbeRun
 from .processes import listeners, users_of
 
@@ -22,7 +23,7 @@ def is_trusted_process(probe: ProbeRun, pid: str, name: str) -> bool:
         return not probe.exists("/proc/self/status")
     untrusted = [uid for uid in users if uid not in probe.facades.engine_users]
     if untrusted:
-        probe.warn(name, _untrusted(untrusted[0]))
+        probe.warn(name, _untrusted(untrusted[0]), IgnoredEngine)
     return not untrusted
 
 
@@ -36,12 +37,12 @@ def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
         return False
     untrusted = sorted(uid for uid in users if uid not in probe.facades.engine_users)
     for uid in untrusted:
-        probe.warn(f"{name} on port {port}", _untrusted(uid))
+        probe.warn(f"{name} on port {port}", _untrusted(uid), IgnoredEngine)
     return not untrusted
 
 
 def _untrusted(uid: int) -> str:
-    return f"not trusted: the engine runs as user {uid}; to trust it, add that user to detect.engine_users"
+    return f"shoal models leaves it out, because user {uid} is not in detect.engine_users; it can still be a worker"
 
 
 def _listeners(probe: ProbeRun, host: str, port: int) -> set[int]:

@@ -1,3 +1,5 @@
+from types import SimpleNamespace
+
 import attrs
 import msgpack
 import pytest
@@ -6,8 +8,9 @@ from shoal.agent.config.settings import DetectConfig
 from shoal.agent.node import engines as engines_module
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.engines import CHECK_SECONDS, engines, watch_engines
+from shoal.agent.node.hardware import detect_hardware
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload, PayloadError
-from shoal.capabilities.survey import EngineFacts
+from shoal.capabilities.survey import DetectWarning, EngineFacts, IgnoredEngine
 from shoal.capabilities.values.engines import StoredModel
 from shoal.placement import Engines, ResidentModel
 from structlog.testing import capture_logs
@@ -115,6 +118,20 @@ async def test_a_warning_that_detection_has_told_is_not_told_again(nursery, auto
         nursery.start_soon(watch_engines, lambda _: None, Clock(), DetectConfig, lambda: ("foreign ollama",))
         await trio.sleep(CHECK_SECONDS * 2)
     assert [line["what"] for line in lines] == ["slow ollama"]
+
+
+async def test_the_engine_of_another_user_is_no_warning_of_the_agent(nursery, monkeypatch):
+    both = IgnoredEngine("engines", "llama-server", "of ann"), DetectWarning("engines", "ollama", "slow")
+    detection = SimpleNamespace(warnings=both, record=None, gpu_look=None, given={}, seconds={})
+    monkeypatch.setattr(engines_module.survey, "detect", lambda **_: detection)
+    assert (await detect_hardware(DetectConfig())).warnings == both[1:]
+
+    monkeypatch.setattr(engines_module.survey, "sample_engines", lambda **_: attrs.evolve(found(), warnings=both))
+    with capture_logs() as lines, trio.fail_after(30):
+        nursery.start_soon(watch_engines, lambda _: None, Clock(), DetectConfig, tuple)
+        while not lines:  # noqa: ASYNC110 - a list cannot be awaited
+            await trio.sleep(0.01)
+    assert [line["log_level"] for line in lines] == ["info", "warning"]
 
 
 async def test_a_user_that_a_reload_removes_is_no_longer_trusted(nursery, autojump_clock, monkeypatch):

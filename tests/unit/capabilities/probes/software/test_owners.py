@@ -3,7 +3,7 @@
 import attrs
 import pytest
 from shoal.capabilities.probes.access.machine import own_users
-from shoal.capabilities.survey import detect, sample_engines
+from shoal.capabilities.survey import IgnoredEngine, detect, sample_engines
 
 VERSION = "http:GET http://127.0.0.1:11434/api/version"
 PS = "http:GET http://127.0.0.1:11434/api/ps"
@@ -45,6 +45,7 @@ def test_a_process_of_another_user_is_no_fact(engines, uid, believed):
     assert [model.name for model in found.models] == (["qwen"] if believed else [])
     assert [warning.source for warning in found.warnings] == ([] if believed else ["llama-server"])
     assert all(f"user {uid}" in str(warning) and "detect.engine_users" in str(warning) for warning in found.warnings)
+    assert all(isinstance(warning, IgnoredEngine) for warning in found.warnings)
 
 
 def test_a_setuid_program_under_another_name_is_no_fact(engines):
@@ -103,7 +104,7 @@ def test_a_listener_that_hides_is_no_fact(engines, lines):
     given = {VERSION: {"status": 200, "json": {"version": "0.6.2"}}, PS: {"status": 200, "json": {"models": []}}}
     found = engines({**given, "/proc/net/tcp": HEAD, "/proc/net/tcp6": HEAD + lines})
     assert found.facts["ollama_running"] is False
-    assert "not trusted" in str(found.warnings[0])
+    assert (f"user {STRANGER}" if lines else "not trusted") in str(found.warnings[0])
 
 
 def test_a_process_that_ends_before_its_user_is_read_is_no_fact(engines):
