@@ -14,7 +14,7 @@ from ..errors import UnknownCall
 from .acting import acting_supervisor, given_up_revisions
 from .requests import given
 from .values import Worker, Workers
-from .worker_labels import ADVICE, COUNT, FAILED_AT, FAILURE, OUTDATED, REVISION, TRIAL, number_label, text_label
+from .worker_labels import ADVICE, COUNT, FAILED_AT, FAILURE, OUTDATED, REVISION, number_label, text_label
 
 if TYPE_CHECKING:
     from .methods.any_client import AnyClient
@@ -75,7 +75,12 @@ class ServiceStatus(NamedTuple):
     @property
     def text(self) -> str:
         """All but the last failure, in words: `1 of 2 ready, 1 starting; no supervisor`."""
-        counts = [f"{self.ready} ready" if self.wanted is None else f"{self.ready} of {self.wanted} ready"]
+        if self.wanted is None:
+            counts = [f"{self.ready} ready"]
+        elif self.ready > self.wanted:
+            counts = [f"{self.ready} ready ({self.wanted} wanted)"]
+        else:
+            counts = [f"{self.ready} of {self.wanted} ready"]
         others = {"draining": self.draining, "suspect": self.suspect, "starting": self.starting}
         counts += [f"{count} {state}" for state, count in others.items() if count]
         return "; ".join((", ".join(counts), *self.notes))
@@ -141,7 +146,7 @@ def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors:
     if not living:
         return status._replace(lost_on=tuple(sorted({each.node for each in supervisors})))
     given_up = max((number for number, _ in given_up_revisions(living) if number >= status.revision), default=None)
-    is_updating = given_up is None and (OUTDATED in labels or labels.get(TRIAL) is True)
+    is_updating = given_up is None and OUTDATED in labels
     outdated = number_label(labels, OUTDATED) if is_updating else None
     return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up)
 

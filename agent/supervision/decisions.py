@@ -75,12 +75,14 @@ class Supervision:
         self._seen: dict[tuple[str, str], SeenWorker] = {}
         self._sight: tuple[str | None, float] | None = None
         """The view's `isolated_on`, and since when it has been so. None while blind."""
+        self._has_seen_cluster = False
         self._next_overdue_end = -math.inf
 
     def labels(self, now: float) -> dict[str, Label]:
         """Returns what this supervisor tells the cluster."""
         outdated = len(self._sets(now).outdated)
-        return {**self.role.labels, OUTDATED: outdated} if outdated else self.role.labels
+        is_update = outdated or (self._rollout.is_under_way and self.role.revision.is_trial)
+        return {**self.role.labels, OUTDATED: outdated} if is_update else self.role.labels
 
     def is_updating(self, now: float) -> bool:
         return self.role.revision.is_trial or self._rollout.is_under_way or bool(self._sets(now).outdated)
@@ -171,9 +173,12 @@ class Supervision:
             starter.withdraw(*(start for start in starter.in_line if start.within.only != here))
         lasted = now - self._sight[1]
         if here is None:
-            if lasted >= LISTEN_SECONDS and self._book.close("sight"):
-                self._book.add(events.Sighted())
-            return view if lasted >= LISTEN_SECONDS else None
+            if lasted < LISTEN_SECONDS:
+                return None
+            if self._book.close("sight"):
+                self._book.add(events.Sighted(is_again=self._has_seen_cluster))
+            self._has_seen_cluster = True
+            return view
         self._book.once("sight", events.CutOff(acts=lasted >= _ALONE_SECONDS))
         starter.withdraw(*(each for each in starter.placed if each.node_id != here), closure=NodeClosure.OUT_OF_REACH)
         if lasted < _ALONE_SECONDS:

@@ -64,7 +64,7 @@ class CutOff(SupervisorWarning):
 
 
 class Sighted(SupervisorEvent):
-    pass
+    is_again: bool
 
 
 class Acts(SupervisorEvent):

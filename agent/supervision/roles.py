@@ -111,7 +111,12 @@ class Role:
             event = (
                 events.StandsBy(node) if self.count == own_count else events.CountDiffers(node, self.count, own_count)
             )
-        if self.is_outdated:
+        # An equal line gets a higher number if it is installed while this supervisor is away, or after a third line.
+        is_equal = (highest[1], self.count) == (self.revision.digest, own_count)
+        if self.is_outdated and is_equal and self.is_first and highest == self._latest[0]:
+            # Not as a standby, because the older supervisor would then take over in the middle of an update.
+            self.revision, self.is_outdated = self.revision._replace(number=highest[0]), False
+        if self.is_outdated and (self.is_first or not is_equal):
             self._book.once("role", events.Outranked(highest[0], node))
             return
         self._book.once("role", event, state=(node, self.count))

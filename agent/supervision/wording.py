@@ -45,8 +45,8 @@ def text_of(event: SupervisorEvent) -> str:
             return "starts and ends nothing for now: this node hears no other node"
         case events.CutOff():
             return "counts and starts workers only on this node, until it hears another node again"
-        case events.Sighted():
-            return "sees the cluster again"
+        case events.Sighted(is_again):
+            return "sees the cluster again" if is_again else "sees the cluster now"
         case events.Acts(count):
             return f"keeps {count} placed"
         case events.TakesOver(count):

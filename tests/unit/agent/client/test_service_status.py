@@ -37,6 +37,13 @@ def supervisor(count, node="a", state="ready", **labels):
             [supervisor(1, revision=1, given_up="2:e")],
             "ok ok: 1 of 1 ready; the update to revision 2 was given up",
         ),
+        ([worker()], [supervisor(1, revision=1, trial=True)], "ok ok: 1 of 1 ready"),
+        (
+            [worker()],
+            [supervisor(1, revision=2, trial=True, outdated=0)],
+            "updating ok: 1 of 1 ready; update to revision 2: on trial",
+        ),
+        ([worker(), worker()], [supervisor(1)], "ok ok: 2 ready (1 wanted)"),
         ([worker()], [supervisor(1, revision=3, given_up="2:e")], "ok ok: 1 of 1 ready"),
         ([worker()], [supervisor(1, revision="x", given_up=1, failure=2, failed_at="y")], "ok ok: 1 of 1 ready"),
     ],

@@ -416,3 +416,30 @@ def test_an_update_lasts_until_its_last_worker_has_proven_itself():
     assert scene.core.is_updating(scene.now)
     scene.run(6)
     assert (scene.core.is_updating(scene.now), scene.said("is done")) == (False, 1)
+
+
+def test_it_sees_the_cluster_again_only_if_it_has_seen_it_before():
+    scene = Scene(1, worker("a1"))
+    for _ in range(2):
+        scene.core.blind("no agent")
+        scene.run(5)
+    assert [line for line in scene.lines if "sees" in line] == ["sees the cluster now", "sees the cluster again"]
+
+
+@pytest.mark.parametrize(("earlier", "outdated"), [([], None), ([worker("a1")], 0)])
+def test_a_trial_is_shown_as_an_update_only_if_it_replaces_a_worker(earlier, outdated):
+    scene = Scene(1, *earlier, free="", is_busy=True, revision=NEW)
+    scene.run(5)
+    scene.workers = [new("a2")]
+    scene.run(1)
+    assert scene.core.labels(scene.now).get("shoal.outdated") == outdated
+
+
+@pytest.mark.parametrize(("count", "digest", "warnings", "number"), [(1, "x", 0, 5), (2, "x", 2, 3), (1, "y", 2, 3)])
+def test_an_equal_line_of_a_higher_revision_does_not_outdate(count, digest, warnings, number):
+    both = [supervisor("me", 1, 1, revision=3, digest="x"), supervisor("z", 2, count, revision=5, digest=digest)]
+    scene = Scene(1, worker("a1", revision=5, digest=digest), supervisors=both, revision=Revision(3, "x"), digest="x")
+    assert (scene.run(5), scene.said("stands by"), scene.core.role.revision.number) == ([], 1, 3)
+    scene.supervisors = both[:1]
+    scene.run(5)
+    assert (scene.said("outdated"), scene.core.role.revision.number) == (warnings, number)
