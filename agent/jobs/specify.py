@@ -49,7 +49,8 @@ def job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) 
     """Returns the job. `reads_command`: the command of an engine tells what the job needs."""
     command, name, model = options.command, options.name, options.model
     if not command:
-        raise UsageError("no command was given", hint="put it after --, as in: --gpus 1 -- python train.py")
+        example = "llama-server -m model.gguf --host 0.0.0.0 --port {port}" if options.publish else "python train.py"
+        raise UsageError("no command was given", hint=f"put it after --, as in: --gpus 1 -- {example}")
     as_worker = worker_terms(options)
     directory = os.fsencode(os.path.abspath(options.cwd)) if options.cwd else None
     given = os.environb if options.env is None else as_bytes(options.env)

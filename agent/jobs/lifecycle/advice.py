@@ -48,7 +48,8 @@ class StartAdvice:
         if self._other_port:
             return (
                 f"listens on port {self._other_port}, but callers are sent to {self._port};"
-                " give it its port as {port} in the command, or let it read SHOAL_PORT"
+                " give it its port as {port} in the command, let it read SHOAL_PORT,"
+                f" or add --port {self._other_port} before the command"
             )
         if is_path_refused(problem):
             return f"is not ready yet: {problem}; --health needs a path that answers 2xx without an API key"

@@ -82,7 +82,9 @@ for port in range(30000, 32000):
         time.sleep(300)
 """
     process = started(lab, "web --count 1", sys.executable, "-Sc", server)
-    assert "give it its port as {port}" in read_until(process.stderr, "listens on port 3")
+    advice = read_until(process.stderr, "listens on port 3")
+    assert "give it its port as {port}" in advice
+    assert "or add --port 3" in advice
     code, out, err = lab.run("--name", "web", command="cancel")
     assert (code, b"cancelled" in out, b"the supervisor of web starts its workers again" in err) == (0, True, True)
     process.send_signal(signal.SIGINT)
@@ -207,6 +209,7 @@ def test_a_runtime_of_your_own_is_supervised_and_workers_without_a_claim_do_not_
         ("--count 1 -- true", "need a NAME"),
         ("web -- true", "--count"),
         ("web --count 1", "no command was given"),
+        ("web --count 1 --gpus 1 --", "--port {port}"),
         ("web --count -1 -- true", "from 0 to 1000"),
         ("web --count 1.5 -- true", "from 0 to 1000"),
         ("my/web --count 1 -- true", "letters, digits"),
