@@ -153,11 +153,13 @@ class QueueAnswers:
             is_any_up = any(map(links.is_up, request.nodes))
             call.awaited = [node_id for node_id in request.nodes if not (is_any_up and links.problem(node_id))]
             for node_id, name in request.nodes.items():
-                links.want(node_id, name, patience=_RELOGIN_SECONDS)
+                links.want(node_id, name, patience=0.0 if links.was_absent(node_id) else _RELOGIN_SECONDS)
         up = [node_id for node_id in request.nodes if links.is_up(node_id)]
         if any(map(links.is_opening, call.awaited)) and call.age < (_MORE_LOGINS_SECONDS if up else _LOGIN_SECONDS):
             return None
-        problems = [problem for node_id in request.nodes if (problem := links.problem(node_id))]
+        # The caller has just found these nodes in the cluster, so an earlier absence is probably over.
+        tried = (node_id for node_id in request.nodes if not (links.was_absent(node_id) and links.is_opening(node_id)))
+        problems = [problem for node_id in tried if (problem := links.problem(node_id))]
         return {"open": len(up), "problems": problems, "warnings": [*filter(None, map(links.warning, up))]}
 
     def _fetch_log(self, call: OpenRequest, request: FetchLog) -> dict[str, Any] | None:

@@ -193,6 +193,11 @@ class RunnerLinks:
         known = (node_id for node_id, node in self._nodes.items() if not (node.failure and node.failure.is_unknown))
         return {node_id: problem for node_id in known if (problem := self.problem(node_id))}
 
+    def was_absent(self, node_id: str) -> bool:
+        """Returns True if the last login found the node dead or unknown. While it is so, another try costs no ssh."""
+        failure = self._nodes[node_id].failure if node_id in self._nodes else None
+        return failure is not None and (failure.is_unknown or failure.absence is not None)
+
     def is_up(self, node_id: str) -> bool:
         return node_id in self._nodes and not self._nodes[node_id].is_down
 

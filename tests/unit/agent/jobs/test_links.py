@@ -5,6 +5,8 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.jobs import submitting
 from shoal.agent.jobs.queue import links
+from shoal.agent.jobs.queue.answers import OpenRequest, QueueAnswers
+from shoal.agent.jobs.queue.calls import OpenLinks
 from shoal.agent.jobs.ssh import SshCaller
 
 DENIED = "Permission denied (publickey)."
@@ -141,3 +143,15 @@ def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outc
 def test_a_runner_whose_jobs_would_end_with_it_is_not_renewed_without_need(clock):
     node = OldRunner(warning="systemd ends your processes at logout")
     assert (node.gets(), node.links.is_opening()) == (True, False)
+
+
+def test_a_node_that_was_absent_is_tried_again_before_a_command_is_told_so(fresh):
+    absent = links.LinkEnded(reason="alpha is not in the cluster", is_unknown=True)
+    fresh.want("a", "alpha")
+    fresh.take(fresh._nodes["a"].opening, absent)
+    answers, call = QueueAnswers(None, None, fresh, None, None), OpenRequest(OpenLinks(nodes={"a": "alpha"}), None)
+    assert answers.answer(call) is None
+    call.began -= 60  # the login is slow
+    assert answers.answer(call)["problems"] == []
+    fresh.take(fresh._nodes["a"].opening, absent)
+    assert answers.answer(call)["problems"] == [absent.reason]
