@@ -1,18 +1,21 @@
 """Which claim an id means, who may end it, and how `cancel` ends it."""
 
+import os
+
 import pytest
 import trio
 from shoal.agent.api.caller import Caller, Level
 from shoal.agent.client.claim import new_id
 from shoal.agent.errors import NoMatch, NoPermission
 
-ANN, BOB = 2001, 2002
+ANN, BOB = os.geteuid() + 2001, os.geteuid() + 2002
 
 
 @pytest.fixture(autouse=True)
 def users(monkeypatch):
     """Ann has another uid on the third node."""
-    monkeypatch.setattr("shoal.agent.api.caller._user_name", {0: "root", ANN: "ann", 3001: "ann", BOB: "bob"}.get)
+    names = {os.geteuid(): "admin", ANN: "ann", ANN + 1000: "ann", BOB: "bob"}
+    monkeypatch.setattr("shoal.agent.api.caller._user_name", names.get)
 
 
 async def call_as(lab, uid, node, call, /, **arguments):
@@ -47,10 +50,10 @@ async def test_an_id_of_two_users_means_the_callers_claim(open_lab):
 async def test_with_a_key_a_user_is_the_same_name_on_every_node(open_lab, call):
     async with open_lab(alpha=0, beta=1, gamma=0, has_key=True) as lab:
         await call_as(lab, ANN, "alpha", "reserve", claim_id="a", gpus=1)
-        for uid, refused in ((BOB, call), (3001, "renew")):
+        for uid, refused in ((BOB, call), (ANN + 1000, "renew")):
             with pytest.raises(NoPermission):
                 await call_as(lab, uid, "gamma", refused, claim_id="a")
-        await call_as(lab, 3001, "gamma", call, claim_id="a")
+        await call_as(lab, ANN + 1000, "gamma", call, claim_id="a")
         assert lab.held() == {}
 
 
@@ -70,7 +73,7 @@ async def test_cancel_takes_only_whole_ids_of_what_exists(open_lab):
                 await lab["box"].cancel(claim_id[:8])
             assert await lab["box"].cancel(claim_id) == 0
             await claims[0].lost.wait()
-            assert "was cancelled by root@box" in claims[0].lost_reason
+            assert "was cancelled by admin@box" in claims[0].lost_reason
         with pytest.raises(NoMatch, match="has already ended"):
             await lab["box"].cancel(claim_id)
 
@@ -107,7 +110,7 @@ async def test_a_waiter_is_ended_from_a_third_node_by_its_user_alone(open_lab, m
         await lab.until(lambda: any(node.usage and node.usage.waiters for node in lab["gamma"].view))
         with pytest.raises(NoPermission):
             await call_as(lab, BOB, "gamma", call, claim_id="second", **({"search": True} if call == "release" else {}))
-        assert (await call_as(lab, 3001, "gamma", call, claim_id="second"))["claim_ids"] == ["second"]
+        assert (await call_as(lab, ANN + 1000, "gamma", call, claim_id="second"))["claim_ids"] == ["second"]
         await lab["beta"].release("held")
     assert (outcomes["first"]["ok"], outcomes["second"]["ok"], outcomes["second"]["verdict"]) == (
         True,
