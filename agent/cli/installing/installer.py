@@ -61,7 +61,7 @@ def install(
     _turn_lingering_on()
     _warn_of_own_agent(options.socket)
     unit.enable()
-    if unit.read().has_proven(line) and unit.runs_steadily():  # a restart would refuse a proxy's callers for seconds
+    if unit.read().has_proven(line) and unit.runs_steadily():
         _tell(f"{unit.name} runs this line already; to start it anew: systemctl --user restart {unit.name}")
         return 0
     with progress.listening(line.token) as listener:
