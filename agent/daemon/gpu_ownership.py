@@ -98,13 +98,20 @@ class GpuOwnership:
 
     def _read_section(self, node_id: str, member: Member) -> None:
         section = member.sections.get(SectionKind.OWNERSHIP)
+        may_share = bool(self._told.gpus and member.address and member.address[0] == self._parts.address[0])
         if section is None:
-            if self._is_embedded and self._told.gpus and member.address and member.address[0] == self._parts.address[0]:
+            if self._is_embedded and may_share:
                 self._to_ask.add(node_id)
         elif self._machine.encode() in section.payload:  # spares the decoding for other machines
             told = OwnershipPayload.decode(section.payload)
             if told.machine == self._machine:
                 self._note(node_id, section.generation, told)
+        elif node_id in self._neighbours or (may_share and self._has_beacon(node_id)):
+            # A system container has a boot id of its own, but the sandbox of its service shows that of the host.
+            self._note(node_id, section.generation, OwnershipPayload.decode(section.payload))
+
+    def _has_beacon(self, node_id: str) -> bool:
+        return any(beacon.node_id == node_id for beacon in self._beacons.of_others() or ())
 
     def _note(self, node_id: str, generation: int, told: OwnershipPayload) -> None:
         if (known := self._neighbours.get(node_id)) is not None:

@@ -38,7 +38,7 @@ class OwnershipPayload(NamedTuple):
     owners: tuple[str, ...] = ()
     """The ids of the nodes to which this one leaves GPUs."""
     machine: str = ""
-    """The key of the kernel's boot id, which containers share with their host."""
+    """The key of the kernel's boot id, which most containers share with their host."""
     gpus: tuple[GpuStatus, ...] = ()
     is_embedded: bool = False
     namespace: str = ""

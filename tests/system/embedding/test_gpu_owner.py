@@ -50,10 +50,10 @@ class Machine:
         agent = self._agents(name, gossip=self._gossip, detect={"enabled": True}, **settings)
         return (agent.of_release(release) if release else agent).start(**self.driver.environment).ready()
 
-    def program(self, name, **gossip):
+    def program(self, name, under=(), **gossip):
         gossip = {"bind": "127.0.0.1:0", "profile": "local", **self._gossip, **gossip}
         settings = {"node": {"name": name}, "gossip": gossip, "api": "none", "labels": {"app": name}}
-        command, pipe = [sys.executable, "-c", HOST, json.dumps(settings)], subprocess.PIPE
+        command, pipe = [*under, sys.executable, "-c", HOST, json.dumps(settings)], subprocess.PIPE
         program = Program(command, stdin=pipe, stdout=pipe, text=True, env=os.environ | self.driver.environment)
         self._stack.enter_context(program)
         self._stack.callback(program.kill)
@@ -103,6 +103,20 @@ def test_beside_the_service_claims_and_workers_of_a_program_go_to_the_owner(mach
     shoal.call("cancel", {"claim_id": worker.claim_id, "node": worker.node_id})  # as a supervisor does
     eventually(lambda: not shoal.workers("actor"))
     assert not shoal.call("claims", {"node": "box"})["claims"]
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("first", ["service", "program"])
+def test_a_program_that_sees_a_containers_boot_id_finds_the_service(machine, directory, eventually, first):
+    (directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
+    script = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
+    if first == "service":
+        machine.service()
+    app = machine.program("app", under=["unshare", "--mount", "sh", "-c", script, directory / "boot_id"])
+    if first == "program":
+        eventually(lambda: machine.offering() == ["app"])
+        machine.service()
+    eventually(lambda: machine.offering() == ["box"] and "box owns 1" in about_gpus(app("agent.call('doctor')")))
 
 
 def test_a_runtime_beside_the_service_is_supervised_by_its_own_labels(machine, eventually):
