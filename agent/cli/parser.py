@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 Argument = Callable[["Parser"], object]
 """A function that adds arguments to a parser. `positional`, `option` and `flag` return such functions."""
 
+REPEATABLE = argparse._AppendAction  # noqa: SLF001 - it has no public name  # pyright: ignore[reportPrivateUsage]
+
 _DAY_S, _YEAR_D = 24 * 3600, 366
 # Limit of digits in a number: enough for 64 bits. Without a limit, `int` raises ValueError for very long text.
 _DIGITS = 20

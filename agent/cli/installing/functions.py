@@ -23,6 +23,7 @@ from ...errors import BadArgument, DeadlinePassed, ShoalError
 from ...jobs.options import job_options, listed
 from ...jobs.ssh import own_command
 from ..command import command_of
+from ..parser import REPEATABLE
 
 LineKind = Literal["supervise", "proxy", "publish"]
 
@@ -58,6 +59,13 @@ def install(
         DeadlinePassed: it does not serve after `timeout`. A unit that has started goes on trying.
         ShoalError: the line has failed, and the earlier one runs again.
     """
+    for name, value in (env or {}).items():
+        try:
+            os.fspath(value)
+        except TypeError:
+            raise BadArgument(
+                f"argument env: expected text for {name}, got {type(value).__name__}", path="env"
+            ) from None
     if env is not None:  # these choose the agent and the user's queue
         env = {name: value for name, value in os.environ.items() if name.startswith(("SHOAL_", "XDG_"))} | dict(env)
     seconds = None if timeout is None else requests.seconds(requests.duration(timeout, "timeout"))
@@ -117,6 +125,8 @@ def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
             words += [flag] if value else []
             continue
         values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else listed(value)
+        if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):  # the line would keep only the last
+            raise BadArgument(f"argument {keyword}: expected one text or number, got {given[keyword]!r}", path=keyword)
         # Joined by "=", a value that begins with a dash is no option.
         words += [f"{flag}={_text(each, is_time=actions[flag].metavar == 'TIME')}" for each in values]
     return words
@@ -166,7 +176,8 @@ def _run(
     if child.returncode and is_late.is_set():
         raise DeadlinePassed("\n".join([f"{words[1]} does not serve after {seconds:g} s", *tail]))
     if child.returncode:
-        raise _error_of(child.returncode)("\n".join(tail) or f"shoal {words[0]} has ended with {child.returncode}")
+        head = f"shoal {words[0]} {words[1]} has failed with exit code {child.returncode}"
+        raise _error_of(child.returncode)("\n".join([head, *tail]))
 
 
 def _to_stderr(text: str) -> None:

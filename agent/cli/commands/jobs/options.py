@@ -12,7 +12,7 @@ from ....jobs.options import JobOptions
 from ... import output
 from ...command import present
 from ...demand import DEMAND, FOREVER, demand_arguments
-from ...parser import Parser, between, duration, flag, option, positional
+from ...parser import REPEATABLE, Parser, between, duration, flag, option, positional
 from ..resources.reserving import GROUP_AND_MODEL
 
 # Programs whose names are far more likely meant as the value of a switch: --wait true.
@@ -43,7 +43,6 @@ _SLURM_ONLY = {
     "--signal": "write it as an #SBATCH line in the script",
     **dict.fromkeys(("--parsable", "--pty"), "leave it out; shoal needs no flag for that"),
 }
-_REPEATABLE = argparse._AppendAction  # noqa: SLF001 - it has no public name  # pyright: ignore[reportPrivateUsage]
 # How to say what a repeated option may have meant.
 _FOR_SEVERAL = {
     "--array": "; for a range, write --array FIRST-LAST",
@@ -132,7 +131,7 @@ def _check_habits(parser: Parser, own: Sequence[str], command: Sequence[str]) ->
             parser.error(f"{name} is a flag of Slurm's\n  hint: write {_SLURM_FLAGS[name]}")
         if name in _SLURM_ONLY and name not in known:
             parser.error(f"{name} is a flag of Slurm's\n  hint: {_SLURM_ONLY[name]}")
-        if (action := known.get(name)) and action.nargs is None and not isinstance(action, _REPEATABLE):
+        if (action := known.get(name)) and action.nargs is None and not isinstance(action, REPEATABLE):
             values.setdefault(name, []).append(value or following)
     for name, given in values.items():
         if len(set(given)) > 1 and name not in ("--socket", "--output", "-o"):

@@ -52,6 +52,9 @@ def test_each_keyword_of_the_function_has_its_flag(kind, function):
         (lambda: install("supervise", "a", count=1, command="ollama serve"), BadArgument, "a list of texts"),
         (lambda: install("proxy", "a", lisen=1), TypeError, "did you mean 'listen'"),
         (lambda: install("proxy", "a", cwd="/no/such"), BadArgument, "/no/such"),
+        (lambda: install("proxy", "a", listen=("0.0.0.0", 80)), BadArgument, "listen: expected one text or number"),
+        (lambda: install("supervise", "a", count=1, gpus=[0, 1]), BadArgument, r"gpus: .* got \[0, 1\]"),
+        (lambda: install("proxy", "a", env={"HF_TOKEN": None}), BadArgument, "env: expected text for HF_TOKEN"),
         (lambda: install("publish", "a", port=70000), UsageError, "65535"),
         (lambda: uninstall("supervise", "a", count=1), BadArgument, "expected 0"),
     ],
@@ -69,7 +72,7 @@ def running(monkeypatch, script):
 def test_a_failure_has_the_class_of_its_exit_code_and_the_last_lines(monkeypatch, code, kind):
     running(monkeypatch, f"print('starts'); os.write(2, b'no model'); os._exit({code})")
     told = []
-    with pytest.raises(kind, match="no model") as raised:
+    with pytest.raises(kind, match=f"^shoal proxy chat has failed with exit code {code}\nstarts\nno model$") as raised:
         install("proxy", "chat", report=told.append)
     assert (raised.type, told) == (kind, ["starts", "no model"])
 
