@@ -45,6 +45,7 @@ class HttpPeer:
         self.http: h11.Connection = h11.Connection(h11.SERVER if broken is CallerGone else h11.CLIENT, HEAD_BYTES)
         self.heard_at: float = trio.current_time()
         self._socket, self._broken, self._patience_s = guard_socket(connection), broken, patience_s
+        self._failure = ""
         connection.setblocking(False)
         with contextlib.suppress(OSError):  # it is reset already, as its first use will tell
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -63,6 +64,8 @@ class HttpPeer:
                 continue
             except OSError as error:
                 raise self._broken(f"broke the connection ({error.strerror})") from None
+            if not data and self._failure:
+                raise self._broken(self._failure)
             self.heard_at = trio.current_time()
             return data
 
@@ -89,7 +92,11 @@ class HttpPeer:
                 if waiting.cancelled_caught:
                     raise self._broken("reads nothing") from None
             except OSError as error:
-                raise self._broken(f"broke the connection ({error.strerror})") from None
+                failure = f"broke the connection ({error.strerror})"
+                # The kernel reports a reset only once, so `receive` would see a proper end. EPIPE follows such an end.
+                if error.errno != errno.EPIPE:
+                    self._failure = failure
+                raise self._broken(failure) from None
 
     def send_eof(self) -> None:
         with contextlib.suppress(OSError):
