@@ -1,10 +1,8 @@
-"""The notify protocol of sd_notify(3): READY, STOPPING, STATUS and the watchdog, over its datagram socket.
-
-Only `process` uses it.
-"""
+"""The notify protocol of sd_notify(3): READY, STOPPING, STATUS, FDSTORE and the watchdog, over its datagram socket."""
 
 import os
 import socket
+import struct
 from collections.abc import Mapping
 
 import trio
@@ -42,6 +40,11 @@ class Notifier:
     def stopping(self) -> None:
         self._notify("STOPPING=1")
 
+    def store(self, name: str, descriptor: int) -> None:
+        """Has the manager keep a descriptor for the service's next start, in place of an earlier one of this name."""
+        self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}", within=READY_SECONDS)
+        self._notify(f"FDSTORE=1\nFDNAME={name}", within=READY_SECONDS, descriptor=descriptor)
+
     async def watchdog(self) -> None:
         """Pings the watchdog from the event loop, so that a blocked loop leads to a restart."""
         if not self._address or self._watchdog is None:
@@ -50,14 +53,15 @@ class Notifier:
             self._notify("WATCHDOG=1")
             await trio.sleep(self._watchdog)
 
-    def _notify(self, message: str, within: float = 0.0) -> None:
+    def _notify(self, message: str, within: float = 0.0, descriptor: int | None = None) -> None:
         if not self._address:
             return
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
+        rights = [] if descriptor is None else [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", descriptor))]
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                 sock.settimeout(within)
-                sock.sendto(message.encode(), address)
+                sock.sendmsg([message.encode()], rights, 0, address)
         except OSError:
             pass  # an unreachable service manager must not stop the agent
 

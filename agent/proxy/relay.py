@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -26,6 +27,8 @@ MAX_HELD = 1024
 MAX_RESENDS = 2
 # Limit in seconds for a caller to send a head, to go on with a body, or to go on reading.
 CALLER_SECONDS = 120.0
+# Limit in seconds for a head when the proxy ends. To close at once would fail the requests that are on their way.
+LAST_CALL_SECONDS = 1.0
 # Seconds after which a held request tries the same workers again.
 _RETRY_SECONDS = 0.5
 # Limit in seconds for reading the rest of a refused request. A close with unread bytes could destroy the answer.
@@ -38,10 +41,21 @@ class ProxyState:
 
     policy: ProxyPolicy
     upstreams: Upstreams
-    running: int = 0
     held: int = 0
     kept_bytes: int = 0
-    is_ending: bool = False
+    idle: set[trio.CancelScope] = attrs.Factory(set[trio.CancelScope])
+    """The waits of connections for their next request."""
+    ends_at: float = math.inf
+
+    @property
+    def is_ending(self) -> bool:
+        return self.ends_at < math.inf
+
+    def begin_drain(self) -> None:
+        now = trio.current_time()
+        self.ends_at = now + self.policy.drain_s
+        for waiting in self.idle:
+            waiting.deadline = now + LAST_CALL_SECONDS
 
 
 async def serve_caller(traffic: ProxyState, caller: HttpPeer, *, on_loopback: bool) -> None:
@@ -72,11 +86,9 @@ class _Passage:
     async def run(self, *, on_loopback: bool) -> None:
         try:
             request = await self._read_head()
-            self._traffic.running += 1
             try:
                 await self._serve(request, on_loopback=on_loopback)
             finally:
-                self._traffic.running -= 1
                 self._drop_body()
         except h11.RemoteProtocolError as error:
             await self._answer(
@@ -86,13 +98,17 @@ class _Passage:
             await self._answer(answer)
 
     async def _read_head(self) -> h11.Request:
-        http = self._caller.http
+        http, traffic = self._caller.http, self._traffic
         raw, event = bytearray(http.trailing_data[0]), None
-        with trio.move_on_after(CALLER_SECONDS):
-            while (event := http.next_event()) is h11.NEED_DATA:
-                data = await self._caller.receive()
-                http.receive_data(data)
-                raw += data
+        with trio.move_on_after(LAST_CALL_SECONDS if traffic.is_ending else CALLER_SECONDS) as waiting:
+            traffic.idle.add(waiting)
+            try:
+                while (event := http.next_event()) is h11.NEED_DATA:
+                    data = await self._caller.receive()
+                    http.receive_data(data)
+                    raw += data
+            finally:
+                traffic.idle.remove(waiting)
         if not isinstance(event, h11.Request):
             raise CallerGone
         self._method = event.method
@@ -165,7 +181,8 @@ class _Passage:
     async def _hold(self, name: str, until: float) -> None:
         """Waits until another try is worthwhile. Raises OwnAnswer if the caller cannot be held any longer."""
         traffic, now = self._traffic, trio.current_time()
-        if now >= until or traffic.is_ending or traffic.held >= MAX_HELD:
+        until = min(until, traffic.ends_at - rules.ENDING_SECONDS)  # a later answer would probably be cut
+        if now >= until or traffic.held >= MAX_HELD:
             text = f"no worker of {name} serves: {traffic.upstreams.balancer.why_none(name)}"
             if traffic.held >= MAX_HELD:
                 text += f"; {MAX_HELD} callers wait already"

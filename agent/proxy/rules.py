@@ -17,6 +17,8 @@ HeaderList = list[tuple[bytes, bytes]]
 
 # Limit of a request line with its headers, and of the head of an answer. Tokens and cookies take a few KiB.
 HEAD_BYTES = 64 << 10
+# Limit in seconds for running requests when the proxy ends. It is short, because somebody waits for that end.
+ENDING_SECONDS = 10.0
 _IDEMPOTENT = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE", b"PUT", b"DELETE"})
 # The paths of OpenAI's and ollama's APIs that only compute. llama-server has the former without /v1 too.
 _INFERENCE = re.compile(
@@ -41,6 +43,7 @@ class ProxyPolicy(NamedTuple):
     resend: bool = False
     hosts: frozenset[str] = frozenset()
     origins: frozenset[str] = frozenset()
+    drain_s: float = ENDING_SECONDS
 
 
 class OwnAnswer(Exception):

@@ -34,8 +34,6 @@ LISTEN = "127.0.0.1:8080"
 _WAIT_SECONDS = 60
 # Limit of the connections of callers. Further ones wait in the kernel's backlog.
 MAX_CALLERS = 4096
-# Limit in seconds for running requests when the proxy ends. It is short, because a restart serves nobody meanwhile.
-ENDING_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _ORIGIN = re.compile(r"\*|null|[a-z][a-z0-9+.-]*://[^/*,\s]+")
 _HOST = re.compile(r"\*|[\w.:-]+")
@@ -76,7 +74,19 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
         Unreachable: no agent answers at the beginning.
     """
     policy = policy_of(names, wait=wait, resend=resend, allow_origin=allow_origin, allow_host=allow_host)
-    address = listen_address(listen)
+    with listen_at(*listen_address(listen)) as listener, proxy_on(listener, policy, user, report, socket_path) as proxy:
+        yield proxy
+
+
+@contextlib.contextmanager
+def proxy_on(
+    listener: socket.socket,
+    policy: ProxyPolicy,
+    user: str | None,
+    report: Callable[[str], object] | None,
+    socket_path: str | os.PathLike[str] | None,
+) -> Generator[Proxy]:
+    """Like `open_proxy`, on a socket that listens already."""
 
     def tell(text: str) -> None:
         text = "".join(c if c.isprintable() else " " for c in text)
@@ -86,7 +96,7 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
             else:
                 report(text)
 
-    with Client(socket_path) as shoal, _listener(*address) as listener:
+    with Client(socket_path) as shoal, guard_socket(listener):
         reader = ViewReader(shoal, policy.names)
         url = f"http://{_address_text(*listener.getsockname()[:2])}"
         tell(f"serving {', '.join(policy.names)} at {url}")
@@ -148,10 +158,13 @@ def _address_text(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _listener(host: str, port: int) -> socket.socket:
+def listen_at(host: str, port: int, earlier: socket.socket | None = None) -> socket.socket:
+    """Returns `earlier` if it listens at this address, and otherwise a new socket."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host.encode(errors="replace"), port, type=socket.SOCK_STREAM)[0]
-        return guard_socket(socket.create_server(address, family=family, backlog=MAX_CALLERS))
+        if earlier is not None and earlier.getsockname() == address:
+            return earlier
+        return socket.create_server(address, family=family, backlog=MAX_CALLERS)
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise AddressUnusable(_address_text(host, port), str(error.strerror), error.errno, "proxy's") from None
@@ -199,15 +212,14 @@ async def serve(traffic: ProxyState, listener: socket.socket, ending: trio.Event
     """Serves until `ending`. Then it frees the port, and lets the running requests finish."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(traffic.upstreams.run)
-        async with trio.open_nursery() as accepting:
-            accepting.start_soon(_accept, traffic, listener, nursery)
-            await ending.wait()
-            accepting.cancel_scope.cancel()
-        close_socket(listener)
-        traffic.is_ending = True
-        with trio.move_on_after(ENDING_SECONDS):
-            while traffic.running:  # noqa: ASYNC110 - once in a proxy's life
-                await trio.sleep(_POLL_SECONDS)
+        async with trio.open_nursery() as callers:
+            async with trio.open_nursery() as accepting:
+                accepting.start_soon(_accept, traffic, listener, callers)
+                await ending.wait()
+                accepting.cancel_scope.cancel()
+            close_socket(listener)
+            traffic.begin_drain()
+            callers.cancel_scope.deadline = traffic.ends_at
         nursery.cancel_scope.cancel()
 
 

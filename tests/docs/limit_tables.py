@@ -46,7 +46,10 @@ LIMITS = {
         "a caller that is idle, stalls in its request, or does not read": "closed after {relay.CALLER_SECONDS:time}",
         "connecting to a worker": "{upstreams.CONNECT_SECONDS:time}; {upstreams.DIAL_SECONDS:time} for a dial",
         "silence of a worker on a dead node": "{upstreams.QUIET_SECONDS:time}",
-        "running requests when the proxy ends": "get {server.ENDING_SECONDS:time}",
+        "running requests when the proxy ends": (
+            "get {rules.ENDING_SECONDS:time}, or {handover.DRAIN_SECONDS:time} with `--install`. An idle connection is"
+            " closed after {relay.LAST_CALL_SECONDS:time}"
+        ),
     },
     "claims": {
         "nodes asked for one claim": (

@@ -13,6 +13,7 @@ from ...errors import ShoalError
 from .. import output
 from ..command import command, present
 from ..installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
+from ..installing.running import UnitRun
 from ..parser import flag, option, positional
 
 
@@ -27,12 +28,12 @@ from ..parser import flag, option, positional
     *INSTALL_OPTIONS,
 )
 def proxy(options: argparse.Namespace) -> int:
-    from ...proxy.server import LISTEN, MAX_CALLERS, listen_address, open_proxy, policy_of
+    from ...proxy.server import LISTEN, MAX_CALLERS, listen_address, listen_at, policy_of, proxy_on
+    from ..installing import handover
 
-    listen = options.listen or LISTEN
     given = present(**{name: getattr(options, name) for name in ("wait", "resend", "allow_origin", "allow_host")})
-    policy_of(options.names, **given)  # a wrong line is refused before it is installed, or waits for the agent
-    listen_address(listen)
+    policy = policy_of(options.names, **given)  # a wrong line is refused before it is installed, or waits for the agent
+    address = listen_address(options.listen or LISTEN)
     if options.uninstall:
         return uninstall("proxy", options.names)
     if options.install:
@@ -44,9 +45,13 @@ def proxy(options: argparse.Namespace) -> int:
     _allow_descriptors(2 * MAX_CALLERS + 1024)  # each caller with its worker, and the dials
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
     await_agent(options.socket)
-    with open_proxy(
-        *options.names, **given, listen=listen, user=options.user, report=report, socket_path=options.socket or None
-    ) as running:
+    if UnitRun.current is None:
+        listener = listen_at(*address)
+    else:
+        listener = handover.lasting_listener(*address, is_stored=UnitRun.current.has_stored_socket)
+        policy = policy._replace(drain_s=handover.DRAIN_SECONDS)
+        handover.continue_in_child()
+    with proxy_on(listener, policy, options.user, report, options.socket or None) as running:
         _warn_of_typos(options.names, options.socket or None)
         serves()
         running.serve_forever()

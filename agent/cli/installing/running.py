@@ -36,6 +36,8 @@ class UnitRun:
         self.progress: ProgressSender = ProgressSender(line.token)
         self.failure_is_final: bool = self.progress.was_heard
         """At a boot, a line on trial may fail only because its files or nodes are not there yet."""
+        self.has_stored_socket: bool = os.environ.get("LISTEN_PID") == str(os.getpid())
+        """sd_listen_fds(3). It is read here, before the line's variables replace those of systemd."""
 
     def prove(self) -> None:
         """Ends the trial, and drops the earlier lines."""

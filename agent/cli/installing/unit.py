@@ -1,6 +1,6 @@
 """`UserUnit`: the files of one installed command, and the calls to the user's systemd.
 
-The unit has the same text for every line, so no argument ever meets systemd's quoting, `%` or `$`. All else lies in a
+The unit has no part of the line in its text, so no argument meets systemd's quoting, `%` or `$`. All else lies in a
 folder under the machine's id. With a shared home, the unit therefore runs only where that folder exists, and each
 machine has its own line and interpreter.
 """
@@ -43,13 +43,15 @@ ExecStart=/bin/sh %h/{_FOLDERS}/%m/%N/{_START}
 SyslogIdentifier=%N
 Restart=always
 RestartSec=2
-# The user's queue and its workers may have begun in this unit, and must outlive it.
+# The user's queue and its workers may have begun in this unit, and must outlive it. So must a proxy that drains.
 KillMode=process
 OOMPolicy=continue
-
+{{more}}
 [Install]
 WantedBy=default.target
 """
+# For `handover`. Other units go without it, because their workers would inherit NOTIFY_SOCKET.
+_OF_PROXY = "FileDescriptorStoreMax=1\nNotifyAccess=main\n"
 
 
 class UserUnit:
@@ -93,7 +95,8 @@ class UserUnit:
         if sys.flags.ignore_environment:  # so that a queue which the unit starts ignores the user's PYTHONHOME too
             line.insert(1, "-E")
         _write(self._folder / _START, f"{exports}exec {shlex.join(line)}\n")
-        _write(_home() / _UNITS / self._service, _TEXT, mode=0o644)
+        text = _TEXT.format(more=_OF_PROXY if self.name.startswith("shoal-proxy-") else "")
+        _write(_home() / _UNITS / self._service, text, mode=0o644)
         systemctl("enable", self._service)
         sync_directory(str(_home() / _UNITS / "default.target.wants"))
 

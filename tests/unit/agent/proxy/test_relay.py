@@ -1,22 +1,27 @@
 """The proxy on real sockets, without an agent. Each test plays both the caller and the workers, byte by byte."""
 
+import itertools
 import json
 import random
 import socket
+import struct
 from functools import partial
 
 import pytest
 import trio
+import trio.testing
 from shoal.agent import open_proxy
 from shoal.agent.client.values import Worker
 from shoal.agent.errors import BadArgument
 from shoal.agent.proxy import relay, upstreams
 from shoal.agent.proxy.balancer import ProxyView
+from shoal.agent.proxy.peer import HttpPeer, WorkerBroke
 from shoal.agent.proxy.rules import ProxyPolicy
 from shoal.agent.proxy.server import serve
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 BEGUN = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\none\r\n"
+UNFRAMED = b"HTTP/1.0 200 OK\r\n\r\none"
 PATIENCE = 30
 
 
@@ -108,7 +113,7 @@ async def rig():
     for each in rig.streams:
         each.close()
     assert not [line for line in rig.log if "internal error" in line]
-    assert (rig.traffic.kept_bytes, rig.traffic.held, rig.traffic.running) == (0, 0, 0)
+    assert (rig.traffic.kept_bytes, rig.traffic.held, rig.traffic.idle) == (0, 0, set())
 
 
 async def test_requests_pass_unchanged_and_leave_no_connection_at_the_worker(rig):
@@ -138,13 +143,47 @@ async def test_a_caller_that_hangs_up_ends_its_request(rig, answer):
     assert await read(worker) == b"RESET"
 
 
+def reset(connection):
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.close()
+
+
 @pytest.mark.parametrize(("version", "end"), [(b"1.1", b""), (b"1.0", b"RESET")])
-async def test_a_cut_answer_has_no_end_and_is_not_sent_again(rig, version, end):
-    caller = await rig.call(request().replace(b"1.1", version))
-    worker = await rig.arrival(BEGUN)
-    await read(caller, b"one")
-    await worker.aclose()
+@pytest.mark.parametrize(
+    ("answer", "cut"), [(BEGUN, "close"), *itertools.product((BEGUN, UNFRAMED), ("reset", "verdict", "shutdown"))]
+)
+async def test_a_cut_answer_has_no_end_and_is_not_sent_again(rig, monkeypatch, version, end, answer, cut):
+    monkeypatch.setattr(upstreams, "QUIET_SECONDS", 0)
+    rig.policy(drain_s=0)
+    caller = await rig.call(request("GET /", "Connection: close").replace(b"1.1", version))
+    worker = await rig.arrival(answer)
+    assert (b"chunked" in await read(caller, b"one")) == (version == b"1.1")
+    cuts = {
+        "close": worker.socket.close,
+        "reset": lambda: reset(worker.socket),
+        "verdict": lambda: rig.see(rig.workers[1:], dead=frozenset("a")),
+        "shutdown": rig.ending.set,
+    }
+    cuts[cut]()
     assert (await read(caller), rig.arrivals) == (end, [])
+
+
+@pytest.mark.parametrize(("version", "end"), [(b"1.1", b"one\r\n0\r\n\r\n"), (b"1.0", b"one")])
+async def test_an_answer_without_length_or_chunks_ends_at_a_proper_close(rig, version, end):
+    caller = await rig.call(request("GET /", "Connection: close").replace(b"1.1", version))
+    await (await rig.arrival(UNFRAMED)).aclose()
+    assert (await read(caller)).endswith(end)
+
+
+async def test_a_reset_that_the_body_meets_first_is_no_proper_end_of_the_answer():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        worker = HttpPeer(connection, WorkerBroke)
+        reset(server.accept()[0])
+        await trio.lowlevel.wait_readable(connection)
+        with pytest.raises(WorkerBroke):
+            await worker.write(b"the rest of the body")
+        with pytest.raises(WorkerBroke):
+            await worker.receive()
 
 
 @pytest.mark.parametrize(
@@ -258,6 +297,42 @@ async def test_an_ending_proxy_finishes_its_requests(rig):
     await becomes(lambda: rig.traffic.is_ending)
     await worker.send_all(OK)
     assert (await read(caller)).endswith(b"ok")
+
+
+async def test_an_ending_proxy_serves_a_request_that_is_on_its_way_and_closes_idle_connections(rig):
+    rig.policy(drain_s=600)
+    streaming = await rig.call(request())
+    worker = await rig.arrival(BEGUN)
+    await read(streaming, b"one")
+    late, idle = await rig.call(b""), await rig.call(b"")
+    await becomes(lambda: len(rig.traffic.idle) == 2)
+    rig.ending.set()
+    await becomes(lambda: rig.traffic.is_ending)
+    await worker.send_all(b"0\r\n\r\n")
+    await read(streaming, b"0\r\n\r\n")
+    await trio.sleep(0.1)  # no request runs now
+    await late.send_all(request())
+    await rig.arrival(OK)
+    assert (await read(late)).endswith(b"Connection: close\r\n\r\nok")
+    assert (await read(idle), await read(streaming)) == (b"", b"")
+
+
+@pytest.mark.parametrize("drain_s", [10, 600])
+async def test_an_ending_proxy_holds_its_callers_only_in_a_long_drain(rig, drain_s):
+    rig.policy(drain_s=drain_s)
+    rig.see([])
+    caller = await rig.call(request())
+    await becomes(lambda: rig.traffic.held)
+    rig.ending.set()
+    await becomes(lambda: rig.traffic.is_ending)
+    rig.see([])
+    await trio.testing.wait_all_tasks_blocked()
+    rig.see(rig.workers)
+    if drain_s == 10:
+        await rig.refuses(caller, 503, "no worker")
+    else:
+        await rig.arrival(OK)
+        assert (await read(caller)).endswith(b"ok")
 
 
 async def test_headers_have_a_limit(rig):
