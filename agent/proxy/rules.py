@@ -133,12 +133,15 @@ def route_by_path(names: Sequence[str], request: h11.Request) -> tuple[str | Non
 
 def route_by_model(names: Sequence[str], body: bytes | bytearray) -> str:
     """Returns the name in the `model` of a JSON body, whatever its Content-Type: `curl -d` sends a wrong one."""
+    problem = "the request names no model"
     try:
         model = json.loads(body)["model"]
+    except json.JSONDecodeError as error:
+        model, problem = None, f"the body is not valid JSON ({error})" if body else problem
     except (ValueError, LookupError, TypeError, RecursionError):
         model = None
     if not isinstance(model, str):
-        text = f'the request names no model; give one of {", ".join(names)} as "model" of a JSON body, or as /NAME/...'
+        text = f'{problem}; give one of {", ".join(names)} as "model" of a JSON body, or as /NAME/...'
         raise error_answer(404, "model_not_found", text)
     return _known(names, model)
 

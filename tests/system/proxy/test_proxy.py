@@ -166,7 +166,7 @@ def test_openai_reaches_llama_server_and_ollama_by_model(spread_out, start, dire
         pytest.skip("needs openai")
     desk, box = spread_out("desk", "box")
     tiny_model.write(directory / "tiny.gguf")
-    (directory / "Modelfile").write_text("FROM ./tiny.gguf\nPARAMETER num_thread 1\n")
+    (directory / "Modelfile").write_text("FROM ./tiny.gguf\nPARAMETER num_thread 1\nPARAMETER num_predict 3\n")
     own, host = {"HOME": str(directory), "OLLAMA_NO_CLOUD": "1"}, box.address.partition(":")[0]
     llama = start(box, *shlex.split(f"llama-server -m tiny.gguf -t 1 --api-key secret --host {host} --port 9000"))
     start(box, "ollama", "serve", OLLAMA_HOST="0.0.0.0", **own)
@@ -181,6 +181,9 @@ def test_openai_reaches_llama_server_and_ollama_by_model(spread_out, start, dire
         eventually(lambda: "serving" in proxy.said())
         caller = start(desk, python, "-Wignore", "-c", OPENAI)
         caller.wait(120)
+        command = start(desk, "ollama", "run", "coder", "hi", OLLAMA_HOST="http://127.0.0.1:8080/coder", **own)
+        command.communicate(timeout=120)
+    assert (command.returncode, command.said().count("hello")) == (0, 3)
     assert caller.said().splitlines() == [
         "chat coder",
         *["hello hello hello 3"] * 2,

@@ -265,6 +265,8 @@ async def test_several_names(rig):
     assert [each["id"] for each in listed["data"]] == ["chat", "embed"]
     for body in (b'{"model": "gpt"}', b'{"model": []}', b"[]", b"\xff", b"[" * 50_000):
         await rig.refuses(await rig.call(request(body=body)), 404, "chat, embed")
+    await rig.refuses(await rig.call(request(body=b'{"model": "chat",}')), 404, "not valid JSON")
+    await rig.refuses(await rig.call(request("GET /health", body=b"")), 404, "names no model")
 
 
 async def test_other_sites_need_a_flag(rig):
