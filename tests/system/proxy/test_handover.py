@@ -74,11 +74,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"ended\\n")
 http.server.ThreadingHTTPServer(("", 9000), Handler).serve_forever()
 """
+LONG = "curl -sSN 127.0.0.1:8080/long >long 2>&1 & until [ -s long ]; do sleep 0.1; done"
 # Each curl sends twenty requests on one connection.
-CHANGES = """
-curl -sSN 127.0.0.1:8080/long >long 2>&1 &
+CHANGES = f"""
+{LONG}
 until [ -e stop ]; do curl -sS '127.0.0.1:8080/chat/[1-20]' || :; done >short 2>&1 &
-until [ -s long ]; do sleep 0.1; done
 shoal proxy chat embed --install
 shoal proxy chat --install --listen 9000 || :
 curl -sS 127.0.0.1:8080/v1/models
@@ -115,6 +115,7 @@ def test_another_name_a_failed_line_and_a_restart_fail_no_request(login_tree, ne
         alpha.eventually(lambda: alpha.run("curl", "-s", "127.0.0.1:8081", check=False), "the earlier line")
 
         for end in ("systemctl --user stop shoal-proxy-chat", "shoal proxy chat --uninstall"):
-            log_in(alpha, f"shoal proxy chat --install; {end}")
+            script = f"rm long stop; shoal proxy chat --install; {LONG}; {end}; sleep 1; curl -s -m 9 127.0.0.1:8080"
+            output = log_in(alpha, f"{script} || echo $?; touch stop; wait; cat long")
+            assert output.endswith("\n7\nbegun ended\n")  # 7: refused
             alpha.eventually(lambda: not alpha.run("pgrep", "-f", "shoal-proxy-chat", check=False), "the proxy's end")
-            assert listening() == []
