@@ -299,11 +299,13 @@ def _supervise(cluster: DemoCluster, own: str) -> None:
         said = cluster.finish(supervisor).splitlines()
         # The lost worker's job can tell of its end only because its node is simulated.
         _print("\n".join(line for line in said if line and "shoal logs" not in line) + "\n")
+        _print(f"{victim.node} gets its power back, and the workers are ended ...\n")
+        cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(own))
+        _wait("all five nodes again", lambda: _knows_all(cluster.client(own)))
+        _wait("the lost worker's end", lambda: len(cluster.client(own).workers("embed")) == 3)
         _run(cluster, own, "supervise", "embed", "--count", "0")
     finally:
         server.unlink()
-    cluster.start(victim.node, HARDWARE[victim.node], simulated=True, seed=cluster.address(own))
-    _wait("all five nodes again", lambda: _knows_all(cluster.client(own)))
 
 
 def _lose_power(cluster: DemoCluster, own: str, caller: DemoCaller) -> Worker:

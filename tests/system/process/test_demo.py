@@ -104,6 +104,7 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         "the count is 0",
     ]
     assert sorted(order, key=out.index) == order
+    assert "warning" not in out.partition("$ shoal supervise embed --count 0")[2]
     assert nothing_left(directory)
     assert list(tmp_path.iterdir()) == []
 
