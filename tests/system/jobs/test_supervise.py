@@ -165,6 +165,13 @@ def test_neither_an_update_nor_a_failed_one_gives_the_only_room_to_a_waiting_job
             assert restored.labels["shoal.digest"] == updated.labels["shoal.digest"]
             assert [task["state"] for task in job.tasks()] == ["waiting"]
 
+    # A count of 0 frees the room at once. To the node, a cancel of so young a worker's job looks like a failed update.
+    job.cancel()
+    with supervise("web", count=0):
+        eventually(lambda: not client.call("claims", {"node": "away"})["claims"], "the worker's end")
+    with client.reserve(node="away", gpus=2) as claim:
+        assert len(claim.gpus) == 2
+
 
 def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(client, eventually):
     def start(publish, **wanted):
