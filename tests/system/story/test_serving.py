@@ -85,6 +85,16 @@ def test_one_machine(home_lab):
 
         lab.as_root_everywhere("systemctl restart shoal")
         assert lab.stays(1, revision=2) == workers
+        assert "a single machine" in lab.ann_types("shoal doctor")
+
+        # She drains the machine. The worker has nowhere to go, so it serves on, and she is told why.
+        lab.desk.typed("sudo shoal drain alpha")
+        lab.desk.eventually(lambda: "must run on" in lab.journal("alpha"), "the supervisor's warning")
+        assert callers.answering_models() == {"second"}
+        assert [each["state"] for each in lab.workers()] == ["draining"]
+        assert "has room for only 0 of 1" in lab.ann_types("shoal workers chat")
+        lab.desk.typed("sudo shoal uncordon alpha")
+        assert lab.stays(1, revision=2) == workers
     assert callers.failed == []
 
     after_a_power_cut_it_serves_again(lab, 1, revision=2, model="second")
