@@ -124,9 +124,16 @@ class RoomFinder:
 
 
 def _nearest(explained: Mapping[str, Any]) -> str:
-    """Returns what the nearest node lacks. One that `--on`, `--avoid` or a pause excludes is no cause."""
+    """Returns what the nearest node lacks, and also names one that needs an upgrade.
+
+    One that `--on`, `--avoid` or a pause excludes is no cause.
+    """
     passing = {miss["node_id"] for miss in explained["near_misses"] if not miss["lasting"]}
-    for row in sorted(explained["excluded"], key=lambda row: row["node_id"] not in passing):
-        if not any(term["key"] in _NODE_CHOICE for reason in row["reasons"] for term in reason["terms"]):
-            return f"{row['name']}: {row['reasons'][0]['text']}"
-    return ""
+    causes = [
+        (row["name"], reason)
+        for row in sorted(explained["excluded"], key=lambda row: row["node_id"] not in passing)
+        if not any(term["key"] in _NODE_CHOICE for reason in row["reasons"] for term in reason["terms"])
+        for reason in row["reasons"]
+    ]
+    too_old = [(name, reason) for name, reason in causes if reason["kind"] == "agent_version"]
+    return "; ".join(dict.fromkeys(f"{name}: {reason['text']}" for name, reason in (*causes[:1], *too_old[:1])))

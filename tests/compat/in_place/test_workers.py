@@ -13,6 +13,8 @@ from installation import Installation
 from releases import RELEASES, TODAY
 from shoal.agent import __version__
 from shoal.agent.jobs.agent_client import only_with
+from shoal.agent.supervision.room import RoomFinder
+from shoal.agent.supervision.values import RoomSearch
 
 from tests.system.conftest import PATIENCE, wait_until
 
@@ -125,6 +127,10 @@ def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agen
         return near.call("explain", {"task": {}, "gpus": 1, **only_with(__version__, ["serving"])})["explanation"]
 
     assert "upgrade it to 0.5.0 for --port" in json.dumps(explained()["excluded"])
+    with near.client() as shoal, shoal.reserve(cpus=(cpus := scene.PLAIN["cpu_count"]), node="near"):
+        free = RoomFinder(shoal, {"cpus": cpus, "features": ["serving"]}).find(RoomSearch(limit=2))
+    assert free.is_busy
+    assert "; far: its agent has the older release 0.4.0" in free.why_none
     with ending_all_jobs(site, near):
         site.shoal(near, "submit", "--gpus", "1", "--publish", "web", *SERVER)
         before = wait_until(lambda: handles(near), "the first worker")
