@@ -140,6 +140,7 @@ def test_an_installed_line_outlasts_a_logout_a_broken_update_and_a_reboot(boot):
         assert "shoal supervise web --count 0" in log_in(alpha, "shoal supervise web --uninstall")
         assert ([*serving(alpha).values()], supervising(alpha)) == ([3], [])
         assert alpha.run("find", "/home/ann", "-name", f"{UNIT}*") == ""
+        assert "leave out --uninstall" in log_in(alpha, "shoal supervise web --uninstall --count 0 || :")
 
 
 def test_with_a_shared_home_a_unit_runs_only_where_it_was_installed(boot, tmp_path):

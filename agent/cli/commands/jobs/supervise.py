@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from ....client.client import Client
-from ....errors import ShoalError, UpdateFailed
+from ....errors import NoMatch, ShoalError, UpdateFailed
 from ....jobs.agent_client import JobClient
 from ....jobs.events import in_thread
 from ....jobs.job import SUPERVISED_TTL_SECONDS
@@ -144,7 +144,12 @@ def _supervise(options: argparse.Namespace) -> int:
     name, run = options.publish, UnitRun.current
     check_name_and_count(name, options.count or 0)
     if options.uninstall:
-        uninstall("supervise", [name])
+        try:
+            uninstall("supervise", [name])
+        except NoMatch as error:
+            if options.count == 0:
+                error.hint = "; ".join(filter(None, (error.hint, "to end only the workers, leave out --uninstall")))
+            raise
         if options.count != 0:
             print(_how_to_end(options), file=sys.stderr)
             return 0
