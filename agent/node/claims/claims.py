@@ -32,6 +32,7 @@ from .books import Books, Measured, Offer
 from .claim import LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied, digest
 from .gpu_time import GpuTime
 from .idleness import Idleness
+from .lasting_workers import LastingWorkers
 from .ledger import MAX_CLAIMS, Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
 from .store import PAUSE_SECONDS, Store, Stored
@@ -90,6 +91,9 @@ class Claims:
         self.ledger: Ledger = stored.ledger
         self.books: Books = Books(offer or Offer(), stored.foreign)
         self.line: WaitingLine = WaitingLine(self.ledger, self.books, by_name=by_name)
+        self._lasting = LastingWorkers(state, clock)
+        if not len(self.ledger):  # otherwise an earlier run of this boot has granted again
+            self.line.services.keep_after_reboot(self._lasting.before_reboot, clock.unix())
         self.usage: Usage = NO_USAGE
         """The books as other nodes should know them."""
         self.ended: deque[str] = deque(stored.ended, maxlen=MAX_CLAIMS)
@@ -285,11 +289,12 @@ class Claims:
             self.refresh()
             if self._store.is_behind:
                 await self._store.write_or_log(whole=True)
+            await self._lasting.note(self.line.services.lasting_on_gpus())
 
     def _plan_check(self) -> None:
         """Brings the next check forward, if a change needs an earlier one."""
         is_planning = self.line or self.line.services.kept
-        if len(self.ledger) or is_planning or self._store.is_behind or self.books.due < math.inf:
+        if len(self.ledger) or self._lasting or is_planning or self._store.is_behind or self.books.due < math.inf:
             until_news = min(self.ledger.next_end, self._next_trouble) - self.now()
             pause = min(PLAN_SECONDS if is_planning else _CHECK_SECONDS, max(0.0, until_news))
             if (due := trio.current_time() + pause) < self._pause.deadline:

@@ -7,7 +7,7 @@ whose room is kept for some seconds. The next claim of the service fills it.
 That must be no way round fair turns. So each replacement inherits a `_Lineage`, and nothing is kept in a crash loop,
 or past the time limit of the last worker that waited for its turn.
 
-Pure: the time is an argument, and `line` calls it. Nothing is stored, so a restart of the agent ends a vacancy.
+Pure: the time is an argument, and `line` calls it. A restart of the agent ends a vacancy.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from .trouble import near_limit_at
 
 # Seconds for which room is kept. They cover gossip, a supervisor's pause after two failures, and the start of a queue.
 KEEP_SECONDS = 15.0
+# The same after a reboot. The supervisor has yet to start, perhaps on a machine that boots more slowly.
+BOOT_KEEP_SECONDS = 90.0
 # Limit of the failures in a row after which room is still kept. An update fails twice before it is taken back.
 _MAX_FAILURES = 2
 # A worker that has served for fewer seconds has died young.
@@ -63,6 +65,7 @@ class Vacancy:
     lineage: _Lineage
     has_failed: bool
     is_filled: bool = False
+    keep_s: float = KEEP_SECONDS
 
     def is_for(self, request: ClaimRequest) -> bool:
         """Earlier releases, and programs that publish by themselves, name no `worker`. They ask as they did before."""
@@ -89,6 +92,9 @@ class Services:
         self.workers: dict[int, Claim] = {}
         self._lineages: dict[int, _Lineage] = {}
         self._unhealthy: set[int] = set()
+
+    def keep_after_reboot(self, claims: Sequence[Claim], now: float) -> None:
+        self.kept = [Vacancy(claim, now, _Lineage(), has_failed=False, keep_s=BOOT_KEEP_SECONDS) for claim in claims]
 
     def note_health(self, claim: Claim, *, is_healthy: bool) -> None:
         if is_healthy:
@@ -136,7 +142,7 @@ class Services:
         for vacancy in self.kept:
             claim, missing = vacancy.claim, self._missing(vacancy.claim)
             same = sum((_user(it.claim), it.claim.worker) == (_user(claim), claim.worker) for it in needed)
-            if now < vacancy.since + KEEP_SECONDS and (missing is None or same < missing):
+            if now < vacancy.since + vacancy.keep_s and (missing is None or same < missing):
                 needed.append(vacancy)
         return needed
 
@@ -153,6 +159,10 @@ class Services:
     def is_lasting(self, claim: Claim) -> bool:
         """Returns True for a supervised worker without a time limit. To wait for its room is in vain."""
         return bool(claim.worker) and claim.time_s is None and self._missing(claim) is not None
+
+    def lasting_on_gpus(self) -> list[Claim]:
+        """Returns the lasting workers that have GPUs, and have served."""
+        return [it for it in self.workers.values() if it.gpus and it.ready_at is not None and self.is_lasting(it)]
 
     def kept_for(self, request: ClaimRequest) -> Vacancy | None:
         return next((vacancy for vacancy in self.kept if vacancy.is_for(request)), None)

@@ -1,12 +1,14 @@
 """Supervised workers at their owner: kept room, failed GPUs, and trouble."""
 
+import contextlib
 import itertools
 
 import attrs
 import pytest
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.claims import Claims
-from shoal.agent.node.claims.services import FORGET_SECONDS, KEEP_SECONDS, YOUNG_SECONDS
+from shoal.agent.node.claims.lasting_workers import SHUTDOWN_SECONDS
+from shoal.agent.node.claims.services import BOOT_KEEP_SECONDS, FORGET_SECONDS, KEEP_SECONDS, YOUNG_SECONDS
 from shoal.agent.node.claims.tickets import WaitGroupSummary
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.runtime_section import MAX_LABELS, RuntimesPayload
@@ -29,10 +31,19 @@ class Box:
         self.supervisors, self.elsewhere, self.troubles = [published(labels={"count": 1})], [], []
         self.boot()
 
-    def boot(self):
-        self.claims = Claims(self.state, Clock(lambda: self.now, lambda: self.now, lambda: "boot"), self.machine)
+    def boot(self, boot_id="boot"):
+        self.claims = Claims(self.state, Clock(lambda: self.now, lambda: self.now, lambda: boot_id), self.machine)
         self.claims.line.services.list_workers = self._listing
         self.claims.troubled = lambda troubles: setattr(self, "troubles", list(troubles.values()))
+
+    async def look(self):
+        """Does what the agent does every few seconds."""
+        await self.claims._lasting.note(self.claims.line.services.lasting_on_gpus())
+
+    def reboot(self):
+        self.supervisors = []
+        self.boot(f"boot {next(self._ids)}")
+        return self.after(0)
 
     def _listing(self, name):
         return listing_of([NodeRecord(node_id="n", runtimes=self.elsewhere, supervisors=self.supervisors)], name, 0)
@@ -233,3 +244,53 @@ def test_trouble_is_a_label_that_never_costs_the_row(labels, shown):
     runtimes.troubled({})
     rows = [RuntimesPayload.decode(section).runtimes[0] for section in sections]
     assert [row.labels.get("shoal.trouble") for row in rows] == [None, shown, None]
+
+
+@pytest.fixture
+def stored_box(machine_with, tmp_path):
+    with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
+        yield Box(machine_with(1), state)
+
+
+@pytest.mark.parametrize("is_shut_down", [False, True])
+async def test_after_a_reboot_the_replacement_comes_before_a_waiter(stored_box, is_shut_down):
+    box = stored_box
+    crashed = await box.serve()
+    await box.look()
+    await box.end(crashed)
+    worker = await box.serve()
+    await box.look()
+    if is_shut_down:
+        box.supervisors = []
+        await box.end(worker)
+        await box.after(SHUTDOWN_SECONDS - 1).look()
+    assert not box.reboot().after(BOOT_KEEP_SECONDS - 1).wait().room
+    assert (await box.start()).gpus == (0,)
+
+
+async def test_after_a_reboot_the_room_is_freed_if_no_supervisor_comes_or_none_needs_it(stored_box):
+    box, supervisors = stored_box, stored_box.supervisors
+    await box.serve()
+    await box.look()
+    assert box.reboot().after(BOOT_KEEP_SECONDS).wait().room
+    assert box.reboot().kept == (0,)
+    box.supervisors, box.elsewhere = supervisors, [published(claim_id="other")]
+    assert box.after(1).wait().room
+
+
+@pytest.mark.parametrize("asked", [{"time_s": 3600}, {"user": "robert"}])
+async def test_a_reboot_keeps_nothing_for_a_worker_with_a_time_limit_or_without_a_supervisor(stored_box, asked):
+    await stored_box.serve(**asked)
+    await stored_box.look()
+    assert stored_box.reboot().wait().room
+
+
+async def test_a_worker_that_has_ended_gets_no_room_from_a_restart_or_a_late_reboot(stored_box):
+    box = stored_box
+    worker = await box.serve()
+    await box.look()
+    await box.end(worker)
+    box.boot()
+    assert not box.after(0).kept
+    await box.after(SHUTDOWN_SECONDS).look()
+    assert not box.reboot().kept
