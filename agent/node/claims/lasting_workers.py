@@ -17,7 +17,7 @@ from ..state.directory import StateDirectory, load_checked
 from .claim import Claim
 from .ledger import MAX_CLAIMS
 
-_FILE = "workers"
+_FILE = "lasting"
 # Seconds for which a worker stays stored after its end, or its supervisor's. A shutdown ends both before the agent.
 SHUTDOWN_SECONDS = 300.0
 

@@ -32,4 +32,5 @@ def home_lab(login_tree, network, tmp_path):
         journals = "".join(map(lab.journal, lab.names))
         print(journals)
         assert "shoal-proxy-chat" in journals
+        assert "state.damaged" not in journals
         assert "Traceback" not in journals

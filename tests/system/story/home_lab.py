@@ -67,6 +67,13 @@ class HomeLab:
         _at_once(lambda name: self._power[name].close(), names)
         return silent_at
 
+    def reboot(self, name):
+        machine = self.running[name]
+        machine.run("systemctl", "poweroff", check=False)
+        machine.eventually(lambda: not machine.root.exists(), "the end of the shutdown")
+        self.power_off(name)
+        self.power_on(name)
+
     def _boot(self, name):
         disk = self._directory / name
         mounts = {**self._mounts, "/opt/nvidia": disk / "nvidia"}

@@ -97,7 +97,12 @@ def test_one_machine(home_lab):
         assert lab.stays(1, revision=2) == workers
     assert callers.failed == []
 
+    # A job waits for the only GPU. It gets it neither at a power cut nor at a proper reboot.
+    lab.ann_types("shoal submit --gpus 1 -- sleep infinity")
     after_a_power_cut_it_serves_again(lab, 1, revision=2, model="second")
+    lab.reboot("alpha")
+    lab.settles(1, revision=2)
+    assert "blocked by supervised workers" in lab.ann_types("shoal jobs")
 
 
 def after_a_power_cut_it_serves_again(lab, count, revision, model):
