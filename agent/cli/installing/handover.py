@@ -12,6 +12,7 @@ import signal
 import socket
 import threading
 
+from ...client.late_imports import load_code_soon
 from ...daemon.systemd import Notifier
 from ...errors import AddressInUse
 from ...jobs.messages import SIGNALLED
@@ -47,6 +48,7 @@ def continue_in_child() -> None:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         os._exit(code if code >= 0 else SIGNALLED - code)  # the child has reported its failure, and ended the trial
     os.close(of_parent)
+    load_code_soon()
     main_thread = threading.get_ident()
 
     def follow_parent() -> None:
