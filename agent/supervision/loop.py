@@ -67,6 +67,7 @@ class SupervisorLoop:
         self._room = RoomFinder(shoal, request)
         self._inbox: SimpleQueue[tuple[int, StartFailure] | None] = SimpleQueue()
         self._ties: dict[int, Tie] = {}
+        self._ending: list[threading.Thread] = []
         self._vacating: list[Worker] = []
         self._latest_job: Job | None = None
         """The last that began or failed."""
@@ -114,6 +115,9 @@ class SupervisorLoop:
             deciding.join(STEADY_SECONDS)
             for tie in list(self._ties.values()):
                 tie.cut()
+            until = time.monotonic() + STEADY_SECONDS
+            for thread in self._ending:  # the caller closes the client next, and nobody would repeat these orders
+                thread.join(until - time.monotonic())
 
     def _fail(self, error: BaseException) -> None:
         with self._changed:
@@ -178,7 +182,8 @@ class SupervisorLoop:
                     self._ties.pop(order.number).cut()
                 case EndWorker(worker):
                     self._vacating.append(worker)
-                    _in_thread(partial(self._end, worker))
+                    self._ending = [each for each in self._ending if each.is_alive()]
+                    self._ending.append(_in_thread(partial(self._end, worker)))
                 case events.UpdateGivenUp():
                     self._announce(order)
                     _in_thread(partial(self._give_up, order))

@@ -4,6 +4,7 @@ import json
 import signal
 import sys
 import threading
+import time
 import urllib.request
 from functools import partial
 
@@ -13,6 +14,7 @@ from shoal.agent import Client, Job, submit, supervise
 from shoal.agent.cli import main
 from shoal.agent.errors import AgentClosed, BadArgument, BadRequirement, DeadlinePassed, Refused, UpdateFailed
 from shoal.agent.integrations.adoption import reserved
+from shoal.agent.supervision import loop
 
 SERVER = [sys.executable, "-Sm", "http.server", "--bind", "127.0.0.1", "{port}"]
 
@@ -171,6 +173,21 @@ def test_neither_an_update_nor_a_failed_one_gives_the_only_room_to_a_waiting_job
         eventually(lambda: not client.call("claims", {"node": "away"})["claims"], "the worker's end")
     with client.reserve(node="away", gpus=2) as claim:
         assert len(claim.gpus) == 2
+
+
+def test_an_end_that_was_ordered_is_sent_before_the_block_ends(client, monkeypatch, eventually):
+    def slowly(*arguments, end_worker=loop.end_worker):
+        is_ordered.set()
+        time.sleep(0.5)
+        return end_worker(*arguments)
+
+    is_ordered = threading.Event()
+    monkeypatch.setattr(loop, "end_worker", slowly)
+    with supervise("web", count=2, command=SERVER) as supervisor:
+        supervisor.wait(60)
+    with supervise("web", count=1, command=SERVER):
+        assert is_ordered.wait(60)
+    eventually(lambda: len(ready(client)) == 1, "the end of the surplus")
 
 
 def test_the_start_of_an_actor_waits_in_line_only_while_its_supervisor_lives(client, eventually):
