@@ -3,7 +3,10 @@
 She logs out after each line. Her callers never retry, and each answer names the `--alias` of its server.
 """
 
+import shlex
+
 import logins
+import pages
 import pytest
 
 pytestmark = [pytest.mark.root, pytest.mark.big, pytest.mark.needs("cc", "llama-server")]
@@ -103,6 +106,17 @@ def test_one_machine(home_lab):
     lab.reboot("alpha")
     lab.settles(1, revision=2)
     assert "blocked by supervised workers" in lab.ann_types("shoal jobs")
+
+
+def test_the_two_lines_in_python(home_lab):
+    lab = home_lab("alpha", "beta")
+    (program,) = pages.left_to(__file__, "docs/reference/installed.md")
+    lab.ann_types(f"/opt/shoal/bin/python -c {shlex.quote(program.text)}")
+    workers = lab.settles(2, revision=1)
+    with lab.callers() as callers:
+        lab.ann_types(f"{supervise(2)} && {PROXY}")
+        assert lab.settles(2, revision=1) == workers
+    assert callers.failed == []
 
 
 def after_a_power_cut_it_serves_again(lab, count, revision, model):
