@@ -196,7 +196,8 @@ class Storm:
         site.await_cluster()
         self._note("forget", machine)
         with self._cut_off(machine):
-            forget = f"shoal forget {machine.name}"
+            # By id: after a wiped state, the name would at once mean the node's earlier life.
+            forget = f"shoal forget {machine.call('hello')['node_id']}"
             site.wait_until(lambda: not site.alpha.run(forget, "root", check=False).returncode, "its death", 100)
             site.wait_until(lambda: all(task["state"] != "unknown" for task in site.alpha.tasks()), "lost tasks", 100)
 
