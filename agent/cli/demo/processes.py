@@ -19,6 +19,7 @@ from typing import BinaryIO
 
 from ...client.client import Client
 from ...errors import ShoalError
+from ...jobs.detached.copy_file import SUFFIXES, read_copy
 from ...jobs.detached.places import try_lock
 
 # Limit in seconds for the start of an agent. It is generous, because five agents start at once on one machine.
@@ -35,6 +36,13 @@ _JOBS = "user-state"
 
 class DemoFailed(Exception):
     """A step of the demo failed or timed out."""
+
+
+def _end_keeper(copy_file: Path) -> None:
+    """The keeper of a node without power would wait for its agent, to release its claim."""
+    if pid := read_copy(str(copy_file.parent), copy_file.stem).pid:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
 
 
 class DemoCluster:
@@ -167,6 +175,8 @@ class DemoCluster:
             for path in filter(Path.is_file, (self.directory / _JOBS).rglob("*")):  # a keeper locks its copy's file
                 with contextlib.suppress(FileNotFoundError):
                     locks.append(stack.enter_context(path.open("rb+")))
+                    if path.suffix == SUFFIXES[0] and not try_lock(locks[-1].fileno()):
+                        _end_keeper(path)
             shutil.rmtree(self.directory / _JOBS, ignore_errors=True)
             until = time.monotonic() + STOP_SECONDS
             while not all(try_lock(lock.fileno()) for lock in locks) and time.monotonic() < until:

@@ -120,9 +120,11 @@ def test_the_demo_shows_what_it_promises_and_leaves_nothing(demo, directory, tmp
         pytest.param("loses power", signal.SIGINT, marks=pytest.mark.big),
     ],
 )
-def test_a_demo_that_is_told_to_stop_leaves_nothing(demo, directory, number, moment):
+def test_a_demo_that_is_told_to_stop_leaves_nothing(demo, directory, number, moment, eventually):
     process = demo()
     said(process, moment)
+    if moment == "loses power":
+        eventually(lambda: any(directory.glob("*/*.off")), "the silent agent")
     os.killpg(process.pid, number)
     os.killpg(process.pid, number)  # people press Ctrl-C twice
     _, err = process.communicate(timeout=30)
