@@ -274,7 +274,10 @@ def cluster(agents, free_port):
         others = [start(name, seeds=seeds) for name in names[1:]]
         made = [seed, *(agent.ready() for agent in others)]
         alive = dict.fromkeys(names, "alive")
-        wait_until(lambda: agree(made, alive), f"a cluster of {', '.join(names)}")
+        # An agent imports code at its first answer. On a busy machine it then misses a probe, and an agent that was
+        # asked before it suspects it for a moment. So only a second round shows a settled cluster.
+        for _ in range(2):
+            wait_until(lambda: agree(made, alive), f"a cluster of {', '.join(names)}")
         return made
 
     return make

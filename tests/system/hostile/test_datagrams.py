@@ -96,12 +96,8 @@ def by_stream(to, data):
 @pytest.mark.parametrize("send", [by_datagram, by_stream])
 def test_http_and_random_bytes_are_logged_once_with_their_address_and_nothing_else_happens(pair, eventually, send):
     """Unit tests of the core check the log limit over minutes, with a simulated clock."""
-
-    def are_both_alive():
-        return one.states() == two.states() == {"one": "alive", "two": "alive"}
-
     one, two = pair
-    eventually(are_both_alive, "the end of the start")  # on a busy machine, a new agent can miss its first probe
+    before = [(agent.states(), agent.status()["members"]) for agent in pair]
     chance = random.Random(9)
     # The first four bytes, read as a length, exceed the limit of a frame.
     strange = [chance.randbytes(3) + b"\xff" + chance.randbytes(600) for _ in range(20)]
@@ -116,8 +112,7 @@ def test_http_and_random_bytes_are_logged_once_with_their_address_and_nothing_el
     assert f"source={sources[0]} " in f"{lines[0]} "
     assert "a shoal packet" in lines[0]
     assert "packet.refused" not in two.output()
-    assert are_both_alive()
-    assert [agent.status()["members"] for agent in pair] == [{"alive": 2, "suspect": 0, "dead": 0, "left": 0}] * 2
+    assert [(agent.states(), agent.status()["members"]) for agent in pair] == before
 
 
 def test_junk_connections_are_counted_and_held_in_bounds(pair, eventually):
