@@ -116,9 +116,10 @@ def test_a_pair_that_fails_halfway_holds_nothing(monkeypatch, step):
     def listen(_sock, _backlog):
         raise OSError(98, "Address already in use")
 
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    udp, tcp = bind_pair("127.0.0.1", 0)
+    port = udp.address[1]
+    udp.close()
+    tcp.close()
     if step == "listen":
         monkeypatch.setattr(socket.socket, "listen", listen)
     else:
