@@ -21,6 +21,7 @@ from ...client.client import Client
 from ...errors import ShoalError
 from ...jobs.detached.copy_file import SUFFIXES, read_copy
 from ...jobs.detached.places import try_lock
+from ...jobs.processes import kill
 
 # Limit in seconds for the start of an agent. It is generous, because five agents start at once on one machine.
 START_SECONDS = 20.0
@@ -41,8 +42,7 @@ class DemoFailed(Exception):
 def _end_keeper(copy_file: Path) -> None:
     """The keeper of a node without power would wait for its agent, to release its claim."""
     if pid := read_copy(str(copy_file.parent), copy_file.stem).pid:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
+        kill(pid, signal.SIGTERM)
 
 
 class DemoCluster:

@@ -65,7 +65,7 @@ def test_a_mistake_is_refused_with_its_cause(call, error, why):
 
 
 def running(monkeypatch, script):
-    monkeypatch.setattr(functions, "own_command", lambda *_: [sys.executable, "-uSc", f"import os, time; {script}"])
+    monkeypatch.setattr(functions, "own_command", lambda *_: [sys.executable, "-uSc", f"import os, signal; {script}"])
 
 
 @pytest.mark.parametrize(("code", "kind"), [(1, ShoalError), (2, UsageError), (5, Refused), (99, ShoalError)])
@@ -78,7 +78,7 @@ def test_a_failure_has_the_class_of_its_exit_code_and_the_last_lines(monkeypatch
 
 
 def test_the_timeout_ends_the_display(monkeypatch):
-    running(monkeypatch, "time.sleep(600)")
+    running(monkeypatch, "signal.pause()")
     with pytest.raises(DeadlinePassed, match=r"chat does not serve after 0\.1 s"):
         install("proxy", "chat", timeout=0.1)
 
