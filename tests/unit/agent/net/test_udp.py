@@ -118,7 +118,7 @@ def test_a_pair_that_fails_halfway_holds_nothing(monkeypatch, step):
 
     udp, tcp = bind_pair("127.0.0.1", 0)
     port = udp.address[1]
-    udp.close()
+    udp.sock.close()
     tcp.close()
     if step == "listen":
         monkeypatch.setattr(socket.socket, "listen", listen)
