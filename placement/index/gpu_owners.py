@@ -42,7 +42,7 @@ def _opened(node: NodeRecord) -> NodeRecord:
 
 def with_named_gpus(view: View, task: Task, *, names_gpus: bool = False) -> View:
     """Returns a view in which the nodes that a task names offer the GPUs that their machine's service reserves."""
-    named = view.records if names_gpus else [node for it in nodes_named(task.requirement) for node in view.matching(it)]
+    named = view.records if names_gpus else [node for it in nodes_named(task.requirement) for node in view.meant(it)]
     for node in named:
         if (opened := _opened(node)) is not node:
             view = view.replace(opened)

@@ -38,6 +38,17 @@ def test_cpus_and_memory_are_granted_once_and_a_waiter_wakes_at_a_release(machin
         assert waiter.result()["ok"]
 
 
+def test_the_services_name_does_not_get_its_reserved_gpu_from_a_program_of_that_name(machine, eventually):
+    machine.service(reserve={"gpus": [0]})
+    shoal, app = machine.shoal, machine.program("box")
+    app_id = app("agent.show().node_id")
+    eventually(lambda: [gpu["state"] for gpu in shoal.call("gpus", {"node": app_id})["gpus"]] == ["reserved"])
+    eventually(lambda: len(machine.offering()) == 2 and len(shoal.find("gpu_nvidia")) == 2)
+    for naming in ({"node": "box"}, {"requirement": "node.name=box"}):
+        assert not shoal.call("reserve", {"claim_id": "by-name", "gpus": 1, **naming})["ok"], naming
+    assert shoal.call("reserve", {"claim_id": "by-id", "gpus": 1, "node": app_id})["ok"]
+
+
 def test_a_program_follows_the_drain_of_the_service_whose_name_it_has(machine, eventually):
     box, shoal = machine.service(), machine.shoal
     app = machine.program("box")
