@@ -30,7 +30,6 @@ FOR_PROGRAMS = ("json", "jsonl", "name")
 _PAINTS = {"alive": "32", "suspect": "33", "dead": "31", "left": "2", "failed": "31", "suspected": "33", "joined": "32"}
 # Text that is one argument in every shell, and never an option.
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/@:+-]*")
-# Units of amounts in tables, with their size in MiB. Values below 100 are shown with one decimal.
 _TIMES = ((86400, "d"), (3600, "h"), (60, "m"))
 # A spreadsheet interprets text that begins with one of these characters as a formula (CWE-1236).
 _FORMULA = ("=", "+", "-", "@")
