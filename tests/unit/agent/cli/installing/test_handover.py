@@ -6,7 +6,6 @@ import select
 import signal
 import socket
 import sys
-import time
 
 import pytest
 from shoal.agent.cli.installing import handover
@@ -86,14 +85,13 @@ def test_the_proxy_is_told_when_the_main_process_ends_and_can_drain(children, tm
     def unit():
         handover.continue_in_child()
         signal.alarm(10)
-        signal.signal(signal.SIGTERM, lambda *_: ((tmp_path / "drains").touch(), os._exit(0)))
+        signal.signal(signal.SIGTERM, lambda *_: ((tmp_path / "ends").rename(tmp_path / "drains"), os._exit(0)))
         (tmp_path / "serves").touch()
-        time.sleep(10)
+        signal.pause()
 
     main = children.forked(unit)
     children.wait_for((tmp_path / "serves").exists)
-    time.sleep(0.05)
-    assert not (tmp_path / "drains").exists()
+    (tmp_path / "ends").touch()  # an earlier signal finds no file to rename
     os.kill(main, signal.SIGKILL)
     children.exit_code(main)
     children.wait_for((tmp_path / "drains").exists)
