@@ -88,8 +88,17 @@ class GpuOwnership:
     def _gpus_changed(self) -> None:
         self._parts.refresh_claims()
         known = [gpu.key for gpu in self._told.gpus], self._told.reserved
-        if self._is_embedded or self._neighbours or (list(self._detected()), self._reserved()) != known:
+        has_rivals = self._is_embedded or any(map(self._matters, self._neighbours))
+        if has_rivals or (list(self._detected()), self._reserved()) != known:
             self._woken.set()
+
+    def _matters(self, node_id: str) -> bool:
+        """Returns True if news of a node needs a review, which reads all neighbours and the kernel's sockets.
+
+        Two services share nothing and never yield to each other. One that is forgotten must still be dropped.
+        """
+        other = self._neighbours.get(node_id) or self._untold.get(node_id)
+        return other is not None and (self._is_embedded or other.told.is_embedded or not other.is_listed)
 
     def _look_again(self, has_news: bool) -> None:  # noqa: FBT001 - a callback
         self._has_news |= has_news
@@ -103,18 +112,18 @@ class GpuOwnership:
             return
         node_id = change.node_id.hex()
         if change.section in (SectionKind.CLAIMS, SectionKind.SCHEDULE):
-            if node_id in self._neighbours or node_id in self._untold:
+            if self._matters(node_id):
                 self._woken.set()
             return
         if change.section not in (None, SectionKind.OWNERSHIP, SectionKind.RECORD, SectionKind.TRANSIENT):
             return
-        if self._untold.pop(node_id, None) is not None:
-            self._woken.set()
+        mattered = self._matters(node_id)
+        self._untold.pop(node_id, None)
         if member is not None:
             self._read_section(node_id, member)
         if (neighbour := self._neighbours.get(node_id) or self._untold.get(node_id)) is not None:
             neighbour.is_listed, neighbour.is_living = member is not None, member is not None and member.state.is_living
-        if neighbour is not None or self._to_ask:
+        if mattered or self._matters(node_id) or self._to_ask:
             self._has_news = True
             self._woken.set()
 
