@@ -22,8 +22,7 @@ REMEMBERED = 16_384
 _KEY = b'"content"'
 # The text of a message, or of its first part, as far as the search goes. Quotes in a text are escaped, so no text
 # looks like a key. The end of the JSON string is left out, because what follows it changes with the next turn.
-# Looking back for the backslash is four times as quick as stopping at each. A quote after several ends the text.
-_TEXT = re.compile(rb'"content"\s*:\s*(?:\[[^\]]{0,80}?"text"\s*:\s*)?"([^"]*(?:(?<=[^\\]\\)"[^"]*)*)')
+_TEXT = re.compile(rb'"content"\s*:\s*(?:\[[^\]]{0,80}?"text"\s*:\s*)?"([^"\\]*(?:\\.[^"\\]*)*)')
 
 
 def digests_of(name: str, body: bytes | bytearray) -> tuple[int, ...]:

@@ -284,7 +284,8 @@ def test_an_earlier_turn_is_recognised_however_a_client_writes_it(style, text):
 
 
 def test_texts_that_differ_only_after_a_quote_are_told_apart():
-    assert len({posted(said(text)).digests for text in ('"a"', '"b"', '{"id": 1}', '{"id": 2}')}) == 4
+    texts = '{"id": 1}', '{"id": 2}'
+    assert len({posted(said(text)).digests for text in (*texts, *map(json.dumps, texts))}) == 4
 
 
 def test_the_search_has_limits_and_names_differ():
