@@ -102,6 +102,11 @@ def reason(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
+def first_lines(text: str, limit: int) -> list[str]:
+    """Returns at most `limit` lines, and leaves the rest unsplit. Only a newline ends a line, as for the kernel."""
+    return text.split("\n", limit)[:limit]
+
+
 def integer(text: str) -> int | None:
     """Parses at most 20 ASCII digits with an optional sign; None for anything else."""
     text = text.strip()

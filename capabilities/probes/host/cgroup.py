@@ -16,7 +16,7 @@ from operator import itemgetter
 import attrs
 
 from ..access.probe import ProbeRun
-from ..access.reader import integer
+from ..access.reader import first_lines, integer
 from .mounts import Mount, mounts
 from .platform import container_kind
 
@@ -109,7 +109,7 @@ def locate(probe: ProbeRun) -> Groups:
     one: dict[str, tuple[str, ...]] = {}
     two: tuple[str, ...] = ()
     contained = orchestrated = False
-    for line in (probe.text("/proc/self/cgroup") or "").splitlines()[:HIERARCHIES]:
+    for line in first_lines(probe.text("/proc/self/cgroup") or "", HIERARCHIES):
         number, _, rest = line.partition(":")
         controllers, separator, path = rest.partition(":")
         if not separator or not number.isdigit():

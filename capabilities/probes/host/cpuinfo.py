@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from ..access.probe import ProbeRun
-from ..access.reader import integer
+from ..access.reader import first_lines, integer
 
 CPUINFO = "/proc/cpuinfo"
 # Limit of lines that are parsed: 30 for each of the kernel's 8192 possible CPUs. It bounds the time of the probe.
@@ -205,7 +205,7 @@ def _hexadecimal(text: str | None) -> int | None:
 
 def _lines(probe: ProbeRun) -> Iterable[tuple[str, str]]:
     """Yields name and value of each line; two empty texts for an empty line, which ends a paragraph."""
-    for line in (probe.text(CPUINFO) or "").splitlines()[:LINES]:
+    for line in first_lines(probe.text(CPUINFO) or "", LINES):
         name, separator, value = line.partition(":")
         if separator and name.strip():
             yield name.strip(), value.strip()

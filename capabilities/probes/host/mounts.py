@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import attrs
 
 from ..access.probe import ProbeRun
+from ..access.reader import first_lines
 
 # Limit of mounts that are parsed, ample for a host with many containers. It bounds the time of a probe.
 MOUNTS = 20_000
@@ -34,7 +35,7 @@ def mounts(probe: ProbeRun) -> list[Mount]:
         text = probe.text(path)
         if text is not None:
             parse = _from_mountinfo if path.endswith("mountinfo") else _from_mounts
-            return [mount for mount in map(parse, text.splitlines()[:MOUNTS]) if mount is not None]
+            return [mount for mount in map(parse, first_lines(text, MOUNTS)) if mount is not None]
     return []
 
 

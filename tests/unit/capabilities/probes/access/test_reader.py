@@ -2,6 +2,7 @@ import errno
 import os
 import sys
 import time
+import tracemalloc
 import weakref
 
 import pytest
@@ -9,7 +10,7 @@ from shoal.capabilities.probes.access.deadline import Work, run_all
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
 from shoal.capabilities.probes.access.machine import system_facades
 from shoal.capabilities.probes.access.probe import ProbeRun
-from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, integer, members, natural
+from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, first_lines, integer, members, natural
 
 
 @pytest.mark.parametrize(
@@ -23,6 +24,21 @@ from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, 
 )  # fmt: skip
 def test_members(text, found):
     assert members(text) == (frozenset(found) if found is not None else None)
+
+
+def test_lines_past_the_limit_cost_no_string_each():
+    text = "ab\n" * 100_000
+    tracemalloc.start()
+    try:
+        assert first_lines(text, 2) == ["ab", "ab"]
+        assert tracemalloc.get_traced_memory()[1] < 2 * len(text)
+    finally:
+        tracemalloc.stop()
+
+
+def test_only_a_newline_ends_a_line():
+    """The kernel escapes newlines in the name of a mount, but not the other characters at which Python splits."""
+    assert first_lines("/mnt/a\u2028b\x0cc ext4\n/ xfs", 9) == ["/mnt/a\u2028b\x0cc ext4", "/ xfs"]
 
 
 @pytest.mark.parametrize(
