@@ -164,6 +164,9 @@ class Prober:
         if entry is None or entry.claim.address is None:
             self._close(probe)
             return
+        if probe.is_called:
+            # A request id of its own, because an ack to the round's would count as a slow round trip.
+            core.send(core.ping(entry.claim, core.request_id(), now, with_vitals=False), entry.claim.address)
         stretch = core.health.stretch
         end = min(probe.sent_at + settings.probe_interval * stretch, now + settings.probe_timeout * stretch)
         left = max(end - now, 0.0)
@@ -285,15 +288,14 @@ class Prober:
 
     def _accuse_if_proven(self, probe: Probe, now: float) -> None:
         entry = self._core.table.get(probe.target)
-        if entry is None or probe.send_failed:
+        if entry is None or probe.send_failed or (probe.is_called and entry.last_contact > probe.sent_at):
             return
         probe.awaits_witness = probe.is_called and not probe.nacks
         if self._may_accuse(probe, entry, now):
             self._liveness.accuse(entry, now, refused=probe.is_refused(entry.last_contact))
         elif probe.is_called and entry.shown is State.SUSPECT:
-            self._roll_call.request(
-                now
-            )  # the suspect still lacks this accuser, for example because all relays are dead
+            # The suspect still lacks this accuser, for example because all relays are dead.
+            self._roll_call.request(now)
 
     def _update_local_health(self, probe: Probe, now: float) -> None:
         """Updates the local health: each missing nack worsens it, and each received nack improves it.

@@ -11,7 +11,9 @@ Three probes wait for their direct ack at a time. One that misses its deadline m
 deadline follows the round trips and the local health, so an overloaded cluster calls more slowly, not more widely.
 
 In a lossy network, each further probe would bring further false suspicions. So while suspicions are refuted about as
-fast as they come, a node probes only the suspects among its three nearest successors.
+fast as they come, a node probes only the suspects among its three nearest successors. The first call cannot
+know that yet, and three accusers that are all wrong leave a living node little time to refute. So a called member that
+misses the deadline is pinged a second time, and any packet from it spares it the accusation.
 
 `suspicion` requests a call, and `detection/prober` runs its probes.
 """

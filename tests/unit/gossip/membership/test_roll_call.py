@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 from shoal.gossip import Rank, State, Wake
 from shoal.gossip.membership.roll_call import MAX_CALLED
@@ -46,6 +48,16 @@ def state(kit, node, number):
     return node.member(kit.id(number)).state
 
 
+def receive_ack(kit, node, request, now):
+    ack = wire.pack_header(wire.ACK, request, kit.speaker(2), 0, Summary(0, bytes(8), 0, 0, 0))
+    node.receive(kit.frames.wrap(ack), kit.address(2), now)
+
+
+def receive_nack(kit, node, request, relay, now):
+    nack = wire.message(wire.NACK, kit.speaker(int(relay[0].rpartition(".")[2])), request=request)
+    node.receive(kit.frames.wrap(nack), relay, now)
+
+
 def test_news_of_any_suspect_makes_a_node_probe_its_three_successors_at_once(kit, node, suspect):
     (timer,) = wakes(suspect(40, 10.0), Purpose.ROLL_CALL)
     assert timer.after == 0
@@ -58,7 +70,21 @@ def test_each_silent_successor_makes_room_for_the_next_up_to_a_limit(kit, node, 
     for effect in effects:  # the list grows
         if wakes([effect], Purpose.DIRECT):
             effects += node.wake(effect.token, 10.5)
-    assert pinged(kit, effects) == list(range(2, 2 + MAX_CALLED))
+    assert Counter(pinged(kit, effects)) == dict.fromkeys(range(2, 2 + MAX_CALLED), 2)
+
+
+@pytest.mark.parametrize(("is_acked", "shown"), [(True, State.ALIVE), (False, State.SUSPECT)])
+def test_a_successor_that_answers_the_second_ping_is_not_accused(kit, node, suspect, is_acked, shown):
+    suspect(40, 10.0)
+    request = wakes(call(node, 10.0), Purpose.DIRECT)[0].token.number
+    effects = node.wake(Token(Purpose.DIRECT, number=request), 10.5)
+    (second,) = (ping for ping, to in kit.opened(effects, Ping) if to == kit.address(2))
+    if is_acked:
+        receive_ack(kit, node, second.request, 10.6)
+    receive_nack(kit, node, request, kit.opened(effects, PingRequest)[0][1], 10.8)
+    node.wake(Token(Purpose.ROUND, number=request), 11.0)
+    assert state(kit, node, 2) is shown
+    assert node._core.rtt is None, "its ack is no round trip of 0.6 s"
 
 
 def test_a_suspect_that_needs_no_accusation_of_this_node_is_skipped(kit, node, told, suspect):
@@ -149,8 +175,6 @@ def test_a_nack_that_comes_a_little_late_is_still_a_witness(kit, node, suspect, 
     node.wake(Token(Purpose.ROUND, number=request), 11.0)
     assert state(kit, node, 2) is State.ALIVE
     if is_acked:
-        ack = wire.pack_header(wire.ACK, request, kit.speaker(2), 0, Summary(0, bytes(8), 0, 0, 0))
-        node.receive(kit.frames.wrap(ack), kit.address(2), 11.2)
-    nack = wire.message(wire.NACK, kit.speaker(int(relay[0].rpartition(".")[2])), request=request)
-    node.receive(kit.frames.wrap(nack), relay, nack_at)
+        receive_ack(kit, node, request, 11.2)
+    receive_nack(kit, node, request, relay, nack_at)
     assert state(kit, node, 2) is shown
