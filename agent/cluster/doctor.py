@@ -117,7 +117,8 @@ def _membership(facts: DoctorFacts) -> Problems:
     for address, nodes in facts.shared_addresses.items():
         what = f"{len(nodes)} nodes have the address {address}, so only one of them can be reached: {listed(nodes)}"
         yield PROBLEM, what, "give each machine an address of its own: check DHCP, gossip.bind and gossip.advertise"
-    yield from _why_alone(facts)
+    why_alone = list(_why_alone(facts))
+    yield from why_alone
     if facts.is_full:
         todo = f"raise gossip.max_members; if the members are forged, {_NEW_KEY}"
         yield PROBLEM, "the member table is full: new nodes are added late or not at all", todo
@@ -126,7 +127,7 @@ def _membership(facts: DoctorFacts) -> Problems:
         names = listed([f"{name} (for {duration_text(age)})" for name, age in facts.dead])
         todo = "restart these nodes; run shoal forget NODE for a node that will not come back"
         yield WARNING, f"{len(facts.dead)} of {known} nodes dead: {names}", todo
-    if facts.missed and not facts.is_starting:
+    if facts.missed and (why_alone or not facts.is_starting):
         what = (
             f"{counted(len(facts.missed), 'node')} from the last run not seen since the start: {listed(facts.missed)}"
         )

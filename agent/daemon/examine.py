@@ -17,7 +17,7 @@ from ...gossip.values.address import address_text
 from ...gossip.values.effects import Note
 from ...gossip.values.member import Address, Member, SectionKind, State
 from ...placement.index.view import View
-from ...placement.nodes.node_record import NodeRecord, NodeState
+from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..cluster.doctor import REFUSED_SECONDS
 from ..cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket, gpu_fault_in
@@ -193,7 +193,7 @@ def shared_addresses(view: View, notes: Iterable[tuple[float, Note]]) -> dict[st
     reported = {(fields[key], fields["address"]) for fields in conflicts for key in ("node", "other")}
     nodes: dict[str, list[NodeRecord]] = {}
     for record in view:
-        if record.addr and (record.state is NodeState.ALIVE or (record.node_id, record.addr) in reported):
+        if record.addr and (record.state.is_living or (record.node_id, record.addr) in reported):
             nodes.setdefault(record.addr, []).append(record)
     return {
         address: tuple(sorted(each.name or short_id(each.node_id) for each in records))

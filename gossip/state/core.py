@@ -164,9 +164,11 @@ class Core:
 
     def check_address(self, sender: LivenessClaim, now: float) -> None:
         """Logs it if the sender of a message shares its address with another running node."""
-        if (other := self._shared_addresses.heard(sender, now)) is not None and sender.address is not None:
-            where, hint = address_text(sender.address), "give each of the two machines an address of its own"
-            self.note("node.address_conflict", node=sender.node_id.hex(), other=other.hex(), address=where, hint=hint)
+        me = self.me.row.claim  # this node never hears itself, so it takes a turn before each sender with its address
+        for each in (me, sender) if sender.address == me.address else (sender,):
+            if (other := self._shared_addresses.heard(each, now)) is not None and each.address is not None:
+                where, hint = address_text(each.address), "give each of the two machines an address of its own"
+                self.note("node.address_conflict", node=each.node_id.hex(), other=other.hex(), address=where, hint=hint)
 
     def record_answer(self, node_id: bytes, address: Address) -> None:
         """Records that a member answered this node at this address."""

@@ -198,6 +198,12 @@ def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
     assert line.endswith("known from the last run but not seen yet: n3 at 10.0.0.3:7931")
 
 
+@pytest.mark.parametrize("seeds", [(), ("a:1",)])
+def test_a_node_that_came_back_alone_names_the_others_at_once(seeds):
+    _, found = wrong(missed=("n3 at 10.0.0.3:7931",), is_starting=True, seeds=seeds, peers=(), joined=False)
+    assert found.endswith("1 node from the last run not seen since the start: n3 at 10.0.0.3:7931")
+
+
 def test_a_dead_member_is_told_with_its_time():
     found, what = wrong(dead=(("n3", 18.0), ("n9", 7300.0)))
     assert found == [("membership", WARNING)]
@@ -269,6 +275,7 @@ def test_a_node_that_shares_its_own_address_blames_nothing_else():
     ("name", "state", "addr", "reported_ago", "is_shared"),
     [
         pytest.param("gnu", NodeState.ALIVE, "a:1", None, True, id="both alive"),
+        pytest.param("gnu", NodeState.SUSPECT, "a:1", None, True, id="the one that receives nothing is suspected"),
         pytest.param("gnu", NodeState.DEAD, "a:1", None, False, id="the address of a dead machine is given to another"),
         pytest.param("yak", NodeState.ALIVE, "a:1", None, False, id="a restart under a new id"),
         pytest.param("yak", NodeState.DEAD, "a:1", 5, True, id="a clone that receives nothing"),
