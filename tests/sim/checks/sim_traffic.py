@@ -7,8 +7,8 @@ from sim_checks import demand, rest
 
 # Bytes a second: full packets to all receivers at each gossip tick, and as much for pings, acks and relays.
 MAX_BYTES = 2 * 5 * 3 * 1228
-# While a long queue of rows has four times the receivers, and as much again as above for pings, acks and relays.
-MAX_BYTES_OF_LONG_QUEUE = 3 * MAX_BYTES
+# A long queue of rows has four times the receivers. Deaths and splits leave fewer pings to answer than loss does.
+MAX_BYTES_OF_LONG_QUEUE, MAX_BYTES_OF_DEATHS = 4 * MAX_BYTES, 3 * MAX_BYTES
 IDLE_BYTES, IDLE_PACKETS = 221, 2.05
 
 

@@ -7,7 +7,7 @@ import sim_checks as checks
 import sim_mass_failure as scenes
 from shoal.gossip import ChangeKind, SectionKind
 from shoal.gossip.simulator import shared_tables
-from sim_traffic import MAX_BYTES_OF_LONG_QUEUE
+from sim_traffic import MAX_BYTES, MAX_BYTES_OF_DEATHS, MAX_BYTES_OF_LONG_QUEUE
 
 
 def big(*values):
@@ -21,7 +21,7 @@ def test_p14_the_loss_of_half_of_the_nodes_is_known_soon(scene, count, within):
     figures = scene(scenes.at_rest(count, 0))
     assert figures.seconds <= within
     assert figures.false_verdicts == 0
-    assert figures.peak_bytes <= MAX_BYTES_OF_LONG_QUEUE
+    assert figures.peak_bytes <= MAX_BYTES_OF_DEATHS
 
 
 @pytest.mark.parametrize(("count", "seconds"), [(40, 6), big(100, 2), big(100, 4), big(100, 6)])
@@ -37,10 +37,11 @@ def test_p18_a_short_split_makes_no_node_dead(count, seconds):
 def test_living_nodes_get_no_more_verdicts_than_without_the_roll_call(scene, count):
     released = scenes.released_tables()
     before, now, mixed = (
-        scene(scenes.at_rest(count, 0, releases=releases)).false_verdicts
+        scene(scenes.at_rest(count, 0, releases=releases))
         for releases in ([released], [shared_tables], [shared_tables, released])
     )
-    assert max(now, mixed) <= before
+    assert max(now.false_verdicts, mixed.false_verdicts) <= before.false_verdicts
+    assert max(now.peak_bytes, mixed.peak_bytes) <= (MAX_BYTES if count <= 100 else MAX_BYTES_OF_LONG_QUEUE)
 
 
 def test_news_crosses_an_idle_cluster_before_the_first_tick():
