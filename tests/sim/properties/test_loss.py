@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 import sim_checks as checks
 import sim_traffic
 from shoal.gossip import ChangeKind, Settings
 from shoal.gossip.detection.prober import Prober
-from shoal.gossip.membership.liveness import Liveness
 from shoal.gossip.simulator.cluster import Network
 
 
@@ -20,25 +21,27 @@ def suspicions_per_probe(loss, relays=3):
 
 
 def p5(monkeypatch, count, seconds, seed):
-    done = {"probes": 0, "accusations": 0}
-    begin, accuse = Prober._begin, Liveness.accuse
+    """Returns the numbers of probes and of their accusations, each by whether a roll call made the probe."""
+    probes, accusations = Counter(), Counter()
+    close, judge = Prober._close, Prober._accuse_if_proven
 
-    def counted_begin(self, target, now):
-        done["probes"] += 1
-        return begin(self, target, now)
+    def counted_close(self, probe):
+        probes[probe.is_called] += not probe.done
+        close(self, probe)
 
-    def counted_accuse(self, entry, now, **evidence):
-        done["accusations"] += 1
-        return accuse(self, entry, now, **evidence)
+    def counted_judge(self, probe, now):
+        before = self._core.counters["accusations"]
+        judge(self, probe, now)
+        accusations[probe.is_called] += self._core.counters["accusations"] - before
 
-    monkeypatch.setattr(Prober, "_begin", counted_begin)
-    monkeypatch.setattr(Liveness, "accuse", counted_accuse)
+    monkeypatch.setattr(Prober, "_close", counted_close)
+    monkeypatch.setattr(Prober, "_accuse_if_proven", counted_judge)
     settings = Settings.lan(tcp_fallback=False)
     cluster = checks.rest(count, seed, settings=settings, network=Network(loss=0.1))
     cluster.recorded = frozenset({ChangeKind.FAILED})
     cluster.run(seconds)
     assert not cluster.of(ChangeKind.FAILED)
-    return done["accusations"] / done["probes"], done
+    return probes, accusations
 
 
 def test_the_formula_at_10_percent_loss():
@@ -48,10 +51,12 @@ def test_the_formula_at_10_percent_loss():
 @pytest.mark.long
 @pytest.mark.parametrize("count", [40, *(pytest.param(count, marks=pytest.mark.big) for count in (200, 1000))])
 def test_p5_10_minutes_at_10_percent(monkeypatch, count):
-    rate, done = p5(monkeypatch, count, 600.0, 5)
-    print(rate, done)
-    assert done["probes"] > 0.8 * count * 600
-    assert rate == pytest.approx(suspicions_per_probe(0.1), rel=0.2), done
+    probes, accusations = p5(monkeypatch, count, 600.0, 5)
+    print(probes, accusations)
+    assert probes[False] > 0.8 * count * 600
+    assert accusations[False] / probes[False] == pytest.approx(suspicions_per_probe(0.1), rel=0.2)
+    # The second ping of a roll call fails one time in five.
+    assert accusations[True] / probes[True] < suspicions_per_probe(0.1) / 2
 
 
 @pytest.mark.parametrize(
