@@ -44,11 +44,20 @@ def pytest_timeout_set_timer(item, settings):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown(item):
-    if trio.lowlevel.in_trio_run():
+    if _is_in_trio():
         item.session.shouldfail = f"{item.name} could not be cancelled, so trio cannot run another test"
     if settings := item.stash.get(_SETTINGS, None):
         item.ihook.pytest_timeout_cancel_timer(item=item)
         item.ihook.pytest_timeout_set_timer(item=item, settings=settings)
+
+
+def _is_in_trio():
+    """The oldest trio that shoal supports has no `in_trio_run`."""
+    try:
+        trio.current_time()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _sparing_trio(fail):
@@ -56,7 +65,7 @@ def _sparing_trio(fail):
 
     def handler(number, frame):
         nonlocal has_cancelled
-        if has_cancelled or not (trio.lowlevel.in_trio_run() and trio.lowlevel.currently_ki_protected()):
+        if has_cancelled or not (_is_in_trio() and trio.lowlevel.currently_ki_protected()):
             fail(number, frame)
         else:
             has_cancelled = True

@@ -41,8 +41,11 @@ class Backend:
     """Stands for an agent whose view does not change."""
 
     def __init__(self, view, subscriptions):
-        self.view, self.subscriptions, self.node_id, self.operator_labels = view, subscriptions, view.here, {}
+        from shoal.agent.cluster.earlier_workers import EarlierWorkers
+        from shoal.agent.node.clock import Clock
 
+        self.view, self.subscriptions, self.node_id, self.operator_labels = view, subscriptions, view.here, {}
+        self.earlier_workers = EarlierWorkers(None, Clock(), lambda _node_id: None)
         self.seeds = itertools.count()
         self.histories = self
 
