@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 
 from ...errors import UnknownCall, Unreachable
@@ -45,6 +46,11 @@ class OpenRequest:
         self.awaited: list[str] | None = None
         """The nodes that it waits for, once it has asked them."""
         self.log_part: LogPart | None = None
+        self._taken = threading.Lock()
+
+    def take(self) -> bool:
+        """Returns True only once: to the loop that begins the request, or to the client's thread that refuses it."""
+        return self._taken.acquire(blocking=False)
 
     @property
     def due(self) -> float:

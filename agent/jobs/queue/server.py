@@ -7,7 +7,7 @@ import functools
 import os
 import signal
 import time
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 
 from ... import __version__
 from ...errors import BadFrame, ShoalError, StateInUse, StateUnusable, TryAgain
@@ -220,7 +220,7 @@ class _QueueLoop:
 
     def _handle(self, source: object, message: JobMessage) -> bool:
         """Returns True if the tasks that may start, or the nodes for them, may have changed."""
-        if isinstance(source, OpenRequest) and isinstance(message, QueueCall):
+        if isinstance(source, OpenRequest) and isinstance(message, QueueCall) and source.take():
             self._busy_at = time.monotonic()
             if message.caller is not None:
                 self._give_way_to_freer(message, message.caller)
@@ -287,15 +287,22 @@ class _QueueLoop:
     def _converse(self, connection: socket.socket) -> None:
         with connection, contextlib.suppress(ShoalError):
             if isinstance(message := next(events.messages(connection.fileno()), None), QueueCall):
-                until = time.monotonic() + _OUTAGE_SECONDS
-                while (outage := self._outage) and time.monotonic() < until:
-                    time.sleep(_TICK_SECONDS / 10)
-                if outage:
-                    events.send(connection.fileno(), QueueAnswer(error=TryAgain(outage).to_wire(), release=__version__))
-                    return
-                answers: SimpleQueue[JobMessage] = SimpleQueue()
-                self._inbox.post(OpenRequest(read_message(message.request), answers.put), message)
-                events.send(connection.fileno(), answers.get().but(release=__version__))
+                events.send(connection.fileno(), self._answer_to(message).but(release=__version__))
+
+    def _answer_to(self, message: QueueCall) -> JobMessage:
+        """Hands a request to the loop. While the store is away, it is refused, unless it may be stored already."""
+        until = time.monotonic() + _OUTAGE_SECONDS
+        while (outage := self._outage) and time.monotonic() < until:
+            time.sleep(_TICK_SECONDS / 10)
+        if outage:
+            return QueueAnswer(error=TryAgain(outage).to_wire())
+        answers: SimpleQueue[JobMessage] = SimpleQueue()
+        self._inbox.post(call := OpenRequest(read_message(message.request), answers.put), message)
+        while True:
+            with contextlib.suppress(Empty):
+                return answers.get(timeout=_OUTAGE_SECONDS)
+            if (outage := self._outage) and call.take():
+                return QueueAnswer(error=TryAgain(outage).to_wire())
 
     def _do_chores(self) -> None:
         """Makes the calls to the agent on which nothing depends."""

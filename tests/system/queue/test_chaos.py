@@ -253,7 +253,9 @@ class Storm:
         """The store gives EIO to a queue that writes, and then to a new one that checks it."""
         switches, user = machine.switches, self._user_of(machine)
         self.submit(user)
-        switches.store_fails = True
+        earlier, switches.store_fails = switches.store_errors, True
+        # If a `submit` were the first write to fail, it would rightly wait for the store: it may have been stored.
+        self._site.wait_until(lambda: switches.store_errors > earlier, "a write of the queue", 100)
         for is_new in (False, True):
             if is_new:
                 machine.kill("queue")

@@ -1,0 +1,53 @@
+"""A request reaches the queue's inbox, and then the loop begins to wait for a store that is away."""
+
+import contextlib
+import socket
+import threading
+
+import pytest
+from shoal.agent.errors import TryAgain
+from shoal.agent.jobs import events
+from shoal.agent.jobs.queue import server
+from shoal.agent.jobs.queue.calls import ListJobs, QueueAnswer, QueueCall
+from shoal.agent.jobs.queue.database import open_database
+
+
+@pytest.fixture
+def loop(tmp_path, monkeypatch):
+    """The test takes the turns of this loop."""
+    monkeypatch.setattr(server, "_OUTAGE_SECONDS", 0.01)
+    with contextlib.closing(open_database(str(tmp_path))) as database:
+        yield server._QueueLoop(str(tmp_path), str(tmp_path / "no.sock"), None, database, None)
+
+
+@pytest.fixture
+def client(loop):
+    near, far = socket.socketpair()
+    with near:
+        events.send(near.fileno(), QueueCall(request=ListJobs(limit=1).to_map()))
+        threading.Thread(target=loop._converse, args=(far,), daemon=True).start()
+        yield near
+
+
+def answer_within(client, seconds):
+    client.settimeout(seconds)
+    client.recv(1, socket.MSG_PEEK)
+    return next(events.messages(client.fileno()))
+
+
+def test_an_unread_request_is_refused_and_not_carried_out_later(loop, client):
+    unread = loop._inbox.take()
+    loop._outage = "the store is away"
+    assert answer_within(client, 30).error == TryAgain("the store is away").to_wire()
+    loop._outage = ""
+    loop._handle(*unread)
+    assert not loop._open
+
+
+def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
+    loop._handle(*loop._inbox.take())
+    loop._outage = "the store is away"
+    with pytest.raises(TimeoutError):
+        answer_within(client, 0.2)
+    loop._open[0].reply(QueueAnswer(result={"id": 1}))
+    assert answer_within(client, 30).result == {"id": 1}
