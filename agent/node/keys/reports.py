@@ -15,6 +15,9 @@ from .authority import Witnesses
 from .document import EPOCH_LIMIT, Document, KeyReport
 from .facts import Ids
 
+# Reports that are kept beyond twice those of the members, before the ones of former members are dropped.
+_SPARE = 64
+
 
 class Reports:
     """The key reports that members published since their last restart. `members`: returns all members of gossip."""
@@ -22,6 +25,7 @@ class Reports:
     def __init__(self, members: Callable[[], Iterable[Member]]) -> None:
         self._members = members
         self._decoded: dict[bytes, tuple[tuple[int, int, bytes], KeyReport | None]] = {}
+        self._limit = _SPARE
         self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
         """Returns the key ids of nodes that an earlier run of this agent knew, and that have not been seen since."""
@@ -42,8 +46,15 @@ class Reports:
                 report = KeyReport.decode(section.payload)
             except PayloadError:
                 report = None
+            if len(self._decoded) >= self._limit:
+                self._drop_former()
             cached = self._decoded[member.node_id] = (version, report)
         return cached[1]
+
+    def _drop_former(self) -> None:
+        decoded = self._decoded
+        self._decoded = {m.node_id: decoded[m.node_id] for m in self._members() if m.node_id in decoded}
+        self._limit = 2 * len(self._decoded) + _SPARE
 
     def _live(self) -> Iterator[tuple[Member, KeyReport]]:
         for member in self._members():
@@ -95,15 +106,13 @@ class Reports:
         return document.issuer if document.issuer in followers else min(followers)
 
     def ids(self, here: bytes, own: tuple[str, ...]) -> tuple[Ids, Ids]:
-        """Returns the key ids of living members, and of dead, left or absent nodes. Drops reports of former members.
+        """Returns the key ids of living members, and of dead, left or absent nodes.
 
         `own`: the keys of this node, because its report may be older.
         """
-        members = list(self._members())
-        self._decoded = {m.node_id: cached for m in members if (cached := self._decoded.get(m.node_id)) is not None}
         live: dict[bytes, tuple[str, ...]] = {}
         gone: dict[bytes, tuple[str, ...]] = {**self.absent()}
-        for member in members:
+        for member in self._members():
             report = self.of(member)
             has = own if member.node_id == here else () if report is None else report.ids
             gone.pop(member.node_id, None)

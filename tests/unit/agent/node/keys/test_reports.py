@@ -1,0 +1,24 @@
+"""The decoded key reports do not outlast their members for long."""
+
+from types import SimpleNamespace
+
+from shoal.agent.node.keys.document import KeyReport
+from shoal.agent.node.keys.reports import Reports
+from shoal.gossip import Section, SectionKind
+
+
+def member(number):
+    section = Section(1, 1, b"", KeyReport(order=(0, b""), ids=(), document=None).encode())
+    return SimpleNamespace(node_id=number.to_bytes(16), generation=1, sections={SectionKind.KEYS: section})
+
+
+def test_members_that_come_and_go_leave_few_reports_and_a_staying_one_keeps_its_own():
+    members = [member(0)]
+    reports = Reports(lambda: members)
+    staying = reports.of(members[0])
+    for number in range(1, 1000):
+        members[1:] = [member(number)]
+        assert reports.of(members[1]) == staying
+    assert len(reports._decoded) < 100
+    assert staying is not None
+    assert reports.of(members[0]) is staying
