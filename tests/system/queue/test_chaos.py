@@ -6,6 +6,7 @@ The seed fixes the jobs, the faults and the pauses between them, but not what a 
 
 import collections
 import contextlib
+import functools
 import itertools
 import math
 import os
@@ -439,6 +440,10 @@ def leftovers(site):
     return found
 
 
+def has_failed(machine, user, job):
+    return machine.run(f"shoal wait --job {job} --timeout 10", user, check=False).returncode == 1
+
+
 def weather(site, storm, kinds):
     with polled_claims(site) as polls:
         for user in ("ann", "bob"):
@@ -455,6 +460,8 @@ def weather(site, storm, kinds):
             check_task(storm, sweep, task, [run for run in runs if (run.name, run.task) == (sweep.name, task["task"])])
     check_claims(storm, runs, polls)
     for machine, user, job in storm.bad_jobs:
+        # One that a fault has delayed, or a step of the clock has aged, tries for two more minutes.
+        site.wait_until(functools.partial(has_failed, machine, user, job), "the failure of a bad job", 300)
         (task,) = machine.wait(job, user)
         assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
     assert not list(site.directory.glob("home/*/.local/state/shoal/jobs/*/*damaged*"))
