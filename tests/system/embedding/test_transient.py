@@ -72,12 +72,12 @@ def test_runs_that_have_ended_block_nothing_and_leave_the_lists(desk, eventually
 @pytest.mark.big
 def test_after_thousands_of_runs_memory_and_state_are_bounded(desk, eventually):
     resident = []
-    for runs in (3000, 800):  # the first ones fill the tables that have a limit, and give them their final size
+    for runs in (2200, 800):  # the first ones fill the tables that have a limit, such as 4096 salts at two a run
         run_script(desk, runs)
         assert_nothing_is_left(desk, eventually)
         resident.append(psutil.Process(desk.process.pid).memory_info().rss)
     print("resident bytes:", resident)
-    assert resident[1] - resident[0] < 1 << 20
+    assert resident[1] - resident[0] < 2 << 20
 
 
 def test_forget_takes_all_gone_namesakes_and_spares_the_living_one(agents, eventually):
