@@ -461,7 +461,7 @@ def weather(site, storm, kinds):
     check_claims(storm, runs, polls)
     for machine, user, job in storm.bad_jobs:
         # One that a fault has delayed, or a step of the clock has aged, tries for two more minutes.
-        site.wait_until(functools.partial(has_failed, machine, user, job), "the failure of a bad job", 300)
+        site.wait_until(functools.partial(has_failed, machine, user, job), "the failure of a bad job", 100 + 120)
         (task,) = machine.wait(job, user)
         assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
     assert not list(site.directory.glob("home/*/.local/state/shoal/jobs/*/*damaged*"))
