@@ -1,6 +1,7 @@
 """The declaration of one check of `shoal doctor`, for `doctor` and `doctor_machine`.
 
-A check that had nothing to examine must say so in its `OK` text.
+A check that had nothing to examine must say so in its `OK` text. A remark is an `OK` finding with a next step: it is
+printed under "what to do", and changes neither `well` nor the exit code.
 """
 
 from __future__ import annotations
