@@ -29,6 +29,7 @@ EXCEPTED = {
     "9aaedb20": (),
     "5eba27e6": (),
     "15f608c0": (),
+    "2a01ce46": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
