@@ -29,12 +29,13 @@ if TYPE_CHECKING:
 
 
 class Client(AsyncSocketCalls, Supervising):
-    """A client of one agent, for the tasks of one event loop at a time.
+    """An asyncio client of one agent. Only one event loop at a time may use it.
 
-    It connects at the first call, and again after a lost connection, in a new event loop, or in a forked child. If the
-    connection ends before an answer, read-only calls, `claim`, `renew` and `release` are repeated. Other calls raise
-    Unreachable, because they may have been executed. Cancelling a task cancels its call at the agent. `timeout`:
-    default limit in seconds for every call.
+    The client connects at the first call, and reconnects after a lost connection, in a new event loop, or in a forked
+    child. If the connection is lost before the response, idempotent calls are retried: read-only calls, `claim`,
+    `renew` and `release`. Other calls raise Unreachable, because the agent may have executed them.
+
+    Cancelling a task cancels its call at the agent. `timeout`: the default limit in seconds for every call.
     """
 
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
@@ -53,7 +54,7 @@ class Client(AsyncSocketCalls, Supervising):
         await self.close()
 
     async def close(self) -> None:
-        """Ends all running calls with AgentClosed. Later calls raise it too."""
+        """Aborts all running calls with AgentClosed. Later calls raise it too."""
         self._closed = True
         self._drop_foreign_connection()
         if self._connection is not None:
@@ -63,7 +64,7 @@ class Client(AsyncSocketCalls, Supervising):
     async def call(
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> dict[str, Any]:
-        """Returns the answer to one call as a plain map. Answers in parts are joined."""
+        """Returns the answer to one call as a plain map. The pages of a long answer are joined."""
         seconds = self.timeout if timeout is None else requests.seconds(timeout)
         async with within(seconds + GRACE_S, self.socket_path):
             return await self._ask_until(asyncio.get_running_loop().time() + seconds, call, args or {})

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from ..client import Client
 
 DEMAND = (
-    option("--cpus N", "CPUs to take, such as 4, 0.5 or 500m"),
-    option("--memory AMOUNT", "memory to take, such as 8GiB"),
-    option("--gpus N", "whole GPUs to take, or a share of one GPU, such as 0.5"),
-    option("--gpu-memory AMOUNT", "memory on one GPU, such as 20GiB; with whole --gpus, the least that each must have"),
+    option("--cpus N", "CPUs to claim, such as 4, 0.5 or 500m"),
+    option("--memory AMOUNT", "memory to claim, such as 8GiB"),
+    option("--gpus N", "whole GPUs to claim, or a share of one GPU, such as 0.5"),
+    option("--gpu-memory AMOUNT", "memory on one GPU, such as 20GiB; with whole --gpus, the minimum for each GPU"),
     option(
         "--resource NAME=N",
         "amount of a counter in the node's [resources], such as matlab=1; repeatable",

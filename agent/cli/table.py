@@ -15,21 +15,25 @@ SECTIONS = {
         ),
         "submit": (
             "jobs.submit",
-            "queue a command or a sweep that runs without you, and print its id",
+            "queue a command or a sweep to run in the background, and print its job id",
             "shoal submit --gpus 1 --array 0-99 --time 2h -- python train.py --seed {}",
         ),
         "supervise": (
             "jobs.supervise",
-            "keep N workers of a command placed, and replace those that end",
+            "keep N workers of a command running, and replace those that stop",
             "shoal supervise chat --count 3 --gpus 1 -- llama-server -m model.gguf --host 0.0.0.0 --port {port}",
         ),
         "proxy": ("proxy", "serve the workers of some names at one URL", "shoal proxy chat --listen 127.0.0.1:8080"),
-        "publish": ("jobs.publish", "make a server that already runs here a worker", "shoal publish chat --port 11434"),
+        "publish": (
+            "jobs.publish",
+            "publish a server that already runs on this node as a worker",
+            "shoal publish chat --port 11434",
+        ),
         "jobs": ("jobs.listing", "list your submitted jobs, or the tasks of one", "shoal jobs 17"),
         "logs": ("jobs.logs", "print the output of a submitted job, or of workers", "shoal logs 17_3 --follow"),
-        "cancel": ("jobs.control", "end jobs, claims or waiters", "shoal cancel 17"),
-        "extend": ("jobs.extend", "add time to the limit of a job or a claim", "shoal extend 17 2h"),
-        "retry": ("jobs.control", "run the tasks of a job again that are not done", "shoal retry 17"),
+        "cancel": ("jobs.control", "cancel jobs, claims or waiting requests", "shoal cancel 17"),
+        "extend": ("jobs.extend", "extend the time limit of a job or a claim", "shoal extend 17 2h"),
+        "retry": ("jobs.control", "rerun the tasks of a job that did not succeed", "shoal retry 17"),
     },
     "See the cluster": {
         "models": ("models", "list the models of ollama, llama-server and vLLM, and their URLs", "shoal models qwen"),
@@ -43,7 +47,11 @@ SECTIONS = {
             "list the GPUs of the cluster, and who uses them",
             "shoal gpus 'gpu_vram_mb>=20GiB'",
         ),
-        "claims": ("resources.claims", "list the claims on a node, or all claims and waiters", "shoal claims --all"),
+        "claims": (
+            "resources.claims",
+            "list the claims on a node, or all claims and waiting requests",
+            "shoal claims --all",
+        ),
         "top": (
             "top",
             "show GPUs, claims, load and events live in the terminal",
@@ -76,14 +84,14 @@ SECTIONS = {
         ),
         "wait": (
             "queries",
-            "wait until a job has ended, or enough nodes are alive or have amounts free",
+            "wait until a job has ended, or enough nodes are alive or have free capacity",
             "shoal wait --members 3 --matching gpu_nvidia --timeout 2m",
         ),
     },
     "Set up": {
         "init": (
             "init",
-            "set up this machine and start its agent: in a new cluster, or by a token",
+            "set up this machine and start its agent: create a cluster, or join one with a token",
             "shoal init --join TOKEN",
         ),
         "invite": ("init", "print the command with which another machine joins this cluster", "shoal invite"),
@@ -104,15 +112,15 @@ SECTIONS = {
             "reserve CPUs, memory and GPUs for a limited time",
             "shoal claim --anywhere --gpus 0.5 --memory 8GiB --ttl 1h --note training",
         ),
-        "renew": ("resources.claims", "extend a claim", "shoal renew 5f0c1d --ttl 1h"),
-        "release": ("resources.claims", "end a claim", "shoal release 5f0c1d"),
+        "renew": ("resources.claims", "renew the lease of a claim", "shoal renew 5f0c1d --ttl 1h"),
+        "release": ("resources.claims", "release a claim", "shoal release 5f0c1d"),
     },
     "Manage nodes": {
         "cordon": ("control", "stop placing new work on a node", "shoal cordon --reason 'new disks'"),
         "uncordon": ("control", "place new work on a node again", "shoal uncordon"),
         "drain": (
             "control",
-            "stop placing new work on a node, and ask its running work to end",
+            "stop placing new work on a node, and ask its running work to stop",
             "shoal drain --deadline 30m --reason 'kernel update'",
         ),
         "weight": ("control", "set a node's share of new work, from 0 to 100", "shoal weight 50"),
@@ -130,7 +138,7 @@ SECTIONS = {
         "history": ("history", "list the recorded runs and failures of all nodes", "shoal history gpu-box --since 2d"),
         "observe": (
             "history",
-            "record how a run on a node went, for later placements",
+            "record the outcome of a run on a node, for later placements",
             "shoal observe gpu-box run a 7b model --took 90s --peak-ram 7.5GiB",
         ),
         "fail": (

@@ -38,10 +38,10 @@ def is_made_up(claim_id: str) -> bool:
 
 
 class Claim(dict[str, "Any"]):
-    """Amounts of one node that are reserved for the caller. As a dict it has all fields of the agent's answer.
+    """A lease on resources of one node. It is also a dict with all fields of the agent's response.
 
-    `lost` exists only on the claims of `reserve`, `reserve_group`, `hold` and `keep`. It is set when the claim ends
-    while the block runs, and `lost_reason` then says why.
+    Only the claims of `reserve`, `reserve_group`, `hold` and `keep` have the event `lost`. The event is set if the
+    claim ends while the block is running, and `lost_reason` then says why.
     """
 
     lost: Event
@@ -80,7 +80,7 @@ class Claim(dict[str, "Any"]):
 
     @property
     def fence(self) -> int:
-        """A number that grows with each grant on the node."""
+        """The fencing token: a number that increases with each claim that the node grants."""
         return self.get("fence") or 0
 
     @property
@@ -120,7 +120,7 @@ class Claim(dict[str, "Any"]):
 
     @property
     def served(self) -> dict[str, Any] | None:
-        """The row of `models()` of a server that has the reserved model. The claim may then have no GPU."""
+        """If a server already has the requested model, its row of `models()`. The claim may then have no GPU."""
         return self.get("served")
 
     @property
@@ -129,7 +129,7 @@ class Claim(dict[str, "Any"]):
         return self.get("env") or {}
 
     def environ(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
-        """Returns a whole environment for a program: `base` or this process's, confined to the claimed GPUs.
+        """Returns a copy of `base` (default: `os.environ`) with the variables that select the claimed GPUs.
 
         Warns if the claim is on another node. For a program there, `environ({})` returns only the claim's variables.
         """
@@ -187,7 +187,7 @@ class GpuList(list[dict[str, "Any"]]):
 
 
 class NotReserved(NoMatch):
-    """No node granted a reservation, or none in time. `answer` is the agent's whole answer."""
+    """No node granted the reservation, at once or within the waiting time. `answer` is the agent's full response."""
 
     answer: dict[str, Any]
 

@@ -39,11 +39,11 @@ _POOL_SIZE = 4
 
 
 class Client(InThreads, SocketCalls, Supervising):
-    """A client of one agent. It connects when needed, also after the connection was lost and in a forked child.
+    """A blocking client of one agent. It connects on demand, and reconnects after a lost connection or a fork.
 
-    If the connection was closed, read-only calls, `claim`, `renew` and `release` are repeated. If the agent has
-    answered before, they wait up to 5 s for it to restart. All calls wait while the agent's backlog is full.
-    `timeout`: default limit in seconds for every call.
+    If the connection is lost, idempotent calls are retried: read-only calls, `claim`, `renew` and `release`. If the
+    agent has responded before, these calls wait up to 5 s for it to restart. All calls wait while the agent's listen
+    backlog is full. `timeout`: the default limit in seconds for every call.
 
     Raises (every method that asks the agent):
         Unreachable: no agent answers; the message names the socket.
@@ -82,7 +82,7 @@ class Client(InThreads, SocketCalls, Supervising):
         self.close()
 
     def close(self) -> None:
-        """Ends all running calls, in any thread, with AgentClosed. Later calls raise it too."""
+        """Aborts all running calls, in any thread, with AgentClosed. Later calls raise it too."""
         self._of_this_process()
         with self._lock:
             self._closed = True
@@ -93,7 +93,7 @@ class Client(InThreads, SocketCalls, Supervising):
             connection.shutdown()
 
     def call(self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None) -> dict[str, Any]:
-        """Returns the answer to one call as a plain map. Answers in parts are joined."""
+        """Returns the answer to one call as a plain map. The pages of a long answer are joined."""
         ends = time.monotonic() + (self.timeout if timeout is None else requests.seconds(timeout))
         repeats, has_connected = is_repeatable(call), self._has_connected
         while True:

@@ -98,7 +98,7 @@ def _why_alone(facts: DoctorFacts) -> Problems:
         yield (
             WARNING,
             "this node is alone and has no seeds",
-            "add machines with the line of shoal invite; or set gossip.seeds, or run shoal join ADDRESS",
+            "add machines with the command that shoal invite prints; or set gossip.seeds, or run shoal join ADDRESS",
         )
     elif facts.unreachable:
         yield (

@@ -149,14 +149,14 @@ async def run_agent(
 
 @contextlib.asynccontextmanager
 async def open_local_agent(config: Config | None = None) -> AsyncGenerator[EmbeddedAgent | TrioClient]:
-    """Yields a client of the machine's agent if one answers; otherwise runs an agent for the duration of the block.
+    """Yields a client of the machine's agent if one responds; otherwise runs an agent for the duration of the block.
 
-    This lets two libraries in one program share an agent. The same lines work on both, but a client blocks the loop
-    during each plain call, even an awaited one (see `trio_client`). An agent that
-    already runs in this loop is returned without a client, and still ends with the block that started it.
+    This lets two libraries in one program share an agent. The same code works in both cases, but a client blocks the
+    event loop during each plain call, even an awaited one (see `trio_client`). If an agent already runs in this event
+    loop, that agent is returned, and it still stops with the block that started it.
 
-    The agent of another program would end with that program. So this one starts its own beside it, without a socket, if
-    the settings lead into a cluster and the gossip address is free.
+    An agent that is embedded in another program would stop with that program. In that case this function starts a
+    separate agent without a socket, provided that the settings lead into a cluster and the gossip address is free.
 
     Raises:
         ShoalError: no agent answers, and none could be started; see `open_agent`.

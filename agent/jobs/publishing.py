@@ -55,10 +55,11 @@ def publish(  # noqa: PLR0913 - the options of the command
     report: Callable[[str], object] | None = None,
     socket_path: str | os.PathLike[str] | None = None,
 ) -> Generator[PublishedServer]:
-    """Lists the server on a port of this node as a worker during the block. It claims nothing, and ends nothing.
+    """Publishes a server that already runs on this node as a worker, during the block.
 
-    The worker is ready while the port accepts, or while a GET of `health` answers 2xx. `report` gets a line at each
-    change, in another thread.
+    shoal claims no resources for the server, and never stops it. The worker is ready while `port` accepts connections
+    or, with `health`, while a GET of that path returns 2xx. `report` is called in another thread with a message at each
+    change.
 
     Raises:
         Refused: this port is already published under the name, or the node has too many workers.

@@ -78,7 +78,7 @@ class Job:
         return self._known
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Waits until all tasks have ended. Returns True if all are done. Raises DeadlinePassed after `timeout`."""
+        """Waits until all tasks have ended. Returns True if all succeeded. Raises DeadlinePassed after `timeout`."""
         until = clock.monotonic() + (math.inf if timeout is None else timeout)
         while True:
             seconds = max(0.0, min(until - clock.monotonic(), _AWAIT_SECONDS))
@@ -92,23 +92,23 @@ class Job:
         return list(self._queue.tasks(self._target))
 
     def log(self, task: int | None = None) -> str:
-        """Returns the output so far of one task's last attempt, or that of all tasks in their order."""
+        """Returns the output so far of one task's last attempt, or by default the output of all tasks in order."""
         queue, target = self._queue, self._target if task is None else self._target.but(task=task)
         reader = LogReader(queue)
         parts = (part for each in queue.tasks(target) for log in each["logs"] for part in reader.new_parts(log))
         return b"".join(parts).decode(errors="replace")
 
     def cancel(self) -> None:
-        """Cancels the tasks that have not ended. A running one gets its grace; `wait` waits for that."""
+        """Cancels the unfinished tasks. Running tasks get their grace period; use `wait` to wait until they exit."""
         self._queue.ask(CancelJobs(target=self._target))
 
     def extend(self, time: AnyTime) -> None:
-        """Adds time to the limit of the tasks that have not ended. Raises Refused, with the reason."""
+        """Extends the time limit of the unfinished tasks. Raises Refused, with the reason, if that is not possible."""
         with JobClient(self._socket_path, AGENT_SECONDS) as agent:
             extend_job(agent, self._queue, self._target, requests.duration(time, "time"))
 
     def retry(self) -> int:
-        """Runs again what has ended and is not done. Returns the number of those tasks."""
+        """Reruns the tasks that ended without success. Returns the number of those tasks."""
         return self._queue.ask(RetryJob(target=self._target))["tasks"]
 
 
@@ -147,10 +147,10 @@ def submit(  # noqa: PLR0913 - the options of the command
     socket_path: AnyPath | None = None,
     **demand: Unpack[DemandKeywords],
 ) -> Job:
-    """Puts a command into this user's queue, as `shoal submit` does with the options of the same names.
+    """Submits a command to this user's job queue. The keywords are the options of `shoal submit`.
 
-    `each_line`: the lines themselves, such as an open file. `cwd` and `env`: as in `subprocess`.
-    `labels`: those of the worker that `publish` names.
+    `each_line`: the lines themselves (such as an open file), not a path. `cwd` and `env`: as in `subprocess`. `labels`:
+    the labels of the worker, if `publish` is given.
 
     Raises:
         UsageError: an argument is wrong.

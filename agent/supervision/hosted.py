@@ -34,7 +34,7 @@ class AsyncSupervisor:
         self._supervisor, self._loop = supervisor, loop
 
     async def wait(self, timeout: float | None = None) -> tuple[Worker, ...]:  # noqa: ASYNC109 - as in Supervisor
-        """Waits until `count` workers are ready and an update is over, and returns them. See `Supervisor.wait`."""
+        """Waits until `count` workers are ready and any rolling update has finished. See `Supervisor.wait`."""
         while timeout is None:
             with contextlib.suppress(DeadlinePassed):
                 return await self.wait(_WAIT_SECONDS)

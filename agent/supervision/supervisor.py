@@ -49,11 +49,11 @@ class Supervisor:
         self._loop = loop
 
     def wait(self, timeout: float | None = None) -> tuple[Worker, ...]:
-        """Waits until `count` workers are ready and an update is over, and returns them.
+        """Waits until `count` workers are ready and any rolling update has finished. Returns the workers.
 
         Raises:
             DeadlinePassed: fewer are ready after `timeout` seconds. The hint has the last warning.
-            UpdateFailed: the update is given up, and this supervisor has ended.
+            UpdateFailed: the rolling update was aborted, and this supervisor has stopped.
             AgentClosed: the block of `supervise` has ended.
         """
         return () if self._loop is None else self._loop.wait(timeout)
@@ -73,19 +73,22 @@ def supervise(  # noqa: PLR0913 - the options of the command
     socket_path: str | PathLike[str] | None = None,
     **options: Unpack[WorkerKeywords],
 ) -> Generator[Supervisor]:
-    """Keeps `count` workers of this user and name placed during the block. They outlive it; `count=0` ends them.
+    """Keeps `count` workers of this user and name running during the block.
 
-    Each worker runs the `command` as a job, as under `shoal supervise`, with the options of the same names. `node` and
-    `avoid` take one node or several.
+    The workers keep running after the block; use `count=0` to stop them.
 
-    Or `start` begins one worker, in a thread of its own. It gets the keywords `publish`, `node`, `require` and the
-    amounts, which fit `submit` and `create_actor`. `node` is a name, or an id if several nodes have that name; it is
-    None when all nodes that fit are busy. The worker counts only if it is published with a `claim_id`. With a
-    `version`, `start` also gets `labels`, which the worker must publish.
+    With `command`, each worker runs that command as a job, and the keywords are the options of `shoal supervise`. Both
+    `node` and `avoid` take one node or several.
 
-    `update` replaces the workers of another command or version, one at a time, and `restart` all of them.
-    `start_time`: a worker that is not ready by then has failed. `report` gets a line for each thing that is done; by
-    default, the lines go to stderr.
+    With `start`, the supervisor calls your function in a new thread to start each worker. The function gets the
+    keywords `publish`, `node`, `require` and the requested resources, which it can pass on to `submit` or
+    `create_actor`. The keyword `node` is a name, or an id if the name is ambiguous, or None if all suitable nodes are
+    busy. A worker counts only if it is published with a `claim_id`. If you give a `version`, the function also gets
+    `labels`, which the worker must publish.
+
+    `update`: start a rolling update of the workers that have another command or version. `restart`: replace all workers
+    in a rolling update. `start_time`: a worker that is not ready after this many seconds has failed. `report`: called
+    with a message for each action; by default, the messages go to stderr.
 
     Raises:
         UsageError: an argument is wrong.

@@ -76,7 +76,7 @@ class NodeCapabilities:
         return self.with_labels({key: value})
 
     def with_labels(self, extra: Mapping[str, CapValue]) -> "NodeCapabilities":
-        """Returns a record in which the labels of `extra` (an operator's) override the detected ones."""
+        """Returns a record in which the operator's labels in `extra` override the detected labels."""
         return attrs.evolve(self, labels={**self.labels, **extra})
 
     def beside(self, facts: Mapping[str, CapValue]) -> "NodeCapabilities":

@@ -38,7 +38,7 @@ def _as_terms(given: Iterable[Constraint]) -> tuple[Constraint, ...]:
 
 @attrs.frozen(cache_hash=True)
 class PlacementRequirement:
-    """Terms that must all hold. Builder methods return a new requirement; `str()` returns the text form.
+    """Conditions that a node must all satisfy. Builder methods return a new requirement; `str()` returns the text form.
 
     Raises RequirementError when there are too many terms, and ValueRefused for an invalid key or value.
     """
@@ -95,7 +95,7 @@ class PlacementRequirement:
         return PlacementRequirement((*self.constraints, *constraints))
 
     def equals(self, key: str, value: CapValue) -> "PlacementRequirement":
-        """Adds that the label has this value. For `arch` and `os`, a known synonym such as `x86_64` matches too."""
+        """Requires the label to have this value. For `arch` and `os`, a known synonym such as `x86_64` matches too."""
         term = terms.Equals(key, value)
         values = _with_synonyms(key, [term.value])
         return self.with_terms(term if len(values) == 1 else terms.OneOf(key, values))

@@ -116,7 +116,7 @@ class Filtered:
 
 
 def filter_candidates(nodes: Iterable[NodeFacts | NodeRecord], situation: Situation | Task) -> Filtered:
-    """Splits the nodes into eligible and excluded. Each excluded node comes with all reasons against it."""
+    """Splits the nodes into eligible and excluded. Each excluded node comes with all reasons for its exclusion."""
     eligible: list[NodeFacts] = []
     excluded: list[tuple[NodeFacts, tuple[Reason, ...]]] = []
     everyone = tuple(map(as_facts, nodes))

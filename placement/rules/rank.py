@@ -214,5 +214,5 @@ def _with_value(nodes: Sequence[NodeFacts], values: list[Any], wanted: object) -
 
 
 def rank_candidates(candidates: Iterable[NodeFacts | NodeRecord], situation: Situation | Task) -> tuple[NodeFacts, ...]:
-    """Returns the nodes, best first. They need not be eligible."""
+    """Sorts the nodes, best first. It does not filter out ineligible nodes."""
     return tuple(Ranking(tuple(map(as_facts, candidates)), as_situation(situation)).sorted())

@@ -77,5 +77,5 @@ def reference():
             f"## {heading}",
             *(_command(name, entry[2], parsers[name], shared) for name, entry in commands.items()),
         ]
-    about = "These mean the same in each command that lists them."
+    about = "These flags have the same meaning in every command that lists them."
     return "\n\n".join([*parts, "## Shared flags", about, table(("flag", "meaning"), shared)])

@@ -13,10 +13,25 @@ from shoal.agent.jobs.publishing import PublishedServer
 from shoal.capabilities import NodeCapabilities, PlacementRequirement
 
 SECTIONS = (
-    (Queries, "Queries and changes of the node. All clients and agents have them; only `aio.Client` awaits them."),
-    (ClaimCalls, "Calls that wait for other nodes. All clients and agents have them; asyncio and trio await them."),
-    (Supervising, "All clients and agents can [supervise](#supervision)."),
-    (SocketCalls, "Methods of `Client` and `aio.Client`. Embedded agents have `published` and `watch` too."),
+    (
+        Queries,
+        (
+            "These methods query the cluster or change a node. All clients and embedded agents have them. They are "
+            "async only on `aio.Client`."
+        ),
+    ),
+    (
+        ClaimCalls,
+        (
+            "These methods wait for other nodes. All clients and embedded agents have them. They are async in asyncio "
+            "and trio."
+        ),
+    ),
+    (Supervising, "All clients and embedded agents can also [supervise workers](#supervision)."),
+    (
+        SocketCalls,
+        "`Client` and `aio.Client` have the following methods. Of these, embedded agents have `published` and `watch`.",
+    ),
 )
 
 VALUES = ("Node", "Found", "Decision", "Explanation", "Change", "Picture", "Worker", "Runtime")
@@ -47,13 +62,16 @@ def _public(kind, is_wanted):
 def reference():
     parts = []
     for kind, title in SECTIONS:
-        parts += [title, table(("method", "gives", "meaning"), [_row(*each) for each in _public(kind, callable)])]
+        parts += [title, table(("method", "returns", "meaning"), [_row(*each) for each in _public(kind, callable)])]
     fields = [
         (f"`{name}`", f"`{field.fget.__annotations__['return']}`", _summary(field))
         for name, field in _public(Claim, lambda member: isinstance(member, property))
     ]
     fields += [_row(*each) for each in _public(Claim, callable)]
-    parts += ["A `Claim` has these, beside `lost` and `lost_reason`.", table(("attribute", "type", "meaning"), fields)]
+    parts += [
+        "A `Claim` has the following attributes, and also `lost` and `lost_reason`.",
+        table(("attribute", "type", "meaning"), fields),
+    ]
     return "\n\n".join(part.strip() for part in parts)
 
 
@@ -81,22 +99,22 @@ def _members(kind):
 def value_reference():
     kinds = [getattr(values, name) for name in VALUES]
     return "\n\n".join(
-        f"### {kind.__name__}\n\n{_paragraphs(kind)}\n\nIt has {', '.join(_members(kind))}." for kind in kinds
+        f"### {kind.__name__}\n\n{_paragraphs(kind)}\n\nAttributes: {', '.join(_members(kind))}." for kind in kinds
     )
 
 
 def job_reference():
-    methods = table(("method of a `Job`", "gives", "meaning"), [_row(*each) for each in _public(Job, callable)])
+    methods = table(("method of a `Job`", "returns", "meaning"), [_row(*each) for each in _public(Job, callable)])
     return "\n\n".join((_row("submit", submit)[0], _paragraphs(submit), f"### Job\n\n{_paragraphs(Job)}", methods))
 
 
 def proxy_reference():
-    methods = table(("method of a `Proxy`", "gives", "meaning"), [_row(*each) for each in _public(Proxy, callable)])
+    methods = table(("method of a `Proxy`", "returns", "meaning"), [_row(*each) for each in _public(Proxy, callable)])
     return "\n\n".join((_row("open_proxy", open_proxy)[0], _paragraphs(open_proxy), _paragraphs(Proxy), methods))
 
 
 def publish_reference():
-    methods = table(("method", "gives", "meaning"), [_row(*each) for each in _public(PublishedServer, callable)])
+    methods = table(("method", "returns", "meaning"), [_row(*each) for each in _public(PublishedServer, callable)])
     return "\n\n".join((_row("publish", publish)[0], _paragraphs(publish), methods))
 
 
@@ -106,7 +124,7 @@ def install_reference():
 
 def supervision_reference():
     rows = [_row(*each) for each in _public(Supervisor, callable)]
-    methods = table(("method of a `Supervisor`", "gives", "meaning"), rows)
+    methods = table(("method of a `Supervisor`", "returns", "meaning"), rows)
     return "\n\n".join((_row("supervise", supervise)[0], _paragraphs(supervise), methods))
 
 
@@ -117,7 +135,7 @@ def library_reference():
         rows = [_row(name, getattr(kind, name)) for name in names]
         described = table(("method", "meaning"), [(call, meaning) for call, _, meaning in rows if meaning])
         others = ", ".join(call for call, _, meaning in rows if not meaning)
-        parts += [f"### {kind.__name__}", _paragraphs(kind), described, f"It also has {others}."]
+        parts += [f"### {kind.__name__}", _paragraphs(kind), described, f"Other methods: {others}."]
     functions = [(f"`{name}`", _summary(getattr(placement, name))) for name in PLACEMENT.split()]
-    about = "These functions of `shoal.placement` take records and a task."
+    about = "These functions of `shoal.placement` take a list of node records and a task, and need no agent."
     return "\n\n".join((*parts, "### Placement", about, table(("function", "meaning"), functions)))

@@ -26,8 +26,8 @@ _COLUMNS: Sequence[output.Column] = (
 
 @command(
     flag("--gpus", "instead, claim each free GPU of this node, and check that CUDA or HIP then sees only that one"),
-    flag("--ssh", "try your ssh to other nodes in any case, such as for root, or soon after a refused login"),
-    flag("--no-ssh", "do not try your ssh to other nodes; wins over --ssh"),
+    flag("--ssh", "always test ssh to other nodes, even as root or soon after a refused login"),
+    flag("--no-ssh", "do not test ssh to other nodes; overrides --ssh"),
 )
 def doctor(options: argparse.Namespace) -> int:
     """Prints the findings and their remedies. Returns 1 if there is a problem or no agent answers, otherwise 0."""

@@ -122,7 +122,7 @@ def show(options: argparse.Namespace) -> None:
     option("--require REQ", "count only nodes that satisfy this requirement [default: all nodes]", default=""),
     option("--matching REQ", "the same as --require", default=""),
     *DEMAND,
-    option("--job JOB", "wait until this submitted job has ended; exit with 1 unless it is done", action="append"),
+    option("--job JOB", "wait until this submitted job has ended; exit with 1 unless it succeeded", action="append"),
     option("--timeout TIME", "longest time to wait, such as 30s or 5m [default: 60s; none with --job]", type=duration),
 )
 def wait(options: argparse.Namespace) -> int | None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ...service.install import Installer
 
 _NEXT = """\
-next: run shoal init on the first machine, and the line that it prints on the others;
+next: run shoal init on the first machine, and the command that it prints on the others;
   or edit /etc/shoal/shoal.toml, test it with shoal config check, then run
   systemctl enable --now shoal"""
 _DRY_RUN_AND_ROOT = (

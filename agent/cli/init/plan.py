@@ -88,7 +88,7 @@ def _refuse_other_key(files: NodeFiles) -> None:
             raise Refused(
                 f"this machine belongs to a cluster already: {path} holds its key",
                 hint=f"{files.places.start_line} starts its agent again, and shoal invite{files.places.flag} prints the"
-                " line for other machines; to leave that cluster and replace the key, add --force",
+                " command for other machines; to leave that cluster and replace the key, add --force",
             )
 
 

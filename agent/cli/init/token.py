@@ -25,7 +25,7 @@ _CHECKSUM_BYTES = 4
 _PIECES = 32
 _ANY_VERSION = re.compile(r"shoal[0-9]+_")
 _TOKEN = re.compile(rf"{PREFIX}([a-z2-7\s]*)")
-_AGAIN = "run shoal invite on a node of the cluster, and copy its whole line"
+_AGAIN = "run shoal invite on a node of the cluster, and copy the whole command that it prints"
 
 
 @attrs.frozen(kw_only=True)

@@ -47,17 +47,20 @@ def install(
     report: Callable[[str], object] | None = None,
     **options: Any,
 ) -> None:
-    """Keeps a supervisor, a proxy or a published server on, as `--install` does. Returns when it serves.
+    """Installs a supervisor, a proxy or a published server as a systemd user service, as `--install` does.
 
-    `kind` is "supervise", "proxy" or "publish". The names and `options` are those of `supervise`, `open_proxy` or
-    `publish`, except `start`, `labels` and `version`, which no command line has. `cwd` and `env` are as in
-    `subprocess`, and hold for the whole line. `report` gets each line of the progress; by default, they go to stderr.
+    The call returns when the service is ready. `kind` is "supervise", "proxy" or "publish". The names and `options` are
+    those of `supervise`, `open_proxy` or `publish`, except `start`, `labels` and `version`, which have no command-line
+    equivalent.
+
+    `cwd` and `env`: as in `subprocess`; they apply to the whole installed command. `report`: called with each progress
+    message; by default, the messages go to stderr.
 
     Raises:
         UsageError: an argument is wrong.
         Refused: there is no systemd, or a supervisor of 0.4.0 has the name.
-        DeadlinePassed: it does not serve after `timeout`. A unit that has started goes on trying.
-        ShoalError: the line has failed, and the earlier one runs again.
+        DeadlinePassed: the service is not ready after `timeout`. A unit that has started keeps trying.
+        ShoalError: the new command failed, and the service was rolled back to the previous command.
     """
     for name, value in (env or {}).items():
         try:
@@ -81,7 +84,7 @@ def uninstall(
     report: Callable[[str], object] | None = None,
     socket_path: str | os.PathLike[str] | None = None,
 ) -> None:
-    """Removes the unit of a name on this machine, as `--uninstall` does. `count=0` also ends a supervisor's workers.
+    """Removes an installed service from this machine, as `--uninstall` does. `count=0` also stops its workers.
 
     Raises:
         NoMatch: no such unit is installed.
@@ -104,7 +107,7 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
     given = {keyword: value for keyword, value in requests.with_requirement(options).items() if value is not None}
     if stray := next((keyword for keyword in _ONLY_IN_PYTHON if keyword in given), None):
         hint = "leave it out, or run this program under a unit of your own"
-        raise BadArgument(f"argument {stray}: an installed line cannot have it", hint=hint, path=stray)
+        raise BadArgument(f"argument {stray}: an installed service cannot have it", hint=hint, path=stray)
     if "requirement" in given:
         given["require"] = requests.requirement_text(given.pop("requirement"))
     command = job_options(given.pop("command", ())).command if kind == "supervise" else ()
@@ -154,7 +157,7 @@ def _run(
             line, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
     except (OSError, ValueError) as error:  # no such directory, or a NUL character
-        raise BadArgument(f"cannot run the line: {error}") from None
+        raise BadArgument(f"cannot run the command: {error}") from None
     tail, is_late = collections.deque[str](maxlen=_TAIL_LINES), threading.Event()
 
     def give_up() -> None:

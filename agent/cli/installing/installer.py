@@ -32,9 +32,11 @@ _MANAGER_SECONDS = 10.0
 
 def _add_options(parser: Parser) -> None:
     either = parser.add_mutually_exclusive_group()
-    about = "keep this line running as a user unit of systemd, also after a reboot"
+    about = "install this command as a systemd user service, which also starts at boot"
     either.add_argument("--install", action="store_true", help=about)
-    either.add_argument("--uninstall", action="store_true", help="stop and remove this name's unit on this machine")
+    either.add_argument(
+        "--uninstall", action="store_true", help="stop and remove the installed service of this name on this machine"
+    )
     parser.set_defaults(unit_run=None)  # see `run_installed`
 
 
@@ -62,7 +64,7 @@ def install(
     _warn_of_own_agent(options.socket)
     unit.enable()
     if unit.read().has_proven(line) and unit.runs_steadily():
-        _tell(f"{unit.name} runs this line already; to start it anew: systemctl --user restart {unit.name}")
+        _tell(f"{unit.name} runs this command already; to restart it: systemctl --user restart {unit.name}")
         return 0
     with progress.listening(line.token) as listener:
         unit.store(unit.read().pushed(line))

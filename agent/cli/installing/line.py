@@ -93,7 +93,7 @@ class LineStack(Plain):
     @classmethod
     def of_json(cls, data: bytes, path: str) -> LineStack:
         """Raises BadConfiguration."""
-        hint = "remove it with --uninstall, and install the line again"
+        hint = "remove it with --uninstall, and install the command again"
         try:
             stored = json.loads(data)
             if type(stored["format"]) is not int:

@@ -42,7 +42,7 @@ class UnitRun:
             if stack := self._on_trial():
                 self._unit.store(stack.proven())
         except (OSError, ShoalError) as error:  # a full disk must not end what serves; the next start tries again
-            output.warn(f"cannot store that this line serves: {error}")
+            output.warn(f"cannot record that this command works: {error}")
 
     def fail(self, code: int) -> None:
         """Gives up a line on trial. systemd then starts the earlier one."""
@@ -67,7 +67,7 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
     """Runs the current line of a unit through `main`, in the surroundings in which it was typed."""
     unit = UserUnit(Path(folder))
     if (line := unit.read().current) is None:
-        raise NoMatch(f"no line is installed in {folder}")
+        raise NoMatch(f"no service is installed in {folder}")
     run = UnitRun(unit, line)
     sys.stdout = CopiedStream(sys.stdout, run.progress, is_error=False)
     sys.stderr = CopiedStream(sys.stderr, run.progress, is_error=True)
@@ -79,7 +79,9 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
     try:
         _enter(line)
     except OSError as error:
-        code = output.report(Refused(f"cannot enter {line.directory}, where the line was typed: {error.strerror}"))
+        code = output.report(
+            Refused(f"cannot enter {line.directory}, where the command was installed: {error.strerror}")
+        )
     else:
         code = main(line.words, {"install": False, "unit_run": run})  # these are the very words that were typed
     if 0 < code < SIGNALLED:

@@ -66,7 +66,7 @@ class UserUnit:
     def of(cls, command: str, name: str) -> UserUnit:
         """Raises Refused if this machine has no systemd (sd_booted(3))."""
         if not Path("/run/systemd/system").exists():
-            hint = "let your own service manager run the line without --install"
+            hint = "let your own service manager run the command without --install"
             raise Refused("this machine does not run systemd, so nothing is changed", hint=hint)
         machine = Path("/etc/machine-id").read_text().strip()
         return cls(_home() / _FOLDERS / machine / f"shoal-{command}-{name}")

@@ -37,14 +37,17 @@ class AsyncClaimCalls(AsyncStreams):
 
     @contextlib.asynccontextmanager
     async def reserve(self, **wanted: Unpack[ReserveKeywords]) -> AsyncGenerator[AsyncClaim]:
-        """Chooses a node that has the demand free, and holds a claim on it during the block.
+        """Chooses a node that has the requested resources free, and holds a claim on them during the block.
 
-        The demand: `cpus`, `memory`, `gpus`, `gpu_memory`, `resources`; or what a `task` or a `model` with its
-        `context` needs. `require`: a requirement. `node`: only this node. `options`: as in `place`. `wait`: seconds to
-        wait in line, or True for no limit; `on_wait` gets the reason and the seconds so far, about once a second.
-        `note`: shown with the claim. `ttl_s`: the lease, 60 by default. `claim_id`: random by default. `handover`: a
-        secret with which a process on the claimed node can adopt the claim (see `keep`). `time`: a limit such as
-        `"2h"`, after which the node ends the claim; work with a limit may start sooner.
+        Request resources with `cpus`, `memory`, `gpus`, `gpu_memory` and `resources`, or let shoal derive them from a
+        `task`, or from a `model` and its `context`.
+
+        `require`: a requirement that the node must satisfy. `node`: use only this node. `options`: as in `place`.
+        `wait`: seconds to wait for free capacity, or True for no limit. `on_wait`: called about once a second with the
+        reason for waiting and the seconds waited. `note`: text that is shown with the claim. `ttl_s`: the lease, 60 by
+        default. `claim_id`: random by default. `handover`: a secret with which a process on the claimed node can adopt
+        the claim (see `keep`). `time`: a time limit such as `"2h"`, after which the claim expires. Work with a time
+        limit can be backfilled, so it may start sooner.
 
         Raises:
             NotReserved: no node fits, or none became free in time.
@@ -56,9 +59,10 @@ class AsyncClaimCalls(AsyncStreams):
     async def reserve_group(
         self, copies: int, *, strategy: Strategy = "pack", **wanted: Unpack[ReserveKeywords]
     ) -> AsyncGenerator[list[AsyncClaim]]:
-        """Does the same as `reserve` for `copies` times the demand, all or nothing. The claims are lost together.
+        """Like `reserve`, but makes `copies` claims, all or none (gang scheduling). If one is lost, all are lost.
 
-        `strategy`: pack (on few nodes), spread (on many), strict_pack (on one) or strict_spread (each on another).
+        `strategy` places the copies: pack (on few nodes), spread (on many nodes), strict_pack (all on one node) or
+        strict_spread (each on a different node).
         """
         args = {**requests.reserve(wanted), "copies": requests.plain(copies), "strategy": requests.plain(strategy)}
         async with self._reserved(args, wanted.get("on_wait")) as claims:
@@ -105,8 +109,8 @@ class AsyncClaimCalls(AsyncStreams):
     ) -> AsyncGenerator[list[AsyncClaim]]:
         """Holds existing claims during the block, as `reserve` does. Each needs `claim_id`, `node_id` and `fence`.
 
-        `handover`: the secret given to `reserve`. On the claimed node, this process then adopts the claims: they end
-        with this block, and no longer with that of `reserve`.
+        `handover`: the secret that was given to `reserve`. A process on the claimed node that passes this secret adopts
+        the claims. They are then released at the end of this block, instead of at the end of the `reserve` block.
 
         Raises:
             Refused: a claim has ended.
@@ -144,10 +148,11 @@ class AsyncClaimCalls(AsyncStreams):
         yield claim
 
     async def claim(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]) -> Claim:
-        """Reserves a demand on one node for `ttl_s` seconds. If `granted` is false, `reason` says why.
+        """Claims resources on one node for `ttl_s` seconds. If `granted` is false, `reason` says why.
 
-        `claim_id` is chosen by the caller. The same request with the same id is granted only once. `gpus`: a number, or
-        a list of indices and uuids. The default `node` is the agent's own. `time`: as in `reserve`.
+        The caller chooses `claim_id`, which makes the call idempotent: repeating a request returns the same claim.
+        `gpus`: a number, or a list of indices and uuids. `node`: by default, the agent's own node. `time`: as in
+        `reserve`.
 
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
@@ -155,34 +160,34 @@ class AsyncClaimCalls(AsyncStreams):
         return received(Claim(await self._run_command("claim", requests.claim(claim_id, node, wanted))))
 
     async def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Claim:
-        """Extends a claim. Raises Refused when it has ended, NoPermission for a `ttl_s` that `claim` does not allow."""
+        """Renews a claim's lease. Raises Refused if the claim has ended, and NoPermission if `ttl_s` is too long."""
         return Claim(await self._run_command("renew", requests.given(claim_id=claim_id, node=node, ttl_s=ttl_s)))
 
     async def release(self, claim_id: str, *, node: AnyNode | None = None) -> bool:
-        """Ends a claim. Returns False when it had ended already."""
+        """Releases a claim. Returns False if the claim had already ended."""
         return field(await self._run_command("release", requests.given(claim_id=claim_id, node=node)), "released", bool)
 
     async def cancel(self, claim_id: str) -> float:
-        """Ends a claim, group or waiter on any node. Returns the seconds that its job still has to end in order.
+        """Cancels a claim, group or waiting request on any node. Returns the seconds that its job has to shut down.
 
         Raises:
             NoMatch: nothing has this id.
-            NoPermission: it is somebody else's, and the user is not an administrator.
+            NoPermission: the claim belongs to another user, and the user is not an administrator.
         """
         return (await self._run_command("cancel", requests.given(claim_id=claim_id))).get("limit_s") or 0.0
 
     async def extend(self, claim_id: str, time: str | float | timedelta) -> float:
-        """Adds time to the limit of a claim or group on any node. Returns the seconds that it then has left.
+        """Extends the time limit of a claim or group on any node. Returns the seconds that are then left.
 
         Raises:
             NoMatch: no claim has this id.
-            Refused: it has no limit, would pass the node's `max_time`, or would delay a waiter that it has passed.
+            Refused: the claim has no time limit, would exceed `max_time`, or would delay a request that it overtook.
         """
         args = requests.given(claim_id=claim_id, by_s=requests.duration(time, "time"))
         return (await self._run_command("extend", args))["left_s"]
 
     async def claims(self, node: AnyNode | None = None, *, all: bool = False) -> ClaimList:  # noqa: A002 - as `--all`
-        """Returns the claims on a node, by default the agent's own, oldest first. `all`: on all nodes, with waiters."""
+        """Returns a node's claims (default: this node), oldest first. `all`: every node's, and waiting requests."""
         return requests.read(
             ClaimList.of, await self._run_command("claims", requests.given(node=node, all=all or None))
         )
@@ -210,7 +215,7 @@ class AsyncClaimCalls(AsyncStreams):
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> int:
-        """Waits until this many nodes are alive, satisfy the requirement and have the demand free. Returns how many.
+        """Waits until `members` alive nodes satisfy the requirement and have the resources free. Returns the count.
 
         Raises:
             DeadlinePassed: there were fewer after `timeout` seconds.

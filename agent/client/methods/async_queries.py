@@ -51,9 +51,9 @@ class AsyncQueries(ABC):
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Found:
-        """Returns the nodes that take new work and satisfy a requirement, best first.
+        """Returns the nodes that accept new work and satisfy a requirement, best first.
 
-        With a demand (`cpus`, `memory`, `gpus`, `gpu_memory`, `resources`), only nodes that have it free now.
+        With `cpus`, `memory`, `gpus`, `gpu_memory` or `resources`, returns only nodes that have these resources free.
 
         `requirement`, also named `require`: text or a `PlacementRequirement`. `options`: count, strict, avoid,
         anti_affinity, spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits.
@@ -74,7 +74,7 @@ class AsyncQueries(ABC):
         *,
         require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]:
-        """Returns only the nodes of `find`."""
+        """Returns the nodes that satisfy a requirement, best first: the `nodes` of `find`."""
         requirement = requests.one_requirement(requirement, require)
         found = await self.find(requirement, limit, options=options)
         return found.nodes
@@ -92,7 +92,7 @@ class AsyncQueries(ABC):
         claim: bool | Mapping[str, Any] = False,
         **demand: Unpack[DemandKeywords],
     ) -> Decision:
-        """Chooses the node, or nodes, for a task or a demand. If none fits, `ok` is False.
+        """Chooses one or more nodes for a task or for the requested resources. If no node fits, `ok` is False.
 
         `task`: a description, or a map with description, workload_class, required_tools, min_free_ram_mb,
         memory_request_mb, context_tokens, prefers_turboquant, preferred_backends and requirement. `options`: those of
@@ -150,7 +150,7 @@ class AsyncQueries(ABC):
         return await self._ask(requests.workers(name, key, user))
 
     async def capacity(self) -> list[dict[str, Any]]:
-        """Returns each node's total, claimed and available amounts, as gossip has brought them."""
+        """Returns each node's total, claimed and available resources, from the agent's eventually consistent view."""
         return requests.read(itemgetter("nodes"), await self.call("capacity"))
 
     async def models(
@@ -165,7 +165,7 @@ class AsyncQueries(ABC):
         return requests.read(itemgetter("models"), await self.call("models", asked))
 
     async def set_labels(self, labels: Mapping[str, Label]) -> None:
-        """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them.
+        """Sets labels of the agent's node atomically, and publishes them. This agent's queries see them at once.
 
         Raises:
             Refused: the labels do not fit into the node's record.
@@ -179,7 +179,7 @@ class AsyncQueries(ABC):
     async def observe(
         self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
     ) -> dict[str, Any]:
-        """Records how a run of the task on the node went. All nodes use it for later placements.
+        """Records the outcome of a run of the task on the node. All nodes use the record for later placements.
 
         `measures`: wall_ms, peak_ram_mb, peak_vram_mb and samples.
         """
@@ -220,7 +220,7 @@ class AsyncQueries(ABC):
     async def drain(
         self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None
     ) -> None:
-        """Cordons a node and asks that its running work moves elsewhere, within `deadline_s` if given."""
+        """Cordons a node and asks its running work to move elsewhere, within `deadline_s` if given."""
         await self.call("drain", requests.given(node=node, reason=reason, deadline_s=deadline_s))
 
     async def uncordon(self, node: AnyNode | None = None) -> None:

@@ -38,11 +38,13 @@ class AsyncSocketCalls(AsyncQueries, AsyncClaimCalls):
     async def published(
         self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]
     ) -> AsyncGenerator[dict[str, Any]]:
-        """Publishes a worker or a runtime during the block, also over restarts of the agent.
+        """Publishes a worker or a runtime during the block, and publishes it again if the agent restarts.
 
-        `workers` lists it, and requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types
-        it can run), `labels`, `slots`; `claim_id`, a claim on this node with which it ends; and `state="starting"` for
-        a worker that does not serve until an inner block publishes the same instance without `state`.
+        `workers` lists the published instance, and the requirement `runtime(name, actor=...)` selects its node.
+
+        `more` takes `roles`, `actors` (the actor types that the runtime can run), `labels`, `slots`, `claim_id` and
+        `state`. With `claim_id`, the worker is withdrawn when that claim on this node ends. With `state="starting"`,
+        the worker is listed as starting until an inner block publishes the same instance without `state`.
         """
         holding = Holding("publish_runtime", requests.given(runtime=runtime, instance=instance, handle=handle, **more))
         answers, answer = await self._begin(holding.call, holding.args)
@@ -52,11 +54,11 @@ class AsyncSocketCalls(AsyncQueries, AsyncClaimCalls):
     async def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> AsyncIterator[Change]:
-        """Yields changes without end.
+        """Yields the changes of the cluster indefinitely, and reconnects if the agent restarts.
 
-        First comes a `snapshot` with all nodes, then each change. If the caller reads too slowly, a `resync`
-        brings all nodes again. When the agent goes away, `disconnected` comes once. When the agent is back, `resumed`
-        or `resync` follows.
+        The first change is a `snapshot` with all nodes. If the caller reads too slowly, it gets a `resync`, which has
+        all nodes again. A lost connection yields one `disconnected`, followed by `resumed` or `resync` when the agent
+        is back.
 
         `resume`: continue after the change with this `token`. `bookmarks`: yield a `bookmark` after 5 s of no change.
 

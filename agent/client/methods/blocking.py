@@ -71,9 +71,9 @@ class Queries(ABC):
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> Found:
-        """Returns the nodes that take new work and satisfy a requirement, best first.
+        """Returns the nodes that accept new work and satisfy a requirement, best first.
 
-        With a demand (`cpus`, `memory`, `gpus`, `gpu_memory`, `resources`), only nodes that have it free now.
+        With `cpus`, `memory`, `gpus`, `gpu_memory` or `resources`, returns only nodes that have these resources free.
 
         `requirement`, also named `require`: text or a `PlacementRequirement`. `options`: count, strict, avoid,
         anti_affinity, spread, prefer, prefer_local and fallbacks. `explain`: add an `explanation` if no node fits.
@@ -94,7 +94,7 @@ class Queries(ABC):
         *,
         require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]:
-        """Returns only the nodes of `find`."""
+        """Returns the nodes that satisfy a requirement, best first: the `nodes` of `find`."""
         requirement = requests.one_requirement(requirement, require)
         found = self.find(requirement, limit, options=options)
         return found.nodes
@@ -112,7 +112,7 @@ class Queries(ABC):
         claim: bool | Mapping[str, Any] = False,
         **demand: Unpack[DemandKeywords],
     ) -> Decision:
-        """Chooses the node, or nodes, for a task or a demand. If none fits, `ok` is False.
+        """Chooses one or more nodes for a task or for the requested resources. If no node fits, `ok` is False.
 
         `task`: a description, or a map with description, workload_class, required_tools, min_free_ram_mb,
         memory_request_mb, context_tokens, prefers_turboquant, preferred_backends and requirement. `options`: those of
@@ -170,7 +170,7 @@ class Queries(ABC):
         return self._ask(requests.workers(name, key, user))
 
     def capacity(self) -> list[dict[str, Any]]:
-        """Returns each node's total, claimed and available amounts, as gossip has brought them."""
+        """Returns each node's total, claimed and available resources, from the agent's eventually consistent view."""
         return requests.read(itemgetter("nodes"), self.call("capacity"))
 
     def models(
@@ -185,7 +185,7 @@ class Queries(ABC):
         return requests.read(itemgetter("models"), self.call("models", asked))
 
     def set_labels(self, labels: Mapping[str, Label]) -> None:
-        """Sets labels of the agent's node, all or none, and publishes them. On return, the agent's view has them.
+        """Sets labels of the agent's node atomically, and publishes them. This agent's queries see them at once.
 
         Raises:
             Refused: the labels do not fit into the node's record.
@@ -199,7 +199,7 @@ class Queries(ABC):
     def observe(
         self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
     ) -> dict[str, Any]:
-        """Records how a run of the task on the node went. All nodes use it for later placements.
+        """Records the outcome of a run of the task on the node. All nodes use the record for later placements.
 
         `measures`: wall_ms, peak_ram_mb, peak_vram_mb and samples.
         """
@@ -236,7 +236,7 @@ class Queries(ABC):
         self.call("cordon", requests.given(node=node, reason=reason, deadline_s=deadline_s))
 
     def drain(self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None) -> None:
-        """Cordons a node and asks that its running work moves elsewhere, within `deadline_s` if given."""
+        """Cordons a node and asks its running work to move elsewhere, within `deadline_s` if given."""
         self.call("drain", requests.given(node=node, reason=reason, deadline_s=deadline_s))
 
     def uncordon(self, node: AnyNode | None = None) -> None:
@@ -336,14 +336,17 @@ class ClaimCalls(Streams):
 
     @contextlib.contextmanager
     def reserve(self, **wanted: Unpack[ReserveKeywords]) -> Generator[Claim]:
-        """Chooses a node that has the demand free, and holds a claim on it during the block.
+        """Chooses a node that has the requested resources free, and holds a claim on them during the block.
 
-        The demand: `cpus`, `memory`, `gpus`, `gpu_memory`, `resources`; or what a `task` or a `model` with its
-        `context` needs. `require`: a requirement. `node`: only this node. `options`: as in `place`. `wait`: seconds to
-        wait in line, or True for no limit; `on_wait` gets the reason and the seconds so far, about once a second.
-        `note`: shown with the claim. `ttl_s`: the lease, 60 by default. `claim_id`: random by default. `handover`: a
-        secret with which a process on the claimed node can adopt the claim (see `keep`). `time`: a limit such as
-        `"2h"`, after which the node ends the claim; work with a limit may start sooner.
+        Request resources with `cpus`, `memory`, `gpus`, `gpu_memory` and `resources`, or let shoal derive them from a
+        `task`, or from a `model` and its `context`.
+
+        `require`: a requirement that the node must satisfy. `node`: use only this node. `options`: as in `place`.
+        `wait`: seconds to wait for free capacity, or True for no limit. `on_wait`: called about once a second with the
+        reason for waiting and the seconds waited. `note`: text that is shown with the claim. `ttl_s`: the lease, 60 by
+        default. `claim_id`: random by default. `handover`: a secret with which a process on the claimed node can adopt
+        the claim (see `keep`). `time`: a time limit such as `"2h"`, after which the claim expires. Work with a time
+        limit can be backfilled, so it may start sooner.
 
         Raises:
             NotReserved: no node fits, or none became free in time.
@@ -355,9 +358,10 @@ class ClaimCalls(Streams):
     def reserve_group(
         self, copies: int, *, strategy: Strategy = "pack", **wanted: Unpack[ReserveKeywords]
     ) -> Generator[list[Claim]]:
-        """Does the same as `reserve` for `copies` times the demand, all or nothing. The claims are lost together.
+        """Like `reserve`, but makes `copies` claims, all or none (gang scheduling). If one is lost, all are lost.
 
-        `strategy`: pack (on few nodes), spread (on many), strict_pack (on one) or strict_spread (each on another).
+        `strategy` places the copies: pack (on few nodes), spread (on many nodes), strict_pack (all on one node) or
+        strict_spread (each on a different node).
         """
         args = {**requests.reserve(wanted), "copies": requests.plain(copies), "strategy": requests.plain(strategy)}
         with self._reserved(args, wanted.get("on_wait")) as claims:
@@ -400,8 +404,8 @@ class ClaimCalls(Streams):
     def keep(self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None) -> Generator[list[Claim]]:
         """Holds existing claims during the block, as `reserve` does. Each needs `claim_id`, `node_id` and `fence`.
 
-        `handover`: the secret given to `reserve`. On the claimed node, this process then adopts the claims: they end
-        with this block, and no longer with that of `reserve`.
+        `handover`: the secret that was given to `reserve`. A process on the claimed node that passes this secret adopts
+        the claims. They are then released at the end of this block, instead of at the end of the `reserve` block.
 
         Raises:
             Refused: a claim has ended.
@@ -437,10 +441,11 @@ class ClaimCalls(Streams):
         yield claim
 
     def claim(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]) -> Claim:
-        """Reserves a demand on one node for `ttl_s` seconds. If `granted` is false, `reason` says why.
+        """Claims resources on one node for `ttl_s` seconds. If `granted` is false, `reason` says why.
 
-        `claim_id` is chosen by the caller. The same request with the same id is granted only once. `gpus`: a number, or
-        a list of indices and uuids. The default `node` is the agent's own. `time`: as in `reserve`.
+        The caller chooses `claim_id`, which makes the call idempotent: repeating a request returns the same claim.
+        `gpus`: a number, or a list of indices and uuids. `node`: by default, the agent's own node. `time`: as in
+        `reserve`.
 
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
@@ -448,34 +453,34 @@ class ClaimCalls(Streams):
         return received(Claim(self._run_command("claim", requests.claim(claim_id, node, wanted))))
 
     def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Claim:
-        """Extends a claim. Raises Refused when it has ended, NoPermission for a `ttl_s` that `claim` does not allow."""
+        """Renews a claim's lease. Raises Refused if the claim has ended, and NoPermission if `ttl_s` is too long."""
         return Claim(self._run_command("renew", requests.given(claim_id=claim_id, node=node, ttl_s=ttl_s)))
 
     def release(self, claim_id: str, *, node: AnyNode | None = None) -> bool:
-        """Ends a claim. Returns False when it had ended already."""
+        """Releases a claim. Returns False if the claim had already ended."""
         return field(self._run_command("release", requests.given(claim_id=claim_id, node=node)), "released", bool)
 
     def cancel(self, claim_id: str) -> float:
-        """Ends a claim, group or waiter on any node. Returns the seconds that its job still has to end in order.
+        """Cancels a claim, group or waiting request on any node. Returns the seconds that its job has to shut down.
 
         Raises:
             NoMatch: nothing has this id.
-            NoPermission: it is somebody else's, and the user is not an administrator.
+            NoPermission: the claim belongs to another user, and the user is not an administrator.
         """
         return (self._run_command("cancel", requests.given(claim_id=claim_id))).get("limit_s") or 0.0
 
     def extend(self, claim_id: str, time: str | float | timedelta) -> float:
-        """Adds time to the limit of a claim or group on any node. Returns the seconds that it then has left.
+        """Extends the time limit of a claim or group on any node. Returns the seconds that are then left.
 
         Raises:
             NoMatch: no claim has this id.
-            Refused: it has no limit, would pass the node's `max_time`, or would delay a waiter that it has passed.
+            Refused: the claim has no time limit, would exceed `max_time`, or would delay a request that it overtook.
         """
         args = requests.given(claim_id=claim_id, by_s=requests.duration(time, "time"))
         return (self._run_command("extend", args))["left_s"]
 
     def claims(self, node: AnyNode | None = None, *, all: bool = False) -> ClaimList:  # noqa: A002 - as `--all`
-        """Returns the claims on a node, by default the agent's own, oldest first. `all`: on all nodes, with waiters."""
+        """Returns a node's claims (default: this node), oldest first. `all`: every node's, and waiting requests."""
         return requests.read(ClaimList.of, self._run_command("claims", requests.given(node=node, all=all or None)))
 
     def gpus(self, requirement: AnyRequirement = "", *, require: AnyRequirement | None = None) -> GpuList:
@@ -501,7 +506,7 @@ class ClaimCalls(Streams):
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
     ) -> int:
-        """Waits until this many nodes are alive, satisfy the requirement and have the demand free. Returns how many.
+        """Waits until `members` alive nodes satisfy the requirement and have the resources free. Returns the count.
 
         Raises:
             DeadlinePassed: there were fewer after `timeout` seconds.
@@ -541,11 +546,13 @@ class SocketCalls(Queries, ClaimCalls):
     def published(
         self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]
     ) -> Generator[dict[str, Any]]:
-        """Publishes a worker or a runtime during the block, also over restarts of the agent.
+        """Publishes a worker or a runtime during the block, and publishes it again if the agent restarts.
 
-        `workers` lists it, and requirements name it with `runtime(name, actor=...)`. `more`: `roles`, `actors` (types
-        it can run), `labels`, `slots`; `claim_id`, a claim on this node with which it ends; and `state="starting"` for
-        a worker that does not serve until an inner block publishes the same instance without `state`.
+        `workers` lists the published instance, and the requirement `runtime(name, actor=...)` selects its node.
+
+        `more` takes `roles`, `actors` (the actor types that the runtime can run), `labels`, `slots`, `claim_id` and
+        `state`. With `claim_id`, the worker is withdrawn when that claim on this node ends. With `state="starting"`,
+        the worker is listed as starting until an inner block publishes the same instance without `state`.
         """
         holding = Holding("publish_runtime", requests.given(runtime=runtime, instance=instance, handle=handle, **more))
         answers, answer = self._begin(holding.call, holding.args)
@@ -555,11 +562,11 @@ class SocketCalls(Queries, ClaimCalls):
     def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""
     ) -> Iterator[Change]:
-        """Yields changes without end.
+        """Yields the changes of the cluster indefinitely, and reconnects if the agent restarts.
 
-        First comes a `snapshot` with all nodes, then each change. If the caller reads too slowly, a `resync`
-        brings all nodes again. When the agent goes away, `disconnected` comes once. When the agent is back, `resumed`
-        or `resync` follows.
+        The first change is a `snapshot` with all nodes. If the caller reads too slowly, it gets a `resync`, which has
+        all nodes again. A lost connection yields one `disconnected`, followed by `resumed` or `resync` when the agent
+        is back.
 
         `resume`: continue after the change with this `token`. `bookmarks`: yield a `bookmark` after 5 s of no change.
 

@@ -17,15 +17,18 @@ ChangeKind = Literal[
 
 
 class Change(NamedTuple):
-    """One change of the cluster, with the node as it is afterwards.
+    """One change of the cluster, with the state of the node after the change.
 
-    A node that dies is `suspected`, and then `failed`, or `refuted` if it was alive. `snapshot` and `resync` have all
-    `nodes`, and replace everything before. `resumed`: no change was lost. `bookmark`: nothing changed. `disconnected`:
-    the client lost the agent, and waits for it.
+    When a node stops responding, the `kind` is `suspected`. Then follows `failed` if the node is declared dead, or
+    `refuted` if it was alive.
 
-    `token`: the position after this change, for `resume`. `keys`: the labels that a `record` changed, or each
-    `name/instance` that `runtimes` published, changed or withdrew. `detail`: the new band of a `load` (light, busy or
-    full), or the id of a lost claim. `at`: Unix time.
+    Other kinds describe the stream itself. A `snapshot` or `resync` has all `nodes`, and replaces everything received
+    before. A `disconnected` means that the client is waiting for its agent, and `resumed` that it has reconnected
+    without missing a change. A `bookmark` means that nothing has changed.
+
+    `token`: the position in the stream after this change; pass it as `resume`. `keys`: for the kind `record`, the
+    labels that changed; for `runtimes`, each `name/instance` that was published, changed or withdrawn. `detail`: for
+    the kind `load`, the new level (light, busy or full); for a lost claim, its id. `at`: the Unix time of the change.
     """
 
     kind: ChangeKind

@@ -46,11 +46,15 @@ class NearMiss(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation(OfPicture, KeepsOrigin):
-    """The reasons for an answer.
+    """The reasons why nodes were chosen or excluded.
 
-    `verdict` is fits, busy, gone, infeasible (no known node can ever fit) or unknown. Lists are limited; counts cover
-    all nodes. `relax` and `hints`: suggested changes. `asked`: the node given as `explain(node=...)`, with its reasons.
-    `rank`: that node's position among the nodes that fit, from 1. The nodes have no labels; `show(node)` returns them.
+    The lists may be truncated, but the counts cover all nodes. The listed nodes have no labels; use `show(node)` for
+    those.
+
+    `verdict`: fits, busy (waiting can help), gone (only nodes that are down would fit), infeasible (no known node can
+    ever fit) or unknown. `relax` and `hints`: suggested changes to the request. `asked`: the node given as
+    `explain(node=...)`, with the reasons that apply to it. `rank`: the position of that node among the nodes that fit,
+    starting at 1.
     """
 
     verdict: str

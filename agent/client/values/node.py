@@ -134,16 +134,18 @@ def _typed_as(_model: Callable[_P, object]) -> Callable[[Callable[..., None]], C
 
 
 class Node(ReadsAsMap):
-    """One node at the time of the answer.
+    """The state of one node at the time of the query.
 
-    `addr`: its gossip address as text. `state`: alive, suspect, dead or left. `schedulable`: yes, cordoned or draining.
-    `since_s`: how long the answering agent has shown this state. `age_s`: age of the vitals. `unreachable`: the node
-    reports that others cannot reach it. `gpus_taken`: indices of the claimed GPUs. In a placement, `fit_score` is 0 to
-    100, and `tier` is fresh, stale or suspect. `schedule_reason` and `schedule_deadline_s` (seconds left, negative when
-    overdue) belong to a cordon or drain.
+    `addr`: the node's gossip address as text. `state`: alive, suspect, dead or left. `schedulable`: yes, cordoned or
+    draining. `since_s`: the seconds for which your agent has shown this state. `age_s`: the age of `vitals`, the node's
+    measurements of load and free memory. `unreachable`: the node reports that other nodes cannot reach it.
+    `gpus_taken`: the indices of the claimed GPUs. `fit_score`: in a placement, how well the node suits the task, from 0
+    to 100. `tier`: in a placement, fresh or stale (by the age of the vitals), or suspect. `schedule_reason` and
+    `schedule_deadline_s`: the reason for a cordon or drain, and the seconds left, which are negative when it is
+    overdue.
 
-    `==` compares all fields, also the ages, so a node differs between two answers. Compare `token` to recognize the
-    same run of a node, or `node_id` for any run.
+    The operator `==` compares all fields, including the ages, so the same node differs between two queries. Compare
+    `node_id` to recognize a node, or `token` to also check that its agent has not restarted.
     """
 
     # A named tuple would be simpler. But ages differ in each answer, so a `find` from memory would copy 22 fields of

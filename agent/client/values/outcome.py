@@ -82,11 +82,13 @@ def _as_map(value: Found | Decision) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found(OfPicture, KeepsOrigin):
-    """The answer of a query: the nodes, best first.
+    """The result of `find`: the matching nodes, best first.
 
-    It can be iterated, indexed and tested like its nodes. `matching`: number of nodes that satisfy the requirement,
-    before any limit. `fallback`: index of the fallback that was used. `warnings`: probable mistakes, if nothing was
-    found or with `review`.
+    You can iterate over it, index it and test its truth like a tuple of nodes.
+
+    `matching`: the number of nodes that satisfy the requirement, before any limit. `fallback`: the index of the
+    fallback requirement that was used. `warnings`: probable mistakes in the request, if nothing was found or `review`
+    was set.
     """
 
     nodes: tuple[Node, ...]
@@ -137,15 +139,16 @@ class Found(OfPicture, KeepsOrigin):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decision(OfPicture, WasPlacements):
-    """The outcome of a placement. If no node fits, `ok` is False and `nodes` empty.
+    """The result of `place`. If no node fits, `ok` is False and `nodes` is empty.
 
-    `node`: the best one. `seed`: decides between equal nodes; the same seed on the same view gives the same answer.
-    `decided_by`: the rank key in which `node` differs from `runner_up`. `task`: the task, with its inferred fields.
-    `need`: for a model, its `total_mb`, the `assumptions`, and the `way` to run it on `node` with that way's `demand`.
-    `served`: the best server that has the model, with its `url`, as a row of `models()`.
+    `node`: the best node. `seed`: the random seed that broke ties; the same seed on the same view gives the same
+    result. `decided_by`: the ranking criterion by which `node` beat `runner_up`. `task`: the task, with the fields that
+    shoal inferred. `need`: for a language model, the estimated memory (`total_mb`), the `assumptions` of the estimate,
+    the `way` to run the model on `node`, and the resources that this takes (`demand`). `served`: the best server that
+    already has the model, as a row of `models()` with its `url`.
 
-    After `place(..., claim=True)`, `ok` means that the node granted the `claim`, which has `claim_id`, `fence`,
-    `memory_mb`, `gpus` and `expires_s`. `denied`: the nodes that refused before.
+    After `place(..., claim=True)`, `ok` means that the node granted the claim. The field `claim` then has `claim_id`,
+    `fence`, `memory_mb`, `gpus` and `expires_s`, and `denied` lists the nodes that refused the claim first.
     """
 
     ok: bool

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple, Protocol
 
 
 class Picture(NamedTuple):
-    """A summary of the agent's data at the time of an answer: node counts, ages and revision.
+    """A summary of the agent's view at the time of a query: how many nodes it knows, and how stale its data is.
 
-    `token`: the resume token for `watch`, `BOOT-REVISION`. BOOT differs in each run of the agent; REVISION counts the
-    changes in that run, without vitals. Ages are those of the vitals of living nodes, in seconds. `isolated`: the agent
-    hears no other node, so many nodes may be missing. `cut_off_s`: seconds since a disconnected replica last heard its
-    agent; otherwise None.
+    `token`: the resume token for `watch`, in the form `BOOT-REVISION`. BOOT changes when the agent restarts, and
+    REVISION counts the changes since then, except changes of load. `youngest_s` and `oldest_s`: the ages of the newest
+    and the oldest load measurement of a living node. `isolated`: the agent hears no other node, so many nodes may be
+    missing. `cut_off_s`: for a disconnected replica, the seconds since it last heard from its agent; otherwise None.
     """
 
     known: int = 0

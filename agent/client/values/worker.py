@@ -13,11 +13,14 @@ from .picture import OfPicture, Picture
 
 
 class Worker(NamedTuple):
-    """One published instance of a name. `handle` says how to reach it, and `node` is the name of its node.
+    """One published instance of a service. `handle` says how to reach the worker, and `node` names its node.
 
-    `state`: ready, draining, suspect or starting. `user`: the user of its claim, or else the one who published it.
-    `started`: Unix milliseconds by its node's clock, when it was first published. `draining`: its node drains, whatever
-    the `state`. `claim_id` is None without a claim. `user` and `started` are None if its node does not tell them.
+    `state`: ready, draining, suspect or starting. `user`: the owner of the worker's claim; without a claim, the user
+    who published the worker. `started`: when the worker was first published, in Unix milliseconds by its node's clock.
+    `draining`: True if the worker's node is being drained, whatever the `state`. `claim_id`: None if the worker has no
+    claim.
+
+    Both `user` and `started` are None if the worker's node does not report them.
     """
 
     name: str

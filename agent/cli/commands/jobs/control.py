@@ -36,11 +36,16 @@ _UNFINISHED = ("waiting", "running", "unknown")
 
 
 @command(
-    positional("ids", "a job, a task, or a claim or waiter that shoal claims --all shows", nargs="*", metavar="JOB"),
+    positional(
+        "ids", "a job, a task, or a claim or waiting request that shoal claims --all shows", nargs="*", metavar="JOB"
+    ),
     option("--name NAME", "cancel your unfinished jobs of this name that you have submitted on this node"),
     flag("--all", "cancel all unfinished jobs that you have submitted on this node"),
     flag("--everywhere", "with --all or --name: also the jobs that you have submitted on other nodes"),
-    option("--user USER", "for an administrator: whose job 17@NODE means; with --all --everywhere, whose work to end"),
+    option(
+        "--user USER",
+        "for administrators: the owner of the job; with --all --everywhere, cancel all of this user's work",
+    ),
 )
 def cancel(options: argparse.Namespace) -> int:
     if [bool(options.ids), options.name is not None, options.all].count(True) != 1:

@@ -35,10 +35,10 @@ def queues_of(options: argparse.Namespace) -> JobQueues:
     positional(
         "jobs", "show the tasks of these jobs: 17, 17_3, 17@NODE; @NODE is that node's queue", nargs="*", metavar="JOB"
     ),
-    flag("--all", f"show all jobs, not only the last {_SHOWN_JOBS} finished and the first {_SHOWN_JOBS} others"),
-    flag("--everywhere", "also show your jobs of other nodes as JSON or names, and those outside a shared home"),
-    flag("--everyone", "show what all users run and wait for, by job"),
-    option("--take-over NODE", "go on here with your jobs of a node that was forgotten or has a new id"),
+    flag("--all", f"show all jobs, not only the last {_SHOWN_JOBS} finished and the first {_SHOWN_JOBS} unfinished"),
+    flag("--everywhere", "include your jobs on nodes with another home; with -o json or name, on all other nodes"),
+    flag("--everyone", "show the running and waiting jobs of all users"),
+    option("--take-over NODE", "move your job queue here from a node that was forgotten or has a new id"),
     option(
         f"{QUEUE_FLAG} NODE_ID",
         argparse.SUPPRESS,  # be the queue, as the unit shoal-queue and the job commands ask

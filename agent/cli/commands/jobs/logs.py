@@ -34,7 +34,7 @@ _Jobs = list[tuple[JobId, list[Answer]]]
     positional(
         "job", "a job, or a task of an array such as 17_3, several with commas; or a name of workers", metavar="JOB"
     ),
-    flag("-f --follow", "go on printing until the job has ended; the tasks of an array come one after the other"),
+    flag("-f --follow", "keep printing until the job has ended; the tasks of an array are printed in turn"),
     option("-n --tail N", "begin with the last N lines of each log [default: all]", type=between(0, 10**9)),
 )
 def logs(options: argparse.Namespace) -> int:

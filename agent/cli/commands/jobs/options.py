@@ -68,31 +68,37 @@ def _time_or_zero(text: str) -> float:
 ON = option("--on NODE", "run on this node [default: the best node]")
 TTL = option(
     "--ttl TIME",
-    "the lease: how long the command survives without its agent, or without the link of exec [default: 60s]",
+    "the lease: how long the command survives without its agent, or without the ssh connection of exec [default: 60s]",
     type=duration,
     default=60.0,
 )
 JOB_OPTIONS = (
-    positional("command", "the program and its arguments, after --; no shell reads them", nargs="*", metavar="COMMAND"),
+    positional(
+        "command", "the program and its arguments, after --; they are run without a shell", nargs="*", metavar="COMMAND"
+    ),
     *DEMAND,
     option("--require REQ", "requirement that the node and its GPUs must satisfy, such as 'gpu_vram_mb>=20GiB'"),
     ON,
     option("--avoid NODE", "leave out these nodes; repeatable, or with commas", action="append"),
     *GROUP_AND_MODEL,
     flag("--distributed", "give the copies the variables of PyTorch's env:// and of torchrun"),
-    option("--time TIME", "end the job after this time, such as 90m or 1:30:00; it may start sooner", type=_time_limit),
-    option("--grace TIME", "time from SIGTERM to SIGKILL when shoal ends the job [default: 30s]", type=_time_or_zero),
-    option("--name NAME", "name of this kind of job; its time and peak memory steer your later jobs of the name"),
+    option("--time TIME", "time limit, such as 90m or 1:30:00; a job with a limit can be backfilled", type=_time_limit),
+    option("--grace TIME", "time from SIGTERM to SIGKILL when shoal stops the job [default: 30s]", type=_time_or_zero),
+    option(
+        "--name NAME", "name of the job; its run time and peak memory guide the placement of later jobs with this name"
+    ),
     option("--publish NAME", "make the command a worker of this name; {port} in its arguments is the port to serve on"),
     option(
-        "--health PATH", "the worker is ready while a GET of this path answers 2xx [default: while its port accepts]"
+        "--health PATH", "the worker is ready while a GET of this path returns 2xx [default: while its port is open]"
     ),
     option(
-        "--port N", "the worker's port, so that a node has at most one [default: a free port]", type=between(1, 65535)
+        "--port N",
+        "a fixed port for the worker, which allows only one worker per node [default: a free port]",
+        type=between(1, 65535),
     ),
     option(
         "--health-time TIME",
-        "end a worker whose check has failed for this long [default: 30s, or 2m if it is silent]",
+        "stop a worker whose health check fails this long [default: 30s; 2m if it times out]",
         type=duration,
     ),
     option(

@@ -13,9 +13,11 @@ from ...parser import between, option, positional
 
 
 @command(
-    positional("name", "the name under which callers find the server", metavar="NAME"),
+    positional("name", "the name under which clients find the server", metavar="NAME"),
     option("--port N", "the port on which the server listens", type=between(1, 65535)),
-    option("--health PATH", "it is ready while a GET of this path answers 2xx [default: while its port accepts]"),
+    option(
+        "--health PATH", "the server is ready while a GET of this path returns 2xx [default: while its port is open]"
+    ),
     *INSTALL_OPTIONS,
 )
 def publish(options: argparse.Namespace) -> int:

@@ -41,10 +41,10 @@ _ARGUMENTS = (
         "run a task again up to N times after it failed, timed out or was lost [default: 0]",
         type=between(0, 1000),
     ),
-    option("--after JOB", "start only when this job is done; repeatable, or with commas", action="append"),
-    option("--after-any JOB", "start when this job has ended, in whatever way; repeatable too", action="append"),
+    option("--after JOB", "start only after this job has succeeded; repeatable, or with commas", action="append"),
+    option("--after-any JOB", "start after this job has ended, even if it failed; repeatable", action="append"),
     *LOG_OPTIONS,
-    flag("--wait", "does nothing, because a submitted job always waits in line; see shoal wait --job"),
+    flag("--wait", "does nothing, because a submitted job always waits for free capacity; see shoal wait --job"),
 )
 
 

@@ -39,12 +39,12 @@ from ..resources.reserving import explained
 from .options import JOB_OPTIONS, ON, TTL, comma_parts, options_of, parse_job, split_command
 from .submit import LOG_OPTIONS
 
-_NAME = positional("worker", "the name under which callers find the workers", metavar="NAME")
+_NAME = positional("worker", "the name under which clients find the workers", metavar="NAME")
 _OPTIONS = (
-    option("--count N", "how many workers to keep; 0 ends them [required]", type=between(0, MAX_COUNT)),
+    option("--count N", "number of workers to keep running; 0 stops all [required]", type=between(0, MAX_COUNT)),
     *INSTALL_OPTIONS,
-    flag("--update", "make this line the current one, and replace the workers of other lines one at a time"),
-    flag("--restart", "like --update, but replace all workers, as after an edit of their code"),
+    flag("--update", "start a rolling update: replace workers that run another command, one at a time"),
+    flag("--restart", "like --update, but replace all workers, for example after you changed their code"),
     option(
         "--start-time TIME",
         "a worker that is not ready after this time has failed [default: 10m]",

@@ -29,7 +29,7 @@ _TTL = "duration of the claim, such as 30s or 1h; more than 1h needs admin permi
 _ID_AND_NODE = (
     positional(
         "id",
-        "id of the claim; of one that shoal made up, 4 digits will do. shoal claims --all lists the ids",
+        "id of the claim, or the first 4 digits of a generated id; shoal claims --all lists the ids",
         metavar="ID",
         ask=("claims", "claims", "claim_id"),
     ),
@@ -58,8 +58,10 @@ def _device(text: str) -> int | str:
     *ANYWHERE,
     option("--id ID", "id for the claim; repeating a request with the same id claims only once [default: a new id]"),
     option("--ttl TIME", f"{_TTL} [default: 60s]", type=duration, default=60.0),
-    option("--time TIME", "end the claim after this time, even if it is renewed; it may start sooner", type=duration),
-    flag("--hold", "make a short hold: it ends after 15 s unless shoal renew confirms it"),
+    option(
+        "--time TIME", "time limit, which renewals do not extend; a claim with a limit can be backfilled", type=duration
+    ),
+    flag("--hold", "make a provisional claim, which expires after 15 s unless shoal renew confirms it"),
     option("--note TEXT", "purpose of the claim"),
 )
 def claim(options: argparse.Namespace) -> int:
@@ -157,7 +159,7 @@ def _named(shoal: Client, options: argparse.Namespace) -> Answer:
 
 @command(
     positional("node", "node whose claims are listed [default: this node]", nargs="?", metavar="NODE"),
-    flag("--all", "list every claim and waiter of the cluster"),
+    flag("--all", "list all claims and waiting requests in the cluster"),
     formats=FORMATS,
 )
 def claims(options: argparse.Namespace) -> int:

@@ -21,7 +21,12 @@ if TYPE_CHECKING:
 
 
 @command(
-    positional("requirement", "only the GPUs that satisfy it, or of this node [default: all]", nargs="?", default=""),
+    positional(
+        "requirement",
+        "only the GPUs that satisfy this requirement, or those of the named node [default: all]",
+        nargs="?",
+        default="",
+    ),
     formats=("table", "wide", "json", "jsonl"),
 )
 def gpus(options: argparse.Namespace) -> int:

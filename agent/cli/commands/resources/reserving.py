@@ -34,10 +34,12 @@ def _strategy(text: str) -> str:
     return text.lower().replace("-", "_")
 
 
-WAIT = wait_option("wait in line while the nodes that could fit are busy")
+WAIT = wait_option("wait for free capacity if all suitable nodes are busy")
 GROUP_AND_MODEL = (
     option(
-        "--copies N", "take the amounts N times, all or nothing; copies may share a node [default: 1]", type=positive
+        "--copies N",
+        "claim the resources N times, all or none (gang scheduling); copies may share a node [default: 1]",
+        type=positive,
     ),
     option(
         "--strategy",

@@ -108,7 +108,7 @@ def test_only_a_line_that_needs_its_directory_fails_without_it(machine, monkeypa
     typed_in.rmdir()
     machine.start_unit("shoal-supervise-web")
     assert machine.unit_exit_code() == 5
-    assert f"cannot enter {typed_in}, where the line was typed: No such file" in machine.journal()
+    assert f"cannot enter {typed_in}, where the command was installed: No such file" in machine.journal()
     (machine.state / "journal").unlink()
     machine.start_unit()
     assert machine.journal("\n") == "tries 9001\n"
@@ -195,7 +195,7 @@ def test_an_unchanged_line_that_runs_steadily_is_left_running(machine, seconds, 
     machine.clock.now += seconds
     machine.set(SubState=state, calls="")
     code, told = machine.publish(port)
-    assert (code, len(machine.calls) - 1, "runs this line already" in told) == (0, restarts, not restarts)
+    assert (code, len(machine.calls) - 1, "runs this command already" in told) == (0, restarts, not restarts)
 
 
 def test_a_full_disk_does_not_end_a_line_that_serves(machine):
@@ -204,7 +204,7 @@ def test_a_full_disk_does_not_end_a_line_that_serves(machine):
 
     machine.server = server
     code, told = machine.publish(9000)
-    assert (code, "warning: cannot store that this line serves" in told) == (0, True)
+    assert (code, "warning: cannot record that this command works" in told) == (0, True)
     assert (machine.stored(), machine.files()) == ([(9000, True)], UNIT_FILES + own_files("alpha"))
 
 
@@ -224,7 +224,7 @@ def test_the_lines_of_a_later_release_are_left_alone(machine):
 
 def test_a_unit_without_a_line_says_so(machine):
     machine.start_unit()
-    assert (machine.unit_exit_code(), "no line is installed in" in machine.journal()) == (3, True)
+    assert (machine.unit_exit_code(), "no service is installed in" in machine.journal()) == (3, True)
 
 
 def test_a_group_that_the_unit_lacks_is_told_once(machine, monkeypatch):
