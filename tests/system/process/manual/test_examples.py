@@ -35,7 +35,7 @@ LABS = {
 BIG = ("jobs", "runtimes")
 # The programs that the blocks marked `big` need, by page.
 HEAVY = {
-    "README": ("ray",),
+    "README": ("git",),
     "start/tutorial": ("git",),
     "guides/workers": ("ray", "llama-server"),
     "guides/runtimes": ("ray",),
