@@ -224,7 +224,9 @@ class ReserveConfig:
             to_file=lambda mb: f"{mb}MiB" if mb % 1024 else f"{mb // 1024}GiB",
         ),
     )
-    gpus: tuple[int | str, ...] = _list((), kinds.gpus, "numbers or uuids of GPUs that no claim gets", "--reserve-gpus")
+    gpus: tuple[int | str, ...] = _list(
+        (), kinds.gpus, "numbers or uuids of GPUs that are set aside from claims", "--reserve-gpus"
+    )
 
 
 @attrs.frozen(kw_only=True)
@@ -235,7 +237,7 @@ class ClaimsConfig:
         0,
         Setting(
             kinds.seconds,
-            help="take only work with a time limit up to this, such as 2h; 0: take any work",
+            help="accept only work whose time limit is at most this, such as 2h; 0: accept any work",
             to_file=exact_time,
         ),
     )
@@ -243,7 +245,7 @@ class ClaimsConfig:
         JOB_PORTS,
         Setting(
             kinds.port_range,
-            help="the TCP ports from which workers and other jobs on this node get theirs",
+            help="range of TCP ports that are assigned to workers and other jobs on this node",
             flag="--job-ports",
             to_file=lambda ports: f"{ports[0]}-{ports[1]}",
         ),

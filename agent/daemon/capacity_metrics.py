@@ -134,16 +134,22 @@ METRICS: tuple[Metric[CapacityMeter], ...] = (
     _of_pools("shoal_pool_size", "Size of each pool: cpus, memory in bytes, gpus, named counters.", lambda p: p.total),
     _of_pools("shoal_pool_reserved", "Amount that is set aside, and never granted.", lambda pool: pool.reserved),
     _of_pools("shoal_pool_claimed", "Amount that claims hold.", lambda pool: pool.claimed),
-    _of_pools("shoal_pool_foreign", "Amount in use without a claim; for gpus, the busy ones.", lambda p: p.foreign),
+    _of_pools(
+        "shoal_pool_foreign", "Amount in use without a claim; for gpus, the number of busy GPUs.", lambda p: p.foreign
+    ),
     _of_pools("shoal_pool_available", "Amount that is left for new claims.", lambda pool: pool.available),
     metric("shoal_gpus", "GPUs of this node, by state.", _gpu_states, "state"),
     metric("shoal_gpu_fault", "1 while a GPU or its driver has a fault.", _gpu_fault),
     metric("shoal_gpu_faulty", "1 for each GPU that gets no new work, with the reason.", _gpu_faulty, "gpu", "reason"),
     metric("shoal_gpu_info", "Identity and model of each GPU; always 1.", _gpu_info, "gpu", "id", "vendor", "model"),
     _of_gpus("shoal_gpu_claimed_ratio", "Claimed share of each GPU.", lambda _m, gpu, _d: units(gpu.claimed_milli)),
-    _of_gpus("shoal_gpu_utilisation_ratio", "Share of the time in which a GPU computes, by its driver.", _utilisation),
+    _of_gpus("shoal_gpu_utilisation_ratio", "Utilisation of each GPU, as its driver reports it.", _utilisation),
     _of_gpus("shoal_gpu_idle_seconds", "Time for which a claimed GPU has been idle; absent for all others.", _idle),
-    _of_gpus("shoal_gpu_claim_end_seconds", "Time until the last claim on a GPU ends; absent if that is open.", _end),
+    _of_gpus(
+        "shoal_gpu_claim_end_seconds",
+        "Time until the last claim on a GPU ends; absent if unknown.",
+        _end,
+    ),
     _of_gpus("shoal_gpu_memory_bytes", "Memory of each GPU.", lambda _m, gpu, _d: gpu.memory_mb * _MIB),
     _of_gpus("shoal_gpu_memory_used_bytes", "GPU memory in use, as measured.", _used),
     _of_gpus("shoal_gpu_memory_claimed_bytes", "GPU memory that claims hold.", lambda _m, g, _d: g.claimed_mb * _MIB),
@@ -154,14 +160,14 @@ METRICS: tuple[Metric[CapacityMeter], ...] = (
     ),
     metric(
         "shoal_gpu_claimed_seconds_total",
-        "GPUs that each user has claimed on this node, times the seconds. A share counts as its part.",
+        "GPU-seconds that each user has claimed on this node. A shared GPU counts in proportion.",
         lambda meter: by_key({user: round(held, 3) for user, held in meter.parts.claims.gpu_time.seconds.items()}),
         "user",
     ),
     metric(
         "shoal_waiters",
-        "Requests in the line of this node. One request can wait at several nodes.",
+        "Requests in this node's wait queue. One request can wait at several nodes.",
         lambda meter: one(meter.parts.claims.line.waiters),
     ),
-    metric("shoal_longest_wait_seconds", "Waiting time of the oldest request in this node's line.", _longest_wait),
+    metric("shoal_longest_wait_seconds", "Waiting time of the oldest request in the wait queue.", _longest_wait),
 )

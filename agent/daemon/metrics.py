@@ -176,7 +176,9 @@ METRICS: tuple[Metric[AgentParts], ...] = (
         lambda p: one(int(bool(p.unreachable))),
     ),
     metric("shoal_joined", "1 once this node has joined a cluster.", lambda p: one(int(p.node.joined))),
-    metric("shoal_health_score", "Local health: 0 is good, 8 is worst.", lambda p: one(p.node.health)),
+    metric(
+        "shoal_health_score", "Lifeguard's local health score: 0 is good, 8 is worst.", lambda p: one(p.node.health)
+    ),
     *map(_dedicated, _DEDICATED),
     _durations("shoal_probe_round_trip_seconds", "Time from a direct ping to its ack.", lambda p: p.node.round_trips),
     metric(
@@ -189,7 +191,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric("shoal_packets_dropped_total", "Dropped packets, by reason.", _drops, "reason"),
     metric("shoal_streams_failed_total", "TCP requests that got no answer.", _streams, "reason"),
     metric("shoal_news_queued", "Member updates and sections that wait to be sent.", lambda p: one(p.node.queued)),
-    metric("shoal_syncs_total", "Comparisons of the whole member table with other nodes, by kind.", _syncs, "kind"),
+    metric("shoal_syncs_total", "Anti-entropy syncs of the member table with other nodes, by kind.", _syncs, "kind"),
     metric(
         "shoal_protocol_events_total", "Protocol events that no other metric counts, by name.", _other_events, "event"
     ),

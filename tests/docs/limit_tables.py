@@ -16,9 +16,9 @@ LIMITS = {
         "tasks of an array; unfinished tasks of a queue": "{batch.MAX_TASKS}",
         "the lines of `--each-line`": "{batch.LINES_BYTES:bytes} in all, {batch._LINE_BYTES:bytes} each",
         "the path of a log": "less than {batch._PATH_BYTES:bytes}",
-        "kinds of jobs of one queue in the line": (
-            "{requests.MAX_KINDS}; younger kinds wait behind them. Jobs of one kind ask for the same amounts, nodes"
-            " and times, and need the same directories"
+        "kinds of jobs that one job queue has in the wait queue": (
+            "{requests.MAX_KINDS}; newer kinds wait behind them. Jobs of one kind request the same resources, nodes"
+            " and time limit, and need the same directories"
         ),
         "finished jobs": "kept for {places.KEPT_SECONDS:time}",
     },
@@ -28,10 +28,10 @@ LIMITS = {
         ),
         "a handle": "{runtime_section._TEXT_CHARACTERS} printable characters",
         "workers, runtimes and supervisors on a node": (
-            "{runtimes.MAX_RUNTIMES}, described in {runtimes.SECTION_BYTES:bytes}; a user who is no administrator gets"
+            "{runtimes.MAX_RUNTIMES}, described in {runtimes.SECTION_BYTES:bytes}; a non-administrator gets"
             " {runtimes._USER_RUNTIMES} in {runtimes._USER_BYTES:bytes}. shoal's own labels do not count"
         ),
-        "the notes of a node's proxies on avoided workers": "{runtimes.NOTE_BYTES:bytes}, which is about 20",
+        "reports of ejected workers by a node's proxies": "{runtimes.NOTE_BYTES:bytes}, which is about 20 reports",
         "the count of a supervisor": "{supervisor.MAX_COUNT}",
         "a key of `workers`": "{node_maps._KEY_BYTES:bytes}",
         "the path of `--health`": "{specify._HEALTH_PATH:longest} visible ASCII characters",
@@ -66,36 +66,39 @@ LIMITS = {
             " {owners.NODE_SECONDS:time} counts as a refusal"
         ),
         "lease": "{claim.GROUP_TTL_SECONDS:time}; {claim.LONGEST_TTL_SECONDS:time} for administrators",
-        "claims on a node": "{ledger.MAX_CLAIMS}; a user of one node gets at most half of what the others leave",
+        "claims on a node": (
+            "{ledger.MAX_CLAIMS}; one user, from one node, gets at most half of the slots that others have left"
+        ),
         "copies of a group": "{options.MAX_COUNT}",
-        "held calls whose process an agent can watch": "at least {admission.FEWEST}; {derived.WATCHED} for `shoal run`",
+        (
+            "held claims and workers whose client process an agent can monitor"
+        ): "at least {admission.FEWEST}; {derived.WATCHED} for `shoal run`",
     },
     "line": {
-        "waiters at an agent": (
-            "{waitlist.MAX_WAITERS} in {waitlist.MAX_WAIT_GROUPS} wait groups. A user gets at most half of what the"
-            " others leave; more are refused at once"
+        "waiting requests at an agent": (
+            "{waitlist.MAX_WAITERS} in {waitlist.MAX_WAIT_GROUPS} groups of equal requests. A user gets at most half of"
+            " the slots that others have left; further requests are refused at once"
         ),
-        "nodes at which a wait group waits": (
-            "{claiming.MAX_LINES}, or as many as its copies need; of more, it takes those with room, and others every"
-            " {waitlist._ROTATE_SECONDS:time}"
+        "nodes at which a group of equal requests waits": (
+            "{claiming.MAX_LINES}, or as many as its copies need; nodes with free capacity come first, and the set"
+            " rotates every {waitlist._ROTATE_SECONDS:time}"
         ),
-        "tickets on a node": (
-            "{line.MAX_TICKETS}, shared in the same way among the users of all nodes; a further wait group waits"
-            " behind them"
+        "entries in a node's wait queue": (
+            "{line.MAX_TICKETS}, shared in the same way among the users of all nodes; further requests wait behind them"
         ),
-        "backfill reservations on a node": "{plan._MAX_RESERVATIONS}, for the first in its order",
-        "users whose part a node announces": "the {usage.MAX_USERS} who hold most there",
-        "waiters that `claims --all` lists singly": (
+        "backfill reservations on a node": "{plan._MAX_RESERVATIONS}, for the first requests in the wait queue",
+        "users whose resource usage a node announces": "the {usage.MAX_USERS} who hold most there",
+        "waiting requests that `claims --all` lists individually": (
             "{usage._MAX_LISTED} for each node where they were started; counts are complete"
         ),
     },
     "gpus": {
-        "processes of a GPU": "the largest {activity.MAX_PROCESSES} are shown, and {users.MAX_USERS} followed",
+        "processes of a GPU": "the largest {activity.MAX_PROCESSES} are shown, and {users.MAX_USERS} are tracked",
         "links between GPUs": "known for the first {links.MAX_LINKED} GPUs",
         "the search for the best-linked set": "{links._MAX_STEPS} steps; then the best set so far is granted",
     },
     "requirements": {
-        "text": "{parser.MAX_TEXT} characters, and {scanner.MAX_TOKENS} words and marks",
+        "text": "{parser.MAX_TEXT} characters, and {scanner.MAX_TOKENS} tokens",
         "terms and listed values": "{requirement.MAX_WEIGHT}",
         "device terms": "{matching.MAX_DEVICE_TERMS}",
         "levels of parentheses": "{terms.MAX_DEPTH}",
@@ -114,15 +117,15 @@ LIMITS = {
         "a program of `probes.d`": "{label_files.HOOK_SECONDS:time}",
     },
     "settings": {
-        "a file of configuration; a task file": "{sources.FILE_BYTES:bytes} each",
+        "a configuration file or a task file": "{sources.FILE_BYTES:bytes} each",
         "a dotted key": "{saved_text.KEY_PARTS} parts",
         "`[labels]`": "{config.LABELS} labels",
         "`[resources]`": "{settings.COUNTERS} counters, each from 0 to {values.COUNTER_MAX}",
         "a list": "{values.LIST_ITEMS} items",
-        "problems in one message": "{config._PROBLEMS}",
-        "a file of seeds": "{seeds.MAX_FILE_BYTES:bytes} and {seeds.MAX_FILE_SEEDS} seeds",
-        "a file of keys": "{key_file._FILE_BYTES:bytes}",
-        "a time in a flag": (
+        "problems listed in one error message": "{config._PROBLEMS}",
+        "a seed file": "{seeds.MAX_FILE_BYTES:bytes} and {seeds.MAX_FILE_SEEDS} seeds",
+        "a key file": "{key_file._FILE_BYTES:bytes}",
+        "a duration in a flag": (
             "above 0 and at most {parser._YEAR_D} days; a timeout at most {protocol.LONGEST_SECONDS:time}"
         ),
     },
@@ -131,7 +134,9 @@ LIMITS = {
             "{admission.CONNECTIONS}, or the limit of file descriptors less {derived.SPARED}; `shoal run` raises its"
             " soft limit to {process.DESCRIPTORS} where it may. More are refused, and logged as `api.full`"
         ),
-        "connections of one user": "fewer than are free: one user gets half, and another can always connect",
+        "connections of one user": (
+            "fewer than remain free, so one user gets at most half and another user can always connect"
+        ),
         "connections of root and the agent's user": (
             "{admission.RESERVED} more; beyond that, a connection of the user with the most is closed"
         ),
@@ -145,7 +150,7 @@ LIMITS = {
             "{registry.HELD_BYTES:bytes}, shared among users as connections are. Beyond it a request gets `busy`, and"
             " a client that does not read is disconnected, as it is after {outbox.STALLED_SECONDS:time} in any case"
         ),
-        "changes that wait for a watch, or that it missed": (
+        "changes buffered for a slow or disconnected watch": (
             "{subscriptions.QUEUE}; then it gets one `resync` with a new snapshot"
         ),
         "a deleted socket": "bound again within {server.PATH_SECONDS:time}, or at SIGHUP",

@@ -19,7 +19,7 @@ from .passed_on import at_granting_node
 
 @command(OPTIONAL_NODE, ANY_ID, FENCE_ARGUMENT, level=Level.WRITE, reach=Reach.CLUSTER)
 async def cancel(request: Request) -> Answer:
-    """Ends a claim, a group or a waiter by its whole id: the caller's own, or anybody's for an administrator.
+    """Cancels a claim, group or waiting request by its full id. Only its user or an administrator may.
 
     An adopted claim with `grace_s` is marked as `cancelled`, and ends after `limit_s` seconds at the latest, so that
     its job can end in order. Any other claim is released. A waiter's request ends with the verdict `cancelled`. `was`

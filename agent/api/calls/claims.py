@@ -101,7 +101,7 @@ WAIT_GROUP = Argument("place", summary_from_plain, default=None)
     reach=Reach.CLUSTER,
 )
 async def claim(request: Request) -> Answer:
-    """Reserves a demand on a node until `release`, or for `ttl_s` seconds.
+    """Claims resources on a node until `release`, or for `ttl_s` seconds.
 
     If the node refuses, `granted` is false, and the answer has the `reason` and the node's current `vitals`. It is safe
     to repeat a request: with the same `claim_id`, it reserves only once.

@@ -69,7 +69,7 @@ async def claim_held(request: Request, send: Send) -> None:
     level=Level.WRITE,
 )
 async def reserve_held(request: Request, send: Send) -> None:
-    """Does the same as `reserve`, and then goes on as `keep` does. With `detach`, it ends and leaves the claims.
+    """Combines `reserve` and `keep`. With `detach`, the stream ends after the grant and the claims remain.
 
     While it waits, it sends `waiting` about once a second, with a `text` and `waited_s`, unless `progress` is false.
     """
@@ -87,7 +87,7 @@ async def reserve_held(request: Request, send: Send) -> None:
 
 @stream(Argument("claims", list_of(_KEPT, min_items=1, max_items=MAX_COUNT)), HANDOVER, level=Level.WRITE)
 async def keep(request: Request, send: Send) -> None:
-    """Takes existing claims up: renews them while the caller is connected, and releases them at the end.
+    """Holds existing claims: renews them while the caller is connected, and releases them at the end.
 
     An agent that stops releases nothing, so a client calls this again after a restart. Each `renewed_s` says for how
     many seconds all claims are safe, `limit_s` when the first reaches its time limit, and `cancelled` that their work

@@ -48,7 +48,7 @@ _LOOKING = Argument("prefix", flag, default=False), Argument("search", flag, def
     OPTIONAL_NODE, ANY_ID, attrs.evolve(TTL, default=None), *_LOOKING, HANDOVER, level=Level.WRITE, reach=Reach.CLUSTER
 )
 async def renew(request: Request) -> Answer:
-    """Keeps a claim from expiring: it then ends `ttl_s` seconds from now.
+    """Renews the lease of a claim, which then expires `ttl_s` seconds from now.
 
     Without `ttl_s`, the claim's previous duration is used again. A `ttl_s` over 3600 needs admin permission. A claim
     that has ended cannot be renewed: the call fails with `refused`. The claim is found as by `release`.
@@ -99,7 +99,7 @@ def _no_claim(head: str, request: Request) -> Refused:
     reach=Reach.CLUSTER,
 )
 async def release(request: Request) -> Answer:
-    """Ends a claim, so that its amounts are free again.
+    """Releases a claim, which frees its resources. Idempotent.
 
     Without `node`, the agent finds the claim's node. The id of a group means all its copies, and an id that shoal made
     up may be shortened; with `search`, also on a named node. With `prefix`, any id may. A waiter is cancelled.

@@ -96,7 +96,7 @@ _TERMS = (TTL, NOTE, HANDOVER, *OF_JOB)
 
 @command(*RESERVE_ARGUMENTS, Argument("check", flag, default=False), level=Level.WRITE)
 async def reserve(request: Request) -> Answer:
-    """Chooses nodes that have a demand free, and claims it for `ttl_s` seconds. A `task` may say the demand instead.
+    """Chooses nodes with the requested resources free, or those of a `task`, and claims them for `ttl_s` seconds.
 
     With `wait_s` (seconds, or true for ever), the request waits while the cluster is busy. `copies` asks for the demand
     that many times, all or nothing, laid out by the `strategy`. If nothing is granted, `ok` is false, and `verdict`,

@@ -36,7 +36,7 @@ _WEIGHT = Argument("weight", integer(0, USUAL_WEIGHT))
 
 @command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED)
 async def cordon(request: Request) -> Answer:
-    """Keeps new work away from a node. Its current work can stay."""
+    """Stops placing new work on a node. Its running work continues."""
     return await _change(request, "cordon", Schedulable.CORDONED)
 
 
@@ -48,7 +48,7 @@ async def uncordon(request: Request) -> Answer:
 
 @command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED)
 async def drain(request: Request) -> Answer:
-    """Keeps new work away from a node, and asks its runtimes to move their work elsewhere."""
+    """Stops placing new work on a node, and asks its runtimes to move their work elsewhere."""
     return await _change(request, "drain", Schedulable.DRAINING)
 
 

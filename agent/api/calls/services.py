@@ -13,7 +13,7 @@ from ..registry import Request, query
 
 @query(WORKER_NAME)
 def services(request: Request) -> Pages:
-    """Sums up the workers and supervisors of each user and name, or of one `name`, worst first.
+    """Summarizes the workers and supervisors of each service, or of one `name`, least healthy first.
 
     A service stays listed while a node that is dead or has left is known to have had its supervisor.
     """

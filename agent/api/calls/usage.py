@@ -301,7 +301,7 @@ def _gpu_map(node: NodeRecord, stock: Stock, gpu: GpuPool) -> Answer:
 
 @query(REQUIREMENT)
 def capacity(request: Request) -> Pages:
-    """Lists for each node that satisfies the `requirement` its pools and GPUs: what it has, and what is free.
+    """Lists the total and the free resources of each node that satisfies the `requirement`.
 
     The answer comes from gossip, and asks nobody. In a pool, `reserved` is set aside for the system and the machine's
     owner, and `foreign` is in use without a claim.

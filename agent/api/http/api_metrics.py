@@ -48,14 +48,14 @@ METRICS: tuple[Metric[Api], ...] = (
     Metric(
         name="shoal_waiting_tasks",
         kind=MetricKind.GAUGE,
-        help="Requests and tasks that were started on this node and wait in line. Each counts at one node only.",
+        help="Waiting requests and tasks that were submitted on this node. Each counts at one node only.",
         labels=("user",),
         read=lambda api: _waiting(api, lambda _waiter: 1),
     ),
     Metric(
         name="shoal_waiting_gpus",
         kind=MetricKind.GAUGE,
-        help="GPUs that these tasks ask for together. A share that is given as memory alone counts as 0.",
+        help="Total GPUs that the waiting tasks request. A request for GPU memory alone counts as 0.",
         labels=("user",),
         read=lambda api: _waiting(api, lambda waiter: waiter.copies * units(waiter.demand.gpu_milli)),
     ),
@@ -76,7 +76,7 @@ METRICS: tuple[Metric[Api], ...] = (
     Metric(
         name="shoal_api_call_seconds",
         kind=MetricKind.HISTOGRAM,
-        help="Time from a request to its answer, by call. Streams are not measured.",
+        help="Latency of requests, by call. Streams are not measured.",
         labels=("call",),
         unit="seconds",
         read=lambda api: by_key(api.seconds),
