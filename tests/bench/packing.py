@@ -58,7 +58,7 @@ class Owner:
         vitals = NodeVitals(ram_available_mb=labels["ram_mb"], load1_centi=0)
         self.idle = NodeRecord(node_id=row["sn"], name=row["sn"], capabilities=have, vitals=vitals, vitals_at=NOW)
         self.ledger, self.books = Ledger(), Books(Offer())
-        self.books.update([], self.measured)
+        self.books.update(self.ledger, self.measured)
 
     def claim(self, row):
         """Returns the granted claim, or None."""
@@ -69,7 +69,7 @@ class Owner:
             (claim,) = self.ledger.grant([request], self.books.stock, self.measured, NOW)
         except Denied:
             return None
-        self.books.update(list(self.ledger), self.measured)
+        self.books.update(self.ledger, self.measured)
         return claim
 
     def record(self):

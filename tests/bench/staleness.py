@@ -143,7 +143,7 @@ class Site:
         self.running -= 1
         owner = self.owners[node]
         owner.ledger.release(claim.claim_id)
-        owner.books.update(list(owner.ledger), owner.measured)
+        owner.books.update(owner.ledger, owner.measured)
         self.changed(node)
 
     def changed(self, node):

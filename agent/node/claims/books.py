@@ -6,8 +6,7 @@ Pure. The only state is whose memory is in use, which depends on earlier measure
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import attrs
@@ -18,11 +17,12 @@ from ....placement.nodes.stocks import stock_from, used_mb
 from ....placement.resources.demand import GPUS, MEMORY, WHOLE, Amounts, amounts_of
 from ....placement.resources.links import links_text
 from ....placement.resources.stock import Holder, Stock, foreign_use
-from ....placement.resources.usage import MAX_GPUS, MAX_HOLDERS, MAX_SHAPES, NAME_BYTES, GpuUsage, Shape, Usage
+from ....placement.resources.usage import MAX_GPUS, MAX_HOLDERS, MAX_SHAPES, NAME_BYTES, GpuUsage, Usage
 from ..gpu_owner.sharing import MachineShare
 from ..gpus import Device, cuda_numbers
 from .claim import Claim
 from .memory_owners import MemoryOwners
+from .table import ClaimTable
 
 # Other nodes hear of a change in foreign use from this part of the memory on, and at least from this many MiB.
 _STEP_PART = 50
@@ -55,7 +55,7 @@ class Books:
         self._offer = offer
         self.foreign: Mapping[str, int] = foreign or {}
         self.measured: Measured = Measured(NodeCapabilities())
-        self._claims: Sequence[Claim] | None = None
+        self._counted: tuple[ClaimTable, int] | None = None
         self._unclaimed: Sequence[GpuUsage] | None = None
         """The GPUs as far as claims do not change them."""
         self._links = ""
@@ -67,36 +67,31 @@ class Books:
         self.whole_stock: Stock = self.stock
         """The same, but the GPUs in `Usage.named_only` are not reserved. `ledger.wanted_by` says who may get them."""
 
-    def update(self, claims: Sequence[Claim], measured: Measured, now: float = 0.0) -> bool:
+    def update(self, claims: ClaimTable, measured: Measured, now: float = 0.0) -> bool:
         """Brings the books up to date. Returns False if nothing has changed."""
-        if (claims, measured) == (self._claims, self.measured) and now < self.due:
+        if ((claims, claims.revision), measured) == (self._counted, self.measured) and now < self.due:
             return False
-        self._claims = claims
-        claimed: Counter[str] = Counter()
-        for claim in claims:
-            for name, amount in claim.sums:
-                claimed[name] += amount
+        self._counted = claims, claims.revision
         record, share, before_mb = measured.record, measured.share, self.foreign.get(MEMORY, 0)
-        granted_mb = claimed[MEMORY] + dict(share.granted).get(MEMORY, 0)
+        granted_mb = claims.claimed_mb + dict(share.granted).get(MEMORY, 0)
         if share.foreign_mb is not None:  # a neighbour's job may have taken its memory before this agent knew of it
             before_mb = min(before_mb, share.foreign_mb)
         foreign = {MEMORY: foreign_use(used_mb(record, measured.free_mb), granted_mb, before_mb)}
-        with_gpus = [claim for claim in claims if claim.gpus]
         devices = measured.devices[:MAX_GPUS]
         if self._unclaimed is None or (record, devices) != (self.measured.record, self.measured.devices[:MAX_GPUS]):
             self._unclaimed = [self._gpu(device, record) for device in devices]
             self._links = _links_of(devices)
             self.owners.keep_only(devices)
-        gpus = [self._with_claims(*pair, with_gpus, now) for pair in zip(self._unclaimed, devices, strict=True)]
+        gpus = [self._with_claims(*pair, claims, now) for pair in zip(self._unclaimed, devices, strict=True)]
         self.due = self.owners.due
         foreign |= {device.identity: gpu.foreign_mb for device, gpu in zip(devices, gpus, strict=True)}
         self.measured, self.foreign = measured, foreign
         self.usage = Usage(
             gpus=tuple(gpus) if gpus or any(group.kind == "gpu" for group in record.devices) else None,
-            claimed=amounts_of(claimed),
+            claimed=amounts_of(claims.claimed),
             foreign_mb=foreign[MEMORY] if granted_mb else 0,
             claims=len(claims),
-            shapes=tuple(Counter(map(_shape, with_gpus)).most_common(MAX_SHAPES)),
+            shapes=tuple(claims.shapes.most_common(MAX_SHAPES)),
             holders=_holders(claims),
             reserved=self._offer.reserved,
             counters=self._offer.counters,
@@ -133,23 +128,17 @@ class Books:
             own_mb=device.own_mb,
         )
 
-    def _with_claims(self, gpu: GpuUsage, device: Device, claims: Sequence[Claim], now: float) -> GpuUsage:
-        milli, claimed_mb, is_reserved = 0, 0, gpu.is_reserved
-        held: list[Claim] = []
-        for claim in claims:
-            if claim.holds(device):
-                held.append(claim)
-                milli += claim.gpu_milli
-                claimed_mb += (device.group.memory_mb or 0) if claim.gpu_milli == WHOLE else claim.gpu_memory_mb
-            elif device.identity in claim.parents or device.parent in claim.identities:
-                is_reserved = True  # a card and its slices are the same hardware
-        use = self.owners.foreign(device, held, self.foreign.get(device.identity, 0), self._claims or (), now)
+    def _with_claims(self, gpu: GpuUsage, device: Device, claims: ClaimTable, now: float) -> GpuUsage:
+        held = [*claims.on_gpu.get(device.index, {}).values(), *claims.on_gpu.get(device.identity, {}).values()]
+        # A card and its slices are the same hardware.
+        is_reserved = gpu.is_reserved or device.identity in claims.parents or device.parent in claims.on_gpu
+        use = self.owners.foreign(device, held, self.foreign.get(device.identity, 0), claims, now)
         if not (held or any(use)) and is_reserved == gpu.is_reserved:
             return gpu
-        milli = min(WHOLE, milli)
+        milli, shared_mb = (sums[device.index] + sums[device.identity] for sums in (claims.gpu_milli, claims.gpu_mb))
         return gpu._replace(
-            claimed_milli=milli,
-            claimed_mb=claimed_mb,
+            claimed_milli=min(WHOLE, milli),
+            claimed_mb=(device.group.memory_mb or 0) if held and held[0].gpu_milli == WHOLE else shared_mb,
             is_reserved=is_reserved,
             foreign_mb=use.memory_mb,
             is_working=use.is_working,
@@ -197,19 +186,15 @@ def _links_of(devices: Sequence[Device]) -> str:
     return links_text({(high, low): score for high, low, score in pairs if low is not None and low < high})
 
 
-def _shape(claim: Claim) -> Shape:
-    return Shape(claim.gpu_milli * len(claim.gpus), claim.cpus_milli, claim.memory_mb, claim.is_tied)
-
-
 def pools_of(claim: Claim) -> tuple[str, ...]:
     return (*(name for name, _ in claim.sums), *((GPUS,) if claim.gpus else ()))
 
 
-def _holders(claims: Iterable[Claim]) -> tuple[Holder, ...]:
-    """Returns the users with the oldest claims, each with the pools that they take from."""
+def _holders(claims: ClaimTable) -> tuple[Holder, ...]:
+    """Returns the users who have had claims for longest, each with the pools that they take from."""
     pools: dict[str, set[str]] = {}
-    for claim in claims:
-        pools.setdefault(claim.user or str(claim.uid), set()).update(pools_of(claim))
+    for account, pool in claims.taken:
+        pools.setdefault(account.name, set()).add(pool)
     return tuple(Holder(_short(user), tuple(sorted(pools[user]))) for user in list(pools)[:MAX_HOLDERS])
 
 

@@ -158,6 +158,7 @@ class Claims:
         claims = [old or granted.pop(0) for old in known]
         for claim in claims:
             self._attempts.used(claim, first.attempt)
+        self._recount(self.books.measured, self.now())
         await self._write(claims, known)
         if any(old is not None and not self.ledger.has(old) for old in known):  # it ended during the write
             return await self.claim(requests, refusal)
@@ -179,11 +180,14 @@ class Claims:
 
     async def renew(self, claim_id: str, ttl: float | None, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
         """Extends a claim, as `Ledger.renew` does. Returns None when it has ended."""
-        self.refresh()
+        if self._end_what_is_over(self.now()):
+            self.refresh()
         before = self.ledger.get(claim_id)
         claim = self.ledger.renew(claim_id, ttl, self.now(), longest)
         if claim is not None:
             self._attempts.used(claim)
+            if before is not None and before.is_held:  # no other renewal changes the books or the line
+                self.refresh()
             await self._write([claim], [before])
         return claim
 
@@ -233,7 +237,7 @@ class Claims:
 
     async def extend(self, longer: Claim) -> None:
         """Replaces a claim by itself with a later time limit."""
-        self.ledger.extend(longer)
+        self.ledger.put(longer)
         log.info("claim.extended", **_log_fields(longer), time_s=longer.time_s)
         self.notify(longer.holder, longer.claim_id)
         self.refresh()
@@ -316,22 +320,27 @@ class Claims:
     def refresh(self, asking: Key | None = None) -> None:
         """Ends the claims that are over, and brings the books, the turns of the waiters and `usage` up to date."""
         now, machine = self.now(), self._machine
-        if self.ledger.next_end <= now:
-            for claim in self.ledger:
-                if claim.expires_at <= now:
-                    self.keep_for_survivors(claim)
-        for claim in self.ledger.expire(now):
-            log.info("claim.expired", **self._log_fields_of_end(claim))
-            self._lose(claim, "expired")
-        for claim in [claim for claim in self.ledger if any(map(machine.gpu_is_gone, claim.identities))]:
-            self.ledger.release(claim.claim_id)
-            log.warning("claim.gpu_lost", **self._log_fields_of_end(claim))
-            self._lose(claim, "lost")
+        self._end_what_is_over(now)
         self.idleness.observe(machine.gpus, now)
         self._recount(Measured(machine.record, machine.available_memory_mb(), machine.gpus, self.share), now, asking)
 
+    def _end_what_is_over(self, now: float) -> bool:
+        """Ends the claims whose time is over, or whose GPU is gone. Returns True if the ledger has changed."""
+        ledger, revision = self.ledger, self.ledger.revision
+        while (claim := ledger.first_over(now)) is not None:
+            if claim.expires_at > now or not self.keep_for_survivors(claim):
+                ledger.release(claim.claim_id)
+                log.info("claim.expired", **self._log_fields_of_end(claim))
+                self._lose(claim, "expired")
+        for gpu in [gpu for gpu in ledger.on_gpu if isinstance(gpu, str) and self._machine.gpu_is_gone(gpu)]:
+            for claim in list(ledger.on_gpu.get(gpu, {}).values()):
+                ledger.release(claim.claim_id)
+                log.warning("claim.gpu_lost", **self._log_fields_of_end(claim))
+                self._lose(claim, "lost")
+        return ledger.revision != revision
+
     def _recount(self, measured: Measured, now: float, asking: Key | None = None) -> None:
-        is_new = self.books.update(list(self.ledger), measured, now)
+        is_new = self.books.update(self.ledger, measured, now)
         self.gpu_time.update(self.ledger, now)
         self._serve_line(now, asking)
         self._tell_troubles(measured.devices, now)
@@ -406,7 +415,6 @@ class Claims:
             waiting.calls += 1
         try:
             self._plan_check()
-            self._recount(self.books.measured, self.now())  # the caller has just measured
             # A claim that was stored goes on without the disk. Otherwise a job that fills it would end all others.
             is_stored = all(waiting.answered is not None for _, waiting in pending)
             await (self._store.write_or_log() if is_stored else self._store.write())

@@ -6,7 +6,7 @@ Pure. Each node gossips its own figures (`Usage.held`), and the agent of a waite
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ....placement.index.view import View
@@ -14,7 +14,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
 from ....placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of
 from ....placement.resources.usage import MAX_USERS, NAME_BYTES
-from .claim import Claim
+from .table import ClaimTable
 from .tickets import UserShare
 
 # Digits of a node id that tell the users of two nodes apart.
@@ -29,15 +29,13 @@ def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
     return name.encode()[:NAME_BYTES].decode(errors="ignore") if by_name and name else f"{uid}@{holder[:_ID_DIGITS]}"
 
 
-def held_by(claims: Iterable[Claim], *, by_name: bool) -> Held:
+def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
     """Adds up claims. Tentative ones are left out, or a group would lose its turn between two of its own parts."""
     held: Counter[tuple[str, str]] = Counter()
-    for claim in claims:
-        if not claim.is_held:
-            user = user_key(claim.holder, claim.uid, claim.user, by_name=by_name)
-            for pool, amount in (*claim.sums, (GPUS, claim.gpu_milli * len(claim.gpus))):
-                held[user, pool] += amount
-    return +held
+    for (account, pool), amount in claims.taken.items():
+        if not account.is_held:
+            held[user_key(account.holder, account.uid, account.user, by_name=by_name), pool] += amount
+    return held
 
 
 def as_gossiped(held: Held) -> tuple[tuple[str, Amounts], ...]:

@@ -30,19 +30,17 @@ class RunTimes:
     By age alone, a node whose tasks have just begun looks best, although it is the worst if a sweep's tasks are alike.
     """
 
-    def __init__(self) -> None:
-        self.claims: Sequence[Claim] = ()
+    def __init__(self, claims: Sequence[Claim] = ()) -> None:
+        self.claims: Sequence[Claim] = claims
         self._lasted: dict[tuple[str, int], float] = {}
 
-    def update(self, claims: Sequence[Claim], now: float) -> None:
-        running = {claim.fence for claim in claims}
-        for claim in self.claims:
-            if claim.fence not in running and claim.granted_at is not None and not claim.is_held:
+    def note_ends(self, ended: Iterable[Claim], now: float) -> None:
+        for claim in ended:
+            if claim.granted_at is not None and not claim.is_held:
                 self._lasted.pop((claim.holder, claim.uid), None)
                 self._lasted[claim.holder, claim.uid] = now - claim.granted_at
                 if len(self._lasted) > _MAX_USERS:
                     del self._lasted[next(iter(self._lasted))]
-        self.claims = claims
 
     def last_like(self, claim: Claim) -> float:
         return self._lasted.get((claim.holder, claim.uid), 0.0)

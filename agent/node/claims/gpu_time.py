@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from ....placement.resources.demand import WHOLE
-from .claim import Claim
+from ....placement.resources.demand import GPUS, WHOLE
+from .table import ClaimTable
 
 # Limit of the users with a series of their own. Without a key, other nodes can make up any number of names.
 _MAX_USERS = 256
@@ -20,15 +18,15 @@ class GpuTime:
         self._held: list[tuple[str, float]] = []
         self._at = 0.0
 
-    def update(self, claims: Iterable[Claim], now: float) -> None:
+    def update(self, claims: ClaimTable, now: float) -> None:
         """Adds the time since the last call, and notes the claims from now on."""
         for user, gpus in self._held:
             self.seconds[user] += gpus * max(0.0, now - self._at)
         self._at = now
-        self._held = [(self._user(claim), len(claim.gpus) * claim.gpu_milli / WHOLE) for claim in claims if claim.gpus]
+        taken = claims.taken.items()
+        self._held = [(self._user(account.name), milli / WHOLE) for (account, pool), milli in taken if pool == GPUS]
 
-    def _user(self, claim: Claim) -> str:
-        user = claim.user or str(claim.uid)
+    def _user(self, user: str) -> str:
         if user not in self.seconds and len(self.seconds) >= _MAX_USERS:
             user = _OTHERS
         self.seconds.setdefault(user, 0.0)

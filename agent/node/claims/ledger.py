@@ -11,7 +11,7 @@ Pure: the time is an argument. `claims` stores the ledger.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 import attrs
 
@@ -35,46 +35,20 @@ from .claim import (
     digest,
     fields_of_sums,
 )
+from .table import ClaimTable
 
-# Limit of claims on a node. Each change recounts the whole ledger, so the ledger must stay small.
+# Limit of claims on a node. It bounds the memory, the file of the claims, and the forecasts for waiters.
 MAX_CLAIMS = 1024
 # Limit of the claims that a refusal names for one pool.
 _CLAIMS_NAMED = 3
 
 
-class Ledger:
+class Ledger(ClaimTable):
     """The active claims. `now` uses the clock of `Claim.expires_at`."""
 
     def __init__(self, claims: Iterable[Claim] = (), fence: int = 0) -> None:
-        self._claims = {claim.claim_id: claim for claim in claims}
-        self.fence: int = max([fence, *(claim.fence for claim in self._claims.values())])
-
-    def __iter__(self) -> Iterator[Claim]:
-        """Yields the claims, oldest first."""
-        return iter(sorted(self._claims.values(), key=lambda claim: claim.fence))
-
-    def __len__(self) -> int:
-        return len(self._claims)
-
-    @property
-    def claimed_mb(self) -> int:
-        """MiB of all claims together."""
-        return sum(claim.memory_mb for claim in self._claims.values())
-
-    @property
-    def next_end(self) -> float:
-        """Time when the first claim ends; infinity when there is none."""
-        return min((claim.ends_at for claim in self._claims.values()), default=float("inf"))
-
-    def get(self, claim_id: str) -> Claim | None:
-        return self._claims.get(claim_id)
-
-    def expire(self, now: float) -> tuple[Claim, ...]:
-        """Removes the expired claims, and returns them."""
-        expired = tuple(claim for claim in self if claim.ends_at <= now)
-        for claim in expired:
-            del self._claims[claim.claim_id]
-        return expired
+        super().__init__(claims)
+        self.fence: int = max([fence, *(claim.fence for claim in self)])
 
     def known(self, request: ClaimRequest) -> Claim | None:
         """Returns the claim that was granted for this request before, or None.
@@ -123,7 +97,7 @@ class Ledger:
         free = MAX_CLAIMS - len(self._claims) - earlier
         if free <= 0:
             raise Denied(f"the node already holds {MAX_CLAIMS} claims, which is the limit")
-        own = earlier + sum((existing.holder, existing.uid) == user for existing in self._claims.values())
+        own = earlier + self.counts[user]
         if own >= free:
             raise Denied(f"this user holds {own} claims on the node; the remaining {free} are left for other users")
 
@@ -142,7 +116,7 @@ class Ledger:
         demand, sums = request.demand, dict(taken.sums)
         threads = {"OMP_NUM_THREADS": str(max(1, sums[CPUS] // WHOLE))} if CPUS in sums else {}
         self.fence += 1
-        claim = self._claims[request.claim_id] = Claim(
+        claim = Claim(
             claim_id=request.claim_id,
             holder=request.holder,
             uid=request.uid,
@@ -175,27 +149,23 @@ class Ledger:
             handover=digest(request.handover),
             adopt_until=None if request.adopt_s is None or not request.handover else now + request.adopt_s,
         )
-        return claim
+        return self.put(claim)
 
     def adopt(self, claim: Claim, uid: int) -> None:
-        self._claims[claim.claim_id] = attrs.evolve(claim, adopted_by=uid, adopt_until=None, is_attached=True)
+        self.put(attrs.evolve(claim, adopted_by=uid, adopt_until=None, is_attached=True))
 
     def publish(self, claim: Claim, name: str, ready_at: float | None) -> bool:
         """Notes that a claim's work is a worker. The first name and time stay. Returns True if the claim changed."""
         ready_at = ready_at if claim.ready_at is None else claim.ready_at
         if claim.worker and ready_at == claim.ready_at:
             return False
-        self._claims[claim.claim_id] = attrs.evolve(claim, worker=claim.worker or name, ready_at=ready_at)
+        self.put(attrs.evolve(claim, worker=claim.worker or name, ready_at=ready_at))
         return True
-
-    def extend(self, longer: Claim) -> None:
-        self._claims[longer.claim_id] = longer
 
     def cancel(self, claim: Claim, now: float) -> Claim:
         """Marks a claim as cancelled. It ends after its grace, or at an earlier limit."""
         limit_at = min(now + claim.grace_s, math.inf if claim.limit_at is None else claim.limit_at)
-        marked = self._claims[claim.claim_id] = attrs.evolve(claim, is_cancelled=True, limit_at=limit_at)
-        return marked
+        return self.put(attrs.evolve(claim, is_cancelled=True, limit_at=limit_at))
 
     def renew(self, claim_id: str, ttl: float | None, now: float, longest: float = LONGEST_TTL_SECONDS) -> Claim | None:
         """Extends a claim to `ttl` seconds from now. Returns None if it has ended: others may have its resources now.
@@ -207,20 +177,10 @@ class Ledger:
             return None
         ends = max(existing.expires_at, now + min(existing.ttl, longest)) if ttl is None else now + ttl
         ttl = existing.ttl if ttl is None else ttl
-        claim = self._claims[claim_id] = attrs.evolve(existing, ttl=ttl, expires_at=ends, is_held=False)
-        return claim
+        return self.put(attrs.evolve(existing, ttl=ttl, expires_at=ends, is_held=False))
 
     def end_lease_at(self, claim: Claim, at: float) -> None:
-        self._claims[claim.claim_id] = attrs.evolve(claim, expires_at=at)
-
-    def release(self, claim_id: str) -> Claim | None:
-        """Ends a claim. Returns None when it had ended already."""
-        return self._claims.pop(claim_id, None)
-
-    def has(self, claim: Claim) -> bool:
-        """Returns True if this grant has not ended. It may have been renewed."""
-        existing = self._claims.get(claim.claim_id)
-        return existing is not None and existing.fence == claim.fence
+        self.put(attrs.evolve(claim, expires_at=at))
 
     def take_back(self, claim: Claim, before: Claim | None) -> bool:
         """Gives an active claim the lease of `before`; None removes the claim. Returns True if the ledger changed.
@@ -230,11 +190,10 @@ class Ledger:
         if not self.has(claim) or (current := self._claims[claim.claim_id]) is before:
             return False
         if before is None:
-            del self._claims[claim.claim_id]
+            self.release(claim.claim_id)
             return True
         restored = attrs.evolve(current, ttl=before.ttl, expires_at=before.expires_at, is_held=before.is_held)
-        self._claims[claim.claim_id] = restored
-        return restored != current
+        return self.put(restored) != current
 
 
 def wanted_by(request: ClaimRequest, node: Measured) -> tuple[Demand, Binding | None]:

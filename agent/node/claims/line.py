@@ -56,6 +56,7 @@ class WaitingLine:
 
     def __init__(self, ledger: Ledger, books: Books, *, by_name: bool = False) -> None:
         self._ledger, self._books, self._by_name = ledger, books, by_name
+        self._changed = ledger.follow()
         self._tickets: dict[Key, Ticket] = {}
         self._told: dict[Ticket, _Told] = {}
         self._running = RunTimes()
@@ -163,15 +164,17 @@ class WaitingLine:
         return max(it.expires_at - it.summary.lease for it in self._tickets.values() if it.request.holder == holder)
 
     def _replan(self, now: float) -> None:
-        claims, before = list(self._ledger), self._here
-        self._here = held_by(claims, by_name=self._by_name)
+        before, self._here = self._here, held_by(self._ledger, by_name=self._by_name)
         self._released_at |= {key: now for key, amount in before.items() if self._here.get(key, 0) < amount}
         waiting = {(ticket.user, ticket.summary.share.pool) for ticket in self._tickets.values()}
         self._released_at = {key: at for key, at in self._released_at.items() if key in waiting}
         self._elsewhere = {key: self._elsewhere[key] for key in waiting}
         self._totals = {pool: self._totals[pool] for _, pool in waiting}
-        self._running.update(claims, now)
-        self.services.update(claims, now)
+        ended = [claim for claim in self._changed.values() if not self._ledger.has(claim)]
+        self.services.update(list(filter(self._ledger.has, self._changed.values())), ended, now)
+        self._changed.clear()
+        self._running.note_ends(ended, now)
+        self._running.claims = list(self._ledger) if self._tickets else ()  # only a waiter needs a forecast
         self._plan = LinePlan(list(self), self._rank, self._books, self._running, self.services, now)
         # Between two tasks of a sweep, its user would seem to hold less, and other nodes would serve that user first.
         served = {ticket.user for ticket, room in self._plan.room.items() if room and not ticket.is_group}
@@ -245,8 +248,7 @@ class WaitingLine:
         if not longer.is_backfill or not self._tickets:
             return None
         self._replan(now)
-        running = RunTimes()
-        running.update([longer if claim.fence == longer.fence else claim for claim in self._ledger], now)
+        running = RunTimes([longer if claim.fence == longer.fence else claim for claim in self._ledger])
         delayed = self._plan.delayed_by(LinePlan(list(self), self._rank, self._books, running, self.services, now))
         return next((ticket for ticket in delayed if ticket.since <= (longer.granted_at or now)), None)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from ....capabilities.gpu_check import GpuUser
@@ -80,7 +80,7 @@ class MemoryOwners:
             del self._work[identity]
 
     def foreign(
-        self, device: Device, claims: Sequence[Claim], before_mb: int, others: Sequence[Claim] = (), now: float = 0.0
+        self, device: Device, claims: Sequence[Claim], before_mb: int, others: Iterable[Claim] = (), now: float = 0.0
     ) -> ForeignUse:
         """Takes a measurement of a GPU with these claims on it.
 
@@ -130,7 +130,7 @@ class MemoryOwners:
             is_computing=work.observe(condition, strangers, foreign_mb - desktop_mb, now, is_claimed=bool(claims)),
         )
 
-    def _charge_strays(self, device: Device, claims: Sequence[Claim], others: Sequence[Claim]) -> Mapping[int, str]:
+    def _charge_strays(self, device: Device, claims: Sequence[Claim], others: Iterable[Claim]) -> Mapping[int, str]:
         """Finds the strays on a GPU, adds their memory to their claims, and returns them as in `strays`."""
         # Only a job's claim is adopted. Any other may be for any process of its user, such as an actor below a raylet.
         lenient = {_user(claim) for claim in claims if claim.adopted_by is None}
@@ -177,7 +177,7 @@ class MemoryOwners:
         self._candidates[device.identity] = candidates
         return found
 
-    def _above(self, process: GpuUser, claims: Sequence[Claim]) -> frozenset[int]:
+    def _above(self, process: GpuUser, claims: Iterable[Claim]) -> frozenset[int]:
         """Returns the claims of the nearest holder among the process and its ancestors."""
         for pid in process.line:
             if fences := [claim.fence for claim in claims if self._holders.get(claim.fence) == pid]:

@@ -102,12 +102,11 @@ class Services:
         else:
             self._unhealthy.add(claim.fence)
 
-    def update(self, claims: Sequence[Claim], now: float) -> None:
-        """Takes the node's claims. Workers that are no longer among them leave a vacancy."""
-        before = self.workers
-        self.workers = {claim.fence: claim for claim in claims if claim.worker or claim.fence in self._lineages}
-        for fence, claim in before.items():
-            if fence not in self.workers:
+    def update(self, changed: Sequence[Claim], ended: Sequence[Claim], now: float) -> None:
+        """Takes the claims that are new or have changed, and those that have ended. Workers leave a vacancy."""
+        self.workers |= {claim.fence: claim for claim in changed if claim.worker or claim.fence in self._lineages}
+        for claim in ended:
+            if self.workers.pop(claim.fence, None) is not None:
                 self._vacate(claim, now)
         while self._ended and now >= self._ended[0].since + FORGET_SECONDS:
             self._ended.popleft()

@@ -4,8 +4,8 @@ A claim enters the ledger before it is written, so that the next request sees it
 it is stored. So even after `kill -9` a resource is never granted twice: only unanswered claims can be lost.
 
 A change is appended to a log (`state/change_log`) in the event loop, as a log line is: that is twenty times quicker
-than handing it to a thread. The whole ledger is written in a thread: some seconds later, and in place of the append
-while the disk is slow or refuses. Changes that arrive meanwhile are stored together (group commit).
+than handing it to a thread. While the disk is slow, a thread appends. A thread also writes the whole ledger: some
+seconds later, and if an append fails. Changes that arrive meanwhile are stored together (group commit).
 
 Claims end with a reboot, so their files need not outlive the kernel's cache, and no write waits for the disk.
 Only the fence must keep growing after a loss of power. For that, another file reserves a block of fences in advance.
@@ -65,8 +65,9 @@ class Store:
         self._contents = contents
         self._writing = trio.Lock()
         self._revision = self._on_disk = 0
-        self._claims: Mapping[str, Claim] | None = None
-        """The claims as this run has last stored them."""
+        self._unstored: dict[int, Claim] = {}
+        self._ids: set[str] | None = None
+        """The ids of the stored claims. None until a write has succeeded: the next one must then be whole."""
         self._ended: Sequence[str] = ()
         self._has_changes = False
         self._stalled_at = -math.inf
@@ -111,11 +112,14 @@ class Store:
         async with self._writing:
             if self._on_disk >= wanted or (not whole and self._append(self._state)):
                 return
-            revision, contents = self._revision, self._contents()
-            claims = {claim.claim_id: claim for claim in contents.ledger}
-            await trio.to_thread.run_sync(self._save, self._state, self._whole(contents))
-            self._on_disk, self._claims, self._has_changes = revision, claims, False
-            self._ended = contents.ended
+            revision, ids = self._revision, self._ids
+            change = None if whole else self._next_change()
+            if change is None or not await trio.to_thread.run_sync(self._state.append_change, _CLAIMS, change):
+                revision, contents, change = self._revision, self._contents(), None
+                ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended
+                self._unstored.clear()
+                await trio.to_thread.run_sync(self._save, self._state, self._whole(contents))
+            self._on_disk, self._ids, self._has_changes = revision, ids, change is not None
 
     def close(self) -> None:
         """Writes the whole ledger if it has changed, because earlier releases do not read the log."""
@@ -124,25 +128,30 @@ class Store:
                 self._save(self._state, self._whole(self._contents()))
 
     def _append(self, state: StateDirectory) -> bool:
-        """Stores the changes since the last write. Returns False if the whole ledger must be written instead."""
-        (ledger, foreign, ended, _), before, began = self._contents(), self._claims, time.monotonic()
-        if before is None or ledger.fence > self._last_fence or began - self._stalled_at < _AFTER_STALL_SECONDS:
-            return False
-        claims = {claim.claim_id: claim for claim in ledger}
-        change = {
-            "fence": ledger.fence,
-            "claims": [claim.to_plain() for claim in claims.values() if claim is not before.get(claim.claim_id)],
-            "gone": [claim_id for claim_id in before if claim_id not in claims],
-            "foreign": foreign,
-            **({} if ended == self._ended else {"ended": ended}),
-        }
-        if not state.append_change(_CLAIMS, change):
+        """Stores the changes since the last write, without a thread. Returns False if that is not possible."""
+        ids, began = self._ids, time.monotonic()
+        change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._next_change()
+        if change is None or not state.append_change(_CLAIMS, change):
             return False
         if time.monotonic() - began > _STALL_SECONDS:
             self._stalled_at = began
-        self._on_disk, self._claims, self._has_changes = self._revision, claims, True
-        self._ended = ended
+        self._on_disk, self._ids, self._has_changes = self._revision, ids, True
         return True
+
+    def _next_change(self) -> dict[str, Any] | None:
+        """Takes the changes as a line of the log, if there can be one. The caller restores `_ids` once it is stored."""
+        (ledger, foreign, ended, _), ids = self._contents(), self._ids
+        if ids is None or ledger.fence > self._last_fence:
+            return None
+        active = {claim.claim_id: claim.to_plain() for claim in self._unstored.values() if ledger.has(claim)}
+        gone = {claim.claim_id for claim in self._unstored.values() if not ledger.has(claim)} & ids
+        ids -= gone
+        ids.update(active)
+        change = {"fence": ledger.fence, "claims": list(active.values()), "gone": sorted(gone), "foreign": foreign}
+        change |= {} if ended == self._ended else {"ended": ended}
+        self._unstored.clear()
+        self._ids, self._ended = None, ended
+        return change
 
     def _whole(self, contents: Stored) -> dict[str, Any]:
         return {
@@ -169,6 +178,12 @@ class Store:
 
     def load(self) -> Stored:
         """Returns the stored claims of the last run; none after a reboot, because their work has ended."""
+        stored = self._load()
+        if self._state is not None:
+            self._unstored = stored.ledger.follow()
+        return stored
+
+    def _load(self) -> Stored:
         self._last_fence = load_checked(self._state, _FENCE, int) or 0
         nothing = Stored(Ledger((), self._last_fence), {}, ())
         if (state := self._state) is None:

@@ -33,7 +33,7 @@ class Node:
 
     def measure(self, devices=None, free_mb=64 * GIB):
         self.measured = self.measured if devices is None else Measured(self.have, free_mb, devices)
-        self.books.update(list(self.ledger), self.measured)
+        self.books.update(self.ledger, self.measured)
 
     def claim(self, task):
         asked = ClaimRequest(
@@ -104,7 +104,8 @@ def test_index_rules_and_ledger_agree_and_nothing_is_over_committed_or_leaked(se
         view = view.replace(node.record())
     assert grants > 10
     for name, node in nodes.items():
-        node.ledger.expire(1.0)
+        for claim in node.ledger:
+            node.ledger.release(claim.claim_id)
         node.measure([attrs.evolve(gpu, used_mb=0) for gpu in node.measured.devices])
         assert node.books.stock == idle[name]
 

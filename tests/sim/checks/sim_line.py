@@ -194,7 +194,7 @@ class Node:
 
     def refresh(self, asking=None):
         lab, before = self.lab, self.record.usage
-        is_new = self.books.update(list(self.ledger), self.measured)
+        is_new = self.books.update(self.ledger, self.measured)
         for holder, _, kind in self.line.update(lab.now, asking):
             home = lab.by_id[holder]
             lab.call(self, home, lambda home=home, kind=kind: home.signal(kind, self.node_id))

@@ -8,6 +8,7 @@ from shoal.agent.node.claims.claim import Claim
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.foreign_work import PAUSE_SECONDS, SETTLE_SECONDS
 from shoal.agent.node.claims.section import decode_usage, encode_usage
+from shoal.agent.node.claims.table import ClaimTable
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.gpus import Device
 from shoal.capabilities import DeviceGroup, NodeCapabilities
@@ -34,7 +35,7 @@ def device(group, load, *processes, unlisted=0, display=False):
 
 def state(gpu, now=0.0, claims=(), books=None):
     books, record = books or Books(Offer()), NodeCapabilities({}, [gpu.group])
-    books.update(claims, Measured(record, None, [gpu]), now)
+    books.update(ClaimTable(claims), Measured(record, None, [gpu]), now)
     (seen,) = stock_from(record, None, decode_usage(encode_usage(books.usage))["usage"]).gpus
     assert seen == books.stock.gpus[0]
     return seen.state
@@ -115,5 +116,5 @@ async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machi
 
 def test_the_only_gpu_of_a_node_keeps_its_row_when_it_is_lost():
     books, lost = Books(Offer()), Device(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True)
-    books.update([], Measured(NodeCapabilities(), None, [lost]))
+    books.update(ClaimTable(), Measured(NodeCapabilities(), None, [lost]))
     assert [(gpu.name, gpu.state) for gpu in books.stock.gpus] == [("H100", "faulty")]

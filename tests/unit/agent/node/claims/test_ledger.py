@@ -27,8 +27,11 @@ class BookedLedger(Ledger):
     def grant(self, request, devices, now):
         books = Books(Offer())
         record = NodeCapabilities({}, [device.group for device in devices])
-        books.update(list(self) if devices else [], Measured(record, None, devices))
+        books.update(self if devices else Ledger(), Measured(record, None, devices))
         return super().grant([request], books.stock, books.measured, now)[0]
+
+    def expire(self, now):
+        return tuple(self.release(claim.claim_id) for claim in iter(lambda: self.first_over(now), None))
 
     @property
     def gpus(self):
@@ -47,7 +50,7 @@ def test_a_new_kind_of_sum_is_booked_without_a_change_to_the_ledger(ledger):
     request, node = asked(demand=WithDisk()), Measured(NodeCapabilities())
     (claim,) = Ledger.grant(ledger, [request], Stock({"disk": Pool(10)}), node, 0.0)
     books = Books(Offer())
-    books.update([Claim.from_plain(claim.to_plain())], node)
+    books.update(Ledger([Claim.from_plain(claim.to_plain())]), node)
     assert (books.usage.claimed, ledger.known(request)) == ((("disk", 7),), claim)
 
 
@@ -188,6 +191,15 @@ def test_what_could_not_be_stored_is_taken_back(ledger):
     renewed = ledger.renew("a", 500.0, 1.0)
     ledger.take_back(renewed, claim)
     assert ledger.get("a") == claim
+
+
+def test_a_grant_that_has_ended_is_not_taken_for_a_later_one_with_its_id(ledger):
+    first = ledger.grant(asked("a"), (), 0.0)
+    ledger.release("a")
+    second = ledger.grant(asked("a"), (), 0.0)
+    assert (ledger.has(first), ledger.has(second)) == (False, True)
+    assert not ledger.take_back(first, None)
+    assert ledger.get("a") == second
 
 
 STEPS = st.lists(

@@ -33,7 +33,7 @@ class Box:
         self.signals()
 
     def signals(self):
-        self.books.update(list(self.ledger), self.measured)
+        self.books.update(self.ledger, self.measured)
         return [key[2] for key in self.line.update(self.now)]
 
     def wait(self, name, age=0.0, gpus=1, cpus=0, held=0, *, is_old=False, holder="n", attempt="", **summary):

@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+import threading
 import time
 
 import pytest
@@ -201,10 +202,31 @@ async def test_a_line_that_the_disk_cuts_off_grants_nothing(start, state, monkey
     assert ids(start()) == "abde"
 
 
-async def test_after_a_stall_of_the_disk_the_loop_does_not_write(start, state, monkeypatch):
+async def test_after_a_stall_of_the_disk_threads_append(start, state, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
-    await grant(start(), *"abc")
-    assert in_file(state) == "abc"
+    await grant(claims := start(), *"ab")
+    append, threads = state.append_change, []
+    monkeypatch.setattr(state, "append_change", lambda *line: threads.append(threading.get_ident()) or append(*line))
+    await grant(claims, *"cd")
+    await claims.release("a")
+    assert len(threads) == 3
+    assert threading.get_ident() not in threads
+    assert (in_file(state), ids(start())) == ("a", "bcd")
+
+
+async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start, monkeypatch):
+    monkeypatch.setattr(store, "_STALL_SECONDS", -1)
+    await grant(claims := start(), *"ab")
+
+    async def cancelled(*_):
+        scope.cancel()
+        await trio.lowlevel.checkpoint()
+
+    with monkeypatch.context() as patch, trio.CancelScope() as scope:
+        patch.setattr(trio.to_thread, "run_sync", cancelled)
+        await claims.release("a")
+    await grant(claims, "c")
+    assert ids(start()) == "bc"
 
 
 async def test_without_a_boot_id_there_is_no_log(start, state, log):

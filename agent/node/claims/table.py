@@ -1,0 +1,150 @@
+"""`ClaimTable`: the claims of a node, with running totals, so that one change costs the same beside any number of them.
+
+Pure. `Ledger` adds the rules for changing it. `Books` and the line read its totals.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeVar
+
+from ....placement.resources.demand import GPUS, MEMORY
+from ....placement.resources.usage import Shape
+from .claim import Claim
+
+_Key = TypeVar("_Key")
+
+
+class Account(NamedTuple):
+    """The claims of one user of one node: either the tentative ones (`is_held`), or the others."""
+
+    holder: str
+    uid: int
+    user: str
+    is_held: bool
+
+    @property
+    def name(self) -> str:
+        return self.user or str(self.uid)
+
+
+class ClaimTable:
+    """The active claims. No total has an entry of zero. `revision` grows with each change."""
+
+    def __init__(self, claims: Iterable[Claim] = ()) -> None:
+        self.revision: int = 0
+        self.claimed: Counter[str] = Counter()
+        """The amounts of the sum pools."""
+        self.taken: Counter[tuple[Account, str]] = Counter()
+        """The amounts by account and pool, GPUs included. Who has held a pool for longest comes first."""
+        self.counts: Counter[tuple[str, int]] = Counter()
+        """The number of claims by holder and uid."""
+        self.shapes: Counter[Shape] = Counter()
+        self.parents: Counter[str] = Counter()
+        """The identities of the cards of which slices are claimed."""
+        self.on_gpu: dict[str | int, dict[int, Claim]] = {}
+        """The claims by fence on each GPU. Its key is its identity, or its number for a claim of release 0.1."""
+        self.gpu_milli: Counter[str | int] = Counter()
+        self.gpu_mb: Counter[str | int] = Counter()
+        self._claims: dict[str, Claim] = {}
+        self._ends: list[tuple[float, str]] = []
+        """A heap of the ends and ids. An entry stays behind when its claim is renewed or released."""
+        self._followers: list[dict[int, Claim]] = []
+        for claim in sorted(claims, key=lambda claim: claim.fence):
+            self.put(claim)
+
+    def __iter__(self) -> Iterator[Claim]:
+        """Yields the claims, oldest first."""
+        return iter(list(self._claims.values()))
+
+    def __len__(self) -> int:
+        return len(self._claims)
+
+    def get(self, claim_id: str) -> Claim | None:
+        return self._claims.get(claim_id)
+
+    def has(self, claim: Claim) -> bool:
+        """Returns True if this grant has not ended. It may have been renewed."""
+        existing = self._claims.get(claim.claim_id)
+        return existing is not None and existing.fence == claim.fence
+
+    @property
+    def claimed_mb(self) -> int:
+        """MiB of all claims together."""
+        return self.claimed[MEMORY]
+
+    @property
+    def next_end(self) -> float:
+        """Time when the first claim ends; infinity when there is none."""
+        first = self.first_over(math.inf)
+        return math.inf if first is None else first.ends_at
+
+    def first_over(self, now: float) -> Claim | None:
+        """Returns the claim that ends first, if it is over by `now`."""
+        while self._ends and self._ends[0][0] <= now:
+            at, claim_id = self._ends[0]
+            if (claim := self._claims.get(claim_id)) is not None and claim.ends_at == at:
+                return claim
+            heapq.heappop(self._ends)
+        return None
+
+    def follow(self) -> dict[int, Claim]:
+        """Returns the claims by fence. Each claim that changes or ends is entered again; the caller clears the map."""
+        self._followers.append({claim.fence: claim for claim in self})
+        return self._followers[-1]
+
+    def put(self, claim: Claim) -> Claim:
+        """Adds a claim that is newer than all others, or replaces a claim by its next state. Returns the claim."""
+        before = self._claims.get(claim.claim_id)
+        self._claims[claim.claim_id] = claim
+        self._count(claim, 1)
+        if before is not None:
+            self._count(before, -1)
+        for gpu in claim.identities or claim.gpus:
+            self.on_gpu.setdefault(gpu, {})[claim.fence] = claim
+        heapq.heappush(self._ends, (claim.ends_at, claim.claim_id))
+        if len(self._ends) > 4 * len(self._claims):
+            self._ends = sorted((each.ends_at, each.claim_id) for each in self)
+        self._announce(claim)
+        return claim
+
+    def release(self, claim_id: str) -> Claim | None:
+        """Ends a claim. Returns None when it had ended already."""
+        if (claim := self._claims.pop(claim_id, None)) is not None:
+            self._count(claim, -1)
+            for gpu in set(claim.identities or claim.gpus):
+                del self.on_gpu[gpu][claim.fence]
+                if not self.on_gpu[gpu]:
+                    del self.on_gpu[gpu]
+            self._announce(claim)
+        return claim
+
+    def _announce(self, claim: Claim) -> None:
+        self.revision += 1
+        for changed in self._followers:
+            changed[claim.fence] = claim
+
+    def _count(self, claim: Claim, sign: int) -> None:
+        account = Account(claim.holder, claim.uid, claim.user, claim.is_held)
+        _add(self.counts, (claim.holder, claim.uid), sign)
+        for pool, amount in claim.sums:
+            _add(self.claimed, pool, sign * amount)
+            _add(self.taken, (account, pool), sign * amount)
+        if claim.gpus:
+            milli = claim.gpu_milli * len(claim.gpus)
+            _add(self.taken, (account, GPUS), sign * milli)
+            _add(self.shapes, Shape(milli, claim.cpus_milli, claim.memory_mb, claim.is_tied), sign)
+            for gpu in claim.identities or claim.gpus:
+                _add(self.gpu_milli, gpu, sign * claim.gpu_milli)
+                _add(self.gpu_mb, gpu, sign * claim.gpu_memory_mb)
+            for parent in claim.parents:
+                _add(self.parents, parent, sign)
+
+
+def _add(totals: Counter[_Key], key: _Key, amount: int) -> None:
+    totals[key] += amount
+    if not totals[key]:
+        del totals[key]
