@@ -18,6 +18,7 @@ import attrs
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.values.devices import DeviceGroup
 from ...capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
+from ...capabilities.values.labels import BY_CODE
 from ...capabilities.values.model_shape import ModelShape
 from ...placement.nodes.node_record import NodeRecord, NodeState, NodeVitals, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
@@ -84,7 +85,10 @@ def _capabilities_map(have: NodeCapabilities) -> PlainMap:
 
 def _capabilities_of(plain: Mapping[str, Any]) -> NodeCapabilities:
     devices = [_from_map(DeviceGroup, group) for group in plain["devices"]]
-    return NodeCapabilities(plain["labels"], devices, unlisted=[(code, value) for code, value in plain["unlisted"]])
+    # An older agent passes on by its code a label that this release knows by name.
+    named = {BY_CODE[code].name: value for code, value in plain["unlisted"] if code in BY_CODE}
+    unlisted = [(code, value) for code, value in plain["unlisted"] if code not in BY_CODE]
+    return NodeCapabilities({**named, **plain["labels"]}, devices, unlisted=unlisted)
 
 
 def _runtime_map(runtime: Runtime) -> PlainMap:
