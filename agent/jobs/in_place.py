@@ -35,7 +35,7 @@ def in_place(arguments: Sequence[bytes], at: int, text: bytes, copy: bytes) -> l
     `text` is the content of the file `copy`.
     """
     interpreter, (path, *rest) = arguments[:at], arguments[at:]
-    if not _is_executable_with(path, text.replace(PROLOGUE.encode(), b"", 1)):
+    if not is_executable_with(path, text):
         return None
     if not (shell := shell_in([os.fsdecode(word) for word in interpreter])):
         return [*arguments]
@@ -43,14 +43,17 @@ def in_place(arguments: Sequence[bytes], at: int, text: bytes, copy: bytes) -> l
     if _ASKS_IF_SOURCED in text or re.search(rb"""["'$\\]""", line):  # only `env -S` itself can split such a line
         return None
     # The file lacks the prologue, so the shell gets that as its command, and reads the script from there.
-    line = re.sub(rb"\bbash(?= |$)", b"bash --norc", line)  # with -c, bash reads ~/.bashrc in a login by ssh
+    # With -c, bash reads ~/.bashrc in a login by ssh. Only a script with -i asks for that file.
+    line = re.sub(rb"\bbash(?=\s|$)(?!.*\s-[a-zA-Z]*i)", b"bash --norc", line)
     command = [*(word for word in line.split() if word not in (b"-", b"--")), b"-c"]
     if shell in _PLAIN_SHELLS:
         return [*command, b". '%s'" % copy.replace(b"'", b"'\\''"), path, *rest]
     return [*command, PROLOGUE.encode() + b'. "$0"', path if b"/" in path else b"./" + path, *rest]
 
 
-def _is_executable_with(path: bytes, content: bytes) -> bool:
+def is_executable_with(path: bytes, text: bytes) -> bool:
+    """Returns True if the file is executable, and is the script of which a job has the copy `text`."""
+    content = text.replace(PROLOGUE.encode(), b"", 1)
     if os.path.isfile(path) and os.access(path, os.X_OK):
         with contextlib.suppress(OSError), open(path, "rb") as file:
             return file.read(len(content) + 1) == content

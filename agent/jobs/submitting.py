@@ -23,6 +23,7 @@ from .queue.client import JobQueues
 from .queue.everywhere.home_queue import HomeQueue
 from .queue.process.tie import CURRENT_TIE
 from .queue.task_logs import LogReader
+from .rewritten import remember_script, rewritten_script
 from .specify import is_nothing
 from .ssh import LOGIN_FAILED
 
@@ -167,9 +168,11 @@ def submit(  # noqa: PLR0913 - the options of the command
     )  # fmt: skip
     with JobClient(socket_path, AGENT_SECONDS) as agent:
         submission = compose(agent, options)
-        for warning in submission.warnings:
+        for warning in (*submission.warnings, *rewritten_script(submission.batch)):
             warnings.warn(warning, stacklevel=2)
-        return hand_in(agent, submission.batch, submission.tasks, socket_path)
+        job = hand_in(agent, submission.batch, submission.tasks, socket_path)
+        remember_script(submission.batch, job.wait)
+        return job
 
 
 def hand_in(

@@ -1,6 +1,7 @@
 """A submitted job's script and log, where they are the user's own files."""
 
 import sys
+import warnings
 
 import pytest
 from shoal.agent import submit
@@ -23,6 +24,30 @@ def test_python_runs_a_slurm_script_in_place_and_the_command_line_its_copy(lab, 
     assert lab.run("--follow", typed, command="logs")[1] == b"script\n"
 
 
+@pytest.mark.parametrize("mode", [0o755, 0o644])
+def test_a_script_that_changes_under_an_unfinished_job_gets_a_warning_if_it_runs_in_place(where, tmp_path, mode):
+    jobs = []
+
+    def warns(rate):
+        (script := tmp_path / "job.sh").write_text(f"#!/bin/bash\n#SBATCH -c 1\nsleep 300 # {rate}\n")
+        script.chmod(mode)
+        with warnings.catch_warnings(record=True, action="always") as told:
+            jobs.append(submit(["./job.sh"], **where))
+        return any("job.sh has changed" in str(each.message) and "executable bit" in str(each.message) for each in told)
+
+    def cancel():
+        for job in jobs:
+            job.cancel()
+            job.wait(45)
+
+    try:
+        assert [warns(1), warns(1), warns(2)] == [False, False, mode == 0o755]
+        cancel()
+        assert not warns(3)
+    finally:
+        cancel()
+
+
 @pytest.mark.parametrize(
     ("script", "shown"),
     [("seq 5 >log", "12345"), ("rm log; seq 5 >log", "12345"), ("seq 4 5 >>log", "45"), ("seq 4 5", "45")],
@@ -41,3 +66,14 @@ def test_so_it_is_while_the_job_runs(where, tmp_path, eventually):
     finally:
         job.cancel()
         job.wait(45)
+
+
+def test_an_agent_with_a_relative_socket_runs_submitted_jobs(system_helpers, where, directory, monkeypatch):
+    monkeypatch.chdir(directory)
+    agent = system_helpers[0](directory, "solo", {"api": {"socket": "solo.sock"}, "labels": {"cpu_count": 2}})
+    try:
+        agent.start().ready()
+        job = submit(["printenv", "SHOAL_API_SOCKET"], **where | {"node": "solo", "socket_path": agent.socket})
+        assert (job.wait(45), job.log()) == (True, f"{agent.socket}\n")
+    finally:
+        agent.kill()

@@ -41,7 +41,7 @@ def run(tmp_path, monkeypatch):
         with contextlib.closing(CopyFile(str(tmp_path / "ann's runner"), order)) as file:
             arguments = file.completed(Launch(arguments=spec.arguments)).arguments
         given = spec.variables | named | {b"SHOAL_NODE": b"alpha"}
-        return subprocess.check_output(arguments, env=given, text=True, timeout=60).splitlines()
+        return subprocess.check_output(arguments, env=given, text=True, timeout=60, start_new_session=True).splitlines()
 
     return run
 
@@ -54,6 +54,11 @@ def test_a_program_imports_the_module_beside_it(run):
 def test_a_shell_script_knows_its_place_and_still_has_what_slurm_gives(run, shell):
     body = 'srun echo "$0" "$SLURM_JOB_ID" $# "$1" "${BASH_SOURCE-$0}"'
     assert run(shell, body) == ["project/job 17 1 a b project/job"]
+
+
+@pytest.mark.parametrize("shell", ["/bin/bash -i", "/bin/bash -ie", "/usr/bin/env -S bash -e -i"])
+def test_an_interactive_script_reads_bashrc(run, shell):
+    assert run(shell, 'echo "$0"') == ["bashrc", "project/job"]
 
 
 @pytest.mark.parametrize("shell", SHELLS[:-1])
