@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 
 from ..errors import BadArgument
 from .late_imports import imported
@@ -14,7 +15,8 @@ if TYPE_CHECKING:
 
 # The environment variable for `api.socket`, for the agent and every client.
 VARIABLE = "SHOAL_API_SOCKET"
-SYSTEM_SOCKET = "/run/shoal/api.sock"
+# macOS has no /run, and its root directory is read-only.
+SYSTEM_SOCKET = "/var/run/shoal/api.sock" if sys.platform == "darwin" else "/run/shoal/api.sock"
 SYSTEM_CONFIGURATION = "/etc/shoal/shoal.toml"
 # sun_path has 108 bytes on Linux and 104 on macOS, including the final zero.
 LONGEST_PATH_BYTES = 103
@@ -34,6 +36,12 @@ def http_beside(path: str) -> str:
     directory, slash, name = path.rpartition("/")
     stem = name.removesuffix(".sock")
     return f"{directory}{slash}http.sock" if stem == "api" else f"{directory}{slash}{stem}.http.sock"
+
+
+def from_anywhere(path: str) -> str:
+    """Returns the absolute path of a socket, unless that is too long for an address. Jobs run in other directories."""
+    absolute = path if path.startswith("/") else os.path.abspath(path)  # noqa: PTH100 - pathlib is slow to import
+    return absolute if len(os.fsencode(absolute)) <= LONGEST_PATH_BYTES else path
 
 
 def owner_of(path: str) -> int | None:

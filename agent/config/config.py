@@ -21,7 +21,7 @@ import attrs
 from ...capabilities.values.errors import ValueRefused, nearest
 from ...capabilities.values.typed_labels import NoLabelText, label_from_text, label_warning
 from ...capabilities.values.values import KEY_CHARACTERS, CapValue
-from ..client.socket_path import LONGEST_PATH_BYTES, http_beside, serving_path
+from ..client.socket_path import LONGEST_PATH_BYTES, from_anywhere, http_beside, serving_path
 from ..errors import BadConfiguration
 from . import values as kinds
 from .addresses import NoAddress, is_elsewhere
@@ -246,6 +246,8 @@ def _warnings(config: Config) -> Iterator[str]:
     yield from filter(None, (label_warning(key, value) for key, value in config.labels.items()))
     if not config.detect.enabled and "detect.probes_dir" in config.origins:
         yield f"the programs in {config.detect.probes_dir} are not run, because detect.enabled is false"
+    if config.api.socket and not from_anywhere(config.api.socket).startswith("/"):
+        yield f"jobs cannot reach api.socket, because its absolute path has over {LONGEST_PATH_BYTES} bytes"
     bound, advertised = ip_version(config.gossip.bind), ip_version(config.gossip.advertise)
     if bound and advertised and bound != advertised:
         yield (

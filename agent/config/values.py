@@ -190,10 +190,10 @@ def list_from_text(given: str) -> object:
     return [without_quotes(part.strip()) for part in re.split(r"[,\n]", given) if part.strip()]
 
 
-def plain_value(value: Any) -> object:
-    """Converts a setting's value to JSON types. Addresses and address rules become text."""
+def plain_value(value: Any, path: str = "") -> object:
+    """Converts the value of the setting `path` to JSON types. Addresses and address rules become text."""
     if type(value).__name__ != "tuple":
         return value if value is None or isinstance(value, (str, int, float)) else str(value)
-    if len(value) == 2 and type(value[1]) is int:
+    if len(value) == 2 and type(value[1]) is int and path != "reserve.gpus":  # two GPUs look like host and port
         return address_text(value)
     return [plain_value(item) for item in value]

@@ -22,6 +22,7 @@ from ...gossip.values.member import TRANSIENT_MARK, SectionKind
 from ..api.calls.table import api_for
 from ..api.registry import Api
 from ..api.remote import send_signals
+from ..client.socket_path import from_anywhere
 from ..cluster.scrape_targets import encode_target
 from ..config.config import Config
 from ..errors import BadConfiguration, Refused
@@ -81,7 +82,7 @@ class Agent:
                 http=listeners.http_places,
                 metrics="" if listeners.metrics is None else listeners.metrics.path,
             )
-            self.handle.socket_path = "" if listeners.local is None else listeners.local.path
+            self.handle.socket_path = "" if listeners.local is None else from_anywhere(listeners.local.path)
             self.handle.program_pid = os.getpid() if is_embedded else None
             self._gpus = GpuOwnership(
                 self.parts, config, self.handle.socket_path, is_embedded=is_embedded, has_group=self._has_group

@@ -202,7 +202,7 @@ def config_show(options: argparse.Namespace) -> None:
 
     config = _load(options)
     rows = [
-        {"name": path, "value": plain_value(value), "source": origin.source, "where": origin.where}
+        {"name": path, "value": plain_value(value, path), "source": origin.source, "where": origin.where}
         for path, value, origin in config.rows()
     ]
     if options.output == "json":

@@ -267,6 +267,17 @@ def test_a_directory_without_a_configuration_is_warned_of(shoal, tmp_path, monke
     assert shoal("config", "check") == (0, f"{looked}the configuration is valid\n", "")
 
 
+@pytest.mark.parametrize(("typed", "gpus"), [("0,1", [0, 1]), ("GPU-aaaa,1", ["GPU-aaaa", 1])])
+def test_config_shows_two_reserved_gpus_as_a_list(shoal, typed, gpus):
+    assert json.loads(shoal("config", "show", "--reserve-gpus", typed, "-o", "json")[1])["reserve.gpus"] == gpus
+
+
+def test_config_check_warns_of_a_relative_socket_that_jobs_cannot_reach(shoal, tmp_path, monkeypatch):
+    (deep := tmp_path / ("d" * 100)).mkdir()
+    monkeypatch.chdir(deep)
+    assert "jobs cannot reach api.socket" in shoal("config", "check", "--socket", "try.sock")[1]
+
+
 def test_config_shows_where_values_come_from(shoal, tmp_path, monkeypatch):
     monkeypatch.setenv("SHOAL_LOG_LEVEL", "debug")
     file = tmp_path / "shoal.toml"

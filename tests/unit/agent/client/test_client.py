@@ -1,9 +1,11 @@
 import contextlib
 import os
+import runpy
 import socket
 import threading
 
 import pytest
+from shoal.agent.client import socket_path
 from shoal.agent.client.client import Client
 from shoal.agent.client.frames import REPLY_BYTES, encode
 from shoal.agent.client.socket_path import SYSTEM_SOCKET, asking_path, owner_of, serving_path
@@ -238,6 +240,12 @@ def test_a_link_belongs_to_who_made_it(tmp_path):
     link.symlink_to("/")
     assert owner_of(str(link)) == os.getuid()
     assert owner_of(str(tmp_path / "none")) is None
+
+
+def test_root_on_macos_has_its_socket_in_a_directory_that_exists_there(monkeypatch):
+    monkeypatch.setattr("sys.platform", "darwin")
+    on_mac = runpy.run_path(socket_path.__file__, run_name="shoal.agent.client.on_mac")
+    assert on_mac["serving_path"]({}, 0) == on_mac["asking_path"]({}, 7, lambda _: False) == "/var/run/shoal/api.sock"
 
 
 def test_agents_listen_where_their_clients_look():
