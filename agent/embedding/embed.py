@@ -157,6 +157,7 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
 
     An agent that is embedded in another program would stop with that program. In that case this function starts a
     separate agent without a socket, provided that the settings lead into a cluster and the gossip address is free.
+    Jobs are still submitted through the other agent, whose socket is the `socket_path` of the separate one.
 
     Raises:
         ShoalError: no agent answers, and none could be started; see `open_agent`.
@@ -171,6 +172,8 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
                     async with open_agent(own) as agent:
                         has_begun = True
                         client.close()
+                        if found is not None and found.is_in_cluster(config):
+                            agent.socket_path = client.socket_path
                         yield agent
                     return  # noqa: TRY300 - `has_begun` lets the body's errors pass
                 except ShoalError as error:

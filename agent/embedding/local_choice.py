@@ -27,6 +27,12 @@ class LocalAgent(NamedTuple):
     status: Mapping[str, Any]
     difference: str
 
+    def is_in_cluster(self, config: Config) -> bool:
+        """Returns True if an own agent with these settings would be in the cluster of this one."""
+        gossip, status = config.gossip, self.status
+        is_alike = gossip.cluster == status["cluster"] and bool(gossip.key_file) == bool(status["encryption"])
+        return is_alike and not self.difference
+
     def replacement(self, config: Config) -> Config | None:
         """Returns the settings of an own agent, if this one ends with another program.
 
@@ -35,9 +41,8 @@ class LocalAgent(NamedTuple):
         gossip, status = config.gossip, self.status
         if status.get("program_pid") in (None, os.getpid()):
             return None
-        can_join = bool(status["addr"]) and not self.difference and bool(gossip.key_file) == bool(status["encryption"])
         if not gossip.seeds:
-            if not (can_join and "gossip.bind" in config.origins and gossip.cluster == status["cluster"]):
+            if not (status["addr"] and self.is_in_cluster(config) and "gossip.bind" in config.origins):
                 return None
             gossip = attrs.evolve(gossip, seeds=(seed(status["addr"]),))
         return attrs.evolve(config, gossip=gossip, api=attrs.evolve(config.api, socket="", http_socket=""))

@@ -76,10 +76,15 @@ class View:
         return NodeNames(self.index.records, self.index.get, self.index.names).matching(wanted)
 
     def meant(self, wanted: str) -> Sequence[NodeRecord]:
-        """Does the same for a word that must mean one node. A service comes before programs with its name."""
+        """Does the same for a word that must mean one node.
+
+        The agents of a machine share a name by default. It means the service, or else the one program with a socket.
+        """
         nodes = self.matching(wanted)
-        services = [node for node in nodes if node.name == wanted and not (node.is_embedded or node.is_transient)]
-        return services if len(services) == 1 else nodes
+        called = [node for node in nodes if node.name == wanted]
+        services = [node for node in called if not (node.is_embedded or node.is_transient)]
+        first = services or [node for node in called if node.job_user != ""]
+        return first if len(first) == 1 else nodes
 
     def named(self, node: str) -> NodeRecord:
         """Returns the node with this id, name or id prefix. Raises UnknownNode if none or several match."""

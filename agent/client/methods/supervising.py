@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class Supervising:
-    """`socket_path` is "" for an embedded agent without a socket."""
+    """`socket_path`: the socket by which jobs are submitted; "" for an embedded agent that has none to use."""
 
     socket_path: str
 

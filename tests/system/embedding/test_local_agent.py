@@ -2,9 +2,11 @@
 
 import base64
 import os
+import sys
 
 import pytest
-from shoal.agent import AgentProcess, Client, Config, EmbeddedAgent, open_local_agent
+import trio
+from shoal.agent import AgentProcess, Client, Config, EmbeddedAgent, Job, open_local_agent
 from shoal.agent.embedding.local_choice import LocalAgent, local_agent
 
 
@@ -54,3 +56,31 @@ async def test_it_starts_beside_another_programs_agent_if_it_can(config, monkeyp
             async with open_local_agent(config(key="key", bind="127.0.0.1:0", seeds=seeds)) as agent:
                 assert isinstance(agent, EmbeddedAgent)
                 await agent.wait(requirement="node.name=first")
+                assert agent.socket_path == first.socket_path
+        async with open_local_agent(config(key="other", bind="127.0.0.1:0", seeds=["127.0.0.1:1"])) as agent:
+            assert agent.socket_path == "", "its jobs must not go into another cluster"
+
+
+async def test_a_second_program_supervises_a_command_and_the_shared_name_means_the_first(
+    config, directory, monkeypatch
+):
+    monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
+    settings = config("box", bind="127.0.0.1:0")
+    with AgentProcess(settings) as first:
+        replacement = LocalAgent.replacement
+        monkeypatch.setattr(
+            LocalAgent,
+            "replacement",
+            lambda self, config: replacement(self._replace(status={**self.status, "program_pid": 1}), config),
+        )
+        async with open_local_agent(settings) as agent:
+            await agent.wait(2, requirement="node.name=box")
+            assert agent.show("box").node_id == first.show().node_id != agent.show().node_id
+            server = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "{port}"]
+            async with agent.supervise("web", count=1, command=server, drain_time=0) as supervisor:
+                (worker,) = await supervisor.wait(45)
+            assert worker.node_id == first.show().node_id
+            (job,) = [claim["job"] for claim in first.call("claims")["claims"]]
+            job = Job(job.partition("@")[0], first.socket_path)
+            job.cancel()
+            await trio.to_thread.run_sync(job.wait, 45)
