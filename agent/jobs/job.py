@@ -143,6 +143,7 @@ class JobSpec(Plain):
         if self.is_distributed:
             assigned |= _torch_variables(claims, rank)
         held = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
+        held["memory_mb"] = claim.get("memory_mb", 0)
         return Launch(
             arguments=self.arguments,
             directory=self.directory,

@@ -187,6 +187,8 @@ class _CommandKeeper:
         self._ports = JobPorts(launch)
         self._is_ready = self._is_warned = self._has_other_agent = False
         self._warning, self._tmpdir = "", b""
+        # A worker that exceeds its memory is still a service, which should outlive batch jobs.
+        self._allowed_mb: int = 0 if terms.publish else launch.claim.get("memory_mb", 0)
 
     def run(self, orders: int) -> None:
         """Reports the end after the last process has ended and the claim is released."""
@@ -351,7 +353,7 @@ class _CommandKeeper:
             return
         events.send(self._reports, started)
         self._site.watch_log(lambda span: events.send(self._reports, started.but(log=span)))
-        self._deadlines.started(time.monotonic(), measure=order.measure)
+        self._deadlines.started(time.monotonic(), measure=order.measure or bool(self._allowed_mb))
         if self._terms.publish:
             knows_port = any(b"%d" % port in word or b"SHOAL_PORT" in word for word in launch.arguments)
             self._publish(port).started(port, knows_port=knows_port)
@@ -377,7 +379,7 @@ class _CommandKeeper:
                 command.signal_all(signal.SIGKILL)
             case Step.MEASURE:
                 began = time.monotonic()
-                command.measure()
+                command.measure(self._allowed_mb)
                 self._deadlines.measured(began, time.monotonic())
             case Step.FINISH:
                 pass

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 _PR_SET_CHILD_SUBREAPER = 36
 # Among the flags in /proc/PID/stat: the process was forked, and has executed no program since (linux/sched.h).
 _PF_FORKNOEXEC = 0x40
+# Values of oom_score_adj: those of a login by ssh, of a user's systemd and of its units, such as a model server's;
+# and that of a job which has exceeded its memory.
+_USUAL_SCORES, _OVERRUN_SCORE = (0, 100, 200), 500
 
 
 class ProcessEntry:
@@ -143,10 +146,35 @@ def open_deleted(name: str) -> int | None:
     return None
 
 
-def memory_mb(pids: Iterable[int]) -> int:
-    """Returns the memory that these processes use together. Pages that they share count once."""
-    lines = (line for pid in pids for line in proc_file(pid, "smaps_rollup").splitlines())
-    return sum(int(line.split()[1]) for line in lines if line.startswith(b"Pss:")) >> 10
+def memory_mb(pids: Iterable[int]) -> tuple[int, int]:
+    """Returns the memory that these processes use together, and its part in mapped files. Shared pages count once."""
+    rows = [line.split() for pid in pids for line in proc_file(pid, "smaps_rollup").splitlines()]
+    total, of_files = (sum(int(row[1]) for row in rows if row[0] == key) >> 10 for key in (b"Pss:", b"Pss_File:"))
+    return total, of_files
+
+
+def raise_oom_score(pid: int) -> None:
+    """Makes the kernel kill this process before others when memory runs out. Its later children inherit that."""
+    if _oom_score_adj(pid) < _OVERRUN_SCORE:
+        _set_oom_score_adj(pid, _OVERRUN_SCORE)
+
+
+def reset_oom_score() -> None:
+    """Undoes a `raise_oom_score` that this process has inherited, as far as the kernel allows."""
+    if _oom_score_adj(os.getpid()) == _OVERRUN_SCORE:
+        any(_set_oom_score_adj(os.getpid(), score) for score in _USUAL_SCORES)
+
+
+def _oom_score_adj(pid: int) -> int:
+    return int(proc_file(pid, "oom_score_adj") or 0)
+
+
+def _set_oom_score_adj(pid: int, score: int) -> bool:
+    with contextlib.suppress(OSError):  # it has ended, or is another user's
+        with open(f"/proc/{pid}/oom_score_adj", "wb") as file:
+            file.write(b"%d" % score)
+        return True
+    return False
 
 
 def proc_file(pid: int | str, name: str) -> bytes:
