@@ -26,6 +26,9 @@ LEVELS = 64
 HIERARCHIES = 64
 # A memory limit of this size or more means unlimited. Kernels write about 2^63 or 2^64; no machine has 2^60 bytes.
 UNLIMITED = 2**60
+# The kernel reclaims active page cache too, but running programs need some, such as their code. Like MemAvailable,
+# the free memory leaves a reserve for that: this share of the limit.
+NEEDED_CACHE = 1 / 32
 # Default period in cgroup v2, if cpu.max has only the quota.
 PERIOD_MICROSECONDS = 100_000
 # The kernel's defaults of cpu.shares (version 1) and cpu.weight (version 2).
@@ -77,13 +80,14 @@ class MemoryLimit:
     version: int
 
     def free(self, probe: ProbeRun) -> int:
-        """Returns the bytes that are left under the limit now. The inactive page cache counts as free."""
+        """Returns the bytes that are left under the limit now. Most of the page cache counts as free."""
         level = self.path.rpartition("/")[0]
         usage = probe.integer(f"{level}/memory.current" if self.version == 2 else f"{level}/memory.usage_in_bytes")
         if usage is None:
             return self.size
-        key = "inactive_file" if self.version == 2 else "total_inactive_file"
-        used = max(0, usage - (_statistic(probe.text(f"{level}/memory.stat"), key) or 0))
+        text, prefix = probe.text(f"{level}/memory.stat"), "" if self.version == 2 else "total_"
+        inactive, active = (_statistic(text, prefix + key) or 0 for key in ("inactive_file", "active_file"))
+        used = max(0, usage - inactive - max(0, active - int(self.size * NEEDED_CACHE)))
         return max(0, self.size - used)
 
 

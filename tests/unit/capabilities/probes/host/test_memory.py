@@ -46,6 +46,19 @@ def test_words_for_no_limit(detected, sentinel):
     assert (facts["ram_limit_mb"], facts["ram_limited"]) == (16000, False)
 
 
+@pytest.mark.parametrize(
+    ("groups", "folder", "names", "prefix"),
+    [
+        ("0::/\n", "/sys/fs/cgroup", ("max", "current"), ""),
+        ("9:memory:/\n", "/sys/fs/cgroup/memory", ("limit_in_bytes", "usage_in_bytes"), "total_"),
+    ],
+)
+def test_active_page_cache_is_available_but_for_a_reserve(detected, groups, folder, names, prefix):
+    given = limits(groups) | {f"{folder}/memory.{name}": f"{4 * GIB}\n" for name in names}
+    given[f"{folder}/memory.stat"] = f"{prefix}inactive_file {GIB}\n{prefix}active_file {2 * GIB}\n"
+    assert detected(given)["ram_available_mb"] == 3072 - 128
+
+
 def test_limit_of_an_ancestor_counts(detected):
     base = "/sys/fs/cgroup/system.slice"
     given = limits("0::/system.slice/shoal.service\n") | {
