@@ -5,16 +5,18 @@ Used by `explanation`, and by the agent's calls and embedded queries.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.cards import too_old_text
+from ...capabilities.requirement.format import write_term
 from ...capabilities.requirement.model_keys import read_model_key
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.review import RequirementWarning, WarningKind, review
+from ...capabilities.requirement.terms import Constraint, Devices, MinInt
 from ...capabilities.values.labels import lookup, nearest
 from ...capabilities.values.phrases import NOT_UNDERSTOOD
 from ..index.view import View
@@ -22,9 +24,12 @@ from ..request.errors import UnknownNode
 from ..request.options import NO_OPTIONS, Options
 from ..request.task import BACKENDS, Reading
 from ..rules.situation import Situation
+from .feasibility import Excluded
 from .wording import SIZE_ADVICE
 
 _UNREAD_SHOWN, _UNREAD_CHARACTERS = 5, 80
+# The labels that give the least of a node's GPUs, each with the field of a single device.
+_LEAST_OF_CARDS = {"gpu_vram_mb": "vram_mb", "gpu_memory_mb": "memory_mb", "gpu_compute_capability": "compute"}
 
 
 def likely_mistakes(
@@ -86,6 +91,22 @@ def _passed_over(read: Reading, model: str) -> Iterator[str]:
         words = ", ".join(repr(words[:_UNREAD_CHARACTERS]) for words in unread[:_UNREAD_SHOWN])
         more = f" and {len(unread) - _UNREAD_SHOWN} more" if len(unread) > _UNREAD_SHOWN else ""
         yield f"the answer ignores {words}{more}; say what matters with --model, --require, --count or an amount"
+
+
+def hidden_cards(excluded: Iterable[Excluded]) -> Iterator[str]:
+    """Yields a hint for a term on the least of a node's GPUs, if that term excludes a node with a suitable card."""
+    seen: set[Constraint] = set()
+    for node, reasons in excluded:
+        for term in (failing.constraint for reason in reasons for failing in reason.terms):
+            if not isinstance(term, MinInt) or term.key not in _LEAST_OF_CARDS or term in seen:
+                continue
+            field, have = _LEAST_OF_CARDS[term.key], node.capabilities
+            one_card = Devices("gpu", where=[MinInt(field, term.bound)])
+            if have is not None and have.satisfies(PlacementRequirement((one_card,))):
+                seen.add(term)
+                is_gib = field.endswith("_mb") and term.bound % 1024 == 0
+                better = f"gpu[{field}>={term.bound // 1024}GiB]" if is_gib else write_term(one_card)
+                yield f"{term.key} is the least of a node's GPUs, and {node.name} has a better one; write {better}"
 
 
 def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bool:

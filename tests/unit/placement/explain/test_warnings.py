@@ -1,6 +1,8 @@
 import pytest
-from shoal.capabilities import PlacementRequirement
-from shoal.placement import AntiAffinity, NodeState, Options, Preference, Spread, View
+from shoal.capabilities import NodeCapabilities, PlacementRequirement, parse_requirement
+from shoal.capabilities.values.devices import DeviceGroup
+from shoal.placement import AntiAffinity, NodeRecord, NodeState, Options, Preference, Spread, View
+from shoal.placement.explain.explanation import explain_find
 from shoal.placement.explain.warnings import likely_mistakes
 
 ANY = PlacementRequirement()
@@ -67,3 +69,22 @@ def test_a_task_may_have_meant_a_backend_and_a_query_never(view):
 def test_a_prefix_of_an_id_in_a_requirement_gets_the_pattern(view):
     (warning,) = likely_mistakes(view, PlacementRequirement().equals("node.id", "5a60"))
     assert warning.endswith("did you mean node.id=5a60*?")
+
+
+@pytest.mark.parametrize(
+    ("typed", "better"),
+    [
+        ("gpu_vram_mb>=20GiB", "gpu[vram_mb>=20GiB]"),
+        ("gpu_vram_mb>=20000", "gpu[vram_mb>=20000]"),
+        ("gpu_vram_mb>=30GiB", None),
+        ("gpu_vram_mb>=8GiB", None),
+    ],
+)
+def test_a_refusal_names_the_term_that_finds_the_larger_of_two_cards(typed, better):
+    cards = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=size) for size in (12288, 24576)]
+    view = View.of(
+        [NodeRecord(node_id="box", name="box", capabilities=NodeCapabilities({"gpu_vram_mb": 12288}, cards))]
+    )
+    hints = explain_find(view, parse_requirement(typed), now=0).hints
+    assert [hint.rpartition("; write ")[2] for hint in hints] == ([better] if better else [])
+    assert better is None or explain_find(view, parse_requirement(better), now=0).chosen
