@@ -34,7 +34,9 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
     try:
         (host, _), _ = advertised(None, ("::", GOSSIP_PORT), seeds)
     except NoRoute:
-        host = _only_address(own_addresses(v6=False) or own_addresses(v6=True) or _self_assigned())
+        stable = dict.fromkeys(map(_stable, own_addresses(v6=True)))
+        host = _only_address(own_addresses(v6=False) or list(stable) or _self_assigned())
+    host = _stable(host)
     if not seeds and host == _PRIVATE_NAT and (others := other_addresses(host)):
         host = _only_address([str(address.host) for address in others])
     for address in local_addresses() if is_elsewhere(host) else ():
@@ -44,11 +46,19 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
     return address_text((host, port or GOSSIP_PORT))
 
 
+def _stable(host: str) -> str:
+    """Replaces a temporary IPv6 address, which routes prefer but which expires, by the stable one of its network."""
+    for address in local_addresses():
+        if str(address.host) == host and address.host.version == 6 and address.is_secondary and address.network:
+            return choose(OwnAddress(network=address.network)).host
+    return host
+
+
 def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
     """Returns another `gossip.bind` if the routes to the seeds all avoid the present one, as after a move to a VPN."""
     own = own_addresses(v6=True)
     others = [seed for seed in seeds if seed[0] not in own and is_elsewhere(seed[0])]
-    sources = {source_towards(host) for host, _ in others} - {None}
+    sources = {_stable(source) for host, _ in others if (source := source_towards(host))}
     if gossip.advertise is not None or not sources:
         return None
     with contextlib.suppress(AddressUnusable):  # its network is gone

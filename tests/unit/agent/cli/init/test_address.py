@@ -1,0 +1,39 @@
+import ipaddress
+
+import pytest
+from shoal.agent.cli.init import address
+from shoal.agent.config.config import Config
+from shoal.agent.net import advertise, choice
+from shoal.agent.net.interfaces import LocalAddress
+
+TEMPORARY, STABLE, SEED = "fd00:7::abcd", "fd00:7::1", ("fd00:7::2", 7931)
+
+
+@pytest.fixture
+def ipv6_only(monkeypatch):
+    def ipv6_only(source):
+        network = ipaddress.ip_network("fd00:7::/64")
+        own = [
+            LocalAddress(
+                host=ipaddress.ip_address(host), interface="eth0", is_secondary=host != STABLE, network=network
+            )
+            for host in (TEMPORARY, STABLE)
+        ]
+        for module in (address, advertise, choice):
+            monkeypatch.setattr(module, "local_addresses", lambda: own)
+        for module in (address, advertise):
+            monkeypatch.setattr(module, "source_towards", lambda target: source if ":" in target else None)
+
+    return ipv6_only
+
+
+@pytest.mark.parametrize("source", [TEMPORARY, None])
+def test_a_temporary_address_is_not_stored(ipv6_only, source):
+    ipv6_only(source)
+    assert address.chosen_bind([]) == address.chosen_bind([SEED]) == "fd00:7::/64"
+
+
+def test_a_route_from_the_temporary_address_is_no_move_to_another_network(ipv6_only):
+    ipv6_only(TEMPORARY)
+    gossip = Config.of({"gossip": {"bind": "fd00:7::/64", "allow_plaintext": True}}).gossip
+    assert address.bind_on_route(gossip, [SEED]) is None
