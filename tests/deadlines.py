@@ -54,7 +54,7 @@ def pytest_runtest_teardown(item):
 def _is_in_trio():
     """The oldest trio that shoal supports has no `in_trio_run`."""
     try:
-        trio.lowlevel.current_trio_token()
+        trio.current_time()
     except RuntimeError:
         return False
     return True

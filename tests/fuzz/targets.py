@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
+from unittest import mock
 
 HERE = ("10.1.0.1", 7931)
 THERE = ("10.2.0.1", 7931)
@@ -171,14 +172,12 @@ class Frames:
     """Frames of the local socket, and the arguments of its calls."""
 
     def __init__(self) -> None:
-        import trio
         from shoal.agent.api.caller import Caller, Level
         from shoal.agent.api.calls.table import api_for
         from shoal.agent.api.socket.requests import CONTROLS, request_id, scope, take_credit
         from shoal.agent.client.frames import REQUEST_BYTES, FrameReader
         from shoal.agent.errors import ShoalError
 
-        trio.current_time = lambda: 0.0  # deadlines use this clock, and no event loop runs here
         self.error, self.admin, self.controls = ShoalError, Caller(0, frozenset(), Level.ADMIN), CONTROLS
         self.reader: Callable[[], Any] = lambda: FrameReader(REQUEST_BYTES)
         self.around = (request_id, scope)
@@ -203,12 +202,13 @@ class Frames:
         whole, ended = self._read([data])
         middle = len(data) // 2
         assert repr(self._read([data[:middle], data[middle:]])) == repr((whole, ended))
-        for message in whole:
-            for read in self.around:
+        with mock.patch("trio.current_time", return_value=0.0):  # deadlines use this clock, and no event loop runs here
+            for message in whole:
+                for read in self.around:
+                    with contextlib.suppress(self.error):
+                        read(message)
                 with contextlib.suppress(self.error):
-                    read(message)
-            with contextlib.suppress(self.error):
-                self._ask(message)
+                    self._ask(message)
 
     def _read(self, parts: list[bytes]) -> tuple[list[dict[str, Any]], str | None]:
         reader, messages = self.reader(), []

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pages
 import pytest
+import trio
 
 TREE = Path(__file__).parents[3]
 BENCH, FUZZ = TREE / "tests" / "bench", TREE / "tests" / "fuzz"
@@ -128,12 +129,14 @@ def test_every_fuzz_target_checks_one_input(tmp_path):
 
 
 def test_every_fuzz_target_accepts_its_seeds():
+    clock = trio.current_time
     for name, make in runpy.run_path(str(FUZZ / "targets.py"))["TARGETS"].items():
         target = make()
         seeds = target.seeds()
         assert seeds, name
         for seed in seeds:
             target.check(seed)
+        assert trio.current_time is clock, f"{name} leaves its clock to later tests"
 
 
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="atheris has no wheel for this system")
