@@ -102,7 +102,7 @@ def hidden_cards(excluded: Iterable[Excluded]) -> Iterator[str]:
                 continue
             field, have = _LEAST_OF_CARDS[term.key], node.capabilities
             one_card = Devices("gpu", where=[MinInt(field, term.bound)])
-            if have is not None and have.satisfies(PlacementRequirement((one_card,))):
+            if have is not None and PlacementRequirement((one_card,)).satisfied_by(have):
                 seen.add(term)
                 is_gib = field.endswith("_mb") and term.bound % 1024 == 0
                 better = f"gpu[{field}>={term.bound // 1024}GiB]" if is_gib else write_term(one_card)
