@@ -33,7 +33,7 @@ from ..node.clock import shift
 from ..node.sections import LabelSource
 from .cluster_log import ClusterLog
 from .section_fields import NO_SOURCES, NodeSections, fields_of, usage_fields, volatile_fields
-from .subscriptions import LoadBands, NodeEvent, Subscriptions, changed_labels, changed_runtimes
+from .subscriptions import LoadBands, NodeEvent, Subscriptions, changed_labels, changed_runtimes, changed_services
 
 _SECTION_EVENTS: dict[int, str] = {kind: kind.name.lower() for kind in SectionKind}
 _STATES = {state: NodeState[state.name] for state in State}
@@ -148,7 +148,8 @@ class Roster:
         # A restarted node publishes its sections again: no event if nothing changed.
         if change.again and not is_awaited and (before, histories) == (record, self.histories):
             return
-        self._publish_change(kind, node_id, keys=self._changed_keys(kind, before, record))
+        keys = self._changed_keys(kind, before, record)
+        self._publish_change(kind, node_id, keys=keys, services=changed_services(before, record))
         # Other changes of this node are logged elsewhere.
         if node_id != self._view.here or change.what is ChangeKind.REFUTED:
             self.log.membership(change.what, before, record, map(self._accuser_name, member.accusers))
@@ -283,17 +284,13 @@ class Roster:
         """Reports that a claim on this node ended although its owner did not release it."""
         self._publish_change("claim-lost", node_id, detail=claim_id)
 
-    def _publish_change(
-        self, kind: str, node_id: str, other: NodeRecord | None = None, *, keys: tuple[str, ...] = (), detail: str = ""
-    ) -> None:
+    def _publish_change(self, kind: str, node_id: str, other: NodeRecord | None = None, **details: Any) -> None:
         if not self.subscriptions.is_needed:
             self.subscriptions.skip(kind)
         else:
             record = self.view.get(node_id)
             self.subscriptions.publish(
-                NodeEvent(
-                    kind=kind, node_id=node_id, record=record, other=other, at=time.time(), keys=keys, detail=detail
-                )
+                NodeEvent(kind=kind, node_id=node_id, record=record, other=other, at=time.time(), **details)
             )
 
     def _accuser_name(self, prefix: bytes) -> str:

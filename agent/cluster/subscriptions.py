@@ -37,6 +37,10 @@ VITALS = "vitals"
 # restarts lost work must see each of them. The last two name a different node or claim each time.
 _NEVER_MERGED = frozenset({"joined", "replaced", "forgotten", "name-conflict", "claim-lost"})
 
+# Kinds of change that come many times a second in a busy cluster. The subscriber of one service gets such a change only
+# if it has altered that service.
+_FREQUENT = frozenset({"claims", "runtimes", "load", "history", "engines"})
+
 # Lowest load of each band, in percent of the usable CPUs: 100 is one running task for each CPU.
 _BANDS = (("full", 100), ("busy", 50), ("light", 0))
 # Hysteresis in percentage points: a node drops to a lower band only when its load is more than this below the edge.
@@ -53,6 +57,7 @@ class NodeEvent:
     with one name, with the `other`; or for this node isolated, connected or conflict. `record` is None when the node is
     no longer in the view. `at`: Unix time. `revision`: number of changes in this run of the agent, without vitals.
     `keys`: the changed labels or runtimes. `detail`: the new band of a `load`, or the id of a lost claim.
+    `services`: see `changed_services`.
     """
 
     kind: str
@@ -63,6 +68,7 @@ class NodeEvent:
     revision: int = 0
     keys: tuple[str, ...] = ()
     detail: str = ""
+    services: frozenset[str] = frozenset()
 
 
 def changed_labels(before: NodeRecord | None, after: NodeRecord) -> tuple[str, ...]:
@@ -83,6 +89,13 @@ def changed_runtimes(before: NodeRecord | None, after: NodeRecord) -> tuple[str,
     return tuple(sorted({f"{runtime.name}/{runtime.instance}" for runtime in changed}))
 
 
+def changed_services(before: NodeRecord | None, after: NodeRecord) -> frozenset[str]:
+    """Returns the names of which a worker, ready or starting, or a supervisor was published, changed or withdrawn."""
+    old = ((), (), ()) if before is None else (before.runtimes, before.starting, before.supervisors)
+    pairs = zip(old, (after.runtimes, after.starting, after.supervisors), strict=True)
+    return frozenset(runtime.name for was, now in pairs if was != now for runtime in {*was} ^ {*now})
+
+
 @attrs.frozen
 class Missed:
     """This subscriber lost changes, and must read the whole view again."""
@@ -91,11 +104,12 @@ class Missed:
 class Subscription:
     """One subscriber's queue of changes. It receives changes inside its `with` block. Only for trio's thread."""
 
-    def __init__(self, source: Subscriptions, *, vitals: bool, limit: int = QUEUE) -> None:
+    def __init__(self, source: Subscriptions, *, vitals: bool, limit: int = QUEUE, service: str | None = None) -> None:
         self._source = source
         self._position = source.revision
         self.vitals = vitals
         self._limit = limit
+        self._service = service
         self._queue: OrderedDict[object, NodeEvent] = OrderedDict()
         # Vitals are sent after everything else. There is one entry for each node, so the number of nodes limits them.
         self._vitals: OrderedDict[str, NodeEvent] = OrderedDict()
@@ -128,6 +142,8 @@ class Subscription:
 
     def offer(self, event: NodeEvent) -> None:
         if event.kind == VITALS and not self.vitals:
+            return
+        if self._service is not None and event.kind in _FREQUENT and self._service not in event.services:
             return
         if not self._missed:
             self._put(event)
@@ -218,8 +234,8 @@ class Subscriptions:
         for subscription in self._subscriptions:
             subscription.offer(event)
 
-    def subscribe(self, *, vitals: bool = False, limit: int = QUEUE) -> Subscription:
-        return Subscription(self, vitals=vitals, limit=limit)
+    def subscribe(self, *, vitals: bool = False, limit: int = QUEUE, service: str | None = None) -> Subscription:
+        return Subscription(self, vitals=vitals, limit=limit, service=service)
 
     def keep(self) -> None:
         """Keeps the latest changes from now on, so that readers can resume."""

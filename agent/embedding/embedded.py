@@ -206,7 +206,8 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
 
     def _for_threads(self) -> object:
         self._must_run()
-        return _AgentForThreads(self, self._thread, functools.partial(self._run_blocking, math.inf))
+        run = functools.partial(self._run_blocking, math.inf)
+        return _AgentForThreads(self, self._thread, run, functools.partial(self._in_loop, self._start_stream))
 
     def _begin_watch(self, queue: Subscription, resume: str) -> ChangeKind:
         token = watch.RESUME.parse(resume) if resume else ""
@@ -363,10 +364,12 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
 
 
 class _AgentForThreads:
-    """An agent for the threads of a supervisor. Of what they use, only `watch` is bound to the agent's loop."""
+    """An agent for the threads of a supervisor. Of what they use, only `stream` is bound to the agent's loop."""
 
-    def __init__(self, agent: EmbeddedAgent, thread: int, run: Callable[..., Any]) -> None:
-        self._agent, self._thread, self._run = agent, thread, run
+    def __init__(
+        self, agent: EmbeddedAgent, thread: int, run: Callable[..., Any], start: Callable[..., TaskStream]
+    ) -> None:
+        self._agent, self._thread, self._run, self._start = agent, thread, run, start
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._agent, name)
@@ -374,14 +377,14 @@ class _AgentForThreads:
     def is_in_loop(self) -> bool:
         return threading.get_ident() == self._thread
 
-    def watch(self, **selection: Any) -> Generator[Change]:
-        changes: Any = EmbeddedAgent.watch(self._agent, **selection)
+    def stream(self, call: str, args: Mapping[str, Any]) -> Generator[Answer]:
+        answers = self._start(call, args)
         try:
-            while True:
-                yield self._run(anext, changes)
+            while (answer := self._run(answers.receive, None)) is not None:
+                yield answer
         finally:
             with contextlib.suppress(AgentClosed):
-                self._run(changes.aclose)
+                self._run(answers.close)
 
 
 def _must_be_outside_trio() -> None:

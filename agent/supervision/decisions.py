@@ -57,6 +57,8 @@ if TYPE_CHECKING:
 _ALONE_SECONDS = 10.0
 # Seconds after which a worker that is still there is told again to end.
 _REPEAT_SECONDS = 10.0
+# Seconds between two looks while something is under way, such as a start, a proof or an update. All have timers.
+LOOK_SECONDS = 0.25
 # Limit of the nodes with a free GPU that are watched for a move.
 _WATCHED_NODES = 16
 _UNWELL = Cause.LATE, Cause.OVERDUE, Cause.UNHEALTHY
@@ -64,7 +66,7 @@ _BLIND = "starts and ends nothing for now"
 
 
 class Supervision:
-    """One supervisor, which others see as the instance `me`. Call `observe` at each change, and twice a second.
+    """One supervisor, which others see as the instance `me`. Call `observe` at each change, and at `next_look`.
 
     After that, a `search` asks for a call of `place`. The free nodes are a second step, because finding them costs much
     more than listing the workers.
@@ -83,6 +85,12 @@ class Supervision:
         """The view's `isolated_on`, and since when it has been so. None while blind."""
         self._has_seen_cluster = False
         self._next_overdue_end = -math.inf
+        self._is_settled = self._seeks_capacity = False
+
+    def next_look(self, now: float) -> float:
+        """Returns when `observe` is due if the view stays the same. That is never, while all is in order."""
+        search_at = self._starter.next_search if self._seeks_capacity else self._mover.next_search
+        return max(now + LOOK_SECONDS, search_at if self._is_settled else now)
 
     def labels(self, now: float) -> dict[str, Label]:
         """Returns what this supervisor tells the cluster."""
@@ -107,10 +115,11 @@ class Supervision:
         """Takes the place of `observe` while there is no view to trust."""
         self._book.once("sight", warning(f"{_BLIND}: {reason}"))
         self._sight = self.search = None
+        self._is_settled = False
         return self._book.take()
 
     def observe(self, whole: WorkersView, now: float) -> list[SupervisorOrder]:
-        self.search = None
+        self.search, self._is_settled = None, False
         if (view := self._trusted(whole, now)) is None:
             return self._book.take()
         if users := " and ".join(view.other_users):
@@ -139,11 +148,15 @@ class Supervision:
         sets = self._sets(now)
         self._mover.follow(sets, now, has_starts=bool(self._starter.placed), may_end=is_sure)
         self._plan_starts(missing, sets, view, now)
-        return self._book.take()
+        orders = self._book.take()
+        self._seeks_capacity = missing > 0
+        self._is_settled = not orders and missing == self._missing(sets) and not self._has_timers(sets, whole, now)
+        return orders
 
     def place(self, free: FreeNodes, now: float) -> list[SupervisorOrder]:
         """Starts the missing workers, given the answer to `search`."""
         sets, starter = self._sets(now), self._starter
+        self._is_settled = self._is_settled and not free.names
         if self.search is not None and self.search.is_for_move:
             if (node_id := self._mover.choose(free, sets, now)) is not None:
                 starter.begin(node_id, free.names[node_id], RoomSearch(), now)
@@ -172,6 +185,14 @@ class Supervision:
 
     def _sets(self, now: float) -> WorkerSets:
         return WorkerSets.of(self._seen.values(), self.role, self._service.start_seconds, now)
+
+    def _has_timers(self, sets: WorkerSets, view: WorkersView, now: float) -> bool:
+        """Returns True if time alone can change a decision, apart from the searches."""
+        steady = sum(seen.serves and seen.is_proven for seen in sets.current)
+        # A suspect one is left out of the view after some time, without an event.
+        has_suspects = any(each.state == "suspect" for each in (*view.workers, *view.supervisors))
+        is_changing = self._starter.placed or view.vacating or self.is_updating(now)
+        return bool(is_changing) or has_suspects or steady < len(self._seen) or steady > self.role.count
 
     def _missing(self, sets: WorkerSets) -> int:
         missing = self.role.count - len(sets.counted)

@@ -15,7 +15,7 @@ from ..client.client import Client
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
 from .host_loop import HostLoop, current_loop
-from .loop import WatchingClient
+from .sight import WatchingClient
 from .supervisor import Supervisor, supervise_on
 
 _Result = TypeVar("_Result")

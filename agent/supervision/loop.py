@@ -1,6 +1,7 @@
 """`SupervisorLoop`: shows the agent's view to the decisions, and carries out their orders.
 
-One thread decides. Whatever may block has a thread of its own, and reports to that one.
+One thread decides, and sleeps until its service changes or a timer is due. Whatever may block has a thread of its own,
+and reports to that one.
 """
 
 from __future__ import annotations
@@ -9,25 +10,24 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
 from ...capabilities.values.values import STR_BYTES
 from ..client import requests
 from ..client.claim import new_id
-from ..client.methods.any_client import AnyClient
-from ..client.values import Change, Label, Worker
+from ..client.values import Label, Worker
 from ..client.worker_labels import FAILED_AT, FAILURE
 from ..errors import AgentClosed, DeadlinePassed, ShoalError, UpdateFailed
 from ..jobs.queue.process.tie import Tie
 from ..jobs.submitting import Job
-from .decisions import Supervision
+from .decisions import LOOK_SECONDS, Supervision
 from .events import SupervisorEvent, SupervisorOrder, named, setback, warning
 from .reach import why_unreachable
 from .room import RoomFinder
-from .sight import Lookout, Presence
+from .sight import Lookout, Presence, WatchingClient, changes_of
 from .starts import end_of_log, run_start
 from .values import (
     STEADY_SECONDS,
@@ -42,16 +42,8 @@ from .values import (
 )
 from .workers import end_worker, holds_room
 
-# Seconds between two looks while nothing changes, because the decisions have timers.
-_LOOK_SECONDS = 0.25
-_OF_NO_EFFECT = ("bookmark", "keys")
-_OF_ROOM_ALONE = ("load", "claims", "history", "engines", "vitals")
-
-
-class WatchingClient(AnyClient, Protocol):
-    """A client or an embedded agent whose calls block, and that any thread may use."""
-
-    def watch(self, *, labels: bool = True, bookmarks: bool = False) -> Iterator[Change]: ...
+# Limit in seconds of a sleep. A frozen agent sends no event, and only a call that times out reveals it.
+_LONGEST_SLEEP = 60.0
 
 
 class SupervisorLoop:
@@ -134,22 +126,25 @@ class SupervisorLoop:
     def _watch(self) -> None:
         while self._failure is None:
             with contextlib.suppress(ShoalError):
-                for change in self._shoal.watch(labels=False, bookmarks=True):
+                for has_changed in changes_of(self._shoal, self._name):
                     if self._failure is not None:
                         return
-                    if change.kind not in _OF_NO_EFFECT:
-                        self._room.has_changed = True
-                        if change.kind not in _OF_ROOM_ALONE and self._inbox.empty():
-                            self._inbox.put(None)
-            time.sleep(_LOOK_SECONDS)
+                    if has_changed:
+                        self._wake()
+            self._wake()
+            time.sleep(LOOK_SECONDS)
+
+    def _wake(self) -> None:
+        if self._inbox.empty():
+            self._inbox.put(None)
 
     def _decide(self) -> None:
         try:
             with contextlib.closing(self._presence):
                 while self._failure is None:
-                    self._look()
+                    seconds = min(self._look(), _LONGEST_SLEEP)
                     with contextlib.suppress(Empty):
-                        if (failed := self._inbox.get(timeout=_LOOK_SECONDS)) is not None:
+                        if (failed := self._inbox.get(timeout=seconds)) is not None:
                             self._hear(*failed)
         except BaseException as error:
             self._fail(error)
@@ -160,24 +155,31 @@ class SupervisorLoop:
             tie.cut()
         self._obey(self._decisions.start_failed(number, failure, time.monotonic()))
 
-    def _look(self) -> None:
-        decisions, ready = self._decisions, ()
+    def _look(self) -> float:
+        """Returns the seconds until the next look is due."""
+        decisions, ready, token = self._decisions, (), self._lookout.token
         try:
             view = self._lookout.view(self._presence.user, decisions.nodes_in_doubt)
         except ShoalError as error:
             self._obey(decisions.blind(error.message))
         else:
             view = view._replace(vacating={worker.node_id for worker in tuple(self._vacating)})
+            self._room.has_changed |= self._lookout.token != token
             self._obey(decisions.observe(view, time.monotonic()))
             if decisions.search is not None:
                 self._obey(decisions.place(self._room.find(decisions.search), time.monotonic()))
             ready = decisions.ready(time.monotonic())
         labels = {key: _as_label(value) for key, value in decisions.labels(time.monotonic()).items()}
-        with contextlib.suppress(ShoalError):  # the next look tries again
+        now = time.monotonic()
+        seconds = decisions.next_look(now) - now
+        try:
             self._presence.show({**labels, **self._last_failure})
+        except ShoalError:
+            seconds = LOOK_SECONDS  # to try again
         with self._changed:
             self._ready, self._is_updating = ready, decisions.is_updating(time.monotonic())
             self._changed.notify_all()
+        return seconds
 
     def _obey(self, orders: Sequence[SupervisorOrder]) -> None:
         for order in orders if self._failure is None else ():
@@ -237,7 +239,7 @@ class SupervisorLoop:
         if problem := end_worker(self._shoal, worker):
             self._announce(warning(problem))
         while not problem and self._failure is None and holds_room(self._shoal, worker):
-            time.sleep(2 * _LOOK_SECONDS)
+            time.sleep(2 * LOOK_SECONDS)
         self._vacating.remove(worker)
 
     def _dial(self, worker: Worker) -> None:
@@ -247,6 +249,7 @@ class SupervisorLoop:
                 time.sleep(STEADY_SECONDS)  # it may just have ended
                 if (problem := why_unreachable(worker, node.addr)) and worker in self._ready and self._failure is None:
                     self._announce(setback(f"{named(worker)} {problem}", is_warning=True))
+                    self._wake()  # to publish the failure
 
     def _give_up(self, revision: int) -> None:
         time.sleep(STEADY_SECONDS)  # for the other supervisors to hear of it, and for the job's end to be known

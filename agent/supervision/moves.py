@@ -39,13 +39,17 @@ class Mover:
         self._free_since: dict[str, float] = {}
         self._failures = Counter[str]()
         self._next_search = -math.inf
-        self._may_begin = False
+        self._may_begin = self._seeks_gpu = False
         self.wants_search: bool = False
         self.why: str = ""
 
     @property
     def is_moving(self) -> bool:
         return self._move is not None
+
+    @property
+    def next_search(self) -> float:
+        return self._next_search if self._seeks_gpu else math.inf
 
     def follow(self, sets: WorkerSets, now: float, *, has_starts: bool, may_end: bool) -> None:
         role = self._role
@@ -61,7 +65,8 @@ class Mover:
         # Without --update, this supervisor's command must not replace another one.
         is_own = bool(on_cpu) and all(role.is_like_own(seen.revision) for seen in on_cpu)
         is_in_charge = is_own and role.is_first and not (role.is_outdated or role.revision.is_trial or sets.outdated)
-        self.wants_search = is_in_charge and not role.older_release_on and now >= self._next_search
+        self._seeks_gpu = is_in_charge and not role.older_release_on
+        self.wants_search = now >= self.next_search
         self._may_begin = is_settled and may_end and len(sets.current) == role.count and not sets.ending
         if not is_in_charge:
             self.why = ""

@@ -28,7 +28,7 @@ class Starter:
         self._last_number = 0
         self._room: tuple[bool, float] | None = None
         """The searches have found room, or none, since this time."""
-        self._next_search = -math.inf
+        self.next_search: float = -math.inf
 
     @property
     def placed(self) -> list[StartWorker]:
@@ -42,10 +42,10 @@ class Starter:
         return now - self._open[start]
 
     def may_search(self, now: float) -> bool:
-        return now >= self._next_search and not self._failures.pauses_all(now)
+        return now >= self.next_search and not self._failures.pauses_all(now)
 
     def forget_room(self) -> None:
-        self._room, self._next_search = None, -math.inf
+        self._room, self.next_search = None, -math.inf
 
     def forget_lack(self) -> None:
         """Notes that room is about to become free, so that the time without it does not count."""
@@ -57,7 +57,7 @@ class Starter:
         if self._room is None or self._room[0] != bool(free.names):
             self._room = bool(free.names), now
         if not free.names:
-            self._next_search = now + _SEARCH_SECONDS
+            self.next_search = now + _SEARCH_SECONDS
         return now - self._room[1]
 
     def spread(self, free: FreeNodes, counted: Sequence[Worker], number: int, now: float) -> list[str]:

@@ -34,7 +34,7 @@ def all_of(*requirements: str) -> str:
 class RoomFinder:
     """Searches room for a `request`, which has arguments of `reserve`.
 
-    Any thread may set `has_changed` when the cluster has, and `learned`: a requirement that a start has added.
+    Set `has_changed` when the cluster has. Any thread may set `learned`: a requirement that a start has added.
     """
 
     def __init__(self, shoal: AnyClient, request: Mapping[str, Any]) -> None:

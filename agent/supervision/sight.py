@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
+from ..client.methods.any_client import AnyClient
 from ..client.values import Label, Worker, Workers
 from ..client.worker_labels import EDITION
-from ..errors import NoMatch, Refused, TryAgain, UnknownCall
+from ..errors import BadArgument, NoMatch, Refused, TryAgain, UnknownCall
 from .values import NodeClosure, WorkersView
-
-if TYPE_CHECKING:
-    from ..client.methods.any_client import AnyClient
 
 # Seconds for which an agent that has just started may still be looking for the other nodes, and so for their workers.
 _JOIN_SECONDS = 10.0
 _CLOSURES = {"dead": NodeClosure.DEAD, "left": NodeClosure.LEFT, "draining": NodeClosure.DRAINING}
+_NOT_OF_WORKERS = ("bookmark", "keys", "load", "claims", "history", "engines")
+
+
+class WatchingClient(AnyClient, Protocol):
+    """A client or an embedded agent whose calls block, and that any thread may use."""
+
+    def stream(self, call: str, args: Mapping[str, Any]) -> Generator[dict[str, Any]]: ...
+
+
+def changes_of(shoal: WatchingClient, name: str) -> Iterator[bool]:
+    """Yields True when the view of a name may have changed, and False after each 5 s of quiet. Raises ShoalError."""
+    asked = {"labels": False, "bookmarks": True}
+    try:
+        yield from (event["event"] != "bookmark" for event in shoal.stream("watch", {**asked, "service": name}))
+    except BadArgument:  # an agent before release 0.7 sends all events
+        yield from (event["event"] not in _NOT_OF_WORKERS for event in shoal.stream("watch", asked))
 
 
 def own_view(found: Workers, user: str) -> WorkersView:
@@ -30,18 +44,22 @@ def is_joining(status: Mapping[str, Any]) -> bool:
 
 
 class Lookout:
-    """Reads the view of one name from an agent. After the first `view`, `node` is the name of its node."""
+    """Reads the view of one name from an agent. After the first `view`, `node` is the name of its node.
+
+    `token` differs after each change of the cluster, also of its claims.
+    """
 
     def __init__(self, shoal: AnyClient, name: str) -> None:
         self._shoal, self._name = shoal, name
         self.node: str = ""
+        self.token: str = ""
         self._generation: int | None = None
         """That of the agent, once it knows its cluster."""
 
     def view(self, user: str, in_doubt: Callable[[Sequence[Worker]], Iterable[str]]) -> WorkersView:
         """Returns what the agent knows. Raises ShoalError if that cannot be trusted."""
         found, here = self._shoal.workers(self._name), self._shoal.show()
-        self.node = here.name
+        self.node, self.token = here.name, found.picture.token
         if here.generation != self._generation:
             if is_joining(self._shoal.status()):
                 raise TryAgain("the agent has just started, and looks for the other nodes")

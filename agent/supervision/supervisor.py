@@ -20,8 +20,9 @@ from ..jobs.options import AMOUNTS, job_options, listed
 from ..jobs.submitting import AGENT_SECONDS, submit
 from .command import WorkerCommand, command_digest, digest_of, node_choice
 from .events import SupervisorEvent, warning
-from .loop import SupervisorLoop, WatchingClient
+from .loop import SupervisorLoop
 from .room import all_of
+from .sight import WatchingClient
 from .values import START_SECONDS, Service
 from .workers import end_workers, next_revision
 

@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
+import attrs
 import trio
 
 from ....capabilities.values.checks import flag, text
@@ -16,7 +17,7 @@ from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
 from ..answer_forms import in_pages
 from ..arguments import Argument
-from ..node_maps import LABELS, NodeMaps, by_name, node_to_map
+from ..node_maps import LABELS, WORKER_NAME, NodeMaps, by_name, node_to_map
 from ..registry import Answer, Pages, Request, Send, stream
 
 # Limit in bytes of a resume token. Valid tokens have about 30 bytes, so longer input is refused before it is parsed.
@@ -24,9 +25,10 @@ _TOKEN_BYTES = 64
 # Seconds without a change after which a bookmark is sent. As in Kubernetes, it shows that the reader is up to date.
 BOOKMARK_SECONDS = 5.0
 RESUME = Argument("resume", text(_TOKEN_BYTES, empty=True), default="")
+_SERVICE = attrs.evolve(WORKER_NAME, name="service")
 
 
-@stream(LABELS, Argument("vitals", flag, default=False), Argument("bookmarks", flag, default=False), RESUME)
+@stream(LABELS, Argument("vitals", flag, default=False), Argument("bookmarks", flag, default=False), RESUME, _SERVICE)
 async def watch(request: Request, send: Send) -> None:
     """Sends a snapshot of all nodes, then one event for each change, until the client cancels.
 
@@ -34,9 +36,12 @@ async def watch(request: Request, send: Send) -> None:
     after a lost connection, pass the last token as `resume`. The stream then begins with `resumed` and the missed
     changes. If the agent no longer has them, it sends a new snapshot, named `resync`. With `bookmarks`, the agent sends
     a `bookmark` with the token after each 5 s without a change.
+
+    With the name of a `service`, the events `claims`, `runtimes`, `load`, `history` and `engines` are left out, unless
+    they bring a change of that name's workers or supervisors.
     """
-    agent, token = request.agent, request.arguments["resume"]
-    with agent.subscriptions.subscribe(vitals=request.arguments["vitals"]) as subscription:
+    agent, token, service = request.agent, request.arguments["resume"], request.arguments["service"]
+    with agent.subscriptions.subscribe(vitals=request.arguments["vitals"], service=service) as subscription:
         first = subscription.begin_watch(token, all_vitals(agent))
         if first == "resumed":
             await send({"event": first, "isolated": agent.view.isolated, "token": token})

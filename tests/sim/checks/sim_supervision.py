@@ -95,6 +95,8 @@ class Machine:
     starts: dict = field(default_factory=dict)
     vacating: list = field(default_factory=list)
     others: int = 0
+    sleep: tuple = (None, None, 0)
+    """The supervisor, the view that it has last seen, and the time of its next look."""
     lines: list = field(default_factory=list)
     """The installed service and revision, after the earlier ones while it is on trial."""
 
@@ -107,15 +109,16 @@ class World:
     """`slots`: how many workers each node holds. The first `supervisors` nodes run one each.
 
     The workers are a model, which the nodes numbered `without_gpu` run on the CPU. With `is_off`, no node has booted.
+    Supervisors sleep as long as they ask for, unless `sleeps` is false.
     """
 
     def __init__(
         self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5), drain_seconds=1.5, limit=math.inf,
-        without_gpu=(), is_off=False,
+        without_gpu=(), is_off=False, sleeps=True,
     ):  # fmt: skip
         self.chance, self.now, self.count, self._load_seconds = Random(seed), 0.0, count, load_seconds
         self._drain_seconds, self._limit, self.start_seconds = drain_seconds, limit, max(60, 2 * load_seconds[1])
-        self.fewest_serving, self.given_up = math.inf, []
+        self.fewest_serving, self.given_up, self.looks, self._sleeps = math.inf, [], 0, sleeps
         self.machines = [
             Machine(f"n{at}", each, self.chance.uniform(-3600, 3600), at < supervisors) for at, each in enumerate(slots)
         ]
@@ -287,21 +290,28 @@ class World:
     def _supervise(self, machine):
         core, now = machine.supervision, self.now
         if not machine.has_agent:
-            machine.agent_since = now
+            machine.agent_since, machine.sleep = now, (None, None, 0)
             self._obey(machine, core.blind("no agent"))
         elif len(machine.knows) < len(self.machines) and now < machine.agent_since + RESTARTING:
             self._obey(machine, core.blind("joining"))
-        else:
-            self._obey(machine, core.observe(self._view(machine), now))
+        elif self._is_awake(machine, view := self._view(machine)):
+            self.looks += 1
+            self._obey(machine, core.observe(view, now))
             if core.search:
                 orders = core.place(self._free(machine, core.search), now)
                 if core.search.is_for_move:
                     self.moves += [(now, each.node) for each in orders if isinstance(each, StartWorker)]
                 self._obey(machine, orders)
             machine.entry = machine.entry._replace(labels=core.labels(now))
+            machine.sleep = core, view, core.next_look(now)
         for start, due in list(machine.starts.values()):
             if now >= due:
                 self._try(machine, start)
+
+    def _is_awake(self, machine, view):
+        core, seen, until = machine.sleep
+        has_changed = core is not machine.supervision or _of_service(view) != _of_service(seen)
+        return not self._sleeps or has_changed or self.now >= until
 
     def _view(self, machine):
         workers, supervisors, closed = [], [], {}
@@ -368,6 +378,7 @@ class World:
                 return
         if start.node is not None and self.now > machine.starts[start.number][1] + 3:
             del machine.starts[start.number]
+            machine.sleep = None, None, 0
             self._obey(
                 machine,
                 machine.supervision.start_failed(start.number, StartFailure("no claim", is_refusal=True), self.now),
@@ -380,6 +391,7 @@ class World:
         if process in node.processes or not self._reaches(machine, node):
             self.after(1, lambda: self._hear_of_end(machine, core, start, node, process))
         else:
+            machine.sleep = None, None, 0
             self._obey(machine, core.start_failed(start.number, StartFailure("its job has ended"), self.now))
 
     def _end(self, machine, worker, cause):
@@ -403,6 +415,10 @@ class World:
 
     def spread(self):
         return Counter(self.ready())
+
+
+def _of_service(view):
+    return view.workers, view.supervisors, view.isolated_on
 
 
 def _allows(search, name):

@@ -255,3 +255,16 @@ def test_a_gpu_on_which_the_model_fails_is_tried_ever_more_rarely_and_one_with_w
     awaited.has_waiters = False
     world.run(60)
     assert (world.ready(), world.fewest_serving) == (["n2"], 1), story(0, world)
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_sleeping_changes_no_decision_and_delays_none(seeds):
+    for seed in seeds[::11]:
+        cluster = any_cluster(seed) | {"without_gpu": range(seed % 4)}
+        sleeping, polling = worlds = [World(seed, sleeps=sleeps, **cluster) for sleeps in (True, False)]
+        for world in worlds:
+            world.run(20)
+            random_faults(world, 8, (*FAULTS, "overload", "broken", "compete", "update"))
+            world.run(60)
+        assert sleeping.log == polling.log, seed
+        assert sleeping.looks < polling.looks

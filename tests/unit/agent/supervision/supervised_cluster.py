@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from shoal.agent import Job, supervise
 from shoal.agent.client.values import Picture, Worker, Workers
-from shoal.agent.errors import DeadlinePassed, NoMatch, UnknownNode
+from shoal.agent.errors import BadArgument, DeadlinePassed, NoMatch, UnknownNode
 from shoal.agent.jobs.queue.process.tie import CURRENT_TIE
 
 
@@ -40,7 +40,7 @@ class FakeJob(Job):
 class Cluster:
     """`errors`: what each method or call raises. `on_job` decides what becomes of a job; by default it serves."""
 
-    socket_path, own, version = "/run/a.sock", None, "0.6.0"
+    socket_path, own, version = "/run/a.sock", None, "0.7.0"
 
     def __init__(self, clock):
         self.clock, self.nodes, self.rows, self.supervisors = clock, {}, [], []
@@ -155,8 +155,9 @@ class Cluster:
         rows, supervisors = (
             [each for each in all_ if name in (None, each.name)] for all_ in (self.rows, self.supervisors)
         )
+        token = repr((self._watched(), self.nodes, self.holding))
         latest = {each.instance: each for each in supervisors}
-        return Workers(rows, tuple(latest.values()), picture=lambda: Picture(isolated=self.is_isolated))
+        return Workers(rows, tuple(latest.values()), picture=lambda: Picture(isolated=self.is_isolated, token=token))
 
     @contextlib.contextmanager
     def published(self, name, instance, handle, *, state, labels):
@@ -170,15 +171,22 @@ class Cluster:
         finally:
             self.supervisors = [each for each in self.supervisors if each is not row]
 
-    def watch(self, *, labels, bookmarks):
-        self._note("watch")
-        while True:
-            if self.clock.wait(lambda: self.changes, 5 if bookmarks else None):
-                if isinstance(kind := self.changes.pop(0), Exception):
-                    raise kind
-                yield SimpleNamespace(kind=kind)
-            else:
-                yield SimpleNamespace(kind="bookmark")
+    def _watched(self):
+        nodes = [(node.state, node.schedulable, node.generation) for node in self.nodes.values()]
+        return [*self.rows], [*self.supervisors], nodes, self.is_isolated, "workers" in self.errors
+
+    def stream(self, call, arguments):
+        """Sends an event at each change of the workers and nodes, and those in `changes`."""
+        self._note(call, arguments)
+        if "service" in arguments and self.version < "0.7":
+            raise BadArgument("argument service: there is no such argument")
+        kind = "snapshot"
+        while not isinstance(kind, Exception):
+            shown = self._watched()
+            yield {"event": kind}
+            has_changed = self.clock.wait(lambda shown=shown: self.changes or self._watched() != shown, 5)
+            kind = self.changes.pop(0) if self.changes else "runtimes" if has_changed else "bookmark"
+        raise kind
 
     def find(self, requirement, *, labels):
         return [node for node in self.nodes.values() if node.state == "alive" and _satisfies(node, requirement)]

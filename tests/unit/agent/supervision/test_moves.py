@@ -65,7 +65,7 @@ def test_workers_move_one_at_a_time_and_spread_over_the_gpus(cluster, clock, on_
             cluster.add_node(node, way="one_gpu")
         cluster.load_seconds = 20
         clock.sleep(110)
-    assert (moves(cluster), cluster.instances()) == ([51, 86], ["b1", "c1"])
+    assert (moves(cluster), cluster.instances()) == ([50.5, 85.5], ["b1", "c1"])
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_a_gpu_on_which_it_fails_is_tried_ever_more_rarely(cluster, clock, on_cp
         cluster.on_job = {"fails": cluster.fail, "is refused": bool, "gets the CPU": on_the_cpu}[how]
         clock.sleep(120)
         assert remark(cluster) == "a move to b has failed; the next comes when a GPU there has been free for 2m"
-    assert (moves(cluster), cluster.instances()) == ([50.75, 115.75], ["a1"])
+    assert (moves(cluster), cluster.instances()) == ([50.5, 115.5], ["a1"])
 
 
 def test_a_move_that_succeeds_clears_the_failures_of_its_node(cluster, clock, on_cpu):

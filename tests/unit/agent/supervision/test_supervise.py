@@ -385,31 +385,40 @@ def test_nothing_starts_once_the_block_has_ended(cluster, clock):
     assert (cluster.starts, cluster.supervisors) == ([], [])
 
 
-@pytest.mark.parametrize(
-    ("kind", "is_at_once"), [("runtimes", True), ("load", False), ("claims", False), ("keys", False)]
-)
-def test_a_change_of_the_workers_is_seen_at_once_also_after_the_watch_broke(cluster, clock, kind, is_at_once):
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
+def test_an_idle_supervisor_sleeps_until_its_workers_change_also_after_the_watch_broke(cluster, clock, version):
+    cluster.version = version
     with cluster.supervise() as supervisor:
         supervisor.wait()
         cluster.changes.append(Unreachable("restarts"))
-        clock.sleep(1.01)
+        clock.sleep(15)
+        cluster.asked.clear()
+        cluster.changes += ["claims", "load"] * (version == "0.6.0")  # a newer agent does not send them
+        clock.sleep(50)
+        assert cluster.asked == []
         cluster.remove("a1")
-        cluster.changes.append(kind)
         clock.sleep(0.01)
-        assert ("a1 on a has ended soon after it was ready" in cluster.lines) == is_at_once
-        cluster.await_line("has ended", 0.25)
+        assert len(cluster.starts) == 2
 
 
-@pytest.mark.parametrize(("kind", "workers"), [("claims", 1), ("bookmark", 0), ("keys", 0)])
-def test_after_a_slow_search_only_a_change_of_the_cluster_brings_the_next(cluster, clock, kind, workers):
-    explain, cluster.nodes["a"].slots, cluster.nodes["b"].slots = cluster._explain, 0, 0
-    cluster._explain = lambda arguments: (clock.sleep(0.1), explain(arguments))[1]
+def test_a_supervisor_that_seeks_capacity_looks_once_a_second(cluster, clock):
+    cluster.nodes["b"].slots = 0
+    with cluster.supervise(3):
+        clock.sleep(30)
+        cluster.asked.clear()
+        clock.sleep(10)
+        assert len(cluster.arguments_of("workers")) == 10
+
+
+@pytest.mark.parametrize("has_changed", [True, False])
+def test_after_a_slow_search_only_a_change_of_the_cluster_brings_the_next(cluster, clock, has_changed):
+    explain, free = cluster._explain, cluster._free
+    cluster._explain, cluster._free = lambda arguments: (clock.sleep(0.1), explain(arguments))[1], lambda _: []
     with cluster.supervise():
         clock.sleep(3)
-        cluster.nodes["a"].slots = 1
-        cluster.changes.append(kind)
+        cluster._free, cluster.nodes["a"].slots = free, 2 + has_changed
         clock.sleep(5)
-    assert len(cluster.rows) == workers
+    assert len(cluster.rows) == has_changed
 
 
 def test_without_its_agent_it_does_nothing_and_no_worker_counts_as_ready(cluster, clock):
@@ -477,7 +486,7 @@ def test_labels_that_the_agent_refuses_end_nothing_and_those_that_it_missed_are_
     ("call", "error", "words"),
     [
         ("published", Refused("the section is full"), "the section is full"),
-        ("call workers", UnknownCall("workers"), "the agent has release 0.6.0, which knows no workers"),
+        ("call workers", UnknownCall("workers"), "the agent has release 0.7.0, which knows no workers"),
     ],
 )
 def test_it_does_not_begin_where_it_cannot_show_itself(cluster, call, error, words):
