@@ -36,6 +36,9 @@ RECEIVE_BYTES = 256 << 10
 GRACE_S = 2.0
 # Limit of a request's deadline in seconds. Longer timeouts are cut to this, because infinity cannot be sent.
 LONGEST_SECONDS = 24 * 3600
+# Limit of the workers, supervisors and other runtimes on a node. One ordinary user may take three quarters of it.
+MAX_RUNTIMES = 64
+USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
 # Flow control of streams: the agent may send `CREDIT` replies ahead; the client adds credit every `REFILL` replies.
 CREDIT = 64
 REFILL = 32

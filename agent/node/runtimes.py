@@ -22,6 +22,7 @@ import trio
 
 from ...gossip.values.member import SECTION_LIMIT
 from ...placement.nodes.runtimes import RESTART_SECONDS, Runtime
+from ..client.protocol import MAX_RUNTIMES, USER_RUNTIMES
 from ..client.worker_labels import EDITION, NEAR_LIMIT, OWN_PREFIX, TROUBLE, number_label
 from ..errors import Refused, StateUnusable
 from ..log import Log
@@ -33,10 +34,8 @@ log: Log = Log("shoal.runtimes")
 
 # Limit of the bytes that describe the runtimes, because the section is sent to every node after each change.
 SECTION_BYTES = 8 << 10
-MAX_RUNTIMES = 64
-# One ordinary user may take three quarters of both limits. The rest stays free for other users.
+# One ordinary user may take three quarters of them. The rest stays free for other users.
 _USER_BYTES = SECTION_BYTES * 3 // 4
-_USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
 # shoal's own labels count against neither limit, up to this many bytes: 80 for each runtime that a node can have.
 _OWN_LABEL_BYTES = 5 << 10
 # Limit of the bytes that describe the notes of proxies, about 20 of them. They count against no other limit.
@@ -229,9 +228,9 @@ def _check_limits(entries: Sequence[_Published], uid: int | None) -> None:
     if len(runtimes) > MAX_RUNTIMES:
         raise Refused(f"a node can have at most {MAX_RUNTIMES} runtimes", hint="withdraw another runtime first")
     own = [] if uid is None else _largest((entry for entry in entries if entry.uid == uid), _counted_bytes)
-    if len(own) > _USER_RUNTIMES or _counted_bytes(own) > _USER_BYTES:
+    if len(own) > USER_RUNTIMES or _counted_bytes(own) > _USER_BYTES:
         raise Refused(
-            f"one user may publish at most {_USER_RUNTIMES} runtimes on this node, with {_USER_BYTES} bytes in total",
+            f"one user may publish at most {USER_RUNTIMES} runtimes on this node, with {_USER_BYTES} bytes in total",
             hint="withdraw another runtime first; this limit does not apply to root and the agent's user",
         )
     troubled = _largest((entry.with_trouble(NEAR_LIMIT) for entry in entries), _whole_bytes)

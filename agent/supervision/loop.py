@@ -104,6 +104,7 @@ class SupervisorLoop:
     def running(self) -> Generator[None]:
         self._room.check()
         self._presence.show(self._decisions.labels(time.monotonic()))
+        self._room.user = self._presence.user
         deciding = _in_thread(self._decide)
         try:
             _in_thread(self._watch)

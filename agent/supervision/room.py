@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ..client.models.engine_jobs import SLOW_WAYS
+from ..client.protocol import MAX_RUNTIMES, USER_RUNTIMES
 from ..errors import BadRequirement, ShoalError
 from ..jobs.agent_client import only_with
 from .values import FreeNodes, RoomSearch
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
 
 # Limit of the nodes in one explanation.
 _MOST_NODES = 1000
+# Number of further nodes that a search asks for. The agent packs, so the nodes with the fewest workers come last.
+_SPARE_NODES = 64
 _ASKED = ("cpus", "memory", "gpus", "gpu_memory", "resources", "options")
 _NODE_CHOICE = ("node.id", "node.name")
 # A search reads every node. So after one that found nothing, the next waits for a multiple of its time. It is small if
@@ -34,12 +38,14 @@ def all_of(*requirements: str) -> str:
 class RoomFinder:
     """Searches room for a `request`, which has arguments of `reserve`.
 
-    Set `has_changed` when the cluster has. Any thread may set `learned`: a requirement that a start has added.
+    Set `has_changed` when the cluster has, and `user` to the agent's name of this user. Any thread may set `learned`:
+    a requirement that a start has added.
     """
 
     def __init__(self, shoal: AnyClient, request: Mapping[str, Any]) -> None:
         self._shoal, self._request = shoal, request
         self.has_changed: bool = False
+        self.user: str = ""
         self.learned: str = ""
         self._last: tuple[RoomSearch | None, FreeNodes] = None, FreeNodes({})
         self._searched_at, self._took = -math.inf, 0.0
@@ -111,23 +117,41 @@ class RoomFinder:
             return FreeNodes({}, "this node takes no further worker now")
         if search.is_for_move:
             return self._free_gpus(search)
-        explained = self._explain(search)
+        explained = self._explain(search._replace(limit=search.limit + _SPARE_NODES))
         if not (eligible := explained["eligible"]):
             is_busy = explained["verdict"] == "busy"
             # The short lists may hold only nodes that were not asked for.
             why = _nearest(explained) or _nearest(self._explain(search._replace(limit=_MOST_NODES)))
             head = "the nodes that fit are busy" if is_busy else "no node that takes work fits"
             return FreeNodes({}, f"{head} ({why})" if why else head, is_busy=is_busy)
+        if not (usable := [row for row in eligible if not self._limit_reached(row)]):
+            if len(eligible) < min(explained["eligible_count"], _MOST_NODES):
+                return self._free_nodes(search._replace(limit=_MOST_NODES))
+            return FreeNodes(
+                {}, f"the nodes that fit are full ({eligible[0]['name']}: {self._limit_reached(eligible[0])})"
+            )
         # A model also fits where it would crawl on the CPU. As a job does, a worker waits for a GPU instead.
-        fast = [row for row in eligible if row.get("way") not in SLOW_WAYS]
+        fast = [row for row in usable if row.get("way") not in SLOW_WAYS]
         if not fast and any(node.gpus_taken for node in self._shoal.find(self.requirement(search), labels=False)):
             return FreeNodes({}, "no GPU has room for the model now", is_busy=True)
-        return FreeNodes({row["node_id"]: row["name"] for row in fast or eligible})
+        request, rows = self._request, fast or usable
+        needs_gpus = request.get("gpus") or request.get("gpu_memory") or request.get("task", {}).get("model")
+        return FreeNodes({row["node_id"]: row["name"] for row in (rows if needs_gpus else _fewest_workers_first(rows))})
+
+    def _limit_reached(self, row: Mapping[str, Any]) -> str:
+        """Returns the limit for which a node would refuse another worker, or "". An agent before 0.7 does not tell."""
+        published: Mapping[str, int] = row.get("published", {})
+        if sum(published.values()) >= MAX_RUNTIMES:
+            return f"it has its limit of {MAX_RUNTIMES} workers and supervisors"
+        # Administrators are exempt. A user who is above the limit is one on that node, and one here probably is.
+        if published.get(self.user) == USER_RUNTIMES and self._shoal.call("hello")["level"] != "admin":
+            return f"it has its limit of {USER_RUNTIMES} workers and supervisors for one user"
+        return ""
 
     def _free_gpus(self, search: RoomSearch) -> FreeNodes:
         if "task" not in self._request:
             return FreeNodes({}, "only the workers of a command are moved to a GPU")
-        eligible = self._explain(search)["eligible"]
+        eligible = [row for row in self._explain(search)["eligible"] if not self._limit_reached(row)]
         if not (names := {row["node_id"]: row["name"] for row in eligible if row["way"] not in (None, *SLOW_WAYS)}):
             return FreeNodes({}, "no GPU that it may use has room for it")
         # In line, the move would come before the waiters of each user who holds more.
@@ -135,6 +159,18 @@ class RoomFinder:
         awaited = {row["node_id"] for row in stocks["nodes"] if row["waiters"]}
         free = {node_id: name for node_id, name in names.items() if node_id not in awaited}
         return FreeNodes(free, "others wait in line for the nodes with a free GPU")
+
+
+def _fewest_workers_first(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Reorders the nodes of each kind among themselves, so that one failure takes few services with it."""
+
+    def kind(row: Mapping[str, Any]) -> object:
+        return row.get("tier"), row.get("weight"), row.get("has_gpus")
+
+    of_kind = defaultdict[object, list[Mapping[str, Any]]](list)
+    for row in sorted(rows, key=lambda row: row.get("workers", 0)):
+        of_kind[kind(row)].append(row)
+    return [of_kind[kind(row)].pop(0) for row in rows]
 
 
 def _nearest(explained: Mapping[str, Any]) -> str:

@@ -5,6 +5,7 @@ Used by the agent's calls of placement and history.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import attrs
@@ -169,12 +170,18 @@ def _line(line: Line) -> Plain:
 
 
 def _eligible(eligible: Eligible) -> Plain:
+    record = eligible.node.record
+    workers, supervisors = ((), ()) if record is None else (record.runtimes + record.starting, record.supervisors)
     return {
         **node_map(eligible.node),
         "fit_score": eligible.fit_score,
         "headroom_mb": eligible.headroom_mb,
         "tier": eligible.tier.name.lower(),
         "way": None if eligible.way is None else eligible.way.value,
+        "weight": eligible.node.weight,
+        "has_gpus": record is not None and record.has_gpus,
+        "workers": len(workers),
+        "published": dict(Counter(each.user or "" for each in workers + supervisors)),
     }
 
 

@@ -345,6 +345,30 @@ def test_runtimes_that_come_and_go_are_told_by_name(table):
     assert told == [("toy/a", "toy/b"), ("toy/a",)]
 
 
+@pytest.mark.parametrize("stage", ["runtimes", "starting", "supervisors"])
+@pytest.mark.parametrize("first", [SectionKind.RUNTIMES, SectionKind.CLAIMS])
+def test_the_subscriber_of_a_service_gets_its_changes_whichever_section_is_reported_first(table, stage, first):
+    def events_after(*rows):
+        payloads = {
+            SectionKind.RUNTIMES: RuntimesPayload(**{stage: rows}).encode(),
+            SectionKind.CLAIMS: encode_usage(Usage(serial=(version := next(versions)))),
+        }
+        sections = {kind: Section(7, version, b"digest", payload) for kind, payload in payloads.items()}
+        for kind in sorted(sections, key=lambda kind: kind != first):
+            table.show(ChangeKind.SECTION, section=kind, sections=sections)
+        return len(list(iter(changes.take, None)))
+
+    versions = iter(range(1, 10))
+    own, other = (Runtime(name=name, instance="a", handle="h") for name in ("web", "other"))
+    relabelled = attrs.evolve(own, labels={"health": "silent"})
+    table.show()
+    with table.roster.subscriptions.subscribe(service="web") as changes:
+        steps = [other], [other, own], [own], [relabelled], [relabelled], []
+        assert [events_after(*rows) for rows in steps] == [0, 1, 0, 1, 0, 1]
+        table.show(ChangeKind.FAILED, state=State.DEAD)
+        assert changes.take().kind == "failed"
+
+
 def test_the_view_is_swapped_before_watchers_are_told(table, watch):
     table.show(ChangeKind.JOINED)
     table.show(ChangeKind.FAILED, state=State.DEAD)

@@ -47,6 +47,54 @@ def test_a_model_goes_to_a_cpu_only_where_no_gpu_can_become_free():
     assert (waits.names, waits.is_busy) == ({}, True)
 
 
+def room_in(*rows, level="write", **request):
+    def call(name, asked=None):
+        if name == "hello":
+            return {"level": level}
+        return {"explanation": {"eligible": rows[: asked["limit"]], "eligible_count": len(rows)}}
+
+    finder = RoomFinder(Mock(call=call, status=lambda: {"version": "0.7.0"}), request)
+    finder.user = "ann"
+    return finder.find(RoomSearch(2))
+
+
+def node(name, workers=0, **more):
+    usual = {"tier": "fresh", "weight": 100, "has_gpus": False, "published": {"bob": workers}}
+    return {"node_id": name, "name": name, "workers": workers} | usual | more
+
+
+@pytest.mark.parametrize(
+    ("published", "level", "why"),
+    [
+        ({"ann": 47, "bob": 16}, "write", ""),
+        ({"ann": 1, "bob": 63}, "admin", "a: it has its limit of 64 workers and supervisors"),
+        ({"ann": 48}, "write", "a: it has its limit of 48 workers and supervisors for one user"),
+        ({"ann": 48}, "admin", ""),
+        ({"ann": 49}, "write", ""),
+        ({"bob": 48}, "write", ""),
+    ],
+)
+def test_a_node_at_its_limit_of_workers_is_skipped_and_the_limit_is_named(published, level, why):
+    free = room_in(node("a", published=published), level=level)
+    assert (bool(free.names), free.why_none, free.is_busy) == (
+        not why,
+        why and f"the nodes that fit are full ({why})",
+        False,
+    )
+
+
+def test_a_free_node_is_found_behind_many_full_ones():
+    assert list(room_in(*(node(f"n{at}", 64) for at in range(100)), node("last"), gpus=1).names) == ["last"]
+
+
+@pytest.mark.parametrize("unlike", [{"weight": 50}, {"has_gpus": True}, {"tier": "stale"}])
+def test_without_gpus_the_fewest_workers_decide_among_equal_nodes(unlike):
+    rows = node("a", 2), node("b", 1), node("c", 1), node("d", 0, **unlike)
+    assert "".join(room_in(*rows, cpus=1).names) == "bcad"
+    for request in ({"gpus": 0.5}, {"gpu_memory": "4GiB"}, {"task": {"model": "m"}}):
+        assert "".join(room_in(*rows, **request).names) == "abcd"
+
+
 def test_only_a_port_of_the_workers_own_node_is_dialled():
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))

@@ -636,5 +636,5 @@ def test_a_search_asks_for_enough_nodes_to_find_one_without_a_worker_or_a_failur
     cluster.on_job = lambda job: (cluster.fail if job.id == "1" else cluster.serve)(job)
     with cluster.supervise(3, command=SERVER) as supervisor:
         supervisor.wait(20)
-    assert {asked["limit"] for asked in cluster.arguments_of("call explain")} >= {6, 7}
-    assert cluster.arguments_of("call explain")[-1]["limit"] == 7
+    assert {asked["limit"] for asked in cluster.arguments_of("call explain")} >= {6 + 64, 7 + 64}
+    assert cluster.arguments_of("call explain")[-1]["limit"] == 7 + 64
