@@ -28,8 +28,8 @@ LIMITS = {
         ),
         "a handle": "{runtime_section._TEXT_CHARACTERS} printable characters",
         "workers, runtimes and supervisors on a node": (
-            "{runtimes.MAX_RUNTIMES}, described in {runtimes.SECTION_BYTES:bytes}; a non-administrator gets"
-            " {runtimes.USER_RUNTIMES} in {runtimes._USER_BYTES:bytes}. shoal's own labels do not count"
+            "{protocol.MAX_RUNTIMES}, described in {runtimes.SECTION_BYTES:bytes}; a non-administrator gets"
+            " {protocol.USER_RUNTIMES} in {runtimes._USER_BYTES:bytes}. shoal's own labels do not count"
         ),
         "reports of ejected workers by a node's proxies": "{runtimes.NOTE_BYTES:bytes}, which is about 20 reports",
         "the count of a supervisor": "{supervisor.MAX_COUNT}",
