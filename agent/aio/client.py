@@ -5,9 +5,9 @@
         async for change in shoal.watch():
             print(change.kind, change.node_id)
 
-All calls share one connection, and do not wait for each other. Methods, values and errors are those of the blocking
-`shoal.agent.Client`, so changing from one to the other needs only `async` and `await`. It runs on any event loop with
-asyncio's interface, such as uvloop.
+Calls do not wait for each other. They share a connection, and open another one when it is full. Methods, values and
+errors are those of the blocking `shoal.agent.Client`, so changing from one to the other needs only `async` and `await`.
+It runs on any event loop with asyncio's interface, such as uvloop.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Self
 from ..client import late_imports, requests
 from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.supervising import Supervising
-from ..client.protocol import GRACE_S, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, closed, is_repeatable
+from ..client.protocol import GRACE_S, IN_FLIGHT, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, closed, is_repeatable
 from ..client.socket_path import client_path
 from .connection import AsyncConnection, AsyncStream, connect, within
 
@@ -42,7 +42,7 @@ class Client(AsyncSocketCalls, Supervising):
         self.socket_path: str = client_path(socket_path)
         self.timeout: float = requests.seconds(timeout)
         self._owner: tuple[int, asyncio.AbstractEventLoop] | None = None
-        self._connection: AsyncConnection | None = None
+        self._connections: list[AsyncConnection] = []
         self._connecting = asyncio.Lock()
         self._has_connected = False
         self._closed = False
@@ -56,10 +56,11 @@ class Client(AsyncSocketCalls, Supervising):
     async def close(self) -> None:
         """Aborts all running calls with AgentClosed. Later calls raise it too."""
         self._closed = True
-        self._drop_foreign_connection()
-        if self._connection is not None:
-            self._connection.end(closed())
-            await asyncio.sleep(0)  # the loop closes the socket in its next turn
+        self._drop_foreign_connections()
+        for connection in self._connections:
+            connection.end(closed())
+        if self._connections:
+            await asyncio.sleep(0)  # the loop closes the sockets in its next turn
 
     async def call(
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
@@ -82,16 +83,19 @@ class Client(AsyncSocketCalls, Supervising):
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _connected(self, ends: float, retry_seconds: float) -> AsyncConnection:
-        """Returns the connection, connecting if needed. `retry_seconds`: how long to wait for a restarting agent."""
-        self._drop_foreign_connection()
+        """Returns a connection that takes another call. `retry_seconds`: how long to wait for a restarting agent."""
+        self._drop_foreign_connections()
         async with self._connecting:
             self._must_be_open()
-            if self._connection is None or not self._connection.is_open:
-                self._connection = await self._connect(ends, retry_seconds)
-                self._has_connected = True
-                if self._closed:  # `close` ran during the connect, and could not end this connection
-                    self._connection.end(closed())
-            return self._connection
+            for connection in self._connections:
+                if connection.is_open and len(connection.running) < IN_FLIGHT:
+                    return connection
+            connection = await self._connect(ends, retry_seconds)
+            self._connections = [*(each for each in self._connections if each.is_open), connection]
+            self._has_connected = True
+            if self._closed:  # `close` ran during the connect, and could not end this connection
+                connection.end(closed())
+            return connection
 
     async def _connect(self, ends: float, retry_seconds: float) -> AsyncConnection:
         loop = asyncio.get_running_loop()
@@ -109,14 +113,14 @@ class Client(AsyncSocketCalls, Supervising):
         if self._closed:
             raise closed()
 
-    def _drop_foreign_connection(self) -> None:
-        """Drops the connection of another event loop or of the parent process.
+    def _drop_foreign_connections(self) -> None:
+        """Drops the connections of another event loop or of the parent process.
 
-        It is not closed, because its loop may have ended, and an inherited socket belongs to the parent.
+        They are not closed, because their loop may have ended, and an inherited socket belongs to the parent.
         """
         owner = (os.getpid(), asyncio.get_running_loop())
         if self._owner != owner:
-            self._owner, self._connection, self._connecting = owner, None, asyncio.Lock()
+            self._owner, self._connections, self._connecting = owner, [], asyncio.Lock()
 
     def replica(self) -> AsyncReplica:
         """Returns a client of the same agent that answers `find`, `place` and `explain` from a copy of its view."""

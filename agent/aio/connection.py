@@ -1,4 +1,4 @@
-"""One connection of the asyncio client. All calls share it; each reply goes to the caller with its id.
+"""One connection of the asyncio client. Many calls share it; each reply goes to the caller with its id.
 
 Used by `aio.client`.
 """
@@ -29,6 +29,8 @@ class AsyncConnection(asyncio.Protocol):
         self.path: str = path
         self._reader = FrameReader(REPLY_BYTES)
         self._waiting: dict[int, _Replies] = {}
+        self.running: set[int] = set()
+        """The ids of the requests that the agent has not finished. A cancelled one may go on for some seconds."""
         self._last_id = 0
         self.hello: Mapping[str, Any] = {}
         self._error: ShoalError | None = None
@@ -79,6 +81,7 @@ class AsyncConnection(asyncio.Protocol):
             raise self._error
         number = self.write(call, args, **fields)
         self._waiting[number] = asyncio.Queue()
+        self.running.add(number)
         return number, self._waiting[number]
 
     def write(self, call: str, args: Mapping[str, Any], **fields: int) -> int:
@@ -115,6 +118,8 @@ class AsyncConnection(asyncio.Protocol):
         if number is None:
             protocol.check(message)  # a message without an id reports an error of the whole connection
             return
+        if type(number) is int and not message.get("more"):
+            self.running.discard(number)
         # Replies to cancelled calls and to `credit` requests have no queue, and are dropped.
         if type(number) is int and number in self._waiting:
             self._waiting[number].put_nowait(message)

@@ -42,6 +42,8 @@ USER_RUNTIMES = MAX_RUNTIMES * 3 // 4
 # Flow control of streams: the agent may send `CREDIT` replies ahead; the client adds credit every `REFILL` replies.
 CREDIT = 64
 REFILL = 32
+# Limit of running commands and streams on one connection, because each needs a task in the agent. Queries need none.
+IN_FLIGHT = 64
 # Seconds that a client waits for a restart of an agent that has answered before.
 RESTART_SECONDS = 5.0
 # Seconds between two tries to connect.

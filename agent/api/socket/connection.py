@@ -16,6 +16,7 @@ import trio
 from ....capabilities.values.errors import shown
 from ...client import compact_rows
 from ...client.frames import REQUEST_BYTES, FrameReader
+from ...client.protocol import IN_FLIGHT
 from ...errors import BadFrame, Busy, DeadlinePassed, ShoalError, UsageError, unexpected
 from ...log import Log
 from ..answer_forms import Answer, Later, PagedReply, Pages
@@ -28,8 +29,6 @@ from .requests import RequestId, RequestInFlight, control_of, reply_frame, reque
 
 log: Log = Log("shoal.api")
 
-# Limit of running commands and streams on one connection, because each needs a task. Queries need none.
-IN_FLIGHT = 64
 # Limit in seconds from connecting to the end of the first request. A client that asks nothing is broken or hostile.
 FIRST_SECONDS = 30.0
 # Limit in seconds to receive one request, from its first byte. Without it, a stalled client would keep its buffer.

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -105,6 +106,29 @@ def test_calls_share_a_connection_and_do_not_wait_for_each_other(run):
         server.reply(writer, message["id"], ok={"late": True})
         assert await slow == {"late": True}
         assert len(server.connections) == 1
+
+    run(body)
+
+
+def test_a_connection_gets_no_more_calls_than_the_agent_runs_for_it(run):
+    async def body(server, client):
+        async def started(count):
+            calls = [asyncio.create_task(client.call("wait")) for _ in range(count)]
+            return calls, [await server.open.get() for _ in calls]
+
+        calls, asked = await started(2 * protocol.IN_FLIGHT)
+        assert sorted(Counter(writer for writer, _ in asked).values()) == [protocol.IN_FLIGHT] * 2
+        calls[0].cancel()  # the agent runs it until it has answered
+        await server.cancelled.get()
+        more, _ = await started(protocol.IN_FLIGHT)
+        assert len(server.connections) == 3
+        for writer, message in asked:
+            server.reply(writer, message["id"], ok={})
+        await asyncio.gather(*calls[1:])
+        await client.call("echo")
+        assert len(server.connections) == 3
+        await client.close()
+        assert {type(error) for error in await asyncio.gather(*more, return_exceptions=True)} == {AgentClosed}
 
     run(body)
 
