@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import attrs
 import trio
@@ -22,6 +23,7 @@ from ...node.claims.tickets import Blocker, Standing, Start, WaitGroupSummary, s
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
 from ..caller import Caller
+from .call_queue import CallQueue
 from .request import ReserveRequest
 
 # Limit in seconds for the answer of one node, so that there is time to ask others after one or two that do not answer.
@@ -54,6 +56,8 @@ class Owners:
         self.owed: set[tuple[str, str]] = set()
         """The node id and claim id of each release that is still tried. A new request for that claim ends the tries."""
         self.agent: AgentHandle = agent
+        self.queues: WeakValueDictionary[str, CallQueue] = WeakValueDictionary()
+        """By node id, the renewals and releases that run or wait."""
         self._run = run
         self._giving_back: dict[tuple[str, str], trio.Event] = {}
 

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import trio
 
 from ...cluster.subscriptions import NodeEvent
-from ...errors import NoPermission, Refused, ShoalError
+from ...errors import NoPermission, Refused, ShoalError, TryAgain
 from ..answer_forms import Answer
 from ..caller import Caller
+from .call_queue import CallQueue
 from .owners import NODE_SECONDS, Owners, for_each
 from .signals import Signals
 
@@ -26,6 +27,8 @@ _RENEW_SECONDS = 20.0
 _RENEW_ADOPTED_SECONDS = 5.0
 # Limits in seconds between two tries after an error.
 _RETRY_SECONDS = 0.05, 0.5
+# Seconds for which a renewal that has failed keeps its turn. This bounds the tries at a node that is away.
+_FAILED_SECONDS = 0.1
 # Limit in seconds between two tries to release a claim whose node is away.
 _RELEASE_SECONDS = 2.0
 # Seconds for which that is tried if the node has not said yet when the lease ends.
@@ -136,9 +139,9 @@ class Renewer:
         while (left := self._ends[claim_id] - trio.current_time()) > 0:
             try:
                 with trio.move_on_at(self._ends[claim_id]):
-                    with trio.move_on_after(max(_RETRY_SECONDS[0], min(left / 3, longest))):
+                    with trio.move_on_after(max(_RETRY_SECONDS[0], min(left / 3, longest))) as pause:
                         await signalled.acquire()
-                    await self._renew(claim)
+                    await self._renew(claim, self._ends[claim_id] if pause.cancelled_caught else -math.inf)
                     longest = usual
                     renewed()
             except ShoalError as error:
@@ -151,9 +154,15 @@ class Renewer:
         self._loss = self._loss or self._lose(claim, reason)
         all_claims.cancel()
 
-    async def _renew(self, claim: Mapping[str, Any]) -> None:
-        sent, adopting = trio.current_time(), {"handover": self._handover} if self._handover else {}
-        answer = await self._ask(claim, "renew", **adopting)
+    async def _renew(self, claim: Mapping[str, Any], deadline: float | None = None) -> None:
+        adopting = {"handover": self._handover} if self._handover else {}
+        async with self._turn(claim, deadline):
+            sent = trio.current_time()
+            try:
+                answer = await self._ask(claim, "renew", **adopting)
+            except TryAgain:
+                await trio.sleep_until(sent + _FAILED_SECONDS)
+                raise
         if answer.get("fence", claim.get("fence")) != claim.get("fence"):
             raise Refused(f"the claim {claim['claim_id']!r} has ended, and its id was used again")
         self._note(claim["claim_id"], answer, sent)
@@ -205,11 +214,22 @@ class Renewer:
         if node is not None and not (node.is_basic and is_late):
             only = {} if node.is_basic else {"fence": claim.get("fence"), "unless_adopted": not self._handover}
             try:
-                await self._ask(claim, "release", **only)
+                async with self._turn(claim):
+                    await self._ask(claim, "release", **only)
             except ShoalError as error:
                 if not _is_final(error):
                     return
         self._released.add(claim["claim_id"])
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, claim: Mapping[str, Any], deadline: float | None = None) -> AsyncGenerator[None]:
+        """Waits until the claim's node may be called. A signal, which may mean a cancellation, ends the wait soon."""
+        queue = self._owners.queues.setdefault(claim["node_id"], CallQueue())
+        with queue.entered(trio.current_time() + NODE_SECONDS if deadline is None else deadline) as turn:
+            if not turn.is_set():
+                with self._signals.listening(claim["claim_id"], lambda _: queue.hurry(turn)):
+                    await turn.wait()
+            yield
 
     async def _ask(self, claim: Mapping[str, Any], call: str, **more: Any) -> Answer:
         given = {name: value for name, value in more.items() if value is not None}

@@ -30,9 +30,9 @@ async def test_a_held_claim_is_lost_at_its_limit(open_lab):
 async def test_a_renewal_that_is_answered_as_the_lease_seems_to_end_counts(open_lab, monkeypatch):
     renew = Renewer._renew
 
-    async def renew_and_stall(self, claim):
+    async def renew_and_stall(self, claim, *deadline):
         ends = self._ends[claim["claim_id"]]
-        await renew(self, claim)
+        await renew(self, claim, *deadline)
         monkeypatch.setattr(Renewer, "_renew", renew)
         with trio.CancelScope(shield=True):  # as if the answer and the deadline came in one turn of the loop
             await trio.sleep_until(ends + 0.01)

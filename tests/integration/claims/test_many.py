@@ -1,0 +1,71 @@
+"""A runtime with many claims: their renewals must not overload a node, and placement must know its limit of claims."""
+
+import contextlib
+
+import pytest
+import trio
+from shoal.agent.api.claims import call_queue
+
+
+@pytest.fixture
+def gate(monkeypatch):
+    """Makes each renewal on a node wait for a token of the returned semaphore. `asked` gets the ids of the claims."""
+
+    def gate(books, asked):
+        renew, tokens = books.renew, trio.Semaphore(0)
+
+        async def waiting(claim_id, *more):
+            asked.append(claim_id)
+            await tokens.acquire()
+            return await renew(claim_id, *more)
+
+        monkeypatch.setattr(books, "renew", waiting)
+        return tokens
+
+    return gate
+
+
+async def test_few_renewals_run_at_once_and_a_cancellation_overtakes_the_others(open_lab, gate):
+    async with open_lab(desk=0, box=0) as lab, contextlib.AsyncExitStack() as stack:
+        desk, asked, ids = lab["desk"], [], [f"a{number}" for number in range(3 * call_queue.AT_ONCE)]
+        claims = [
+            (await lab.call("desk", "claim", claim_id=claim_id, node="box", cpus=0.01, time_s=900, grace_s=60))
+            for claim_id in ids
+        ]
+        tokens = gate(lab.books("box"), asked)
+
+        async def keep(claim):
+            await stack.enter_async_context(desk.keep([claim]))
+
+        async with trio.open_nursery() as nursery:
+            for claim in claims:
+                nursery.start_soon(keep, claim)
+            await lab.until(lambda: len(asked) >= call_queue.AT_ONCE)
+            await trio.sleep(0.1)
+            assert len(asked) == call_queue.AT_ONCE
+            queue, last = desk._agent.api.coordinator.owners.queues[claims[0]["node_id"]], max(set(ids) - set(asked))
+            waiting = len(queue._waiting)
+            await lab.books("box").cancel(lab.books("box").ledger.get(last))
+            await lab.until(lambda: len(queue._waiting) > waiting)
+            tokens.release()
+            await lab.until(lambda: len(asked) > call_queue.AT_ONCE)
+            assert asked[call_queue.AT_ONCE] == last
+            for _ in range(2 * len(ids)):
+                tokens.release()
+        await stack.aclose()
+        await lab.until_empty()
+
+
+async def test_the_call_with_the_earliest_deadline_is_next_and_one_that_gives_up_takes_no_turn():
+    queue = call_queue.CallQueue()
+    blocks = [contextlib.ExitStack() for _ in range(call_queue.AT_ONCE + 3)]
+    deadlines = [*[99] * call_queue.AT_ONCE, 60, 1, 5]
+    *running, late, _, soon = (
+        block.enter_context(queue.entered(at)) for block, at in zip(blocks, deadlines, strict=True)
+    )
+    blocks[-2].close()
+    assert [turn.is_set() for turn in (running[-1], soon, late)] == [True, False, False]
+    blocks[0].close()
+    assert (soon.is_set(), late.is_set()) == (True, False)
+    blocks[-1].close()
+    assert late.is_set()
