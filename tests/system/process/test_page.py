@@ -281,3 +281,22 @@ def test_a_service_without_a_worker_raises_the_alarm(page, cluster):
         with there.published("chat", "w", "h:1"):
             shows(page, "#counts", "1 service degraded")
             assert texts(page, "#alarm") == [""]
+
+
+def test_it_names_the_service_on_a_shared_gpu_and_marks_slow_and_avoided_workers(page, cluster):
+    reserve(cluster[0], "half", gpus=0.5)
+    with (
+        cluster[0].client() as here,
+        cluster[1].client() as there,
+        here.published("chat", "w1", "h:1", claim_id="half") as chat,
+        there.published("embed", "w2", "h:2", labels={"shoal.on_cpu": "cpu"}),
+    ):
+        shows(page, ".gpu.shared", f"{USER}\nchat\n12 GiB left")
+        shows(page, "#map", "embed: on the CPU")
+        assert "avoided" not in texts(page, "#map")[0]
+        note = {"shoal.worker": f"{chat['node_id']}/w1", "shoal.why": "gives errors"}
+        with there.published("chat", "note", "-", state="avoiding", labels=note):
+            shows(page, ".gpu.shared", "avoided")
+            shows(page, ".card", "chat: avoided")
+            open_details(page)
+            shows(page, "#facts", "ready, avoided")

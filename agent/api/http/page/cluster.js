@@ -30,6 +30,7 @@ const cluster = {
   activity: new Map(), // rows of `gpus` by node id and number
   waiters: [],
   workers: [],
+  workersByNode: new Map(),
   services: [], // worst first
   unanswered: [],
   claimsAt: 0,
@@ -140,7 +141,7 @@ async function readCapacity() {
 
 async function readWorkers() {
   const [{ workers }, { services }] = await Promise.all([ask("workers"), ask("services")]);
-  Object.assign(cluster, { workers, services });
+  Object.assign(cluster, { workers, services, workersByNode: grouped(workers, (worker) => worker.node_id) });
 }
 
 // Asks owners again when the books of the nodes that `subjects` returns have changed, and now and then otherwise.
@@ -214,6 +215,14 @@ const nameOf = (n) => n.name || n.node_id.slice(0, 12);
 const labelsOf = (n) => n.labels ?? {};
 const stockOf = (n) => cluster.stocks.get(n.node_id) ?? NO_STOCK;
 const claimsOf = (n) => (isLiving(n) && hasClaims(stockOf(n)) && cluster.claims.get(n.node_id)) || [];
+const workersOf = (n) => cluster.workersByNode.get(n.node_id) ?? [];
+const isAvoided = (w) =>
+  cluster.services.some((s) => s.name === w.name && s.avoided?.some((a) => a.node === w.node && a.handle === w.handle));
+const CPU_MARKS = new Map([
+  ["cpu", "on the CPU"],
+  ["offload", "partly on the CPU"],
+]);
+const marksOf = (w) => joined([isAvoided(w) && "avoided", CPU_MARKS.get(w.labels["shoal.on_cpu"])], ", ");
 // A user whose name the node does not know comes as a number.
 const userOf = (claim) => (claim.user || "unknown").replace(/^\d+$/, "uid $&");
 const usersOf = (n) => (isLiving(n) ? unique([...stockOf(n).holders, ...claimsOf(n).map(userOf)]) : []);

@@ -89,7 +89,7 @@ const CLAIM_COLUMNS = {
 };
 const WORKER_COLUMNS = {
   Worker: (worker) => worker.name,
-  State: (worker) => worker.state,
+  State: (worker) => h("span", worker.state, marksOf(worker) && h("span.warn", `, ${marksOf(worker)}`)),
   Handle: (worker) => worker.handle,
   User: (worker) => worker.user && userOf(worker),
   Instance: (worker) => worker.instance,

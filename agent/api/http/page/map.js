@@ -21,12 +21,14 @@ function gpuCell(n, gpu) {
   const free = gpu.memory_mb ? size(gpu.free_mb) : "";
   const idle = claims.length > 0 && idleOf(activity),
     ends = claims.map((claim) => claim.ends_s);
+  const workerOf = (claim) => workersOf(n).find((worker) => worker.claim_id === claim.claim_id);
+  const names = unique(claims.map((c) => workerOf(c)?.name || c.note || (c.job && `job ${c.job}`))).join(", ");
   const what = {
     free,
     shared: free && `${free} left`,
     busy: joined([unique(processes.map((process) => process.name)).join(", "), "no claim"], ": "),
     faulty: gpu.fault,
-    claimed: unique(claims.map((c) => c.note || (c.job && `job ${c.job}`))).join(", "),
+    claimed: names,
     kept: activity.kept_for && `for ${userOf(activity.kept_for)}`,
   };
   const title = joined(
@@ -45,7 +47,9 @@ function gpuCell(n, gpu) {
     { title },
     pair(h("span", gpu.index), h("span", activity.utilisation != null && `${activity.utilisation}%`)),
     h("strong", users.join(", ") || { busy: "in use" }[gpu.state] || gpu.state),
+    gpu.state === "shared" && names && h("span.what", names),
     h("span.what", what[gpu.state] || "\u00a0"),
+    unique(claims.map(workerOf)).some(isAvoided) && h("span.what.warn", "avoided"),
     idle
       ? h("span.what.warn", idle)
       : ends.length > 0 && !ends.some((end) => end == null) && h("span.what", `${time(Math.max(...ends))} left`),
@@ -55,6 +59,7 @@ function gpuCell(n, gpu) {
 
 function card(n) {
   const { gpus } = stockOf(n);
+  const marked = unique(workersOf(n).map((worker) => marksOf(worker) && `${worker.name}: ${marksOf(worker)}`));
   return h(
     `article.card.${nodeClasses(n)}`,
     { key: n.node_id, "data-node": n.node_id },
@@ -65,6 +70,7 @@ function card(n) {
     ),
     h(`p.flag.${n.state === "alive" ? "warn" : n.state}`, troubleOf(n)),
     isLiving(n) && [
+      h("p.flag.warn", joined(marked)),
       gpus.length > 0 &&
         h(
           "div.gpus",
