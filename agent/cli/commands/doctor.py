@@ -15,6 +15,7 @@ from ..demand import require_support
 from ..output import TableRow
 from ..parser import flag
 from .doctor_ssh import check_logins
+from .doctor_versions import check_versions
 from .doctor_workers import check_ports, check_services
 
 _COLUMNS: Sequence[output.Column] = (
@@ -66,6 +67,7 @@ def _answer(options: argparse.Namespace) -> TableRow:
         return {"well": False, "findings": [finding]}
     added = [*_findings("workers", check_services(shoal)), *_findings("ports", check_ports(shoal))]
     is_well = answer["well"] and all(finding["level"] == "ok" for finding in added)
+    added = [*_findings("versions", check_versions(shoal)), *added]
     if not options.no_ssh:  # it does not count for `well`, because many clusters need no ssh
         added += _findings("ssh", check_logins(shoal, insists=options.ssh))
     return {**answer, "well": is_well, "findings": [*answer["findings"], *added]}

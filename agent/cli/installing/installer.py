@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import os
 import pwd
+import stat
 import subprocess
 import sys
 import time
@@ -14,7 +15,7 @@ from collections.abc import Sequence
 from ....capabilities.values.checks import check_name
 from ....capabilities.values.errors import ValueRefused
 from ...client.client import Client
-from ...errors import NoMatch, Refused, ShoalError, UsageError
+from ...errors import NoMatch, NoPermission, Refused, ShoalError, UsageError
 from ...jobs import surroundings
 from ...jobs.agent_client import new_secret
 from ...jobs.detached.logout import lingers
@@ -24,7 +25,7 @@ from ..parser import Argument, Parser
 from . import progress
 from .line import InstalledLine, LineRevision
 from .running import await_agent
-from .unit import UserUnit, systemctl
+from .unit import UserUnit, manager_groups, systemctl
 
 # Limit in seconds for the start of the user's systemd, which lingering brings about where there is no login.
 _MANAGER_SECONDS = 10.0
@@ -60,8 +61,12 @@ def install(
     # Only workers and a relative socket need the directory. Other lines must not fail when it is deleted.
     line = _line_of(options.words, revision, needs_directory=revision is not None or bool(options.socket))
     unit.read()  # if it is of a later release, nothing may change
+    with Client(options.socket or None) as shoal:
+        socket_path = shoal.socket_path
+    _check_manager_may_use(socket_path)
     _turn_lingering_on()
-    _warn_of_own_agent(options.socket)
+    if not socket_path.startswith("/run/shoal/"):
+        output.warn("this agent is not the service shoal; after a reboot, the unit waits until it is started")
     unit.enable()
     if unit.read().has_proven(line) and unit.runs_steadily():
         _tell(f"{unit.name} runs this command already; to restart it: systemctl --user restart {unit.name}")
@@ -88,7 +93,8 @@ def install(
 def uninstall(command: str, names: Sequence[str]) -> int:
     unit = unit_of(command, names)
     if not unit.is_installed:
-        hint = f"installed are {', '.join(others)}" if (others := unit.neighbours()) else None
+        others = [each.name for each in UserUnit.all_installed()]
+        hint = f"installed are {', '.join(others)}" if others else None
         raise NoMatch(f"you have not installed {unit.name} on this machine", hint=hint)
     is_running = _manager_problem() is None
     if is_running:
@@ -119,6 +125,23 @@ def _line_of(words: Sequence[str], revision: LineRevision | None, *, needs_direc
     )
 
 
+def _check_manager_may_use(socket_path: str) -> None:
+    """Raises NoPermission if the user's systemd has started before the user joined the socket's group."""
+    try:
+        socket = os.stat(socket_path)  # noqa: PTH116
+    except OSError:
+        return
+    if os.getuid() in (0, socket.st_uid) or socket.st_mode & stat.S_IWOTH:
+        return
+    if (groups := manager_groups()) is not None and socket.st_gid in {os.getgid(), *os.getgroups()} - groups:
+        raise NoPermission(
+            f"nothing is installed: your systemd started before you joined the group of {socket_path},"
+            " so its units cannot reach the agent",
+            hint=f"run `sudo systemctl restart user@{os.getuid()}`, and repeat this command;"
+            " the restart stops all your user units, including a desktop session",
+        )
+
+
 def _turn_lingering_on() -> None:
     """Without it, the user's systemd runs only during a login. Raises Refused if it does not run now."""
     user = pwd.getpwuid(os.getuid()).pw_name
@@ -142,9 +165,3 @@ def _manager_problem() -> str | None:
     except ShoalError as error:
         return error.message
     return None
-
-
-def _warn_of_own_agent(socket_path: str | None) -> None:
-    with Client(socket_path or None) as shoal:
-        if not shoal.socket_path.startswith("/run/shoal/"):
-            output.warn("this agent is not the service shoal; after a reboot, the unit waits until it is started")

@@ -68,6 +68,7 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
     unit = UserUnit(Path(folder))
     if (line := unit.read().current) is None:
         raise NoMatch(f"no service is installed in {folder}")
+    unit.note_version()
     run = UnitRun(unit, line)
     sys.stdout = CopiedStream(sys.stdout, run.progress, is_error=False)
     sys.stderr = CopiedStream(sys.stderr, run.progress, is_error=True)

@@ -7,6 +7,7 @@ machine has its own line and interpreter.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 import shlex
@@ -17,6 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from ... import __version__
 from ...errors import Refused, ShoalError
 from ...jobs import INSTALLED_FLAG
 from ...jobs.detached.places import make_private, sync_directory
@@ -61,23 +63,23 @@ class UserUnit:
         self._folder = folder
         self.name: str = folder.name
         self._service = f"{self.name}.service"
+        self._version_file = runtime_directory() / f"{self.name}.version"
 
     @classmethod
     def of(cls, command: str, name: str) -> UserUnit:
-        """Raises Refused if this machine has no systemd (sd_booted(3))."""
-        if not Path("/run/systemd/system").exists():
-            hint = "let your own service manager run the command without --install"
-            raise Refused("this machine does not run systemd, so nothing is changed", hint=hint)
-        machine = Path("/etc/machine-id").read_text().strip()
-        return cls(_home() / _FOLDERS / machine / f"shoal-{command}-{name}")
+        """Raises Refused if this machine has no systemd."""
+        return cls(_machine_folder() / f"shoal-{command}-{name}")
+
+    @classmethod
+    def all_installed(cls) -> list[UserUnit]:
+        """Returns this user's units on this machine."""
+        with contextlib.suppress(Refused, OSError, KeyError):  # no systemd, or a user without an entry in passwd
+            return [cls(path.parent) for path in sorted(_machine_folder().glob(f"*/{_LINES}"))]
+        return []
 
     @property
     def is_installed(self) -> bool:
         return self._folder.exists()
-
-    def neighbours(self) -> list[str]:
-        """Returns the names of all units that are installed on this machine."""
-        return sorted(path.parent.name for path in self._folder.parent.glob(f"*/{_LINES}"))
 
     def read(self) -> LineStack:
         path = self._folder / _LINES
@@ -112,6 +114,18 @@ class UserUnit:
             return False
         return time.monotonic() - int(self._property("ExecMainStartTimestampMonotonic")) / 1e6 > _STEADY_SECONDS
 
+    def note_version(self) -> None:
+        """Notes the release that runs in this unit, for `running_version`. The note lasts until a reboot."""
+        with contextlib.suppress(OSError):
+            self._version_file.write_text(__version__)
+
+    def running_version(self) -> str | None:
+        """Returns None if the unit does not run, and "" for a release before 0.7."""
+        with contextlib.suppress(ShoalError, OSError):
+            if self._property("SubState") == "running":
+                return self._version_file.read_text() if self._version_file.exists() else ""
+        return None
+
     def has_ended(self) -> bool:
         """Returns True if its last start is over, and no process runs."""
         return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
@@ -119,6 +133,7 @@ class UserUnit:
     def remove(self) -> None:
         """Keeps the unit's own file while another machine of this home has a line for it."""
         shutil.rmtree(self._folder)
+        self._version_file.unlink(missing_ok=True)
         if not any(self._folder.parents[1].glob(f"*/{self.name}/{_LINES}")):
             for folder in (f"{_UNITS}/default.target.wants", _UNITS):
                 (_home() / folder / self._service).unlink(missing_ok=True)
@@ -138,9 +153,28 @@ def systemctl(*words: str) -> str:
     return done.stdout
 
 
+def manager_groups() -> set[int] | None:
+    """Returns the groups that the user's systemd got at its start, and gives to its units. None if it does not run."""
+    line = ["systemctl", "show", "--value", "--property=MainPID", f"user@{os.getuid()}.service"]
+    with contextlib.suppress(OSError, ValueError):
+        pid = int(subprocess.run(line, capture_output=True, check=False).stdout)  # noqa: S603 - this user's id
+        rows = (row.split() for row in Path(f"/proc/{pid}/status").read_text().splitlines())
+        return {int(gid) for key, *values in rows if key in ("Gid:", "Groups:") for gid in values}
+    return None
+
+
 def runtime_directory() -> Path:
     """Returns the one that logind makes. After sudo or su, XDG_RUNTIME_DIR is missing or another user's."""
     return Path(f"/run/user/{os.getuid()}")
+
+
+def _machine_folder() -> Path:
+    """Raises Refused if this machine has no systemd (sd_booted(3))."""
+    if not Path("/run/systemd/system").exists():
+        hint = "let your own service manager run the command without --install"
+        raise Refused("this machine does not run systemd, so nothing is changed", hint=hint)
+    machine = Path("/etc/machine-id").read_text().strip()
+    return _home() / _FOLDERS / machine
 
 
 def _home() -> Path:

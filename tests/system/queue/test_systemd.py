@@ -1,6 +1,7 @@
 """Submitted jobs and installed lines under a real systemd, across a logout that ends processes, and a reboot."""
 
 import json
+import re
 import shutil
 
 import logins
@@ -265,3 +266,37 @@ def test_an_install_tries_a_mended_ssh_again_and_an_update_names_its_old_standby
         assert ("install the newer command here" in log, "--update" in log) == (True, False)
         typed(beta, f"{install} better")
         alpha.eventually(lambda: old not in alpha.shoal("workers"), "the end of the remark")
+
+
+def test_an_install_changes_nothing_while_the_users_systemd_lacks_the_group_and_its_remedy_works(boot):
+    install = "shoal proxy web --install"
+    with boot("alpha") as alpha:
+        alpha.run("gpasswd", "--delete", "ann", "shoal")
+        alpha.run("systemd-run", "runuser", "-u", "ann", "--", "ssh", "localhost", "sleep 600")
+        alpha.eventually(lambda: sessions(alpha) and alpha.is_active("user@1000"), "a login that stays")
+        alpha.run("usermod", "-aG", "shoal", "ann")
+        changes = "find ~ -name 'shoal-*'; ls /var/lib/systemd/linger"
+        output = log_in(alpha, f"{install} || echo exit $?; {changes}")
+        print(output)
+        assert output.endswith("exit 77\n")
+        alpha.typed(output.split("`")[1])
+        assert "is installed" in log_in(alpha, install)
+
+        assert "older" not in log_in(alpha, "shoal doctor --no-ssh || :")
+        log_in(alpha, "rm /run/user/1000/*.version")  # an earlier release writes none
+        output = log_in(alpha, "shoal doctor --no-ssh || :")
+        print(output)
+        (remedy,) = re.findall("`(systemctl --user restart .*)`", output)
+        log_in(alpha, remedy)
+        alpha.eventually(lambda: "older" not in log_in(alpha, "shoal doctor --no-ssh || :"), "the end of the remark")
+
+
+def test_the_guide_adds_a_user_whose_systemd_runs_already(boot):
+    (block,) = pages.left_to(__file__, "docs/start/install.md")
+    with boot("alpha") as alpha:
+        alpha.run("gpasswd", "--delete", "ann", "shoal")
+        alpha.run("loginctl", "enable-linger", "ann")
+        alpha.eventually(lambda: alpha.is_active("user@1000"), "the user's systemd")
+        alpha.typed("USER=ann", *block.commands)
+        alpha.eventually(lambda: not alpha.is_active("user@1000"), "its end")
+        assert "is installed" in log_in(alpha, "shoal proxy web --install")

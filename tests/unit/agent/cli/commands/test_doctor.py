@@ -1,5 +1,6 @@
 """The checks that `shoal doctor` adds to those of its agent. ssh is a script, and only loopback is dialled."""
 
+import getpass
 import json
 import os
 import socket
@@ -8,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli import entry
 from shoal.agent.cli.commands import doctor as command
-from shoal.agent.cli.commands import doctor_ssh
+from shoal.agent.cli.commands import doctor_ssh, doctor_versions
 from shoal.agent.client.service_status import ServiceStatus
-from shoal.agent.client.values import Worker
+from shoal.agent.client.values import Worker, Workers
 from shoal.agent.errors import UnknownCall
 
 CHAT = ServiceStatus("chat", "ann", wanted=1, supervisor="desk", is_supervised=True)
@@ -21,6 +22,7 @@ class Agent:
 
     def __init__(self):
         self.services, self.published, self.address, self.socket = [], [], "192.0.2.1:7931", "/api.sock"
+        self.supervisors = ()
 
     def row(self, name):
         return {"node_id": name, "name": name, "addr": self.address, "here": False, "state": "alive"}
@@ -32,7 +34,13 @@ class Agent:
         return [SimpleNamespace(**self.row(f"n{number}")) for number in range(100)]
 
     def workers(self):
-        return self.published
+        return Workers(self.published, self.supervisors)
+
+    def version(self):
+        return "0.7.1"
+
+    def show(self):
+        return SimpleNamespace(node_id="desk")
 
     def call(self, name, arguments):
         return {
@@ -88,6 +96,29 @@ def test_a_service_is_shown_with_its_next_step(agent, doctor, fields, code, text
     found = doctor("workers", "--no-ssh")
     assert (found.code, found.logins) == (code, 0)
     assert text in found.text
+
+
+def test_older_supervisors_and_units_are_named_with_their_restart_and_change_no_exit_code(agent, doctor, monkeypatch):
+    def supervisor(name, node, user="bob", **labels):
+        return Worker(name, "s", "-", node, user=user, node_id=node, labels=labels)
+
+    agent.supervisors = [supervisor("new", "a", **{"shoal.version": "0.7.1"})]
+    assert doctor("versions").text == ""
+    agent.supervisors += [
+        supervisor("web", "a", **{"shoal.version": "0.7.0"}),
+        *(supervisor(name, "b") for name in ("chat", "embed")),
+        supervisor("own", "desk", getpass.getuser()),
+    ]
+    versions = {"proxy-web": "", "supervise-own": "", "proxy-stopped": None, "proxy-new": doctor_versions.__version__}
+    units = [SimpleNamespace(name=f"shoal-{name}", running_version=lambda it=it: it) for name, it in versions.items()]
+    monkeypatch.setattr(doctor_versions.UserUnit, "all_installed", lambda: units)
+    found = doctor("versions")
+    own, one, several = found.text.splitlines()
+    assert found.code == 0
+    assert "`systemctl --user restart shoal-proxy-web shoal-supervise-own`" in own
+    assert one.startswith("ok: these supervisors of bob on a run a release older than 0.7.1: web |")
+    assert "`systemctl --user restart shoal-supervise-web` there as bob" in one
+    assert ("chat, embed |" in several, "restart 'shoal-supervise-*'`" in several) == (True, True)
 
 
 def test_only_serving_workers_on_their_own_node_are_dialled(agent, doctor):

@@ -11,6 +11,7 @@ from argparse import Namespace
 from types import SimpleNamespace
 
 import pytest
+from shoal.agent import __version__
 from shoal.agent.cli.installing import installer, progress, unit
 from shoal.agent.cli.installing.line import LineRevision
 
@@ -31,7 +32,7 @@ def test_an_install_shows_the_output_of_its_unit_until_that_serves(machine):
     assert (machine.stored(), machine.journal("\n")) == ([(9000, False)], "tries 9000\n")
     assert machine.files() == UNIT_FILES + own_files("alpha")
     assert [(machine.home / path).stat().st_mode & 0o777 for path in machine.files()] == [0o644, 0o644, 0o600, 0o600]
-    assert not any(machine.root.glob("run/user/*/*"))
+    assert [path.name for path in machine.root.glob("run/user/*/*")] == [f"{UNIT}.version"]
 
 
 def test_the_unit_always_restarts_and_its_end_spares_the_workers(machine):
@@ -225,6 +226,29 @@ def test_the_lines_of_a_later_release_are_left_alone(machine):
 def test_a_unit_without_a_line_says_so(machine):
     machine.start_unit()
     assert (machine.unit_exit_code(), "no service is installed in" in machine.journal()) == (3, True)
+
+
+@pytest.mark.parametrize(("of_manager", "code"), [({7}, 77), ({7, 4242}, 0), (None, 0)])
+def test_nothing_changes_if_the_users_systemd_lacks_the_group_of_the_socket(machine, monkeypatch, of_manager, code):
+    ann = SimpleNamespace(**vars(os))
+    ann.getuid, ann.getgroups = lambda: 1000, lambda: [7, 4242]
+    ann.stat = lambda _: SimpleNamespace(st_uid=99, st_gid=4242, st_mode=0o660)
+    monkeypatch.setattr(installer, "os", ann)
+    monkeypatch.setattr(installer, "manager_groups", lambda: of_manager)
+    machine.set(linger=None)
+    exit_code, told = machine.publish(9000)
+    assert (exit_code, "`sudo systemctl restart user@1000`" in told) == (code, code == 77)
+    assert (bool(machine.files()), bool(machine.calls), (machine.state / "linger").exists()) == (not code,) * 3
+
+
+def test_a_unit_tells_which_release_it_runs(machine):
+    machine.publish(9000)
+    (docs,) = unit.UserUnit.all_installed()
+    assert docs.running_version() == __version__
+    next(machine.root.glob("run/user/*/*.version")).unlink()
+    assert docs.running_version() == ""
+    machine.set(SubState="dead")
+    assert docs.running_version() is None
 
 
 def test_a_group_that_the_unit_lacks_is_told_once(machine, monkeypatch):
