@@ -55,6 +55,7 @@ _SERVICE = Fields(
         "avoided": many(Fields(dict.fromkeys(("node", "handle", "proxy", "why"), TEXT))),
         "old_standbys": TEXTS,
         "on_cpu": nullable(TEXT),
+        "on_one_node": nullable(TEXT),
     },
 )
 _FOUND = Fields(

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -24,6 +25,7 @@ from .worker_labels import (
     ON_CPU,
     OUTDATED,
     REVISION,
+    SPARE_NODE,
     TRIAL,
     WHY,
     WHY_ON_CPU,
@@ -80,6 +82,8 @@ class ServiceStatus(NamedTuple):
     """The nodes of the standbys whose command an update has replaced. They do not change the `level`."""
     on_cpu: str | None = None
     """Says where its model runs on the CPU for want of a GPU, and why. That does not change the `level` either."""
+    on_one_node: str | None = None
+    """Says that all its workers are on one node although another could take one, and how to move one. Only a remark."""
 
     @property
     def lacks_supervisor(self) -> bool:
@@ -132,8 +136,7 @@ class ServiceStatus(NamedTuple):
             parts.append(f"the update to revision {self.given_up} was given up")
         if self.old_standbys:
             parts.append(old_standbys_text(self.old_standbys))
-        if self.on_cpu:
-            parts.append(self.on_cpu)
+        parts += filter(None, (self.on_cpu, self.on_one_node))
         parts += map(str, self.avoided)
         return parts
 
@@ -210,7 +213,16 @@ def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors:
     outdated = number_label(labels, OUTDATED) if is_updating else None
     if status.revision and TRIAL not in labels:  # during a trial, the earlier command may be the one that stays
         status = status._replace(old_standbys=old_standbys(living, (status.revision, text_label(labels, DIGEST))))
-    return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up)
+    on_one_node = _on_one_node(workers, text_label(labels, SPARE_NODE))
+    return status._replace(supervisor=acting.node, outdated=outdated, given_up=given_up, on_one_node=on_one_node)
+
+
+def _on_one_node(workers: Sequence[Worker], spare_node: str) -> str | None:
+    claims = [each.claim_id for each in workers if each.claim_id and each.state == "ready"]
+    if not spare_node or len(claims) < 2 or len({each.node_id for each in workers}) > 1:
+        return None
+    remedy = f"`shoal cancel {shlex.quote(claims[-1])}` restarts one on another node"
+    return f"all workers are on {workers[0].node}, although {spare_node} could take one; {remedy}"
 
 
 def _on_cpu(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | None:

@@ -59,7 +59,7 @@ _ALONE_SECONDS = 10.0
 _REPEAT_SECONDS = 10.0
 # Seconds between two looks while something is under way, such as a start, a proof or an update. All have timers.
 LOOK_SECONDS = 0.25
-# Limit of the nodes with a free GPU that are watched for a move.
+# Limit of the nodes that are watched for a move.
 _WATCHED_NODES = 16
 _UNWELL = Cause.LATE, Cause.OVERDUE, Cause.UNHEALTHY
 _BLIND = "starts and ends nothing for now"
@@ -105,6 +105,13 @@ class Supervision:
     def ready(self, now: float) -> tuple[Worker, ...]:
         """Returns the ready workers that stay."""
         return tuple(seen.worker for seen in self._sets(now).current if seen.worker.state == "ready")
+
+    def spread_search(self, now: float) -> RoomSearch | None:
+        """If all workers are on one node, returns the search for the others to which a replacement would go."""
+        proven = [seen.worker.node_id for seen in self._sets(now).current if seen.is_proven]
+        if self.role.is_first and len(proven) == self.role.count > 1 and len(set(proven)) == 1:
+            return RoomSearch(_WATCHED_NODES, tuple(sorted({*proven, *self._failures.blamed_nodes()})))
+        return None
 
     def nodes_in_doubt(self, workers: Sequence[Worker]) -> set[str]:
         """Returns the ids of the nodes that have an open start, or that have lost a worker."""

@@ -42,6 +42,9 @@ class FailureMemory:
         """Returns the rank of a node for a new worker; 0 is best."""
         return int(self._of(node_id).blame)
 
+    def blamed_nodes(self) -> list[str]:
+        return [key for key in self._nodes if key is not None and self.blame(key)]
+
     def is_paused(self, node_id: str | None, now: float) -> bool:
         return now < self._of(node_id).until
 

@@ -16,10 +16,11 @@ from queue import Empty, SimpleQueue
 from typing import Any, NoReturn
 
 from ...capabilities.values.values import STR_BYTES
+from .. import __version__
 from ..client import requests
 from ..client.claim import new_id
 from ..client.values import Label, Worker
-from ..client.worker_labels import FAILED_AT, FAILURE
+from ..client.worker_labels import FAILED_AT, FAILURE, SPARE_NODE, VERSION
 from ..errors import AgentClosed, DeadlinePassed, ShoalError, UpdateFailed
 from ..jobs.queue.process.tie import Tie
 from ..jobs.submitting import Job
@@ -44,6 +45,8 @@ from .workers import end_worker, holds_room
 
 # Limit in seconds of a sleep. A frozen agent sends no event, and only a call that times out reveals it.
 _LONGEST_SLEEP = 60.0
+# Seconds between two searches for another node, while all workers are on one. On a single machine they never end.
+_SPREAD_SECONDS = 15.0
 
 
 class SupervisorLoop:
@@ -74,6 +77,7 @@ class SupervisorLoop:
         """The last that began or failed."""
         self._last_failure: Mapping[str, Label] = {}
         self._last_warning = ""
+        self._spare_node, self._spare_node_until = "", math.inf
         self._changed = threading.Condition()
         self._ready: tuple[Worker, ...] = ()
         self._is_updating = False
@@ -103,7 +107,7 @@ class SupervisorLoop:
     @contextlib.contextmanager
     def running(self) -> Generator[None]:
         self._room.check()
-        self._presence.show(self._decisions.labels(time.monotonic()))
+        self._presence.show(self._labels())
         self._room.user = self._presence.user
         deciding = _in_thread(self._decide)
         try:
@@ -170,17 +174,29 @@ class SupervisorLoop:
             if decisions.search is not None:
                 self._obey(decisions.place(self._room.find(decisions.search), time.monotonic()))
             ready = decisions.ready(time.monotonic())
-        labels = {key: _as_label(value) for key, value in decisions.labels(time.monotonic()).items()}
-        now = time.monotonic()
-        seconds = decisions.next_look(now) - now
+        self._seek_spare_node(now := time.monotonic())
+        seconds = min(decisions.next_look(now), self._spare_node_until) - now
         try:
-            self._presence.show({**labels, **self._last_failure})
+            self._presence.show(self._labels())
         except ShoalError:
             seconds = LOOK_SECONDS  # to try again
         with self._changed:
             self._ready, self._is_updating = ready, decisions.is_updating(time.monotonic())
             self._changed.notify_all()
         return seconds
+
+    def _seek_spare_node(self, now: float) -> None:
+        """Only tells `shoal workers` that the workers could be spread. No running worker is moved for that."""
+        if (search := self._decisions.spread_search(now)) is None:
+            self._spare_node, self._spare_node_until = "", math.inf
+        elif not now < self._spare_node_until < math.inf:
+            self._spare_node, self._spare_node_until = self._room.spare_node(search), now + _SPREAD_SECONDS
+
+    def _labels(self) -> dict[str, Label]:
+        labels = {**self._decisions.labels(time.monotonic()), VERSION: __version__, **self._last_failure}
+        if self._spare_node:
+            labels[SPARE_NODE] = self._spare_node
+        return {key: _as_label(value) for key, value in labels.items()}
 
     def _obey(self, orders: Sequence[SupervisorOrder]) -> None:
         for order in orders if self._failure is None else ():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections import defaultdict
@@ -79,6 +80,13 @@ class RoomFinder:
         self._last, self._searched_at = (search, free), time.monotonic()
         self._took = self._searched_at - began
         return free
+
+    def spare_node(self, search: RoomSearch) -> str:
+        """Returns the name of a node on which a further worker would run at full speed, or ""."""
+        with contextlib.suppress(ShoalError):
+            rows = (row for row in self._explain(search)["eligible"] if not self._limit_reached(row))
+            return next((row["name"] for row in rows if row.get("way") not in SLOW_WAYS), "")
+        return ""
 
     def _rests(self, search: RoomSearch, seconds: float) -> bool:
         if self.has_changed and self._rest > _REST_IF_FREED:

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 from shoal.agent import submit, supervise
 from shoal.agent.client.claim import NotReserved
+from shoal.agent.client.service_status import service_statuses
 from shoal.agent.errors import (
     AgentClosed,
     BadArgument,
@@ -638,3 +639,23 @@ def test_a_search_asks_for_enough_nodes_to_find_one_without_a_worker_or_a_failur
         supervisor.wait(20)
     assert {asked["limit"] for asked in cluster.arguments_of("call explain")} >= {6 + 64, 7 + 64}
     assert cluster.arguments_of("call explain")[-1]["limit"] == 7 + 64
+
+
+def test_workers_on_one_node_get_a_remark_while_another_could_take_one_and_its_remedy_works(cluster, clock):
+    def remark_after(seconds):
+        clock.sleep(seconds)
+        (service,) = service_statuses(cluster.rows, cluster.supervisors)
+        assert (service.state, service.level) == ("ok", "ok")
+        return service.on_one_node
+
+    cluster.nodes["b"].slots = 0
+    with cluster.supervise(2):
+        assert remark_after(30) is None
+        cluster.nodes["b"].slots, cluster.nodes["b"].way = 1, "cpu"
+        assert remark_after(16) is None
+        cluster.nodes["b"].way = None
+        remedy = "`shoal cancel a2` restarts one on another node"
+        assert remark_after(16) == f"all workers are on a, although b could take one; {remedy}"
+        assert cluster.instances() == ["a1", "a2"]
+        cluster.remove("a2")
+        assert (remark_after(30), cluster.instances()) == (None, ["a1", "b1"])
