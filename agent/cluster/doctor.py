@@ -11,11 +11,14 @@ import shlex
 
 import attrs
 
+from ...capabilities.record.features import is_older
 from ...capabilities.values.phrases import counted
+from ...gossip.dissemination.direct import MAX_MEMBERS
 from ...gossip.wire.frames import WRONG_KEY
 from ...placement.explain.wording import duration_text
 from ..node.clock import ahead_of_peers, apart
 from ..node.keys.facts import REPLACE
+from ..node.sections import DIRECT_SINCE
 from .doctor_check import OK, PROBLEM, SHOWN_NODES, WARNING, OkText, Problems, check, listed
 from .doctor_facts import DoctorFacts, PeerFacts
 from .doctor_machine import MACHINE_CHECKS
@@ -325,6 +328,20 @@ def _versions(facts: DoctorFacts) -> Problems:
         yield WARNING, f"this node runs {facts.version}, but other nodes run {newest}", "update shoal on this node"
 
 
+def _updates_text(facts: DoctorFacts) -> str:
+    if len(facts.peers) >= MAX_MEMBERS:
+        return f"above {MAX_MEMBERS} nodes, changes of claims spread by rate-limited gossip"
+    return "changes of claims and workers go straight to each node"
+
+
+@check("updates", _updates_text)
+def _updates(facts: DoctorFacts) -> Problems:
+    older = [peer.name or peer.addr for peer in facts.peers if is_older(peer.version or "", DIRECT_SINCE)]
+    if older and len(facts.peers) < MAX_MEMBERS:
+        what = f"changes of claims spread slowly in the whole cluster because of these older nodes: {listed(older)}"
+        yield OK, what, f"upgrade these nodes to {DIRECT_SINCE}, also those that are embedded in a program"
+
+
 def _version_key(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d{1,9}", version))
 
@@ -339,5 +356,5 @@ def _names(peers: list[PeerFacts]) -> str:
 
 _CHECKS = (
     _membership, _seeds, _udp, _tcp, _mtu, _records, _packets, _other_key, _encryption, _names_check, *MACHINE_CHECKS,
-    _clock, _versions,
+    _clock, _updates, _versions,
 )  # fmt: skip

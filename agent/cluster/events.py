@@ -40,7 +40,7 @@ class NodeObserver:
     ) -> None:
         self.current: Identity = current
         self.conflicts: tuple[str, ...] = ()
-        self.member_changed: Callable[[Changed, Member | None], None] = lambda _change, _member: None
+        self.listeners: list[Callable[[Changed, Member | None], None]] = []
         """Called after each change other than of vitals."""
         self._roster = roster
         self._keys = keys
@@ -50,7 +50,8 @@ class NodeObserver:
         self._roster.changed(change, member)
         if change.what is ChangeKind.VITALS:
             return
-        self.member_changed(change, member)
+        for listener in self.listeners:
+            listener(change, member)
         if self._keys is None:
             return
         if change.what is not ChangeKind.SECTION:

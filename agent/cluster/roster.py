@@ -28,7 +28,6 @@ from ...placement.index.view import View
 from ...placement.nodes.inventory import inventory_of
 from ...placement.nodes.node_record import NodeRecord, NodeState
 from ...placement.resources.usage import Usage
-from ..node.claims.section import pause_seconds
 from ..node.clock import shift
 from ..node.sections import LabelSource
 from .cluster_log import ClusterLog
@@ -43,8 +42,6 @@ LARGE = 250
 _NO_HISTORIES: MappingProxyType[str, History] = MappingProxyType({})
 # Limit of remembered name conflicts. A member that keeps changing its name could otherwise fill the memory.
 _MAX_REPORTED = 1024
-# Seconds for which a node counts as a sender of claims after its last change, at least.
-_SENDER_SECONDS = 5.0
 
 
 class Roster:
@@ -83,8 +80,6 @@ class Roster:
         """Full node ids by the id prefix with which a suspicion names its accusers."""
         self._bands = LoadBands()
         self._sections: dict[str, NodeSections] = {}
-        self._claims_sent: dict[str, float] = {}
-        """The time of the last change of each other node's claims section."""
 
     @property
     def view(self) -> View:
@@ -142,8 +137,6 @@ class Roster:
         if len(self._view) >= LARGE:
             self.large.set()
         kind = _event_name(change)
-        if kind == "claims" and node_id != self._view.here and record.usage is not None and record.usage.serial > 1:
-            self._claims_sent[node_id] = time.monotonic()
         is_awaited = kind in self._sections[node_id].unreported
         # A restarted node publishes its sections again: no event if nothing changed.
         if change.again and not is_awaited and (before, histories) == (record, self.histories):
@@ -177,7 +170,6 @@ class Roster:
     def _remove(self, member_id: bytes) -> None:
         node_id = member_id.hex()
         self._sections.pop(node_id, None)
-        self._claims_sent.pop(node_id, None)
         self._set_history(node_id, None)
         self._by_accuser.pop(member_id[:ACCUSER_BYTES], None)
         self._names.forget(node_id)
@@ -213,15 +205,6 @@ class Roster:
         if usage.serial > (0 if record.usage is None else record.usage.serial):
             sections.heard = record.generation, usage
             self._view = self._view.replace(attrs.evolve(record, **usage_fields(usage)))
-
-    def claim_senders(self) -> int:
-        """Returns the number of other nodes whose claims keep changing.
-
-        A node counts for twice the pause that this number causes, so that a pause alone does not make it look quiet.
-        """
-        since = time.monotonic() - _SENDER_SECONDS - 2 * pause_seconds(len(self._claims_sent))
-        self._claims_sent = {node_id: at for node_id, at in self._claims_sent.items() if at > since}
-        return len(self._claims_sent)
 
     def name_of(self, node_id: str) -> str:
         """Returns the name of a node, or the beginning of its id if it has none."""

@@ -74,7 +74,7 @@ class GpuOwnership:
         self._has_news = False
         self.settled: trio.Event = trio.Event()
         parts.own_record.gpus_changed = self._gpus_changed
-        parts.observer.member_changed = self._member_changed
+        parts.observer.listeners.append(self._member_changed)
         parts.offered.shared_with_other_clusters = self._shared_now
 
     def announce(self) -> None:

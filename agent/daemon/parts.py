@@ -56,6 +56,7 @@ from ..node.runtimes import Runtimes
 from ..node.schedule import Schedule
 from ..node.state.directory import StateDirectory
 from ..node.vitals import sample_periodically
+from .updates import Updates
 
 if TYPE_CHECKING:
     from ..node.claims.claims import Claims
@@ -106,8 +107,10 @@ class AgentParts:
         self.histories: Histories = Histories(
             state, publish[SectionKind.HISTORY], lambda: self.roster.histories, self.clock
         )
-        self.usage: Publisher = Publisher(publish[SectionKind.CLAIMS], self.roster.claim_senders)
-        self.runtimes: Runtimes = Runtimes(publish[SectionKind.RUNTIMES], state, self.clock)
+        updates = Updates(self.driver)
+        self.observer.listeners.append(updates.changed)
+        self.usage: Publisher = Publisher(partial(updates.publish, SectionKind.CLAIMS), updates.claim_senders)
+        self.runtimes: Runtimes = Runtimes(partial(updates.publish, SectionKind.RUNTIMES), state, self.clock)
 
         self._config = config
         self._claims: Claims | None = None

@@ -150,9 +150,10 @@ class Driver:
         self._added_seeds = (*(seed for seed in self._added_seeds if seed not in latest), *latest)[-MAX_ADDED_SEEDS:]
         self.execute(self.node.join(trio.current_time()))
 
-    def publish(self, kind: int, payload: bytes) -> None:
+    def publish(self, kind: int, payload: bytes, *, directly: bool = False) -> None:
         """Publishes a section of this node. Raises SectionTooLarge; then nothing is published."""
-        self.execute(self.node.publish(kind, payload, trio.current_time()))
+        publish = self.node.publish_directly if directly else self.node.publish
+        self.execute(publish(kind, payload, trio.current_time()))
 
     def set_vitals(self, vitals: Vitals) -> None:
         self.execute(self.node.set_vitals(vitals, trio.current_time()))

@@ -27,6 +27,9 @@ DRAIN = 64
 RECEIVE_BYTES = 2048
 # Size of the kernel's receive buffer in bytes. It holds packets while the loop is busy; further packets are lost.
 RECEIVE_BUFFER = 1 << 20
+# Size of the send buffer. Direct updates to machines without power stay in it until ARP gives up, and must leave room
+# for probes.
+SEND_BUFFER = 1 << 20
 # Limit of datagrams to discard at once, more than the buffer can hold. Without it, a flood would block the loop.
 MAX_DISCARDED = 1 << 14
 # Connections that can wait to be accepted. It must be enough when many nodes join at once.
@@ -201,6 +204,7 @@ def _bound(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
             limit_segments(sock)
         else:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
         sock.setblocking(False)
         sock.bind(_sockaddr(host, port))
         if kind == socket.SOCK_STREAM:

@@ -36,6 +36,8 @@ _SECTION_BYTES = 16 << 10
 _codec: Any = msgpack
 _SCHEDULES = (Schedulable.YES, Schedulable.CORDONED, Schedulable.DRAINING)
 WEIGHT_LIMIT = 1000
+# The first release that knows direct updates (`gossip/dissemination/direct`).
+DIRECT_SINCE = "0.7.0"
 # Limit of an operator's reason in characters, because every node receives and shows it.
 REASON_CHARACTERS = 200
 # Limit of seconds and ticks in a section. No real clock reaches it, and sums of larger numbers could lose precision.

@@ -21,6 +21,7 @@ from __future__ import annotations
 from bisect import bisect
 
 from ..dissemination.broadcast import Broadcast
+from ..dissemination.direct import DirectUpdates
 from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.liveness import Liveness
 from ..membership.roll_call import RollCall
@@ -60,6 +61,7 @@ class Prober:
         self,
         core: Core,
         broadcast: Broadcast,
+        updates: DirectUpdates,
         vitals: VitalsRelay,
         liveness: Liveness,
         unknown_senders: UnknownSenders,
@@ -68,6 +70,7 @@ class Prober:
         self._core = core
         self._unknown_senders = unknown_senders
         self._broadcast = broadcast
+        self._updates = updates
         self._vitals = vitals
         self._liveness = liveness
         self._roll_call = roll_call
@@ -141,6 +144,7 @@ class Prober:
             return ping
         free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.address_item())
         news = self._broadcast.fill(free_bytes)
+        news += self._updates.adverts(free_bytes - sum(map(len, news)), now)
         return b"".join((ping, *news, *self._vitals.fill(entry.node_id, free_bytes - sum(map(len, news)), now)))
 
     def _is_swept(self, entry: Entry, now: float) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import attrs
 
 from ..dissemination.broadcast import Broadcast
+from ..dissemination.direct import DirectUpdates
 from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import Core
 from ..values.effects import Purpose
@@ -43,9 +44,10 @@ class _Relayed:
 class Responder:
     """Answers pings and relays them."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, vitals: VitalsRelay) -> None:
+    def __init__(self, core: Core, broadcast: Broadcast, updates: DirectUpdates, vitals: VitalsRelay) -> None:
         self._core = core
         self._broadcast = broadcast
+        self._updates = updates
         self._vitals = vitals
         self._relayed: dict[int, _Relayed] = {}
 
@@ -69,6 +71,7 @@ class Responder:
         ack += b"".join(wire.fitting(corrections, free_bytes - len(ack)))
         ack += b"".join(self._urgent_rows(ping.sender, outdated, free_bytes - len(ack)))
         ack += b"".join(self._broadcast.fill(free_bytes - len(ack)))
+        ack += b"".join(self._updates.adverts(free_bytes - len(ack), now))
         return ack + b"".join(self._vitals.fill(ping.sender.node_id, free_bytes - len(ack), now))
 
     def _urgent_rows(self, sender: SenderClaim, outdated: tuple[bytes, ...], free_bytes: int) -> list[bytes]:

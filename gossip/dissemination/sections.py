@@ -22,7 +22,7 @@ from ..values.member import SECTION_LIMIT, Section
 from ..values.timing import spread_time
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import Head, Pull, Pulled, SectionItem, Want, newest_heads
+from ..wire.messages import Advert, Head, Pull, Pulled, SectionItem, Want, newest_heads
 from .broadcast import Broadcast
 
 # Limit of this node's pulls in progress, because each needs a TCP connection.
@@ -42,6 +42,8 @@ _MAX_SCANNED = _MAX_PULLS * _MAX_WANTS
 _SCAN_SECONDS = 0.05
 _ROUNDING = 0.001  # seconds by which the timer of a scan may come early
 _ASK_SECONDS = 5.0
+# Gossip ticks to wait before an advertised version is pulled. Its owner may still be sending it.
+_ADVERT_TICKS = 2
 
 _SectionKey = tuple[bytes, int]  # node id and kind
 
@@ -77,9 +79,10 @@ class Sections:
             raise SectionTooLarge(kind, len(payload), SECTION_LIMIT)
         me = self._core.me
         held = me.sections.get(kind)
-        if held is not None and held.payload == payload:
+        if held is not None and held.payload == payload and kind not in me.unsent:
             return False
-        self._put(kind, payload, 1 if held is None else held.version + 1, now)
+        self.set_own(kind, payload, now)
+        self._spread_own(kind, now)
         return True
 
     def supersede(self, kind: int, version: int, now: float) -> None:
@@ -87,18 +90,27 @@ class Sections:
 
         If this node never published this kind, the payload is empty, which readers treat as no section.
         """
-        held = self._core.me.sections.get(kind)
-        self._put(kind, b"" if held is None else held.payload, version + 1, now)
+        held = self._core.me.member().sections.get(kind)
+        self.set_own(kind, b"" if held is None else held.payload, now, above=version)
+        self._spread_own(kind, now)
 
-    def _put(self, kind: int, payload: bytes, version: int, now: float) -> None:
+    def set_own(self, kind: int, payload: bytes, now: float, *, above: int = 0) -> Section:
+        """Stores the next version of a section of this node, in place of an unsent one. The caller sends it."""
         me = self._core.me
+        held = me.sections.get(kind)
+        version = max(above, 0 if held is None else held.version) + 1
         section = Section(me.claim.generation, version, items.digest_of(payload), payload)
         me.sections = {**me.sections, kind: section}
+        me.unsent = {other: unsent for other, unsent in me.unsent.items() if other != kind}
         _name_in_row(me, kind, section)
         self._core.table.touch(me, now)
-        self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
-        self._broadcast.queue_row(me.node_id, now, first=True)
-        self._broadcast.queue_section(me.node_id, kind, now)
+        return section
+
+    def _spread_own(self, kind: int, now: float) -> None:
+        node_id = self._core.me.node_id
+        self._core.report_change(node_id, ChangeKind.SECTION, kind)
+        self._broadcast.queue_row(node_id, now, first=True)
+        self._broadcast.queue_section(node_id, kind, now)
 
     def request_newer(self, entry: Entry, via: bytes, now: float) -> None:
         """Compares the versions in a row with the stored sections, and requests the newer ones."""
@@ -109,7 +121,23 @@ class Sections:
                 # The same payload with a new version, as after a restart: no need to fetch it.
                 self._store(entry, head.kind, Section(generation, head.version, head.digest, held.payload), now)
             else:
-                self._want((entry.node_id, head.kind), (generation, head.version), via, now)
+                wait = spread_time(self._core.settings, self._core.table.size)
+                self._want((entry.node_id, head.kind), (generation, head.version), via, now, wait)
+
+    def request_advertised(self, advert: Advert, via: bytes, now: float) -> None:
+        """Requests a section whose direct update this node has missed. Unlike a row, an advert is not relayed."""
+        table = self._core.table
+        entry, head = table.get(advert.node_id), advert.head
+        if entry is None or entry.reaped or entry.claim.generation != advert.generation:
+            return
+        held = entry.sections.get(head.kind)
+        if held is not None and (held.generation, held.version) >= (advert.generation, head.version):
+            return
+        entry = table.edit(advert.node_id)
+        entry.row = entry.row._replace(heads=newest_heads(entry.row.heads, (head,)))
+        table.touch(entry, now)
+        wait = _ADVERT_TICKS * self._core.settings.gossip_tick
+        self._want((advert.node_id, head.kind), (advert.generation, head.version), via, now, wait)
 
     def merge(self, item: SectionItem, now: float, *, relay: bool) -> bool:
         """Stores a received section if it is newer, and returns True in that case. `relay`: also gossip it."""
@@ -155,14 +183,17 @@ class Sections:
             for head in _missing_heads(entry)
         ]
 
-    def _want(self, key: _SectionKey, version: tuple[int, int], via: bytes, now: float) -> None:
+    def _want(self, key: _SectionKey, version: tuple[int, int], via: bytes, now: float, wait: float) -> None:
+        """Schedules a pull in one to two times `wait` seconds, unless the section arrives before."""
         held = self._wanted.get(key)
-        if held is not None and held.version == version:
-            return  # another section of that node changed; this one is requested already
+        if held is not None and held.version >= version:
+            return  # requested already
         if held is None and len(self._wanted) >= _MAX_WANTED:
             self._core.count("sections not pulled: too many")
             return
-        wait = spread_time(self._core.settings, self._core.table.size) * (1 + self._core.rng.random())
+        wait *= 1 + self._core.rng.random()
+        if held is not None and not held.asked:
+            wait = min(wait, held.due - now)  # otherwise a section that keeps changing would never be pulled
         self._wanted[key] = _MissingSection(version, via, now + wait)
         self._schedule_scan(wait, now)
 

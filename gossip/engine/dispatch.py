@@ -64,6 +64,7 @@ class Dispatch:
             Purpose.ROLL_CALL: lambda _, now: parts.prober.call_roll(now),
             Purpose.GOSSIP: lambda _, now: parts.broadcast.tick(now),
             Purpose.PULL: lambda _, now: parts.sections.pull_due(now),
+            Purpose.UPDATE: lambda _, now: parts.updates.send_due(now),
             Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
             Purpose.PAGE: lambda token, now: parts.datagram_sync.on_timer(token.number, now),
             Purpose.EXTRA: lambda _, __: parts.stream_sync.schedule_random(),

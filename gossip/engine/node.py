@@ -219,6 +219,21 @@ class Node:
             self._parts.broadcast.burst(now)
         return self._core.take_effects()
 
+    def can_publish_directly(self, payload: bytes) -> bool:
+        """Returns True if the compressed payload fits a datagram, and the cluster has 2 to 512 members."""
+        return self._parts.updates.accepts(payload)
+
+    def publish_directly(self, kind: int, payload: bytes, now: float) -> list[Effect]:
+        """Sets a section that changes often, and sends it once to each member. Raises SectionTooLarge.
+
+        Falls back to `publish` unless `can_publish_directly`. Members before release 0.7 ignore direct updates, and get
+        the section only by anti-entropy.
+        """
+        if not self.can_publish_directly(payload):
+            return self.publish(kind, payload, now)
+        self._parts.updates.publish(kind, payload, now)
+        return self._core.take_effects()
+
     def set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
         """Updates this node's vitals; call it about once a second.
 

@@ -11,6 +11,7 @@ from ..detection.echo import Echoes
 from ..detection.prober import Prober
 from ..detection.responder import Responder
 from ..dissemination.broadcast import Broadcast
+from ..dissemination.direct import DirectUpdates
 from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
 from ..membership.apply import Apply
@@ -40,16 +41,19 @@ class NodeParts:
         self.unknown_senders: UnknownSenders = UnknownSenders(core)
         self.broadcast: Broadcast = Broadcast(core)
         self.sections: Sections = Sections(core, self.broadcast)
+        self.updates: DirectUpdates = DirectUpdates(core, self.sections)
         self.reachability: ReachabilityMonitor = ReachabilityMonitor(core, self.broadcast, self.sections)
         self.refutation: Refutation = Refutation(core, self.broadcast, self.sections, self.reachability)
         self.vitals: VitalsRelay = VitalsRelay(core)
         roll_call = RollCall(core)
         self.suspicions: Suspicions = Suspicions(core, self.broadcast, roll_call)
         self.liveness: Liveness = Liveness(core, self.broadcast, self.sections, self.suspicions, self.unknown_senders)
-        self.apply: Apply = Apply(core, self.liveness, self.sections, self.vitals, self.refutation)
+        self.apply: Apply = Apply(core, self.liveness, self.sections, self.updates, self.vitals, self.refutation)
         self.stream_senders: StreamSenders = StreamSenders(core, self.apply, self.unknown_senders)
-        self.prober: Prober = Prober(core, self.broadcast, self.vitals, self.liveness, self.unknown_senders, roll_call)
-        self.responder: Responder = Responder(core, self.broadcast, self.vitals)
+        self.prober: Prober = Prober(
+            core, self.broadcast, self.updates, self.vitals, self.liveness, self.unknown_senders, roll_call
+        )
+        self.responder: Responder = Responder(core, self.broadcast, self.updates, self.vitals)
         self.datagram_sync: DatagramSync = DatagramSync(core, self.apply, self.pause)
         self.stream_sync: StreamSync = StreamSync(core, self.apply, self.sections, self.datagram_sync, self.pause)
         self.sync_server: SyncServer = SyncServer(core)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from ..dissemination.direct import DirectUpdates
 from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import Core
@@ -37,12 +38,19 @@ _NO_NEWS = MergeResult(has_news=False, outdated=())
 class Apply:
     """Merges everything that other nodes send."""
 
-    def __init__(
-        self, core: Core, liveness: Liveness, sections: Sections, vitals: VitalsRelay, refutation: Refutation
+    def __init__(  # noqa: PLR0913, PLR0917 - the parts that it uses
+        self,
+        core: Core,
+        liveness: Liveness,
+        sections: Sections,
+        updates: DirectUpdates,
+        vitals: VitalsRelay,
+        refutation: Refutation,
     ) -> None:
         self._core = core
         self._liveness = liveness
         self._sections = sections
+        self._updates = updates
         self._vitals = vitals
         self._refutation = refutation
         self.backlog: Backlog = Backlog(core)
@@ -59,6 +67,8 @@ class Apply:
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
         result = self.merge_items(items, sender.node_id, now) if items is not NO_ITEMS else _NO_NEWS
+        if (items.updates or items.adverts) and sender.node_id in self._core.table.living:
+            self._merge_updates(items, sender, now)
         if items.bulk:
             self.backlog.add(
                 items.bulk, NewsSource.GOSSIP, lambda part, later: self.merge_items(part, sender.node_id, later)
@@ -66,6 +76,16 @@ class Apply:
         if verdict is RowVerdict.OUTDATED:
             return MergeResult(result.has_news, (sender.node_id, *result.outdated))
         return result
+
+    def _merge_updates(self, items: Items, sender: SenderClaim, now: float) -> None:
+        """Merges the direct updates and the adverts of a message. Adverts about this node go to the refutation."""
+        for update in items.updates:
+            self._updates.merge(sender, update, now)
+        for advert in items.adverts:
+            if advert.node_id == self._core.identity.node_id:
+                self._refutation.about_my_sections(advert.generation, (advert.head,), now)
+            else:
+                self._sections.request_advertised(advert, sender.node_id, now)
 
     def merge_sender(
         self, sender: SenderClaim, address: Address | None, now: float, claimed: Address | None = None

@@ -33,6 +33,7 @@ from ..values.member import (
     BOOT_ID_BYTES,
     GENERATION_LIMIT,
     INCARNATION_RENEWAL,
+    NO_SECTIONS,
     NODE_ID_BYTES,
     SECTION_RENEWAL,
     Address,
@@ -268,9 +269,8 @@ class Refutation:
     def _begin_generation(self, generation: int, now: float) -> None:
         """Publishes this node's claim in a new generation. Versions of sections and vitals begin at 1 again."""
         me = self._core.me
-        me.sections = {
-            kind: section._replace(generation=generation, version=1) for kind, section in me.sections.items()
-        }
+        latest, me.unsent = {**me.sections, **me.unsent}, NO_SECTIONS
+        me.sections = {kind: section._replace(generation=generation, version=1) for kind, section in latest.items()}
         heads = tuple(Head(kind, held.version, held.digest) for kind, held in sorted(me.sections.items()))
         me.row = me.row._replace(heads=heads)
         if me.vitals is not None:

@@ -198,6 +198,11 @@ class Cluster(Shell):
         machine = self.machines[index]
         self.execute(machine, machine.node.publish(kind, payload, machine.clock.at(self.now)))
 
+    def publish_directly(self, index: int, payload: bytes, kind: int = SectionKind.CLAIMS) -> None:
+        """Publishes a section of a node by a direct update."""
+        machine = self.machines[index]
+        self.execute(machine, machine.node.publish_directly(kind, payload, machine.clock.at(self.now)))
+
     def section(self, observer: int, subject: int, kind: int = SectionKind.RECORD) -> Section | None:
         """Returns the section of `subject` that `observer` has."""
         member = self.machines[observer].node.member(self.machines[subject].identity.node_id)

@@ -53,6 +53,8 @@ class Entry:
     ended_at: float = attrs.field(init=False)
     """Time when the node died or left, according to the oldest report."""
     sections: Mapping[int, Section] = NO_SECTIONS
+    unsent: Mapping[int, Section] = NO_SECTIONS
+    """This node's own sections that wait for a direct update. They are shown, but no row or hash covers them yet."""
     vitals: bytes | None = None
     vitals_generation: int = 0
     vitals_at: float = NEVER
@@ -147,7 +149,7 @@ class Entry:
             address=claim.address,
             state=self.shown,
             since=self.shown_at,
-            sections=MappingProxyType(dict(self.sections)),
+            sections=MappingProxyType({**self.sections, **self.unsent}),
             vitals=Vitals.unpack(self.vitals) if self.vitals is not None else None,
             vitals_at=self.vitals_at if known else None,
             began_at=self.began_at,

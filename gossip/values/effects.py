@@ -31,6 +31,7 @@ class Purpose(enum.Enum):
     EXTRA = "extra sync"
     PUSH = "push"
     PULL = "pull"
+    UPDATE = "direct update"
     IDENTITY_CHECK = "identity check"
     IDENTITY_PING = "repeated ping of the identity check"
     PROOF = "ping to the sender of a stream"

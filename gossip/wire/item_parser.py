@@ -13,7 +13,7 @@ from ..values import address as addresses
 from ..values.errors import WireError
 from . import items
 from .items import ITEM_HEADER
-from .messages import NO_ITEMS, Items, Row, SectionItem, VitalsItem, Want
+from .messages import NO_ITEMS, Advert, Items, Row, SectionItem, VitalsItem, Want
 
 # Limit of items in one message or slice; a datagram cannot hold more. Without the limit, a stream message of 1 MiB with
 # empty items would be parsed in one turn.
@@ -32,6 +32,7 @@ _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
     items.OBSERVED: ("observed", addresses.unpack),
     items.BODY: ("body", bytes),
     items.RECEIVER_CLAIM: ("receiver_claim", items.parse_receiver_claim),
+    items.UPDATES: ("updates", items.parse_updates),
 }
 
 
@@ -84,6 +85,7 @@ def _collect(packed: Iterable[bytes]) -> Items:
     sections: list[SectionItem] = []
     vitals: list[VitalsItem] = []
     wants: list[Want] = []
+    adverts: list[Advert] = []
     singles: dict[str, Any] = {}
     unknown = 0
     for item in packed:
@@ -99,9 +101,15 @@ def _collect(packed: Iterable[bytes]) -> Items:
             vitals.append(items.parse_vitals(body))
         elif kind == items.WANT:
             wants.append(items.parse_want(body))
+        elif kind == items.ADVERT:
+            adverts.append(items.parse_advert(body))
         elif kind in _SINGLE:
             field, parse_body = _SINGLE[kind]
+            if kind == items.UPDATES and field in singles:
+                raise WireError("updates", "one item", "several")  # each would be decompressed
             singles[field] = parse_body(body)
         elif kind != items.PADDING:
             unknown += 1
-    return Items(tuple(rows), tuple(ages), tuple(sections), tuple(vitals), tuple(wants), unknown, **singles)
+    return Items(
+        tuple(rows), tuple(ages), tuple(sections), tuple(vitals), tuple(wants), unknown, tuple(adverts), **singles
+    )

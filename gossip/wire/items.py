@@ -9,6 +9,7 @@ The parts that send messages pack their items with it.
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import blake2b
@@ -30,12 +31,13 @@ from ..values.member import (
     Section,
 )
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
-from .messages import Head, ReceiverClaim, Row, SectionItem, SyncPosition, VitalsItem, Want
+from .messages import Advert, Head, ReceiverClaim, Row, SectionItem, SyncPosition, Update, VitalsItem, Want
 
 BUCKETS = 64
 ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_CLAIM = range(
     1, 14
 )
+UPDATES, ADVERT = range(14, 16)
 ITEM_HEADER = 3
 _AGE_FLAG = 16
 # Two bytes at the end of the row say which accusers were refused, one bit each. Older versions skip them.
@@ -46,10 +48,14 @@ RANKS = tuple(Rank)  # by number; faster than calling `Rank`
 # The same rows arrive many times within seconds, so the parsed ones are cached: this saves most of the parsing time. A
 # row takes 0.7 KiB.
 _CACHED_ROWS = 512
+# Limit of a message's updates before compression, so that a small datagram cannot cause much decoding.
+UPDATES_BYTES = 4096
+_RAW_DEFLATE = -15  # without zlib's header and checksum, because the frame has its own
 
 _ROW = struct.Struct(">16sQIBB")  # node id, generation, incarnation, flags, counts
 _HEAD = struct.Struct(">BI8s")  # section kind, version, digest
 _SECTION = struct.Struct(">16sQBI8s")  # node id, generation, section kind, version, digest
+_UPDATE = struct.Struct(">BIH")  # section kind, version, length
 _VITALS = struct.Struct(f">16sQH{VITALS_BYTES}s")  # node id, generation, age in 0.1 s, vitals
 _WANT = struct.Struct(">16sQBI")  # node id, generation, section kind, version
 _HASHES = struct.Struct(f">{BUCKETS}I")
@@ -93,6 +99,19 @@ def pack_row(row: Row, age: int | None = None) -> bytes:
 def pack_section(node_id: bytes, kind: int, section: Section) -> bytes:
     head = _SECTION.pack(node_id, section.generation, kind, section.version, section.digest)
     return pack_item(SECTION, head + section.payload)
+
+
+def pack_updates(updates: Iterable[Update]) -> bytes | None:
+    """Returns one compressed item with these updates; None if they exceed `UPDATES_BYTES`."""
+    updates = list(updates)
+    if sum(_UPDATE.size + len(update.payload) for update in updates) > UPDATES_BYTES:
+        return None
+    data = b"".join(_UPDATE.pack(kind, version, len(payload)) + payload for kind, version, payload in updates)
+    return pack_item(UPDATES, zlib.compress(data, wbits=_RAW_DEFLATE))
+
+
+def pack_advert(advert: Advert) -> bytes:
+    return pack_item(ADVERT, _SECTION.pack(advert.node_id, advert.generation, *advert.head))
 
 
 def pack_vitals(node_id: bytes, generation: int, age: float, packed: bytes) -> bytes:
@@ -221,12 +240,43 @@ def parse_section(body: bytes) -> SectionItem:
     payload = body[_SECTION.size :]
     if len(payload) > SECTION_LIMIT:
         raise WireError("section", f"at most {SECTION_LIMIT} bytes", len(payload))
-    if not version:
-        raise WireError("section version", "at least 1", version)
+    _check_version(version)
     if digest_of(payload) != digest:
         raise WireError("section digest", "the digest of the payload", digest)
     check_generation(generation, "section generation")
     return SectionItem(node_id, _section_kind(kind, "section"), Section(generation, version, digest, payload))
+
+
+def _check_version(version: int) -> None:
+    if not version:
+        raise WireError("section version", "at least 1", version)
+
+
+def parse_updates(body: bytes) -> tuple[Update, ...]:
+    """Returns the last update of each kind. Decompresses at most `UPDATES_BYTES`."""
+    stream = zlib.decompressobj(_RAW_DEFLATE)
+    try:
+        data = stream.decompress(body, UPDATES_BYTES + 1)
+    except zlib.error as error:
+        raise WireError("updates", "DEFLATE data", str(error)) from None
+    if len(data) > UPDATES_BYTES or not stream.eof:
+        raise WireError("updates", f"complete DEFLATE data of at most {UPDATES_BYTES} bytes", len(data))
+    updates: dict[int, Update] = {}
+    end = 0
+    while end < len(data):
+        kind, version, length = unpack("updates", _UPDATE, data, end)
+        end += _UPDATE.size + length
+        check_length("updates", data, end)
+        _check_version(version)
+        updates[kind] = Update(_section_kind(kind, "section"), version, data[end - length : end])
+    return tuple(updates.values())
+
+
+def parse_advert(body: bytes) -> Advert:
+    node_id, generation, kind, version, digest = unpack("section", _SECTION, body)
+    _check_version(version)
+    check_generation(generation, "section generation")
+    return Advert(node_id, generation, Head(_section_kind(kind, "section"), version, digest))
 
 
 def parse_vitals(body: bytes) -> VitalsItem:

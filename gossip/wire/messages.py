@@ -105,6 +105,22 @@ class Want(NamedTuple):
     version: int
 
 
+class Update(NamedTuple):
+    """A section of the message's sender, which the receiver does not relay."""
+
+    kind: int
+    version: int
+    payload: bytes
+
+
+class Advert(NamedTuple):
+    """A section version that the message's sender has, and that the receiver may have missed."""
+
+    node_id: bytes
+    generation: int
+    head: Head
+
+
 class SyncPosition(NamedTuple):
     """The position that a sync by pages has reached: after this row or section of this node (see `datagram_sync`)."""
 
@@ -138,6 +154,8 @@ class Items(NamedTuple):
     wants: tuple[Want, ...] = ()
     unknown: int = 0
     """Number of items with a type that this version does not know."""
+    adverts: tuple[Advert, ...] = ()
+    updates: tuple[Update, ...] = ()
     hashes: tuple[int, ...] = ()
     """Hashes of all buckets, or empty."""
     address: Address | None = None

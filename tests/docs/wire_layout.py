@@ -54,6 +54,11 @@ _ITEMS = {
     "PADDING": ("zeros", "makes a request as long as its reply may be"),
     "BODY": ("bytes", "a call between agents, or its answer"),
     "RECEIVER_CLAIM": ("{RECEIVER_CLAIM}", "the claim of an ack's sender about the receiver"),
+    "UPDATES": (
+        f"raw DEFLATE of at most {items.UPDATES_BYTES} bytes: repeated ({{UPDATE}}; payload)",
+        "sections of the sender, which the receiver does not relay",
+    ),
+    "ADVERT": ("{SECTION}", "a section version that the sender has, so that the receiver can pull it"),
 }
 
 

@@ -19,7 +19,7 @@ from ..sections import packed, unpacked
 _MAX_GPUS = 1024
 _SECTION = row_of({"taken": list_of(integer(0, _MAX_GPUS - 1), max_items=_MAX_GPUS), "usage": usage_from_plain}, 1)
 
-# Seconds between two sections of this node, and more for each other node that sends them too, beyond the first few.
+# Seconds between two sections of this node, and more for each other node that gossips them too, beyond the first few.
 # Every node relays every section several times, so the traffic of a node follows the rate of the whole cluster.
 # These keep it below 5 kB/s among 100 busy nodes (`tests/bench/claim_gossip.py`).
 _PAUSE_SECONDS = 0.2
@@ -43,7 +43,7 @@ def pause_seconds(senders: int) -> float:
 
 
 class Publisher:
-    """Sends the first change at once, and gathers further ones. `senders` counts the other nodes that send changes."""
+    """Sends the first change at once, and gathers further ones. `senders` counts the other nodes that gossip theirs."""
 
     def __init__(self, publish: Callable[[bytes], None], senders: Callable[[], int]) -> None:
         self._publish = publish
@@ -66,7 +66,7 @@ class Publisher:
         while True:
             await self._offered.wait()
             while (left := sent_at + pause_seconds(self._senders()) - trio.current_time()) > 0:  # noqa: ASYNC110
-                await trio.sleep(min(left, _SECONDS_A_SENDER * 10))  # the others may fall silent meanwhile
+                await trio.sleep(min(left, _SECONDS_A_SENDER))  # the others may fall silent or be upgraded meanwhile
             self._offered = trio.Event()
             if self._unsent is not None:
                 sent_at = trio.current_time()
