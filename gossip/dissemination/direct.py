@@ -52,8 +52,8 @@ class DirectUpdates:
         self._sent_at = NEVER
         self._budget_until = NEVER
         """Time until which the byte budget is used up (a leaky bucket)."""
-        self._senders: dict[bytes, None] = {}
-        """The members whose updates have arrived since this node sent its last one."""
+        self._cluster_busy_until = NEVER
+        """The same for the updates of other nodes, at `UPDATES_A_SECOND`."""
         self._packet = b""
         self._receivers: list[Address] = []
         """The members that still have to get `_packet`."""
@@ -91,9 +91,15 @@ class DirectUpdates:
             core.wake(Purpose.UPDATE, _SLICE_SECONDS if self._receivers else max(self._due() - now, _SLICE_SECONDS))
 
     def _due(self) -> float:
-        """Returns the earliest time of the next fan-out. Busy owners take turns within `UPDATES_A_SECOND`."""
-        pause = max(self._core.settings.gossip_tick, len(self._senders) / UPDATES_A_SECOND)
-        return max(self._sent_at + pause, self._budget_until - _BURST_SECONDS)
+        """Returns the earliest time of the next fan-out.
+
+        A busy cluster delays it by at most one turn of every member, so no member can silence the others.
+        """
+        my_turn = min(self._cluster_busy_until, self._sent_at + self._round_seconds())
+        return max(self._sent_at + self._core.settings.gossip_tick, my_turn, self._budget_until - _BURST_SECONDS)
+
+    def _round_seconds(self) -> float:
+        return self._core.table.size / UPDATES_A_SECOND
 
     def _begin(self, now: float) -> None:
         """Packs the unsent sections that fit one datagram, oldest first, and charges the fan-out to the budget."""
@@ -113,7 +119,6 @@ class DirectUpdates:
         self._receivers = list(dict.fromkeys(filter(None, addresses)))
         cost = len(self._receivers) * (len(self._packet) + core.frames.overhead)
         self._sent_at, self._budget_until = now, max(self._budget_until, now) + cost / self._bytes_a_second()
-        self._senders.clear()
 
     def _bytes_a_second(self) -> float:
         settings = self._core.settings
@@ -124,7 +129,8 @@ class DirectUpdates:
         """Stores the sender's section if it is newer, without relaying it."""
         section = Section(sender.generation, update.version, items.digest_of(update.payload), update.payload)
         if self._sections.merge(SectionItem(sender.node_id, update.kind, section), now, relay=False):
-            put_bounded(self._senders, sender.node_id, None, MAX_MEMBERS)
+            busy_until = max(self._cluster_busy_until, now) + 1 / UPDATES_A_SECOND
+            self._cluster_busy_until = min(busy_until, now + self._round_seconds())
             self._advertise(sender.node_id, update.kind, section, now)
 
     def _advertise(self, node_id: bytes, kind: int, section: Section, now: float) -> None:

@@ -4,7 +4,7 @@
     freshness.py agents [--mixed]          20 real agents and 5 actor starts a second, beside the last release
 
 The real clusters run at the same time, on loopback and with a key: first idle, then busy. With `--mixed`, half of the
-agents in today's cluster are of the last release. A row of `members` is stale if it was true at no time in the last 2 s.
+agents in today's cluster are of the last release. A row of `members` is stale if it has been wrong for over 2 s.
 """
 
 import argparse
@@ -29,7 +29,8 @@ from gpus import cpu_seconds, gossip_bytes
 from shoal.agent import Client
 from shoal.gossip.simulator.cluster import Network
 
-sys.path[:0] = [str(Path(__file__).parents[1] / folder) for folder in ("system", "sim/checks")]
+sys.path.insert(0, str(Path(__file__).parents[1] / "system"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "sim" / "checks"))
 import releases
 from sim_freshness import BusyCluster
 
@@ -55,12 +56,13 @@ def simulated(nodes, options):
 def start_cluster(stack, of_releases):
     """Returns the pid and a client of each agent."""
     folder, ports = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_ports(len(of_releases))
+    (folder / "empty").touch()
     (folder / "key").touch(0o600)
     (folder / "key").write_bytes(base64.b64encode(os.urandom(32)))
     agents = []
     for number, (release, port) in enumerate(zip(of_releases, ports, strict=True)):
         (home := folder / str(number)).mkdir()
-        command = [*releases.python(release), "-m", "shoal.agent", "run", "--until-eof", "--config", "/dev/null"]
+        command = [*releases.python(release), "-m", "shoal.agent", "run", "--until-eof", "--config", folder / "empty"]
         command += ["--name", f"n{number}", "--bind", f"127.0.0.1:{port}", "--join", f"127.0.0.1:{ports[0]}"]
         command += ["--socket", home / "api.sock", "--state-dir", home / "state", "--key-file", folder / "key"]
         command += ["--no-detect", "--log-level", "error", *(f"--label={label}" for label in LABELS)]
@@ -85,20 +87,21 @@ class Runtime:
         self.clients, self.rate, self.chance = [client for _, client in agents], rate, random.Random(seed)
         self.taken = {f"n{number}": frozenset() for number in range(len(agents))}
         self.true_until, self.events, self.order = {}, [], itertools.count()
-        self.ages, self.refused = [], []
+        self.ages, self.refused, self.due = [], [], time.monotonic()
         for _ in range(int(0.85 * GPUS * len(agents))):
             self.start()
+        self.due = time.monotonic()
         self.arrive()
         self.look()
 
     def after(self, seconds, act, *arguments):
-        heapq.heappush(self.events, (time.monotonic() + seconds, next(self.order), act, arguments))
+        heapq.heappush(self.events, (self.due + seconds, next(self.order), act, arguments))
 
     def run(self, seconds):
         self.ages, self.refused, until = [], [], time.monotonic() + seconds
         while time.monotonic() < until:
-            due, _, act, arguments = heapq.heappop(self.events)
-            time.sleep(max(0, due - time.monotonic()))
+            self.due, _, act, arguments = heapq.heappop(self.events)
+            time.sleep(max(0, self.due - time.monotonic()))
             act(*arguments)
 
     def arrive(self):

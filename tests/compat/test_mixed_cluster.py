@@ -125,3 +125,22 @@ def test_an_older_node_sees_only_workers_that_serve_and_its_own_are_listed(agent
             pass
     (refused,) = scene.run(TODAY, new, ["exec --on old --publish embed -- true"], "table")
     assert (refused["code"], "upgrade it to 0.4.0 for --publish" in refused["err"]) == (3, True)
+
+
+def test_updates_go_by_gossip_until_the_last_older_member_is_upgraded(agents, directory, eventually):
+    old, owner = scene.start(agents, directory, old=("2a01ce46", scene.PLAIN), owner=(TODAY, scene.GPU_BOX))
+
+    def remark():
+        return next(each for each in owner.call("doctor")["findings"] if each["check"] == "updates")
+
+    def claim(gpu):
+        owner.call("claim", {"claim_id": f"gpu{gpu}", "gpus": [gpu], "ttl_s": 600})
+        eventually(lambda: gpu in old.rows().get("owner", {}).get("gpus_taken", ()), "the claim")
+
+    claim(0)
+    assert remark()["what"].endswith("older nodes: old")
+    assert not old.call("status")["gossip"].get("items of unknown type")
+    old.stop()
+    old.of_release(TODAY).start().ready()
+    eventually(lambda: owner.states()["old"] == "alive" and not remark()["todo"], "the upgrade")
+    claim(1)

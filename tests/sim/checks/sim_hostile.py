@@ -13,7 +13,7 @@ from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Head, Row, SenderClaim
+from shoal.gossip.wire.messages import Advert, Head, Row, SenderClaim, Update
 from sim_checks import demand, rest
 
 _FRAMES = PlainFrames("shoal")
@@ -39,7 +39,7 @@ class Liar:
     def begin(self):
         if self._cluster.now >= self._until:
             return
-        about_sections = (self._section, self._withdrawn, self._kinds)
+        about_sections = (self._section, self._withdrawn, self._kinds, self._update)
         lies = (self._invent, self._accuse, self._outdate, *about_sections, self._vitals, self._push)
         lie = self._chance.choice(lies)
         self.told[lie.__name__] += 1
@@ -100,6 +100,15 @@ class Liar:
         owner = self._about()
         lie = Section(owner.claim.generation, self._chance.choice(_VERSIONS), items.digest_of(b"cordon"), b"cordon")
         self._say(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
+
+    def _update(self, victim):
+        """Sends a direct update in the name of another member, and advertises a version that does not exist."""
+        owner, version = self._about(), self._chance.choice(_VERSIONS)
+        update = items.pack_updates([Update(SectionKind.CLAIMS, version, b"lie")])
+        data = _FRAMES.wrap(wire.message(wire.GOSSIP, SenderClaim(*owner.claim[:3]), [update]))
+        self._cluster.inject(victim.index, data, owner.claim.address)
+        head = Head(SectionKind.RUNTIMES, version, b"\xff" * 8)
+        self._say(victim, items.pack_advert(Advert(owner.node_id, owner.claim.generation, head)))
 
     def _kinds(self, victim):
         """Sends a row with unused kinds of sections, as many as a row can contain."""

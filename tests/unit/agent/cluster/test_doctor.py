@@ -43,8 +43,16 @@ def wrong(**changes):
 
 def test_a_healthy_node_has_a_line_for_every_check_and_no_problem():
     found = diagnose(WELL)
-    assert len({finding.check for finding in found}) == len(found) == 16
+    assert len({finding.check for finding in found}) == len(found) == 17
     assert {(finding.level, finding.todo) for finding in found} == {(OK, "")}
+
+
+def test_an_older_member_that_slows_the_updates_is_named_in_a_remark():
+    peers = (peer("old", version="0.6.0"), peer("new", version="0.7.0"), peer("unknown", version=None))
+    (remark,) = (each for each in diagnose(attrs.evolve(WELL, peers=peers)) if each.check == "updates")
+    assert (remark.level, remark.what.endswith("older nodes: old"), "0.7.0" in remark.todo) == (OK, True, True)
+    (large,) = (each for each in diagnose(attrs.evolve(WELL, peers=peers * 200)) if each.check == "updates")
+    assert (large.todo, "above 512 nodes" in large.what) == ("", True)
 
 
 def test_a_full_member_table_is_a_problem():

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from shoal.gossip import Ask, KeyRing, Node, Rank, Seal, Send, State, key_id
 from shoal.gossip.state.rate_limits import _MAX_SOURCES, PACKETS_A_SECOND, RateLimit, SourceLimit
-from shoal.gossip.values.effects import Purpose, Token
+from shoal.gossip.values.effects import AnswerCall, Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
@@ -139,6 +139,28 @@ def test_a_member_that_was_met_by_its_other_family_is_shown_where_it_says(kit, h
     ((ack, _),) = kit.opened(effects, Ack)
     told = [row.claim for row in ack.items.rows if row.claim.node_id == kit.id(2)]
     assert (held in [claim.address for claim in told]) is (shown == "held")
+
+
+def test_the_old_address_of_a_member_that_moved_is_no_longer_trusted(kit):
+    """Another machine may have that address now. It gets no more bytes than it sent, and may make no calls."""
+    node, old, new = kit.node(1), kit.address(2), kit.address(22)
+    for number in range(2, 12):
+        node.receive(ping(kit, number), kit.address(number), 1.0)
+    node._core.table.edit(kit.id(2)).validated = old
+    moved = kit.row(2, incarnation=1)
+    node.receive(
+        kit.gossip(3, items.pack_row(moved._replace(claim=moved.claim._replace(address=new)))), kit.address(3), 2.0
+    )
+    assert node.member(kit.id(2)).address == new
+
+    def is_answered(address):
+        body = [items.pack_body(b"call"), items.pack_address(address)]
+        call = kit.frames.wrap_stream(wire.message(wire.CALL, kit.speaker(2, incarnation=1), body))
+        return any(isinstance(effect, AnswerCall) for effect in node.serve(call, address, 3.0)[1])
+
+    assert (is_answered(old), is_answered(new)) == (False, True)
+    (ack,) = (effect for effect in node.receive(ping(kit, 2), old, 3.0) if isinstance(effect, Send))
+    assert len(ack.data) <= len(ping(kit, 2))
 
 
 def test_the_address_in_a_ping_request_is_not_its_senders(kit):

@@ -1,0 +1,58 @@
+"""The choice between direct updates and gossip, and who counts toward gossip's rate limit."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.daemon.updates import Updates
+from shoal.agent.node.sections import packed
+from shoal.gossip import ChangeKind, SectionKind, State
+from shoal.gossip.values.effects import Changed
+
+CLAIMS, RECORD = SectionKind.CLAIMS, SectionKind.RECORD
+LARGE = bytes(2000)
+
+
+def member(name, version="0.7.0", claims=b"small", state=State.ALIVE):
+    record = SimpleNamespace(payload=packed([name, version]))
+    sections = {RECORD: record, CLAIMS: SimpleNamespace(payload=claims, version=2)}
+    return SimpleNamespace(node_id=name.encode(), state=state, sections=sections)
+
+
+class FakeDriver:
+    def __init__(self):
+        me = member("me")
+        self.node = SimpleNamespace(identity=me, me=me, can_publish_directly=lambda payload: len(payload) < 1000)
+        self.updates = Updates(self)
+
+    def publish(self, _kind, _payload, *, directly):
+        self.was_direct = directly
+
+    def hear(self, member, section=None):
+        self.updates.changed(Changed(member.node_id, ChangeKind.SECTION, section), member)
+
+    def is_direct(self):
+        self.updates.publish(CLAIMS, b"small")
+        return self.was_direct
+
+
+@pytest.mark.parametrize("later", [member("old"), member("old", "0.6.0", state=State.DEAD)], ids=["upgraded", "dead"])
+def test_one_older_member_means_gossip_for_as_long_as_it_is_there(later):
+    driver = FakeDriver()
+    driver.hear(member("new"))
+    assert driver.is_direct()
+    driver.hear(member("old", "0.6.0", state=State.SUSPECT), RECORD)
+    assert not driver.is_direct()
+    for name in ("new", "old", "me"):
+        driver.hear(member(name), CLAIMS)
+    assert driver.updates.claim_senders() == 2
+    driver.hear(later, RECORD)
+    assert (driver.is_direct(), driver.updates.claim_senders()) == (True, 0)
+
+
+def test_only_sections_that_go_by_gossip_share_its_rate_limit():
+    driver = FakeDriver()
+    driver.hear(member("small"), CLAIMS)
+    driver.hear(member("large", claims=LARGE), CLAIMS)
+    assert driver.updates.claim_senders() == 0
+    driver.node.me = member("me", claims=LARGE)
+    assert driver.updates.claim_senders() == 1

@@ -1,0 +1,179 @@
+"""Direct updates: who gets them and when, what a receiver does, and what it refuses."""
+
+import zlib
+from random import Random
+
+import pytest
+from shoal.gossip import Ask, Changed, Rank, SectionKind, SectionTooLarge, Send, Wake
+from shoal.gossip.dissemination.broadcast import LARGEST_SPREAD
+from shoal.gossip.dissemination.direct import MAX_MEMBERS
+from shoal.gossip.values.effects import Purpose, Token
+from shoal.gossip.values.errors import WireError
+from shoal.gossip.wire import item_parser, items
+from shoal.gossip.wire.frames import DATAGRAM_BYTES
+from shoal.gossip.wire.messages import Advert, Head, Pull, SenderClaim, Update
+
+CLAIMS, RUNTIMES = SectionKind.CLAIMS, SectionKind.RUNTIMES
+DUE = Token(Purpose.UPDATE)
+
+
+@pytest.fixture
+def among(kit):
+    """`among(count)`: node 1 with so many other members, and nothing queued."""
+
+    def among(count):
+        node = kit.node(1)
+        for number in range(2, 2 + count):
+            sender = kit.speaker(number) if number < 250 else SenderClaim(number.to_bytes(16), 1, 0)
+            node.meet(sender, (f"10.0.{number >> 8}.{number & 255}", 7931), now=-float(number))
+        node._parts.broadcast.clear()
+        return node
+
+    return among
+
+
+def sent(kit, effects):
+    return [(message.items.updates, to) for message, to in kit.opened(effects)]
+
+
+def waits(effects):
+    return [effect.after for effect in effects if isinstance(effect, Wake) and effect.token == DUE]
+
+
+def test_each_alive_member_gets_an_update_once_and_nothing_is_queued(kit, among, told):
+    node = among(3)
+    told(node, kit.row(4, Rank.SUSPECT, accusers=(2,)), sender=2)
+    node._parts.broadcast.clear()
+    effects = node.publish_directly(CLAIMS, b"one", 1.0)
+    assert sent(kit, effects) == [((Update(CLAIMS, 1, b"one"),), kit.address(number)) for number in (2, 3)]
+    assert (node.queued, waits(effects)) == (0, [])
+    assert node.publish_directly(CLAIMS, b"one", 2.0) == []
+
+
+def test_changes_within_a_tick_show_here_at_once_and_go_out_together(kit, among):
+    node = among(1)
+    node.publish_directly(CLAIMS, b"one", 1.0)
+    table_hash = node._core.table.hash
+    effects = [*node.publish_directly(CLAIMS, b"two", 1.05), *node.publish_directly(RUNTIMES, b"web", 1.1)]
+    effects += node.publish_directly(CLAIMS, b"three", 1.15)
+    assert (sent(kit, effects), waits(effects)) == ([], [pytest.approx(0.15)])
+    assert sum(isinstance(effect, Changed) for effect in effects) == 3
+    assert (node.me.sections[CLAIMS].payload, node._core.table.hash) == (b"three", table_hash)
+    assert sent(kit, node.wake(DUE, 1.2)) == [
+        ((Update(CLAIMS, 2, b"three"), Update(RUNTIMES, 1, b"web")), kit.address(2))
+    ]
+
+
+def test_sections_that_do_not_fit_one_datagram_take_turns(kit, among):
+    node = among(1)
+    node.publish_directly(CLAIMS, b"first", 1.0)
+    for kind in (RUNTIMES, CLAIMS):
+        node.publish_directly(kind, Random(kind).randbytes(LARGEST_SPREAD), 1.1)
+    effects = [*node.wake(DUE, 1.25), *node.wake(DUE, 1.5)]
+    assert [[update.kind for update in updates] for updates, _ in sent(kit, effects)] == [[RUNTIMES], [CLAIMS]]
+    assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) <= DATAGRAM_BYTES
+
+
+def test_an_unsent_update_overwrites_no_later_section_and_survives_a_new_generation(among):
+    node = among(1)
+    node.publish_directly(CLAIMS, b"one", 1.0)
+    node.publish_directly(CLAIMS, b"two", 1.1)
+    node.publish(CLAIMS, b"one", 1.1)
+    node.publish_directly(RUNTIMES, b"web", 1.1)
+    node.take_new_id(1.15)
+    node.wake(DUE, 1.2)
+    assert {kind: held.payload for kind, held in node._core.me.sections.items()} == {CLAIMS: b"one", RUNTIMES: b"web"}
+
+
+def test_a_fan_out_goes_in_slices(kit, among):
+    node = among(70)
+    slices = [node.publish_directly(CLAIMS, b"one", 1.0), node.wake(DUE, 1.02), node.wake(DUE, 1.04)]
+    assert [len(sent(kit, effects)) for effects in slices] == [32, 32, 6]
+    assert len({to for effects in slices for _, to in sent(kit, effects)}) == 70
+
+
+def test_invented_members_at_one_address_get_one_datagram(kit, among):
+    node = among(0)
+    for number in range(2, 30):
+        node.meet(kit.speaker(number), kit.address(2))
+    assert len(sent(kit, node.publish_directly(CLAIMS, b"one", 1.0))) == 1
+
+
+@pytest.mark.parametrize(
+    ("others", "payload", "is_direct"),
+    [
+        (0, b"x", False),
+        (MAX_MEMBERS - 1, b"x", True),
+        (MAX_MEMBERS, b"x", False),
+        (1, b"worker " * 500, True),
+        (1, b"worker " * 600, False),
+        (1, Random(1).randbytes(1200), False),
+    ],
+    ids=["alone", "largest", "too many", "compressible", "too long", "incompressible"],
+)
+def test_what_cannot_go_directly_goes_by_gossip(kit, among, others, payload, is_direct):
+    node = kit.node(1)
+    for number in range(others):
+        node.meet(
+            SenderClaim((number + 1).to_bytes(16), 1, 0), (f"10.1.{number >> 8}.{number & 255}", 1), float(number)
+        )
+    effects = node.publish_directly(CLAIMS, payload, 1000.0)
+    assert node.can_publish_directly(payload) == is_direct == any(updates for updates, _ in sent(kit, effects))
+    assert node.me.sections[CLAIMS].payload == payload
+    with pytest.raises(SectionTooLarge):
+        node.publish_directly(CLAIMS, bytes(20_000), 1001.0)
+
+
+def test_a_receiver_stores_the_newest_version_and_relays_only_an_advert(kit, among):
+    node = among(2)
+    for version, payload in ((2, b"new"), (1, b"late")):
+        update = items.pack_updates([Update(CLAIMS, version, payload)])
+        assert kit.opened(node.receive(kit.gossip(2, update), kit.address(2), 1.0)) == []
+    assert (node.member(kit.id(2)).sections[CLAIMS].payload, node.queued) == (b"new", 0)
+    ((message, _), _) = kit.opened(node.publish_directly(CLAIMS, b"mine", 1.1))
+    assert message.items.adverts == (Advert(kit.id(2), 1000, Head(CLAIMS, 2, items.digest_of(b"new"))),)
+
+
+def test_an_advertised_version_is_pulled_from_the_advertiser_unless_it_arrives(kit, among):
+    node = among(3)
+    adverts = [
+        items.pack_advert(Advert(kit.id(owner), 1000, Head(CLAIMS, 1, items.digest_of(b"x")))) for owner in (3, 4)
+    ]
+    node.receive(kit.gossip(2, *adverts), kit.address(2), 1.0)
+    node.receive(kit.gossip(4, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(4), 1.1)
+    (ask,) = (effect for effect in node.wake(Token(Purpose.PULL), 2.0) if isinstance(effect, Ask))
+    ((pull, _),) = kit.opened([Send(ask.payload, ask.to)], Pull)
+    assert (ask.to, [want.node_id for want in pull.items.wants], node.queued) == (kit.address(2), [kit.id(3)], 0)
+
+
+def test_the_update_of_an_unknown_sender_is_ignored(kit, among):
+    node = among(1)
+    node.meets_unknown_senders = True
+    node.receive(kit.gossip(7, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(7), 1.0)
+    assert node.member(kit.id(7)) is None
+
+
+def deflated(data):
+    return items.pack_item(items.UPDATES, zlib.compress(data, wbits=-15))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        items.pack_item(items.UPDATES, b"\xff not deflate"),
+        items.pack_item(items.UPDATES, zlib.compress(b"\x08\0\0\0\1\0\1x", wbits=-15)[:-1]),
+        deflated(b"\x08\0\0\0\1\xff\xff" + bytes(1_000_000)),
+        deflated(b"\x08\0\0\0\1\0\5cut"),
+        deflated(b"\x08\0\0"),
+        deflated(b"\x08\0\0\0\0\0\0"),
+        deflated(b"\x10\0\0\0\1\0\0"),
+        deflated(b"") * 2,
+        items.pack_item(items.ADVERT, bytes(10)),
+        items.pack_advert(Advert(bytes(16), 1, Head(16, 1, bytes(8)))),
+        items.pack_advert(Advert(bytes(16), 0, Head(8, 1, bytes(8)))),
+    ],
+    ids=range(11),
+)
+def test_malformed_or_oversized_items_are_refused(data):
+    with pytest.raises(WireError):
+        item_parser.parse(data, 0)
