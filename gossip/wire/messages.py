@@ -178,7 +178,7 @@ NO_ITEMS = Items()
 
 
 class Ping(NamedTuple):
-    """Asks the target for an ack, and carries the sender's claim about the target."""
+    """Asks the target for an ack, and carries the sender's status of the target."""
 
     request: int
     sender: SenderClaim

@@ -40,7 +40,7 @@ _PARTS = {"HEADER": "header", "SUMMARY": "summary", "PING": "target", "REQUEST":
 _ITEMS = {
     "ROW": (
         f"{{ROW}}; address; accusers of {member.ACCUSER_BYTES} bytes; heads of ({{HEAD}}); [{{AGE}}]; [{{REFUSED}}]",
-        "a claim, and the versions of the node's sections",
+        "a member status, and the versions of the node's sections",
     ),
     "SECTION": ("{SECTION}; payload", "one section; the digest is BLAKE2b of the payload"),
     "VITALS": ("{VITALS}", "relayed vitals of another node"),
@@ -50,10 +50,10 @@ _ITEMS = {
     "BOOT": (f"boot id {member.BOOT_ID_BYTES}", "random for each process; tells two processes with one node id apart"),
     "CURSOR": ("bucket u8", "the bucket with which a sync begins or continues"),
     "POSITION": ("{POSITION}", "the last row or section of a sync by pages"),
-    "OBSERVED": ("address", "the source of the receiver's packets, if it differs from the claimed address"),
+    "OBSERVED": ("address", "the source of the receiver's packets, if it differs from the announced address"),
     "PADDING": ("zeros", "makes a request as long as its reply may be"),
     "BODY": ("bytes", "a call between agents, or its answer"),
-    "RECEIVER_CLAIM": ("{RECEIVER_CLAIM}", "the claim of an ack's sender about the receiver"),
+    "RECEIVER_CLAIM": ("{RECEIVER_CLAIM}", "the receiver's member status, as the ack's sender has it"),
     "UPDATES": (
         f"raw DEFLATE of at most {items.UPDATES_BYTES} bytes: repeated ({{UPDATE}}; payload)",
         "sections of the sender, which the receiver does not relay",
