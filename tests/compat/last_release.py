@@ -24,7 +24,15 @@ import pytest
 HERE = Path(__file__).resolve().parent
 FOLDERS = ("tests/integration", "tests/system")
 # The examples of the release's manual are programs of that release, and some tests run them.
-_OF_RELEASE = (*FOLDERS, "tests/conftest.py", "tests/prerequisites.py", "tests/docs/pages.py", "docs", "README.md")
+_OF_RELEASE = (
+    *FOLDERS,
+    "tests/conftest.py",
+    "tests/deadlines.py",
+    "tests/prerequisites.py",
+    "tests/docs/pages.py",
+    "docs",
+    "README.md",
+)
 _OF_TODAY = ("agent", "capabilities", "gossip", "placement", "deploy", "pyproject.toml", "LICENSE", ".git")
 
 
@@ -59,7 +67,7 @@ def prepare(tree):
     reasons = json.loads(subprocess.check_output(cutting))
     for name in _OF_TODAY:
         (tree / name).symlink_to(ROOT / name)
-    for plugin in (HERE / "last_release.py", HERE.parent / "deadlines.py", HERE / release / "corrected.toml"):
+    for plugin in (HERE / "last_release.py", HERE / release / "corrected.toml"):
         shutil.copy(plugin, tree)
     return reasons
 
@@ -83,8 +91,6 @@ def main(arguments):
             f"testpaths={' '.join(FOLDERS)}",
             "-p",
             "last_release",
-            "-p",
-            "deadlines",
         ]
         return subprocess.run(
             [sys.executable, "-Pm", "pytest", *settings, *arguments], cwd=tree, check=False
