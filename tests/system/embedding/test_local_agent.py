@@ -5,6 +5,7 @@ import os
 import sys
 
 import pytest
+import structlog
 import trio
 from shoal.agent import AgentProcess, Client, Config, EmbeddedAgent, Job, open_local_agent
 from shoal.agent.embedding.local_choice import LocalAgent, local_agent
@@ -25,6 +26,7 @@ def config(directory):
 
 
 async def test_it_starts_beside_another_programs_agent_if_it_can(config, monkeypatch, capfd):
+    structlog.reset_defaults()  # after another test's `capture_logs`, the agent would log as its host has configured
     with AgentProcess(config("first", "key", bind="127.0.0.1:0")) as first:
         address = first.show().addr
         async with open_local_agent(config(key="key", bind="127.0.0.1:0")) as agent:
