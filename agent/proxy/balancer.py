@@ -33,6 +33,8 @@ class ProxyView(NamedTuple):
     is_isolated: bool = False
     is_stale: bool = False
     """The agent is away, and this is the last that it said."""
+    host: str = ""
+    """The address under which this node is known."""
 
 
 @functools.lru_cache(maxsize=1024)
@@ -84,15 +86,15 @@ class Balancer:
         if request.key:
             listing = WorkerListing(tuple(WorkerRow(*self._listed[each]) for each in usable))
             return min((usable[position] for position in listing.order(request.key)), key=self._doubt)
-        doubts = [self._doubt(each, is_paused=self.choice.is_paused(request, each, now)) for each in usable]
+        ejected = self.choice.ejected(request, now)
+        doubts = [self._doubt(each, is_ejected=each in ejected) for each in usable]
         least = min(doubts)
         return self.choice.best(request, [it for it, doubt in zip(usable, doubts, strict=True) if doubt == least], now)
 
     def choose_again(self, request: RequestTraits, now: float, tried: Collection[Upstream]) -> Upstream | None:
         """Returns the worker for a request that has got an error. A doubtful one would only give a worse error."""
-        sound = [
-            it for it in self._ready(request.name) if it not in tried and not self.choice.is_paused(request, it, now)
-        ]
+        ejected = self.choice.ejected(request, now)
+        sound = [it for it in self._ready(request.name) if it not in tried and it not in ejected]
         return self.choice.best(request, sound, now) if sound else None
 
     def serves(self, name: str) -> bool:
@@ -105,13 +107,17 @@ class Balancer:
     def is_ready(self, upstream: Upstream) -> bool:
         return upstream in self._listed and self._listed[upstream].state == "ready"
 
+    def is_at_own_address(self, upstream: Upstream, host: str) -> bool:
+        """Returns True for a worker on this node. The node may also publish servers that run elsewhere."""
+        return (upstream.node_id, host) == (self._view.here, self._view.host)
+
     def _usable(self, name: str) -> list[Upstream]:
         return [each for each in self._listed if each.name == name and self._has_served.get(each, True)]
 
-    def _doubt(self, upstream: Upstream, *, is_paused: bool = False) -> tuple[int, ...]:
+    def _doubt(self, upstream: Upstream, *, is_ejected: bool = False) -> tuple[int, ...]:
         state = self._listed[upstream].state
         may_be_cut_off = self._view.is_isolated and upstream.node_id != self._view.here
-        return upstream in self._problems, state == "starting", is_paused, may_be_cut_off, STATES.index(state)
+        return upstream in self._problems, state == "starting", is_ejected, may_be_cut_off, STATES.index(state)
 
     def ended(self, delivery: Delivery, now: float) -> None:
         """Learns from a request that has reached its worker."""
@@ -120,7 +126,7 @@ class Balancer:
 
     def avoided(self, now: float) -> dict[Upstream, str]:
         """Returns why each ready worker that comes last does so. The text continues "it ..."."""
-        found = {each: f"{error} where others succeed" for each, error in self.choice.blamed(now).items()}
+        found = {each: f"{error} where others succeed" for each, error in self.choice.outliers(now).items()}
         found.update((each, self._problems[each]) for each in self._undialable)
         return {each: why for each, why in found.items() if self.is_ready(each)}
 

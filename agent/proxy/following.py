@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 
 from ..client.client import Client
+from ..config.addresses import split_port
 from ..errors import ShoalError
 from ..supervision.sight import is_joining
 from .balancer import ProxyView
@@ -47,6 +48,7 @@ class ViewReader:
             left=frozenset(node.node_id for node in gone if node.state == "left"),
             is_isolated=status["isolated"],
             is_stale=is_joining(status),
+            host=split_port(status.get("addr") or "")[0],
         )
 
     def _watch(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 from urllib.parse import unquote
 
@@ -22,17 +22,18 @@ _PARTS, _PART_BYTES = 256, 1024
 
 
 class NameRoute(NamedTuple):
-    """Where a request goes. `prefix`: the `/NAME` that was taken off its target."""
+    """Where a request goes. `prefix`: the `/NAME` that was taken off its target. `others`: further names to ask."""
 
     name: str
     target: bytes
     prefix: bytes = b""
+    others: Sequence[str] = ()
 
 
 def route_of(
-    policy: ProxyPolicy, request: h11.Request, body: bytes | bytearray, serves: Callable[[str], bool]
+    policy: ProxyPolicy, request: h11.Request, body: bytes | bytearray, serves: Callable[[str], bool], *, is_whole: bool
 ) -> NameRoute | None:
-    """Returns None if the body does not tell the name; `model_problem` says why. Raises OwnAnswer."""
+    """Returns None if the name may be in the part of the body that was not kept. Raises OwnAnswer."""
     if len(policy.names) == 1:
         return NameRoute(policy.names[0], request.target)
     path, mark, query = request.target.decode().partition("?")
@@ -45,32 +46,45 @@ def route_of(
         if is_read and not slash and b"text/html" in fields.get(b"accept", b""):  # for the page's relative links
             raise OwnAnswer(307, {}, [(b"Location", f"{path}/{mark}{query}".encode())])
         if request.method == b"POST" and INFERENCE.fullmatch(path):  # as /chat/completions, beside a name `chat`
-            found = _fields_of(fields, body)
-            if (meant := _name_in(policy, found)) and not _is_body_of(f"/{rest}", found):
-                return NameRoute(meant, request.target)
+            found, _ = _fields_of(fields, body)
+            if not _is_body_of(f"/{rest}", found, b"" if is_whole else body):
+                if meant := _name_in(policy, found):
+                    return NameRoute(meant, request.target)
+                if not is_whole and body[:_PART_BYTES].lstrip().startswith(b"{"):
+                    return None
         return NameRoute(name, f"/{rest}{mark}{query}".encode(), f"/{first}".encode())
     if request.method == b"OPTIONS":  # a browser's preflight has no body, and so no model
         asked = fields.get(b"access-control-request-headers", b"*")
         raise OwnAnswer(200, {}, [(b"Access-Control-Allow-Methods", b"*"), (b"Access-Control-Allow-Headers", asked)])
-    found = _fields_of(fields, body)
+    found, problem = _fields_of(fields, body)
     if path == "/api/show" and not found.get("model"):  # ollama's command still uses the older field here
         found = {"model": found.get("name")}
     if name := _name_in(policy, found):
         return NameRoute(name, request.target)
+    if is_read and path == "/api/version":  # ollama's clients need a real version, and any name may be the ollama
+        served = [each for each in policy.names if serves(each)] or policy.names[:1]
+        return NameRoute(served[0], request.target, others=served[1:])
     if is_read:
-        _answer_for_models(policy, path)
-        if path == "/api/tags":
-            raise OwnAnswer(200, {"models": list(map(_tag, policy.all_names))})
-        if path == "/health" or (path, request.method) == ("/", b"HEAD"):  # ollama's command begins with the latter
-            names = {each: "ok" if serves(each) else "unavailable" for each in policy.names}
-            is_up = "ok" in names.values()
-            raise OwnAnswer(200 if is_up else 503, {"status": "ok" if is_up else "unavailable", "names": names})
+        _answer_for_all_names(policy, request.method, path, serves)
+    if is_whole:
+        raise _model_problem(policy, found, problem)
     return None
 
 
-def _is_body_of(path: str, found: Mapping[str, Any]) -> bool:
+def _answer_for_all_names(policy: ProxyPolicy, method: bytes, path: str, serves: Callable[[str], bool]) -> None:
+    """Raises the answer if the path is that of a list of models, or of a health check."""
+    _answer_for_models(policy, path)
+    if path == "/api/tags":
+        raise OwnAnswer(200, {"models": list(map(_tag, policy.all_names))})
+    if path == "/health" or (path, method) == ("/", b"HEAD"):  # ollama's command begins with the latter
+        names = {each: "ok" if serves(each) else "unavailable" for each in policy.names}
+        is_up = "ok" in names.values()
+        raise OwnAnswer(200 if is_up else 503, {"status": "ok" if is_up else "unavailable", "names": names})
+
+
+def _is_body_of(path: str, found: Mapping[str, Any], unparsed: bytes | bytearray) -> bool:
     field = _TELLING_FIELDS.get(path)
-    return bool(INFERENCE.fullmatch(path)) and (field is None or field in found)
+    return bool(INFERENCE.fullmatch(path)) and (field is None or field in found or f'"{field}":'.encode() in unparsed)
 
 
 def _name_in(policy: ProxyPolicy, found: Mapping[str, Any]) -> str | None:
@@ -82,14 +96,18 @@ def _name_of_model(policy: ProxyPolicy, model: str) -> str | None:
     return policy.name_of(model) or policy.name_of(model.removesuffix(":latest"))  # as ollama lists it
 
 
-def _fields_of(headers: Mapping[bytes, bytes], body: bytes | bytearray) -> Mapping[str, Any]:
-    """Returns the fields of a JSON body, whatever its Content-Type: `curl -d` sends a wrong one. Of a form, `model`."""
+def _fields_of(headers: Mapping[bytes, bytes], body: bytes | bytearray) -> tuple[Mapping[str, Any], str]:
+    """Returns the fields of a JSON body or the `model` of a form, and the syntax error of a body that is neither.
+
+    JSON is accepted with any Content-Type, because `curl -d` sends a wrong one.
+    """
     try:
         found = json.loads(body)
-    except (ValueError, RecursionError):
-        boundary = _BOUNDARY.match(headers.get(b"content-type", b"").decode("latin-1"))
-        return {"model": _model_in_form(body, boundary[1].strip().encode("latin-1"))} if boundary else {}
-    return cast("dict[str, Any]", found) if isinstance(found, dict) else {}
+    except (ValueError, RecursionError) as error:
+        if boundary := _BOUNDARY.match(headers.get(b"content-type", b"").decode("latin-1")):
+            return {"model": _model_in_form(body, boundary[1].strip().encode("latin-1"))}, ""
+        return {}, f"the body is not valid JSON ({error})" if body and isinstance(error, json.JSONDecodeError) else ""
+    return cast("dict[str, Any]", found) if isinstance(found, dict) else {}, ""
 
 
 def _model_in_form(body: bytes | bytearray, boundary: bytes) -> str | None:
@@ -107,19 +125,10 @@ def _model_in_form(body: bytes | bytearray, boundary: bytes) -> str | None:
     return None
 
 
-def model_problem(policy: ProxyPolicy, request: h11.Request, body: bytes | bytearray) -> OwnAnswer:
-    """Returns the error for a whole body that tells no name."""
-    found = _fields_of(dict(request.headers), body)
+def _model_problem(policy: ProxyPolicy, found: Mapping[str, Any], problem: str) -> OwnAnswer:
     if isinstance(model := found.get("model"), str):
         return _unknown(policy, model)
-    problem = "the request names no model"
-    try:
-        if body and not found:
-            json.loads(body)
-    except json.JSONDecodeError as error:
-        problem = f"the body is not valid JSON ({error})"
-    except (ValueError, RecursionError):
-        pass
+    problem = problem or "the request names no model"
     text = f'{problem}; give one of {", ".join(policy.all_names)} as "model" of a JSON body or a form, or as /NAME/...'
     return error_answer(404, "model_not_found", text)
 
@@ -143,9 +152,10 @@ def _model(name: str) -> dict[str, object]:
 
 
 def _tag(name: str) -> dict[str, object]:
-    """Returns a row of ollama's list. Its command shows the start of `digest`, and fails without one."""
-    digest = hashlib.sha256(name.encode()).hexdigest()
-    return {"name": name, "model": name, "size": 0, "digest": digest, "details": {}}
+    """Returns a row of ollama's list. Typed clients require every field, and ollama's command requires a digest."""
+    details = dict.fromkeys(("parent_model", "format", "family", "parameter_size", "quantization_level"), "")
+    row = {"name": name, "model": name, "modified_at": "0001-01-01T00:00:00Z", "size": 0}  # ollama shows "Never"
+    return {**row, "digest": hashlib.sha256(name.encode()).hexdigest(), "details": {**details, "families": []}}
 
 
 def with_prefix(policy: ProxyPolicy, headers: HeaderList, prefix: bytes, host: bytes) -> HeaderList:

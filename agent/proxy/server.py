@@ -41,14 +41,14 @@ _HOST = re.compile(r"\*|[\w.:-]+")
 
 
 class Proxy:
-    """A running proxy, as `open_proxy` yields it. `url` is its base URL, such as `http://127.0.0.1:8080`."""
+    """`open_proxy` yields a `Proxy`. Its `url` is the base URL, such as `http://127.0.0.1:8080`."""
 
     def __init__(self, url: str, ended: Future[None]) -> None:
         self.url: str = url
         self._ended = ended
 
     def serve_forever(self) -> None:
-        """Blocks for as long as the proxy runs, for a program that has nothing else to do."""
+        """Blocks until the proxy stops. Call it if your program has nothing else to do."""
         self._ended.result()
 
 
@@ -65,16 +65,16 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
     report: Callable[[str], object] | None = None,
     socket_path: str | os.PathLike[str] | None = None,
 ) -> Generator[Proxy]:
-    """Serves the workers of these names at one URL during the block, from a thread of its own.
+    """Runs a proxy for the workers of these names in a background thread, until the `with` block exits.
 
-    The keywords are the options of `shoal proxy`; `listen=0` takes any free port of loopback, and `alias` may map each
-    alias to its name. `report` gets a line for each change of the workers, and must not block; by default, the lines go
-    to stderr.
+    The keywords are the options of `shoal proxy`. `listen=0` picks a free port on loopback, and `alias` also accepts a
+    mapping from aliases to names. `report` is called with each log message and must not block. By default, the messages
+    go to stderr.
 
     Raises:
-        UsageError: an argument is wrong.
-        AddressInUse: another program has the port.
-        Unreachable: no agent answers at the beginning.
+        UsageError: an argument is invalid.
+        AddressInUse: another program is listening on the port.
+        Unreachable: the local agent does not respond at startup.
     """
     policy = policy_of(names, wait=wait, resend=resend, allow_origin=allow_origin, allow_host=allow_host, alias=alias)
     with listen_at(*listen_address(listen)) as listener, proxy_on(listener, policy, user, report, socket_path) as proxy:
@@ -103,6 +103,8 @@ def proxy_on(
         reader = ViewReader(shoal, policy.names)
         url = f"http://{_address_text(*listener.getsockname()[:2])}"
         tell(f"serving {', '.join(policy.names)} at {url}")
+        if problem := alias_problem(policy):
+            tell(f"warning: {problem}")
         upstreams = Upstreams(policy.names, user or _own_user(), tell, notes.show)
         with _in_thread(ProxyState(policy, upstreams), listener, reader) as ended:
             yield Proxy(url, ended)
@@ -138,9 +140,37 @@ def policy_of(  # noqa: PLR0913 - the options of the command
 
 def _aliases(given: Mapping[str, str] | str | Iterable[str], names: tuple[str, ...]) -> dict[str, str]:
     if isinstance(given, Mapping):
-        given = [f"{alias}={name}" for alias, name in cast("Mapping[str, str]", given).items()]
+        return _checked([f"{alias}={name}" for alias, name in cast("Mapping[str, str]", given).items()], names)
+    texts = [given] if isinstance(given, str) else list(given)
+    try:
+        return _checked([pair for text in texts for pair in _pairs_in(text)], names)
+    except BadArgument:  # 0.6.0 took each text as one alias, and what it accepted must still start
+        return _checked(texts, names)
+
+
+def _pairs_in(text: str) -> list[str]:
+    """Splits `a=chat,b=coder` and `a,b=chat` into one ALIAS=NAME for each alias."""
+    pairs: list[str] = []
+    name = ""
+    for part in filter(str.strip, reversed(text.split(","))):
+        name = part.rpartition("=")[2] if "=" in part else name
+        pairs.insert(0, part if "=" in part else f"{part}={name}")
+    return pairs or [text]
+
+
+def alias_problem(policy: ProxyPolicy) -> str:
+    """Returns why an alias will probably match no request, or else ""."""
+    for alias, name in policy.aliases.items():
+        if "*" in alias or "?" in alias:
+            return f"the alias {alias!r} is not a pattern; give each model by its full name, as in a,b={name}"
+        if "," in alias:
+            return f"the alias {alias!r} is not a valid list; give each model once, with one of the proxy's names"
+    return ""
+
+
+def _checked(pairs: Iterable[str], names: tuple[str, ...]) -> dict[str, str]:
     aliases: dict[str, str] = {}
-    for text in [given] if isinstance(given, str) else given:
+    for text in pairs:
         alias, _, name = map(str.strip, text.rpartition("="))
         if not alias or name not in names:
             hint = f"write it the other way round: {name}={alias}" if alias in names else None

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import trio
 
+from ..jobs.lifecycle.check import host_to_check
 from .balancer import Balancer, ProxyView, address_in
 from .peer import HttpPeer, WorkerBroke, close_socket, connect
 from .values import Delivery, Upstream
@@ -49,9 +50,12 @@ class Upstreams:
         self._summaries = dict.fromkeys(names, "")
         self._connections: dict[HttpPeer, tuple[Upstream, trio.CancelScope]] = {}
         self._dialling: set[Upstream] = set()
+        self._local_hosts: dict[Upstream, str] = {}
+        """Where this machine reaches its own workers, after it has lost the address in their handles."""
 
     def see(self, view: ProxyView) -> None:
         self.balancer.see(view)
+        self._local_hosts = {each: it for each, it in self._local_hosts.items() if self.balancer.is_ready(each)}
         self._break_lost()
         self.changed.set()
         self.changed = trio.Event()
@@ -121,10 +125,18 @@ class Upstreams:
         self._dialling.remove(upstream)
 
     async def _connect(self, upstream: Upstream, *, is_dial: bool) -> socket.socket | None:
-        address = address_in(upstream.handle)
+        if (address := address_in(upstream.handle)) is None:
+            return None
+        host, port = self._local_hosts.get(upstream, address[0]), address[1]
         try:
-            return address and await connect(*address, DIAL_SECONDS if is_dial else CONNECT_SECONDS)
+            return await connect(host, port, DIAL_SECONDS if is_dial else CONNECT_SECONDS)
         except OSError as error:
+            self._local_hosts.pop(upstream, None)
+            if error.errno in _NO_ANSWER and self.balancer.is_at_own_address(upstream, host):
+                local = await trio.to_thread.run_sync(host_to_check, host, port)  # where the health check goes
+                if local not in ("", host):
+                    self._local_hosts[upstream] = local
+                    return await self._connect(upstream, is_dial=is_dial)
             is_silent = is_dial and error.errno in _NO_ANSWER
             self.failed(upstream, f"cannot be reached ({error.strerror})", is_dial=is_dial, is_silent=is_silent)
             return None

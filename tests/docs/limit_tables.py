@@ -37,25 +37,26 @@ LIMITS = {
         "the path of `--health`": "{specify._HEALTH_PATH:longest} visible ASCII characters",
     },
     "proxy": {
-        "the headers of a request": "{rules.HEAD_BYTES:bytes}",
-        "a body that is kept": (
-            "{relay.KEPT_BYTES:bytes}, or {peer.PIECE_BYTES:bytes} while {relay.ALL_KEPT_BYTES:bytes} are kept in all."
-            " A larger one is streamed, and not sent again"
+        "request headers": "{rules.HEAD_BYTES:bytes}",
+        "a buffered request body": (
+            "{relay.KEPT_BYTES:bytes}, or {peer.PIECE_BYTES:bytes} while {relay.ALL_KEPT_BYTES:bytes} are buffered in"
+            " total. A larger body is streamed, and never retried"
         ),
-        "callers that are held": "{relay.MAX_HELD}; further ones get their 503 at once",
-        "connections of callers": "{descriptors.MAX_CALLERS}, or as the open files allow; further ones wait",
-        "requests that are sent again for a status": (
-            "for each name, {choice.RESEND_BURST} at once, and then one in {choice.REQUESTS_A_RESEND}"
+        "requests waiting for a worker": "{relay.MAX_HELD}; further requests get a 503 at once",
+        "client connections": "{descriptors.MAX_CALLERS}, or fewer if the limit on open files is low; others wait",
+        "retry budget for 5xx and 429": (
+            "for each name, a burst of {choice.RETRY_BURST}, and then one in {choice.REQUESTS_A_RETRY} requests"
         ),
-        "turns of conversations that are remembered": (
-            "{conversations.REMEMBERED}, each by its first {conversations._MESSAGES} messages within"
-            " {conversations._SEARCHED_BYTES:bytes}"
+        "statistics": "for the {choice.MAX_KINDS} most recently used combinations of name, route, model and `stream`",
+        "remembered conversation prefixes": (
+            "{conversations.REMEMBERED}, each of up to {conversations._MESSAGES} messages in the first"
+            " {conversations._SEARCHED_BYTES:bytes} of a body"
         ),
         "the search for `model` in a form": "{names._PARTS} parts, of up to {names._PART_BYTES:bytes} each",
-        "a caller that is idle, stalls in its request, or does not read": "closed after {relay.CALLER_SECONDS:time}",
-        "connecting to a worker": "{upstreams.CONNECT_SECONDS:time}; {upstreams.DIAL_SECONDS:time} for a dial",
-        "silence of a worker on a dead node": "{upstreams.QUIET_SECONDS:time}",
-        "running requests when the proxy ends": (
+        "a client that is idle, stalls in its request, or does not read": "closed after {relay.CALLER_SECONDS:time}",
+        "connect timeout": "{upstreams.CONNECT_SECONDS:time}; {upstreams.DIAL_SECONDS:time} for a TCP check",
+        "a connection to a node that was declared dead": "closed after {upstreams.QUIET_SECONDS:time} of silence",
+        "requests in flight when the proxy stops": (
             "get {rules.ENDING_SECONDS:time}, or {handover.DRAIN_SECONDS:time} with `--install`. An idle connection is"
             " closed after {relay.LAST_CALL_SECONDS:time}"
         ),
@@ -144,7 +145,7 @@ LIMITS = {
             "the first within {connection.FIRST_SECONDS:time}, each within {connection.FRAME_SECONDS:time} of its"
             " first byte; after that, a connection may stay idle"
         ),
-        "commands and streams of one connection": "{connection.IN_FLIGHT} at a time; more get `busy`",
+        "commands and streams of one connection": "{protocol.IN_FLIGHT} at a time; more get `busy`",
         "a frame": "{frames.REQUEST_BYTES:bytes} for a request, {frames.REPLY_BYTES:bytes} for a reply",
         "incomplete requests and unread answers": (
             "{registry.HELD_BYTES:bytes}, shared among users as connections are. Beyond it a request gets `busy`, and"

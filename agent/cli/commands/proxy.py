@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import re
 import resource
 import shlex
@@ -11,10 +12,11 @@ import signal
 import sys
 
 from ....capabilities.values.errors import nearest
-from ...errors import ShoalError, UsageError
+from ...errors import BadArgument, ShoalError, UsageError
 from .. import output
 from ..command import command, present
 from ..installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
+from ..installing.functions import FROM_PYTHON
 from ..parser import flag, option, positional
 
 _OF_POLICY = "wait", "resend", "allow_origin", "allow_host", "alias"
@@ -22,19 +24,21 @@ _TRUTH_VALUES = "true", "false", "yes", "no", "on", "off", "1", "0"
 
 
 @command(
-    positional("names", "the workers' name; with several, a request's model chooses", nargs="+", metavar="NAME"),
-    option("--listen HOST:PORT", "where callers connect [default: 127.0.0.1:8080]"),
+    positional("names", "the workers' name; with several, requests are routed by model", nargs="+", metavar="NAME"),
+    option("--listen HOST:PORT", "the address to listen on [default: 127.0.0.1:8080]"),
     option("--user USER", "use the workers of this user [default: your own]"),
-    option("--wait TIME", "hold a request this long while no worker serves [default: 60s]"),
-    flag("--resend", "send any request again whose worker fails before it answers, not only the safe ones"),
-    option("--allow-origin ORIGIN", "accept web pages of this origin, or * for all; repeatable", action="append"),
-    option("--allow-host HOST", "on loopback, accept this Host too, or * for all; repeatable", action="append"),
-    option("--alias ALIAS=NAME", "accept ALIAS as a model too, and send it to NAME; repeatable", action="append"),
+    option("--wait TIME", "how long a request may wait while no worker is available [default: 60s]"),
+    flag("--resend", "retry any request whose connection breaks before the response, even if it is not idempotent"),
+    option(
+        "--allow-origin ORIGIN", "accept browser requests from this origin, or * for all; repeatable", action="append"
+    ),
+    option("--allow-host HOST", "on loopback, also accept this Host header, or * for all; repeatable", action="append"),
+    option("--alias ALIAS=NAME", "route the model ALIAS to NAME; repeatable, or separated by commas", action="append"),
     *INSTALL_OPTIONS,
 )
 def proxy(options: argparse.Namespace) -> int:
     from ...proxy.descriptors import MAX_CALLERS
-    from ...proxy.server import LISTEN, listen_address, listen_at, policy_of, proxy_on
+    from ...proxy.server import LISTEN, alias_problem, listen_address, listen_at, policy_of, proxy_on
     from ..installing import handover
 
     if stray := next((name for name in options.names if re.fullmatch(r".*:\d+", name)), None):
@@ -42,12 +46,17 @@ def proxy(options: argparse.Namespace) -> int:
             f"{stray!r} is no name of workers", hint=f"to listen there, write --listen {shlex.quote(stray)}"
         )
     given = present(**{name: getattr(options, name) for name in _OF_POLICY})
-    policy = policy_of(options.names, **given)  # a wrong line is refused before it is installed, or waits for the agent
+    policy = policy_of(options.names, **given)  # refused before the command is installed, or waits for the agent
     address = listen_address(options.listen or LISTEN)
     if options.uninstall:
         return uninstall("proxy", options.names)
-    if options.unit_run is None:  # an installed line has run before, and must start without its workers
+    if options.unit_run is None:  # an installed service has run before, and must start without its workers
         _refuse_stray_values(options)
+        is_typed = os.environ.pop(FROM_PYTHON, None) is None  # the installed service must not inherit it
+        if problem := alias_problem(policy):
+            if is_typed:
+                raise BadArgument(problem, path="alias")
+            output.warn(problem)
     if options.install:
         return install("proxy", options.names, options)
 

@@ -234,6 +234,8 @@ def test_openai_reaches_llama_server_and_ollama_by_model(spread_out, start, dire
             command = start(desk, "ollama", *words.split(), OLLAMA_HOST=url, **own)
             command.communicate(timeout=120)
             assert (command.returncode, re.findall("hello|chat|coder", command.said())) == (0, said)
+        version = start(desk, "curl", "-sf", "http://127.0.0.1:8080/api/version")  # llama-server is asked first
+        assert (version.wait(30), version.said()[:11]) == (0, '{"version":')
         for model, code in ("coder", 0), ("other", 22):  # the guide's health path
             assert start(box, "curl", "-sf", f"http://{host}:11434/v1/models/{model}").wait(30) == code
     assert caller.said().splitlines() == [

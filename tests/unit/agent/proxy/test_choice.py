@@ -1,4 +1,4 @@
-"""Which worker gets a request: by pace, by cache and by errors. Callers and workers are played in virtual time."""
+"""Which worker gets a request: by latency, by cache and by failures. Clients and workers are played in virtual time."""
 
 import itertools
 import json
@@ -7,9 +7,10 @@ import random
 import h11
 import pytest
 from shoal.agent.client.values import Worker
-from shoal.agent.proxy import conversations
+from shoal.agent.proxy import choice, conversations
 from shoal.agent.proxy.balancer import Balancer, ProxyView
 from shoal.agent.proxy.conversations import digests_of
+from shoal.agent.proxy.retries import RequestAttempts
 from shoal.agent.proxy.rules import traits_of
 from shoal.agent.proxy.values import Delivery, RequestTraits
 
@@ -46,12 +47,9 @@ class Lab:
         workers = (Worker("chat", node, f"{node}:80", node, "ready", "ann", node_id=node) for node in seconds)
         self.balancer.see(ProxyView(tuple(workers)))
 
-    def begin(self, request=None, failed=()):
+    def begin(self, request=None):
         request = request or unrelated()
-        choose = self.balancer.choose_again if failed else self.balancer.choose
-        if (worker := choose(request, self.now, failed)) is None:
-            return None
-        self.balancer.choice.opened(delivery := Delivery(request, worker, self.now, failed))
+        self.balancer.choice.opened(delivery := Delivery(request, self.balancer.choose(request, self.now), self.now))
         return delivery
 
     def end(self, delivery, **outcome):
@@ -65,15 +63,14 @@ class Lab:
 
     def ask(self, request=None, **outcome):
         """Returns the workers that were tried. One that gave an error is in upper case."""
-        request, failed, nodes = request or unrelated(), (), ""
-        while delivery := self.begin(request, failed):
+        attempts, nodes = RequestAttempts(self.balancer, request or unrelated()), ""
+        while delivery := attempts.begin(self.now, has_response=bool(nodes)):
+            self.balancer.choice.opened(delivery)
             self.end(delivery, **outcome)
             nodes += delivery.worker.node.upper() if delivery.status >= 400 else delivery.worker.node
-            failed += (delivery.worker,)
-            if delivery.status < 400 or not request.path or not self.balancer.choose_again(request, self.now, failed):
+            if not attempts.retries_status(delivery, self.now):
                 break
-            if not self.balancer.choice.take_resend("chat"):
-                break
+            attempts.failed(delivery)
         return nodes
 
     def asks(self, count, request=None, **outcome):
@@ -117,11 +114,11 @@ def test_a_steady_difference_beyond_that_counts(fast, slow):
 
 
 def test_two_slow_workers_take_turns_with_each_other():
-    lab = Lab(a=1, b=4.5, c=4.6)
+    lab = Lab(a=1, b=3.5, c=3.6)
     lab.asks(5, PAGE)
     lab.now, spilled = 0, []  # no second chance is due
     for _ in range(4):
-        deliveries = [lab.begin(PAGE) for _ in range(5)]
+        deliveries = [lab.begin(PAGE) for _ in range(4)]
         spilled.append(deliveries[-1].worker.node)
         for each in deliveries:
             lab.balancer.choice.closed(each)
@@ -163,12 +160,25 @@ def test_a_second_chance_is_no_large_request_and_comes_singly():
     assert lab.at_once(4) == "baaa"
 
 
-def test_a_new_worker_is_tried_at_once_but_is_not_flooded():
+def test_an_untried_worker_counts_as_fast():
     lab = Lab(a=1)
     lab.asks(3, PAGE)
     lab.at_once(6, PAGE)
     lab.have(a=1, b=1)
-    assert lab.at_once(5, PAGE) == "bbaab"
+    assert lab.at_once(10, PAGE) == "bbbbbbabab"
+
+
+def test_one_trial_request_does_not_draw_the_batch_that_follows():
+    lab = Lab(a=1, b=1, c=1, d=1)
+    lab.ask()
+    assert lab.at_once(24) == "bcda" * 6
+
+
+@pytest.mark.parametrize(("trials", "share"), [(2, 10), (4, 6), (8, 6), (12, 1)])
+def test_a_few_samples_cannot_make_a_worker_look_very_slow(trials, share):
+    lab = Lab(a=1, b=1000)
+    lab.asks(trials, PAGE)
+    assert lab.at_once(30, PAGE).count("b") == share
 
 
 def test_a_worker_that_returns_has_no_past():
@@ -196,12 +206,55 @@ def test_the_size_of_a_page_excuses_nothing():
     assert lab.ask(PAGE) + lab.ask(PAGE, answer_bytes=3600) + lab.asks(2, PAGE) == "abaa"
 
 
-def test_each_kind_of_request_has_its_own_paces():
+def test_each_kind_of_request_has_its_own_latencies():
     lab = Lab(a=1, b=10)
     assert lab.asks(4) == "abaa"
     lab.seconds["b"] = 1
-    for request in posted({}, "/v1/embeddings"), posted({"stream": True}), posted({"a": "x" * 3000, "stream": False}):
-        assert lab.asks(4, request) == "baba"
+    for document in {"stream": True}, {"a": "x" * 3000, "stream": False}, {"model": "other"}:
+        assert lab.asks(4, posted({"model": "chat", **document})) == "baba"
+    assert lab.asks(4, posted({"model": "chat"}, "/v1/embeddings")) == "baba"
+
+
+def test_a_quick_route_of_a_web_application_says_nothing_about_a_slow_one():
+    lab = Lab(a=0.001, b=2)
+    assert lab.ask(posted({}, "/ping")) + lab.ask(posted({}, "/predict")) == "ab"
+    assert lab.at_once(8, posted({}, "/predict")) == "ab" * 4
+
+
+@pytest.mark.parametrize(
+    ("line", "route"),
+    [
+        ("GET /", "GET /"),
+        ("GET /users/ann/posts?page=2", "GET /users"),
+        ("GET /a1b2c3", "GET "),
+        ("PUT /api/v2/items/7", "PUT /api/v2/items"),
+        (f"{'M' * 50} /{'x' * 50}", "MMMMMMMMMM "),
+        (f"POST {CHAT}?x", CHAT),
+    ],
+)
+def test_a_route_leaves_out_what_may_be_an_id(line, route):
+    head = h11.Request(method=line.split()[0], target=line.split()[1], headers=[("Host", "localhost")])
+    assert traits_of("chat", None, head, b"").route == route
+
+
+def test_the_model_is_found_anywhere_in_a_body_but_not_in_a_text():
+    messages = [{"role": "user", "content": '"model": "quoted" ' * 200}]
+    assert posted({"messages": messages, "model": "coder", "tools": "x" * 5000}).model == "coder"
+    assert posted({"model": "x" * 201}).model == posted({"model": "coder"}, "/orders").model == ""
+
+
+@pytest.mark.parametrize(("others", "nodes"), [(2, "aa"), (3, "ab")])
+def test_the_least_recently_used_statistics_are_forgotten(monkeypatch, others, nodes):
+    monkeypatch.setattr(choice, "MAX_KINDS", 3)
+    lab = Lab(a=0.1, b=1)
+    lab.asks(2)
+    for number in range(3):
+        lab.ask()
+        lab.ask(posted({"model": f"early {number}"}))
+    lab.ask()
+    for number in range(others):
+        lab.ask(posted({"model": f"late {number}"}))
+    assert "".join(sorted(lab.at_once(2))) == nodes
 
 
 @pytest.mark.parametrize(
@@ -237,8 +290,30 @@ def turns(lab, count, text="Tell me more", **more):
 
 def test_a_conversation_stays_and_the_next_one_goes_elsewhere_despite_its_system_prompt():
     lab, system = Lab(a=1, b=1, c=1), "You are helpful. " * 3000
-    lab.ask(posted({"messages": [{"role": "system", "content": system}]}))
-    assert [turns(lab, 30, system=system) for _ in range(3)] == ["b" * 30, "c" * 30, "a" * 30]
+    lab.answer_bytes = 30_000
+    lab.asks(30, posted(said(system=system)))
+    assert [turns(lab, 30, system=system) for _ in range(3)] == ["a" * 30, "b" * 30, "c" * 30]
+
+
+def test_a_conversation_tries_each_unmeasured_worker_once_in_a_while():
+    assert turns(Lab(a=1, b=1, c=1), 30) == "a" * 9 + "b" * 9 + "c" * 12
+
+
+def test_a_conversation_stays_although_its_client_edits_the_last_message():
+    lab, history, nodes = Lab(a=1, b=1), ["My files: " + "x" * 9000, "I have read them."], ""
+    for turn in range(7):
+        nodes += lab.ask(posted(said(*history, f"Explain {turn}. Keep to the format.")))
+        history += [f"Explain {turn}.", "It is simple. " * 5]
+    assert nodes == "a" * 7
+
+
+def test_one_question_about_many_photos_is_no_conversation_but_a_further_question_is():
+    def photo(size, *more):
+        return posted(said([{"type": "text", "text": "What is it?"}, {"type": "image", "url": "x" * size}], *more))
+
+    lab = Lab(a=1, b=1)
+    assert lab.ask(photo(200_000)) + lab.ask(photo(200_000, "A cat.", "Which?")) == "aa"
+    assert lab.at_once(6, photo(300_000)) == "bababa"
 
 
 def test_shared_examples_and_repeated_requests_draw_nobody():
@@ -247,7 +322,9 @@ def test_shared_examples_and_repeated_requests_draw_nobody():
     assert lab.asks(4, posted(said("Hi"))) == "abab"
 
 
-@pytest.mark.parametrize(("size", "others", "node"), [(9000, 2, "a"), (9000, 3, "b"), (3000, 1, "b")])
+@pytest.mark.parametrize(
+    ("size", "others", "node"), [(9000, 2, "a"), (9000, 3, "b"), (3000, 1, "b"), (500_000, 3, "a"), (500_000, 4, "b")]
+)
 def test_a_conversation_leaves_when_waiting_costs_more_than_reading_it_again(size, others, node):
     lab = Lab(a=0.001, b=0.001)
     assert lab.ask(posted(said("x" * size))) + lab.ask(posted(said("y" * size))) == "ab"
@@ -292,19 +369,19 @@ def test_the_search_has_limits_and_names_differ():
     body = json.dumps(said(*"x" * 100)).encode()
     assert len(digests_of("chat", body)) == 16
     assert not set(digests_of("chat", body)) & set(digests_of("coder", body))
-    assert len(digests_of("chat", json.dumps(said("x" * 120_000, "y" * 20_000, "z")).encode())) == 3
+    assert len(digests_of("chat", json.dumps(said("x" * 4_190_000, "y" * 20_000, "z")).encode())) == 3
     assert digests_of("chat", b'{"user": "ann", "prompt": "Hi"}') == ()
 
 
 def test_a_failing_worker_is_blamed_and_tried_after_growing_pauses():
     lab, tried_at = Lab(a=0.25, b=0.25), []
     lab.status["a"] = 404
-    assert lab.asks(4) == "AbAbAbb"
+    assert lab.asks(7) == "AbbAbbbbAb"
     assert lab.avoided == {"a": f"answers 404 to {CHAT} where others succeed"}
     while lab.now < 500:
         began = lab.now
         tried_at += [began] if lab.ask() == "Ab" else []
-    pauses = [round(after - before) for before, after in itertools.pairwise([0.5, *tried_at])]
+    pauses = [round(after - before) for before, after in itertools.pairwise([1.5, *tried_at])]
     assert pauses == [2, 4, 8, 16, 32, 64, 120, 120, 120]
     lab.status.clear()
     lab.now += 120
@@ -328,11 +405,11 @@ def test_a_failing_worker_comes_last_before_any_other_has_answered_and_gets_one_
 )
 def test_a_web_server_is_blamed_too_and_is_shown_for_a_while(outcome, why):
     lab, nodes = Lab(a=0.1, b=0.1), ""
-    for _ in range(8):
+    for _ in range(12):
         delivery = lab.begin(PAGE)
         lab.end(delivery, **(outcome if delivery.worker.node == "a" else {}))
         nodes += delivery.worker.node
-    assert (nodes, lab.avoided) == ("aababbbb", {"a": f"{why} where others succeed"})
+    assert (nodes, lab.avoided) == ("abbabbbbabbb", {"a": f"{why} where others succeed"})
     lab.now += 595
     assert lab.avoided
     lab.now += 10
@@ -343,7 +420,7 @@ def test_a_web_server_is_blamed_too_and_is_shown_for_a_while(outcome, why):
 def test_an_engine_with_another_api_key_is_blamed_and_a_wrong_request_is_not(status, avoided):
     lab = Lab(a=0.1, b=0.1)
     lab.status["a"] = status
-    for _ in range(8):
+    for _ in range(12):
         lab.end(lab.begin())
     assert list(lab.avoided) == avoided
 
@@ -357,7 +434,7 @@ def test_a_missing_page_is_no_error_of_the_worker():
 def test_a_paused_worker_serves_if_it_is_the_only_one_but_gets_no_others_error():
     lab = Lab(a=0.1, b=0.1)
     lab.status["a"] = 404
-    lab.asks(4)
+    lab.asks(7)
     lab.status["b"] = 429
     assert lab.ask() == "B"
     lab.have(a=0.1)
@@ -367,7 +444,7 @@ def test_a_paused_worker_serves_if_it_is_the_only_one_but_gets_no_others_error()
 def test_success_with_another_kind_of_request_clears_nobody():
     lab = Lab(a=0.1, b=0.1)
     lab.status["a"] = lambda request: 404 if request.path else 200
-    lab.asks(4)
+    lab.asks(7)
     assert (lab.asks(2, PAGE), lab.asks(2), list(lab.avoided)) == ("ab", "bb", ["a"])
 
 
@@ -394,7 +471,7 @@ def test_a_faulty_caller_gets_nobody_blamed(path, pattern, nodes):
 
 
 def test_a_worker_with_errors_of_its_own_blames_another_only_by_answering_the_same_request():
-    for request, successes in (None, 1), (PAGE, 30):
+    for request, successes in (None, 7), (PAGE, 30):
         lab = Lab(b=0.01)
         lab.status = {"a": 500, "b": 500}
         lab.ask(request)
@@ -403,7 +480,7 @@ def test_a_worker_with_errors_of_its_own_blames_another_only_by_answering_the_sa
         nodes = ""
         while not lab.avoided:
             nodes += lab.ask(request)
-        assert nodes.count("b") == max(successes, 3), nodes
+        assert nodes.count("b") == successes, nodes
 
 
 def test_the_errors_of_a_keys_requests_count_against_nobody_and_a_key_ignores_errors():
@@ -413,7 +490,7 @@ def test_the_errors_of_a_keys_requests_count_against_nobody_and_a_key_ignores_er
     assert lab.asks(5, keyed) == home.upper() * 5
     lab.ask(posted({}, "/orders"))
     assert not lab.avoided
-    lab.asks(8, posted({}, "/orders"))
+    lab.asks(12, posted({}, "/orders"))
     assert (list(lab.avoided), lab.ask(keyed)) == ([home], home.upper())
 
 
@@ -423,15 +500,84 @@ def test_a_full_worker_loses_no_request_and_earns_no_pause(status):
     lab.status["a"] = status
     nodes = lab.asks(300)
     assert (nodes.count("b"), lab.avoided) == (300, {})
-    assert [len(each) - 1 for each in nodes.split("A")[1:13]] == [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 10, 10]
+    assert [len(each) - 1 for each in nodes.split("A")[1:9]] == [1, 3, 7, 15, 31, 63, 63, 63]
     lab.status.clear()
-    assert lab.asks(14).endswith(("abab", "baba"))
+    assert lab.asks(70).endswith(("abab", "baba"))
 
 
-def test_resends_have_a_burst_and_then_a_tenth():
+@pytest.mark.parametrize(
+    "outcome",
+    [
+        {"status": 400},
+        {"beginning": b'data: {"error":{"code":400'},
+        {"beginning": b'{"error":"out of memory"}'},
+        {"beginning": b"event: error\ndata: {"},
+    ],
+)
+def test_a_worker_that_rejects_quickly_gets_few_requests_and_is_not_ejected(outcome):
+    lab, nodes = Lab(a=1, b=1), ""
+    for _ in range(100):
+        delivery = lab.begin()
+        lab.end(delivery, **(outcome if delivery.worker.node == "a" else {}))
+        nodes += delivery.worker.node
+    assert (positions(nodes, "a"), lab.avoided) == ([0, 3, 8, 17, 34, 67], {})
+    assert "a" in lab.at_once(66)
+
+
+def test_a_response_whose_error_is_null_is_a_success():
+    lab = Lab(a=1, b=1)
+    assert "".join(lab.ask(beginning=b'{"error": null, "id": "1"}') + lab.ask() for _ in range(4)) == "ab" * 4
+
+
+def test_a_failure_that_all_workers_share_leaves_no_penalty():
+    lab = Lab(a=1, b=1, c=1)
+    lab.status = dict.fromkeys("abc", 400)
+    lab.asks(30)
+    assert sorted(lab.at_once(6)) == list("aabbcc")
+
+
+@pytest.mark.parametrize(("path", "silence", "node"), [(CHAT, 5, "b"), (CHAT, 4.9, "a"), ("/poll", 60, "a")])
+def test_after_a_long_silence_the_clients_retry_leaves_its_cache(path, silence, node):
+    lab = Lab(a=4, b=4)
+    lab.asks(40, posted(said("x" * 9000), path))
+    assert lab.ask(posted(said("y" * 9000), path)) == "a"
+    second = posted(said("y" * 9000, "Done.", "Go on."), path)
+    lab.seconds["a"] = silence
+    assert lab.ask(second, status=0, is_complete=False) + lab.ask(second) == "a" + node
+
+
+def test_a_worker_that_stays_silent_is_reported():
+    lab = Lab(a=10, b=10)
+    for _ in range(12):
+        delivery = lab.begin()
+        lab.end(delivery, is_complete=delivery.worker.node == "b")
+    assert lab.avoided == {"a": f"answers nothing to {CHAT} where others succeed"}
+
+
+def test_workers_with_different_models_lose_no_request_and_none_is_reported():
+    lab, chance = Lab(a=0.1, b=0.1), random.Random(1)
+    lab.status = {node: lambda request, node=node: 200 if request.model == node else 404 for node in "ab"}
+    for model in ["a", "b", *chance.choices("ab", k=300)]:
+        assert lab.ask(posted({"model": model})).endswith(model)
+    assert lab.avoided == {}
+
+
+def test_a_worker_that_no_longer_serves_a_model_is_reported_although_it_serves_another():
+    lab = Lab(a=0.1, b=0.1)
+    lab.asks(2, posted({"model": "other"}))
+    lab.asks(2)
+    lab.status["a"] = lambda request: 200 if request.model == "other" else 500
+    lab.asks(8)
+    assert list(lab.avoided) == ["a"]
+
+
+def test_the_retry_budget_has_a_burst_and_then_a_tenth_but_a_404_is_free():
     lab = Lab(a=1, b=1)
     lab.asks(500)
     lab.status = {"a": 503, "b": 503}
     assert [len(lab.ask()) for _ in range(12)] == [2] * 11 + [1]
     assert len(lab.asks(1000)) == 1100
-    assert lab.balancer.choice.take_resend("embed")
+    other_name = Delivery(RequestTraits("embed"), None, 0, status=503)
+    assert lab.balancer.choice.may_resend(other_name, 0)
+    lab.status = {"a": 404, "b": 404}
+    assert len(lab.asks(100)) == 200

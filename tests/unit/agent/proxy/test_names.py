@@ -1,11 +1,12 @@
 """Which of several names gets a request, and the proxy's own answers."""
 
 import json
+from datetime import datetime
 
 import h11
 import pytest
 from shoal.agent.proxy import names
-from shoal.agent.proxy.rules import OwnAnswer, is_safe_to_resend, traits_of
+from shoal.agent.proxy.rules import OwnAnswer, traits_of
 from shoal.agent.proxy.server import policy_of
 
 POLICY = policy_of(["chat", "coder", "api"], alias="Qwen/Qwen3-8B=chat")
@@ -18,16 +19,14 @@ def head(line, **headers):
     return h11.Request(method=method, target=target, headers=fields)
 
 
-def routed(line, body=b"", policy=POLICY, serving=("chat",), **headers):
+def routed(line, body=b"", policy=POLICY, serving=("chat",), is_whole=True, **headers):
     """Returns the name and target, or the proxy's own answer."""
     body = body if isinstance(body, bytes) else json.dumps(body).encode()
     try:
-        route = names.route_of(policy, head(line, **headers), body, serving.__contains__)
+        route = names.route_of(policy, head(line, **headers), body, serving.__contains__, is_whole=is_whole)
     except OwnAnswer as answer:
         return answer
-    return (
-        f"{route.name} {route.target.decode()}" if route else names.model_problem(policy, head(line, **headers), body)
-    )
+    return route and " ".join((route.name, route.target.decode(), *route.others))
 
 
 @pytest.mark.parametrize(
@@ -53,6 +52,35 @@ def routed(line, body=b"", policy=POLICY, serving=("chat",), **headers):
 )
 def test_the_name_and_the_path(line, body, expected):
     assert routed(line, body) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "kept", "expected"),
+    [
+        ("POST /chat/completions", b' {"model": "coder", "messages": [{"content": "x', None),
+        ("POST /chat/completions", b'{"prompt": "x', "chat /completions"),
+        ("POST /chat/v1/chat/completions", b'{"model": "coder", "messages": "x', "chat /v1/chat/completions"),
+        ("POST /api/generate", b"an upload", "api /generate"),
+        ("POST /v1/completions", b'{"prompt": "x', None),
+    ],
+)
+def test_the_beginning_of_a_large_body_leads_to_no_wrong_name(line, kept, expected):
+    assert routed(line, kept, is_whole=False) == expected
+
+
+@pytest.mark.parametrize("line", ["POST /chat/completions", "POST /v1/completions"])
+@pytest.mark.parametrize("body", [{"model": "coder"}, {"model": "unknown"}, b"{"])
+def test_a_body_is_parsed_once(monkeypatch, line, body):
+    parsed, loads = [], json.loads
+    monkeypatch.setattr(json, "loads", lambda text: (parsed.append(text), loads(text))[1])
+    routed(line, body)
+    assert len(parsed) == 1
+
+
+def test_ollamas_version_is_asked_of_the_names_that_have_workers():
+    assert routed("GET /api/version", policy=PLAIN, serving=("chat", "coder")) == "chat /api/version coder"
+    assert routed("GET /api/version", policy=PLAIN, serving=("coder",)) == "coder /api/version"
+    assert routed("GET /api/version", policy=PLAIN, serving=()) == "chat /api/version"
 
 
 def test_only_ollamas_show_may_have_its_model_as_name():
@@ -127,6 +155,8 @@ def test_the_lists_of_models():
     tags = answer.document["models"]
     assert [(each["name"], each["model"], each["size"]) for each in tags] == [(name, name, 0) for name in everyone]
     assert (answer.status, len({each["digest"][:12] for each in tags})) == (200, 3)
+    assert datetime.fromisoformat(tags[0]["modified_at"]).tzinfo
+    assert tags[0]["details"].keys() >= {"format", "family", "families", "parameter_size", "quantization_level"}
 
 
 def test_health_is_good_while_any_name_is_served():
@@ -165,10 +195,24 @@ def test_a_location_of_this_host_gets_the_name(location, expected):
     assert names.with_prefix(POLICY, headers, b"/chat", b"box:8080") == [headers[0], (b"LOCATION", expected.encode())]
 
 
-def test_requests_that_only_compute_are_safe_to_resend():
+def test_requests_that_only_compute_are_idempotent():
     def is_safe(path):
-        return is_safe_to_resend(b"POST", traits_of("chat", None, head(f"POST {path}"), b""))
+        return traits_of("chat", None, head(f"POST {path}"), b"").is_idempotent
 
     native = "/v1/messages/count_tokens /completion /infill /embedding /v1/reranking /tokenize /pooling /v2/rerank"
     assert all(map(is_safe, native.split()))
     assert not any(map(is_safe, ("/messages", "/v1/messages/batches", "/slots/0", "/lora-adapters", "/sleep")))
+
+
+@pytest.mark.parametrize(
+    ("path", "document", "is_inference"),
+    [
+        ("/v1/messages?beta=true", {"messages": "x" * 5000, "model": "chat", "tools": "x" * 5000}, True),
+        ("/v1/messages", {"to": "bob", "text": 'my "model": 3'}, False),
+        *(("/score", {field: "a"}, True) for field in ("text_1", "data_1", "queries")),
+        ("/score", {"model": "tree", "points": 3}, False),
+    ],
+)
+def test_where_web_applications_have_the_same_path_the_body_decides(path, document, is_inference):
+    traits = traits_of("chat", None, head(f"POST {path}"), json.dumps(document).encode())
+    assert (bool(traits.path), traits.is_idempotent) == (is_inference, is_inference)

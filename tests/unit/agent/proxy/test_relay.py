@@ -14,7 +14,7 @@ import pytest
 import trio
 import trio.testing
 from shoal.agent.client.values import Worker
-from shoal.agent.proxy import faults, peer, relay, rules, upstreams
+from shoal.agent.proxy import outliers, peer, relay, rules, upstreams
 from shoal.agent.proxy.balancer import ProxyView
 from shoal.agent.proxy.peer import HttpPeer, WorkerBroke
 from shoal.agent.proxy.rules import ProxyPolicy
@@ -194,20 +194,20 @@ async def test_a_reset_that_the_body_meets_first_is_no_proper_end_of_the_answer(
 @pytest.mark.parametrize(
     ("line", "resend", "times"),
     [
-        ("GET /x", False, 3),
-        ("POST /api/chat?x", False, 3),
+        ("GET /x", False, 2),
+        ("POST /api/chat?x", False, 2),
         ("POST /api/pull", False, 1),
         ("POST /pay", True, 3),
-        ("POST /v1/messages?beta=true", False, 3),
+        ("POST /v1/messages?beta=true", False, 1),
     ],
 )
-async def test_only_safe_requests_are_sent_again_and_only_twice(rig, line, resend, times):
+async def test_only_idempotent_requests_are_retried_after_a_crash(rig, line, resend, times):
     rig.policy(resend=resend)
     caller = await rig.call(request(line))
     for node in "abc"[:times]:
         await (await rig.arrival()).aclose()
         assert (rig.node, rig.sent) == (node, request(line, "Connection: close"))
-    await rig.refuses(caller, 502, "--resend" if times == 1 else "3 times")
+    await rig.refuses(caller, 502, "--resend" if times == 1 else f"{times} times")
 
 
 async def test_any_request_that_reached_no_worker_goes_to_the_next(rig):
@@ -229,6 +229,47 @@ async def test_a_verdict_breaks_a_connection_and_a_withdrawal_does_not(rig, monk
     rig.see([])
     await second.send_all(OK)
     assert await read(caller, b"ok") == OK
+
+
+async def test_the_connection_to_a_dead_node_breaks_only_after_a_silence(rig, monkeypatch):
+    monkeypatch.setattr(upstreams, "QUIET_SECONDS", 3600)
+    caller = await rig.call(request())
+    worker = await rig.arrival(BEGUN)
+    await read(caller, b"one")
+    rig.see(rig.workers[1:], dead=frozenset("a"))
+    await trio.testing.wait_all_tasks_blocked()
+    await worker.send_all(b"3\r\ntwo\r\n")
+    assert b"two" in await read(caller, b"two")
+    monkeypatch.setattr(upstreams, "QUIET_SECONDS", 0.01)
+    assert await read(caller) == b""
+
+
+@pytest.mark.parametrize(
+    ("view", "number", "is_served"),
+    [
+        ({"here": "a", "host": "gone"}, errno.ENETUNREACH, True),
+        ({"here": "a", "host": "gone"}, errno.ECONNREFUSED, False),
+        ({"here": "a", "host": "other"}, errno.ENETUNREACH, False),
+        ({"here": "b", "host": "gone"}, errno.ENETUNREACH, False),
+    ],
+    ids=["own", "forwarded by a router", "published for another machine", "on another node"],
+)
+async def test_a_node_that_has_lost_its_address_still_reaches_its_own_worker(rig, monkeypatch, view, number, is_served):
+    async def connect(host, port, seconds):
+        hosts.append(host)
+        if host == "gone":
+            raise OSError(number, "no")
+        return await peer.connect(host, port, seconds)
+
+    hosts = []
+    monkeypatch.setattr(upstreams, "connect", connect)
+    monkeypatch.setattr(upstreams, "host_to_check", lambda *_: "127.0.0.1")
+    rig.policy(wait_s=0)
+    for _ in range(2):
+        rig.see([rig.workers[0]._replace(handle=rig.workers[0].handle.replace("127.0.0.1", "gone"))], **view)
+        caller = await rig.call(request())
+        await (rig.arrival(OK) if is_served else rig.refuses(caller, 503, "cannot be reached"))
+    assert hosts == ["gone", "127.0.0.1", "127.0.0.1"] if is_served else set(hosts) == {"gone"}
 
 
 async def test_callers_are_held_within_limits(rig, monkeypatch):
@@ -297,7 +338,7 @@ def error(status, text=b"no"):
     return b"HTTP/1.1 %d No\r\nContent-Length: %d\r\n\r\n%s" % (status, len(text), text)
 
 
-@pytest.mark.parametrize("status", [404, 429, 500, 503])
+@pytest.mark.parametrize("status", [404, 429, 503])
 async def test_an_inference_request_goes_from_error_to_error_until_a_worker_answers(rig, status):
     caller = await rig.call(request())
     for node, answer in zip("abc", (error(status), error(status), OK), strict=True):
@@ -313,8 +354,36 @@ async def test_if_all_fail_the_caller_gets_the_last_workers_own_answer_at_once(r
     assert await read(caller, b"full") == error(503, b"d is full")
 
 
-async def test_the_caller_gets_the_error_if_the_next_worker_is_gone(rig):
+async def test_after_two_500s_the_caller_gets_the_second(rig):
+    caller = await rig.call(request())
+    for text in b"one", b"two":
+        await rig.arrival(error(500, text))
+    assert (await read(caller, b"two"), rig.arrivals) == (error(500, b"two"), [])
+
+
+async def test_a_stream_that_opens_with_an_error_passes_and_its_worker_misses_a_turn(rig):
     rig.see(rig.workers[:2])
+    caller, nodes = await rig.call(b""), ""
+    failing = b'HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n6\r\ndata: \r\nf\r\n{"error": "ok"}\r\n0\r\n\r\n'
+    for answer in failing, OK, OK:
+        await caller.send_all(request())
+        await rig.arrival(answer)
+        await read(caller, answer[-7:])
+        nodes += rig.node
+    assert nodes == "abb"
+
+
+async def test_ollamas_version_comes_from_the_first_name_that_has_one(rig):
+    rig.policy(names=("idle", "chat", "coder"))
+    await rig.add("e", "coder")
+    for answer in OK, error(404):
+        caller = await rig.call(request("GET /api/version", body=b""))
+        await rig.arrival(error(401))
+        await rig.arrival(answer)
+        assert (rig.node, await read(caller, answer[-4:])) == ("e", answer)
+
+
+async def test_the_caller_gets_the_error_if_the_next_worker_is_gone(rig):
     caller = await rig.call(request())
     await rig.arrival(error(500))
     await (await rig.arrival()).aclose()
@@ -358,7 +427,7 @@ async def test_overload_is_sent_again_only_within_the_budget(rig):
 
 
 async def test_a_worker_that_fails_alone_is_reported_and_shown_until_it_answers(rig, monkeypatch):
-    monkeypatch.setattr(faults, "ERRORS_IN_A_ROW", 1)
+    monkeypatch.setattr(outliers, "ERRORS_IN_A_ROW", 1)
     rig.see(rig.workers[:2])
     caller = await rig.call(request())
     await rig.arrival(error(404))

@@ -207,9 +207,9 @@ def test_the_view_follows_changes_at_once_and_ignores_load(agent, monkeypatch):
         time.sleep(0.05)
         assert (agent.looks, views.empty()) == (2, True)
         agent.listed, agent.gone = [worker("a")], [("b", "dead"), ("c", "left"), ("d", "alive")]
-        agent.state["isolated"] = True
+        agent.state.update(isolated=True, addr="[fd00::1]:7946")
         agent.changes.put("dead")
-        assert views.get(timeout=5) == ((worker("a"),), (), "here", {"b"}, {"c"}, True, False)
+        assert views.get(timeout=5) == ((worker("a"),), (), "here", {"b"}, {"c"}, True, False, "fd00::1")
 
 
 def test_the_last_view_stays_while_the_agent_is_away_or_still_joins(agent, monkeypatch):
@@ -299,3 +299,22 @@ def test_the_callers_leave_room_within_the_limit_of_open_files(monkeypatch, limi
     while not descriptors.is_crowded:
         descriptors.callers += 1
     assert descriptors.callers == callers
+
+
+@pytest.mark.parametrize(
+    ("alias", "aliases", "problem"),
+    [
+        ("a=chat, b=coder,", {"a": "chat", "b": "coder"}, ""),
+        (["a,b=chat,c,d=coder", "e=chat"], {"a": "chat", "b": "chat", "c": "coder", "d": "coder", "e": "chat"}, ""),
+        ("a=chta,b=coder", {"a=chta,b": "coder"}, "not a valid list"),
+        ("a=chat,a=coder", {"a=chat,a": "coder"}, "not a valid list"),
+        ({"a,b": "chat"}, {"a,b": "chat"}, "not a valid list"),
+        ("a=coder,gpt-*=chat", {"a": "coder", "gpt-*": "chat"}, "'gpt-*' is not a pattern"),
+    ],
+)
+def test_a_list_of_aliases_is_read_as_meant_and_python_only_warns(agent, alias, aliases, problem):
+    assert policy_of(["chat", "coder"], alias=alias).aliases == aliases
+    said = []
+    with open_proxy("chat", "coder", listen=0, alias=alias, report=said.append):
+        pass
+    assert [problem in each for each in said if each.startswith("warning")] == [True] * bool(problem)

@@ -1,0 +1,59 @@
+"""The retry rule: how many workers one request reaches, by what happens at each."""
+
+import pytest
+from shoal.agent.client.values import Worker
+from shoal.agent.proxy.balancer import Balancer, ProxyView
+from shoal.agent.proxy.retries import RequestAttempts
+from shoal.agent.proxy.values import RequestTraits
+
+INFERENCE = RequestTraits("chat", path="/api/chat", is_idempotent=True)
+
+
+def reached(outcomes, request=INFERENCE, **options):
+    """Returns how many of eight workers get the request. The last outcome repeats."""
+    balancer = Balancer("ann")
+    balancer.see(ProxyView(tuple(Worker("chat", each, f"{each}:80", each, "ready", "ann") for each in "abcdefgh")))
+    attempts, words = RequestAttempts(balancer, request, **options), outcomes.split()
+    for count in range(1, 9):
+        outcome, delivery = words[min(count, len(words)) - 1], attempts.begin(0, has_response=False)
+        if outcome.isdecimal():
+            delivery.status, delivery.is_complete = int(outcome), True
+            if not attempts.retries_status(delivery, 0):
+                return count
+        delivery.broke = "closed the connection" if outcome == "crash" else ""
+        if attempts.failed(delivery):
+            return count
+    raise AssertionError("a ninth attempt")
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "plain", "with_resend"),
+    [
+        ("200", 1, 1),
+        ("400", 1, 1),
+        ("500", 2, 2),
+        ("502", 2, 2),
+        ("crash", 2, 3),
+        ("death", 3, 3),
+        ("404", 8, 8),
+        ("429", 8, 8),
+        ("503", 8, 8),
+        ("500 crash", 2, 4),
+        ("crash 500", 2, 3),
+        ("503 500 429 404 500", 5, 5),
+        ("death 500", 3, 3),
+        ("death crash", 3, 3),
+    ],
+)
+def test_a_request_crashes_at_most_two_workers_unless_the_user_asks_for_more(outcomes, plain, with_resend):
+    assert (reached(outcomes), reached(outcomes, resend=True)) == (plain, with_resend)
+
+
+@pytest.mark.parametrize("outcome", ["500", "404", "crash", "death"])
+def test_a_streamed_body_and_a_request_with_effects_reach_one_worker(outcome):
+    assert reached(outcome, is_whole=False, resend=True) == reached(outcome, RequestTraits("chat")) == 1
+
+
+def test_a_key_leaves_its_worker_only_for_a_broken_connection():
+    keyed = INFERENCE._replace(key="k")
+    assert [reached(outcome, keyed) for outcome in ("500", "429", "crash", "death")] == [1, 1, 2, 3]
