@@ -21,6 +21,7 @@ SMALL_CLUSTER = ["--nodes", "3", "--kills", "1", "--leaves", "1", "--labels", "1
 # Arguments of each script for a run of seconds. None for modules that other scripts import, for the packing, which has
 # its own test, for the soak, which `hostile/test_clients` runs, and for the failover, which waits a minute for Ray.
 SMALL = {
+    "balancing.py": ["--seed", "1"],
     "claim_cycle.py": ["--cycles", "8"],
     "claim_gossip.py": ["4", "4"],
     "cluster.py": [*SMALL_CLUSTER, "--profile", "local"],
