@@ -15,13 +15,13 @@ from ..capabilities.requirement.requirement import PlacementRequirement
 from .index.bits import mask_of
 from .index.facets import Preselection
 from .index.index import Index
-from .index.orders import IndexedNode, load_eighths
+from .index.orders import IndexedNode, load_order, spread_order
 from .index.preselect import against_terms, may_satisfy, preselected, satisfying, with_demand_free, with_gpus_taken
 from .index.view import View
 from .nodes.node_labels import meets, preference_points
 from .nodes.node_record import NodeRecord
 from .request.errors import OptionRefused
-from .request.options import NO_OPTIONS, Options
+from .request.options import NO_OPTIONS, Options, Pick
 from .request.task import Task
 from .resources.demand import Demand
 from .rules.filter import standing_against
@@ -58,10 +58,13 @@ def find_suitable_nodes(  # noqa: PLR0913 - these are the independent inputs of 
 ) -> Found:
     """Returns the nodes that take new work and satisfy the requirement, best first.
 
-    Order: tier, points from `options.prefer`, load in eighths of a usable CPU (unknown last), node weight, allocatable
-    GiB (most first), name, node id. With `options.key`, rendezvous hashing alone sets the order. Policy and seed do not
-    apply. A node without a record matches only a requirement that needs no labels. Dead, left, cordoned and draining
-    nodes are never returned. Suspects come last, or not at all with `strict`.
+    Order: tier, points from `options.prefer`, the greater of measured load and claimed CPUs in eighths of the node's
+    CPUs (unknown load last), node weight, unclaimed CPUs, allocatable GiB, name, node id. With `options.key`,
+    rendezvous hashing alone sets the order. A node without a record matches only a requirement that needs no labels.
+    Dead, left, cordoned and draining nodes are never returned. Suspects come last, or not at all with `strict`.
+
+    With the pick `spread`, a random order replaces the load and the keys after it. It is weighted by unclaimed CPUs and
+    node weight, and has full nodes last. It follows from `options.seed`, so give each call a new seed.
 
     With a `demand`, only nodes that have it free now are returned. Without one, nodes whose matching GPUs are taken
     or busy come behind the others of their tier.
@@ -188,14 +191,15 @@ class _Matches:
         index, options, now = self._index, self.situation.options, self.situation.now
         if options.key:
             return filter(None, map(index.indexed_nodes.get, index.by_key(options.key, self._mask)))
-        if options.prefer:
+        is_spread = options.pick is Pick.SPREAD
+        if options.prefer or is_spread:
             return sorted(
                 index.indexed_nodes.chosen(self._mask),
                 key=lambda node: (
                     node.record.tier(now),
-                    -preference_points(node.record, options.prefer, now),
+                    -preference_points(node.record, options.prefer, now) if options.prefer else 0,
                     self._taken >> node.slot & 1,
-                    node.load,
+                    spread_order(node.record, options.seed) if is_spread else node.load,
                 ),
             )
         tiers = index.tiers(self._mask, index.fresh(now), self._taken)
@@ -206,7 +210,7 @@ class _Matches:
         margin, local, now = self.situation.options.prefer_local, self._index.get(self._here), self.situation.now
         if margin is None or local is None or not self._mask >> self._index.slot_of[local.node_id] & 1:
             return None
-        near = local.tier(now) <= best.tier(now) and load_eighths(local) <= load_eighths(best) + margin
+        near = local.tier(now) <= best.tier(now) and load_order(local)[0] <= load_order(best)[0] + margin
         return local if near and not standing_against(local, self.situation) else None
 
 

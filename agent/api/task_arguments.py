@@ -16,7 +16,7 @@ from ...capabilities.language.selector import parse_selector
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.checks import checked, one_of, text
 from ...capabilities.values.errors import CapabilityError
-from ...placement.request.options import NO_OPTIONS, Options
+from ...placement.request.options import NO_OPTIONS, Options, Pick
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.wire.demands import demand_map
@@ -81,17 +81,17 @@ def _options(value: object, path: str) -> CallOptions:
     return CallOptions(options_from_map(value, path), seeded=seed is not None, picked=pick is not None)
 
 
-# Options that `find` refuses, because only `place` makes a random choice among nodes.
-_PLACE_ONLY = ("seed", "pick")
-_FIND_FIELDS = {name: schema for name, schema in _options.schema["properties"].items() if name not in _PLACE_ONLY}
+_FIND_FIELDS = {**_options.schema["properties"], "pick": one_of(Pick.SPREAD).schema}
 
 
 @checked({**_options.schema, "properties": _FIND_FIELDS})
-def _find_options(value: object, path: str) -> Options:
-    for field in _PLACE_ONLY:
-        if _fields(value).get(field) is not None:
-            raise refuse(f"{path}.{field}", "find does not support this option", "omit the option, or use place")
-    return options_from_map(value, path)
+def _find_options(value: object, path: str) -> CallOptions:
+    if _fields(value).get("pick") not in (None, Pick.SPREAD):
+        raise refuse(f"{path}.pick", "find supports only spread", "omit the option to get the least loaded node first")
+    asked: CallOptions = _options(value, path)
+    if asked.seeded and not asked.picked:
+        raise refuse(f"{path}.seed", "find takes a seed only with the pick spread", "omit the seed, or add that pick")
+    return asked
 
 
 # Arguments that several calls have.
@@ -100,7 +100,7 @@ OPTIONS = Argument("options", _options, default=CallOptions())
 POLICY = Argument("policy", policy_from_map, default=Policy.agent)
 TASK = Argument("task", _task)
 OPTIONAL_TASK = Argument("task", _task, default=None)
-FIND_OPTIONS = Argument("options", _find_options, default=NO_OPTIONS)
+FIND_OPTIONS = Argument("options", _find_options, default=CallOptions())
 EXPLAIN = Argument("explain", one_of(NEVER, FAILURE, ALWAYS), default=NEVER)
 
 

@@ -40,9 +40,7 @@ class _PreferenceMap(TypedDict, total=False):
     weight: int
 
 
-class FindOptions(TypedDict, total=False):
-    """The `options` of `find`."""
-
+class _ChoiceOptions(TypedDict, total=False):
     count: int
     strict: bool
     avoid: Collection[str | Node]
@@ -52,12 +50,18 @@ class FindOptions(TypedDict, total=False):
     prefer_local: int
     fallbacks: Sequence[AnyRequirement]
     key: str
+    seed: int
 
 
-class PlaceOptions(FindOptions, total=False):
+class FindOptions(_ChoiceOptions, total=False):
+    """The `options` of `find`."""
+
+    pick: Literal["spread"]
+
+
+class PlaceOptions(_ChoiceOptions, total=False):
     """The `options` of `place`, `explain` and `reserve`."""
 
-    seed: int
     pick: Literal["best", "two_choices", "spread", "pack"]
 
 

@@ -178,6 +178,8 @@ def with_age_named(
     path = error.details.get("path")
     # Older agents know `gpus` in claims, but only whole ones.
     is_new = path != "gpus" or call in ("find", "place", "explain", "wait") or type(args.get("gpus")) is float
+    if call == "find" and path in ("options.pick", "options.seed") and args["options"].get("pick") == "spread":
+        return _without_spread(reply, str(hello.get("version")))
     if call == "workers" and isinstance(error, UnknownCall):
         lacking = "workers"
     elif call == "publish_runtime" and path in ("claim_id", "state") and "workers" not in hello.get("calls", ()):
@@ -192,6 +194,13 @@ def with_age_named(
         return reply
     told = {"msg": f"the agent is of an older release, which does not know {lacking}", "hint": "upgrade the agent"}
     return {**reply, "err": {**reply["err"], **told}}
+
+
+def _without_spread(reply: dict[str, Any], version: str) -> dict[str, Any]:
+    if not imported("shoal.capabilities.record.features").is_older(version, "0.7.0"):
+        return reply
+    message = f"find with the pick spread needs release 0.7.0, but the agent has {version}"
+    return {**reply, "err": {**reply["err"], "msg": message, "hint": "upgrade the agent, or omit the pick"}}
 
 
 def has_later_figures(args: Any) -> bool:

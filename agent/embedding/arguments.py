@@ -52,9 +52,9 @@ def label_selection(labels: LabelSelection) -> bool | tuple[str, ...]:
     return keys if isinstance(keys, bool) else LABELS.parse(keys)
 
 
-def find_options(options: Mapping[str, Any] | Options | None, key: str | None) -> Options:
+def find_options(options: Mapping[str, Any] | Options | None, key: str | None) -> CallOptions:
     if isinstance(options, Options):
-        return _with_choice(options, key=key)
+        return CallOptions(_with_choice(options, key=key), seeded=bool(options.seed))
     return FIND_OPTIONS.parse(requests.plain(requests.with_choice(options, key=key)))
 
 

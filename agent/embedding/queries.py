@@ -32,7 +32,7 @@ from ...placement.wire.replies import need_map
 from ...placement.wire.served import served_map
 from ..api.answer_forms import SEED_BITS
 from ..api.arguments import refuse
-from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, with_default_pick
+from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, query_options, with_default_pick
 from ..api.node_maps import NODE, WORKER_KEY, WORKER_NAME, with_node_ids
 from ..api.task_arguments import (
     EXPLAIN,
@@ -93,7 +93,8 @@ class ViewQueries(ABC):
         snapshot = self._snapshot()
         view, now, wanted = snapshot.view, snapshot.now, requirement_of(requirement)
         amounts = demand_on(view, demand)
-        chosen = NO_OPTIONS if options is None and key is None else with_node_ids(view, find_options(options, key))
+        is_plain = options is None and key is None
+        chosen = NO_OPTIONS if is_plain else query_options(view, find_options(options, key), self._next_seed)
         try:
             found = find_suitable_nodes(view, wanted, requests.plain(limit), now=now, options=chosen, demand=amounts)
         except OptionRefused as error:

@@ -161,8 +161,8 @@ def explain_find(  # noqa: PLR0913 - the arguments of a find, plus `node` and `c
     cap: int = DEFAULT_CAP,
     demand: Demand | None = None,
 ) -> Explanation:
-    """Explains the answer of `find_suitable_nodes` for this requirement, without fallbacks."""
-    options = attrs.evolve(options, fallbacks=())
+    """Explains the answer of `find_suitable_nodes` for this requirement, without fallbacks and chance."""
+    options = attrs.evolve(options, fallbacks=(), pick=NO_OPTIONS.pick)
     situation = query_situation(view, requirement, now, options, demand)
     facts = {node.node_id: node for node in view.index.candidates(view.here).by_name()}
     filtered = filter_candidates(facts.values(), situation)

@@ -1,4 +1,4 @@
-"""The orders in which the index returns nodes: by load, by the age of their vitals, and by a caller's key.
+"""The orders in which the index returns nodes: by load, at random, by the age of their vitals, and by a caller's key.
 
 The order by a key is rendezvous hashing (Thaler and Ravishankar 1998) with the weights of Schindelhauer and Schomaker
 (2005). The nodes are sorted by a number that depends only on the key, the node's id and the node's weight. So agents
@@ -22,6 +22,7 @@ import attrs
 from ..nodes.facts import allocatable
 from ..nodes.inventory import inventory_of
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
+from ..resources.demand import CPUS, WHOLE
 from ..rules.hashing import rendezvous, text_hash
 from .slots import Slots
 from .sorted_blocks import SortEntry
@@ -36,24 +37,42 @@ _MAX_BYTES = 1 << 20
 _BYTES_EACH = 256
 
 
-def load_eighths(record: NodeRecord) -> int:
-    """Returns the load per usable CPU in eighths, rounded down; `UNKNOWN_LOAD` when unknown.
+def _cpus(record: NodeRecord) -> tuple[int, int]:
+    """Returns the thousandths of CPUs that claims may take, and those that the claims on the machine have taken."""
+    usable, usage = inventory_of(record.capabilities).usable_milli, record.usage
+    if usage is None:
+        return usable, 0
+    claimed = dict(usage.claimed).get(CPUS, 0) + dict(usage.beside).get(CPUS, 0)
+    return usable - dict(usage.reserved).get(CPUS, 0), claimed
 
-    A node with half the default weight counts as twice as loaded.
+
+def load_order(record: NodeRecord) -> tuple[int, int, int, int, str, str]:
+    """Returns the sort key within a tier: least loaded, greatest weight, most unclaimed CPUs, most GiB, name, id.
+
+    The load is the greater of the measured load and the claimed CPUs, in eighths of the node's CPUs, rounded down. A
+    node with half the default weight counts as twice as loaded. Without a measured load, `UNKNOWN_LOAD` is added.
     """
-    load = None if record.vitals is None else record.vitals.load1_centi
-    milli = inventory_of(record.capabilities).usable_milli
-    # 8 x (centi / 100) / (milli / 1000), in whole numbers.
-    if load is None or milli <= 0:
-        return UNKNOWN_LOAD
-    return 80 * load * USUAL_WEIGHT // (milli * max(1, record.weight))
+    inventory, vitals, weight = inventory_of(record.capabilities), record.vitals, max(1, record.weight)
+    offered, claimed = _cpus(record)
+    eighths = 8 * claimed * USUAL_WEIGHT // (offered * weight) if offered > 0 else 0
+    if vitals is None or vitals.load1_centi is None or inventory.usable_milli <= 0:
+        eighths += UNKNOWN_LOAD
+    else:  # 8 x (centi / 100) / (milli / 1000), in whole numbers
+        eighths = max(eighths, 80 * vitals.load1_centi * USUAL_WEIGHT // (inventory.usable_milli * weight))
+    free = None if vitals is None else vitals.ram_available_mb
+    for_work = allocatable(inventory.total_mb, free or 0, record.reserved)
+    return eighths, -record.weight, claimed - offered, -(for_work // _MIB_PER_GIB), record.name, record.node_id
 
 
-def load_order(record: NodeRecord) -> tuple[int, int, int, str, str]:
-    """Returns the sort key within a tier: least loaded, greatest weight, most GiB for new work, name, id."""
-    free = None if record.vitals is None else record.vitals.ram_available_mb
-    for_work = allocatable(inventory_of(record.capabilities).total_mb, free or 0, record.reserved)
-    return load_eighths(record), -record.weight, -(for_work // _MIB_PER_GIB), record.name, record.node_id
+def spread_order(record: NodeRecord, seed: int) -> tuple[bool, float]:
+    """Returns the sort key of a random order, in which the chance to be first follows unclaimed CPUs times weight.
+
+    Full nodes come last, and are drawn by their size. A node of unknown size counts as having one CPU unclaimed.
+    """
+    offered, claimed = _cpus(record)
+    unclaimed = offered - claimed if inventory_of(record.capabilities).usable_milli > 0 else WHOLE
+    cpus = unclaimed if unclaimed > 0 else max(1, offered)
+    return unclaimed <= 0, -rendezvous(seed, record.node_id, cpus * record.weight)
 
 
 @attrs.frozen

@@ -21,7 +21,7 @@ from ....placement.index.view import View
 from ....placement.models.model import model_key
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.served import offers_of
-from ....placement.request.options import Options
+from ....placement.request.options import Options, Pick
 from ....placement.request.policy import Policy
 from ....placement.request.task import Task
 from ....placement.resources.demand import Demand
@@ -59,7 +59,7 @@ from ..task_arguments import (
     task_map,
     user_of,
 )
-from .snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, with_default_pick
+from .snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, query_options, with_default_pick
 
 # Limit of nodes for a placement in the event loop. Larger placements would delay gossip, and run in a thread.
 _AT_ONCE = 200
@@ -84,11 +84,12 @@ def find(request: Request) -> Answer | Pages | Later:
     With a demand (`cpus`, `memory`, `gpus`, `gpu_memory`, `resources`), it returns only nodes that have it free now.
     `selector` is a Kubernetes label selector that the nodes must match too. If no node is found, `warnings` name
     probable mistakes in the request, and `explain` adds an `explanation`. With `review`, the agent looks for such
-    mistakes also when it finds nodes.
+    mistakes also when it finds nodes. With `options.pick` set to `spread`, the order is random, and weighted by
+    unclaimed CPUs.
     """
     arguments, snapshot = request.arguments, Snapshot.of(request.agent)
     wanted = parse(arguments["requirement"], arguments["selector"])
-    options = with_node_ids(snapshot.view, arguments["options"])
+    options = query_options(snapshot.view, arguments["options"], request.agent.next_seed)
     if arguments["strict"]:
         options = attrs.evolve(options, strict=True)
     return now_or_later(_Find(snapshot, wanted, options, arguments, demand_in(arguments, snapshot.view)))
@@ -114,6 +115,7 @@ class _Find(NamedTuple):
                 asked.asks_for_a_set,
                 asked.fallbacks,
                 asked.key,
+                asked.pick is Pick.SPREAD,
                 self.wanted.node_keys,
                 self.demand,
             )

@@ -111,6 +111,13 @@ def placement_options(view: View, asked: CallOptions, next_seed: Callable[[], in
     return with_node_ids(view, asked.options if asked.seeded else attrs.evolve(asked.options, seed=next_seed()))
 
 
+def query_options(view: View, asked: CallOptions, next_seed: Callable[[], int]) -> Options:
+    """Does the same for `find`, which needs a seed only to spread. Without options, its answer can be cached."""
+    if asked.options.pick is Pick.SPREAD:
+        return placement_options(view, asked, next_seed)
+    return with_node_ids(view, asked.options)
+
+
 def with_default_pick(asked: CallOptions, task: Task, policy: Policy) -> CallOptions:
     """Packs a plain demand, unless the caller has said how to choose: by options, a policy, or words about the work."""
     options = asked.options

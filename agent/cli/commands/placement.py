@@ -48,6 +48,11 @@ _DEMAND_ARGUMENTS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
     option("--selector SEL", "a Kubernetes label selector, such as 'zone in (a,b),!spot'"),
     option("--limit N", "show only the best N nodes [default: all]", type=positive),
     *selection(placing=False),
+    option(
+        "--pick",
+        "list the nodes in a random order, weighted by unclaimed CPUs [default: least loaded first]",
+        choices=("spread",),
+    ),
     *LISTING,
     formats=LIST_FORMATS,
 )

@@ -1,14 +1,21 @@
+from collections import Counter
+from itertools import permutations
+from statistics import fmean
+
 import pytest
 from shoal.capabilities.requirement.requirement import PlacementRequirement
+from shoal.capabilities.values.devices import DeviceGroup
 from shoal.placement import (
     NodeState,
     OptionRefused,
     Options,
+    Pick,
     Preference,
     Schedulable,
     View,
     find_suitable_nodes,
 )
+from shoal.placement.resources.usage import Usage
 
 ANY = PlacementRequirement()
 GPU = PlacementRequirement().is_true("gpu_nvidia").min_int("gpu_vram_mb", 8000)
@@ -187,3 +194,85 @@ def test_the_evaluator_sees_each_returned_node_once_until_a_record_changes(node,
     view = View.of([node(name, labels) for name in "abc"])
     assert (evaluated(view, 1), evaluated(view), evaluated(view)) == (1, 2, 0)
     assert evaluated(view.remove(view.named("a").node_id)) == 2
+
+
+def cpus(node, name, count, claimed=0, **fields):
+    usage = Usage(claimed=(("cpus", int(1000 * claimed)),))
+    return node(name, {"cpu_usable_milli": 1000 * count}, **{"usage": usage} | fields)
+
+
+def spread(view, now, seed, requirement=ANY, limit=None, **options):
+    chosen = Options(pick=Pick.SPREAD, seed=seed, **options)
+    return names(find_suitable_nodes(view, requirement, limit, now=now, options=chosen))
+
+
+def test_the_load_is_the_greater_of_measured_load_and_claimed_cpus(node, now):
+    view = View.of(
+        [
+            cpus(node, "full", 4, claimed=4, free=15000),
+            cpus(node, "both-half", 32, claimed=16, load=1600),
+            cpus(node, "measured", 32, load=2400),
+            cpus(node, "quarter", 96, claimed=24),
+            cpus(node, "neighbour", 8, usage=Usage(beside=(("cpus", 5000),))),
+            cpus(node, "set-aside", 16, usage=Usage(claimed=(("cpus", 7000),), reserved=(("cpus", 8000),))),
+        ]
+    )
+    expected = ["quarter", "both-half", "neighbour", "measured", "set-aside", "full"]
+    assert names(find_suitable_nodes(view, ANY, now=now)) == expected
+    later = view.replace(cpus(node, "full", 4))
+    assert names(find_suitable_nodes(later, ANY, 1, now=now)) == ["full"]
+
+
+def test_ties_go_to_weight_then_unclaimed_cpus_then_memory(node, now):
+    view = View.of([cpus(node, "nas", 4, free=15000), cpus(node, "big", 96), cpus(node, "heavy", 2, weight=200)])
+    assert names(find_suitable_nodes(view, ANY, now=now)) == ["heavy", "big", "nas"]
+
+
+def test_nodes_of_unknown_load_are_last_in_the_order_of_their_claims(node, now):
+    unknown = [cpus(node, "half", 96, claimed=48, load=None), cpus(node, "unclaimed", 4, load=None)]
+    view = View.of([*unknown, cpus(node, "overloaded", 4, load=9000)])
+    assert names(find_suitable_nodes(view, ANY, now=now)) == ["overloaded", "unclaimed", "half"]
+
+
+def test_a_full_local_node_is_not_preferred(node, now):
+    view = View.of([cpus(node, "here", 4, claimed=4), cpus(node, "other", 4)], here="here")
+    assert names(find_suitable_nodes(view, ANY, now=now, options=Options(prefer_local=2))) == ["other", "here"]
+
+
+def test_spread_follows_unclaimed_cpus_and_weight(node, now):
+    view = View.of([cpus(node, "a", 10), cpus(node, "b", 90, claimed=60), cpus(node, "c", 30, weight=200)])
+    firsts = Counter(spread(view, now, seed, limit=1)[0] for seed in range(2000))
+    assert [firsts[name] / 2000 for name in "abc"] == pytest.approx([0.1, 0.3, 0.6], abs=0.03)
+
+
+def test_spread_keeps_tiers_preferences_and_free_gpus_first_and_full_nodes_last(node, now):
+    gpu = {"gpu_count": 1, "cpu_usable_milli": 4000}
+    card = (DeviceGroup(kind="gpu", count=1, vendor="nvidia"),)
+    view = View.of(
+        [
+            node("stale", gpu | {"cpu_usable_milli": 999_000}, devices=card, age=500),
+            node("taken", gpu | {"cpu_usable_milli": 999_000}, devices=card, gpus_taken=(0,)),
+            node("full", gpu, devices=card, usage=Usage(claimed=(("cpus", 4000),))),
+            node("unsized", gpu | {"cpu_usable_milli": 0}, devices=card),
+            node("liked", gpu | {"ssd": True}, devices=card, gpus_taken=(0,)),
+        ]
+    )
+    wanted, prefer = ANY.min_int("gpu_count", 1), (Preference(requirement=ANY.is_true("ssd")),)
+    orders = {tuple(spread(view, now, seed, wanted, prefer=prefer)) for seed in range(50)}
+    assert orders == {("liked", "unsized", "full", "taken", "stale")}
+
+
+def test_spread_depends_only_on_the_seed_and_also_spreads_over_full_nodes(node, now):
+    nodes = [cpus(node, name, 4, claimed=4) for name in "abc"]
+    orders = [spread(View.of(nodes), now, seed) for seed in range(60)]
+    assert orders == [spread(View.of(nodes[::-1]), now, seed) for seed in range(60)]
+    assert set(map(tuple, orders)) == set(permutations("abc"))
+
+
+def test_a_burst_with_spread_gives_no_node_much_more_than_its_share(node, now):
+    sizes = {f"n{at}": size for at, size in enumerate((4, 4, 8, 32, 64, 96))}
+    view, worst = View.of(cpus(node, name, size) for name, size in sizes.items()), []
+    for burst in range(40):
+        spawned = Counter(spread(view, now, 200 * burst + actor, limit=1)[0] for actor in range(200))
+        worst.append(max(count / sizes[name] for name, count in spawned.items()) / (200 / sum(sizes.values())))
+    assert fmean(worst) <= 1.7
