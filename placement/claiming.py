@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import compress, count, islice
+from itertools import chain, compress, count, islice
 from typing import NamedTuple
 
 import attrs
@@ -33,7 +33,7 @@ from .resources.demand import Demand
 from .resources.fit import copies_that_fit
 from .rules.demand_keys import gets_minor_card
 from .rules.filter import reasons_against
-from .rules.hashing import mix
+from .rules.hashing import mix, node_hash
 from .rules.select import Decision
 
 # Limit of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is out of date.
@@ -136,6 +136,16 @@ def looking_full(decision: Decision, view: View, leading: Collection[str] = ()) 
         reasons = reasons_against(member.facts, asked)
         if reasons and all(can_pass(member.facts, reason) for reason in reasons):
             yield part_on(decision, member.facts)
+
+
+def could_serve(decision: Decision, view: View, leading: int) -> Iterator[NodeRecord]:
+    """Yields the nodes that fit or only look full, in an order that follows from the seed.
+
+    At most `leading` nodes that fit come before those that look full, because a stale view is wrong about both.
+    """
+    records = (node.record for node in decision.ranking.candidates if node.record is not None)
+    fitting = sorted(records, key=lambda node: mix(decision.seed, node_hash(node.node_id)))
+    return chain(fitting[:leading], (part.node for part in looking_full(decision, view)), fitting[leading:])
 
 
 def room_now(decision: Decision, copies: int, limits: Mapping[str, int]) -> list[Part]:

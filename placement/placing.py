@@ -9,7 +9,7 @@ Used by the agent's calls and by `explain/explanation`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from typing import overload
 
@@ -49,11 +49,13 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     now: float,
     options: Options = NO_OPTIONS,
     cluster: View | None = None,
+    in_flight: Mapping[str, Mapping[str, int]] | None = None,
 ) -> Decision:
     """Returns the node or nodes for the task.
 
     An agent passes `Policy.agent`, the order by need. A suspect node can be chosen unless `options.strict` is set.
     `cluster`: the whole view, if `view` is a part of it. Names of nodes, GPUs and models are looked up there.
+    `in_flight`: see `Situation`.
     """
     cluster = view if cluster is None else cluster
     situation = Situation(
@@ -64,6 +66,7 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
         options=options,
         matching=cluster.matching,
         packer=view.index.packer,
+        in_flight=in_flight or {},
         stored=partial(stored_in, cluster.index),
     )
     candidates = view.index.candidates(view.here)

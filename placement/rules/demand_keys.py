@@ -5,14 +5,15 @@ Used by `rank_keys`, `pick` and `placing`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import USUAL_WEIGHT
 from ..nodes.stocks import fit_on, has_gpus_free, room_of, stock_of, takes_minor_card
 from ..request.options import Pick
 from ..resources.binding import gpus_implied
-from ..resources.demand import CPUS, WHOLE
+from ..resources.demand import CPUS, GPUS, WHOLE, Demand
 from ..resources.stock import Allocation, GpuPool, Stock
 from .situation import Situation
 
@@ -59,7 +60,8 @@ def demand_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
             return _WORST
         misuse = _misuse(stock.gpus[room_of(record).gpus[taken.gpus[0]][0]]) if taken.gpus else record.has_gpus
         if packer is None:
-            return misuse, stock.claimed_part * USUAL_WEIGHT / max(1, node.weight)
+            part = _claimed_part_with(stock.after(taken), situation.in_flight.get(node.node_id, {}))
+            return misuse, part * USUAL_WEIGHT / max(1, node.weight)
         fullness = 0.0 if taken.gpus else stock.claimed_part
         is_loaded = _is_loaded(node, stock, demand.cpus_milli)
         return (
@@ -71,6 +73,17 @@ def demand_key(situation: Situation) -> tuple[str, Callable[[NodeFacts], _Key]]:
         )
 
     return "packing" if is_packed else "spreading", key
+
+
+def amounts_taken(demand: Demand, copies: int) -> Counter[str]:
+    """Returns what these copies of a demand take from each pool. All GPUs count as one pool."""
+    return Counter({pool: copies * amount for pool, amount in (*demand.sums, (GPUS, demand.gpu_milli))})
+
+
+def _claimed_part_with(stock: Stock, more: Mapping[str, int]) -> float:
+    """Returns `claimed_part` with more claims. It is a sum over the GPUs, so the first GPU can stand for all."""
+    first = tuple(gpu.number for gpu in stock.gpus[:1])
+    return (stock.after(Allocation(tuple(more.items()), first, more.get(GPUS, 0))) if more else stock).claimed_part
 
 
 def _misuse(gpu: GpuPool) -> int:

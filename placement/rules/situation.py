@@ -58,6 +58,8 @@ class Situation:
     _matching: Matching | None = attrs.field(default=None, kw_only=True, alias="matching")
     packer: Callable[[], Packer] = attrs.field(default=lambda: NO_WORKLOAD, kw_only=True)
     """Returns the packer for the claims of the cluster."""
+    in_flight: Mapping[str, Mapping[str, int]] = attrs.field(factory=dict[str, Mapping[str, int]], kw_only=True)
+    """The amounts that the caller has asked for and the view may lack, by node id and pool. `spread` counts them."""
     _stored: StoredLookup | None = attrs.field(default=None, kw_only=True, alias="stored")
     _scope: ObservationScope | None = attrs.field(default=None, kw_only=True, alias="scope")
     """The scope of the task's runs. It follows from the task as it was given, so that all policies find the same."""

@@ -25,6 +25,8 @@ from types import SimpleNamespace
 import attrs
 import trio
 from packing import Owner, Row
+from shoal.agent.api import caller as callers
+from shoal.agent.api.claims.owners import Owners
 from shoal.agent.api.claims.request import ReserveRequest
 from shoal.agent.api.claims.search import Search
 from shoal.agent.cluster.roster import _SENDER_SECONDS
@@ -34,6 +36,7 @@ from shoal.gossip.simulator.cluster import Cluster
 from shoal.placement import Demand, Options, Pick, Task, View
 from shoal.placement.nodes.node_record import STALE_AFTER_SECONDS
 from shoal.placement.placing import NO_STATE
+from trio.testing import MockClock
 
 LOAD_SECONDS = 200
 # Nodes whose load one node hears anew in a second. `loads` prints this figure, which barely depends on the size.
@@ -41,6 +44,7 @@ LOADS_A_SECOND = 4.0
 REQUESTS = 1500
 GPUS, TASK_GPUS, TASK_SECONDS = 8, 4, 1800
 TASK = Row(0, Task(demand=Demand(gpu_milli=1000 * TASK_GPUS)))
+USER = callers.Caller(0, frozenset(), callers.Level.WRITE)
 
 
 def loads(nodes):
@@ -65,10 +69,10 @@ def loads(nodes):
 
 
 class Caller:
-    """Stands for the caller's agent and its `Owners`. Every answer of a node brings that node's claims."""
+    """Stands for the caller's agent and its calls to others. Every answer of a node brings that node's claims."""
 
     def __init__(self, site):
-        self.agent, self.site, self.view = self, site, site.view
+        self.site, self.view, self.node_id = site, site.view, f"caller-{next(site.order)}"
         self.histories = SimpleNamespace(state=lambda _now, _unix: NO_STATE)
         self.asked = self.refreshed = 0
         self.granted = None
@@ -78,18 +82,15 @@ class Caller:
 
     unix = now
 
-    async def claim(self, _request, part, _ids, **_):
-        self.asked += 1
-        if claim := self.site.owners[part.node.node_id].claim(TASK):
-            self.granted = part.node.node_id, claim
-            return [{}]
-        self.view = self.site.with_claims(self.view, part.node.node_id)
-        return "no room"
-
-    async def refresh(self, nodes, _caller):
-        for node in nodes:
-            self.refreshed += 1
-            self.view = self.site.with_claims(self.view, node.node_id)
+    async def run(self, call, arguments, _caller):
+        node = arguments["node"]
+        self.asked += call == "claim"
+        self.refreshed += call == "ticket"
+        if call == "claim" and (claim := self.site.owners[node].claim(TASK)):
+            self.granted = node, claim
+            return {"granted": True}
+        self.view = self.site.with_claims(self.view, node)
+        return {"reason": "no room"}
 
 
 class Site:
@@ -163,9 +164,9 @@ async def requests(nodes, busy, *, is_current):
     while len(rows) < REQUESTS:
         site.run(site.chance.expovariate(busy * site.slots / TASK_SECONDS))
         caller, options = Caller(site), Options(pick=Pick.PACK, seed=site.chance.getrandbits(53))
-        request = ReserveRequest(claim_id="task", caller=None, task=TASK.task, options=options, terms={})
+        request = ReserveRequest(claim_id="task", caller=USER, task=TASK.task, options=options, terms={})
         began = time.process_time()
-        await Search(caller, request).run()
+        await Search(Owners(caller, caller.run, None), request).run()
         spent, is_wrong = time.process_time() - began, caller.granted is None and site.running < site.slots
         if caller.granted is not None:
             site.begin(*caller.granted)
@@ -185,7 +186,9 @@ async def requests(nodes, busy, *, is_current):
 
 def claims(nodes, shares):
     for busy, is_current in itertools.product(shares, (False, True)):
-        yield trio.run(functools.partial(requests, nodes, busy, is_current=is_current))
+        yield trio.run(
+            functools.partial(requests, nodes, busy, is_current=is_current), clock=MockClock(autojump_threshold=0)
+        )
 
 
 def main():

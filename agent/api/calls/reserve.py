@@ -219,6 +219,7 @@ def _asked(request: Request) -> ReserveRequest:
         copies=arguments["copies"],
         strategy=Strategy(arguments["strategy"]),
         named_node=named,
+        since=request.api.coordinator.owners.refresher.begun,
         too_long_for=frozenset(node.max_time_s for node in _limited(view) if node.max_time_s < (options.time_s or 0)),
     )
 
@@ -268,7 +269,11 @@ def _reason(task: Task, outcome: Outcome, explanation: Answer, view: View, named
         state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
         return f"{named[0] if node is None else node.name} {state}, and cannot give {what}"
     head = f"no node has {what} free now" if explanation["verdict"] == Verdict.BUSY else f"no node can give {what}"
-    nearest = [f"{node.name}: {reason}" for node, reason in outcome.refusals]
+    if outcome.gave_up:
+        head = f"the search for {what} gave up before it had asked every node{outcome.silence}"
+    elif outcome.silent:
+        head = f"no node that answered has {what} free now{outcome.silence}"
+    nearest = [f"{node.name}: {why}" for node, why in outcome.refusals if named or node.name not in outcome.silent]
     misses = sorted(explanation["near_misses"], key=lambda miss: miss["lasting"])
     ranks = {miss["node_id"]: rank for rank, miss in enumerate(misses)}
 

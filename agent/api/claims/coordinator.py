@@ -17,7 +17,7 @@ from ....placement.claiming import Part
 from ....placement.explain.feasibility import Verdict, verdict_of
 from ....placement.index.gpu_owners import awaits_handover
 from ....placement.rules.select import Decision
-from ...errors import ShoalError
+from ...errors import ShoalError, TryAgain
 from ..agent_handle import AgentHandle
 from .owners import WITHDRAW_SECONDS, Later, Owners, Run
 from .request import Outcome, Refusal, ReserveRequest
@@ -171,7 +171,7 @@ class Coordinator:
     async def _try(self, search: Search, key: tuple[int, str], drivers: DriverWait) -> Outcome:
         with drivers.time_limit():
             return await self._repeat(search, key) or await search.run()
-        return search.refused()
+        return search.refused(gave_up=True)
 
     def nodes_of(self, uid: int, claim_id: str) -> list[str]:
         """Returns the ids of the nodes that last granted this claim id to the user through this agent."""
@@ -196,7 +196,8 @@ class Coordinator:
             try:
                 rows = (await self.owners.ask(part.node.node_id, "claims", {}, request.caller))["claims"]
             except ShoalError as error:
-                return Outcome(refusals=(Refusal(part.node, error.message),))
+                silent = (part.node.name,) if isinstance(error, TryAgain) else ()
+                return Outcome(refusals=(Refusal(part.node, error.message),), silent=silent, gave_up=True)
             held |= {row["claim_id"] for row in rows if (row["holder"], row["uid"]) == (self._agent.node_id, key[0])}
         if not held.issuperset(earlier.claim_ids):
             del self._grants[key]

@@ -47,7 +47,7 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         if waits or not (nodes := await search.decide(to_ask)):
             return False
         asked.update(node.node_id for node in nodes)
-        await owners.refresh(nodes, request.caller)
+        await owners.refresh(nodes, request.since)
         return await search.decide(has_room)
 
     for speed in (Speed.GPU, Speed.OFFLOAD):

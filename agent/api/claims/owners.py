@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -17,13 +18,15 @@ from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Part
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.resources.demand import Demand
+from ....placement.rules.demand_keys import amounts_taken
 from ....placement.wire.demands import demand_map
 from ...errors import BadFrame, ShoalError, TryAgain
 from ...node.claims.tickets import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
-from ..caller import Caller
+from ..caller import Caller, Level
 from .call_queue import CallQueue
+from .refresher import Refreshed, Refresher
 from .request import ReserveRequest
 
 # Limit in seconds for the answer of one node, so that there is time to ask others after one or two that do not answer.
@@ -39,6 +42,8 @@ _RETRY_SECONDS = 0.2
 MAX_BATCH = 16
 # Limit of calls that one request makes at the same time, because each needs a connection.
 _AT_ONCE = 32
+# A refresh serves the requests of all users, so the agent makes its calls in its own name.
+_AGENT = Caller(-1, frozenset(), Level.WRITE)
 
 Run = Callable[[str, Mapping[str, Any], Caller], Awaitable[Answer]]
 """Runs a call of this agent, which forwards it if its argument `node` names another."""
@@ -58,6 +63,9 @@ class Owners:
         self.agent: AgentHandle = agent
         self.queues: WeakValueDictionary[str, CallQueue] = WeakValueDictionary()
         """By node id, the renewals and releases that run or wait."""
+        self.refresher: Refresher = Refresher(self._measure)
+        self.in_flight: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """The amounts of the claims that await an answer, by node id and pool."""
         self._run = run
         self._giving_back: dict[tuple[str, str], trio.Event] = {}
 
@@ -70,14 +78,17 @@ class Owners:
     async def claim(
         self, request: ReserveRequest, part: Part, ids: Sequence[str], *, hold: bool = False
     ) -> list[Answer] | str:
-        """Asks a node for a claim under each id. Returns the claims, or the reason for a refusal or an error."""
+        """Asks a node for a claim under each id. Returns the claims, or the reason for a refusal or an error.
+
+        Raises TryAgain if the node does not answer.
+        """
         # The node would take the request for a repetition, and answer with the claim that is about to be released.
         for claim_id in ids:
             if (given_back := self._giving_back.get((part.node.node_id, claim_id))) is not None:
                 with trio.move_on_after(NODE_SECONDS):
                     await given_back.wait()
                 if not given_back.is_set():
-                    return _NO_ANSWER
+                    raise TryAgain(_NO_ANSWER)
         arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": ids[0]}
         arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
         if part.node.is_basic:
@@ -87,10 +98,18 @@ class Owners:
             if summary := request.summaries.get(part.node.node_id):
                 arguments["place"] = summary.to_plain()
             arguments |= {"more_ids": list(ids[1:])} if len(ids) > 1 else {}
+        node_id, amounts = part.node.node_id, amounts_taken(sized(request, part.demand), len(ids))
+        self.in_flight[node_id] += amounts
         try:
-            answer = await self.ask(part.node.node_id, "claim", arguments, attrs.evolve(request.caller, is_placed=True))
+            answer = await self.ask(node_id, "claim", arguments, attrs.evolve(request.caller, is_placed=True))
+        except TryAgain:
+            raise
         except ShoalError as error:  # one node's error must not prevent asking the next
             return error.message
+        finally:
+            self.in_flight[node_id] -= amounts
+            if not self.in_flight[node_id]:
+                del self.in_flight[node_id]
         if answer.get("granted") is not True:
             return str(answer["reason"])
         claims = [answer, *answer.pop("copies", ())]
@@ -162,14 +181,31 @@ class Owners:
                 await self.give_back(claims, caller)
             raise
 
-    async def refresh(self, nodes: Iterable[NodeRecord], caller: Caller) -> None:
-        """Makes these nodes measure. Their answers bring this agent's view of them up to date."""
+    async def refresh(self, nodes: Iterable[NodeRecord], since: int | None = None) -> Refreshed:
+        """Brings the view of these nodes up to date, as of `since` (see `Refresher`) or of now."""
+        able = [node for node in nodes if not node.is_basic]
+        return await self.refresher.refresh(able, self.refresher.begun if since is None else since)
 
-        async def measure(node: NodeRecord) -> Answer:
-            return await self.ask(node.node_id, "ticket", {}, caller)
+    async def _measure(self, nodes: Sequence[NodeRecord]) -> Refreshed:
+        """Makes these nodes measure. Each answer brings the node's claims into the view."""
+        before, answered, silent = self.agent.view, set[str](), set[str]()
+
+        async def measure(node: NodeRecord) -> None:
+            silent.add(node.node_id)
+            try:
+                await self.ask(node.node_id, "ticket", {}, _AGENT)
+            except TryAgain:
+                return
+            except ShoalError:
+                pass  # a claim will bring this error to the caller
+            silent.remove(node.node_id)
+            answered.add(node.node_id)
 
         with trio.move_on_after(WITHDRAW_SECONDS):
-            await for_each([node for node in nodes if not node.is_basic], measure)
+            await for_each(nodes, measure)
+        pairs = ((before.get(node_id), self.agent.view.get(node_id)) for node_id in answered)
+        was_stale = any(old and new and old.usage != new.usage for old, new in pairs)
+        return Refreshed(frozenset(answered), frozenset(silent), was_stale)
 
 
 @trio.lowlevel.enable_ki_protection

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
+from ....capabilities.values.phrases import and_more
 from ....placement.claiming import Part, Strategy
 from ....placement.index.gpu_owners import granting_node_of_task
 from ....placement.index.view import View
@@ -21,6 +22,9 @@ from ....placement.rules.select import Decision
 from ...node.claims.tickets import WaitGroupSummary
 from ..answer_forms import Answer
 from ..caller import Caller
+
+# Limit of silent nodes that a reason names, so that it stays one line.
+_SILENT_SHOWN = 3
 
 
 @attrs.frozen(kw_only=True, slots=False)
@@ -48,6 +52,8 @@ class ReserveRequest:
     """The id of the wait group whose turn this request takes."""
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
     """That wait group as each node should know it, by node id."""
+    since: int | None = None
+    """The value of `Refresher.begun` when the request arrived."""
 
     @cached_property
     def kind(self) -> Hashable:
@@ -100,7 +106,17 @@ class Outcome(NamedTuple):
     decision: Decision | None = None
     reason: str = ""
     """Why nothing was granted, if neither the refusals nor the decision say it."""
+    silent: tuple[str, ...] = ()
+    """The names of the nodes that did not answer."""
+    gave_up: bool = False
+    """True if the search ran out of tries or time, so that a node that it did not ask may have room."""
     is_infeasible: bool = False
     is_cancelled: bool = False
     is_outdated: bool = False
     """True if the request must be made anew, because it `names_other_node`."""
+
+    @property
+    def silence(self) -> str:
+        """The part of a reason that names the `silent` nodes."""
+        names = and_more(self.silent[:_SILENT_SHOWN], len(self.silent))
+        return f"; {names} did not answer" if self.silent else ""

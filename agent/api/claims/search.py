@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping, Sequence
-from itertools import chain, islice
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import TypeVar
 
 import attrs
@@ -15,8 +15,8 @@ from ....placement.claiming import (
     TRIES,
     Part,
     after_refusals,
+    could_serve,
     lay_out,
-    looking_full,
     most_copies,
     room_at_best,
     room_if_idle,
@@ -30,8 +30,9 @@ from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.placing import place
 from ....placement.request.options import Options
+from ....placement.rules.hashing import mix, node_hash
 from ....placement.rules.select import Decision
-from ...errors import ShoalError
+from ...errors import ShoalError, TryAgain
 from ..answer_forms import Answer
 from .owners import MAX_BATCH, Owners, for_each
 from .request import Outcome, Refusal, ReserveRequest
@@ -39,8 +40,11 @@ from .slow_drivers import DriverWait
 
 # Limit of nodes for a placement in the event loop. Larger placements would delay gossip, and run in a thread.
 _AT_ONCE = 200
-# Limit of nodes that look full and are asked what they have, before a request is refused.
+# Limits of the nodes that are asked what they have before a request is refused: at a time, and in all.
 REFRESHED = 64
+_MAX_REFRESHED = 256
+# Refusals after which the view counts as stale. Fewer are usual when callers race for the same node.
+_STALE_AFTER = 3
 # Longest pause in seconds of a group that gave its parts back. Chance keeps two groups from colliding again.
 _BACKOFF_SECONDS = 0.05
 # A time limit that every `max_time` allows.
@@ -59,20 +63,43 @@ class Search:
         self._agent = owners.agent
         self.request: ReserveRequest = request
         self.refusals: dict[str, Refusal] = {}
+        self._silent: dict[str, NodeRecord] = {}
+        self._since = owners.refresher.begun if request.since is None else request.since
+        self._current: frozenset[str] = frozenset()
+        """The ids of the nodes that have answered a refresh."""
+        self._unread: list[NodeRecord] | None = None
+        """The nodes that a refresh has not reached yet; None before it begins."""
+        self._is_unsure = False
+        """True if the refresh leaves out nodes about which the view may be wrong."""
 
     async def decide(
-        self, then: Callable[[Decision, View], _Result], options: Options | None = None, known: Decision | None = None
+        self,
+        then: Callable[[Decision, View], _Result],
+        options: Options | None = None,
+        known: Decision | None = None,
+        among: Collection[str] = (),
     ) -> _Result:
-        """Places the task on the current view, and returns what `then` makes of the decision, or of a `known` one."""
+        """Places the task on the current view, and returns what `then` makes of the decision, or of a `known` one.
+
+        `among`: the ids of the only nodes to consider.
+        """
         agent, request = self._agent, self.request
         cluster, now = agent.view, agent.now()
-        view = self._judged(cluster)
+        view = self._judged(View.of(filter(None, map(cluster.get, among)), cluster.here) if among else cluster)
+        in_flight = {node_id: dict(amounts) for node_id, amounts in self.owners.in_flight.items()}  # for the thread
         state = agent.histories.state(now, agent.unix())
         options = options or request.options
 
         def work() -> _Result:
             decision = known or place(
-                view, request.task, state, request.policy, now=now, options=options, cluster=cluster
+                view,
+                request.task,
+                state,
+                request.policy,
+                now=now,
+                options=options,
+                cluster=cluster,
+                in_flight=in_flight,
             )
             return then(decision, view)
 
@@ -98,70 +125,119 @@ class Search:
 
     async def run(self) -> Outcome:
         """Tries to get the claims. Nodes that only look full are asked too."""
-        return await (self._one if self.request.copies == 1 else self._group)(self.request.options)
+        return await (self._one() if self.request.copies == 1 else self._group(self.request.options))
 
-    def refused(self, decision: Decision | None = None) -> Outcome:
-        return Outcome(refusals=tuple(self.refusals.values()), decision=decision)
+    def refused(self, *, gave_up: bool = False) -> Outcome:
+        silent = tuple(sorted(node.name for node in self._silent.values()))
+        return Outcome(refusals=tuple(self.refusals.values()), silent=silent, gave_up=gave_up or self._is_unsure)
 
-    async def _one(self, options: Options) -> Outcome:
-        is_refreshed, asked, spared = False, list[str](), list[Part]()
+    async def _refresh(self) -> bool:
+        """Refreshes the next nodes that could serve, each once for a request. Returns False if it is over.
+
+        If the first answers only confirm the view, it is trusted about the other nodes, which are then not asked.
+        """
+        if is_first := self._unread is None:
+            # Requests that can share a round also choose the same nodes for it.
+            options = attrs.evolve(self.request.options, seed=mix(node_hash(self._agent.node_id), self._since))
+            self._unread = await self.decide(_to_refresh, options)
+        nodes, self._unread = self._unread[:REFRESHED], self._unread[REFRESHED:]
+        if not nodes:
+            return False
+        found = await self.owners.refresh([node for node in nodes if node.node_id not in self._silent], self._since)
+        self._current |= found.answered
+        self._silent |= {node.node_id: node for node in nodes if node.node_id in found.silent}
+        asked = self._current.union(self._silent)
+        self._is_unsure |= any(not (node.is_basic or node.node_id in asked) for node in nodes)
+        if is_first:
+            most = _MAX_REFRESHED - REFRESHED if found.was_stale else 0
+            self._is_unsure |= found.was_stale and len(self._unread) > most
+            del self._unread[most:]
+        return True
+
+    async def _whom(self, asked: Collection[str]) -> tuple[Decision, list[Part]]:
+        """Returns a decision and the nodes to ask. After a refresh, a node that has told of its room comes first."""
 
         def whom(decision: Decision, view: View) -> tuple[Decision, list[Part]]:
             return decision, list(islice(whom_to_ask(decision, view), REFRESHED))
 
-        while len(asked) < TRIES:
-            decision, parts = await self.decide(whom, after_refusals(options, asked))
+        options = after_refusals(self.request.options, asked)
+        decision, parts = await self.decide(whom, options)
+        sure = self._current and self._current.intersection(node.node_id for node in decision.ranking.candidates)
+        if len(asked) >= _STALE_AFTER:  # it may be losing races against this agent's other requests
+            sure = sure.difference(self.owners.in_flight) or sure
+        if sure and parts and parts[0].node.node_id not in sure:
+            confirmed = await self.decide(whom, options, among=sure)
+            return confirmed if confirmed[0].ok else (decision, parts)
+        if not decision.ok:  # no refresh reaches release 0.1, so only a claim can tell
+            parts.sort(key=lambda part: (part.node.node_id in self._silent, not part.node.is_basic))
+        return decision, parts
+
+    def _doubts_view(self, refusals: int, choices: int) -> bool:
+        """Returns True if a node that looks free should be refreshed first. Each dead one would cost seconds."""
+        return refusals >= _STALE_AFTER or (bool(self._silent) and choices > 1) or self._unread is not None
+
+    async def _one(self) -> Outcome:
+        asked, spared, gave_up = list[str](), list[Part](), False
+        while True:
+            decision, parts = await self._whom(asked)
             if not parts:
                 break
-            if is_refreshed and not decision.ok and self.refusals and not parts[0].node.is_basic:
+            part, are_too_many = parts[0], len(parts) > TRIES - len(asked)
+            is_confirmed = decision.ok and part.node.node_id in self._current.difference(self.owners.in_flight)
+            # Before a minor card is taken, the view may lack the release of a better one.
+            has_doubt = are_too_many or part.may_get_minor
+            has_doubt |= decision.ok and self._doubts_view(len(asked), len(decision.ranking.candidates))
+            if has_doubt and not is_confirmed and await self._refresh():
+                continue
+            if are_too_many and not decision.ok and asked and not part.node.is_basic:
                 break  # the view is fresh, and one refusal says it in a node's own words
-            if len(parts) > TRIES - len(asked) and not is_refreshed:
-                is_refreshed = True
-                await self.owners.refresh([part.node for part in parts], self.request.caller)
+            if gave_up := len(asked) == TRIES:
+                break
+            if await self._awaited_drivers([part]):
                 continue
-            if parts[0].may_get_minor and not is_refreshed:  # the view may lack the release of a better card
-                is_refreshed = True
-                await self.owners.refresh(await self.decide(_could_serve, known=decision), self.request.caller)
-                continue
-            if await self._awaited_drivers(parts[:1]):
-                continue
-            if claims := await self.acquire(parts[:1]):
-                return Outcome(claims, (parts[0],), tuple(self.refusals.values()), decision)
-            asked.append(parts[0].node.node_id)
-            spared += [part._replace(spares_minor=False) for part in parts[:1] if part.spares_minor]
+            if claims := await self.acquire([part]):
+                return Outcome(claims, (part,), tuple(self.refusals.values()), decision)
+            asked.append(part.node.node_id)
+            spared += [part._replace(spares_minor=False)] if part.spares_minor else []
         for part in spared:  # no better card was to be had
             if claims := await self.acquire([part]):
                 return Outcome(claims, (part,), tuple(self.refusals.values()))
-        return self.refused()
+        return self.refused(gave_up=gave_up)
 
     async def _awaited_drivers(self, parts: Sequence[Part]) -> bool:
         return self._drivers is not None and await self._drivers.measure(self.owners, parts, self.request.caller)
 
     async def _group(self, options: Options) -> Outcome:
-        request, limits, is_refreshed = self.request, dict[str, int](), False
-        whole = f"{request.copies} copies ({request.strategy})"
-        for _ in range(TRIES):
+        request, limits, tries = self.request, dict[str, int](), 0
+        while tries < TRIES:
             room = await self._room(options, limits)
-            if parts := lay_out(room, request.copies, request.strategy, self._agent.now()):
-                await self._awaited_drivers(parts)
-                self.refusals.clear()
-                if claims := await self.acquire(parts):
-                    return Outcome(claims, tuple(parts))
-                limits |= await self._limits_after_refusal(parts, options)
+            confirmed = self._lay_out(part for part in room if part.node.node_id in self._current)
+            parts = confirmed or self._lay_out(part for part in room if part.node.node_id not in self._silent)
+            if not parts and self._unread is None:
+                idle = await self.room_if_idle()
+                if (most := most_copies(idle, request.strategy)) < request.copies:
+                    return await self._too_few(most) if most else Outcome()
+                await self._awaited_drivers(idle[:REFRESHED])
+            if not confirmed and (not parts or self._doubts_view(tries, len(room))) and await self._refresh():
                 continue
-            if is_refreshed:
-                break
-            is_refreshed, idle = True, await self.room_if_idle()
-            if (most := most_copies(idle, request.strategy)) < request.copies:
-                return await self._too_few(most) if most else Outcome()
-            await self._awaited_drivers(idle[:REFRESHED])
-            await self.owners.refresh([part.node for part in idle[:REFRESHED]], request.caller)
-        else:
-            return self.refused()
-        most = most_copies(room, request.strategy)
-        last = "".join(f"; {node.name}: {why}" for node, why in self.refusals.values())
-        reason = f"there is room for {most} of {whole} now{last}"
-        return self.refused()._replace(reason=reason)
+            if not (parts := parts or self._lay_out(room)):  # a silent node may only be slow
+                return self._no_room_for_group(most_copies(room, request.strategy))
+            await self._awaited_drivers(parts)
+            self.refusals.clear()
+            if claims := await self.acquire(parts):
+                return Outcome(claims, tuple(parts))
+            limits |= await self._limits_after_refusal(parts, options)
+            tries += 1
+        return self.refused(gave_up=True)
+
+    def _lay_out(self, room: Iterable[Part]) -> list[Part]:
+        return lay_out(list(room), self.request.copies, self.request.strategy, self._agent.now())
+
+    def _no_room_for_group(self, most: int) -> Outcome:
+        outcome, whole = self.refused(), f"{self.request.copies} copies ({self.request.strategy})"
+        last = "".join(f"; {node.name}: {why}" for node, why in outcome.refusals)
+        found = "the search gave up after it found" if outcome.gave_up else "there is"
+        return outcome._replace(reason=f"{found} room for {most} of {whole} now{outcome.silence}{last}")
 
     async def check_group(self) -> Outcome:
         """Returns why a group does not fit by the view; an empty outcome if it does, or if no node fits at all."""
@@ -209,7 +285,12 @@ class Search:
             for part, its_ids in batches:
                 # This stands if the time of the whole request runs out.
                 self.refusals[part.node.node_id] = Refusal(part.node, "no answer in time")
-                granted = await self.owners.claim(request, part, its_ids, hold=is_tentative)
+                self._silent[part.node.node_id] = part.node
+                try:
+                    granted = await self.owners.claim(request, part, its_ids, hold=is_tentative)
+                    del self._silent[part.node.node_id]
+                except TryAgain as error:
+                    granted = error.message
                 if isinstance(granted, str):
                     self.refusals[part.node.node_id] = Refusal(part.node, granted)
                     return ()
@@ -240,10 +321,9 @@ class Search:
         return confirmed
 
 
-def _could_serve(decision: Decision, view: View) -> list[NodeRecord]:
-    """Returns the first nodes that only look full, or that fit."""
-    fitting = (node.record for node in decision.eligible if node.record is not None)
-    return list(islice(chain((part.node for part in looking_full(decision, view)), fitting), REFRESHED))
+def _to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
+    """Returns one node more than the limit, if there are so many."""
+    return list(islice(could_serve(decision, view, REFRESHED // 2), _MAX_REFRESHED + 1))
 
 
 def _sizes(part: Part) -> list[int]:

@@ -248,7 +248,7 @@ class _WaitGroupTask:
         if not at_risk or self.wait_group.tickets == 1:  # one node gives its best cards by itself
             return False
         nodes = [part.node for part in self.wait_group.parts.values()]
-        await self._owners.refresh(nodes[:REFRESHED], self.request.caller)
+        await self._owners.refresh(nodes[:REFRESHED])
         await self._look()
         return any(part.spares_minor for node_id, part in self.wait_group.parts.items() if node_id in at_risk)
 
