@@ -187,7 +187,7 @@ async def requests(nodes, busy, *, is_current):
 def claims(nodes, shares):
     for busy, is_current in itertools.product(shares, (False, True)):
         yield trio.run(
-            functools.partial(requests, nodes, busy, is_current=is_current), clock=MockClock(autojump_threshold=0)
+            functools.partial(requests, nodes, busy, is_current=is_current), clock=MockClock(autojump_threshold=0.05)
         )
 
 

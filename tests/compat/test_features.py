@@ -63,3 +63,9 @@ def test_max_time_and_extend_beside_release_0_3(agents, directory, eventually):
         new.call("extend", {"claim_id": "b", "by_s": 60})
     explained, fitting = scene.run(TODAY, new, ["explain --gpus 1 new", "explain --gpus 1 --time 1h new"], "table")
     assert (explained["code"], "--time of at most 2h" in explained["out"], fitting["code"]) == (6, True, 0)
+
+
+def test_find_with_spread_names_the_release_that_it_needs(agent_of):
+    (outcome,) = scene.run(TODAY, agent_of("2a01ce46"), ["find --pick spread"], "table")
+    assert outcome["code"] == 2
+    assert "find with the pick spread needs release 0.7.0, but the agent has 0.6.0" in outcome["err"]

@@ -66,6 +66,10 @@ LIMITS = {
             "{claiming.TRIES}, within {coordinator.CALL_SECONDS:time}; one that does not answer in"
             " {owners.NODE_SECONDS:time} counts as a refusal"
         ),
+        "nodes refreshed for one claim": (
+            "{search.REFRESHED} at a time, {search.MAX_REFRESHED} in all; {refresher.NODES_A_SECOND} a second for all"
+            " requests of an agent"
+        ),
         "lease": "{claim.GROUP_TTL_SECONDS:time}; {claim.LONGEST_TTL_SECONDS:time} for administrators",
         "claims on a node": (
             "{ledger.MAX_CLAIMS}; one user, from one node, gets at most half of the slots that others have left"

@@ -42,7 +42,7 @@ from .slow_drivers import DriverWait
 _AT_ONCE = 200
 # Limits of the nodes that are asked what they have before a request is refused: at a time, and in all.
 REFRESHED = 64
-_MAX_REFRESHED = 256
+MAX_REFRESHED = 256
 # Refusals after which the view counts as stale. Fewer are usual when callers race for the same node.
 _STALE_AFTER = 3
 # Longest pause in seconds of a group that gave its parts back. Chance keeps two groups from colliding again.
@@ -149,7 +149,7 @@ class Search:
         asked = self._current.union(self._silent)
         self._is_unsure |= any(not (node.is_basic or node.node_id in asked) for node in nodes)
         if is_first:
-            most = _MAX_REFRESHED - REFRESHED if found.was_stale else 0
+            most = MAX_REFRESHED - REFRESHED if found.was_stale else 0
             self._is_unsure |= found.was_stale and len(self._unread) > most
             del self._unread[most:]
         return True
@@ -323,7 +323,7 @@ class Search:
 
 def _to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
     """Returns one node more than the limit, if there are so many."""
-    return list(islice(could_serve(decision, view, REFRESHED // 2), _MAX_REFRESHED + 1))
+    return list(islice(could_serve(decision, view, REFRESHED // 2), MAX_REFRESHED + 1))
 
 
 def _sizes(part: Part) -> list[int]:

@@ -3,6 +3,7 @@
 import functools
 
 import trio
+from shoal.agent.api.claims import owners, search
 from shoal.agent.errors import StateUnusable
 from shoal.agent.supervision.room import RoomFinder
 from shoal.agent.supervision.values import RoomSearch
@@ -30,3 +31,32 @@ async def test_the_nodes_that_a_supervisor_leaves_out_are_no_cause(open_lab):
         why = finder.find(RoomSearch(9, avoid=(lab["desk"].show().node_id,))).why_none
         assert why.startswith("no node that takes work fits (a: ")
         assert "node." not in why
+
+
+async def test_a_node_that_does_not_answer_is_not_called_full(open_lab, monkeypatch):
+    monkeypatch.setattr(owners, "NODE_SECONDS", 0.2)
+    async with open_lab(desk=0, a=1) as lab:
+
+        async def hang(*_):
+            await trio.sleep(1)
+            raise StateUnusable("/var/lib/shoal", "Input/output error")
+
+        monkeypatch.setattr(lab.books("a"), "claim", hang)
+        answer = await lab.call("desk", "reserve", claim_id="a", gpus=1)
+        assert answer["verdict"] == "busy"
+        assert answer["reason"].startswith("no node that answered has 1 GPU free now; a did not answer")
+
+
+async def test_a_search_that_runs_out_of_tries_says_so(open_lab, monkeypatch):
+    monkeypatch.setattr(search, "TRIES", 1)
+    async with open_lab(a=1, b=1) as lab:
+
+        async def full_disk(*_):
+            raise StateUnusable("/var/lib/shoal", "No space left on device")
+
+        for name in "ab":
+            monkeypatch.setattr(lab.books(name), "claim", full_disk)
+        answer = await lab.call("a", "reserve", claim_id="a", gpus=1)
+        assert answer["verdict"] == "busy"
+        assert answer["reason"].startswith("the search for 1 GPU gave up before it had asked every node; ")
+        assert "No space left on device" in answer["reason"]

@@ -113,6 +113,7 @@ def for_kinds(*names):
 async def test_queries_and_claims(way, shoal):
     assert await way.waited(shoal.wait(gpus=2)) == 1
     assert [node.name for node in await way.asked(shoal.find("gpu_nvidia"))] == ["box"]
+    assert len(await way.asked(shoal.find_suitable_nodes("gpu_nvidia", options={"pick": "spread"}))) == 1
     assert (await way.asked(shoal.place(gpus=1))).node.name == "box"
     async with way.block(shoal.reserve_group(2, gpus=1)) as claims:
         assert sorted(claim.gpus for claim in claims) == [[0], [1]]
