@@ -16,7 +16,7 @@ from ..resources.stock import GpuPool, Stock
 
 # Vendors whose GPUs run models. The graphics of an Intel processor or a Raspberry Pi are no faster than its CPU.
 _DISCRETE = frozenset((None, "nvidia", "amd", "intel"))
-_UNIFIED = frozenset((None, "apple", "nvidia", "amd"))
+UNIFIED_VENDORS = frozenset((None, "apple", "nvidia", "amd"))
 # Step in MiB of the least memory of unequal GPUs. An exact figure would be refused after any change of the measurement.
 _STEP_MB = 256
 # Step in MiB to which foreign use of a GPU is rounded up, so that many nodes have the same state.
@@ -92,7 +92,7 @@ def _coarse(gpu: GpuPool) -> GpuPool:
 
 
 def runs_models(group: DeviceGroup) -> bool:
-    return group.kind == "gpu" and group.vendor in (_UNIFIED if group.unified else _DISCRETE)
+    return group.kind == "gpu" and group.vendor in (UNIFIED_VENDORS if group.unified else _DISCRETE)
 
 
 def stepped(mb: int) -> int:

@@ -16,7 +16,7 @@ from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay
-from ....placement.explain.warnings import task_warnings
+from ....placement.explain.warnings import hidden_cards, task_warnings
 from ....placement.index.gpu_owners import admitting_owners, granting_node_of_task, passed_on
 from ....placement.index.preselect import with_max_time
 from ....placement.index.view import View
@@ -47,6 +47,7 @@ from ..claim_arguments import (
 )
 from ..claims.coordinator import Patience, verdict
 from ..claims.fastest import at_best_speed
+from ..claims.real_gpus import for_waiting
 from ..claims.request import Outcome, ReserveRequest
 from ..claims.search import Search
 from ..claims.waitlist import Progress
@@ -135,7 +136,7 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None, 
         explanation = _with_refusals(snapshot._replace(view=view).explain_decision(decision), outcome, found)
         if asked.named_node is not None and not explanation["mistyped"]:
             # The other hints say what no node has, which one node cannot show.
-            explanation["hints"] = list(task_warnings(decision.situation))
+            explanation["hints"] = [*task_warnings(decision.situation), *hidden_cards(decision.filtered.excluded)]
         reason = outcome.reason or _reason(decision.situation.task, outcome, explanation, view, asked.named_node)
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
@@ -171,6 +172,8 @@ async def _outcome(
             trio.current_time(),
             await at_best_speed(coordinator.owners, _asked(request), waits=bool(seconds)),
         )
+        if seconds:
+            asked = await for_waiting(coordinator.owners, asked, coordinator.settle)
         if asked.task.demand and not (seconds and coordinator.is_starting):
             check_counters(asked.task.demand, request.agent.view)
         if arguments.get("check"):

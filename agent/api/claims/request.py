@@ -46,6 +46,8 @@ class ReserveRequest:
     strategy: Strategy = Strategy.PACK
     named_node: tuple[str, str] | None = None
     """The word by which the caller has named a node, and the id of that node or of the owner of its GPUs."""
+    ignores_graphics: bool = False
+    """True if the task's requirement was narrowed to real GPUs; see `real_gpus`."""
     too_long_for: frozenset[int] = frozenset()
     """The values of `max_time` in the cluster that the time limit exceeds. Only these divide a wait group by time."""
     ticket: str = ""
@@ -113,7 +115,7 @@ class Outcome(NamedTuple):
     is_infeasible: bool = False
     is_cancelled: bool = False
     is_outdated: bool = False
-    """True if the request must be made anew, because it `names_other_node`."""
+    """True if the request must be made anew, because it `names_other_node`, or `ignores_graphics` is stale."""
 
     @property
     def silence(self) -> str:

@@ -1,0 +1,56 @@
+"""Keeps a waiting request off the graphics of processors, for as long as a real GPU could serve it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import attrs
+
+from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
+from ....placement.nodes.node_record import NodeRecord
+from ....placement.nodes.stocks import stock_of
+from ...errors import ShoalError
+from ..caller import Caller
+from .owners import Owners, for_each
+from .request import ReserveRequest
+from .search import REFRESHED, Search
+
+_HELD = "the GPUs of workers"
+
+
+async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
+    """Returns the request with which to wait. `settle` lets a restarted agent hear of the nodes with real GPUs."""
+    if not request.named_node and may_get_graphics(owners.agent.view, request.task):
+        await settle()
+    return _narrowed(request) if await should_ignore_graphics(owners, request) else request
+
+
+def _narrowed(request: ReserveRequest) -> ReserveRequest:
+    if request.ignores_graphics:
+        return request
+    return attrs.evolve(request, task=on_real_gpus(request.task), ignores_graphics=True)
+
+
+async def should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
+    """A wait group asks this at each look, because a node may be cordoned, or a worker may take the last real GPU."""
+    if request.named_node or not (request.ignores_graphics or may_get_graphics(owners.agent.view, request.task)):
+        return False
+    copies, strategy = request.copies, request.strategy
+    idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
+    # Gossip does not say which GPUs a worker has. Until its node has told, it may have all.
+    serving = [part.node for part in idle if worker_claims(part.node)]
+    held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
+    if fits_beside_workers(idle, held, copies, strategy):
+        return True
+    asked = serving[:REFRESHED]
+    told = await for_each(asked, lambda node: _held_by_workers(owners, node, request.caller))
+    held |= {node.node_id: gpus for node, gpus in zip(asked, told, strict=True) if not isinstance(gpus, ShoalError)}
+    return fits_beside_workers(idle, held, copies, strategy)
+
+
+async def _held_by_workers(owners: Owners, node: NodeRecord, caller: Caller) -> list[int]:
+    """Asks the node once for each version of its record, however many requests wait."""
+    if _HELD not in node.derived:
+        rows, of_workers = (await owners.ask(node.node_id, "claims", {}, caller))["claims"], worker_claims(node)
+        node.derived[_HELD] = [number for row in rows if row["claim_id"] in of_workers for number in row["gpus"]]
+    return node.derived[_HELD]
