@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain, islice
 from operator import attrgetter
+from typing import Any
 
 import attrs
 
@@ -192,17 +193,23 @@ class _Matches:
         if options.key:
             return filter(None, map(index.indexed_nodes.get, index.by_key(options.key, self._mask)))
         is_spread = options.pick is Pick.SPREAD
-        if options.prefer or is_spread:
+
+        def last_key(node: IndexedNode) -> tuple[Any, ...]:
+            return spread_order(node.record, options.seed) if is_spread else node.load
+
+        if options.prefer:
             return sorted(
                 index.indexed_nodes.chosen(self._mask),
                 key=lambda node: (
                     node.record.tier(now),
-                    -preference_points(node.record, options.prefer, now) if options.prefer else 0,
+                    -preference_points(node.record, options.prefer, now),
                     self._taken >> node.slot & 1,
-                    spread_order(node.record, options.seed) if is_spread else node.load,
+                    last_key(node),
                 ),
             )
         tiers = index.tiers(self._mask, index.fresh(now), self._taken)
+        if is_spread:
+            return (node for tier in tiers for node in sorted(index.indexed_nodes.chosen(tier), key=last_key))
         return (node for tier in tiers for node in _by_load(index, tier, wanted))
 
     def _preferred_local(self, best: NodeRecord) -> NodeRecord | None:

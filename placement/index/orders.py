@@ -69,10 +69,13 @@ def spread_order(record: NodeRecord, seed: int) -> tuple[bool, float]:
 
     Full nodes come last, and are drawn by their size. A node of unknown size counts as having one CPU unclaimed.
     """
-    offered, claimed = _cpus(record)
-    unclaimed = offered - claimed if inventory_of(record.capabilities).usable_milli > 0 else WHOLE
-    cpus = unclaimed if unclaimed > 0 else max(1, offered)
-    return unclaimed <= 0, -rendezvous(seed, record.node_id, cpus * record.weight)
+    known: tuple[bool, int] | None = record.derived.get(spread_order)
+    if known is None:
+        offered, claimed = _cpus(record)
+        unclaimed = offered - claimed if inventory_of(record.capabilities).usable_milli > 0 else WHOLE
+        cpus = unclaimed if unclaimed > 0 else max(1, offered)
+        known = record.derived[spread_order] = unclaimed <= 0, cpus * record.weight
+    return known[0], -rendezvous(seed, record.node_id, known[1])
 
 
 @attrs.frozen
