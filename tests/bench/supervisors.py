@@ -92,7 +92,7 @@ class Site:
     def _start_agent(self, name):
         flags = ["--config", "empty.toml", "--name", name, "--socket", self._directory / f"{name}.sock"]
         flags += ["--no-detect", "--label", "cpu_count=32", "--label", "ram_mb=65536", "--bind", "127.0.0.1:0"]
-        flags += ["--join", self.head.show().addr] if self.head else []
+        flags += ["--until-eof", *(["--join", self.head.show().addr] if self.head else [])]
         self.agents[name] = self._start("-m", "shoal.agent.cli", "run", *flags, stderr=subprocess.DEVNULL)
         client = self._stack.enter_context(Client(self._directory / f"{name}.sock"))
         wait_until(lambda: client.show().addr)
