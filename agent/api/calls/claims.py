@@ -125,7 +125,9 @@ async def claim(request: Request) -> Answer:
         request = request.api.request(claim, {**request.given, "requirement": str(naming)}, request.caller)
         asked = claim_request(request)
     if node.node_id != agent.node_id:
-        return await _forward_claim(request, node, asked.demand)
+        requests = request.api.coordinator.owners.requests_of(request.caller)
+        async with contextlib.nullcontext() if request.caller.is_placed else requests.turn():
+            return await _forward_claim(request, node, asked.demand)
     if arguments["generation"] not in (None, node.generation):
         return _denied(agent, node, "the node was restarted: its generation has changed")
     copies = [

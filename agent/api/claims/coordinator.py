@@ -120,8 +120,9 @@ class Coordinator:
         if not (may_wait and (kind in self.waitlist.wait_groups or (kind in self._searching and is_plain))):
             self._searching.add(kind)
             try:
-                drivers = DriverWait(began + CALL_SECONDS - WITHDRAW_SECONDS, patience.driver_seconds)
-                outcome = await self._search(request, drivers, waits=bool(patience.seconds))
+                async with self.owners.requests_of(request.caller).turn(waits=bool(patience.seconds)) as queued:
+                    drivers = DriverWait(began + queued + CALL_SECONDS - WITHDRAW_SECONDS, patience.driver_seconds)
+                    outcome = await self._search(request, drivers, waits=bool(patience.seconds))
             finally:
                 self._searching.discard(kind)
             is_repeat = (request.caller.uid, request.claim_id) in self._grants

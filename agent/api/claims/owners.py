@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -25,7 +26,7 @@ from ...node.claims.tickets import Blocker, Standing, Start, WaitGroupSummary, s
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
 from ..caller import Caller, Level
-from .call_queue import CallQueue
+from .call_queue import CallQueue, RequestQueue
 from .refresher import Refreshed, Refresher
 from .request import ReserveRequest
 
@@ -66,8 +67,14 @@ class Owners:
         self.refresher: Refresher = Refresher(self._measure)
         self.in_flight: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The amounts of the claims that await an answer, by node id and pool."""
+        self.overloaded_until: float = -math.inf
+        """Until this time, new requests wait, because renewals are behind."""
+        self._requests: WeakValueDictionary[int, RequestQueue] = WeakValueDictionary()
         self._run = run
         self._giving_back: dict[tuple[str, str], trio.Event] = {}
+
+    def requests_of(self, caller: Caller) -> RequestQueue:
+        return self._requests.setdefault(caller.uid, RequestQueue(lambda: self.overloaded_until))
 
     async def ask(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
         """Returns the answer of a node's agent. Raises its error, or TryAgain after `NODE_SECONDS`."""

@@ -29,6 +29,8 @@ _RENEW_ADOPTED_SECONDS = 5.0
 _RETRY_SECONDS = 0.05, 0.5
 # Seconds for which a renewal that has failed keeps its turn. This bounds the tries at a node that is away.
 _FAILED_SECONDS = 0.1
+# A renewal that waits so many seconds for a node that answers shows overload. New requests then pause equally long.
+_BEHIND_SECONDS = 0.5
 # Limit in seconds between two tries to release a claim whose node is away.
 _RELEASE_SECONDS = 2.0
 # Seconds for which that is tried if the node has not said yet when the lease ends.
@@ -155,7 +157,7 @@ class Renewer:
         all_claims.cancel()
 
     async def _renew(self, claim: Mapping[str, Any], deadline: float | None = None) -> None:
-        adopting = {"handover": self._handover} if self._handover else {}
+        queued, adopting = trio.current_time(), {"handover": self._handover} if self._handover else {}
         async with self._turn(claim, deadline):
             sent = trio.current_time()
             try:
@@ -163,6 +165,8 @@ class Renewer:
             except TryAgain:
                 await trio.sleep_until(sent + _FAILED_SECONDS)
                 raise
+        if sent > queued + _BEHIND_SECONDS:
+            self._owners.overloaded_until = trio.current_time() + _BEHIND_SECONDS
         if answer.get("fence", claim.get("fence")) != claim.get("fence"):
             raise Refused(f"the claim {claim['claim_id']!r} has ended, and its id was used again")
         self._note(claim["claim_id"], answer, sent)

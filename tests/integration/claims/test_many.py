@@ -1,10 +1,12 @@
 """A runtime with many claims: their renewals must not overload a node, and placement must know its limit of claims."""
 
 import contextlib
+import math
 
 import pytest
 import trio
 from shoal.agent.api.claims import call_queue
+from shoal.agent.errors import Busy
 
 
 @pytest.fixture
@@ -69,3 +71,56 @@ async def test_the_call_with_the_earliest_deadline_is_next_and_one_that_gives_up
     assert (soon.is_set(), late.is_set()) == (True, False)
     blocks[-1].close()
     assert late.is_set()
+
+
+async def starts_of(queue, count, seconds, **terms):
+    """Makes requests at once, each of which runs for `seconds`. Returns their waits, and None for a refusal."""
+    waits = []
+
+    async def request():
+        try:
+            async with queue.turn(**terms) as waited:
+                waits.append(waited)
+                await trio.sleep(seconds)
+        except Busy:
+            waits.append(None)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(count):
+            nursery.start_soon(request)
+    return waits
+
+
+@pytest.mark.parametrize(("seconds", "wait"), [(0.25, 0.25), (600, 1.0)], ids=["quick", "at a silent node"])
+async def test_new_requests_start_a_few_at_a_time(autojump_clock, seconds, wait):
+    few = call_queue.REQUESTS_AT_ONCE
+    waits = await starts_of(call_queue.RequestQueue(lambda: -math.inf), 3 * few, seconds)
+    assert waits == [0] * few + [wait] * few + [2 * wait] * few
+
+
+async def test_during_a_long_overload_new_requests_are_refused_unless_they_wait(autojump_clock):
+    queue = call_queue.RequestQueue(lambda: 100.0)
+    assert await starts_of(queue, 3, 0) == [None] * 3
+    await starts_of(queue, 1, 0, waits=True)
+    assert trio.current_time() == 100
+
+
+@pytest.mark.parametrize("call", ["claim", "reserve"])
+async def test_new_requests_wait_while_renewals_are_behind(open_lab, gate, monkeypatch, call):
+    monkeypatch.setattr(call_queue, "AT_ONCE", 1)
+    async with open_lab(desk=0, box=0) as lab:
+        claims = [await lab["desk"].claim(claim_id, node="box", cpus=1) for claim_id in "ab"]
+        tokens, owners = gate(lab.books("box"), asked := []), lab["desk"]._agent.api.coordinator.owners
+
+        async def answer_late():
+            await lab.until(lambda: asked)
+            await trio.sleep(0.6)
+            for _ in claims:
+                tokens.release()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(answer_late)
+            async with lab["desk"].keep(claims):
+                await lab.call("desk", call, claim_id="new", node="box", cpus=1)
+                assert -math.inf < owners.overloaded_until <= trio.current_time()
+        assert lab.held() == {"box": ["new"]}
