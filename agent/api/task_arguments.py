@@ -114,11 +114,6 @@ def check_explain_arguments(*, has_task: bool, requirement: object, seeded: bool
         raise refuse("options.seed", "a seed applies only to a task", "omit the option, or explain a task")
 
 
-def user_of(uid: int) -> str:
-    """Returns the `Task.user` of a caller. It is the uid, because looking up a name can block the event loop."""
-    return f"uid {uid}"
-
-
 def _fields(value: object) -> Mapping[str, Any]:
     return cast("Mapping[str, Any]", value) if isinstance(value, Mapping) else {}
 

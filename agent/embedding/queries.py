@@ -25,7 +25,7 @@ from ...placement.nodes.facts import NodeFacts
 from ...placement.request.errors import OptionRefused
 from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
-from ...placement.request.task import Task
+from ...placement.request.task import Task, user_of
 from ...placement.resources.demand import Demand
 from ...placement.rules.select import Decision as Placed
 from ...placement.wire.replies import need_map
@@ -42,7 +42,6 @@ from ..api.task_arguments import (
     check_explain_arguments,
     is_explained,
     task_map,
-    user_of,
 )
 from ..client import requests
 from ..client.values import Decision, Explanation, Found, Node, Picture, Worker, Workers

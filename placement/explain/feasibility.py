@@ -59,7 +59,14 @@ _NEVER = frozenset(
 )
 # These cannot be left out of a request, because they are the work itself.
 _THE_WORK = frozenset(
-    (ReasonKind.MODEL, ReasonKind.MODEL_UNKNOWN, ReasonKind.CPUS, ReasonKind.GPUS, ReasonKind.COUNTER)
+    (
+        ReasonKind.MODEL,
+        ReasonKind.MODEL_UNKNOWN,
+        ReasonKind.CPUS,
+        ReasonKind.GPUS,
+        ReasonKind.COUNTER,
+        ReasonKind.CLAIM_LIMIT,
+    )
 )
 _AMOUNTS = frozenset((ReasonKind.MEMORY_REQUEST, ReasonKind.MIN_FREE_RAM, ReasonKind.EMPIRICAL_PEAK_RAM))
 
@@ -109,7 +116,7 @@ def may_return(excluded: Sequence[Excluded], situation: Situation) -> list[NodeF
 def can_pass(node: NodeFacts, reason: Reason) -> bool:
     """Returns True if the reason is an amount that the node has when nothing runs on it."""
     is_amount = reason.shortage is not None or reason.no_room is not None or reason.kind in _AMOUNTS
-    return is_amount and not exceeds_capacity(node, reason)
+    return (is_amount or reason.kind is ReasonKind.CLAIM_LIMIT) and not exceeds_capacity(node, reason)
 
 
 def is_lasting(node: NodeFacts, reason: Reason) -> bool:
@@ -227,6 +234,7 @@ _NAMES = {
     ReasonKind.AGENT_VERSION: "the need for a newer agent",
     ReasonKind.MAX_TIME: "the node's max_time",
     ReasonKind.NO_JOBS: "the need for a node that runs jobs",
+    ReasonKind.CLAIM_LIMIT: "the limit of claims",
     ReasonKind.MODEL: "the memory of the model",
     ReasonKind.MODEL_UNKNOWN: "the unknown size of the model",
 }

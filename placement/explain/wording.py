@@ -13,7 +13,7 @@ from ...capabilities.values.phrases import counted, exact_time
 from ..experience.failures import FailureRecord
 from ..nodes.facts import Status
 from ..resources.demand import gib
-from ..resources.wording import shortage_text
+from ..resources.wording import claim_limit_text, shortage_text
 from ..rules.apple_turboquant import REFUSALS
 from ..rules.filter import Reason, ReasonKind
 
@@ -149,6 +149,7 @@ _TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
     ReasonKind.NO_JOBS: lambda reason: (
         f"is a program that runs only jobs of {reason.actual}" if reason.actual else "is a program that runs no jobs"
     ),
+    ReasonKind.CLAIM_LIMIT: lambda reason: claim_limit_text(_int(reason.actual), _int(reason.wanted)),
     ReasonKind.MODEL: _no_room,
     ReasonKind.MODEL_UNKNOWN: lambda reason: f"the size of the model {reason.wanted} is unknown",
 }

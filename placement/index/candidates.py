@@ -28,11 +28,12 @@ from ..nodes.inventory import inventory_of
 from ..nodes.node_record import USUAL_WEIGHT, NodeRecord
 from ..request.policy import FilterPolicy, ScorePolicy
 from ..request.task import OLLAMA, Task
+from ..resources.usage import may_claim
 from ..rules.apple_turboquant import reduced_floor
-from ..rules.filter import guards_against
+from ..rules.filter import claim_limit, guards_against
 from ..rules.merit import core_points
 from ..rules.score import clamped, node_points
-from .bits import grouped, mask_where, regrouped, with_bit
+from .bits import grouped, mask_of, mask_where, regrouped, with_bit
 from .orders import IndexedNode
 from .slots import Slots, in_slots
 from .sorted_blocks import Order, SortEntry
@@ -40,7 +41,7 @@ from .sorted_blocks import Order, SortEntry
 # Cost of updating one node, relative to its cost in a rebuild. If many nodes changed, a rebuild is faster.
 _MOVE_COST = 16
 # Names of the `Candidates` bitsets that each stand for one boolean property of a node.
-_FLAGS = ("guarded", "turboquant", "ollama", "weighted", "reserving")
+_FLAGS = ("guarded", "turboquant", "ollama", "weighted", "reserving", "crowded")
 _NO_FLAGS = (False,) * len(_FLAGS)
 _ANY_AMOUNT: SortEntry = (float("-inf"),)
 
@@ -79,6 +80,7 @@ class Candidate:
             OLLAMA in tools or (record.engines is not None and record.engines.ollama_running is True),
             record.weight < USUAL_WEIGHT,
             reserved != 0,
+            record.usage is not None and not may_claim(record.usage.claims, record.usage.claims),
         )
         """For each name in `_FLAGS`, True if the node is in that mask."""
         self._here = here
@@ -107,6 +109,8 @@ class Candidates:
     """Nodes with less than the default weight. Their points must be scaled to get their score."""
     reserving: int = 0
     """Nodes with reservations."""
+    crowded: int = 0
+    """Nodes with so many claims that a user may get no more."""
     tools: Mapping[str, int]
     """Tool in lower case -> the nodes that have it."""
     kinds: Mapping[HardwareKind, int]
@@ -187,6 +191,8 @@ class Candidates:
         The sets only preselect. The evaluator checks the chosen nodes again.
         """
         mask = self._with_memory(task)
+        if crowded := mask & self.crowded:
+            mask &= ~mask_of(member.slot for member in self.members.chosen(crowded) if claim_limit(member.facts, task))
         for tool in task.lower_tools:
             mask &= self.ollama if tool == OLLAMA else self._having(tool)
         return mask & ~self.guarded if task.is_heavy else mask

@@ -31,7 +31,7 @@ _OLLAMA = {(has, runs): Ollama(installed=has, running=runs) for has in (False, T
 def facts_of(record: NodeRecord, here: str) -> NodeFacts:
     """Returns the facts of a node as seen from the local node, whose id is `here`."""
     inventory, engines = inventory_of(record.capabilities), record.engines or _NO_ENGINES
-    tools = tools_of(record, inventory)
+    tools, at_limit = tools_of(record, inventory), record.usage and record.usage.at_limit
     # Positional arguments are faster, here and in `resources_of`: Python passes more than 15 keywords through a dict.
     return NodeFacts(
         record.name or record.node_id,
@@ -55,6 +55,7 @@ def facts_of(record: NodeRecord, here: str) -> NodeFacts:
         record.vitals_at,
         record,
         available_mb(record),
+        tuple((uid, own) for node_id, uid, own in at_limit if node_id == here) if at_limit else (),
     )
 
 

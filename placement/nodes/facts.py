@@ -204,6 +204,8 @@ class NodeFacts:
     record: NodeRecord | None = attrs.field(default=None, eq=False, repr=False)
     available_mb: int | None = None
     """MiB for new work by the node's own books, in which memory that a claim uses does not count twice."""
+    at_limit: tuple[tuple[int, int], ...] = attrs.field(default=(), repr=False)
+    """The uid and the number of claims of each user of the caller's node who gets no further claim here."""
 
     allocatable_mb: int = attrs.field(init=False, default=attrs.Factory(_allocatable, takes_self=True))
     """MiB that new work can get: the rank key `allocatable_ram`."""

@@ -40,6 +40,11 @@ _HEAVY_BACKENDS = frozenset({LLAMA_CPP, MLX, APPLE_TOOL})
 _RUNTIMES = {MLX: MLX, OLLAMA: OLLAMA, LLAMA_CPP: LLAMA_CPP, LLAMA_SERVER: LLAMA_CPP}
 
 
+def user_of(uid: int) -> str:
+    """Returns the `Task.user` of a caller. It is the uid, because looking up a name can block the event loop."""
+    return f"uid {uid}"
+
+
 @attrs.frozen(kw_only=True)
 class Reading:
     """The fields of a task as its words state them. They replace what `infer_task` has guessed from keywords.

@@ -14,6 +14,8 @@ from .demand import CPUS, GPUS, MEMORY, WHOLE, Amounts
 from .links import MAX_LINKED
 from .stock import GpuPool, Holder
 
+# Limit of claims on a node. It bounds the memory, the file of the claims, and the forecasts for waiters.
+MAX_CLAIMS = 1024
 # Limits of one node's lists. They keep a section small, and a forged one cheap to decode.
 MAX_GPUS = 512
 MAX_SHAPES = 6
@@ -82,6 +84,8 @@ class Usage(NamedTuple):
     """The CPUs and memory that other agents of the node's machine have granted."""
     named_only: tuple[int, ...] = ()
     """The numbers of the GPUs that only a claim gets which names them, or this node."""
+    at_limit: tuple[tuple[str, int, int], ...] = ()
+    """The users who get no further claim (see `may_claim`): the id of their node, their uid, and their claims."""
 
     @property
     def gpus_taken(self) -> tuple[int, ...]:
@@ -97,6 +101,15 @@ class Usage(NamedTuple):
 
 
 NO_USAGE = Usage()
+
+
+def may_claim(own: int, total: int) -> bool:
+    """Lets a user have another claim only while holding fewer claims than the node has free entries.
+
+    So one user gets half of the entries, and a second user half of the rest. The same uid on two nodes is two users.
+    Only many users together can fill a node.
+    """
+    return own < MAX_CLAIMS - total
 
 
 def state_with(gpu: GpuPool, kept: Container[int]) -> str:
@@ -185,5 +198,8 @@ usage_from_plain: Check = _row(
     max_time_s=_AMOUNT,
     beside=_AMOUNTS,
     named_only=list_of(_AMOUNT, max_items=MAX_GPUS),
+    at_limit=list_of(
+        _row(lambda *row: row, node=_NAME, uid=integer(-1, MAX_AMOUNT), claims=_AMOUNT), max_items=MAX_USERS
+    ),
 )
 """Checks the result of `Usage.to_plain`, and returns the `Usage`. Further fields of later versions are ignored."""

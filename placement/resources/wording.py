@@ -16,6 +16,7 @@ from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib, units
 from .fit import VERSION, Shortage, can_take_whole, fits, free_mb_for, share_of, suitable
 from .links import NVLINK, score
 from .stock import Allocation, GpuPool, Stock
+from .usage import MAX_CLAIMS
 
 TOO_OLD = "its agent has an older version, which grants only memory and whole GPUs"
 _STATES = {
@@ -70,6 +71,14 @@ def packing_text(stock: Stock, taken: Allocation, others: Iterable[tuple[str, St
     if count:
         reasons.append(f"keeps {counted(count, 'GPU')} whole on {name}")
     return " and ".join(reasons) or "leaves the most room for further work"
+
+
+def claim_limit_text(own: int, total: int) -> str:
+    """Says why a user with `own` of a node's `total` claims gets no more."""
+    if total >= MAX_CLAIMS:
+        return f"the node already holds {MAX_CLAIMS} claims, which is the limit"
+    rest = f"the remaining {MAX_CLAIMS - total} are left for other users"
+    return f"this user holds {own} claims on the node; {rest} (a node's limit is {MAX_CLAIMS} claims)"
 
 
 def shortage_text(shortage: Shortage) -> str:

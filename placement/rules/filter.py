@@ -21,9 +21,10 @@ from ..nodes.node_labels import capabilities_for
 from ..nodes.node_record import NO_NOTE, NodeRecord, NodeState, Schedulable
 from ..nodes.stocks import fit_on
 from ..request.policy import FilterPolicy
-from ..request.task import OLLAMA, Task
+from ..request.task import OLLAMA, Task, user_of
 from ..resources.demand import CPUS, GPUS, MEMORY, Demand
 from ..resources.fit import VERSION, Shortage
+from ..resources.usage import may_claim
 from ..resources.wording import amounts_short
 from . import apple_turboquant
 from .headroom import min_free_ram_for_node
@@ -77,6 +78,7 @@ class ReasonKind(enum.StrEnum):
     NO_JOBS = "no_jobs"
     MODEL = "model"
     MODEL_UNKNOWN = "model_unknown"
+    CLAIM_LIMIT = "claim_limit"
 
 
 _SHORT_OF = {
@@ -155,7 +157,18 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
         reasons += terms_against(node.record, situation.time_s, situation.options.features)
     if node.record is not None and not node.record.runs_jobs_of(situation.options.job_user):
         reasons.append(Reason(ReasonKind.NO_JOBS, None, node.record.job_user))
+    if not situation.query and (limit := claim_limit(node, task)):
+        reasons.append(limit)
     return tuple(reasons)
+
+
+def claim_limit(node: NodeFacts, task: Task) -> Reason | None:
+    """Returns a reason if the task needs a claim, and the node grants its user no more. `wanted`: all its claims."""
+    usage = None if node.record is None else node.record.usage
+    if usage is None or not (task.demand or task.model is not None):
+        return None
+    own = next((own for uid, own in node.at_limit if user_of(uid) == task.user), 0)
+    return None if may_claim(own, usage.claims) else Reason(ReasonKind.CLAIM_LIMIT, usage.claims, own)
 
 
 def terms_against(node: NodeRecord, time_s: float | None, features: Iterable[str] = ()) -> list[Reason]:

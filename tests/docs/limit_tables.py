@@ -72,8 +72,13 @@ LIMITS = {
         ),
         "lease": "{claim.GROUP_TTL_SECONDS:time}; {claim.LONGEST_TTL_SECONDS:time} for administrators",
         "claims on a node": (
-            "{ledger.MAX_CLAIMS}; one user, from one node, gets at most half of the slots that others have left"
+            "{usage.MAX_CLAIMS}; one user, from one node, gets at most half of the slots that others have left"
         ),
+        "new requests for claims that an agent runs at a time": (
+            "{call_queue.REQUESTS_AT_ONCE} for each user. Further ones wait, and get `busy` after"
+            " {call_queue._START_SECONDS:time} unless they have a `wait`"
+        ),
+        "renewals and releases that an agent sends at a time": "{call_queue.AT_ONCE} to each node",
         "copies of a group": "{options.MAX_COUNT}",
         (
             "held claims and workers whose client process an agent can monitor"
@@ -149,7 +154,9 @@ LIMITS = {
             "the first within {connection.FIRST_SECONDS:time}, each within {connection.FRAME_SECONDS:time} of its"
             " first byte; after that, a connection may stay idle"
         ),
-        "commands and streams of one connection": "{protocol.IN_FLIGHT} at a time; more get `busy`",
+        "commands and streams of one connection": (
+            "{protocol.IN_FLIGHT} at a time; more get `busy`. Python's clients open further connections"
+        ),
         "a frame": "{frames.REQUEST_BYTES:bytes} for a request, {frames.REPLY_BYTES:bytes} for a reply",
         "incomplete requests and unread answers": (
             "{registry.HELD_BYTES:bytes}, shared among users as connections are. Beyond it a request gets `busy`, and"

@@ -41,6 +41,7 @@ def reasons() -> str:
         "no_jobs": "it is an [embedded agent](../behaviour/embedded.md) whose socket the user's job could not reach",
         "model": "the model has no [way to run](../behaviour/models.md#ways-to-run) on it",
         "model_unknown": "the size of the model of `--model` is unknown",
+        "claim_limit": "the work needs a claim, and the user has reached the node's [limit of claims](limits.md)",
     }
     return table(
         ("reason", "the node is excluded because"), [(f"`{kind.value}`", meanings[kind.value]) for kind in ReasonKind]

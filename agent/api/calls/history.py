@@ -19,7 +19,7 @@ from ....placement.experience.observations import Observation, ObservationScope
 from ....placement.experience.scopes import own_scope, recording_scope
 from ....placement.index.view import View
 from ....placement.request.folding import folded
-from ....placement.request.task import Task
+from ....placement.request.task import Task, user_of
 from ....placement.wire.replies import failure_map, observation_map
 from ....placement.wire.requests import amount_mb
 from ..agent_handle import AgentHandle
@@ -28,7 +28,7 @@ from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import NODE, OPTIONAL_NODE, find_node
 from ..registry import Answer, Pages, Request, command, query
-from ..task_arguments import OPTIONAL_TASK, TASK, user_of
+from ..task_arguments import OPTIONAL_TASK, TASK
 
 # Limit of names in bytes. They are stored, sent to every node, and compared in each placement.
 _NAME_BYTES = 128

@@ -23,7 +23,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.served import offers_of
 from ....placement.request.options import Options, Pick
 from ....placement.request.policy import Policy
-from ....placement.request.task import Task
+from ....placement.request.task import Task, user_of
 from ....placement.resources.demand import Demand
 from ....placement.rules.select import Decision
 from ....placement.rules.situation import Situation
@@ -57,7 +57,6 @@ from ..task_arguments import (
     is_explained,
     parse,
     task_map,
-    user_of,
 )
 from .snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, query_options, with_default_pick
 

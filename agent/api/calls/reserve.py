@@ -13,6 +13,7 @@ import trio
 
 from ....capabilities.values.checks import checked, flag, integer, one_of
 from ....capabilities.values.errors import ValueRefused
+from ....capabilities.values.phrases import counted
 from ....placement.claiming import Strategy
 from ....placement.explain.feasibility import Verdict
 from ....placement.explain.model_advice import ChosenWay
@@ -24,8 +25,9 @@ from ....placement.nodes.derive import facts_of
 from ....placement.nodes.node_record import NodeRecord, NodeState
 from ....placement.placing import as_meant, with_usable_cards
 from ....placement.request.options import MAX_COUNT, Options, Pick
-from ....placement.request.task import Task
+from ....placement.request.task import Task, user_of
 from ....placement.resources.demand import Demand
+from ....placement.rules.filter import ReasonKind
 from ....placement.rules.select import Decision, selected_tool
 from ....placement.wire.demands import demand_of
 from ....placement.wire.replies import need_map
@@ -54,7 +56,7 @@ from ..claims.waitlist import Progress
 from ..demand_arguments import DEMAND, check_counters
 from ..node_maps import NO_LABELS, OPTIONAL_NODE, find_node
 from ..registry import Answer, Request, command
-from ..task_arguments import ALWAYS, EXPLAIN, NEVER, OPTIONAL_TASK, OPTIONS, POLICY, REQUIREMENT, TASK, parse, user_of
+from ..task_arguments import ALWAYS, EXPLAIN, NEVER, OPTIONAL_TASK, OPTIONS, POLICY, REQUIREMENT, TASK, parse
 from .placement import Placement, about_model
 from .snapshot import Snapshot, placement_options, with_default_pick
 
@@ -272,7 +274,10 @@ def _reason(task: Task, outcome: Outcome, explanation: Answer, view: View, named
         state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
         return f"{named[0] if node is None else node.name} {state}, and cannot give {what}"
     head = f"no node has {what} free now" if explanation["verdict"] == Verdict.BUSY else f"no node can give {what}"
-    if outcome.gave_up:
+    kinds = [[why["kind"] for why in row["reasons"]] for row in explanation["excluded"]]
+    if (full := kinds.count([ReasonKind.CLAIM_LIMIT])) and not outcome.gave_up:
+        head = f"no node can give {what} now, with {counted(full, 'node')} at the limit of claims{outcome.silence}"
+    elif outcome.gave_up:
         head = f"the search for {what} gave up before it had asked every node{outcome.silence}"
     elif outcome.silent:
         head = f"no node that answered has {what} free now{outcome.silence}"

@@ -21,9 +21,8 @@ from ....placement.nodes.stocks import stock_of
 from ....placement.resources.binding import binding_of
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, units
 from ....placement.resources.stock import GpuPool, Pool, Stock
-from ....placement.resources.usage import MAX_GPUS, state_with
+from ....placement.resources.usage import MAX_CLAIMS, MAX_GPUS, state_with
 from ...node.claims.claim import ClaimRequest
-from ...node.claims.ledger import MAX_CLAIMS
 from ...node.claims.plan import Ticket
 from ..answer_forms import Pages, in_pages
 from ..arguments import Argument

@@ -211,7 +211,10 @@ class Lease(Holding):
         elif now >= self._ends >= self.limit - _LAST_READ_SECONDS:  # the owner's word comes a moment later
             self.lose("the claim was cancelled" if self.is_cancelled else "the claim has reached its time limit")
         elif now >= self._ends:
-            self.lose(f"the lease ended without a renewal: {error.message}")
+            # The agent is also silent while another node does not answer it.
+            others = {it.get("name", it.node_id) for it in self._claims if it.get("holder") not in (None, it.node_id)}
+            doubt = f", or cannot reach {', '.join(sorted(others))}" if others and type(error) is Unreachable else ""
+            self.lose(f"the lease ended without a renewal: {error.message}{doubt}")
         return min(super().interrupted(error), self._ends - now)
 
     def end(self) -> float:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, Denied
-from .ledger import MAX_CLAIMS
 
 # Limit of remembered attempts, to bound the memory. An attempt matters for 5 s; after that, its call is refused as
 # late. If an attempt is forgotten, its claim ends by expiry.

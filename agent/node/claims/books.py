@@ -17,7 +17,16 @@ from ....placement.nodes.stocks import stock_from, used_mb
 from ....placement.resources.demand import GPUS, MEMORY, WHOLE, Amounts, amounts_of
 from ....placement.resources.links import links_text
 from ....placement.resources.stock import Holder, Stock, foreign_use
-from ....placement.resources.usage import MAX_GPUS, MAX_HOLDERS, MAX_SHAPES, NAME_BYTES, GpuUsage, Usage
+from ....placement.resources.usage import (
+    MAX_GPUS,
+    MAX_HOLDERS,
+    MAX_SHAPES,
+    MAX_USERS,
+    NAME_BYTES,
+    GpuUsage,
+    Usage,
+    may_claim,
+)
 from ..gpu_owner.sharing import MachineShare
 from ..gpus import Device, cuda_numbers
 from .claim import Claim
@@ -86,6 +95,7 @@ class Books:
         self.due = self.owners.due
         foreign |= {device.identity: gpu.foreign_mb for device, gpu in zip(devices, gpus, strict=True)}
         self.measured, self.foreign = measured, foreign
+        largest = claims.counts.most_common(MAX_USERS)
         self.usage = Usage(
             gpus=tuple(gpus) if gpus or any(group.kind == "gpu" for group in record.devices) else None,
             claimed=amounts_of(claims.claimed),
@@ -99,6 +109,7 @@ class Books:
             max_time_s=self._offer.max_time_s,
             beside=share.granted,
             named_only=share.named_only,
+            at_limit=tuple((*user, own) for user, own in largest if not may_claim(own, len(claims))),
         )
         self.stock = self.whole_stock = stock_from(record, measured.free_mb, self.usage)
         if share.named_only:

@@ -20,7 +20,7 @@ import trio
 from ....capabilities.record.record import NodeCapabilities
 from ....capabilities.values.phrases import short_id
 from ....placement.nodes.runtimes import Runtime
-from ....placement.resources.usage import NO_USAGE, Usage
+from ....placement.resources.usage import MAX_CLAIMS, NO_USAGE, Usage
 from ...client.methods import claim_marks
 from ...client.worker_labels import HEALTH
 from ...log import Log
@@ -34,7 +34,7 @@ from .claim import LONGEST_TTL_SECONDS, Claim, ClaimRequest, Denied, digest
 from .gpu_time import GpuTime
 from .idleness import Idleness
 from .lasting_workers import LastingWorkers
-from .ledger import MAX_CLAIMS, Ledger
+from .ledger import Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
 from .store import PAUSE_SECONDS, Store, Stored
 from .tickets import Standing, WaitGroupSummary

@@ -11,11 +11,11 @@ from typing import Any
 
 import trio
 
+from ....placement.resources.usage import MAX_CLAIMS
 from ...errors import StateUnusable
 from ..clock import Clock
 from ..state.directory import StateDirectory, load_checked
 from .claim import Claim
-from .ledger import MAX_CLAIMS
 
 _FILE = "lasting"
 # Seconds for which a worker stays stored after its end, or its supervisor's. A shutdown ends both before the agent.

@@ -21,7 +21,8 @@ from ....placement.resources.binding import Binding, binding_of, gpus_implied
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE, Demand, amounts_of
 from ....placement.resources.fit import Shortage, fit
 from ....placement.resources.stock import Allocation, Holder, Stock
-from ....placement.resources.wording import shortage_text
+from ....placement.resources.usage import may_claim
+from ....placement.resources.wording import claim_limit_text, shortage_text
 from ..gpus import Device, begins_uuid, environment
 from .books import Measured, pools_of
 from .claim import (
@@ -37,8 +38,6 @@ from .claim import (
 )
 from .table import ClaimTable
 
-# Limit of claims on a node. It bounds the memory, the file of the claims, and the forecasts for waiters.
-MAX_CLAIMS = 1024
 # Limit of the claims that a refusal names for one pool.
 _CLAIMS_NAMED = 3
 
@@ -75,7 +74,10 @@ class Ledger(ClaimTable):
         Raises:
             Denied: the demands do not fit, or the ledger or the user's part of it is full.
         """
-        self._check_room(requests)
+        earlier = len(requests) - 1
+        own, total = self.counts[requests[0].holder, requests[0].uid] + earlier, len(self) + earlier
+        if not may_claim(own, total):
+            raise Denied(claim_limit_text(own, total))
         taken: list[Allocation] = []
         for request in requests:
             outcome = fit(stock, *wanted_by(request, node))
@@ -86,20 +88,6 @@ class Ledger(ClaimTable):
             taken.append(outcome)
             stock = stock.after(outcome)
         return [self._add(request, its, node.devices, now) for request, its in zip(requests, taken, strict=True)]
-
-    def _check_room(self, requests: Sequence[ClaimRequest]) -> None:
-        """Lets a user have another claim only while holding fewer claims than the ledger has free entries.
-
-        So one user gets half of the entries, and a second user half of the rest. The same uid on two nodes is two
-        users. Only many users together can fill the ledger.
-        """
-        earlier, user = len(requests) - 1, (requests[0].holder, requests[0].uid)
-        free = MAX_CLAIMS - len(self._claims) - earlier
-        if free <= 0:
-            raise Denied(f"the node already holds {MAX_CLAIMS} claims, which is the limit")
-        own = earlier + self.counts[user]
-        if own >= free:
-            raise Denied(f"this user holds {own} claims on the node; the remaining {free} are left for other users")
 
     def _holders(self, pools: Iterable[str]) -> tuple[Holder, ...]:
         """Names the oldest claims on each of these pools, for a refusal."""

@@ -23,13 +23,14 @@ from typing import Any, NamedTuple
 import attrs
 import trio
 
+from ....placement.resources.usage import MAX_CLAIMS
 from ...errors import StateUnusable
 from ...log import Log
 from ..clock import Clock
 from ..state.change_log import LoggedChanges
 from ..state.directory import LOSSES, StateDirectory, load_checked
 from .claim import Claim
-from .ledger import MAX_CLAIMS, Ledger
+from .ledger import Ledger
 
 log: Log = Log("shoal.claims")
 

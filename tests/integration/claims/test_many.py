@@ -2,11 +2,15 @@
 
 import contextlib
 import math
+import os
 
 import pytest
 import trio
 from shoal.agent.api.claims import call_queue
 from shoal.agent.errors import Busy
+from shoal.agent.node.claims.claim import ClaimRequest
+from shoal.placement import Demand
+from shoal.placement.resources.usage import MAX_CLAIMS
 
 
 @pytest.fixture
@@ -124,3 +128,55 @@ async def test_new_requests_wait_while_renewals_are_behind(open_lab, gate, monke
                 await lab.call("desk", call, claim_id="new", node="box", cpus=1)
                 assert -math.inf < owners.overloaded_until <= trio.current_time()
         assert lab.held() == {"box": ["new"]}
+
+
+async def fill(lab, node, holder, count=MAX_CLAIMS // 2):
+    """Gives this user of the node `holder` claims on `node`, and waits until all nodes know."""
+    asked = {"holder": lab[holder].view.here, "uid": os.geteuid(), "ttl": 600.0, "demand": Demand(cpus_milli=1)}
+    await lab.books(node).claim([ClaimRequest(claim_id=f"a{number}", **asked) for number in range(count)])
+
+    def knows(agent):
+        usage = agent.view.get(lab[node].view.here).usage
+        return usage is not None and usage.claims == count
+
+    await lab.until(lambda: all(map(knows, lab._agents.values())))
+
+
+async def test_a_node_at_a_users_limit_of_claims_is_skipped_and_the_limit_is_named(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        await fill(lab, "box", "desk")
+        assert not lab["desk"].place(gpus=1).ok
+        assert "limit is 1024 claims" in str(lab["desk"].explain(gpus=1, task="work"))
+        refused = await lab.call("desk", "reserve", claim_id="new", gpus=1)
+        assert (refused["verdict"], "free" in refused["reason"]) == ("busy", False)
+        assert "box: this user holds 512 claims" in refused["reason"]
+        small = await lab.call("desk", "reserve", claim_id="small", cpus=0.01, options={"pick": "pack"})
+        assert (small["claims"][0]["name"], small["denied"]) == ("desk", [])
+        assert lab["box"].place(gpus=1).ok, "the same uid on another node is another user"
+
+
+async def test_a_request_can_wait_for_a_node_at_its_limit_of_claims(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        await fill(lab, "box", "desk")
+
+        async def release_one():
+            await lab.until(lab.waiting)
+            await trio.sleep(1)
+            await lab.books("box").release("a0")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(release_one)
+            assert (await lab.call("desk", "reserve", claim_id="new", gpus=1, wait_s=30))["ok"]
+        assert lab.books("box").outcomes["denied"] < 15
+
+
+async def test_a_lease_that_ends_while_its_node_is_silent_names_that_node(open_lab, gate):
+    async def slow_release():
+        await trio.sleep(0.5)
+
+    async with open_lab(desk=0, box=1) as lab:
+        async with lab["desk"].reserve(gpus=1, ttl_s=1) as claim:
+            gate(books := lab.books("box"), [])
+            books.release = lambda *_: slow_release()
+            await claim.lost.wait()
+        assert claim.lost_reason.endswith("cannot reach box")

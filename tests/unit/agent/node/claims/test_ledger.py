@@ -4,12 +4,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.agent.node.claims.books import Books, Measured, Offer
 from shoal.agent.node.claims.claim import HOLD_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied
-from shoal.agent.node.claims.ledger import MAX_CLAIMS, Ledger
+from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.gpus import Device, devices_in
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.values.devices import DeviceGroup
 from shoal.placement import Demand
 from shoal.placement.resources.stock import Pool, Stock
+from shoal.placement.resources.usage import MAX_CLAIMS
 
 BASE = ClaimRequest(claim_id="a", holder="n1", uid=1000, ttl=60.0)
 
