@@ -237,7 +237,7 @@ def test_a_route_leaves_out_what_may_be_an_id(line, route):
     assert traits_of("chat", None, head, b"").route == route
 
 
-def test_the_model_is_found_anywhere_in_a_body_but_not_in_a_text():
+def test_the_model_is_found_between_messages_and_tools_but_not_in_a_text():
     messages = [{"role": "user", "content": '"model": "quoted" ' * 200}]
     assert posted({"messages": messages, "model": "coder", "tools": "x" * 5000}).model == "coder"
     assert posted({"model": "x" * 201}).model == posted({"model": "coder"}, "/orders").model == ""
