@@ -38,6 +38,8 @@ LABELS = ("cpu_count=96", "ram_mb=196608", "gpu_count=8", "gpu_nvidia=true", "gp
 OTHERS, IDLE_CLAIMS, BUSY_LOOPS = 480, 500, 4
 # The agent renews each claim this often.
 RENEWAL_SECONDS = 20
+# Limit for starting a third of the actors. An agent that gets too little CPU for more claims refuses them.
+START_SECONDS = 90
 
 
 def tell(*words):
@@ -105,7 +107,13 @@ class Runtime:
                 await granted.wait()
 
         starting = asyncio.Semaphore(at_once)
-        await asyncio.gather(*(spawn_one() for _ in range(count)))
+        try:
+            async with asyncio.timeout(START_SECONDS):
+                await asyncio.gather(*(spawn_one() for _ in range(count)))
+        except TimeoutError:
+            raise SystemExit(
+                f"only {len(self.claims)} actors started, {len(self.lost())} lost: {self.refusals}"
+            ) from None
 
     def lost(self):
         return [claim for claim in self.claims if claim.lost.is_set()]

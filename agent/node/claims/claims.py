@@ -301,8 +301,7 @@ class Claims:
             if self.line and self.share.granted and self.ask_neighbours is not None:
                 await self.ask_neighbours()
             self.refresh()
-            if self._store.is_behind:
-                await self._store.write_or_log(whole=True)
+            await self._store.catch_up()
             await self._lasting.note(self.line.services.lasting_on_gpus())
 
     def _plan_check(self) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import resource
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -41,6 +42,8 @@ _FENCES_AHEAD = 1000
 # An append that takes this many seconds shows a stalled disk. Threads then write for a while, so that gossip goes on.
 _STALL_SECONDS = 0.1
 _AFTER_STALL_SECONDS = 600.0
+# Seconds for each claim between two writes of the whole ledger, so that they take a fixed part of the time.
+_WHOLE_SECONDS = 0.05
 # Seconds without grants after a loss of claims: the default lease. By its end, their holders have noticed and stopped.
 PAUSE_SECONDS = 60.0
 
@@ -71,7 +74,7 @@ class Store:
         """The ids of the stored claims. None until a write has succeeded: the next one must then be whole."""
         self._ended: Sequence[str] = ()
         self._has_changes = False
-        self._stalled_at = -math.inf
+        self._stalled_at = self._whole_at = -math.inf
         self._last_fence = 0
         """The highest fence that may be granted without another synced write."""
         self._logged_error = ""
@@ -81,6 +84,12 @@ class Store:
     def is_behind(self) -> bool:
         """True if the file of the whole ledger is not current."""
         return self._state is not None and (self._has_changes or self._on_disk < self._revision)
+
+    async def catch_up(self) -> None:
+        """Writes the whole ledger if it is behind, unless the log has all changes and the last write was recent."""
+        is_recent = time.monotonic() < self._whole_at + _WHOLE_SECONDS * len(self._ids or ())
+        if self.is_behind and (self._on_disk < self._revision or not is_recent):
+            await self.write_or_log(whole=True)
 
     def outdate(self) -> None:
         """Notes a change that a later write must store."""
@@ -120,6 +129,7 @@ class Store:
                 ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended
                 self._unstored.clear()
                 await trio.to_thread.run_sync(self._save, self._state, self._whole(contents))
+                self._whole_at = time.monotonic()
             self._on_disk, self._ids, self._has_changes = revision, ids, change is not None
 
     def close(self) -> None:
@@ -130,11 +140,11 @@ class Store:
 
     def _append(self, state: StateDirectory) -> bool:
         """Stores the changes since the last write, without a thread. Returns False if that is not possible."""
-        ids, began = self._ids, time.monotonic()
+        ids, began, preemptions = self._ids, time.monotonic(), _preemptions()
         change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._next_change()
         if change is None or not state.append_change(_CLAIMS, change):
             return False
-        if time.monotonic() - began > _STALL_SECONDS:
+        if time.monotonic() - began > _STALL_SECONDS and _preemptions() == preemptions:  # not just a busy CPU
             self._stalled_at = began
         self._on_disk, self._ids, self._has_changes = self._revision, ids, True
         return True
@@ -228,3 +238,8 @@ class Store:
         """Moves the times of a claim by `shift` seconds, but its end to at most one TTL from now."""
         claim = claim.shifted(shift)
         return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))
+
+
+def _preemptions() -> int:
+    """Returns how often the kernel has taken the CPU from this process while it could have run on."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_nivcsw

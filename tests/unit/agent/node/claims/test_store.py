@@ -1,6 +1,7 @@
 """Changes go to a log between two writes of the whole ledger. A restart must find the same claims either way."""
 
 import errno
+import itertools
 import os
 import random
 import threading
@@ -204,6 +205,7 @@ async def test_a_line_that_the_disk_cuts_off_grants_nothing(start, state, monkey
 
 async def test_after_a_stall_of_the_disk_threads_append(start, state, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
+    monkeypatch.setattr(store, "_preemptions", int)
     await grant(claims := start(), *"ab")
     append, threads = state.append_change, []
     monkeypatch.setattr(state, "append_change", lambda *line: threads.append(threading.get_ident()) or append(*line))
@@ -214,8 +216,28 @@ async def test_after_a_stall_of_the_disk_threads_append(start, state, monkeypatc
     assert (in_file(state), ids(start())) == ("a", "bcd")
 
 
+async def test_a_busy_cpu_is_not_taken_for_a_stall_of_the_disk(start, monkeypatch):
+    monkeypatch.setattr(store, "_STALL_SECONDS", -1)
+    monkeypatch.setattr(store, "_preemptions", itertools.count().__next__)
+    await grant(claims := start(), *"ab")
+    monkeypatch.delattr(trio.to_thread, "run_sync")
+    await grant(claims, "c")
+    assert ids(start()) == "abc"
+
+
+async def test_a_large_ledger_is_written_whole_less_often(start, state, monkeypatch):
+    monkeypatch.setattr(store, "_WHOLE_SECONDS", 100)
+    await grant(claims := start(), *"ab")
+    await claims._store.catch_up()
+    assert in_file(state) == "a"
+    monkeypatch.setattr(store, "_WHOLE_SECONDS", 0)
+    await claims._store.catch_up()
+    assert in_file(state) == "ab"
+
+
 async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
+    monkeypatch.setattr(store, "_preemptions", int)
     await grant(claims := start(), *"ab")
 
     async def cancelled(*_):
