@@ -29,7 +29,7 @@ from shoal.agent.api import caller as callers
 from shoal.agent.api.claims.owners import Owners
 from shoal.agent.api.claims.request import ReserveRequest
 from shoal.agent.api.claims.search import Search
-from shoal.agent.cluster.roster import _SENDER_SECONDS
+from shoal.agent.daemon.updates import _SENDER_SECONDS
 from shoal.agent.node.claims.section import pause_seconds
 from shoal.gossip import Settings, Vitals
 from shoal.gossip.simulator.cluster import Cluster
@@ -130,7 +130,7 @@ class Site:
         self.after(1 / LOADS_A_SECOND, self.renew_load)
 
     def count_senders(self):
-        """Sets the pause as `Roster.claim_senders` does: by the nodes that have published within two pauses."""
+        """Sets the pause as an agent does: by the nodes that have published within two pauses."""
         since = self.now - _SENDER_SECONDS - 2 * self.pause
         self.pause = pause_seconds(sum(at > since for at in self.sent_at.values()))
         self.after(10, self.count_senders)
