@@ -137,7 +137,7 @@ async def hold(given, directory, stack):
     ports = free_ports(given.nodes)
     agents = [stack.enter_context(Agent(directory, f"n{at}", port, ports[0])) for at, port in enumerate(ports)]
     await asyncio.gather(*(agent.knows(given.nodes) for agent in agents))
-    own, other, doomed = agents[0], agents[1], agents[-1]
+    own = agents[0]
     runtime = Runtime(await stack.enter_async_context(aio.Client(own.socket)))
     figures = {"claims": given.claims, "nodes": given.nodes, "load_before": os.getloadavg()[0]}
 
@@ -164,6 +164,8 @@ async def hold(given, directory, stack):
     figures |= {"start_s": round(time.monotonic() - began, 1), "refusals": runtime.refusals}
     figures["by_node"] = Counter(claim.node for claim in runtime.claims)
     tell(figures)
+    agents[1:] = sorted(agents[1:], key=lambda agent: figures["by_node"][agent.name])
+    *_, other, doomed = agents  # the two other nodes with most claims
 
     # A lease that is not renewed after a restart ends during one of the later steps.
     await note("idle", RENEWAL_SECONDS)
