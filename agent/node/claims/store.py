@@ -67,7 +67,8 @@ class Store:
         self._state = state
         self._clock = clock
         self._contents = contents
-        self._writing = trio.Lock()
+        self._writing: trio.Event | None = None
+        """The end of a thread's write. A lock would let its waiters go on only one in each turn of the loop."""
         self._revision = self._on_disk = 0
         self._unstored: dict[int, Claim] = {}
         self._ids: set[str] | None = None
@@ -98,7 +99,7 @@ class Store:
     def write_if_quick(self) -> None:
         """Stores a change for which nobody waits, if that needs no thread. Otherwise the store is left behind."""
         self.outdate()
-        if self._state is not None and not self._writing.locked():
+        if self._state is not None and self._writing is None:
             self._append(self._state)
 
     async def write_or_log(self, *, whole: bool = False) -> None:
@@ -116,12 +117,13 @@ class Store:
         if self._state is None:
             return
         self.outdate()
-        if not (whole or self._writing.locked()) and self._append(self._state):
-            return
         wanted = self._revision
-        async with self._writing:
-            if self._on_disk >= wanted or (not whole and self._append(self._state)):
-                return
+        while self._writing is not None and self._on_disk < wanted:
+            await self._writing.wait()
+        if self._on_disk >= wanted or (not whole and self._append(self._state)):
+            return
+        self._writing = written = trio.Event()
+        try:
             revision, ids = self._revision, self._ids
             change = None if whole else self._next_change()
             if change is None or not await trio.to_thread.run_sync(self._state.append_change, _CLAIMS, change):
@@ -131,6 +133,9 @@ class Store:
                 await trio.to_thread.run_sync(self._save, self._state, self._whole(contents))
                 self._whole_at = time.monotonic()
             self._on_disk, self._ids, self._has_changes = revision, ids, change is not None
+        finally:
+            self._writing = None
+            written.set()
 
     def close(self) -> None:
         """Writes the whole ledger if it has changed, because earlier releases do not read the log."""

@@ -235,6 +235,24 @@ async def test_a_large_ledger_is_written_whole_less_often(start, state, monkeypa
     assert in_file(state) == "ab"
 
 
+async def test_renewals_that_waited_for_a_thread_go_on_together(start):
+    await grant(claims := start(), *(names := "abcdefghijklmnopqrst"))
+    renewed, turns = [], 0
+
+    async def renew(claim_id):
+        renewed.append(await claims.renew(claim_id, 500.0))
+
+    async with trio.open_nursery() as nursery:
+        for claim_id in names:
+            nursery.start_soon(renew, claim_id)
+        await claims._store.write(whole=True)
+        while len(renewed) < len(names):
+            turns += 1
+            await trio.lowlevel.checkpoint()
+    assert turns <= 3
+    assert {claims.left(claim) for claim in start().ledger} == {500.0}
+
+
 async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start, monkeypatch):
     monkeypatch.setattr(store, "_STALL_SECONDS", -1)
     monkeypatch.setattr(store, "_preemptions", int)
