@@ -188,7 +188,7 @@ async def test_a_release_that_the_disk_refuses_is_written_when_it_can_be(claims,
 
 
 async def test_a_grant_that_was_taken_back_does_not_stay_on_disk(claims, disk, nursery):
-    """Another claim's write already included this grant when its caller was cancelled."""
+    """A write already included this grant when its caller was cancelled."""
     nursery.start_soon(claims.run)
     disk.turn = threading.Semaphore(0)
     for claim_id in "ab":
@@ -201,7 +201,7 @@ async def test_a_grant_that_was_taken_back_does_not_stay_on_disk(claims, disk, n
             disk.turn.release()
             await disk.until(lambda: disk.begun == ("a", "b", "c"))
             scope.cancel()
-    disk.turn.release(2)
+            disk.turn.release(2)  # the cancelled caller may be the one whose thread writes
     await disk.until(lambda: disk.stored == ("a", "b"))
     assert [claim.claim_id for claim in claims.ledger] == ["a", "b"]
 
