@@ -323,7 +323,7 @@ def test_shared_examples_and_repeated_requests_draw_nobody():
 
 
 @pytest.mark.parametrize(
-    ("size", "others", "node"), [(9000, 2, "a"), (9000, 3, "b"), (3000, 1, "b"), (500_000, 3, "a"), (500_000, 4, "b")]
+    ("size", "others", "node"), [(9000, 2, "a"), (9000, 3, "b"), (3000, 1, "b"), (500_000, 5, "a"), (500_000, 6, "b")]
 )
 def test_a_conversation_leaves_when_waiting_costs_more_than_reading_it_again(size, others, node):
     lab = Lab(a=0.001, b=0.001)
