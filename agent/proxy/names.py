@@ -61,8 +61,8 @@ def route_of(
         found = {"model": found.get("name")}
     if name := _name_in(policy, found):
         return NameRoute(name, request.target)
-    if is_read and path == "/api/version":  # ollama's clients need a real version, and any name may be the ollama
-        served = [each for each in policy.names if serves(each)] or policy.names[:1]
+    # ollama's clients need a real version, and any name may be the ollama.
+    if is_read and path == "/api/version" and (served := list(filter(serves, policy.names))):
         return NameRoute(served[0], request.target, others=served[1:])
     if is_read:
         _answer_for_all_names(policy, request.method, path, serves)
@@ -93,7 +93,11 @@ def _name_in(policy: ProxyPolicy, found: Mapping[str, Any]) -> str | None:
 
 
 def _name_of_model(policy: ProxyPolicy, model: str) -> str | None:
-    return policy.name_of(model) or policy.name_of(model.removesuffix(":latest"))  # as ollama lists it
+    if name := policy.name_of(model) or policy.name_of(model.removesuffix(":latest")):  # as ollama lists it
+        return name
+    # `--alias a,b=chat` defines two aliases, but some clients do call one model "provider,model".
+    first, comma, second = model.partition(",")
+    return policy.aliases.get(first) if comma and policy.aliases.get(first) == policy.aliases.get(second) else None
 
 
 def _fields_of(headers: Mapping[bytes, bytes], body: bytes | bytearray) -> tuple[Mapping[str, Any], str]:

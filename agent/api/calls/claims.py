@@ -125,7 +125,7 @@ async def claim(request: Request) -> Answer:
         request = request.api.request(claim, {**request.given, "requirement": str(naming)}, request.caller)
         asked = claim_request(request)
     if node.node_id != agent.node_id:
-        requests = request.api.coordinator.owners.requests_of(request.caller)
+        requests = request.api.coordinator.owners.requests_of(request.caller, node.node_id)
         async with contextlib.nullcontext() if request.caller.is_placed else requests.turn():
             return await _forward_claim(request, node, asked.demand)
     if arguments["generation"] not in (None, node.generation):

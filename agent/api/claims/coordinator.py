@@ -120,7 +120,8 @@ class Coordinator:
         if not (may_wait and (kind in self.waitlist.wait_groups or (kind in self._searching and is_plain))):
             self._searching.add(kind)
             try:
-                async with self.owners.requests_of(request.caller).turn(waits=bool(patience.seconds)) as queued:
+                requests = self.owners.requests_of(request.caller, request.named_node[1] if request.named_node else "")
+                async with requests.turn(waits=bool(patience.seconds)) as queued:
                     drivers = DriverWait(began + queued + CALL_SECONDS - WITHDRAW_SECONDS, patience.driver_seconds)
                     outcome = await self._search(request, drivers, waits=bool(patience.seconds))
             finally:

@@ -69,12 +69,13 @@ class Owners:
         """The amounts of the claims that await an answer, by node id and pool."""
         self.overloaded_until: float = -math.inf
         """Until this time, new requests wait, because renewals are behind."""
-        self._requests: WeakValueDictionary[int, RequestQueue] = WeakValueDictionary()
+        self._requests: WeakValueDictionary[tuple[int, str], RequestQueue] = WeakValueDictionary()
         self._run = run
         self._giving_back: dict[tuple[str, str], trio.Event] = {}
 
-    def requests_of(self, caller: Caller) -> RequestQueue:
-        return self._requests.setdefault(caller.uid, RequestQueue(lambda: self.overloaded_until))
+    def requests_of(self, caller: Caller, node_id: str) -> RequestQueue:
+        """Requests that name a node have a queue of their own, so that a node that hangs delays no other requests."""
+        return self._requests.setdefault((caller.uid, node_id), RequestQueue(lambda: self.overloaded_until))
 
     async def ask(self, node_id: str, call: str, arguments: Mapping[str, Any], caller: Caller) -> Answer:
         """Returns the answer of a node's agent. Raises its error, or TryAgain after `NODE_SECONDS`."""

@@ -180,3 +180,25 @@ async def test_a_lease_that_ends_while_its_node_is_silent_names_that_node(open_l
             books.release = lambda *_: slow_release()
             await claim.lost.wait()
         assert claim.lost_reason.endswith("cannot reach box")
+
+
+async def test_requests_for_a_node_that_hangs_do_not_delay_those_for_another(open_lab, monkeypatch):
+    monkeypatch.setattr(call_queue, "_SLOW_SECONDS", 1000)
+    async with open_lab(desk=0, hung=0, box=0) as lab, trio.open_nursery() as nursery:
+        asked, resumed, grant = [], trio.Event(), lab.books("hung").claim
+
+        async def hanging(*arguments):
+            asked.append(arguments)
+            await resumed.wait()
+            return await grant(*arguments)
+
+        async def claim(node, claim_id):
+            return await lab.call("desk", "claim", claim_id=claim_id, node=node, cpus=0.01)
+
+        monkeypatch.setattr(lab.books("hung"), "claim", hanging)
+        for number in range(call_queue.REQUESTS_AT_ONCE + 4):
+            nursery.start_soon(claim, "hung", f"a{number}")
+        await lab.until(lambda: len(asked) == call_queue.REQUESTS_AT_ONCE)
+        assert (await claim("box", "other"))["granted"]
+        assert len(asked) == call_queue.REQUESTS_AT_ONCE
+        resumed.set()

@@ -21,12 +21,14 @@ SMALL_CLUSTER = ["--nodes", "3", "--kills", "1", "--leaves", "1", "--labels", "1
 # Arguments of each script for a run of seconds. None for modules that other scripts import, for the packing, which has
 # its own test, for the soak, which `hostile/test_clients` runs, and for the failover, which waits a minute for Ray.
 SMALL = {
+    "actors.py": None,  # minutes
     "balancing.py": ["--seed", "1"],
     "claim_cycle.py": ["--cycles", "8"],
     "claim_gossip.py": ["4", "4"],
     "cluster.py": [*SMALL_CLUSTER, "--profile", "local"],
     "detect.py": ["1"],
     "fleet.py": None,
+    "freshness.py": ["simulated", "5", "--seconds", "2"],
     "gossip.py": ["--nodes", "4", "--rounds", "40"],
     "gpus.py": ["3", "1"],
     "jobs/exec_start.py": ["1"],
@@ -52,9 +54,11 @@ SMALL = {
     "slow_clients.py": ["50"],
     "soak.py": None,
     "socket_queries.py": ["5"],
+    "spawns.py": None,  # it prints a table, and a unit test runs its scene
     "staleness.py": None,  # minutes
     "start/agent_start.py": ["1"],
     "start/client_start.py": ["1"],
+    "supervisors.py": None,  # minutes
     "workers.py": ["20"],
 }
 SECONDS = 240

@@ -581,3 +581,14 @@ def test_the_retry_budget_has_a_burst_and_then_a_tenth_but_a_404_is_free():
     assert lab.balancer.choice.may_resend(other_name, 0)
     lab.status = {"a": 404, "b": 404}
     assert len(lab.asks(100)) == 200
+
+
+def test_a_broken_worker_of_a_web_site_is_ejected_although_no_page_is_asked_for_twice():
+    lab = Lab(good=0.01, broken=0.01)
+    lab.status["broken"], got = 500, []
+    for letters in itertools.product("abcdefghij", repeat=2):
+        head = h11.Request(method="GET", target=f"/{''.join(letters)}", headers=[("Host", "localhost")])
+        lab.end(delivery := lab.begin(traits_of("chat", None, head, b"")))
+        got.append(delivery.worker.node)
+    assert got.count("broken") <= 5
+    assert [worker.node for worker in lab.balancer.avoided(lab.now)] == ["broken"]

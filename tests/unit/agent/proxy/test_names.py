@@ -80,7 +80,14 @@ def test_a_body_is_parsed_once(monkeypatch, line, body):
 def test_ollamas_version_is_asked_of_the_names_that_have_workers():
     assert routed("GET /api/version", policy=PLAIN, serving=("chat", "coder")) == "chat /api/version coder"
     assert routed("GET /api/version", policy=PLAIN, serving=("coder",)) == "coder /api/version"
-    assert routed("GET /api/version", policy=PLAIN, serving=()) == "chat /api/version"
+    assert routed("GET /api/version", policy=PLAIN, serving=()).status == 404
+
+
+def test_a_model_with_a_comma_still_reaches_its_alias():
+    policy = policy_of(["chat", "coder"], alias="router,qwen=coder")
+    for model in ("router,qwen", "router", "qwen"):
+        assert routed("POST /v1/messages", {"model": model}, policy=policy) == "coder /v1/messages"
+    assert routed("POST /v1/messages", {"model": "router,other"}, policy=policy).status == 404
 
 
 def test_only_ollamas_show_may_have_its_model_as_name():
