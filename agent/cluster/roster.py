@@ -3,8 +3,8 @@
 When gossip reports a change, the roster rebuilds that node's `NodeRecord`, replaces the view, and informs the watchers,
 in one turn of trio's thread. So readers in any thread see a complete view, old or new.
 
-Vitals arrive every second, and books with each answer of another agent. Both are applied lazily: the next reader of
-`view` merges them.
+Vitals and claims arrive many times a second. Unless somebody watches them, they are applied lazily: the next reader of
+`view` merges the latest ones.
 
 `events` feeds it, and the API reads it through `daemon/handle`.
 """
@@ -63,7 +63,7 @@ class Roster:
         """`link`: returns the network class of the route to an address, and whether it is a fast cable."""
         self._link = link
         self._view = View.of((), here=here.hex())
-        # Members with newer vitals than in the view. The lock is for readers in other threads.
+        # Members with newer vitals or claims than in the view. The lock is for readers in other threads.
         self._pending: dict[str, Member] = {}
         self._heard: list[tuple[NodeRecord, bytes]] = []
         self._lock = threading.RLock()
@@ -89,14 +89,15 @@ class Roster:
         return self._view
 
     def _apply_pending(self) -> None:
-        pending, self._pending = self._pending, {}
-        for node_id, member in pending.items():
+        for node_id, member in self._pending.items():
             if (record := self._view.get(node_id)) is not None:
-                self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member)))
+                sections = self._sections.get(node_id)
+                claims = {} if sections is None else sections.claims(member)
+                self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member), **claims))
         for node, section in self._heard:
             if (usage := fields_of(SectionKind.CLAIMS, section).get("usage")) is not None:
                 self._put_usage(node, usage)
-        self._heard = []  # only now, so that readers in other threads wait for the lock
+        self._pending, self._heard = {}, []  # only now, so that readers in other threads wait for the lock
 
     def identity(self, here: bytes) -> None:
         """Handles a new generation or id of this node. Gossip reports these changes only for other nodes."""
@@ -117,9 +118,10 @@ class Roster:
             self._remove(change.node_id)
             self._publish_change(_event_name(change), node_id)
             return
-        if change.what is ChangeKind.VITALS and self._can_defer_vitals(node_id, member):
+        if self._can_defer(change, member):
             with self._lock:
                 self._pending[node_id] = member
+            self.subscriptions.skip(_event_name(change))
         else:
             self._rebuild(change, member)
         if change.what is ChangeKind.VITALS:
@@ -178,14 +180,13 @@ class Roster:
         with self._lock:
             self._view = self.view.remove(node_id)
 
-    def _can_defer_vitals(self, node_id: str, member: Member) -> bool:
-        """Returns True if new vitals can be deferred: no subscriber wants them, and the clock did not drift."""
-        sections = self._sections.get(node_id)
-        return (
-            sections is not None
-            and not sections.needs_update(member, self._epoch())
-            and not self.subscriptions.of_vitals
-        )
+    def _can_defer(self, change: Changed, member: Member) -> bool:
+        """Returns True for new claims or vitals that no subscriber wants, unless the vitals show a clock's drift."""
+        if (sections := self._sections.get(change.node_id.hex())) is None:
+            return False
+        if change.what is ChangeKind.VITALS:
+            return not sections.needs_update(member, self._epoch()) and not self.subscriptions.of_vitals
+        return change.section == SectionKind.CLAIMS and not change.again and not self.subscriptions.is_needed
 
     def section_heard(self, node: NodeRecord, section: bytes) -> None:
         """Notes the claims section that came with a node's answer. Its caller need not wait for the decoding."""

@@ -14,7 +14,7 @@ from typing import Any
 import attrs
 
 from ...capabilities.values.engines import LLAMA_CPP, LLAMA_SERVER, Engines
-from ...gossip.values.member import Member, SectionKind
+from ...gossip.values.member import Member, Section, SectionKind
 from ...placement.experience.history import History
 from ...placement.nodes.node_record import NO_NOTE, Schedulable, ScheduleNote
 from ...placement.nodes.runtimes import Runtime
@@ -39,6 +39,7 @@ SHIFT_SECONDS = 0.5
 _BASIC_RELEASE = "0.1."
 
 _OUTLIVING = (SectionKind.RUNTIMES, SectionKind.SCHEDULE, SectionKind.CLAIMS)
+_NO_CLAIMS: dict[str, Any] = {"usage": None, "gpus_taken": (), "reserved_mb": None}
 
 NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
 
@@ -73,15 +74,7 @@ class NodeSections:
 
         `unix`: the time of the agent's `Clock`. `epoch`: the seconds to add to trio's time to get that time.
         """
-        fields = self._fields(member)
-        usage: Usage | None = fields.get("usage")
-        if (
-            self.heard is not None
-            and self.heard[0] == member.generation
-            and (usage is None or usage.serial <= self.heard[1].serial)
-        ):
-            usage = self.heard[1]
-        fields |= {} if usage is None else usage_fields(usage)
+        fields = self._with_latest_usage(self._fields(member), member)
         self.reading, self.sources = fields.pop("clock", None), fields.pop("sources", NO_SOURCES)
         if self._has_drifted(member, epoch):
             self._shift, self.history = shift(member, self.reading, epoch), None
@@ -95,6 +88,23 @@ class NodeSections:
         fields["schedule_note"] = _local_note(note, epoch - self._shift)
         fields["engines"] = None if engines is None else _local_engines(engines, epoch - self._shift)
         return fields
+
+    def claims(self, member: Member) -> dict[str, Any]:
+        """Returns only the fields that follow from the claims of the member's current run; none before it sends any."""
+        section = member.sections.get(SectionKind.CLAIMS)
+        if section is None or section.generation < member.generation:
+            return {}
+        return self._with_latest_usage(_NO_CLAIMS | self._decode(SectionKind.CLAIMS, section), member)
+
+    def _with_latest_usage(self, fields: dict[str, Any], member: Member) -> dict[str, Any]:
+        usage: Usage | None = fields.get("usage")
+        if (
+            self.heard is not None
+            and self.heard[0] == member.generation
+            and (usage is None or usage.serial <= self.heard[1].serial)
+        ):
+            usage = self.heard[1]
+        return fields if usage is None else fields | usage_fields(usage)
 
     def needs_update(self, member: Member, epoch: float) -> bool:
         """Returns True if the member's new vitals changed its clock offset, and it has published times."""
@@ -116,16 +126,18 @@ class NodeSections:
                 continue
             # A section is empty if its owner replaced a forged section that it never published.
             is_valid = kind == SectionKind.RECORD or (section.generation >= member.generation and section.payload)
-            if kind not in DECODERS or not is_valid:
-                continue
-            version = (section.generation, section.version, section.digest)
-            cached = self._decoded.get(kind)
-            if cached is None or cached[0] != version:
-                cached = self._decoded[kind] = (version, fields_of(kind, section.payload))
-                if bad_name := cached[1].pop("bad_name", ""):
-                    self._on_bad_name(bad_name)
-            fields |= cached[1]
+            if kind in DECODERS and is_valid:
+                fields |= self._decode(kind, section)
         return fields
+
+    def _decode(self, kind: int, section: Section) -> dict[str, Any]:
+        version = (section.generation, section.version, section.digest)
+        cached = self._decoded.get(kind)
+        if cached is None or cached[0] != version:
+            cached = self._decoded[kind] = (version, fields_of(kind, section.payload))
+            if bad_name := cached[1].pop("bad_name", ""):
+                self._on_bad_name(bad_name)
+        return cached[1]
 
     def _of_last_run(self, kind: int, member: Member) -> dict[str, Any]:
         if kind not in member.awaited:  # a later run must not bring it back

@@ -3,6 +3,7 @@ import msgpack
 import pytest
 import structlog
 from shoal.agent.cluster.roster import Roster
+from shoal.agent.cluster.section_fields import DECODERS
 from shoal.agent.node.claims.section import encode_usage
 from shoal.agent.node.clock import ClockReading
 from shoal.agent.node.runtime_section import RuntimesPayload
@@ -685,3 +686,25 @@ def test_a_cordon_and_claims_of_the_last_run_stay_until_newer_news(table):
     table.roster.usage_heard(restarted, Usage(serial=1, claims=1))
     whole = table.show(ChangeKind.SECTION, section=SectionKind.SCHEDULE, awaited=())
     assert (whole.schedulable, whole.usage.claims) == (Schedulable.YES, 1)
+
+
+def test_claims_that_nobody_watches_are_decoded_once_when_the_view_is_read(table, monkeypatch):
+    table.show()
+    decoded, decode = [], DECODERS[SectionKind.CLAIMS]
+    monkeypatch.setitem(DECODERS, SectionKind.CLAIMS, lambda payload: decoded.append(payload) or decode(payload))
+    revision = table.roster.subscriptions.revision
+    for serial in range(1, 6):
+        claims = Section(7, serial, b"digest", encode_usage(Usage(serial=serial, claimed=(("memory", serial),))))
+        changed = member(THERE, sections={SectionKind.CLAIMS: claims})
+        table.roster.changed(Changed(THERE, ChangeKind.SECTION, SectionKind.CLAIMS), changed)
+    assert (decoded, table.roster.subscriptions.revision) == ([], revision + 5)
+    record = table.roster.view.get(THERE.hex())
+    assert (record.usage.serial, record.reserved_mb, len(decoded)) == (5, 5, 1)
+    table.roster.usage_heard(record, Usage(serial=9))
+    assert table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=6)), version=6).usage.serial == 9
+
+
+def test_a_claims_section_that_its_owner_has_emptied_leaves_the_view(table):
+    table.show()
+    assert table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=1 << 30, claims=3))).usage.claims == 3
+    assert table.publish(SectionKind.CLAIMS, b"", version=2).usage is None
