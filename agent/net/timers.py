@@ -55,7 +55,7 @@ class Timers:
         """Removes obsolete timers from the front of the heap, so that the sleeping task does not wake up for them."""
         while self._heap and is_obsolete(self._heap[0][2]):
             heapq.heappop(self._heap)
-        if self._heap and self._sleeping is not None:
+        if self._heap and self._sleeping is not None and self._sleeping.deadline != self._heap[0][0]:
             self._sleeping.deadline = self._heap[0][0]
 
     def near(self, seconds: float) -> float:

@@ -7,6 +7,9 @@ that their sender has heard, and a member that lacks such a version pulls it. An
 Changes coalesce while their owner waits for its rate limits. A version gets its number only when it is sent. Otherwise
 each sync would find a difference at every busy owner, and spread it by gossip.
 
+Waking up for each datagram costs a receiver CPU time. So owners that have just heard an update hold theirs until one
+gossip tick after it, and then send together, as a batch.
+
 Used by `Node`, `membership/apply`, and by `prober` and `responder` for the adverts.
 """
 
@@ -54,6 +57,8 @@ class DirectUpdates:
         """Time until which the byte budget is used up (a leaky bucket)."""
         self._cluster_busy_until = NEVER
         """The same for the updates of other nodes, at `UPDATES_A_SECOND`."""
+        self._batch_ends = self._my_batch_ends = NEVER
+        """When the next batch is due, and when the one that this node's unsent sections have joined is."""
         self._packet = b""
         self._receivers: list[Address] = []
         """The members that still have to get `_packet`."""
@@ -76,6 +81,7 @@ class DirectUpdates:
         me.unsent = {**me.unsent, kind: Section(me.claim.generation, version, items.digest_of(payload), payload)}
         self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
         if not self._is_scheduled:
+            self._my_batch_ends = self._batch_ends
             self.send_due(now)
 
     def send_due(self, now: float) -> None:
@@ -96,7 +102,8 @@ class DirectUpdates:
         A busy cluster delays it by at most one turn of every member, so no member can silence the others.
         """
         my_turn = min(self._cluster_busy_until, self._sent_at + self._round_seconds())
-        return max(self._sent_at + self._core.settings.gossip_tick, my_turn, self._budget_until - _BURST_SECONDS)
+        rested = self._sent_at + self._core.settings.gossip_tick
+        return max(rested, self._my_batch_ends, my_turn, self._budget_until - _BURST_SECONDS)
 
     def _round_seconds(self) -> float:
         return self._core.table.size / UPDATES_A_SECOND
@@ -129,6 +136,8 @@ class DirectUpdates:
         """Stores the sender's section if it is newer, without relaying it."""
         section = Section(sender.generation, update.version, items.digest_of(update.payload), update.payload)
         if self._sections.merge(SectionItem(sender.node_id, update.kind, section), now, relay=False):
+            if now >= self._batch_ends - _SLICE_SECONDS:
+                self._batch_ends = now + self._core.settings.gossip_tick
             busy_until = max(self._cluster_busy_until, now) + 1 / UPDATES_A_SECOND
             self._cluster_busy_until = min(busy_until, now + self._round_seconds())
             self._advertise(sender.node_id, update.kind, section, now)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Mapping
+from functools import lru_cache
 from hashlib import blake2b
 from types import MappingProxyType
 
@@ -32,6 +33,8 @@ NEVER = float("-inf")
 _LIVENESS = struct.Struct(">16sQIBB")
 _VERSION = struct.Struct(">BQI")
 _TRANSIENT = digest_of(TRANSIENT_MARK)
+# A member is read at each change of its claims, mostly with the same vitals as before.
+_unpack_vitals = lru_cache(maxsize=512)(Vitals.unpack)
 
 RoundTrip = tuple[float, float]
 """The smoothed round-trip time and its mean deviation, in seconds."""
@@ -150,7 +153,7 @@ class Entry:
             state=self.shown,
             since=self.shown_at,
             sections=MappingProxyType({**self.sections, **self.unsent}),
-            vitals=Vitals.unpack(self.vitals) if self.vitals is not None else None,
+            vitals=_unpack_vitals(self.vitals) if self.vitals is not None else None,
             vitals_at=self.vitals_at if known else None,
             began_at=self.began_at,
             udp_broken=self.udp_broken,

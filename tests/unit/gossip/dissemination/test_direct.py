@@ -64,6 +64,14 @@ def test_changes_within_a_tick_show_here_at_once_and_go_out_together(kit, among)
     ]
 
 
+def test_an_owner_joins_the_batch_of_the_update_that_it_has_just_heard(kit, among):
+    node = among(2)
+    node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
+    assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
+    node.receive(kit.gossip(3, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(3), 1.199)
+    assert len(sent(kit, node.wake(DUE, 1.2))) == 2
+
+
 def test_sections_that_do_not_fit_one_datagram_take_turns(kit, among):
     node = among(1)
     node.publish_directly(CLAIMS, b"first", 1.0)
@@ -130,7 +138,7 @@ def test_a_receiver_stores_the_newest_version_and_relays_only_an_advert(kit, amo
         update = items.pack_updates([Update(CLAIMS, version, payload)])
         assert kit.opened(node.receive(kit.gossip(2, update), kit.address(2), 1.0)) == []
     assert (node.member(kit.id(2)).sections[CLAIMS].payload, node.queued) == (b"new", 0)
-    ((message, _), _) = kit.opened(node.publish_directly(CLAIMS, b"mine", 1.1))
+    ((message, _), _) = kit.opened(node.publish_directly(CLAIMS, b"mine", 1.3))
     assert message.items.adverts == (Advert(kit.id(2), 1000, Head(CLAIMS, 2, items.digest_of(b"new"))),)
 
 
