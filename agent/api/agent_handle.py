@@ -67,6 +67,10 @@ class AgentHandle(Protocol):
         """The current view, including dead and left nodes. It is replaced before subscribers hear of a change."""
         ...
 
+    def record_of(self, node_id: str) -> NodeRecord | None:
+        """Returns `view.get(node_id)`, at a cost that does not depend on how busy the other nodes are."""
+        ...
+
     @property
     def operator_labels(self) -> Mapping[str, CapValue]:
         """The operator labels in effect: those from the configuration and from `labels_set`."""

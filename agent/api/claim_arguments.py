@@ -110,7 +110,8 @@ def naming_demand(arguments: Mapping[str, Any]) -> Demand:
 
 def target(request: Request) -> NodeRecord:
     """Returns the node that the call names; by default this one."""
-    return find_node(request.agent.view, request.arguments["node"] or request.agent.node_id)
+    agent, wanted = request.agent, request.arguments["node"] or request.agent.node_id
+    return agent.record_of(wanted) or find_node(agent.view, wanted)
 
 
 def check_ttl(request: Request, node: NodeRecord | None) -> None:
@@ -174,7 +175,7 @@ def is_owner(request: Request, held: Holding) -> bool:
 
 def may_adopt(request: Request) -> bool:
     """Returns True for a caller on this node, or on one that leaves its GPUs to this node."""
-    node = request.agent.view.get(request.caller.node)
+    node = request.agent.record_of(request.caller.node)
     return not request.caller.node or (node is not None and request.agent.node_id in node.gpu_owners)
 
 

@@ -226,7 +226,7 @@ async def answer(api: Api, sender: bytes, body: bytes, heard: Heard | None = Non
     node = sender.hex()
     try:
         result = await _run(api, node, message := _message(body))
-        match message.get("books"), api.agent.view.get(node):
+        match message.get("books"), api.agent.record_of(node):
             case [int(generation), bytes(section)], NodeRecord() as record if heard and generation == record.generation:
                 heard(record, section)
             case _:

@@ -65,7 +65,7 @@ class Roster:
         self._view = View.of((), here=here.hex())
         # Members with newer vitals or claims than in the view. The lock is for readers in other threads.
         self._pending: dict[str, Member] = {}
-        self._heard: list[tuple[NodeRecord, bytes]] = []
+        self._heard: dict[str, list[tuple[NodeRecord, bytes]]] = {}
         self._lock = threading.RLock()
         self.subscriptions: Subscriptions = Subscriptions()
         self.large: trio.Event = trio.Event()
@@ -85,19 +85,27 @@ class Roster:
     def view(self) -> View:
         if self._pending or self._heard:
             with self._lock:
-                self._apply_pending()
+                for node_id in [*self._pending, *self._heard]:
+                    self._apply_pending(node_id)
         return self._view
 
-    def _apply_pending(self) -> None:
-        for node_id, member in self._pending.items():
-            if (record := self._view.get(node_id)) is not None:
-                sections = self._sections.get(node_id)
-                claims = {} if sections is None else sections.claims(member)
-                self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member), **claims))
-        for node, section in self._heard:
+    def record_of(self, node_id: str) -> NodeRecord | None:
+        """Returns `view.get(node_id)`, without the work of bringing all other nodes up to date."""
+        with self._lock:
+            self._apply_pending(node_id)
+            return self._view.get(node_id)
+
+    def _apply_pending(self, node_id: str) -> None:
+        member, record = self._pending.get(node_id), self._view.get(node_id)
+        if member is not None and record is not None:
+            sections = self._sections.get(node_id)
+            claims = {} if sections is None else sections.claims(member)
+            self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member), **claims))
+        for node, section in self._heard.get(node_id, ()):
             if (usage := fields_of(SectionKind.CLAIMS, section).get("usage")) is not None:
                 self._put_usage(node, usage)
-        self._pending, self._heard = {}, []  # only now, so that readers in other threads wait for the lock
+        self._pending.pop(node_id, None)  # only now, so that readers in other threads wait for the lock
+        self._heard.pop(node_id, None)
 
     def identity(self, here: bytes) -> None:
         """Handles a new generation or id of this node. Gossip reports these changes only for other nodes."""
@@ -191,12 +199,12 @@ class Roster:
     def section_heard(self, node: NodeRecord, section: bytes) -> None:
         """Notes the claims section that came with a node's answer. Its caller need not wait for the decoding."""
         with self._lock:
-            self._heard.append((node, section))
+            self._heard.setdefault(node.node_id, []).append((node, section))
 
     def usage_heard(self, node: NodeRecord, usage: Usage) -> None:
         """Puts a usage into the view ahead of gossip, if it is newer. Watchers get the event when gossip brings it."""
         with self._lock:
-            self._apply_pending()
+            self._apply_pending(node.node_id)
             self._put_usage(node, usage)
 
     def _put_usage(self, node: NodeRecord, usage: Usage) -> None:

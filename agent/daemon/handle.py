@@ -105,6 +105,9 @@ class RunningAgent:
     def view(self) -> View:
         return self._parts.roster.view
 
+    def record_of(self, node_id: str) -> NodeRecord | None:
+        return self._parts.roster.record_of(node_id)
+
     @property
     def operator_labels(self) -> Mapping[str, CapValue]:
         return self._parts.own_record.operator_labels

@@ -211,7 +211,7 @@ class AgentParts:
 
     def usage_changed(self, usage: Usage) -> None:
         """Puts this node's new books into its view at once, and into gossip soon."""
-        here = self.roster.view.get(self.roster.view.here)
+        here = self.roster.record_of(self.node.identity.node_id.hex())
         self.usage.offer(usage)
         if here is not None:
             self.roster.usage_heard(here, usage)

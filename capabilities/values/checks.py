@@ -198,7 +198,7 @@ def row_of(known: Mapping[str, Check], required: int | None = None) -> Check:
         if len(items) < needed:
             raise ValueRefused(path, f"a list of at least {needed} fields", len(items))
         pairs = zip(known.items(), items, strict=False)
-        return {name: check(item, f"{path}.{name}") for (name, check), item in pairs}
+        return {name: check.run(item, f"{path}.{name}") for (name, check), item in pairs}
 
     return Check(check, {"type": "array", "minItems": needed})
 

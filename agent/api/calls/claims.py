@@ -228,7 +228,7 @@ def note_process(request: Request, held: Claim) -> None:
 
 def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None, time_s: float | None) -> str:
     """Returns why this node takes no work with this requirement and time limit now; empty if it does."""
-    here = agent.view.get(agent.node_id)
+    here = agent.record_of(agent.node_id)
     if here is None:
         return "this node is not in its own member list yet"
     if here.state.is_gone:

@@ -698,7 +698,9 @@ def test_claims_that_nobody_watches_are_decoded_once_when_the_view_is_read(table
         changed = member(THERE, sections={SectionKind.CLAIMS: claims})
         table.roster.changed(Changed(THERE, ChangeKind.SECTION, SectionKind.CLAIMS), changed)
     assert (decoded, table.roster.subscriptions.revision) == ([], revision + 5)
-    record = table.roster.view.get(THERE.hex())
+    assert (table.roster.record_of(HERE.hex()), decoded) == (None, [])
+    record = table.roster.record_of(THERE.hex())
+    assert table.roster.view.get(THERE.hex()) is record
     assert (record.usage.serial, record.reserved_mb, len(decoded)) == (5, 5, 1)
     table.roster.usage_heard(record, Usage(serial=9))
     assert table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=6)), version=6).usage.serial == 9
