@@ -47,7 +47,10 @@ LIMITS = {
         "retry budget for 5xx and 429": (
             "for each name, a burst of {choice.RETRY_BURST}, and then one in {choice.REQUESTS_A_RETRY} requests"
         ),
-        "statistics": "for the {choice.MAX_KINDS} most recently used combinations of name, route, model and `stream`",
+        "statistics": (
+            "for the {choice.MAX_KINDS} most recently used combinations of name, route, model and `stream`. For"
+            " requests other than inference, failures are counted by name alone"
+        ),
         "remembered conversation prefixes": (
             "{conversations.REMEMBERED}, each of up to {conversations._MESSAGES} messages in the first"
             " {conversations._SEARCHED_BYTES:bytes} of a body"
@@ -75,8 +78,8 @@ LIMITS = {
             "{usage.MAX_CLAIMS}; one user, from one node, gets at most half of the slots that others have left"
         ),
         "new requests for claims that an agent runs at a time": (
-            "{call_queue.REQUESTS_AT_ONCE} for each user. Further ones wait, and get `busy` after"
-            " {call_queue._START_SECONDS:time} unless they have a `wait`"
+            "{call_queue.REQUESTS_AT_ONCE} for each user, and as many for each node that the user's requests name."
+            " Further ones wait, and get `busy` after {call_queue._START_SECONDS:time} unless they have a `wait`"
         ),
         "renewals and releases that an agent sends at a time": "{call_queue.AT_ONCE} to each node",
         "copies of a group": "{options.MAX_COUNT}",
