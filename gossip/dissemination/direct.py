@@ -7,8 +7,8 @@ that their sender has heard, and a member that lacks such a version pulls it. An
 Changes coalesce while their owner waits for its rate limits. A version gets its number only when it is sent. Otherwise
 each sync would find a difference at every busy owner, and spread it by gossip.
 
-Waking up for each datagram costs a receiver CPU time. So owners that have just heard an update hold theirs until one
-gossip tick after it, and then send together, as a batch.
+Waking up for each datagram costs a receiver CPU time. So owners that have just heard an update hold their claims until
+one gossip tick after it, and then send together, as a batch. Workers are not held, because requests follow them.
 
 Used by `Node`, `membership/apply`, and by `prober` and `responder` for the adverts.
 """
@@ -21,7 +21,7 @@ from ..state.core import Core
 from ..state.entry import NEVER
 from ..state.rate_limits import put_bounded
 from ..values.effects import ChangeKind, Purpose
-from ..values.member import Address, Section, State
+from ..values.member import Address, Section, SectionKind, State
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import DATAGRAM_BYTES, PAYLOAD_BYTES
@@ -57,7 +57,7 @@ class DirectUpdates:
         """Time until which the byte budget is used up (a leaky bucket)."""
         self._cluster_busy_until = NEVER
         """The same for the updates of other nodes, at `UPDATES_A_SECOND`."""
-        self._batch_ends = self._my_batch_ends = NEVER
+        self._batch_ends = self._held_until = NEVER
         """When the next batch is due, and when the one that this node's unsent sections have joined is."""
         self._packet = b""
         self._receivers: list[Address] = []
@@ -80,20 +80,28 @@ class DirectUpdates:
         version = 1 if held is None else held.version + 1
         me.unsent = {**me.unsent, kind: Section(me.claim.generation, version, items.digest_of(payload), payload)}
         self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
-        if not self._is_scheduled:
-            self._my_batch_ends = self._batch_ends
-            self.send_due(now)
+        if kind != SectionKind.CLAIMS:
+            self._held_until = NEVER
+        elif not self._is_scheduled:
+            self._held_until = self._batch_ends
+        if not self._receivers:
+            self._send(now)
 
     def send_due(self, now: float) -> None:
-        """Handles the timer: begins a fan-out if one is due, and sends its next slice."""
+        """Handles the timer."""
+        self._is_scheduled = False
+        self._send(now)
+
+    def _send(self, now: float) -> None:
+        """Begins a fan-out if one is due, sends its next slice, and sets the timer for what is left."""
         core = self._core
         if core.me.unsent and not self._receivers and now >= self._due() and not core.checking_identity:
             self._begin(now)
         for address in self._receivers[:_SLICE]:
             core.send(self._packet, address)
         del self._receivers[:_SLICE]
-        self._is_scheduled = bool(self._receivers or core.me.unsent)
-        if self._is_scheduled:
+        if (self._receivers or core.me.unsent) and not self._is_scheduled:
+            self._is_scheduled = True
             core.wake(Purpose.UPDATE, _SLICE_SECONDS if self._receivers else max(self._due() - now, _SLICE_SECONDS))
 
     def _due(self) -> float:
@@ -102,8 +110,7 @@ class DirectUpdates:
         A busy cluster delays it by at most one turn of every member, so no member can silence the others.
         """
         my_turn = min(self._cluster_busy_until, self._sent_at + self._round_seconds())
-        rested = self._sent_at + self._core.settings.gossip_tick
-        return max(rested, self._my_batch_ends, my_turn, self._budget_until - _BURST_SECONDS)
+        return max(self._sent_at + 1 / UPDATES_A_SECOND, self._held_until, my_turn, self._budget_until - _BURST_SECONDS)
 
     def _round_seconds(self) -> float:
         return self._core.table.size / UPDATES_A_SECOND

@@ -50,13 +50,13 @@ def test_each_alive_member_gets_an_update_once_and_nothing_is_queued(kit, among,
     assert node.publish_directly(CLAIMS, b"one", 2.0) == []
 
 
-def test_changes_within_a_tick_show_here_at_once_and_go_out_together(kit, among):
+def test_changes_in_quick_succession_show_here_at_once_and_go_out_together(kit, among):
     node = among(1)
     node.publish_directly(CLAIMS, b"one", 1.0)
     table_hash = node._core.table.hash
-    effects = [*node.publish_directly(CLAIMS, b"two", 1.05), *node.publish_directly(RUNTIMES, b"web", 1.1)]
-    effects += node.publish_directly(CLAIMS, b"three", 1.15)
-    assert (sent(kit, effects), waits(effects)) == ([], [pytest.approx(0.15)])
+    effects = [*node.publish_directly(CLAIMS, b"two", 1.005), *node.publish_directly(RUNTIMES, b"web", 1.01)]
+    effects += node.publish_directly(CLAIMS, b"three", 1.015)
+    assert (sent(kit, effects), waits(effects)) == ([], [pytest.approx(0.02)])
     assert sum(isinstance(effect, Changed) for effect in effects) == 3
     assert (node.me.sections[CLAIMS].payload, node._core.table.hash) == (b"three", table_hash)
     assert sent(kit, node.wake(DUE, 1.2)) == [
@@ -72,11 +72,20 @@ def test_an_owner_joins_the_batch_of_the_update_that_it_has_just_heard(kit, amon
     assert len(sent(kit, node.wake(DUE, 1.2))) == 2
 
 
+def test_a_change_of_workers_waits_for_no_batch_and_takes_the_claims_along(kit, among):
+    node = among(1)
+    node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
+    assert sent(kit, node.publish_directly(CLAIMS, b"mine", 1.05)) == []
+    ((updates, _),) = sent(kit, node.publish_directly(RUNTIMES, b"withdrawn", 1.06))
+    assert [update.kind for update in updates] == [CLAIMS, RUNTIMES]
+    assert node.wake(DUE, 1.2) == []
+
+
 def test_sections_that_do_not_fit_one_datagram_take_turns(kit, among):
     node = among(1)
     node.publish_directly(CLAIMS, b"first", 1.0)
     for kind in (RUNTIMES, CLAIMS):
-        node.publish_directly(kind, Random(kind).randbytes(LARGEST_SPREAD), 1.1)
+        node.publish_directly(kind, Random(kind).randbytes(LARGEST_SPREAD), 1.01)
     effects = [*node.wake(DUE, 1.25), *node.wake(DUE, 1.5)]
     assert [[update.kind for update in updates] for updates, _ in sent(kit, effects)] == [[RUNTIMES], [CLAIMS]]
     assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) <= DATAGRAM_BYTES
@@ -85,9 +94,9 @@ def test_sections_that_do_not_fit_one_datagram_take_turns(kit, among):
 def test_an_unsent_update_overwrites_no_later_section_and_survives_a_new_generation(among):
     node = among(1)
     node.publish_directly(CLAIMS, b"one", 1.0)
-    node.publish_directly(CLAIMS, b"two", 1.1)
-    node.publish(CLAIMS, b"one", 1.1)
-    node.publish_directly(RUNTIMES, b"web", 1.1)
+    node.publish_directly(CLAIMS, b"two", 1.01)
+    node.publish(CLAIMS, b"one", 1.01)
+    node.publish_directly(RUNTIMES, b"web", 1.01)
     node.take_new_id(1.15)
     node.wake(DUE, 1.2)
     assert {kind: held.payload for kind, held in node._core.me.sections.items()} == {CLAIMS: b"one", RUNTIMES: b"web"}
