@@ -56,6 +56,9 @@ class FakeBackend:
         self.log = []
         self.gate = trio.Event()
 
+    def record_of(self, node_id):
+        return self.view.get(node_id)
+
     @property
     def gpus(self):
         return devices_in(self.view.get(self.node_id).capabilities.devices)

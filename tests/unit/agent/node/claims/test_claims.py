@@ -201,7 +201,8 @@ async def test_a_grant_that_was_taken_back_does_not_stay_on_disk(claims, disk, n
             disk.turn.release()
             await disk.until(lambda: disk.begun == ("a", "b", "c"))
             scope.cancel()
-            disk.turn.release(2)  # the cancelled caller may be the one whose thread writes
+            # The cancelled caller may be the one whose thread writes, and a periodic write may come before it ends.
+            disk.turn.release(100)
     await disk.until(lambda: disk.stored == ("a", "b"))
     assert [claim.claim_id for claim in claims.ledger] == ["a", "b"]
 
