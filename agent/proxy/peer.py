@@ -43,9 +43,9 @@ class HttpPeer:
         self, connection: socket.socket, broken: type[CallerGone | WorkerBroke], patience_s: float = math.inf
     ) -> None:
         self.http: h11.Connection = h11.Connection(h11.SERVER if broken is CallerGone else h11.CLIENT, HEAD_BYTES)
-        self.heard_at: float = trio.current_time()
         self._socket, self._broken, self._patience_s = guard_socket(connection), broken, patience_s
         self._failure = ""
+        self._heard_at, self._has_news = trio.current_time(), False
         connection.setblocking(False)
         with contextlib.suppress(OSError):  # it is reset already, as its first use will tell
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -66,8 +66,14 @@ class HttpPeer:
                 raise self._broken(f"broke the connection ({error.strerror})") from None
             if not data and self._failure:
                 raise self._broken(self._failure)
-            self.heard_at = trio.current_time()
+            self._has_news = True
             return data
+
+    def quiet_seconds(self, now: float) -> float:
+        """Returns the time since this method last found new bytes. Ask it regularly: `receive` reads no clock."""
+        if self._has_news:
+            self._heard_at, self._has_news = now, False
+        return now - self._heard_at
 
     async def next_event(self) -> object:
         """Returns the next event of h11. Raises h11.RemoteProtocolError too."""
@@ -82,10 +88,9 @@ class HttpPeer:
         await self.write(b"".join([self.http.send(event) or b"" for event in events]))
 
     async def write(self, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
+        while data:
             try:
-                rest = rest[self._socket.send(rest) :]
+                data = data[self._socket.send(data) :]
             except BlockingIOError:
                 with trio.move_on_after(self._patience_s) as waiting:
                     await trio.lowlevel.wait_writable(self._socket)

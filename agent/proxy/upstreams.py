@@ -131,8 +131,9 @@ class Upstreams:
                 self.report(f"{upstream.name}: no longer avoids {upstream}")
 
     def _break_lost(self) -> None:
+        now = trio.current_time()
         for worker, (upstream, scope) in self._connections.items():
-            if self.balancer.is_lost(upstream) and trio.current_time() - worker.heard_at >= QUIET_SECONDS:
+            if worker.quiet_seconds(now) >= QUIET_SECONDS and self.balancer.is_lost(upstream):
                 scope.cancel()
 
     async def _dial(self, upstream: Upstream) -> None:

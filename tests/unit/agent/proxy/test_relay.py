@@ -1,5 +1,6 @@
 """The proxy on real sockets, without an agent. Each test plays both the caller and the workers, byte by byte."""
 
+import contextlib
 import errno
 import itertools
 import json
@@ -247,6 +248,15 @@ async def test_the_connection_to_a_dead_node_breaks_only_after_a_silence(rig, mo
     assert b"two" in await read(caller, b"two")
     monkeypatch.setattr(upstreams, "QUIET_SECONDS", 0.01)
     assert await read(caller) == b""
+
+
+async def test_a_silence_counts_from_the_look_that_found_the_last_bytes():
+    ours, theirs = socket.socketpair()
+    with theirs, contextlib.closing(HttpPeer(ours, WorkerBroke)) as worker:
+        now = trio.current_time()
+        theirs.send(b"token")
+        await worker.receive()
+        assert [round(worker.quiet_seconds(now + each)) for each in (5, 6, 8)] == [0, 1, 3]
 
 
 @pytest.mark.parametrize(
