@@ -90,11 +90,11 @@ def source(origin: TableRow | None, *, here: bool = True) -> str:
         return "detected"
     text = origin["source"]
     if origin["uid"] is not None:
-        text += f" by {_user(origin['uid'])}" if here else f" by uid {origin['uid']} on that node"
+        text += f" by {user_name(origin['uid'])}" if here else f" by uid {origin['uid']} on that node"
     return printable(text if origin["detected"] is None else f"{text}; detected: {printable(origin['detected'])}")
 
 
-def _user(uid: int) -> str:
+def user_name(uid: int) -> str:
     """Returns the name of the local user with this uid, or `uid N` if there is no such user."""
     import pwd
 

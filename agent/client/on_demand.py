@@ -22,6 +22,8 @@ LOAD_FAILED = "shoal.load_failed"  # present from a failed load until one succee
 # Of a proxy's note.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"
+# The name that Linux shows for the thread that publishes a proxy's notes. An older proxy has no such thread.
+NOTES_THREAD = b"shoal-notes"
 
 
 class Phase(enum.StrEnum):

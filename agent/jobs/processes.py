@@ -47,6 +47,10 @@ def _all_pids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()] if sys.platform == "linux" else []
 
 
+def all_processes() -> dict[int, ProcessEntry]:
+    return {pid: entry for pid in _all_pids() if (entry := _entry(pid)) is not None}
+
+
 def fingerprint(pid: int) -> str:
     """Returns a text that no other process of this machine has had, also before a reboot; "" if the process is dead."""
     entry = _entry(pid)
@@ -73,9 +77,8 @@ def descendants(without: Container[int] = ()) -> dict[int, ProcessEntry]:
     A queue is left out too. A job that submits the next one may have started it, and it must outlive that job.
     """
     children: dict[int, list[tuple[int, ProcessEntry]]] = {}
-    for pid in _all_pids():
-        if (entry := _entry(pid)) is not None:
-            children.setdefault(entry.parent, []).append((pid, entry))
+    for pid, entry in all_processes().items():
+        children.setdefault(entry.parent, []).append((pid, entry))
     found = [child for child in children.pop(os.getpid(), ()) if child[0] not in without and not _is_queue(child[0])]
     for pid, _ in found:
         found.extend(children.pop(pid, ()))  # a breadth-first walk

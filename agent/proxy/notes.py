@@ -7,10 +7,11 @@ import secrets
 import threading
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from ..client.client import Client
-from ..client.on_demand import note_labels
+from ..client.on_demand import NOTES_THREAD, note_labels
 from ..client.protocol import RESTART_SECONDS
 from ..client.worker_labels import AVOIDED_WORKER, WHY
 from ..errors import ShoalError, Unreachable
@@ -67,6 +68,8 @@ class Notes:
         self._thread.join(_CLOSE_SECONDS)
 
     def _run(self) -> None:
+        with contextlib.suppress(OSError):  # only Linux has this file
+            Path("/proc/thread-self/comm").write_bytes(NOTES_THREAD)
         published: dict[_ProxyNote, contextlib.ExitStack] = {}
         missing_since: dict[_ProxyNote, float] = {}
         while published or not self._is_closed:

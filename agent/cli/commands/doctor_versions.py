@@ -9,7 +9,7 @@ import contextlib
 import getpass
 import shlex
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from ....capabilities.record.features import is_older, lacks
 from ....capabilities.values.phrases import and_more
@@ -19,6 +19,7 @@ from ...client.values import Worker
 from ...client.worker_labels import IDLE, VERSION, text_label
 from ...errors import UnknownCall
 from ..installing.unit import UserUnit
+from .doctor_proxies import check_proxies
 
 # The last release that does not tell its version.
 _LAST_UNTOLD = "0.6.0"
@@ -37,21 +38,16 @@ def check_versions(shoal: Client) -> Iterator[tuple[str, str, str]]:
     with contextlib.suppress(UnknownCall):  # an agent that knows no workers
         supervisors = shoal.workers().supervisors
         yield from _older_supervisors(shoal, supervisors, units)
-        yield from _unaware_of_demand(supervisors, running)
+        yield from _unaware_of_demand(supervisors)
 
 
-def _unaware_of_demand(
-    supervisors: Sequence[Worker], units: Mapping[str, str | None]
-) -> Iterator[tuple[str, str, str]]:
-    """`units`: the running releases of this user's units, by name."""
+def _unaware_of_demand(supervisors: Sequence[Worker]) -> Iterator[tuple[str, str, str]]:
     on_demand = {(each.name, each.user) for each in supervisors if IDLE in each.labels}
     for each in supervisors:
         if (each.name, each.user) in on_demand and lacks(text_label(each.labels, VERSION) or _LAST_UNTOLD, "idle"):
             what = f"the standby of {each.name} on {each.node} has no --idle; after a takeover it would never sleep"
             yield "warning", what, f"upgrade {each.node}, and run the same `shoal supervise` command there"
-    for name, version in units.items() if on_demand else ():
-        if name.startswith("shoal-proxy-") and version is not None and lacks(version or _LAST_UNTOLD, "idle"):
-            yield "warning", f"{name} runs a release that wakes no on-demand service", f"run `{_RESTART} {name}`"
+    yield from check_proxies({name for name, _ in on_demand})
 
 
 def _older_supervisors(

@@ -125,14 +125,13 @@ def test_an_on_demand_service_makes_older_standbys_and_proxies_a_warning(agent, 
     def supervisor(name, node, **labels):
         return Worker(name, "s", "-", node, user="bob", labels={f"shoal.{key}": it for key, it in labels.items()})
 
-    unit = SimpleNamespace(name="shoal-proxy-chat", running_version=lambda: "0.7.0")
-    monkeypatch.setattr(doctor_versions.UserUnit, "all_installed", lambda: [unit])
+    monkeypatch.setattr(doctor_versions, "check_proxies", lambda names: [("warning", each, "") for each in names])
     agent.supervisors = [supervisor("chat", "b", version="0.7.0"), supervisor("web", "b", version="0.7.0")]
     assert "warning" not in doctor("versions").text
     agent.supervisors.append(supervisor("chat", "a", version="0.8.0", idle=600))
     standby, proxy = (line for line in doctor("versions").text.splitlines() if line.startswith("warning"))
     assert "the standby of chat on b" in standby
-    assert "`systemctl --user restart shoal-proxy-chat`" in proxy
+    assert proxy.startswith("warning: chat |")
 
 
 def test_only_serving_workers_on_their_own_node_are_dialled(agent, doctor):
