@@ -46,7 +46,8 @@ def test_the_doctor_names_older_proxies_however_they_were_started(agents, direct
         return start(release, INSTALLED_FLAG, str(folder))
 
     def findings(*on_demand):
-        return sorted(f"{what} | {todo}" for _, what, todo in check_proxies(set(on_demand)) if name in what)
+        found = check_proxies({(each, user) for each in on_demand})
+        return sorted(f"{what} | {todo}" for _, what, todo in found if name in what)
 
     name, user = f"chat-{secrets.token_hex(4)}", getpass.getuser()  # other tests have older proxies too
     words = ["--socket", str(agents("desk").start().ready().socket), "proxy", "web", name, "--listen", "0"]

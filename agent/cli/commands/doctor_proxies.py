@@ -6,6 +6,7 @@ A release before 0.8 tells nobody of its proxy, and an upgrade has replaced its 
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import re
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from pathlib import Path
 from ...client.on_demand import NOTES_THREAD
 from ...jobs import INSTALLED_FLAG
 from ...jobs.processes import all_processes, proc_file
+from ..command import command_of
 from ..entry import split_leading
 from ..output import user_name
 
@@ -25,20 +27,20 @@ _UNIT = re.compile(r"shoal-proxy-[\w.-]+", re.ASCII)
 _SERVING_THREADS = 4
 
 
-def check_proxies(on_demand: AbstractSet[str]) -> Iterator[tuple[str, str, str]]:
-    """Takes the names that run on demand. Yields the level, the text and the next step of each finding."""
+def check_proxies(on_demand: AbstractSet[tuple[str, str | None]]) -> Iterator[tuple[str, str, str]]:
+    """Takes each on-demand service's name and user. Yields the level, the text and the next step of each finding."""
     for pid, process in all_processes().items() if on_demand else ():
         words = _shoal_arguments(pid)
         if not words or not _serves_without_notes(pid):
             continue
         with contextlib.suppress(OSError):  # the process has ended
             user = user_name(Path(f"/proc/{pid}").stat().st_uid)
-            unit, command = Path(words[-1]).name, split_leading(words)[1]
+            unit = Path(words[-1]).name
             # A unit's line does not show its names. A proxy whose parent has ended only drains.
             if words[0] == INSTALLED_FLAG and _UNIT.fullmatch(unit) and _shoal_arguments(process.parent) == words:
                 what = f"{unit} of {user} runs a release that wakes no on-demand service"
                 yield "warning", what, f"run `systemctl --user restart {unit}` as {user}"
-            elif command[:1] == ["proxy"] and (names := sorted(on_demand & set(command[1:]))):
+            elif names := [service[0] for service in _served_by(words, user) if service in on_demand]:
                 what = f"the proxy of {user} in process {pid} runs a release that cannot wake {', '.join(names)}"
                 yield "warning", what, "end that process, and start the proxy again with this release"
 
@@ -47,6 +49,18 @@ def _shoal_arguments(pid: int) -> list[str]:
     """Returns nothing for another program."""
     if line := _SHOAL.fullmatch(proc_file(pid, "cmdline")):
         return os.fsdecode(line[1]).split("\0")
+    return []
+
+
+def _served_by(words: list[str], owner: str) -> list[tuple[str, str]]:
+    """Returns the name and user of each service of a `shoal proxy` with these arguments; nothing for other commands."""
+    command = split_leading(words)[1]
+    if command[:1] == ["proxy"]:
+        # The parser reports a wrong line and exits, but this line is another program's.
+        lost = io.StringIO()
+        with contextlib.suppress(SystemExit), contextlib.redirect_stdout(lost), contextlib.redirect_stderr(lost):
+            options = command_of("proxy").parser("proxy").parse(command[1:])
+            return [(name, options.user or owner) for name in options.names]
     return []
 
 

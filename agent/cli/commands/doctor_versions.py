@@ -47,7 +47,7 @@ def _unaware_of_demand(supervisors: Sequence[Worker]) -> Iterator[tuple[str, str
         if (each.name, each.user) in on_demand and lacks(text_label(each.labels, VERSION) or _LAST_UNTOLD, "idle"):
             what = f"the standby of {each.name} on {each.node} has no --idle; after a takeover it would never sleep"
             yield "warning", what, f"upgrade {each.node}, and run the same `shoal supervise` command there"
-    yield from check_proxies({name for name, _ in on_demand})
+    yield from check_proxies(on_demand)
 
 
 def _older_supervisors(

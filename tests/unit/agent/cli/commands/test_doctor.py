@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli import entry
 from shoal.agent.cli.commands import doctor as command
-from shoal.agent.cli.commands import doctor_ssh, doctor_versions
+from shoal.agent.cli.commands import doctor_proxies, doctor_ssh, doctor_versions
 from shoal.agent.client.service_status import ServiceStatus
 from shoal.agent.client.values import Worker, Workers
 from shoal.agent.errors import UnknownCall
@@ -125,13 +125,28 @@ def test_an_on_demand_service_makes_older_standbys_and_proxies_a_warning(agent, 
     def supervisor(name, node, **labels):
         return Worker(name, "s", "-", node, user="bob", labels={f"shoal.{key}": it for key, it in labels.items()})
 
-    monkeypatch.setattr(doctor_versions, "check_proxies", lambda names: [("warning", each, "") for each in names])
+    monkeypatch.setattr(doctor_versions, "check_proxies", lambda found: [("warning", *each) for each in found])
     agent.supervisors = [supervisor("chat", "b", version="0.7.0"), supervisor("web", "b", version="0.7.0")]
     assert "warning" not in doctor("versions").text
     agent.supervisors.append(supervisor("chat", "a", version="0.8.0", idle=600))
     standby, proxy = (line for line in doctor("versions").text.splitlines() if line.startswith("warning"))
     assert "the standby of chat on b" in standby
-    assert proxy.startswith("warning: chat |")
+    assert proxy == "warning: chat | bob"
+
+
+@pytest.mark.parametrize(
+    ("line", "services"),
+    [
+        ("-o json proxy chat --allow-host box web", [("chat", "ann"), ("web", "ann")]),
+        ("proxy chat --user bob", [("chat", "bob")]),
+        ("supervise chat -- shoal proxy chat", []),
+        ("proxy chat --unknown -o json", []),
+        ("proxy --help", []),
+    ],
+)
+def test_the_line_of_another_process_tells_what_it_serves(capsys, line, services):
+    assert doctor_proxies._served_by(line.split(), "ann") == services
+    assert capsys.readouterr() == ("", "")
 
 
 def test_only_serving_workers_on_their_own_node_are_dialled(agent, doctor):
