@@ -32,6 +32,9 @@ class Prospect(NamedTuple):
             # A node that refuses the room it offers, as with a full disk, promises nothing. Its reason says more.
             if line.standing.starts and not (line.is_old or line.refusals)
         }
+        evicting = next((line.standing for line in lines if line.standing.may_evict), None)
+        if not (layout and heard):  # a node foresees no end of a worker, even of one that it is going to evict
+            return None if evicting is None else cls(evicting.ahead, math.inf, eviction=evicting.reason)
         if sum(layout.values()) > 1:  # its copies need all these nodes
             reserved = [heard[node_id] for node_id in layout if node_id in heard]
             is_known = len(reserved) == len(layout)
@@ -39,9 +42,8 @@ class Prospect(NamedTuple):
         if swaps := [line for line in lines if line.standing.is_swap and line.node_id in heard]:
             first = min(swaps, key=lambda line: (line.standing.ahead, line.node_id not in layout)).standing
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
-        eviction = next((line.standing.reason for line in lines if line.standing.may_evict), "")
         # The reservation may rest on a guess about another node. The waiter takes whichever has room first.
-        return min(heard.values())._replace(eviction=eviction) if heard else None
+        return min(heard.values())._replace(eviction=evicting.reason if evicting else "")
 
     @property
     def starts_within_s(self) -> float | None:

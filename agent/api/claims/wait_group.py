@@ -365,8 +365,7 @@ class WaitGroup:
         return self._serial
 
     def prospect(self, now: float) -> Prospect | None:
-        layout = self._reservation.layout
-        return Prospect.of(list(self._lines.values()), layout, now) if layout else None
+        return Prospect.of(list(self._lines.values()), self._reservation.layout, now)
 
     def nearest(self) -> tuple[Part, int, str] | None:
         """Returns the node that says most about the wait, with the tickets ahead there and its reason."""

@@ -184,6 +184,8 @@ def test_a_job_says_what_it_waits_for_and_an_ordinary_worker_evicts(lab, models,
         return json.loads(lab.run(job, "-o", "json", command="jobs")[1])["jobs"][0]["reason"]
 
     eventually(lambda: "until on-demand workers have had no request for 5m: a of " in reason(), "the job's reason")
+    (waiter,) = models.client.call("claims", {"all": True})["waiters"]  # as the status page and `shoal top` ask
+    assert waiter["prospect"].startswith("next; waits until on-demand workers have had no request for 5m: a of ")
     with models.supervised("web", None, count=1, gpus=2, node="away") as supervisor:
         supervisor.wait(30)
     assert "was evicted for web of " in models.status("a").text
