@@ -102,7 +102,7 @@ class Waker:
         if sets.serving:
             return DemandState(Phase.AWAKE)
         if now < self._paused_until:
-            return DemandState(Phase.FAILED, f"no load is tried for {exact_time(self._pause)}")
+            return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {exact_time(self._pause)}")
         if now < self._doubt_until:
             return DemandState(Phase.WAKING)
         if sets.loading:

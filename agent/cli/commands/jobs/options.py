@@ -103,7 +103,7 @@ JOB_OPTIONS = (
     ),
     option(
         "--drain-time TIME",
-        "how long a worker's running requests may delay its SIGTERM [default: 2m]",
+        "how long a worker's running requests may delay its SIGTERM [default: 2m, or 1h with --idle]",
         type=_time_or_zero,
     ),
     TTL,

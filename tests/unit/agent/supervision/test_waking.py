@@ -95,7 +95,7 @@ def test_requests_are_failed_only_when_the_cause_is_known():
     scene.show()
     assert state(scene).phase is Phase.WAKING
     scene.fail(1)
-    assert state(scene) == DemandState(Phase.FAILED, "no load is tried for 10s")
+    assert state(scene) == DemandState(Phase.FAILED, "its load has failed, so it backs off for 10s")
 
 
 def test_a_failure_counts_once_if_the_job_ends_before_its_worker_is_gone():
