@@ -21,7 +21,7 @@ from ..entry import split_leading
 from ..output import user_name
 
 # The line of a Python that runs shoal, as a script or with -m. The group has shoal's arguments.
-_SHOAL = re.compile(rb"[^\0]*python[^\0/]*\0(?:-[^\0]*\0)*(?:[^\0]*/)?shoal(?:\.agent(?:\.cli)?)?\0(.*)\0", re.DOTALL)
+_SHOAL = re.compile(rb"[^\0]*python[\d.]*t?\0(?:-[^\0]*\0)*(?:[^\0]*/)?shoal(?:\.agent(?:\.cli)?)?\0(.*)\0", re.DOTALL)
 _UNIT = re.compile(r"shoal-proxy-[\w.-]+", re.ASCII)
 # A proxy that serves has at least this many threads. One that starts, installs or is a unit's main process has fewer.
 _SERVING_THREADS = 4
