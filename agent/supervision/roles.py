@@ -20,7 +20,7 @@ from ..client.acting import (
     seniority,
 )
 from ..client.on_demand import count_of
-from ..client.worker_labels import COUNT, GIVEN_UP, MOVES, RESTART, REVISION, TRIAL, VERSION, text_label
+from ..client.worker_labels import COUNT, GIVEN_UP, MOVES, RESTART, REVISION, TRIAL, UNCHECKED, VERSION, text_label
 from .events import OrderBook, RevisionProven, SupervisorEvent, warning
 from .values import STANDBY_SECONDS, Revision, Service, WorkersView
 
@@ -41,7 +41,8 @@ def revision_after(service: Service, view: WorkersView, *, restart: bool, stored
         if revision.rank == top == (revision.number, service.digest) and count_of(supervisor) == service.count:
             return revision  # the same command on a further machine
     number = max([top, *given_up])[0] + 1
-    serves = any(each.state == "ready" and Revision.of(each).digest == service.digest for each in view.workers)
+    healthy = (each for each in view.workers if each.state == "ready" and UNCHECKED not in each.labels)
+    serves = any(Revision.of(each).digest == service.digest for each in healthy)
     is_proven = serves and not any(each.is_trial and each.digest == service.digest for each in known)
     return Revision(number, service.digest, number if restart else 0, is_trial=restart or not is_proven)
 

@@ -46,7 +46,10 @@ async def report_health(request: Request) -> Answer:
     if not (found := request.agent.runtimes.checked(given["runtime"], given["instance"], uid)):
         raise NoMatch(f"you have published no checked worker {given['runtime']}/{given['instance']} on this node")
     for health in found:
+        had_passed = health.has_passed
         health.report(given["error"], request.agent.now())
+        if health.has_passed and not had_passed:
+            request.agent.runtimes.announce()
     return {}
 
 

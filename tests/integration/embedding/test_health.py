@@ -187,3 +187,31 @@ def test_wrong_arguments_publish_nothing(agent, wrong, words):
 def test_a_report_needs_a_checked_worker(agent):
     with agent.published(*WORKER), pytest.raises(NoMatch, match="no checked worker cart/one"):
         agent.call("report_health", {"runtime": "cart", "instance": "one", "error": "ill"})
+
+
+def test_an_actor_is_labelled_until_its_first_check_passes(agent):
+    may_pass, checks = threading.Event(), threading.Semaphore(0)
+
+    def check():
+        checks.release()
+        may_pass.wait(30)
+
+    with agent.reserve(cpus=1) as claim, agent.published(*WORKER, claim_id=claim.claim_id, health=check):
+        [worker] = agent.workers("cart")
+        assert (worker.state, worker.labels) == ("ready", {"shoal.unchecked": True})
+        may_pass.set()
+        assert all(checks.acquire(timeout=10) for _ in range(2))
+        assert "shoal.unchecked" not in agent.workers("cart")[0].labels
+
+
+@pytest.mark.parametrize(("health_time", "labels"), [(None, 0), ("10m", 0), ("10m", 30)])
+def test_health_labels_cover_a_later_starting_publication_and_tell_of_an_own_limit(agent, health_time, labels):
+    """After a restart of the agent, the two publications come back in any order."""
+    with agent.reserve(cpus=1) as claim:
+        common = {"claim_id": claim.claim_id, "labels": {f"k{number}": 1 for number in range(labels)}}
+        with (
+            agent.published(*WORKER, **common, health=lambda: False, health_time=health_time),
+            agent.published(*WORKER, **common, state="starting"),
+        ):
+            assert shows(agent, "starting", "failing")
+            assert ("shoal.patient" in agent.workers("cart")[0].labels) == bool(health_time)

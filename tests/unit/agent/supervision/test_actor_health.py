@@ -1,0 +1,16 @@
+"""The labels with which an agent describes an actor that has a health function."""
+
+from supervision_scene import NEW, Scene, new, worker
+
+
+def test_an_actor_with_its_own_health_time_is_replaced_only_when_it_is_overdue():
+    scene = Scene(1, worker("a1", "starting", served=True, health="silent", patient=True), start_seconds=30)
+    assert scene.run(100) == []
+    assert "end a1" in scene.show(worker("a1", "starting", served=True, health="overdue", patient=True))
+
+
+def test_the_predecessor_stays_until_the_first_check_of_the_new_actor_passes():
+    old, unchecked = worker("a1", revision=0, digest="old"), worker("b1", revision=1, digest="new", unchecked=True)
+    scene = Scene(1, old, unchecked, revision=NEW, digest="new")
+    assert (scene.run(60), scene.said("is healthy")) == ([], 0)
+    assert (scene.show(old, new("b1"), seconds=3), scene.said("is healthy")) == (["end a1"], 1)
