@@ -14,6 +14,9 @@ import traceback
 import pytest
 import trio
 
+# Seconds to wait for one step, such as a start or convergence, in a test that is not about time. A passing test needs
+# much less, except on a loaded machine.
+PATIENCE = 45.0
 # Seconds for a test with its fixtures, by the first of these markers that it has. Each is a few times what the slowest
 # such test takes on two busy cores.
 LIMITS = {"soak": 7200, "big": 3600, "long": 600}

@@ -25,6 +25,8 @@ from shoal.agent.node.sections import CONFIGURED, LabelSource
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeRecord, NodeState, NodeVitals, View
 
+from tests.deadlines import PATIENCE
+
 
 class FakeBackend:
     """Stands for the agent: returns a cluster of three nodes that tests can change."""
@@ -199,7 +201,7 @@ class Wire:
         await self.stream.send_all(b"".join(encode(message, REQUEST_BYTES) for message in messages))
 
     async def receive(self):
-        with trio.fail_after(5):
+        with trio.fail_after(5):  # sooner than any timeout of the server closes the connection
             while (message := self.reader.next_message()) is None:
                 data = await self.stream.receive_some(1 << 16)
                 if not data:
@@ -217,12 +219,11 @@ class Wire:
 def eventually():
     """Waits until a condition holds. Fails after some seconds."""
 
-    async def eventually(holds, within=5.0, pause=0.002):
-        for _ in range(int(within / pause)):
-            if holds():
-                return
+    async def eventually(holds, within=PATIENCE, pause=0.002):
+        until = trio.current_time() + within
+        while not holds():
+            assert trio.current_time() < until, f"waited {within:.0f} s for a condition"
             await trio.sleep(pause)
-        assert holds()
 
     return eventually
 

@@ -10,8 +10,9 @@ import sys
 import threading
 import time
 
+from tests.deadlines import PATIENCE
+
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-PATIENCE = 20.0
 # The browser resolves no name, so it reaches only loopback. Requests to other addresses are still recorded.
 FLAGS = (
     "--headless=new",

@@ -18,12 +18,12 @@ import pytest
 from shoal.agent.client.client import Client
 from shoal.agent.errors import ShoalError
 
+from tests.deadlines import PATIENCE
+
 # pytest imports tests by path (import-mode=importlib), so the helper modules of this folder need a search path.
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "docs"))  # `pages` reads the examples of the manual
 
-# Seconds to wait for starts, convergence and failure detection on a loaded machine. Passing tests need much less.
-PATIENCE = 45.0
 PAUSE = 0.02
 COMMAND = (sys.executable, "-m", "shoal.agent.cli")
 # The same command, which loads the agent's modules, says so, and waits for the end of its standard input.
@@ -55,6 +55,17 @@ def wait_until(holds, what="a condition", within=PATIENCE):
         time.sleep(PAUSE)
 
 
+def wait_for_port(port):
+    """Waits until a process listens on this port of loopback, and returns its HTTP URL."""
+
+    def listens():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    wait_until(listens, f"a listener on port {port}")
+    return f"http://127.0.0.1:{port}"
+
+
 class AgentProcess:
     """One agent: its files, process and socket. `within` is a command prefix, for example to enter a namespace."""
 
@@ -68,6 +79,7 @@ class AgentProcess:
         self.state = directory / f"{name}.state"
         self.log = directory / f"{name}.log"
         self.process = None
+        self._awaited = None  # the last process whose start was waited for
         self.configure(settings)
 
     def configure(self, settings):
@@ -94,7 +106,7 @@ class AgentProcess:
         return self
 
     def start(self, **extra):
-        """Starts the process; `ready` waits until it answers."""
+        """Starts the process. `ready` waits until it answers, and so does its first client or `shoal` command."""
         arguments = ["run", "--config", str(self.config)]
         namespace = self.within[-1] if self.within[:-1] == ("ip", "netns", "exec") else None
         if self.may_fork and self.command is COMMAND and not extra and (namespace or not self.within):
@@ -130,11 +142,23 @@ class AgentProcess:
         return self
 
     def ready(self, within=PATIENCE):
-        wait_until(lambda: self.process.poll() is not None or self.status(), f"the start of {self.name}", within)
+        self.wait_for_start(within)
         assert self.process.poll() is None, f"{self.name} ended with {self.process.returncode}:\n{self.output()}"
         return self
 
+    def wait_for_start(self, within=PATIENCE):
+        """Waits until a new process answers or exits. Each process is asked only once, because a test may pause it."""
+
+        def answers():
+            with Client(str(self.socket)) as client:
+                return client.call("status")
+
+        if (process := self.process) is not self._awaited:
+            wait_until(lambda: process.poll() is not None or answers(), f"the start of {self.name}", within)
+            self._awaited = process
+
     def client(self):
+        self.wait_for_start()
         return Client(str(self.socket))
 
     def call(self, name, args=None, timeout=None):
@@ -210,6 +234,26 @@ def agree(agents, states):
     return all(agent.states() == states for agent in agents)
 
 
+def wait_for_cluster(agents):
+    """Waits until all agents show each other alive, and have each other's labels. Returns the agents."""
+    alive = {agent.ready().name: "alive" for agent in agents}
+
+    def has_all_labels(agent):
+        return all(row["labels"] is not None for row in agent.rows().values())
+
+    # An agent imports code at its first answer. On a busy machine it then misses a probe, and an agent that was
+    # asked before it suspects it for a moment. So only a second round shows a settled cluster.
+    for _ in range(2):
+        wait_until(lambda: agree(agents, alive) and all(map(has_all_labels, agents)), f"a cluster of {list(alive)}")
+    return agents
+
+
+@pytest.fixture
+def joined():
+    """Waits until agents that a test has started itself are a cluster."""
+    return wait_for_cluster
+
+
 @pytest.fixture
 def directory():
     """Creates a directory with a short path, because the path of a socket has at most 103 bytes."""
@@ -237,24 +281,34 @@ def agents(directory, request):
             print(f"--- log of {agent.name}\n{agent.output()}")
 
 
+def _take_port_range(lock):
+    """Returns ports that no other test process uses, even of another run. The socket `lock` binds the port before."""
+    for first in range(21_000, 31_000, 200):
+        with contextlib.suppress(OSError):
+            lock.bind(("127.0.0.1", first))
+            return range(first + 1, first + 200)
+    pytest.fail("other test processes have taken all ranges of ports")
+
+
 @pytest.fixture(scope="session")
 def free_port():
     """Returns a port of loopback that stays free while its owner is down.
 
     The kernel gives ports from 32768 up to the connections of other tests. So each worker has its own range below them.
     """
-    first = 21_000 + 200 * (int(os.environ.get("PYTEST_XDIST_WORKER", "0").removeprefix("gw")) % 50)
-    ports = itertools.cycle(range(first, first + 200))
 
     def free_port():
-        for port in itertools.islice(ports, 200):
+        for port in itertools.islice(ports, len(own)):
             with contextlib.suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
                 tcp.bind(("127.0.0.1", port))
                 udp.bind(("127.0.0.1", port))
                 return port
-        pytest.fail(f"no free port from {first} on")
+        pytest.fail(f"no free port in {own}")
 
-    return free_port
+    with socket.socket() as lock:
+        own = _take_port_range(lock)
+        ports = itertools.cycle(own)
+        yield free_port
 
 
 @pytest.fixture
@@ -271,14 +325,7 @@ def cluster(agents, free_port):
 
         seed = start(names[0]).ready()
         seeds = [seed.address]
-        others = [start(name, seeds=seeds) for name in names[1:]]
-        made = [seed, *(agent.ready() for agent in others)]
-        alive = dict.fromkeys(names, "alive")
-        # An agent imports code at its first answer. On a busy machine it then misses a probe, and an agent that was
-        # asked before it suspects it for a moment. So only a second round shows a settled cluster.
-        for _ in range(2):
-            wait_until(lambda: agree(made, alive), f"a cluster of {', '.join(names)}")
-        return made
+        return wait_for_cluster([seed, *(start(name, seeds=seeds) for name in names[1:])])
 
     return make
 
@@ -363,11 +410,7 @@ def spread_out(network, on_host):
 
     def spread_out(*names, gossip=None, **settings):
         seeds = {**(gossip or {}), "seeds": [network.host(names[0]).address]}
-        made = [on_host(name, gossip=seeds, **settings).start() for name in names]
-        for agent in made:
-            agent.ready()
-        wait_until(lambda: agree(made, dict.fromkeys(names, "alive")), f"a cluster of {', '.join(names)}")
-        return made
+        return wait_for_cluster([on_host(name, gossip=seeds, **settings).start() for name in names])
 
     return spread_out
 
@@ -377,7 +420,10 @@ def shoal():
     """Runs a `shoal` command and waits for its end."""
 
     def shoal(*arguments, timeout=PATIENCE, agent=None, **extra):
-        leading = ["--socket", str(agent.socket)] if agent is not None else []
+        leading = []
+        if agent is not None:
+            agent.wait_for_start()
+            leading = ["--socket", str(agent.socket)]
         return subprocess.run(
             [*COMMAND, *leading, *map(str, arguments)],
             env=environment(**extra),

@@ -12,7 +12,7 @@ import scene
 import stored_jobs
 from releases import RELEASES, TODAY
 
-from tests.system.conftest import PATIENCE, free_port  # noqa: F401
+from tests.system.conftest import PATIENCE, free_port, wait_for_port  # noqa: F401
 
 WITH_INSTALL = RELEASES[5:]
 
@@ -41,7 +41,7 @@ def test_the_lines_of_a_release_serve_and_end_their_trial(agent, eventually, fre
         eventually(lambda: ready() == {"old", "web"}, "the published server and the worker")
         assert (home / "ran").read_text() == "mine 0027\n", "the stored directory, variables and umask"
         assert agent.call("services", {"name": "web"})["services"][0]["revision"] == on_trial["revision"]["number"]
-        with urlopen(f"http://127.0.0.1:{ports['proxy']}/go", timeout=PATIENCE) as answer:
+        with urlopen(f"{wait_for_port(ports['proxy'])}/go", timeout=PATIENCE) as answer:
             assert answer.read() == b"served"
 
         eventually(lambda: len(installed_lines.stored(home, "shoal-supervise-web")["lines"]) == 1, "the proof")

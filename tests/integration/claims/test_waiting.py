@@ -328,7 +328,7 @@ async def test_waiting_over_http(open_lab, route):
         await lab.call("box", "claim", claim_id="first", gpus=1)
         async with await post(lab, route, claim_id="gone", gpus=1, wait_s=True):
             await lab.until(lab.waiting)
-        with trio.fail_after(5):
+        with trio.fail_after(5):  # sooner than its ticket expires
             await lab.until(lambda: not lab.waiting())
         async with await post(lab, route, claim_id="next", gpus=1, wait_s=True) as stream:
             await lab.until(lab.waiting)

@@ -2,6 +2,8 @@ import pytest
 import trio
 from shoal.agent.cli import entry as cli
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def shoal(serving, socket_path, capsys):
@@ -14,7 +16,7 @@ def shoal(serving, socket_path, capsys):
             except SystemExit as end:
                 return end.code
 
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             code = await trio.to_thread.run_sync(run)
         return code, *capsys.readouterr()
 

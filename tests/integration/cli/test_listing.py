@@ -17,6 +17,8 @@ from shoal.agent.errors import Refused
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeState
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def labelled(backend):
@@ -169,7 +171,7 @@ async def test_names_of_other_programs_are_understood(shoal, word, meant):
     assert (code, f"did you mean shoal {meant}?" in err) == (2, True)
 
 
-def _until(descriptor, text, within=10.0):
+def _until(descriptor, text, within=PATIENCE):
     """Reads the output of the terminal until it contains the text, and returns it."""
     held, until = b"", time.monotonic() + within
     while text not in held and time.monotonic() < until:
@@ -193,7 +195,7 @@ async def test_watch_repeats_until_ctrl_c(shoal, backend, socket_path, make_node
                 backend.view = backend.view.replace(make_node(3, state=NodeState.SUSPECT))
                 _until(ours, b"suspect")
                 process.send_signal(2)
-                code = process.wait(10)
+                code = process.wait(PATIENCE)
             finally:
                 process.kill()
                 os.close(ours)

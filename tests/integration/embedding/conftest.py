@@ -7,12 +7,14 @@ from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import open_agent
 from shoal.gossip.values.address import address_text
 
+from tests.deadlines import PATIENCE
+
 GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 32768}
 
 
 async def until(holds):
     """Polls a condition, because the agent has no event for it."""
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         while not holds():  # noqa: ASYNC110 - see above
             await trio.sleep(0.05)
 
@@ -51,7 +53,7 @@ def pair(tmp_path):
                         with Client(socket) as client:
                             return use(client)
 
-                    with trio.fail_after(20):
+                    with trio.fail_after(PATIENCE):
                         return await trio.to_thread.run_sync(work)
 
                 yield ask, first, second

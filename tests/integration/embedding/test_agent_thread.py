@@ -24,6 +24,8 @@ from shoal.agent.errors import (
     UsageError,
 )
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def config(tmp_path):
@@ -70,8 +72,8 @@ def test_a_program_without_any_loop_has_an_agent_and_asks_it(config):
 def test_two_find_each_other_and_each_hears_of_the_others_end(config):
     with AgentThread(config("one")) as one, one.changes() as changes:
         with AgentThread(config("two", seeds=[one.address])) as two:
-            two.joined(timeout=20)
-            assert one.wait(2, timeout=20) == 2
+            two.joined(timeout=PATIENCE)
+            assert one.wait(2, timeout=PATIENCE) == 2
             assert until(changes, "joined").node.addr == two.show("two").addr
             assert two.join([one.address]) == 1
         assert until(changes, "left").node.name == "two"
@@ -130,7 +132,7 @@ def test_one_that_is_ended_from_outside_says_so_to_whoever_waits_and_asks(config
     waiting = threading.Thread(target=wait)
     waiting.start()
     Client(str(tmp_path / "one.sock")).leave()
-    waiting.join(20)
+    waiting.join(PATIENCE)
     assert [type(error) for error in raised] == [AgentClosed]
     with pytest.raises(AgentClosed):
         until(changes, "an event that never comes")
@@ -174,7 +176,7 @@ def test_a_callback_that_fails_harms_nobody(config, error):
     with AgentThread(config()) as agent:
         agent.on_change(fail)
         agent.set_labels({"tier": "gold"})
-        assert called.wait(10)
+        assert called.wait(PATIENCE)
         agent.set_labels({"tier": "iron"})
         assert agent.find("tier=iron").nodes
         assert agent.wait(1) == 1
@@ -220,7 +222,7 @@ config = Config.of({
 })
 thread = AgentThread(config)
 agent = thread.start()
-agent.joined(timeout=20)
+agent.joined(timeout=PATIENCE)
 print("joined", flush=True)
 """
 
@@ -252,7 +254,7 @@ def program(tmp_path, watcher):
     yield program
     for process in started:
         process.kill()
-        process.wait(10)
+        process.wait(PATIENCE)
         process.stdout.close()
         process.stderr.close()
 
@@ -261,7 +263,7 @@ def program(tmp_path, watcher):
 def test_at_the_end_of_the_program_the_agent_leaves(program, watcher, end):
     process = program(end)
     assert until(watcher[1], "left").node.name == "child"
-    _, errors = process.communicate(timeout=20)
+    _, errors = process.communicate(timeout=PATIENCE)
     assert process.returncode == {"": 0, "raise SystemExit(3)": 3}.get(end, 1), errors
     assert "Traceback" not in errors or "ValueError" in errors
 
@@ -282,7 +284,7 @@ def test_ctrl_c_comes_to_the_program_and_the_agent_says_goodbye(program, watcher
     process.send_signal(signal.SIGINT)
     assert process.stdout.readline() == "interrupted\n"
     assert until(watcher[1], "left").node.name == "child"
-    assert process.wait(20) == 0
+    assert process.wait(PATIENCE) == 0
 
 
 def test_a_forked_child_holds_nothing_of_it_and_ends_by_itself(program, watcher):
@@ -308,7 +310,7 @@ def test_a_forked_child_holds_nothing_of_it_and_ends_by_itself(program, watcher)
     lines = [process.stdout.readline().strip() for _ in range(3)]
     assert lines == ["AgentClosed", "lock False", "child 0"]
     assert until(watcher[1], "left").node.name == "child"
-    assert process.wait(20) == 0
+    assert process.wait(PATIENCE) == 0
 
 
 def test_claims_are_made_and_held_through_the_thread(config):

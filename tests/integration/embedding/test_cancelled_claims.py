@@ -9,6 +9,8 @@ import trio
 from shoal.agent import aio
 from shoal.agent.node.claims.claims import Claims
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def delay_claim(monkeypatch):
@@ -44,7 +46,7 @@ def delay_claim(monkeypatch):
 @contextlib.asynccontextmanager
 async def cancelled_at(gate, call, agent):
     """Runs the block while the call waits at the gate. Then cancels the call, and lets the target finish."""
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(call, agent)
             await gate.reached.wait()

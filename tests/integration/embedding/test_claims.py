@@ -13,10 +13,12 @@ from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
 from shoal.agent.node.claims.claims import Claims
 from shoal.placement import NodeState
 
+from tests.deadlines import PATIENCE
+
 
 async def until(holds):
     """Polls a condition, because the agent has no event for it."""
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         while not holds():  # noqa: ASYNC110 - see above
             await trio.sleep(0.05)
 
@@ -96,7 +98,7 @@ async def test_nodes_with_too_few_gpus_are_not_asked_for_them(pair):
 
 async def test_an_embedded_agent_drains_another_node_which_learns_reason_and_deadline(pair):
     async with pair(sealed=True) as (_, first, second):
-        with second.changes() as changes, trio.fail_after(20):
+        with second.changes() as changes, trio.fail_after(PATIENCE):
             await trio.to_thread.run_sync(lambda: first.drain("two", reason="new kernel", deadline_s=600))
             async for change in changes:
                 if change.kind == "schedule":
@@ -185,7 +187,7 @@ async def test_a_dead_agent_is_not_asked(pair):
 
 async def test_the_host_of_an_agent_claims_and_holds_without_a_socket(pair):
     async with pair() as (_, first, second):
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             (two, *_) = first.find("gpu_nvidia")
             assert (await first.claim("a", node=two, gpus=1, ttl_s=60))["gpus"] == [0]
             async with first.hold("b", node="two", gpus=1, ttl_s=60) as held:
@@ -203,7 +205,7 @@ async def test_the_host_of_an_agent_claims_and_holds_without_a_socket(pair):
 
 async def test_a_held_claim_is_given_back_when_the_block_is_cancelled(pair):
     async with pair() as (_, first, second):
-        with trio.move_on_after(5) as scope:
+        with trio.CancelScope() as scope:
             async with first.hold("a", node="two", gpus=1):
                 scope.cancel()
                 await trio.sleep_forever()
@@ -221,7 +223,7 @@ async def test_a_hold_raises_the_error_of_its_block_unchanged(pair):
 async def test_the_host_renews_a_short_hold_in_time_and_hears_when_the_claim_is_lost(pair, monkeypatch):
     monkeypatch.setattr("shoal.agent.node.claims.ledger.HOLD_SECONDS", 3.0)
     async with pair() as (_, first, second), first.hold("a", node="two", hold=True):
-        with first.changes() as changes, trio.fail_after(20):
+        with first.changes() as changes, trio.fail_after(PATIENCE):
             await trio.sleep(3.5)
             assert await second.release("a")
             while (change := await changes.next_change()).kind != "claim-lost":

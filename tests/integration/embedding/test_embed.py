@@ -32,6 +32,8 @@ from shoal.gossip import Identity
 from shoal.placement import NodeState
 from structlog.testing import capture_logs
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def config(tmp_path):
@@ -135,7 +137,7 @@ async def test_a_second_run_is_the_same_node_in_a_new_generation(config):
 
 async def test_after_joined_the_others_are_known(config):
     async with open_agent(config("one")) as one, open_agent(config("two", seeds=[seed(one)])) as two:
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             await two.joined()
         assert {node.name for node in two.find_suitable_nodes()} == {"one", "two"}
 
@@ -191,7 +193,7 @@ async def test_a_crash_of_the_agent_cancels_the_body_and_is_raised_in_its_place(
         async with open_agent(config()) as agent:
             let_it_crash(agent)
             try:
-                with trio.fail_after(10):
+                with trio.fail_after(PATIENCE):
                     await trio.sleep_forever()
             finally:
                 crashed.append(agent)
@@ -206,7 +208,7 @@ async def test_when_both_fail_both_are_told(config):
         async with open_agent(config()) as agent:
             let_it_crash(agent)
             try:
-                with trio.fail_after(10):
+                with trio.fail_after(PATIENCE):
                     await trio.sleep_forever()
             finally:
                 _ = 1 / 0
@@ -228,10 +230,10 @@ async def test_a_block_that_is_cancelled_while_it_starts_ends_at_once(config, tm
     waiting = threading.Event()
 
     def stuck(**_directories):
-        waiting.wait(10)
+        waiting.wait(2 * PATIENCE)
 
     monkeypatch.setattr("shoal.agent.node.record.own_record.survey.detect", stuck)
-    with trio.fail_after(5), trio.move_on_after(0.1) as scope:
+    with trio.fail_after(PATIENCE), trio.move_on_after(0.1) as scope:
         async with open_agent(config()):
             pytest.fail("the agent must not have started")
     waiting.set()
@@ -241,12 +243,14 @@ async def test_a_block_that_is_cancelled_while_it_starts_ends_at_once(config, tm
 
 async def test_an_agent_that_is_stopped_while_it_starts_ends_at_once(config, monkeypatch):
     waiting = threading.Event()
-    monkeypatch.setattr("shoal.agent.node.record.own_record.survey.detect", lambda **_directories: waiting.wait(10))
+    monkeypatch.setattr(
+        "shoal.agent.node.record.own_record.survey.detect", lambda **_directories: waiting.wait(2 * PATIENCE)
+    )
     agent = Agent(config())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(agent.run)
         await trio.testing.wait_all_tasks_blocked()
-        with trio.fail_after(5):
+        with trio.fail_after(PATIENCE):
             agent.stop()
             await agent.stopped.wait()
     waiting.set()
@@ -368,7 +372,7 @@ async def test_labels_are_set_in_the_view_at_once(config):
 
 
 async def next_of(changes, kind):
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         while (change := await changes.next_change()).kind != kind:
             pass
     return change
@@ -376,7 +380,7 @@ async def next_of(changes, kind):
 
 async def knows(agent, count):
     """Waits until the agent has the records of `count` alive nodes."""
-    with trio.fail_after(20), agent.changes() as changes:
+    with trio.fail_after(PATIENCE), agent.changes() as changes:
         while len(agent.find_suitable_nodes("arch")) < count:
             await changes.next_change()
 
@@ -471,7 +475,7 @@ async def test_a_leave_that_its_caller_gives_up_stops_the_agent_all_the_same(con
             with trio.move_on_after(0.1) as scope:
                 await agent.handle.leave()
             assert scope.cancelled_caught
-            with trio.fail_after(10):
+            with trio.fail_after(PATIENCE):
                 await agent.stopped.wait()
         assert one.view.get(agent.handle.node_id).state is NodeState.LEFT
 

@@ -13,6 +13,8 @@ from shoal.agent.embedding.trio_client import TrioClient
 from shoal.agent.errors import BadArgument, NoMatch
 from shoal.agent.node import reported_health
 
+from tests.deadlines import PATIENCE
+
 WORKER = "cart", "one", "here"
 
 
@@ -80,7 +82,7 @@ def test_a_blocking_program_is_checked_in_another_thread(agent, kind, caplog):
     ):
         assert patient.falls_ill_and_recovers(agent)
     (thread,) = patient.threads
-    thread.join(10)
+    thread.join(PATIENCE)
     assert (thread.name, thread.is_alive()) == ("shoal-health", False)
     assert caplog.text.count("KeyError: 'secret'") == 1
 
@@ -126,7 +128,7 @@ async def test_the_end_of_a_trio_clients_block_cancels_a_check_that_hangs(agent)
 
     with TrioClient(agent.socket_path) as shoal, shoal.published(*WORKER, health=hang):
         assert await trio.to_thread.run_sync(shows, agent, "starting", "silent")
-    with trio.fail_after(10):
+    with trio.fail_after(PATIENCE):
         await cancelled.wait()
 
 
@@ -144,7 +146,7 @@ def test_an_overdue_workers_claim_is_cancelled_with_the_reason(agent, illness, r
         shoal.reserve(cpus=1) as claim,
         shoal.published(*WORKER, claim_id=claim.claim_id, health=illness, health_time="1s"),
     ):
-        assert claim.lost.wait(10)
+        assert claim.lost.wait(PATIENCE)
         assert (claim.lost_reason.endswith(reason), agent.workers("cart")) == (True, ()), claim.lost_reason
 
 
@@ -157,7 +159,7 @@ def test_the_last_worker_of_a_supervised_service_is_left_to_the_supervisor(agent
         assert shows(agent, "starting", "overdue")
         assert not claim.lost.wait(0.3)
         with agent.published("cart", "two", "there"):
-            assert claim.lost.wait(10)
+            assert claim.lost.wait(PATIENCE)
 
 
 @pytest.mark.parametrize(
@@ -200,7 +202,7 @@ def test_an_actor_is_labelled_until_its_first_check_passes(agent):
         [worker] = agent.workers("cart")
         assert (worker.state, worker.labels) == ("ready", {"shoal.unchecked": True})
         may_pass.set()
-        assert all(checks.acquire(timeout=10) for _ in range(2))
+        assert all(checks.acquire(timeout=PATIENCE) for _ in range(2))
         assert "shoal.unchecked" not in agent.workers("cart")[0].labels
 
 

@@ -23,6 +23,8 @@ from shoal.agent.errors import (
 from shoal.capabilities import parse_requirement
 from shoal.placement import Options, Policy, Task
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def config(tmp_path):
@@ -120,7 +122,7 @@ async def watch_all(agent):
 @pytest.mark.parametrize("call", [watch_all, lambda agent: agent.wait(5), lambda agent: agent.joined()])
 async def test_a_call_that_waits_outside_the_block_ends_with_the_agent(config, call, is_cancelled):
     async def wait(agent):
-        with trio.fail_after(10), pytest.raises(AgentClosed):
+        with trio.fail_after(PATIENCE), pytest.raises(AgentClosed):
             await call(agent)
 
     async with trio.open_nursery() as nursery:
@@ -359,11 +361,11 @@ async def test_addresses_are_text_or_pairs_everywhere(config):
     async with open_agent(config()) as one:
         host, port = one.address
         async with open_agent(config("two", seeds=[one.address])) as two:
-            with trio.fail_after(20):
+            with trio.fail_after(PATIENCE):
                 await two.joined()
         for given in (one.address, f"{host}:{port}", [one.address], [f"{host}:{port}"]):
             async with open_agent(config("two")) as two:
-                with trio.fail_after(20):
+                with trio.fail_after(PATIENCE):
                     assert await two.join(given) == 1
         with Client(one._agent._config.api.socket) as client:
             assert await in_thread(lambda: client.join(one.address)) == 1
@@ -405,7 +407,7 @@ async def test_what_changes_the_node_may_be_called_from_any_thread(config):
 
 async def test_what_another_nodes_agent_answers_is_no_plain_call(config):
     async with open_agent(config("two")) as two, open_agent(config(seeds=(two.address,))) as agent:
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             await agent.joined()
         for call in ("cordon", "uncordon", "drain", "weight"):
             with pytest.raises(UsageError, match="has to wait, which would block"):
@@ -532,7 +534,7 @@ async def test_changes_tell_which_labels_a_record_changed(config):
             assert (change.kind, change.keys, change.node.get("tier")) == ("record", ("new", "tier"), "silver")
             assert change.token == agent.find().picture.token
             agent.cordon()
-            with trio.fail_after(5):
+            with trio.fail_after(PATIENCE):
                 change = await anext(aiter(changes))
             assert (change.kind, change.node.schedulable) == ("schedule", "cordoned")
         first = agent.find().revision

@@ -11,6 +11,8 @@ from shoal.agent.embedding.embed import open_agent
 from shoal.agent.errors import BadArgument, BadRequirement, UnknownNode
 from shoal.placement import FailureClass, FailureScope, Options, Schedulable, Task, Verdict
 
+from tests.deadlines import PATIENCE
+
 LABELS = {"tool_git": True, "tool_ollama": True, "ram_mb": 16384, "zone": "a"}
 
 
@@ -36,7 +38,7 @@ def ask(config):
             with Client(config.api.socket) as client:
                 return use(client)
 
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             return await trio.to_thread.run_sync(work)
 
     return ask

@@ -9,6 +9,8 @@ import trio
 from shoal.agent import AgentThread, AnyClient, Claim, Client, Config, NotReserved, aio, open_agent
 from shoal.agent.errors import BadArgument, DeadlinePassed
 
+from tests.deadlines import PATIENCE
+
 LABELS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 32768, "cpu_count": 8}
 
 
@@ -24,7 +26,7 @@ async def block(manager):
 
 
 async def use(shoal):
-    assert await done(shoal.wait(gpus=2, timeout=20)) == 1
+    assert await done(shoal.wait(gpus=2, timeout=PATIENCE)) == 1
     async with block(shoal.reserve(gpus=1, require="gpu[vram_mb>=20GiB]", note="whole")) as claim:
         assert isinstance(claim, Claim)
         assert (claim.node, claim.env["CUDA_VISIBLE_DEVICES"]) == ("box", str(claim["gpus"][0]))

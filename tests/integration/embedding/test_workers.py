@@ -14,9 +14,11 @@ from shoal.agent.errors import BadArgument
 from shoal.placement import NodeState
 from shoal.placement.index import workers
 
+from tests.deadlines import PATIENCE
+
 
 async def until(holds):
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         while not holds():  # noqa: ASYNC110 - the agent has no event for it
             await trio.sleep(0.02)
 

@@ -31,6 +31,8 @@ from shoal.gossip import (
 from shoal.gossip.values.effects import Purpose
 from structlog.testing import capture_logs
 
+from tests.deadlines import PATIENCE
+
 NOWHERE = ("2001:db8::1", 7931)  # an IPv4 socket refuses it
 
 
@@ -232,7 +234,7 @@ async def test_timers_that_always_fire_do_not_block_datagrams(start, make, node,
     node.script["receive"] = lambda _data, _source: heard.set() or []
     await start(Wake(token(1), 0.0))
     peer.sock.sendto(b"hello", make.address)
-    with trio.fail_after(5):
+    with trio.fail_after(PATIENCE):
         await heard.wait()
 
 
@@ -350,7 +352,7 @@ async def test_a_flood_is_drained_in_bounded_bursts_between_timers(start, make, 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as flood:
         for _ in range(2 * DRAIN):
             flood.sendto(b"again", make.address)
-    with trio.fail_after(5):
+    with trio.fail_after(PATIENCE):
         while not node.woken():
             await trio.lowlevel.checkpoint()
     assert len(node.inputs("receive")) > 0

@@ -11,6 +11,8 @@ import trio
 from shoal.agent.net import error_queue
 from shoal.agent.net.udp import bind_pair
 
+from tests.deadlines import PATIENCE
+
 linux = pytest.mark.skipif(not hasattr(socket, "MSG_ERRQUEUE"), reason="this kernel keeps no error queue")
 
 
@@ -37,7 +39,7 @@ async def test_a_closed_port_is_told_with_its_address(udp):
     host = peer_of(udp)
     to = (host, free_port(host))
     assert udp.send(b"anybody?", to)
-    with trio.fail_after(5):
+    with trio.fail_after(PATIENCE):
         await udp.readable()
     assert list(udp.drain()) == []
     assert udp.returned() == [(to, True)]
@@ -53,11 +55,11 @@ async def test_an_old_error_fails_no_send_to_another(udp):
     other, listener = bind_pair(host, 0)
     for _ in range(3):
         udp.send(b"anybody?", (host, free_port(host)))
-    with trio.fail_after(5):
+    with trio.fail_after(PATIENCE):
         await udp.readable()
     for number in range(5):
         assert udp.send(b"%d" % number, other.address)
-    with trio.fail_after(5):
+    with trio.fail_after(PATIENCE):
         await other.readable()
     assert [data for data, _ in other.drain()] == [b"0", b"1", b"2", b"3", b"4"]
     other.close()
@@ -70,7 +72,7 @@ async def test_a_flood_of_them_is_read_in_turns(udp):
     port = free_port(host)
     for _ in range(3 * error_queue.MAX_RETURNED):
         udp.send(b"anybody?", (host, port))
-    with trio.fail_after(5):
+    with trio.fail_after(PATIENCE):
         await udp.readable()
     assert 0 < len(udp.returned()) <= error_queue.MAX_RETURNED
 

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from shoal.agent.errors import Refused, ShoalError
 
+from tests.deadlines import PATIENCE
+
 GPUS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24564, "ram_mb": 32768}
 
 
@@ -54,7 +56,7 @@ def test_no_gpu_is_granted_twice_however_often_the_agent_is_killed(pair, eventua
     for number in range(6):
         if number % 2:
             two.send(signal.SIGKILL)
-            two.process.wait(20)
+            two.process.wait(PATIENCE)
         with one.client() as client:
             try:
                 answer = client.claim(f"c{number}", node="two", gpus=1, ttl_s=300)
@@ -97,6 +99,7 @@ def test_a_claim_expires_when_its_client_and_agent_are_gone(pair, eventually):
         assert holder.stdout.readline() == "True\n"
         one.kill()
         holder.kill()
+    # Sooner than a lease of the default length would expire.
     eventually(lambda: held(two) == [], "the end of the claim", within=20)
 
 

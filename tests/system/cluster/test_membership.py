@@ -17,7 +17,7 @@ def test_three_agents_converge_and_answer(agents, shoal):
     seeds = {"seeds": [one.address]}
     agents("two", gossip=seeds, labels={"region": "us"}).start()
     three = agents("three", gossip=seeds, labels={"region": "eu", "gpu_nvidia": True, "gpu_vram_mb": 8000}).start()
-    done = shoal("wait", "--members", "3", "--matching", "region", agent=three)
+    done = shoal("--socket", three.socket, "wait", "--members", "3", "--matching", "region")  # while it starts
     assert (done.returncode, done.stdout) == (0, "3 alive\n")
     assert all(line.startswith("shoal: waiting up to 60 s for ") for line in done.stderr.splitlines()), done.stderr
     done = shoal("find", "gpu_nvidia, gpu_vram_mb>=20GiB", "-o", "name", agent=three)

@@ -9,6 +9,8 @@ import sys
 import psutil
 import pytest
 
+from tests.deadlines import PATIENCE
+
 # More events than fit into the agent's queue, the socket and the pipe of the reader together.
 CHANGES = 3000
 
@@ -56,5 +58,5 @@ def test_a_watcher_ends_when_its_agent_stops(agents, watching):
     one = agents("one").start().ready()
     watcher, printed = watching(one)
     assert one.stop() == 0
-    assert watcher.wait(10) == 69
+    assert watcher.wait(PATIENCE) == 69
     assert printed

@@ -267,6 +267,7 @@ def test_runtimes_and_claims_end_with_their_process_although_its_child_lives(hos
     with agent.client() as client:
         assert len(client.show().runtimes) == len(client.claims()) == 2
         process.kill()
+        # Sooner than a lease would expire.
         eventually(lambda: not client.show().runtimes and not client.claims(), "their end", within=10)
 
 

@@ -121,7 +121,7 @@ def make_lab(system_helpers, free_port):
                 agent.within, agent.may_fork = host.within if host else (), True
                 stack.callback(agent.start().kill)
                 agents.append(agent.ready())
-            wait_until(lambda: len(agents[0].call("find", {"gpus": 2})["nodes"]) == 2, "two nodes with their GPUs")
+            wait_until(lambda: all(len(each.call("find", {"gpus": 2})["nodes"]) == 2 for each in agents), "all GPUs")
             (directory / "ssh").write_text(SSH)
             os.chmod(directory / "ssh", 0o755)  # noqa: PTH101
             lab = Lab(

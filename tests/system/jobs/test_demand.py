@@ -13,6 +13,8 @@ import pytest
 from shoal.agent import Client, open_proxy, supervise
 from shoal.agent.client.service_status import ask_services
 
+from tests.deadlines import PATIENCE
+
 # It loads for 0.3 s, and answers with as many dots as it is asked for, ten in a second.
 ENGINE = """
 import http.server, os, sys, time
@@ -47,7 +49,7 @@ class Models:
 
     def serve(self, *names, **options):
         for name in names:
-            self.stack.enter_context(self.supervised(name, **options)).wait(10)
+            self.stack.enter_context(self.supervised(name, **options)).wait(PATIENCE)
         self.open_proxy(*names)
 
     def open_proxy(self, *names):
@@ -108,7 +110,7 @@ def test_a_request_wakes_its_model_and_evicts_the_least_recently_used_one(lab, m
 @pytest.mark.long
 def test_the_node_stops_an_idle_worker_after_its_last_response_even_without_a_supervisor(lab, models, eventually):
     with models.supervised("a", "1s", gpus=1) as supervisor:
-        assert supervisor.wait(10) == ()
+        assert supervisor.wait(PATIENCE) == ()
         models.open_proxy("a", "other")
         models.use("a")
     models.use("a", dots=35)

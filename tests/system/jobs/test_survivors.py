@@ -43,6 +43,7 @@ def test_an_agent_without_its_state_grants_again_when_the_keeper_has_killed_its_
             assert "processes of earlier jobs still run" in next_claim()["reason"]
         finally:
             family.keeper.resume()
+        # Sooner than a lease would expire.
         eventually(lambda: next_claim()["granted"], "a grant", within=20)
         assert family.alive() == []
         assert family.exec.wait(45) == 75

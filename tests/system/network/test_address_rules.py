@@ -5,12 +5,14 @@ import subprocess
 
 import pytest
 
+from tests.deadlines import PATIENCE
+
 pytestmark = pytest.mark.root
 PORT = 7931
 
 
 def inside(host, *command):
-    subprocess.run([*host.within, *command], check=True, timeout=20)
+    subprocess.run([*host.within, *command], check=True, timeout=PATIENCE)
 
 
 def add_interface(host, name, address):

@@ -5,6 +5,8 @@ import subprocess
 import pytest
 from network_lab import PORT
 
+from tests.deadlines import PATIENCE
+
 pytestmark = pytest.mark.root
 
 ANY = f"[::]:{PORT}"
@@ -67,7 +69,7 @@ def test_a_cluster_over_link_local_addresses(network, on_host, settled):
     for name, address in local.items():
         host = network.host(name, v4=False, v6=True)
         command = ("ip", "address", "add", f"{address}/64", "dev", "eth0", "nodad")
-        subprocess.run([*host.within, *command], check=True, timeout=20)
+        subprocess.run([*host.within, *command], check=True, timeout=PATIENCE)
     gossip = {"seeds": [f"[{local['one']}%eth0]:{PORT}"]}
     agents = [
         on_host(name, gossip={**gossip, "bind": f"[{address}%eth0]:{PORT}"}).start() for name, address in local.items()

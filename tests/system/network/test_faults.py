@@ -56,9 +56,9 @@ def test_packet_loss_alone_makes_no_node_fail(spread_out, network, watch, throug
         throughout(seconds, lambda: not told(watching, "failed"), "no failed node")
         agents[1].call("labels_set", {"labels": {"mark": seconds}})
         eventually(
-            lambda want=seconds: labelled(agents, "two", want), "the label on all agents, in spite of packet loss", 20
+            lambda want=seconds: labelled(agents, "two", want), "the label on all agents, in spite of packet loss"
         )
-        eventually(lambda: all_alive(agents), "all agents to be alive, in spite of packet loss", 20)
+        eventually(lambda: all_alive(agents), "all agents to be alive, in spite of packet loss")
         assert network.dropped > loss * seconds * len(agents), "each agent sends at least one packet a second"
     network.heal()
     eventually(lambda: all_alive(agents) and same_everywhere(agents), "the same view on all agents")
@@ -80,7 +80,7 @@ def test_a_node_that_udp_does_not_reach_lives_and_is_flagged(spread_out, network
     assert found, "the doctor reports it"
     throughout(LONG - (time.time() - began), lambda: not told(watching, "failed"), "two alive")
     assert told(watching, "failed") == []
-    assert one.states()["two"] == "alive"
+    assert "two" in one.living()
     network.heal()
     healed = time.time()
     eventually(lambda: all(seen.at("udp-works", two) for seen in watching), "the end of udp-broken")

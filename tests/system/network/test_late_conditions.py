@@ -5,12 +5,14 @@ import subprocess
 
 import pytest
 
+from tests.deadlines import PATIENCE
+
 pytestmark = pytest.mark.root
 PORT = 7931
 
 
 def inside(host, *command):
-    subprocess.run([*host.within, *command], check=True, timeout=20)
+    subprocess.run([*host.within, *command], check=True, timeout=PATIENCE)
 
 
 def test_an_agent_joins_as_soon_as_it_has_its_address(network, on_host, eventually):

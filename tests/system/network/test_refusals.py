@@ -31,7 +31,7 @@ def test_a_killed_agent_is_dead_after_the_short_suspicion(lan, watch, eventually
     watching = [watch(agent) for agent in others]
     victim.kill()
     eventually(
-        lambda: all(seen.at("failed", node_id) for seen in watching), "the killed agent to be shown as dead by all", 20
+        lambda: all(seen.at("failed", node_id) for seen in watching), "the killed agent to be shown as dead by all"
     )
     assert max(suspicions(watching, node_id)) < REFUSED + SLACK
     assert min(suspicions(watching, node_id)) > REFUSED - 0.1
@@ -87,16 +87,13 @@ def test_a_disconnected_node_is_dead_only_after_the_normal_suspicion(lan, networ
     watching = [watch(agent) for agent in others]
     network.plug(network.hosts["six"], connected=False)
     eventually(
-        lambda: all(seen.at("failed", node_id) for seen in watching),
-        "the disconnected node to be shown as dead by all",
-        40,
+        lambda: all(seen.at("failed", node_id) for seen in watching), "the disconnected node to be shown as dead by all"
     )
     assert min(suspicions(watching, node_id)) > SHORTEST - 0.1
     network.plug(network.hosts["six"], connected=True)
     eventually(
         lambda: all(agent.states() == dict.fromkeys(NAMES, "alive") for agent in lan),
         "the return of the disconnected node",
-        40,
     )
 
 

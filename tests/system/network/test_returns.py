@@ -117,16 +117,20 @@ def places(agent):
     }
 
 
+@pytest.mark.needs("unshare", "hostname")
 def test_the_copy_of_a_running_node_takes_a_new_id(spread_out, on_host, watch, throughout, eventually):
     """As after a copy of the state directory to another machine, while the original still runs."""
     agents = one, _, _, twin = spread_out("one", "two", "three", "twin", gossip={"profile": "lan"})
     shared = twin.node_id
     clone = on_host("clone", gossip={"seeds": [one.address], "profile": "lan"})
-    shutil.copytree(twin.state, clone.state)
+    # With the same boot id and host name, a node that has stored its peers would take this for its own restart.
+    clone.within = (*clone.within, "unshare", "--uts", "sh", "-c", 'hostname clone && exec "$@"', "sh")
+    eventually(lambda: remembered(twin), "peers on the disk of the original")
+    shutil.copytree(twin.state, clone.state, ignore=shutil.ignore_patterns("*.draft"))
     agents = (*agents, clone)
     watching = [watch(agent) for agent in agents[:-1]]
     clone.start().ready()
-    eventually(lambda: clone.node_id != shared, "the copy to take another id", 10)
+    eventually(lambda: clone.node_id != shared, "the copy to take another id")
     assert twin.node_id == shared, "the claims of the original go by its id"
 
     def settled():
@@ -134,7 +138,7 @@ def test_the_copy_of_a_running_node_takes_a_new_id(spread_out, on_host, watch, t
         wanted = {agent.name: (agent.node_id, agent.address) for agent in agents}
         return all(each == shown[0] for each in shown) and {n: row[:2] for n, row in shown[0].items()} == wanted
 
-    eventually(settled, "five nodes, each at its address", 20)
+    eventually(settled, "five nodes, each at its address")
     before = places(one)
     throughout(5, lambda: all(places(agent) == before for agent in agents), "an unchanged view")
     assert [agent.output().count("node.id_conflict") for agent in agents] == [0, 0, 0, 0, 1]

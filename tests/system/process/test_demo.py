@@ -12,6 +12,8 @@ import pytest
 from shoal.agent.cli.demo.demo import Interrupts
 from shoal.agent.cli.demo.processes import DemoCluster
 
+from tests.deadlines import PATIENCE
+
 DEMO = (sys.executable, "-u", "-m", "shoal.agent.cli", "demo")
 
 
@@ -155,7 +157,7 @@ def test_the_agents_of_a_demo_that_is_killed_stop_by_themselves(demo, directory,
     said(process, moment)
     process.kill()
     process.wait()
-    _, alive = psutil.wait_procs(ours(directory), timeout=20)
+    _, alive = psutil.wait_procs(ours(directory), timeout=PATIENCE)
     assert alive == []
     assert ours(directory) == [], "no agent was just starting"
 
@@ -186,7 +188,7 @@ def test_a_demo_that_is_kept_says_how_to_talk_to_it_and_how_to_stop_it(demo, dir
     pids = [int(word.rstrip(";")) for word in stop.split() if word.rstrip(";").isdigit()]
     assert len(pids) == 5
     subprocess.run(["sh", "-c", stop.partition(";")[0]], check=True)
-    psutil.wait_procs([psutil.Process(pid) for pid in pids if psutil.pid_exists(pid)], timeout=10)
+    psutil.wait_procs([psutil.Process(pid) for pid in pids if psutil.pid_exists(pid)], timeout=PATIENCE)
     assert ours(directory) == []
 
 

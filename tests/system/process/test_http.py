@@ -188,4 +188,5 @@ def test_a_stream_keeps_a_cancelled_workers_claim_only_if_it_asked_to(one, shoal
             assert (head[-1], row[0], row[-1]) == ("STOPPING", "actor", "cancelled")
         else:
             assert list(answers) == []
+    # Sooner than the grace period would end.
     eventually(lambda: not one.call("claims")["claims"], "the release when the stream closes", within=10)

@@ -10,6 +10,8 @@ import time
 
 import pytest
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def one(agents):
@@ -178,5 +180,7 @@ sys.exit(main(sys.argv[2:]))
 @pytest.mark.parametrize("importing", ["shoal.agent.config.settings", "trio"])
 def test_ctrl_c_during_the_imports_is_not_lost(agents, clean_environment, importing):
     command = [sys.executable, "-c", CTRL_C_IN_AN_IMPORT, importing, "run", "--config", agents("one").config]
-    done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False, timeout=20)
+    done = subprocess.run(
+        command, env=clean_environment(), capture_output=True, text=True, check=False, timeout=PATIENCE
+    )
     assert (done.returncode, done.stderr) == (130, "")

@@ -72,21 +72,21 @@ def user(python):
 
 
 @pytest.fixture
-def pair(agents, free_port):
+def pair(agents, free_port, joined):
     """Starts two nodes; the second has two GPUs of 24 GiB."""
     one = agents("one").start().ready()
     gossip = {"seeds": [one.address], "bind": f"127.0.0.1:{free_port()}"}
-    return one, agents("two", gossip=gossip, labels=GPUS).start().ready()
+    return joined([one, agents("two", gossip=gossip, labels=GPUS).start()])
 
 
 @pytest.fixture
-def hosts(on_host):
+def hosts(on_host, joined):
     """Starts the same two nodes in network namespaces, for runtimes that look for outside addresses."""
     one = on_host("one").start().ready()
     two = on_host("two", gossip={"seeds": [one.address]}, labels=GPUS).start().ready()
     for agent in (one, two):  # Thespian learns its own address from the default route, which ends at the switch
         subprocess.run([*agent.within, "ip", "route", "add", "default", "dev", "eth0"], check=True)
-    yield one, two
+    yield joined([one, two])
     for agent in (one, two):  # runtimes detach their daemons from the program that starts them
         listed = subprocess.run(["ip", "netns", "pids", agent.within[-1]], capture_output=True, check=True)
         for pid in listed.stdout.split():
@@ -123,6 +123,7 @@ def check_actors(eventually):
         assert evaluate("create('c', gpus=1)").startswith("NotReserved: ")
 
         assert evaluate("end('a')") is None
+        # Sooner than a lease would expire.
         eventually(lambda: notes() == ["b"] and is_gone(a[0]), "the end of the claim with its actor", within=20)
         assert list(map(is_gone, engines)) == [True, False]
 
@@ -136,6 +137,7 @@ def check_actors(eventually):
         eventually(lambda: is_gone(b[0]) and is_gone(engines[1]), "the end of the actor and its child with the claim")
         assert evaluate("create('e', cpus=0.1, node='two')") is None, "the runtime goes on"
         assert evaluate("end('e')") is None
+        # Sooner than a lease would expire.
         eventually(lambda: not notes(), "the end of the last claim", within=20)
 
     return check

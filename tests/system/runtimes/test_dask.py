@@ -58,4 +58,5 @@ def test_an_actor_lives_under_its_claim(pair, python, user, free_port, check_act
     assert evaluate("[actors['d'].add(2).result(), actors['d'].count]") == [None, 42]
     assert evaluate("actors['d'].add('x').result()").startswith("TypeError: unsupported operand")
     assert evaluate("create_actor(dask, Counter, gpus=1, wait=20)").startswith("TypeError: Counter.__init__() missing")
+    # Sooner than a lease would expire.
     eventually(lambda: two.client().claims() == [], "the end of the claim of an actor that failed to start", within=20)

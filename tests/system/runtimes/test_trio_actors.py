@@ -12,6 +12,8 @@ import sys
 import pytest
 from shoal.agent.client.client import Client
 
+from tests.deadlines import PATIENCE
+
 HOST = """
 import itertools, sys
 import trio
@@ -74,7 +76,10 @@ ACTORS = [f"actor-{number}" for number in range(40)]
 def ask(handle, word):
     """Returns the answer of an actor; None when the actor failed or is gone."""
     host, _, port = handle.rpartition(":")
-    with contextlib.suppress(ConnectionError), socket.create_connection((host, int(port)), timeout=20) as connection:
+    with (
+        contextlib.suppress(ConnectionError),
+        socket.create_connection((host, int(port)), timeout=PATIENCE) as connection,
+    ):
         connection.sendall(word)
         return connection.recv(100).decode()
 
@@ -126,7 +131,7 @@ def test_actors_have_one_home_each_and_move_only_when_it_goes(hosts, eventually)
     hosts["three"][0].kill()
     second = spread_over("one", "two")
     hosts["two"][1].call("drain")
-    assert one.wait(1, 20, requirement="runtime(troupe-host, role=drained)") == 1
+    assert one.wait(1, PATIENCE, requirement="runtime(troupe-host, role=drained)") == 1
     third = spread_over("one")
     for before, after, gone in ((first, second, "three"), (second, third, "two")):
         moved = {actor for actor in ACTORS if before[actor][0] != after[actor][0]}

@@ -438,7 +438,7 @@ async def test_a_held_claim_ends_with_its_claimers_connection(connect, answer, g
         granted = await wire.receive()
         assert (granted["more"], granted["ok"]["granted"], granted["ok"]["gpus"]) == (True, True, [0])
         assert [held["claim_id"] for held in (await answer("claims"))["claims"]] == ["a"]
-    await eventually(lambda: not len(gpus.claims.ledger))
+    await eventually(lambda: not len(gpus.claims.ledger), 5)  # sooner than its lease expires
 
 
 async def test_a_denied_one_ends_at_once(connect, gpus):

@@ -9,6 +9,8 @@ from shoal.agent.cli import entry as cli
 from shoal.agent.node.record.layers import Reloaded
 from shoal.capabilities import DeviceGroup
 
+from tests.deadlines import PATIENCE
+
 CHANGES = Reloaded(
     added={"kvm": True},
     removed={"spot": 1},
@@ -21,7 +23,7 @@ CHANGES = Reloaded(
 @pytest.fixture
 def shoal(serving, socket_path, capsys):
     async def shoal(*arguments):
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             code = await trio.to_thread.run_sync(cli.main, ["--socket", socket_path, *arguments])
         return code, *capsys.readouterr()
 

@@ -2,6 +2,8 @@ import pytest
 import trio
 from shoal.agent.node.runtime_section import RuntimesPayload
 
+from tests.deadlines import PATIENCE
+
 
 @pytest.fixture
 def ray():
@@ -16,7 +18,7 @@ async def test_a_runtime_is_published_for_as_long_as_its_connection(connect, bac
         (held,) = RuntimesPayload.decode(backend.told[-1]).runtimes
         assert (held.name, held.handle, held.actors, held.slots) == ("ray", "10.0.0.7:6379", ("Resizer",), 4)
         assert (await wire.ask("publish_runtime", ray))["err"]["kind"] == "refused"
-    with trio.fail_after(10):
+    with trio.fail_after(PATIENCE):
         while backend.runtimes.current:  # noqa: ASYNC110 - the agent notices the end of a connection by itself
             await trio.sleep(0.01)
     assert RuntimesPayload.decode(backend.told[-1]).runtimes == ()

@@ -240,6 +240,6 @@ async def test_half_a_request_is_free_at_the_end_also_after_a_failed_command(htt
             assert (await client.ask("GET", "/v1/claims?node=nobody"))[0] == 404
             assert len(exchanges) == 1
             await client.send("POST", "/v1/find", b" " * 1000, **{"content-length": "2000"})
-        await eventually(lambda: not exchanges)
+        await eventually(lambda: not exchanges, 5)  # sooner than the request times out
     finally:
         gc.enable()

@@ -434,7 +434,7 @@ async def test_half_a_request_is_free_when_its_connection_ends(held, connect, ev
     async with connect() as wire:
         await wire.stream.send_all(encode({"id": 1, "call": "x" * 100_000}, REQUEST_BYTES)[:-1])
         await trio.testing.wait_all_tasks_blocked(0.01)
-    await eventually(lambda: [ref() for ref in held] == [None, None])
+    await eventually(lambda: [ref() for ref in held] == [None, None], 5)  # sooner than the request times out
 
 
 async def test_the_receive_buffer_is_free_at_the_end_also_while_an_error_is_kept(held, connect, serving, eventually):

@@ -17,6 +17,8 @@ import pytest
 import trio
 from shoal.placement import NodeState
 
+from tests.deadlines import PATIENCE
+
 ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
@@ -56,7 +58,7 @@ class Terminal:
     def press(self, keys):
         os.write(self.ours, keys)
 
-    def until(self, holds, within=10.0):
+    def until(self, holds, within=PATIENCE):
         end = time.monotonic() + within
         while not holds(self):
             assert time.monotonic() < end, self.picture
@@ -115,7 +117,7 @@ async def test_members_changes_and_events_are_shown_in_80_columns(on_terminal, b
         assert len(terminal.picture) == 24
         assert max(map(len, terminal.picture)) <= 80
         # `top` gets the event through its subscription, and the state through its next query.
-        end = time.monotonic() + 5
+        end = time.monotonic() + PATIENCE
         while not backend.subscriptions._subscriptions and time.monotonic() < end:
             time.sleep(0.01)
         trio.from_thread.run_sync(backend.change, make_node(2, state=NodeState.DEAD), "failed")
@@ -209,7 +211,7 @@ async def test_where_there_is_no_terminal_it_says_so(serving, socket_path):
         command = [sys.executable, "-m", "shoal.agent.cli", "--socket", socket_path, "top"]
         environment = {**os.environ, "TERM": term}
         return subprocess.run(
-            command, **streams, stderr=subprocess.PIPE, text=True, env=environment, timeout=20, check=False
+            command, **streams, stderr=subprocess.PIPE, text=True, env=environment, timeout=PATIENCE, check=False
         )
 
     nowhere = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
