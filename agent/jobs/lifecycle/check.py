@@ -102,6 +102,7 @@ class ServerCheck:
             return None
         except OSError as error:
             return f"{address} cannot be reached: {error.strerror}"
+        path = path.partition("?")[0]  # all users see these texts, and a query may hold a token
         if found is None:
             return f"{address} does not answer GET {path} in HTTP"
         self.status = int(found[1])

@@ -41,10 +41,10 @@ def server(*parts, stays=False):
         ([b"HTTP/1.1 200 OK\r\n\r\n"], ""),
         ([b"HTTP/1.", b"0 204\r\n\r\n"], ""),
         ([b"HTTP/1.1 200 OK\r\n\r\n", b"x" * (1 << 22)], ""),
-        ([b"HTTP/1.1 503 Loading model\r\n\r\n"], "answers GET /up?deep=1 with 503"),
-        ([b"HTTP/1.1 307 Temporary Redirect\r\n\r\n"], "answers GET /up?deep=1 with 307"),
-        ([b"SSH-2.0-OpenSSH_9.2 200\r\n"], "does not answer GET /up?deep=1 in HTTP"),
-        ([], "does not answer GET /up?deep=1 in HTTP"),
+        ([b"HTTP/1.1 503 Loading model\r\n\r\n"], "answers GET /up with 503"),
+        ([b"HTTP/1.1 307 Temporary Redirect\r\n\r\n"], "answers GET /up with 307"),
+        ([b"SSH-2.0-OpenSSH_9.2 200\r\n"], "does not answer GET /up in HTTP"),
+        ([], "does not answer GET /up in HTTP"),
     ],
 )
 def test_only_2xx_is_healthy(parts, problem):
