@@ -14,6 +14,7 @@ from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
 from ..client import requests
 from ..client.client import Client
+from ..client.model_names import alias_hint
 from ..client.values import Label, Worker
 from ..errors import BadArgument
 from ..jobs.agent_client import JobClient
@@ -247,7 +248,7 @@ def check_name_and_count(name: object, count: object) -> None:
     try:
         check_name(name, "name")
     except ValueRefused as error:
-        raise BadArgument(f"argument {error}", path="name") from None
+        raise BadArgument(f"argument {error}", hint=alias_hint(name), path="name") from None
     if type(count) is not int or not 0 <= count <= MAX_COUNT:
         raise BadArgument(f"argument count: expected a whole number from 0 to {MAX_COUNT}, got {count!r}", path="count")
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 
 from .....capabilities.values.phrases import counted
+from ....client.worker_labels import IDLE
 from ....errors import BadConfiguration, NoMatch, ShoalError, TryAgain, Unreachable, UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.queue.batch import DONE, JobId, job_id
@@ -77,11 +78,12 @@ def cancel(options: argparse.Namespace) -> int:
 
 
 def _supervised(agent: JobClient, name: str | None) -> list[str]:
-    """Returns a warning for each name whose cancelled workers will be back in a moment."""
+    """Returns a warning for each name whose cancelled workers will be back in a moment, even without a request."""
     try:
-        names = {each.name for each in agent.workers(name).supervisors if is_own({"user": each.user})}
+        supervisors = agent.workers(name).supervisors
     except ShoalError:  # an older agent, or a name that no worker can have
         return []
+    names = {each.name for each in supervisors if is_own({"user": each.user}) and IDLE not in each.labels}
     return [
         f"the supervisor of {each} starts its workers again; end it first, with Ctrl-C or kill"
         for each in sorted(names)
@@ -172,6 +174,8 @@ def _cancel_claim(agent: JobClient, word: str, of_owner: str | None = None) -> A
     with contextlib.suppress(ShoalError):
         if (found := agent.workers(word)) or found.supervisors:
             hint = f"to end the workers of that name: shoal supervise {word} --count 0"
+        if any(IDLE in each.labels and is_own({"user": each.user}) for each in found.supervisors):
+            hint = f"to unload that model until its next request: shoal cancel --name {word} --everywhere"
     raise NoMatch(f"there is no job, claim or waiter {word}", hint=hint)
 
 
