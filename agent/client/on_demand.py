@@ -19,6 +19,9 @@ PHASE = "shoal.phase"
 PHASE_TEXT = "shoal.phase_text"
 LOAD_FAILED = "shoal.load_failed"  # present from a failed load until one succeeds
 
+# Of a worker without an explicit `--drain-time`. While it drains, proxies close its quiet WebSockets and event streams.
+CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
+
 # Of a proxy's note.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"

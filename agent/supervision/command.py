@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...capabilities.record.features import lacking
 from ..client import requests
+from ..client.on_demand import CLOSES_QUIET_STREAMS
 from ..client.worker_labels import IDLE
 from ..errors import BadArgument, Refused, UnknownNode
 from ..jobs.agent_client import JobClient, avoided
@@ -53,10 +54,13 @@ class WorkerCommand:
         insists: bool = False,
         idle_seconds: int = 0,
     ) -> None:
+        idle_labels = {IDLE: idle_seconds}
         if idle_seconds:
             if problem := lacking(agent.status()["version"], "idle", "the agent of this node"):
                 raise Refused(problem)
-            options = options.with_defaults(drain_time=_ON_DEMAND_DRAIN_SECONDS)
+            if options.drain_time is None:
+                options = options.but(drain_time=_ON_DEMAND_DRAIN_SECONDS)
+                idle_labels[CLOSES_QUIET_STREAMS] = True
         self._agent, self._report, self._insists = agent, report, insists
         self._tried: set[str | None] = set()
         self._warned: set[str] = set()
@@ -74,7 +78,7 @@ class WorkerCommand:
         request |= requests.given(requirement=all_of(request.get("requirement", ""), choice) or None)
         if idle_seconds:
             request["idle_limit_s"] = idle_seconds
-            spec = spec.but(terms=spec.terms.but(labels={**(spec.terms.labels or {}), IDLE: idle_seconds}))
+            spec = spec.but(terms=spec.terms.but(labels={**(spec.terms.labels or {}), **idle_labels}))
         is_home = os.path.realpath(spec.directory) == os.path.realpath(os.path.expanduser(b"~"))  # noqa: PTH111 - bytes
         self._batch = batch.but(spec=spec.but(request=request, terms=spec.terms.but(follows_home=is_home)), requeues=0)
         if spec.terms.time_s is not None:  # it opens the nodes with a `max_time`

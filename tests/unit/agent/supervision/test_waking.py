@@ -183,6 +183,15 @@ def test_the_job_has_the_idle_time_and_an_hour_to_drain(cluster):
     assert "idle" in cluster.arguments_of("call explain")[-1]["features"]
 
 
+@pytest.mark.parametrize(("drain_time", "label"), [(None, True), ("1h", None), (0, None)])
+def test_an_explicit_drain_time_protects_quiet_streams(cluster, drain_time, label):
+    cluster.version = "0.8.0"
+    cluster.errors["call claims"] = TryAgain("the agent is busy")
+    with cluster.supervise(None, command=["serve"], idle="90s", restart=True, drain_time=drain_time):
+        assert cluster.clock.wait(lambda: cluster.jobs, 60)
+    assert cluster.jobs[0].batch.spec.terms.labels.get("shoal.closes_quiet") is label
+
+
 def test_an_older_local_agent_is_refused(cluster):
     with pytest.raises(Refused, match=r"upgrade it to 0\.8\.0 for --idle"), cluster.supervise(command=["x"], idle=5):
         pass
