@@ -146,15 +146,6 @@ class RunningCommand:
             if process.group != self._pid or processes.ignores(pid, passed):
                 processes.kill(pid, signal.SIGTERM)
 
-    def measure(self, allowed_mb: int) -> None:
-        """Notes the peak memory. Above `allowed_mb`, unless that is 0, the OOM killer takes this command first."""
-        found = processes.descendants()
-        total_mb, files_mb = processes.memory_mb(found)
-        self.peak_mb = max(self.peak_mb, total_mb)
-        if 0 < allowed_mb < total_mb - files_mb:  # the kernel can drop the pages of files
-            for pid in found:
-                processes.raise_oom_score(pid)
-
     def reap(self) -> Iterator[CopyStopped]:
         """Collects the children that have ended. Yields a message if the caller must stop with the command."""
         while self._has_children:

@@ -17,7 +17,7 @@ none of them is left. It has a process group of its own, so Ctrl-Z and signals f
 
 The keeper has one loop. Threads only wait, for orders, signals and the agent's renewals, and post to its inbox. Each
 turn hands the news to `Deadlines` as facts, and carries out the steps that are due. All decisions about time are made
-there, and none here; `RunningCommand` knows which processes a step reaches.
+there, and none here; `RunningCommand` knows which processes a step reaches. `MemoryWatch` has its own schedule.
 
 `KeeperProcess` is the parent's handle of a keeper.
 """
@@ -43,6 +43,7 @@ from .agent_client import JobClient
 from .command import RunningCommand
 from .events import Events, in_thread
 from .lifecycle.deadlines import Deadlines, Step
+from .lifecycle.memory import MemoryWatch
 from .lifecycle.ports import JobPorts
 from .lifecycle.worker import PublishedWorker
 from .messages import (
@@ -196,8 +197,7 @@ class _CommandKeeper:
         self._ports = JobPorts(launch)
         self._is_ready = self._is_warned = self._has_other_agent = False
         self._warning, self._tmpdir = "", b""
-        # A worker that exceeds its memory is still a service, which should outlive batch jobs.
-        self._allowed_mb: int = 0 if terms.publish else launch.claim.get("memory_mb", 0)
+        self._memory = MemoryWatch(launch.claim.get("memory_mb", 0), is_server=bool(terms.publish))
 
     def run(self, orders: int) -> None:
         """Reports the end after the last process has ended and the claim is released."""
@@ -262,7 +262,7 @@ class _CommandKeeper:
 
     def _turn(self) -> bool:
         """Handles one event, and all that is due. Returns True at the end."""
-        source, message = self._inbox.take(self._deadlines.next_at() - time.monotonic())
+        source, message = self._inbox.take(min(self._deadlines.next_at(), self._memory.poll_at) - time.monotonic())
         if self._worker is not None:  # before a cancel, whose drain depends on it
             self._deadlines.checked(may_serve=self._worker.may_serve)
         self._follow_lease(time.monotonic())
@@ -276,6 +276,8 @@ class _CommandKeeper:
         if self._command is not None:
             for step in steps:
                 self._carry_out(step, self._command)
+        if time.monotonic() >= self._memory.poll_at:
+            self._memory.poll(time.monotonic())
         return Step.FINISH in steps
 
     def _follow_lease(self, now: float) -> None:
@@ -362,7 +364,8 @@ class _CommandKeeper:
             return
         events.send(self._reports, started)
         self._site.watch_log(lambda span: events.send(self._reports, started.but(log=span)))
-        self._deadlines.started(time.monotonic(), measure=order.measure or bool(self._allowed_mb))
+        self._deadlines.started(time.monotonic())
+        self._memory.started(time.monotonic())
         if self._terms.publish:
             knows_port = any(b"%d" % port in word or b"SHOAL_PORT" in word for word in launch.arguments)
             self._publish(port).started(port, knows_port=knows_port)
@@ -377,7 +380,7 @@ class _CommandKeeper:
             case Step.COUNT:
                 self._deadlines.counted(self._worker.requests_in_flight(command.idle_seconds()) if self._worker else 0)
             case Step.TERMINATE:
-                if self._deadlines.left_processes:
+                if self._deadlines.left_processes and not self._site.is_detached:  # a log may be a job's result
                     _warn(LEFT_BEHIND).join(_WARN_SECONDS)  # the keeper may exit right after this step
                 command.terminate()
                 command.signal_all(signal.SIGCONT)
@@ -388,10 +391,6 @@ class _CommandKeeper:
                 command.signal_all(signal.SIGCONT)
             case Step.KILL:
                 command.signal_all(signal.SIGKILL)
-            case Step.MEASURE:
-                began = time.monotonic()
-                command.measure(self._allowed_mb)
-                self._deadlines.measured(began, time.monotonic())
             case Step.FINISH:
                 pass
         if step in (Step.TERMINATE, Step.TERMINATE_SPARED) and command.has_spared:
@@ -470,4 +469,8 @@ class _CommandKeeper:
         end = end.but(
             cause=cause, reason=reason, time_s=self._lease.time_s, left_processes=self._deadlines.left_processes
         )
-        return end.but(wall_ms=command.wall_ms, peak_mb=command.peak_mb)
+        return end.but(
+            wall_ms=command.wall_ms,
+            peak_mb=max(command.peak_mb, self._memory.peak_resident_mb),
+            memory_warning=self._memory.warning(end.code if cause in ("", FAILED) else 0, node, time.monotonic()),
+        )

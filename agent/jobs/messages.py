@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 TIMEOUT, CANCELLED, LOST, FAILED = "timeout", "cancelled", "lost", "failed"
 # The exit codes of timeout(1), and of shells for signal N, which they add to this.
 TIMED_OUT, SIGNALLED = 124, 128
-LEFT_BEHIND = "shoal stopped processes that the command left behind; to let them finish, end the script with `wait`"
+LEFT_BEHIND = "shoal stopped processes that the command left behind; if they should finish, end the script with `wait`"
 
 
 class LogSpan(Plain):
@@ -36,7 +36,10 @@ class LogSpan(Plain):
 
 
 class StartCopy(JobMessage, kind="start"):
-    """Starts the command. `measure`: sample its memory. `master_port`: that of copy 0, for a distributed job."""
+    """Starts the command. `master_port`: that of copy 0, for a distributed job.
+
+    `measure`: sample its memory. From release 0.9 on, a keeper always does.
+    """
 
     measure: bool = False
     master_port: int = 0
@@ -103,6 +106,8 @@ class CopyEnded(JobMessage, kind="ended"):
     """The time limit with its extensions."""
     strayed: str = ""
     """What the command took of GPUs that it was not given, in words."""
+    memory_warning: str = ""
+    """That the command exceeded its claimed memory, or failed when its node ran out of memory, in words."""
     left_processes: bool = False
     """The command exited by itself, and shoal stopped processes that it left behind."""
     log: LogSpan | None = None

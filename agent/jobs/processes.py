@@ -1,4 +1,4 @@
-"""Finds, measures and ends all processes of a command. Elsewhere than on Linux, only its process group is known."""
+"""Finds and ends all processes of a command. Elsewhere than on Linux, only its process group is known."""
 
 from __future__ import annotations
 
@@ -13,16 +13,11 @@ from . import QUEUE_FLAG, RUNNER_FLAG
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Container, Iterator
 
 _PR_SET_CHILD_SUBREAPER = 36
 # Among the flags in /proc/PID/stat: the process was forked, and has executed no program since (linux/sched.h).
 _PF_FORKNOEXEC = 0x40
-# The oom_score_adj of a login by ssh, of a user's systemd, and of its units, such as a model server's.
-_USUAL_SCORES = (0, 100, 200)
-# The oom_score_adj of a job that has exceeded its memory, and the one that release 0.7 gives it. The kernel adds the
-# process's memory in thousandths of the machine's, so with less than the maximum a large server would be killed first.
-_OVERRUN_SCORE, _EARLIER_OVERRUN_SCORE = 1000, 500
 
 
 class ProcessEntry:
@@ -151,42 +146,14 @@ def open_deleted(name: str) -> int | None:
     return None
 
 
-def memory_mb(pids: Iterable[int]) -> tuple[int, int]:
-    """Returns the memory that these processes use together, and its part in mapped files. Shared pages count once."""
-    rows = [line.split() for pid in pids for line in proc_file(pid, "smaps_rollup").splitlines()]
-    total, of_files = (sum(int(row[1]) for row in rows if row[0] == key) >> 10 for key in (b"Pss:", b"Pss_File:"))
-    return total, of_files
-
-
-def raise_oom_score(pid: int) -> None:
-    """Makes the kernel kill this process before others when memory runs out. Its later children inherit that."""
-    if _oom_score_adj(pid) < _OVERRUN_SCORE:
-        _set_oom_score_adj(pid, _OVERRUN_SCORE)
-
-
-def reset_oom_score() -> None:
-    """Undoes a `raise_oom_score` that this process has inherited, as far as the kernel allows."""
-    if _oom_score_adj(os.getpid()) in (_OVERRUN_SCORE, _EARLIER_OVERRUN_SCORE):
-        any(_set_oom_score_adj(os.getpid(), score) for score in _USUAL_SCORES)
-
-
-def _oom_score_adj(pid: int) -> int:
-    return int(proc_file(pid, "oom_score_adj") or 0)
-
-
-def _set_oom_score_adj(pid: int, score: int) -> bool:
-    with contextlib.suppress(OSError):  # it has ended, or is another user's
-        with open(f"/proc/{pid}/oom_score_adj", "wb") as file:
-            file.write(b"%d" % score)
-        return True
-    return False
-
-
 def proc_file(pid: int | str, name: str) -> bytes:
     """Returns a file of /proc/PID; nothing if the process has ended, or is another user's."""
     try:
-        with open(f"/proc/{pid}/{name}", "rb") as file:
-            return file.read()
+        descriptor = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)  # `open` would double the system calls of a scan
+        try:
+            return b"".join(iter(lambda: os.read(descriptor, 1 << 16), b""))
+        finally:
+            os.close(descriptor)
     except OSError:
         return b""
 

@@ -48,8 +48,6 @@ LINGER_SECONDS = 1.0
 KILL_SECONDS = 0.05
 # Seconds between two looks at a program whose helpers were spared. It need not be a child, so no signal tells its end.
 SPARED_SECONDS = 0.2
-# Seconds between two measurements of memory. The kernel's own peak covers only the largest single process.
-MEASURE_SECONDS = 2.0
 # The part of the grace for which helpers are spared at most. They have the rest to save.
 SPARED_PART = 2 / 3
 # Seconds between two counts of the requests of a worker that drains.
@@ -70,7 +68,6 @@ class Step(enum.Enum):
     END_SPARING = "send SIGTERM to all helpers that were spared"
     TERMINATE_OTHERS = "send SIGTERM only to the processes that `Deadlines.passed_signal` has missed"
     KILL = "send SIGKILL to all processes"
-    MEASURE = "measure the memory, and report `measured`"
     FINISH = "release the claim and report the end"
 
 
@@ -96,20 +93,14 @@ class Deadlines:
         self._counted_at, self._has_requests = -NEVER, False
         self._passed_at = self._warned_at = -NEVER
         self._started_at = self._exited_at = self._ending_at = self._gone_at = NEVER
-        self._terminated_at = self._killed_at = self._lost_by = self._measure_at = self._spared_at = NEVER
+        self._terminated_at = self._killed_at = self._lost_by = self._spared_at = NEVER
 
     @property
     def is_ending(self) -> bool:
         return self._ending_at != NEVER
 
-    def started(self, now: float, *, measure: bool) -> None:
+    def started(self, now: float) -> None:
         self._started_at = now
-        if measure:
-            self._measure_at = now + MEASURE_SECONDS
-
-    def measured(self, began: float, now: float) -> None:
-        """Notes a measurement. Reading the page tables of a large job takes long; it gets at most 1 % of the time."""
-        self._measure_at = began + max(MEASURE_SECONDS, (now - began) * 100)
 
     def spared(self, now: float) -> None:
         """Notes that some helpers have not got SIGTERM yet."""
@@ -164,7 +155,7 @@ class Deadlines:
         if self._started_at == NEVER or self._gone_at != NEVER:
             return self._finish_at()
         signals = self._warn_at(), self._terminate_at(), self._spared_at + SPARED_SECONDS, self._kill_at()
-        return min(self._end_at(), self._withdraw_at(), self._count_at(), *signals, self._measure_at)
+        return min(self._end_at(), self._withdraw_at(), self._count_at(), *signals)
 
     def take_due(self, now: float) -> list[Step]:
         """Returns the steps that are due, in their order, and counts them as done."""
@@ -196,9 +187,6 @@ class Deadlines:
         if now >= self._kill_at():
             self._killed_at = now
             steps.append(Step.KILL)
-        if now >= self._measure_at:
-            self._measure_at = NEVER
-            steps.append(Step.MEASURE)
         return steps
 
     def _way_to_terminate(self, now: float) -> Step:

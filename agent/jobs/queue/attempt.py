@@ -213,7 +213,12 @@ class TaskAttempt(Plain):
         reasons = [self._why_ended(terms)]
         if self.left_processes:
             reasons.append(LEFT_BEHIND)
+        if self.state == FAILED and self.verdict is not None:
+            reasons += [self.verdict.memory_warning, self._gpu_excess(self.verdict)]
         return "; ".join(filter(None, reasons))
+
+    def _gpu_excess(self, end: CopyEnded) -> str:
+        return end.but(peak_gpu_mb=self.peak_gpu_mb).gpu_excess(self.gpu_memory_mb)
 
     def _why_ended(self, terms: JobTerms) -> str:
         state, end = self.state, self.verdict
@@ -222,7 +227,7 @@ class TaskAttempt(Plain):
         if state == WAITING or end is None:
             return ""
         if state == DONE:
-            return end.but(peak_gpu_mb=self.peak_gpu_mb).gpu_excess(self.gpu_memory_mb)
+            return self._gpu_excess(end)
         if state == TIMEOUT:
             return terms.time_up_text(end.time_s)
         rank = self.failed_rank or 0

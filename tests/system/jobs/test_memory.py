@@ -1,12 +1,14 @@
 """The order in which the kernel kills when memory runs out."""
 
+import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from shoal.agent.jobs import processes
+from shoal.agent.jobs.lifecycle.memory import OomScores
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has oom_score_adj")
 
@@ -39,18 +41,49 @@ def test_only_a_batch_job_above_its_claim_is_killed_first(lab, eventually):
         process = lab.start(*each.split(), "--", sys.executable, "-Sc", PROGRAM)
         pids.append(process.stdout.readline().split())
     *others, (keeper, *overrun) = [list(map(int, each)) for each in pids]
-    eventually(lambda: list(map(adjustment, overrun)) == [1000, 1000], "the raised scores")
+    eventually(lambda: min(map(adjustment, overrun)) > 950, "the raised scores")
     assert {adjustment(pid) for each in (*others, [keeper]) for pid in each} == {usual}
+
+
+# Holds 80 MiB until its score has risen, and exits with the given code once the score is back.
+PEAK = """
+import sys, time
+def wait_for(is_raised):
+    while (int(open("/proc/self/oom_score_adj").read()) > 900) != is_raised:
+        time.sleep(0.1)
+data = b"x" * (80 << 20)
+wait_for(True)
+del data
+wait_for(False)
+print("result")
+sys.exit(int(sys.argv[1]))
+"""
+
+
+def test_a_peak_is_forgiven_and_is_told_by_exec_and_in_the_reason_of_a_failed_job(lab, tmp_path):
+    if adjustment(os.getpid()) >= 500:
+        pytest.skip("the tests themselves would be killed first")
+    variables = {"XDG_STATE_HOME": str(tmp_path)}
+    line = "--memory", "40MiB", "--", sys.executable, "-Sc", PEAK
+    jobs = [lab.run(*line, code, command="submit", variables=variables)[1].strip() for code in "03"]
+    overrun = r"the job took \d+MiB of memory, but had claimed 40MiB; raise --memory"
+    code, _, err = lab.run(*line, "0")
+    assert code == 0
+    assert re.fullmatch(f"warning: {overrun}\n", err.decode())
+    for job, reason in zip(jobs, ("", f"exit code 3; {overrun}"), strict=True):
+        assert lab.run("--follow", job, command="logs", variables=variables)[1] == b"result\n"
+        (task,) = json.loads(lab.run(job, "-o", "json", command="jobs", variables=variables)[1])["jobs"]
+        assert re.fullmatch(reason, task["reason"] or "")
 
 
 def test_a_process_that_has_ended_is_no_error():
     with subprocess.Popen(["true"]) as process:
         process.wait()
-    processes.raise_oom_score(process.pid)
+    OomScores().apply([process.pid], 1000)
     assert not Path(f"/proc/{process.pid}").exists()
 
 
-@pytest.mark.parametrize("score", ["1000", "500"])  # 500 is that of release 0.7
+@pytest.mark.parametrize("score", ["1000", "321"])
 def test_a_queue_that_such_a_job_starts_does_not_pass_the_score_on(lab, tmp_path, score):
     if adjustment(os.getpid()) > 200:
         pytest.skip("the kernel may not allow a lower score")

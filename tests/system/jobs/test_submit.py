@@ -222,7 +222,7 @@ def test_a_damaged_store_is_reported_and_kept(shoal, lab, monkeypatch, tmp_path)
     assert [path.read_bytes() for path in own.glob("jobs.sqlite.damaged-*")] == [b"precious"]
 
 
-def test_log_and_reason_say_that_shoal_stopped_what_a_script_left_behind(shoal):
+def test_only_the_reason_says_that_shoal_stopped_what_a_script_left_behind(shoal):
     script = "nohup sleep 300 >/dev/null 2>&1 & [ {} != 2 ] || { kill $!; wait; exit 0; }; exit {}"
     job = submitted(shoal, "--array 0-2 -- sh -c", script)
     job.wait(60)
@@ -231,7 +231,7 @@ def test_log_and_reason_say_that_shoal_stopped_what_a_script_left_behind(shoal):
         ("failed", 1, f"exit code 1; {LEFT_BEHIND}"),
         ("done", 0, None),
     ]
-    assert [shoal(f"logs {job}_{task}")[1].count(LEFT_BEHIND) for task in range(3)] == [1, 1, 0]
+    assert [shoal(f"logs {job}_{task}")[1].count(LEFT_BEHIND) for task in range(3)] == [0, 0, 0]
 
 
 def test_exec_warns_once_about_what_a_script_left_behind(lab, node):

@@ -83,6 +83,8 @@ def _exec(options: argparse.Namespace) -> int:
             output.warn(f"the run was not recorded: {why}")
         if excess := end.gpu_excess(run.claims[rank]["gpu_memory_mb"]):
             output.warn(excess)
+        if end.memory_warning:
+            output.warn(end.memory_warning)
     if last_word := _last_word(spec, run):
         output.report(ShoalError(last_word))
     if run.code == SIGNALLED + signal.SIGINT and terminal.foreground() is not None:

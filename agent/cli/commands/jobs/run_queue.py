@@ -9,9 +9,10 @@ import time
 
 from ....client.socket_path import client_path
 from ....errors import ShoalError, StateInUse, Unreachable
-from ....jobs import events, processes
+from ....jobs import events
 from ....jobs.agent_client import JobClient
 from ....jobs.detached import places
+from ....jobs.lifecycle.memory import reset_oom_score
 from ....jobs.queue.calls import QueueAnswer
 from ....jobs.queue.client import JobQueues
 from ....jobs.queue.files import is_listening, open_log
@@ -26,7 +27,7 @@ def run_queue(options: argparse.Namespace) -> int:
     """A job command and the watcher name the directory, and read the outcome of the start. The unit does neither."""
     if not options.run_queue:
         return _as_unit(options)
-    processes.reset_oom_score()  # a job may have started this queue, and the queue starts other jobs
+    reset_oom_score()  # a job may have started this queue, and the queue starts other jobs
     directory, agent_socket = places.node_directory(options.run_queue), client_path(options.socket)
     waited = int(os.environ.pop(PAUSE_VARIABLE, 0))
     watcher = WatcherShell(queue_arguments(directory, agent_socket), waited)

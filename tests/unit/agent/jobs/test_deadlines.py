@@ -11,9 +11,9 @@ from shoal.agent.jobs.messages import CANCELLED, LOST, TIMEOUT
 OF_SIGTERM, OF_SIGINT = 128 + signal.SIGTERM, 128 + signal.SIGINT
 
 
-def running(*, is_detached=True, measure=False, **terms):
+def running(*, is_detached=True, **terms):
     deadlines = Deadlines(JobTerms(**terms), 0, is_detached=is_detached)
-    deadlines.started(0, measure=measure)
+    deadlines.started(0)
     return deadlines
 
 
@@ -113,15 +113,6 @@ def test_after_a_death_by_sigterm_the_keeper_waits_a_second_for_a_shutdown(shutd
     if shutdown_at:
         deadlines.shut_down(shutdown_at, "a shutdown")
     assert (next_steps(deadlines), deadlines.cause) == ((finish_at, [Step.FINISH]), cause)
-
-
-def test_measuring_takes_at_most_a_hundredth_of_the_time():
-    deadlines = running(measure=True)
-    assert next_steps(deadlines) == (2, [Step.MEASURE])
-    deadlines.measured(2, 2.001)
-    assert next_steps(deadlines) == (4, [Step.MEASURE])
-    deadlines.measured(4, 4.5)
-    assert next_steps(deadlines) == (54, [Step.MEASURE])
 
 
 def test_the_warning_comes_once_before_the_limit_and_again_before_an_extended_one():

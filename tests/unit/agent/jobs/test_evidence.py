@@ -155,3 +155,14 @@ def test_processes_that_any_copy_left_behind_are_in_the_reason():
         end = CopyEnded(code=0, wall_ms=1, left_processes=rank == 0)
         attempt = attempt.after(rank, CopyNews(key=attempt.key(rank), started=CopyStarted(at=1), ended=end))
     assert (attempt.state, attempt.reason(JobTerms())) == ("done", LEFT_BEHIND)
+
+
+def test_a_failed_job_is_told_of_both_overruns_and_a_done_job_only_of_the_gpu():
+    def reason(code):
+        attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="a", nodes="a", stages=[ORDERED], logs=[b""])
+        end = CopyEnded(code=code, wall_ms=1, peak_gpu_mb=20, memory_warning="raise --memory")
+        news = CopyNews(key=attempt.key(0), started=CopyStarted(at=1), ended=end)
+        return attempt.but(gpu_memory_mb=4).after(0, news).reason(JobTerms())
+
+    assert reason(0) == "the job took 20MiB of a GPU, but had claimed 4MiB; raise --gpu-memory"
+    assert reason(1) == f"exit code 1; raise --memory; {reason(0)}"

@@ -92,7 +92,7 @@ def test_each_process_gets_sigterm_once_and_at_its_time(job, wanted, monkeypatch
     running.signal_all = lambda number: [kill(pid, number) for pid in living()]
 
     deadlines = Deadlines(JobTerms(grace_s=GRACE), now, is_detached=False)
-    deadlines.started(now, measure=False)
+    deadlines.started(now)
     deadlines.end(now, CANCELLED)
     while (steps := deadlines.take_due(now)) != [Step.KILL]:
         if steps == [Step.TERMINATE]:

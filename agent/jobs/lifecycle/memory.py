@@ -1,0 +1,159 @@
+"""`MemoryWatch`: measures a keeper's command, sets its `oom_score_adj` as `allowance` decides, and reports overruns.
+
+It limits and kills nothing. Elsewhere than on Linux, it does nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import time
+
+from .. import processes
+from ..messages import SIGNALLED
+from .allowance import Allowance, JobMemory, MeasuringSchedule, NodeMemory
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+# The oom_score_adj of a login by ssh, of a user's systemd, and of its units, such as a model server's.
+_USUAL_SCORES = (0, 100, 200)
+# Seconds for which an OOM kill may explain a failure. A launcher first gives its other processes time to stop.
+_RECENT_SECONDS = 40.0
+
+
+class MemoryWatch:
+    """Call `poll` at `poll_at`. A server keeps its usual score, because it should outlive batch jobs."""
+
+    def __init__(self, claimed_mb: int, *, is_server: bool) -> None:
+        self.poll_at: float = math.inf
+        self.peak_resident_mb: int = 0
+        self._claimed_mb, self._is_server, self._peak_used_mb = claimed_mb, is_server, 0
+        self._allowance, self._scores = Allowance(claimed_mb), OomScores()
+        self._killed_at = self._scarce_at = -math.inf
+
+    def started(self, now: float) -> None:
+        self._schedule, self._kills = MeasuringSchedule(now), _oom_kills()
+        if node_memory().total_mb:
+            self.poll_at = now
+
+    def poll(self, now: float) -> None:
+        node = node_memory()
+        if node.shortage_mb:
+            self._scarce_at = now
+        if self._schedule.polled(node, now):
+            cpu_before = time.thread_time()
+            self._measure(now)
+            self._schedule.measured(node, now, time.thread_time() - cpu_before)
+        self.poll_at = self._schedule.next_poll_at(node, now)
+
+    def _measure(self, now: float) -> None:
+        pids = processes.descendants()
+        job = job_memory(pids)
+        self.peak_resident_mb = max(self.peak_resident_mb, job.resident_mb)
+        self._peak_used_mb = max(self._peak_used_mb, job.used_mb)
+        # The node is read after the job. What a job takes during a slow measurement must not look plentiful.
+        if not self._is_server and (node := node_memory()).total_mb:
+            self._allowance.note(job, node, now)
+            self._scores.apply(pids, self._allowance.oom_score(job, node))
+        self._count_kills(now)
+
+    def _count_kills(self, now: float) -> None:
+        if (kills := _oom_kills()) > self._kills:
+            self._kills, self._killed_at = kills, now
+
+    def warning(self, code: int, node_name: str, now: float) -> str:
+        """Returns what the user should know at the end, or "". `code`: the exit code if the command failed, or 0."""
+        took, texts = f"the job took {self._peak_used_mb}MiB of memory", list[str]()
+        if code and self._has_run_out(code, now):
+            texts.append(f"{node_name} ran out of memory")
+            if self._peak_used_mb and not self._claimed_mb:
+                texts.append(f"{took}, but had claimed none; set --memory")
+        if 0 < self._claimed_mb < self._peak_used_mb:
+            texts.append(f"{took}, but had claimed {self._claimed_mb}MiB; raise --memory")
+        return "; ".join(texts)
+
+    def _has_run_out(self, code: int, now: float) -> bool:
+        """The kernel names its victims only to root, and also counts kills at the limit of any container."""
+        self._count_kills(now)
+        since = now - _RECENT_SECONDS
+        return self._killed_at > since and (code == SIGNALLED + signal.SIGKILL or self._scarce_at > since)
+
+
+class OomScores:
+    """Raises the scores of a job's processes, and restores them. Some programs, such as Ray, set scores themselves."""
+
+    def __init__(self) -> None:
+        self._given: set[int] = set()
+        self._usual: dict[int, int] = {}
+
+    def apply(self, pids: Iterable[int], score: int | None) -> None:
+        """Gives each process at least `score`; with None, its usual score."""
+        if score is None and not self._given:
+            return
+        current, inherited = {pid: _oom_score(pid) for pid in pids}, _oom_score(os.getpid())
+        usual = dict(current)
+        for pid, found in current.items():
+            if found in self._given:  # by this keeper, to the process or to its parent before the fork
+                usual[pid] = self._usual.get(pid, inherited)
+            wanted = usual[pid] if score is None else max(score, usual[pid])
+            if wanted != found:
+                _set_oom_score(pid, wanted)
+        self._usual = usual
+        if score is not None:
+            self._given.add(score)
+        elif usual == current:  # only now can no fork have slipped through with a raised score
+            self._given.clear()
+
+
+def reset_oom_score() -> None:
+    """Undoes a raised score that this process has inherited from a job, as far as the kernel allows."""
+    if _oom_score(os.getpid()) > max(_USUAL_SCORES):
+        any(_set_oom_score(os.getpid(), score) for score in _USUAL_SCORES)
+
+
+def _oom_score(pid: int) -> int:
+    return int(processes.proc_file(pid, "oom_score_adj") or 0)
+
+
+def _set_oom_score(pid: int, score: int) -> bool:
+    with contextlib.suppress(OSError):  # it has ended, or is another user's
+        with open(f"/proc/{pid}/oom_score_adj", "wb") as file:
+            file.write(b"%d" % score)
+        return True
+    return False
+
+
+def job_memory(pids: Iterable[int]) -> JobMemory:
+    resident = used = largest = 0
+    for pid in pids:
+        sizes = processes.proc_file(pid, "smaps_rollup")
+        resident += _number(sizes, b"Pss:")
+        used += _number(sizes, b"Pss:") - _number(sizes, b"Pss_File:") + _number(sizes, b"SwapPss:")
+        largest = max(largest, sum(_number(sizes, name) for name in (b"Anonymous:", b"Pss_Shmem:", b"Swap:")))
+    return JobMemory(used_mb=used >> 10, largest_mb=largest >> 10, resident_mb=resident >> 10)
+
+
+def node_memory() -> NodeMemory:
+    """Returns zeros if the memory is unknown. Importing the agent's probe instead would slow down every `exec`."""
+    sizes, zfs = processes.proc_file(".", "meminfo"), processes.proc_file("spl", "kstat/zfs/arcstats")
+    # ZFS frees its cache on demand, down to a minimum, but MemAvailable omits that cache.
+    cache_bytes = max(0, _number(zfs, b"size ", column=1) - _number(zfs, b"c_min ", column=1))
+    return NodeMemory(
+        total_mb=_number(sizes, b"MemTotal:") >> 10,
+        available_mb=(_number(sizes, b"MemAvailable:") >> 10) + (cache_bytes >> 20),
+        swap_mb=_number(sizes, b"SwapTotal:") >> 10,
+    )
+
+
+def _oom_kills() -> int:
+    return _number(processes.proc_file(".", "vmstat"), b"oom_kill ")
+
+
+def _number(table: bytes, name: bytes, column: int = 0) -> int:
+    """Returns a number from the line that begins with `name`; 0 if there is no such line."""
+    rest = (b"\n" + table).partition(b"\n" + name)[2]
+    return int(rest.split(maxsplit=column + 1)[column]) if rest else 0

@@ -1,0 +1,172 @@
+"""Keepers on a simulated node of 100 000 MiB: whom the kernel would kill, when they measure, and what they report."""
+
+import pytest
+from shoal.agent.jobs import processes
+from shoal.agent.jobs.lifecycle import memory
+from shoal.agent.jobs.lifecycle.allowance import MeasuringSchedule, NodeMemory
+from shoal.agent.jobs.lifecycle.memory import MemoryWatch, OomScores
+
+USUAL = 100
+
+
+class Node:
+    """Stands in for /proc. Sizes are percent of the node, and a job's name is its pid."""
+
+    def __init__(self):
+        self.now, self.outside, self.zfs, self.kills = 0, 0, 0, 0
+        self.sizes, self.scores, self.watches, self.polling = {}, {}, {}, None
+
+    def proc_file(self, pid, name):
+        kb = int(self.sizes.get(pid, 0) * 1000) << 10
+        available = int((100 - self.outside - self.zfs - sum(self.sizes.values())) * 1000)
+        return {
+            "meminfo": f"MemTotal: {100_000 << 10} kB\nMemAvailable:{available << 10} kB\n",
+            "kstat/zfs/arcstats": f"name type data\nl2_size 4 7\nc_min 4 4096\nsize   4   {self.zfs * 1000 << 20}\n",
+            "smaps_rollup": f"Pss: {kb + 9_000_000} kB\nPss_File: 9000000 kB\nAnonymous: {kb} kB\n",
+            "vmstat": f"oom_kill {self.kills}\n",
+            "oom_score_adj": f"{self.score(pid)}\n",
+        }[name].encode()
+
+    def start(self, name, *sizes, claim=0, is_server=False):
+        self.watches[name] = MemoryWatch(claim * 1000, is_server=is_server)
+        self.watches[name].started(self.now)
+        self.resize(name, *sizes)
+
+    def resize(self, name, *sizes, seconds=3):
+        for size in sizes:
+            self.sizes[name] = size
+            self.wait(seconds)
+
+    def wait(self, seconds):
+        self.now += seconds
+        for name, watch in self.watches.items():
+            self.polling = name
+            while watch.poll_at <= self.now:
+                watch.poll(watch.poll_at)
+
+    def score(self, name):
+        return self.scores.get(name, USUAL)
+
+    def victim(self):
+        return max(self.sizes, key=lambda name: self.score(name) + 10 * self.sizes[name])
+
+
+@pytest.fixture
+def node(monkeypatch):
+    node = Node()
+    monkeypatch.setattr(processes, "proc_file", node.proc_file)
+    monkeypatch.setattr(processes, "descendants", lambda: [node.polling])
+    monkeypatch.setattr(memory, "_set_oom_score", node.scores.__setitem__)
+    monkeypatch.setattr(memory.time, "thread_time", lambda: 0.0)
+    return node
+
+
+@pytest.mark.parametrize("claim", [0, 2])
+@pytest.mark.parametrize(
+    ("size", "neighbour"),
+    [(60, {"claim": 61}), (60, {"claim": 58}), (85, {"claim": 83}), (70, {}), (80, {"claim": 9, "is_server": True})],
+)
+def test_a_runaway_dies_before_a_larger_neighbour(node, claim, size, neighbour):
+    node.start("neighbour", size, **neighbour)
+    node.start("runaway", 1, 99 - size, claim=claim)
+    assert node.victim() == "runaway"
+
+
+def test_a_leak_outside_shoal_raises_no_score(node):
+    node.start("steady", 20)
+    node.start("after a peak", 30, 10, claim=10)
+    node.resize("notebook", 30, 50, 68)
+    node.resize("steady", 21.9)
+    assert (node.score("steady"), node.score("after a peak"), node.victim()) == (USUAL, USUAL, "notebook")
+
+
+def test_the_allowance_does_not_depend_on_when_the_job_was_measured(node):
+    node.start("sudden", 76)
+    assert node.score("sudden") == USUAL
+
+
+def test_on_a_full_node_a_job_may_keep_what_it_has_held_for_ten_minutes(node):
+    node.outside = 80
+    node.start("job", 10)
+    node.resize("job", 10.1, 10, seconds=295)
+    assert node.score("job") == 980
+    node.wait(15)
+    assert node.score("job") == USUAL
+    node.resize("job", 13)
+    assert node.score("job") == 880
+
+
+@pytest.mark.parametrize(("claim", "sizes"), [(0, (10, 10.3, 10.6, 10.9)), (0, (15, 1, 1, 15)), (5, (10, 10, 10))])
+def test_time_excuses_no_slow_leak_no_earlier_peak_and_no_overrun_of_a_claim(node, claim, sizes):
+    node.outside = 80
+    node.start("job", claim=claim)
+    node.resize("job", *sizes, seconds=400)
+    assert node.score("job") > 900
+
+
+def test_the_cache_of_zfs_is_available(node):
+    node.zfs = 80
+    node.start("job", 15)
+    assert node.score("job") == USUAL
+
+
+def test_each_process_gets_its_own_score_back(node):
+    scores = OomScores()
+    node.scores.update(browser=300, ray=1000)
+    for score in (1000, 800):
+        scores.apply(["main", "browser", "ray"], score)
+    assert node.scores == {"main": 800, "browser": 800, "ray": 1000}
+    scores.apply(node.scores, None)
+    node.scores["late fork"] = 800
+    scores.apply(node.scores, None)
+    assert node.scores == {"main": USUAL, "browser": 300, "ray": 1000, "late fork": USUAL}
+
+
+@pytest.mark.parametrize(
+    ("claim", "size", "code", "seconds_after_kill", "warning"),
+    [
+        (
+            9,
+            99,
+            137,
+            0,
+            "a ran out of memory; the job took 99000MiB of memory, but had claimed 9000MiB; raise --memory",
+        ),
+        (0, 99, 1, 30, "a ran out of memory; the job took 99000MiB of memory, but had claimed none; set --memory"),
+        (9, 9, 137, 0, "a ran out of memory"),
+        (9, 9, 1, 0, ""),  # a container has reached its own limit
+        (0, 99, 137, 60, ""),
+        (0, 99, 0, 0, ""),
+    ],
+)
+def test_the_warning(node, claim, size, code, seconds_after_kill, warning):
+    node.start("job", size, claim=claim)
+    node.kills += 1
+    node.wait(seconds_after_kill)
+    assert node.watches["job"].warning(code, "a", node.now) == warning
+
+
+def measurements(available_at, cpu_s, seconds):
+    schedule, now, times = MeasuringSchedule(0), 0, []
+    while now < seconds:
+        node = NodeMemory(total_mb=100_000, available_mb=available_at(now))
+        if schedule.polled(node, now):
+            schedule.measured(node, now, cpu_s)
+            times.append(now)
+        now = schedule.next_poll_at(node, now)
+    return times
+
+
+def test_a_steady_node_is_measured_with_a_hundredth_of_a_core_at_most():
+    assert measurements(lambda _: 500, cpu_s=0.001, seconds=7) == [2, 4, 6]
+    assert measurements(lambda _: 500, cpu_s=0.5, seconds=110) == [2, 52, 102]
+
+
+def test_a_large_job_is_measured_whenever_a_third_of_the_available_memory_has_gone():
+    times = measurements(lambda now: 92_000 - 1000 * now, cpu_s=2, seconds=92)
+    assert times[:3] == [2, 32, 52]
+    assert times[-1] > 91
+
+
+def test_a_restless_neighbour_cannot_make_a_keeper_measure_all_the_time():
+    assert len(measurements(lambda now: 500 if int(now) % 2 else 2000, cpu_s=0.1, seconds=1000)) < 220
