@@ -98,3 +98,14 @@ def test_a_job_may_use_a_gpu_that_its_user_holds_by_hand_and_may_draw_anywhere()
     assert card.see([A], process(2, 20_000, below=job), elsewhere=[job]) == 0
     card.see([], process(3, 30, below=job, computes=False), elsewhere=[job])
     assert card.owners.strayed(job) == {}
+
+
+@pytest.mark.parametrize(("is_own", "desktop_mb"), [(True, 1700), (False, 0)])
+def test_under_wsl_the_desktop_stays_known_beside_a_claim_s_process(is_own, desktop_mb):
+    """Otherwise the GPU would look busy even after an eviction."""
+    owners, claims = MemoryOwners(), [A] if is_own else []
+    owners.held_by(A, 100)
+    condition = Condition(processes=(process(1, None, below=A),), has_display=True)
+    device = Device(0, DeviceGroup(kind="gpu", vram_mb=80_000), used_mb=7700, condition=condition)
+    owners.foreign(attrs.evolve(device, used_mb=1700, condition=Condition(has_display=True)), [], 0)
+    assert owners.foreign(device, claims, 1700).graphics_mb == desktop_mb
