@@ -163,6 +163,8 @@ class EligibleNodes(Sequence[NodeFacts]):
         index, asked = self._index, self._situation
         mask, exact = preselected(index, asked.task.requirement)
         mask &= index.facets.everyone
+        if asked.task.waking is not None:  # the index knows nothing of evictions
+            return mask, False
         if asked.task.is_apple or asked.labels_needed or asked.policy.filter != FilterPolicy.default:
             return mask, False
         mask &= ~self._slots(asked.avoided)

@@ -106,6 +106,10 @@ TERMS = (
         is_internal=True,
         divides_waiters=True,
     ),
+    # Two on-demand workers that both have it evict each other rather than squeeze a model (`placement/models/waking`).
+    Term("takes_turns", flag, default=False, since="0.9.0", calls=_HANDING_OVER, is_internal=True),
+    # An on-demand model whose estimate has proven too low shares its GPU with no other on-demand worker.
+    Term("alone", flag, default=False, since="0.9.0", calls=_RESERVING, is_internal=True),
 )
 
 

@@ -18,6 +18,7 @@ from .folding import folded
 
 if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
+    from ..models.waking import Waking
 
 
 APPLE_TOOL = "apple-foundation-models"
@@ -108,6 +109,8 @@ class Task:
     """True if the work is faster on a GPU, False if it must not use one, None if that is unknown."""
     least_speed: Speed = Speed.CPU
     """Slower ways to run the model are not taken."""
+    waking: Waking | None = attrs.field(default=None, repr=False)
+    """Set for an on-demand worker whose GPU memory is estimated."""
     work: str = attrs.field(default="", eq=False)
     """The name under which runs and failures are recorded, for a task without a known class."""
     user: str = ""

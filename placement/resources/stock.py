@@ -191,3 +191,20 @@ def _with_claim(gpu: GpuPool, taken: Allocation) -> GpuPool:
     return gpu._replace(
         claimed_milli=gpu.claimed_milli + taken.gpu_milli, claimed_mb=gpu.claimed_mb + taken.gpu_memory_mb
     )
+
+
+def freed(stock: Stock, amounts: Allocation) -> Stock:
+    pools = dict(stock.pools)
+    for name, amount in amounts.sums:
+        if pool := pools.get(name):
+            pools[name] = pool._replace(claimed=max(0, pool.claimed - amount))
+    gpus = tuple(_freed_gpu(gpu, amounts) if gpu.number in amounts.gpus else gpu for gpu in stock.gpus)
+    return stock._replace(pools=pools, gpus=gpus)
+
+
+def _freed_gpu(gpu: GpuPool, amounts: Allocation) -> GpuPool:
+    milli, left_mb = max(0, gpu.claimed_milli - amounts.gpu_milli), gpu.claimed_mb - amounts.gpu_memory_mb
+    if left_mb < 0:  # a worker's use beyond its claim has counted as foreign
+        foreign_mb = gpu.foreign_mb + left_mb
+        gpu = gpu._replace(foreign_mb=foreign_mb) if foreign_mb > 0 else gpu.without_foreign_use()
+    return gpu._replace(claimed_milli=milli, claimed_mb=max(0, left_mb) if milli else 0)

@@ -6,13 +6,14 @@ free memory. So it changes only with claims and with the use of GPUs, and most i
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
 from ...capabilities.values.checks import Check, flag, integer, list_of, row_of, text
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Amounts
 from .links import MAX_LINKED
-from .stock import GpuPool, Holder
+from .stock import Allocation, GpuPool, Holder
 
 # Limit of claims on a node. It bounds the memory, the file of the claims, and the forecasts for waiters.
 MAX_CLAIMS = 1024
@@ -55,6 +56,31 @@ class Shape(NamedTuple):
     is_tied: bool
 
 
+class WorkerKind(enum.IntEnum):
+    """The kinds of workers, by when they give way to a waking on-demand model (see `models/waking`)."""
+
+    ORDINARY = 0
+    """It is never evicted."""
+    SHARES = 1
+    """It runs on demand, and is evicted only for a model that does not fit beside it at all."""
+    TAKES_TURNS = 2
+    """It runs on demand, and is also evicted for a model that would be squeezed beside it."""
+
+
+class WorkerUsage(NamedTuple):
+    """The sum of the workers of one `WorkerKind` on one GPU. `memory_mb`: their main memory."""
+
+    kind: int
+    gpu: int
+    gpu_milli: int = 0
+    gpu_memory_mb: int = 0
+    memory_mb: int = 0
+
+    @property
+    def amounts(self) -> Allocation:
+        return Allocation(((MEMORY, self.memory_mb),), (self.gpu,), self.gpu_milli, self.gpu_memory_mb)
+
+
 class Usage(NamedTuple):
     """The books of one node. `serial` grows with each change within a run of its agent.
 
@@ -86,6 +112,7 @@ class Usage(NamedTuple):
     """The numbers of the GPUs that only a claim gets which names them, or this node."""
     at_limit: tuple[tuple[str, int, int], ...] = ()
     """The users who get no further claim (see `may_claim`): the id of their node, their uid, and their claims."""
+    workers: tuple[WorkerUsage, ...] = ()
 
     @property
     def gpus_taken(self) -> tuple[int, ...]:
@@ -134,7 +161,7 @@ def _trimmed(row: Usage | GpuUsage) -> list[Any]:
     return fields
 
 
-def _row(kind: Callable[..., Any], required: int | None = None, **fields: Check) -> Check:
+def _row(kind: Callable[..., Any], required: int | None = None, /, **fields: Check) -> Check:
     check = row_of(fields, required)
     return Check(lambda value, path: kind(*check(value, path).values()))
 
@@ -200,6 +227,10 @@ usage_from_plain: Check = _row(
     named_only=list_of(_AMOUNT, max_items=MAX_GPUS),
     at_limit=list_of(
         _row(lambda *row: row, node=_NAME, uid=integer(-1, MAX_AMOUNT), claims=_AMOUNT), max_items=MAX_USERS
+    ),
+    workers=list_of(
+        _row(WorkerUsage, **dict.fromkeys(WorkerUsage._fields, _AMOUNT)),
+        max_items=len(WorkerKind) * MAX_GPUS,
     ),
 )
 """Checks the result of `Usage.to_plain`, and returns the `Usage`. Further fields of later versions are ignored."""

@@ -18,14 +18,16 @@ from ..models.gpu_state import GpuState, state_of
 from ..models.load import Load, Speed
 from ..models.model import CACHE_BITS, Engine, Model, model_key
 from ..models.need import need_of
+from ..models.waking import waking_way, with_ordinary_workers
 from ..models.ways import Way, best_way, room_mb, without_loaded
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
-from ..nodes.stocks import stock_of
+from ..nodes.stocks import fits_on, stock_of
 from ..request.task import Task
 from ..resources.binding import Binding, binding_of, gpus_implied
 from ..resources.demand import WHOLE, Demand
 from ..resources.stock import Stock
+from ..resources.usage import NO_USAGE
 from . import apple_turboquant
 
 ENGINES = ("ollama", "llama_server", "llama_cli", "vllm", "mlx_lm")
@@ -210,6 +212,8 @@ def way_on(node: NodeFacts, task: Task, load: Load) -> Way | None:
     record = node.record
     if record is None:
         return None
+    if (wanted := way_of_waking(node, task, load)) is not None:
+        return wanted if fits_on(wanted.demand, task.requirement, record) else None
     stock, binding, load = stock_of(record), _binding(record, task), _load_on(node, task, load)
     way = best_way(load, stock, binding, gpu_state(record))
     loaded = loaded_on(record, ready_key(task.model))
@@ -222,13 +226,28 @@ def way_on(node: NodeFacts, task: Task, load: Load) -> Way | None:
     return shared._replace(demand=way.demand if way is not None and way.kind is shared.kind else load.own)
 
 
+def way_of_waking(node: NodeFacts, task: Task, load: Load) -> Way | None:
+    """Returns the way that an on-demand model gets now or by evictions; None if there is none, and for other work."""
+    record = node.record
+    if task.waking is None or record is None or load.need is None:
+        return None
+    workers = (record.usage or NO_USAGE).workers
+    return waking_way(task.waking, _load_on(node, task, load), stock_of(record), workers, _binding(record, task))
+
+
 def way_when_idle(node: NodeFacts, task: Task, load: Load) -> Way | None:
     """Returns the best way that the node has when nothing runs on it, or None."""
     record = node.record
     if record is None:
         return None
     stock, state = _idle(record)
-    return best_way(_load_on(node, task, load), stock, _binding(record, task), state)
+    load, binding = _load_on(node, task, load), _binding(record, task)
+    if task.waking is not None and record.usage is not None:
+        way = best_way(load, with_ordinary_workers(stock, record.usage.workers), binding)
+        # A waking model waits for the end of an ordinary worker only if no slower way is left to try.
+        if way is not None or load.least_speed > Speed.CPU:
+            return way
+    return best_way(load, stock, binding, state)
 
 
 def _idle(record: NodeRecord) -> tuple[Stock, GpuState]:

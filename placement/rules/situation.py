@@ -28,7 +28,7 @@ from ..request.policy import Policy
 from ..request.task import Task
 from ..resources.demand import Demand
 from ..resources.packing import NO_WORKLOAD, Packer
-from .running import StoredLookup, load_of, way_on, way_when_idle, with_stored_figures
+from .running import StoredLookup, load_of, way_of_waking, way_on, way_when_idle, with_stored_figures
 
 if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
@@ -167,7 +167,9 @@ class Situation:
     def way_to_claim(self, node: NodeFacts) -> Way | None:
         """Returns the way of a model of known size on this node now, or else the one to wait for."""
         load = self.sized_load
-        return None if load is None else self.way_on(node) or way_when_idle(node, self.task, load)
+        if load is None:
+            return None
+        return self.way_on(node) or way_of_waking(node, self.task, load) or way_when_idle(node, self.task, load)
 
     def demand_on(self, node: NodeFacts) -> Demand | None:
         """Returns the amounts that the task takes on this node: for a model, those of `way_to_claim`."""

@@ -21,6 +21,7 @@ from ....placement.explain.warnings import hidden_cards, task_warnings
 from ....placement.index.gpu_owners import admitting_owners, granting_node_of_task, passed_on
 from ....placement.index.preselect import with_max_time
 from ....placement.index.view import View
+from ....placement.models.waking import Waking
 from ....placement.nodes.derive import facts_of
 from ....placement.nodes.node_record import NodeRecord, NodeState
 from ....placement.placing import as_meant, with_usable_cards
@@ -37,7 +38,7 @@ from ..arguments import Argument, refuse
 from ..caller import Level
 from ..claim_arguments import CLAIM_ID, NAMING_DEMAND, check_ttl, naming_demand, term_arguments
 from ..claims.coordinator import Patience, verdict
-from ..claims.fastest import at_best_speed
+from ..claims.fastest import at_best_speed, speed_of
 from ..claims.real_gpus import for_waiting
 from ..claims.request import Outcome, ReserveRequest
 from ..claims.search import Search
@@ -112,6 +113,8 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None, 
         return {**answer, "verdict": Verdict.FITS.value, "reason": None, "explanation": None}
     if outcome.is_cancelled:
         return {**answer, "verdict": "cancelled", "reason": outcome.reason, "explanation": None}
+    if arguments.get("check") and asked.task.waking is not None:  # its supervisor tries the fastest nodes first
+        answer["speed"] = await search.decide(lambda decision, _: int(speed_of(decision.situation)))
     snapshot = Snapshot.of(request.agent)
 
     def explain(decision: Decision, view: View) -> Answer:
@@ -181,6 +184,8 @@ def _asked(request: Request) -> ReserveRequest:
         demand = attrs.evolve(demand, memory_mb=task.memory_request_mb)
     user = user_of(request.caller.uid)
     task = attrs.evolve(task, user=user, requirement=wanted, demand=demand or task.demand, memory_request_mb=0)
+    if arguments.get("idle_limit_s") and not demand.gpu_count:
+        task = attrs.evolve(task, waking=Waking(arguments["takes_turns"], arguments["alone"]))
     read = _as_read(request, task)
     if not (read.demand or read.min_free_ram_mb or read.model):
         hint = "ask for cpus, memory, gpus, gpu_memory or resources, or name a model"

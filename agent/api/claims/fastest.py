@@ -15,6 +15,7 @@ from ....placement.index.view import View
 from ....placement.models.ways import Speed
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.rules.select import Decision
+from ....placement.rules.situation import Situation
 from .owners import Owners
 from .request import ReserveRequest
 from .search import REFRESHED, Search
@@ -56,3 +57,11 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         if await search.decide(has_room) or await has_room_after_asking(search):
             return faster if waits or request.copies > 1 else request
     return request
+
+
+def speed_of(situation: Situation) -> Speed:
+    """Returns the speed that a waiting request will get, after `at_best_speed`. A model of unknown size gets no GPU."""
+    task = situation.task
+    if task.demand and task.demand.gpu_count:
+        return Speed.GPU
+    return Speed.CPU if situation.sized_load is None else task.least_speed

@@ -178,7 +178,7 @@ def _books_only(usage: Usage) -> Usage:
         if usage.gpus is None
         else tuple(gpu._replace(foreign_mb=0, is_working=False, graphics_mb=0) for gpu in usage.gpus)
     )
-    return usage._replace(serial=0, waiters=0, kept=(), held=(), foreign_mb=0, gpus=gpus)
+    return usage._replace(serial=0, waiters=0, kept=(), held=(), workers=(), foreign_mb=0, gpus=gpus)
 
 
 def _has_moved(now_mb: int, before_mb: int, total_mb: int) -> bool:

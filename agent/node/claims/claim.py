@@ -78,6 +78,7 @@ class ClaimRequest:
     """The name under which its work will be published."""
     idle_limit_s: float | None = None
     """Set for an on-demand worker: the seconds without a request after which it is stopped (see `eviction`)."""
+    takes_turns: bool = False
     is_backfill: bool = False
     """True if the line lets it use what is reserved for a waiter, because it ends in time."""
 
@@ -154,6 +155,7 @@ class Claim:
     """The name under which its work is published. `ready_at`: when that was first ready."""
     ready_at: float | None = attrs.field(default=None, converter=_time)
     idle_limit_s: float | None = attrs.field(default=None, converter=_time)
+    takes_turns: bool = attrs.field(default=False, converter=bool)
 
     cpus_milli: int = attrs.field(default=0, converter=int)
     memory_mb: int = attrs.field(default=0, converter=int, validator=attrs.validators.ge(0))

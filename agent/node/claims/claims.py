@@ -32,6 +32,7 @@ from ..state.directory import StateDirectory
 from .attempts import Attempts
 from .books import Books, Measured, Offer
 from .claim import Claim, ClaimRequest, Denied, digest
+from .eviction import usage_of_workers
 from .gpu_time import GpuTime
 from .idleness import Idleness
 from .lasting_workers import LastingWorkers
@@ -387,7 +388,12 @@ class Claims:
             min(self.books.due, self._next_trouble) < math.inf or self.line.services.needs_clock
         ):  # these change by the clock
             self._plan_check()
-        of_line = {"waiters": self.line.waiters, "held": self.line.held, "kept": tuple(sorted(self.line.kept_gpus()))}
+        of_line = {
+            "waiters": self.line.waiters,
+            "held": self.line.held,
+            "kept": tuple(sorted(self.line.kept_gpus())),
+            "workers": usage_of_workers(self.line.services.workers.values(), self.books),
+        }
         if self.usage._replace(**of_line) != self.usage or (is_new and self.books.differs_from(self.usage)):
             self.usage = self.books.usage._replace(serial=self.usage.serial + 1, **of_line)
             self.changed(self.usage)

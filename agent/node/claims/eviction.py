@@ -24,13 +24,14 @@ from typing import NamedTuple
 
 from ....capabilities.values.phrases import and_more, exact_time
 from ....placement.index.workers import WorkerListing
-from ....placement.resources.stock import Allocation, Stock
+from ....placement.resources.stock import Allocation, Stock, freed
+from ....placement.resources.usage import WorkerKind, WorkerUsage
 from ...client.acting import acting_supervisor
 from ...client.on_demand import is_used
 from ...client.worker_labels import TRIAL
 from .books import Books
 from .claim import Claim, ClaimRequest
-from .forecast import TimedAmounts, freed, room_of
+from .forecast import TimedAmounts, room_of
 
 # Seconds from being ready in which a worker with requests is not evicted. If its load took longer, that time counts.
 TURN_SECONDS = 30.0
@@ -200,6 +201,30 @@ def _amounts_of(claim: Claim, books: Books) -> Allocation:
     """Returns what the end of a worker frees. A model often takes more GPU memory than its claim says."""
     amounts = room_of(claim, books.measured.devices)
     return amounts._replace(gpu_memory_mb=max(amounts.gpu_memory_mb, books.owners.peak_mb(claim) or 0))
+
+
+def usage_of_workers(workers: Iterable[Claim], books: Books) -> tuple[WorkerUsage, ...]:
+    """Returns the value for `Usage.workers`. It has sums, because a GPU may have hundreds of actors."""
+    sums: dict[tuple[WorkerKind, int], WorkerUsage] = {}
+    for claim in workers:
+        if not claim.gpus or (kind := _kind_of(claim)) is None:
+            continue
+        amounts = _amounts_of(claim, books)
+        for gpu in amounts.gpus:
+            before = sums.get((kind, gpu), WorkerUsage(kind.value, gpu))
+            sums[kind, gpu] = before._replace(
+                gpu_milli=before.gpu_milli + amounts.gpu_milli,
+                gpu_memory_mb=before.gpu_memory_mb + amounts.gpu_memory_mb,
+                memory_mb=before.memory_mb + claim.memory_mb // len(amounts.gpus),
+            )
+    return tuple(sorted(sums.values()))
+
+
+def _kind_of(claim: Claim) -> WorkerKind | None:
+    """Returns None for a worker that is going to end, as a job does."""
+    if claim.idle_limit_s:
+        return WorkerKind.TAKES_TURNS if claim.takes_turns else WorkerKind.SHARES
+    return None if claim.is_stopping or claim.time_s is not None else WorkerKind.ORDINARY
 
 
 def _is_long_unused(obstacle: Obstacle, now: float) -> bool:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ....placement.resources.binding import Binding
 from ....placement.resources.demand import WHOLE, Demand
 from ....placement.resources.fit import fit
-from ....placement.resources.stock import Allocation, GpuPool, Stock
+from ....placement.resources.stock import Allocation, Stock, freed
 from ..gpus import Device
 from .claim import Claim
 
@@ -141,20 +141,3 @@ def with_room(left: Stock, room: Allocation, whole: Stock) -> Stock:
                 claimed_milli=max(gpu.claimed_milli, milli), claimed_mb=max(gpu.claimed_mb, memory_mb)
             )
     return left._replace(pools=pools, gpus=tuple(gpus))
-
-
-def freed(stock: Stock, amounts: Allocation) -> Stock:
-    pools = dict(stock.pools)
-    for name, amount in amounts.sums:
-        if pool := pools.get(name):
-            pools[name] = pool._replace(claimed=max(0, pool.claimed - amount))
-    gpus = tuple(_freed_gpu(gpu, amounts) if gpu.number in amounts.gpus else gpu for gpu in stock.gpus)
-    return stock._replace(pools=pools, gpus=gpus)
-
-
-def _freed_gpu(gpu: GpuPool, amounts: Allocation) -> GpuPool:
-    milli, left_mb = max(0, gpu.claimed_milli - amounts.gpu_milli), gpu.claimed_mb - amounts.gpu_memory_mb
-    if left_mb < 0:  # a worker's use beyond its claim has counted as foreign
-        foreign_mb = gpu.foreign_mb + left_mb
-        gpu = gpu._replace(foreign_mb=foreign_mb) if foreign_mb > 0 else gpu.without_foreign_use()
-    return gpu._replace(claimed_milli=milli, claimed_mb=max(0, left_mb) if milli else 0)

@@ -129,6 +129,7 @@ class Ledger(ClaimTable):
             job=request.job,
             worker=request.worker,
             idle_limit_s=request.idle_limit_s if request.worker else None,
+            takes_turns=request.takes_turns,
             is_attached=request.attached,
             **fields_of_sums(taken.sums),
             gpus=[device.index for device in chosen],

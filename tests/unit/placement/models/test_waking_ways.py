@@ -1,0 +1,79 @@
+"""What a waking on-demand model asks of a 24 GiB card that has other workers."""
+
+import attrs
+import pytest
+from shoal.placement.models.load import Speed
+from shoal.placement.models.waking import Waking
+from shoal.placement.resources.usage import GpuUsage, Usage, WorkerKind, WorkerUsage
+from shoal.placement.wire.requests import task_from_map
+
+GIB = 1024
+ORDINARY, EMBEDDER, CHAT = WorkerKind
+TURNS = Waking(takes_turns=True)
+HUGE = "llama-server -m llama3.3-70b-Q4_K_M.gguf -c 8192"
+OPEN = "llama-server -m llama3.1-8b-Q4_K_M.gguf"
+
+
+@pytest.fixture
+def beside(ask, machine):
+    def beside(held, command, waking=TURNS, speed=Speed.GPU):
+        """`held`: GiB by kind, where None is a job. Returns whether the model starts now, and its way."""
+        rows = [WorkerUsage(kind, 0, int(1000 * gib / 24), int(gib * GIB)) for kind, gib in held.items()]
+        gpu = GpuUsage(0, 0, sum(row.gpu_milli for row in rows), sum(row.gpu_memory_mb for row in rows))
+        usage = Usage(gpus=(gpu,), workers=tuple(row for row in rows if row.kind is not None))
+        task = attrs.evolve(task_from_map({"command": command.split()}), waking=waking, least_speed=speed)
+        decision = ask([machine("rtx", usage=usage)], task)
+        return decision.ok, decision.situation.way_to_claim(decision.nodes[0])
+
+    return beside
+
+
+@pytest.mark.parametrize(
+    ("held", "starts", "gib"),
+    [
+        ({CHAT: 6}, True, 18),
+        ({CHAT: 7}, False, 24),
+        ({CHAT: 12, ORDINARY: 6}, False, 18),
+        ({CHAT: 12, EMBEDDER: 3}, False, 21),
+        ({CHAT: 3, None: 12}, True, 9),
+        ({EMBEDDER: 12}, True, 12),
+        ({EMBEDDER: 24}, False, 24),
+        ({None: 18, ORDINARY: 6}, False, 18),
+    ],
+)
+def test_an_offloading_model_evicts_if_it_would_get_under_three_quarters(beside, held, starts, gib):
+    is_free, way = beside(held, HUGE, speed=Speed.OFFLOAD)
+    assert (is_free, way.demand.gpu_memory_mb) == (starts, gib * GIB)
+
+
+def test_a_context_is_lowered_to_8k_but_no_further(beside):
+    is_free, way = beside({CHAT: 16}, OPEN)
+    assert is_free
+    assert 8192 <= way.model.context < 20_000
+    is_free, way = beside({CHAT: 17.5}, OPEN)
+    assert (is_free, way.model.context) == (False, 131072)
+    assert beside({CHAT: 17.5}, f"{OPEN} -c 4096")[0]
+
+
+@pytest.mark.parametrize(("kind", "waking"), [(EMBEDDER, TURNS), (CHAT, Waking()), (CHAT, None)])
+def test_embedders_and_jobs_share_even_with_a_short_context(beside, kind, waking):
+    is_free, way = beside({kind: 17.5}, OPEN, waking)
+    assert is_free
+    assert way.model.context < 8192
+
+
+def test_a_model_waits_for_the_end_of_a_job_but_not_of_an_ordinary_worker(beside):
+    assert beside({None: 21}, OPEN)[1].kind == "one_gpu"
+    assert beside({ORDINARY: 21}, OPEN) == (False, None)
+    assert beside({ORDINARY: 21}, OPEN, speed=Speed.OFFLOAD)[0]
+
+
+def test_an_engine_without_a_slower_way_waits_even_for_an_ordinary_worker(beside):
+    is_free, way = beside({ORDINARY: 21}, "vllm serve Qwen/Qwen2.5-7B-Instruct-AWQ", speed=Speed.CPU)
+    assert (is_free, way.kind) == (False, "one_gpu")
+
+
+@pytest.mark.parametrize(("held", "starts", "milli"), [({EMBEDDER: 1}, False, 1000), ({ORDINARY: 6}, True, 750)])
+def test_alone_it_takes_all_that_other_work_leaves_of_the_gpu(beside, held, starts, milli):
+    is_free, way = beside(held, f"{OPEN} -c 4096", Waking(alone=True))
+    assert (is_free, way.demand.gpu_milli) == (starts, milli)
