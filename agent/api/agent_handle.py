@@ -176,6 +176,10 @@ class AgentHandle(Protocol):
         """Removes operator labels, publishes the new record, and returns the keys of the removed labels."""
         ...
 
+    def invite(self, keys: KeyManager, seconds: float, uses: int | None) -> bytes:
+        """Opens an invitation that hands out the key in use, and returns the invitation's voucher."""
+        ...
+
     def forget(self, node_id: str) -> None:
         """Removes a dead or left node from the member lists of all nodes, and keeps a tombstone for it."""
         ...

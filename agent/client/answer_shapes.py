@@ -263,6 +263,7 @@ _ANSWERS: dict[str, Check] = {
     ),
     "keys_list": _RING,
     "keys_install": Fields({"id": WORD, "stored": FLAG}),
+    "keys_invite": Fields({"voucher": TEXT}),
     "keys_use": Fields({"id": WORD}),
     "keys_remove": _REMOVED,
     "keys_rotate": _RING.also({"target": WORD}),

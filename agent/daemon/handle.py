@@ -29,7 +29,7 @@ from ..config.config import Config
 from ..config.seed_sources import seed_text
 from ..errors import TryAgain
 from ..log import Log
-from ..node.clock import ahead_of_peers, apart
+from ..node.clock import ahead_of_peers, apart, elapsed
 from ..node.history import Histories
 from ..node.record.layers import Reloaded
 from ..node.runtimes import Runtimes
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from ...capabilities.gpu_check import Activity
     from ..api.metrics.metric import Family
     from ..cluster.doctor_facts import DoctorFacts
+    from ..net.invitations import Invitations
     from ..node.claims.claims import Claims
     from ..node.keys.keyring import KeyManager
     from .capacity_metrics import CapacityMeter
@@ -88,6 +89,7 @@ class RunningAgent:
         self._stop = stop
         self._http = http
         self._metrics = metrics
+        self._invitations: Invitations | None = None
         self._reloading = trio.Lock()
         self._examining = trio.Lock()
         self._placements = itertools.count()
@@ -253,6 +255,15 @@ class RunningAgent:
         if peer is not None and peer.node_id:
             self._parts.driver.forget_absent(bytes.fromhex(peer.node_id), peer.gossip_address)
         return peer
+
+    def invite(self, keys: KeyManager, seconds: float, uses: int | None) -> bytes:
+        if self._invitations is None:
+            from ..net.invitations import Invitations  # loads TLS, which most agents never need
+
+            self._invitations = Invitations(elapsed)
+            keys.on_switch = self._invitations.revoke_all
+            self._parts.driver.serve_joins_with(self._invitations.serve)
+        return bytes(self._invitations.add(keys.ring.keys[0], seconds, uses))
 
     def forget(self, node_id: str) -> None:
         self._parts.driver.forget(bytes.fromhex(node_id))

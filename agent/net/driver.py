@@ -36,7 +36,7 @@ from ..config.seed_sources import Seed
 from ..log import Log
 from .kept_streams import KeptStreams
 from .seeds import resolve_seeds
-from .stream import FRAME_BYTES, StreamServer, ask
+from .stream import FRAME_BYTES, ServeJoin, StreamServer, ask
 from .timers import Timers, suspended_seconds
 from .udp import RECEIVE_BYTES, Traffic, UdpSocket
 
@@ -165,9 +165,14 @@ class Driver:
         self._udp = udp
         self._streams = StreamServer(tcp, self._serve, self._count)
         self._streams.received, self._streams.sent = served.received, served.sent
+        self._streams.serve_join = served.serve_join
         self._start(self._streams.run)
         old.close()
         served.close()
+
+    def serve_joins_with(self, serve: ServeJoin) -> None:
+        """Passes the connections of machines that ask for the key to `serve`. Until then, they are refused."""
+        self._streams.serve_join = serve
 
     def move(self, address: Address) -> None:
         """Changes the address of this node, and tells the other nodes."""

@@ -39,6 +39,14 @@ HELD_BYTES = 16 * FRAME_BYTES
 PIECE = 1 << 14
 # Seconds before `accept` is retried after it failed for lack of file descriptors or memory.
 EXHAUSTED_SECONDS = 0.1
+# The first bytes from a machine that asks for the key (see `invitations`). Read as a length, they exceed any frame.
+JOIN = b"JOIN"
+REFUSED = b"-"
+ServeJoin = Callable[[trio.SocketStream, Address], Awaitable[None]]
+
+
+async def _refuse_join(stream: trio.SocketStream, _source: Address) -> None:
+    await stream.send_all(REFUSED)
 
 
 def _unbounded(_count: int) -> None:
@@ -149,6 +157,8 @@ class StreamServer:
         self._sock = trio.socket.from_stdlib_socket(sock)
         self._serve = serve
         self._count = count
+        self.serve_join: ServeJoin = _refuse_join
+        """Answers a connection that begins with `JOIN`. The connection keeps its deadline, and may be evicted."""
         self._connections: dict[_OpenStream, None] = {}
         """The open connections, oldest first."""
         self.received: Traffic = Traffic()
@@ -212,6 +222,9 @@ class StreamServer:
         try:
             request = await _receive(stream, lambda count: self._hold(connection, count), first=first)
         except NoFrame as refusal:
+            if refusal.head == JOIN:
+                await self.serve_join(stream, source)
+                return False
             # Passed on like a datagram that is not a frame, so that it is logged with its source.
             await self._serve(refusal.head, source)
             raise

@@ -55,6 +55,7 @@ EVENT_MEANINGS = {
     "gpu.taken_over": "this agent now offers a GPU that another agent on this machine owned before",
     "gpu.withdrawn": "a GPU has failed, or was removed or partitioned",
     "history.not_stored": "the history could not be written to disk",
+    "keys.invitation_used": "a machine fetched the key with an expiring token",
     "keys.changed": "the key for encryption, or the accepted keys, changed",
     "identity.challenged": "another sender used this node's id; the agent checks whether a second process has the id",
     "join.failed": "no seed has answered yet; the agent keeps trying",

@@ -1,4 +1,4 @@
-"""Calls about the keys of the cluster: list, install, rotate, use, remove. Answers contain only ids of keys.
+"""Calls about the keys of the cluster: list, install, rotate, use, remove, invite. Answers never contain a key.
 
 The registry loads these calls through `table`.
 """
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from ....capabilities.values.checks import checked, flag, text
+from ....capabilities.values.checks import checked, flag, integer, text
 from ....placement.index.view import View
 from ...errors import Refused
 from ..arguments import Argument
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 _KEY_TEXT = 256
 # Limit of names in each list of nodes, such as those that lack a key, so that the answer stays small in any cluster.
 _NAMED = 20
+_YEAR_SECONDS = 366 * 86400
 
 
 @checked({"type": "string", "minLength": 1, "maxLength": _KEY_TEXT, "format": "password"})
@@ -90,6 +91,16 @@ async def keys_remove(request: Request) -> Answer:
     from ...node.keys.keyring import LINGER_SECONDS  # loaded only in an agent with keys
 
     return {"id": request.arguments["id"], "accepted_s": 0 if now else int(LINGER_SECONDS), "cut_off": cut_off}
+
+
+@command(Argument("expires_s", integer(1, _YEAR_SECONDS)), Argument("uses", integer(1, 1_000_000), default=None))
+async def keys_invite(request: Request) -> Answer:
+    """Opens an invitation, and returns the secret `voucher` that `shoal invite` puts into an expiring token.
+
+    For `expires_s` seconds, this agent hands the cluster key to machines with the voucher, at most `uses` times.
+    """
+    voucher = request.agent.invite(_keys(request), request.arguments["expires_s"], request.arguments["uses"])
+    return {"voucher": voucher.hex()}
 
 
 def _ring_map(keys: KeyManager, view: View) -> Answer:

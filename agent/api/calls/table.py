@@ -31,7 +31,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "publish": ("publish_runtime",),
     "health": ("report_health",),
     "history": ("observe", "observe_own", "fail", "override", "history"),
-    "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove"),
+    "keys": ("keys_list", "keys_install", "keys_rotate", "keys_use", "keys_remove", "keys_invite"),
 }
 _MODULE_OF = {name: module for module, names in MODULES.items() for name in names}
 # The calls that only agents make, and their modules.

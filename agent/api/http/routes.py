@@ -30,6 +30,7 @@ _SPECIAL: Mapping[str, tuple[str, str]] = {
     "keys_install": (POST, "keys/install"),
     "keys_rotate": (POST, "keys/rotate"),
     "keys_use": (POST, "keys/use"),
+    "keys_invite": (POST, "keys/invite"),
     "keys_remove": (POST, "keys/remove"),
 }
 

@@ -47,8 +47,16 @@ def join(options: argparse.Namespace) -> int:
 
 @command()
 def leave(options: argparse.Namespace) -> None:
-    client(options).leave()
+    shoal = client(options)
+    status = shoal.call("status")
+    shoal.leave()
     output.write_outcome(options.output, {"left": True}, "left the cluster; the agent stops")
+    # The agent finds the cluster again through its seeds, or through the peers in its state directory.
+    if status.get("seeds") or status.get("state_dir"):
+        output.warn(
+            "the agent will rejoin when it starts again, as the service does at each boot; to keep this machine out,"
+            " run shoal forget and shoal keys rotate on another node"
+        )
 
 
 @command(

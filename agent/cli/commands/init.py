@@ -7,17 +7,19 @@ import os
 import sys
 from pathlib import Path
 
-from ....capabilities.values.phrases import counted
+from ....capabilities.values.phrases import counted, exact_time
 from ....gossip.values.address import address_text
 from ...client.socket_path import VARIABLE
-from ...errors import NoPermission, UsageError
+from ...errors import NoPermission, TryAgain, UsageError
 from .. import output
 from ..command import command, present, read_input, text_of
 from ..output import Answer, escaped
-from ..parser import flag, option, seconds
+from ..parser import duration, flag, option, positive, seconds
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from ....gossip.values.member import Address
+    from ..init.files import NodeFiles
     from ..init.places import Places
     from ..init.plan import Plan
     from ..init.token import Invitation
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 # Limit in bytes of a text with a token, such as the whole output of `shoal init`.
 _TEXT_BYTES = 16 * 1024
 _JOIN_SECONDS = 20.0
+_DEFAULT_EXPIRES_SECONDS = 3600.0
 _CONFIG = option(
     "--config DIR", "directory of the configuration [SHOAL_CONFIG; default: /etc/shoal, without root ~/.config/shoal]"
 )
@@ -57,7 +60,7 @@ _CAUTION = "the token is a secret: whoever has it can join the cluster, and read
 def init(options: argparse.Namespace) -> None:
     from ..init.address import bind_on_route
     from ..init.files import NodeFiles
-    from ..init.launch import make_way
+    from ..init.launch import check_start, make_way
     from ..init.places import places_for
     from ..init.plan import plan_for
 
@@ -71,9 +74,13 @@ def init(options: argparse.Namespace) -> None:
     plan = plan_for(files, invitation, _flags(options), force=options.force)
     # A new cluster needs its address for the token, so a missing one must be found before anything is written.
     own = None if invitation is not None else _own_invitation(plan)
-    make_way(plan, places, starts=not options.no_start, force=options.force)
+    # In this order, a local refusal costs no use of the token, and a refused token stops no running agent.
+    check_start(plan, places, starts=not options.no_start, force=options.force)
+    key = _key_to_write(plan, files, invitation.seeds if invitation else (), options.timeout)
+    if plan.writes and not options.no_start:
+        make_way(plan, places)
     try:
-        for line in files.write(plan.changes, plan.key if plan.is_new_key else None, plan.state):
+        for line in files.write(plan.changes, key, plan.state):
             _say(options, line)
     except PermissionError as error:
         raise NoPermission(f"{error.filename}: {error.strerror}", hint="use sudo, or another --config") from error
@@ -83,6 +90,27 @@ def init(options: argparse.Namespace) -> None:
         output.warn(f"the route to this cluster avoids the address in gossip.bind; to follow it: --force --bind {bind}")
     outcome = {"config": str(places.config), "changed": plan.writes, **_start(options, plan, places, invitation)}
     _conclude(options, plan, places, outcome, own)
+
+
+def _key_to_write(plan: Plan, files: NodeFiles, seeds: tuple[Address, ...], timeout: float) -> bytes | None:
+    """Returns None if this machine has the key already. For an expiring token, fetches the key, which costs a use."""
+    if not plan.is_new_key:
+        return None
+    if isinstance(plan.key, bytes):
+        return plan.key
+    import trio
+
+    from ...net.invitations import fetch_key
+    from ..init.address import other_network_hint, same_address_hint
+
+    inviter = seeds[0]
+    files.check_writable(plan.state)
+    try:
+        return trio.run(fetch_key, inviter, plan.key, timeout)
+    except TryAgain as error:
+        if hint := same_address_hint([inviter], inviter[1]) or other_network_hint([inviter]):
+            error.hint = f"{error.hint}. Also, {hint}"
+        raise
 
 
 def _own_invitation(plan: Plan) -> Invitation:
@@ -189,7 +217,7 @@ def _flags(options: argparse.Namespace) -> dict[str, str]:
 def _invitation(options: argparse.Namespace) -> Invitation | None:
     """Reads the token from where the user put it. Returns None for a new cluster."""
     from ..init.launch import TOKEN_VARIABLE
-    from ..init.token import PREFIX, looks_like_token, read_token
+    from ..init.token import PREFIXES, looks_like_token, read_token
 
     given: str | None = options.join
     # An empty variable is refused: a script that lost its token must not found a second cluster.
@@ -211,12 +239,16 @@ def _invitation(options: argparse.Namespace) -> Invitation | None:
     except OSError as error:
         # The value may be the rest of a token, so it is not shown.
         raise UsageError(
-            f"--join: expected a token, which begins with {PREFIX}, or a file that holds one: {error.strerror}",
+            f"--join: expected a token, which begins with {PREFIXES}, or a file that holds one: {error.strerror}",
             hint="shoal invite on a node of the cluster prints the token",
         ) from None
 
 
-@command(_CONFIG)
+@command(
+    _CONFIG,
+    option("--expires TIME", "print a token that holds no key, and works only for this time", type=duration),
+    option("--uses N", "admit at most N machines; alone, it implies --expires 1h [default: any number]", type=positive),
+)
 def invite(options: argparse.Namespace) -> None:
     from ...config.addresses import is_elsewhere
     from ..init.files import NodeFiles
@@ -224,9 +256,15 @@ def invite(options: argparse.Namespace) -> None:
     from ..init.places import path_to_read, places_for
 
     files = NodeFiles.read(places_for(path_to_read(options.config)))
-    invitation = invitation_of(files, options.socket or os.environ.get(VARIABLE))
+    expires_s = options.expires
+    if expires_s is None and options.uses is not None:
+        expires_s = _DEFAULT_EXPIRES_SECONDS
+    invitation = invitation_of(files, options.socket or os.environ.get(VARIABLE), expires_s, options.uses)
     answer = {"token": invitation.token, "cluster": invitation.cluster, "seeds": [*map(address_text, invitation.seeds)]}
     output.write_outcome(options.output, answer, _line(invitation))
     output.warn(_CAUTION)
+    if expires_s is not None:
+        machines = "any number of machines" if options.uses is None else counted(options.uses, "machine")
+        output.warn(f"the token admits {machines} within {exact_time(expires_s)}, unless this agent restarts first")
     if not is_elsewhere(invitation.seeds[0][0]):
         output.warn("gossip.bind is a loopback address, so only agents on this machine can join")

@@ -95,7 +95,8 @@ def same_address_hint(seeds: Sequence[Address], own_port: int) -> str | None:
 
 def other_network_hint(seeds: Sequence[Address]) -> str | None:
     """Says what to do if the token's addresses lie in no network of this machine; None if one does, or is a name."""
-    networks = [each.network for each in other_addresses("") if each.network is not None]
+    cables = [each for each in local_addresses() if str(each.host) in _self_assigned()]
+    networks = [each.network for each in (*other_addresses(""), *cables) if each.network is not None]
     try:
         hosts = [ipaddress.ip_address(host) for host, _ in seeds]
     except ValueError:
@@ -105,8 +106,7 @@ def other_network_hint(seeds: Sequence[Address]) -> str | None:
     shared = " or ".join(map(str, networks))
     return (
         f"the token's address {hosts[0]} is in no network of this machine. If the first machine is in {shared} too,"
-        f" run shoal init --force --bind {networks[0]} there; then join here with the new token and --force."
-        " Meanwhile the agent keeps trying"
+        f" run shoal init --force --bind {networks[0]} there; then join here with the new token and --force"
     )
 
 

@@ -59,17 +59,22 @@ def seed_file_warnings(config: Config, places: Places) -> list[str]:
 def check_state_directory(path: Path) -> None:
     """Raises the error with which an agent of this user would refuse the state directory."""
     path = path.absolute()
-    nearest = next(place for place in (path, *path.parents) if os.path.lexists(place))
     try:
         # This checks the owners on the way. The agent creates what is missing.
         with contextlib.suppress(FileNotFoundError):
             os.close(open_directory(path))
-        if not nearest.is_dir():
-            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        if not os.access(nearest, os.W_OK | os.X_OK):
-            raise PermissionError(errno.EACCES, f"this user cannot write to {nearest}")
+        check_writable(path)
     except OSError as error:
         raise state_error(path, error) from error
+
+
+def check_writable(directory: Path) -> None:
+    """Raises OSError unless this user can write to the directory, or can create it."""
+    nearest = next(place for place in (directory, *directory.parents) if os.path.lexists(place))
+    if not nearest.is_dir():
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+    if not os.access(nearest, os.W_OK | os.X_OK):
+        raise PermissionError(errno.EACCES, f"this user cannot write to {nearest}")
 
 
 def check_key_file(config: Config, places: Places) -> None:

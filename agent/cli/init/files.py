@@ -25,7 +25,7 @@ from ...config.sources import MAIN_FILE, Given, configuration_files, from_file
 from ...errors import BadConfiguration, NoPermission
 from ...node.keys.source import KEYS
 from ...node.keys.store import StoredKeys
-from .checks import acting_as_service
+from .checks import acting_as_service, check_writable
 from .places import Places, service_account
 
 _OWN_FILE = "conf.d/cluster.toml"
@@ -110,6 +110,14 @@ class NodeFiles:
         known = {key_id(key): key for key in (*stored.document.carried, *stored.own, *in_file)}
         order = dict.fromkeys((*stored.document.ids, *map(key_id, in_file), *known))
         return [known[name] for name in order if name in known and name not in stored.removed]
+
+    def check_writable(self, state: Path) -> None:
+        """Raises NoPermission if `write` could not create its files."""
+        for directory in (self.target.parent, self.key_file.parent, state):
+            try:
+                check_writable(directory)
+            except OSError as error:
+                raise NoPermission(f"{directory}: {error.strerror}", hint="use sudo, or another --config") from error
 
     def write(self, settings: Mapping[str, object], key: bytes | None, state: Path) -> Iterator[str]:
         """Writes the changed settings, and the key unless it is None. Yields a line for each file."""

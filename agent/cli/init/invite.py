@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from pathlib import Path
 
@@ -12,7 +13,9 @@ from ...client.client import Client
 from ...config.addresses import seed
 from ...config.config import Config, build
 from ...config.sources import Given
-from ...errors import Refused, Unreachable
+from ...errors import Refused, UnknownCall, Unreachable
+from ...net.voucher import Voucher
+from ..command import present
 from ..output import Answer
 from .address import announced_address
 from .files import NodeFiles
@@ -22,8 +25,12 @@ from .token import Invitation
 _SEEDS = 3
 
 
-def invitation_of(files: NodeFiles, socket: str | None) -> Invitation:
+def invitation_of(
+    files: NodeFiles, socket: str | None, expires_s: float | None = None, uses: int | None = None
+) -> Invitation:
     """Returns the invitation. `socket`: that of the agent, if the user named it.
+
+    With `expires_s`, the invitation holds a voucher of the running agent, and never the key.
 
     Raises:
         ShoalError: this node has no key or no address, or this user cannot read the key.
@@ -38,7 +45,10 @@ def invitation_of(files: NodeFiles, socket: str | None) -> Invitation:
     if in_use is not None and status.get("addr"):
         others = (row["addr"] for row in sorted(members, key=lambda row: row["name"]) if not row["unreachable"])
         seeds = [*map(seed, dict.fromkeys((status["addr"], *others)))]
-        return Invitation(key=in_use, cluster=status["cluster"], seeds=tuple(seeds[:_SEEDS]))
+        key = in_use
+        if expires_s is not None:
+            key = _new_voucher(socket or config.api.socket, expires_s, uses)
+        return Invitation(key=key, cluster=status["cluster"], seeds=tuple(seeds[:_SEEDS]))
     if not keys:
         raise Refused(
             f"this node has no key to share: there is no {files.key_file}",
@@ -49,7 +59,22 @@ def invitation_of(files: NodeFiles, socket: str | None) -> Invitation:
             f"the agent at {socket} does not use a key of {files.key_file}",
             hint="name the configuration of that agent with --config",
         )
+    if expires_s is not None:
+        raise Refused(
+            f"a token that expires needs a running agent with the key of {files.key_file}",
+            hint=f"start the agent with {files.places.start_line}",
+        )
     return Invitation(key=keys[0], cluster=config.gossip.cluster, seeds=configured_seeds(config))
+
+
+def _new_voucher(socket: str, expires_s: float, uses: int | None) -> Voucher:
+    try:
+        with Client(socket or None) as client:
+            answer = client.call("keys_invite", present(expires_s=math.ceil(expires_s), uses=uses))
+    except UnknownCall:
+        hint = "upgrade and restart the agent, or invite on another node"
+        raise Refused("the agent is of an older release, which has no tokens that expire", hint=hint) from None
+    return Voucher.from_bytes(bytes.fromhex(answer["voucher"]))
 
 
 def configured_seeds(config: Config) -> tuple[Address, ...]:

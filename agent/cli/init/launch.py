@@ -42,8 +42,8 @@ def _call(config: Config, name: str) -> Answer:
         return client.call(name)
 
 
-def make_way(plan: Plan, places: Places, *, starts: bool, force: bool) -> None:
-    """Stops the node's running agent if the plan needs that. Raises if the new agent could not start."""
+def check_start(plan: Plan, places: Places, *, starts: bool, force: bool) -> None:
+    """Raises if a running agent or a taken port would keep the plan from working. Changes nothing."""
     if starts and not plan.config.api.socket:
         raise Refused("api.socket is none, so shoal init could not ask the agent", hint="add --no-start")
     status = status_of(plan.config)
@@ -55,15 +55,31 @@ def make_way(plan: Plan, places: Places, *, starts: bool, force: bool) -> None:
     if status is not None and not is_own:
         hint = "stop it with shoal leave, or give the new node its own --socket"
         raise SocketInUse(f"another agent, {status['name']}, answers at {plan.config.api.socket}", hint=hint)
+    if places.is_service or (is_own and not plan.writes):
+        return
+    if is_own and not force:
+        raise Refused("the agent of this node is running", hint="stop it with shoal leave, or add --force")
+    host, port = bound_address(plan.config.gossip)
+    # The running agent may hold the port itself. Then only the host is tested now, and the port in `make_way`.
+    if status is not None and (plan.config.gossip.advertise or str(status.get("addr")).endswith(f":{port}")):
+        port = 0
+    _check_bind(host, port)
+
+
+def _check_bind(host: str, port: int) -> None:
+    udp, tcp = bind_pair(host, port)
+    udp.sock.close()
+    tcp.close()
+
+
+def make_way(plan: Plan, places: Places) -> None:
+    """Stops the node's running agent. Call `check_start` first, which refuses to replace another node's agent."""
     if places.is_service:
-        if plan.writes and has_systemd():
+        if has_systemd():
             _systemctl("stop")
-    elif is_own and plan.writes:
-        _stop(plan.config, force=force)
-    if not places.is_service and (plan.writes or not is_own):
-        udp, tcp = bind_pair(*bound_address(plan.config.gossip))
-        udp.sock.close()
-        tcp.close()
+    elif status_of(plan.config) is not None:
+        _stop(plan.config)
+        _check_bind(*bound_address(plan.config.gossip))
 
 
 def has_systemd() -> bool:
@@ -78,9 +94,7 @@ def _systemctl(*words: str) -> None:
         raise ShoalError(f"{' '.join(line)} failed: {done.stderr.strip()}", hint="journalctl -u shoal shows the reason")
 
 
-def _stop(config: Config, *, force: bool) -> None:
-    if not force:
-        raise Refused("the agent of this node is running", hint="stop it with shoal leave, or add --force")
+def _stop(config: Config) -> None:
     _call(config, "leave")
     for _ in _until(_START_SECONDS):
         if status_of(config) is None and not _is_locked(Path(config.node.state_dir)):
@@ -150,6 +164,8 @@ def await_join(config: Config, seconds: float, hint: str | None) -> int:
         if _call(config, "status")["joined"] and (nodes := count_nodes(config)) > 1:
             return nodes
     reasons = "".join(f"\n  {finding['what']}\n    {finding['todo']}" for finding in problems_of(config))
+    if hint:
+        hint += ". Meanwhile the agent keeps trying"
     raise TryAgain(
         f"not joined after {seconds:g} s; {counted(count_nodes(config), 'node')} known{reasons}",
         hint=hint or "the agent keeps trying, and shoal doctor shows how it goes; to use another token, add --force",

@@ -10,11 +10,12 @@ from pathlib import Path
 import attrs
 
 from ....gossip.values.address import address_text
-from ....gossip.wire.keyring import KEY_BYTES
+from ....gossip.wire.keyring import KEY_BYTES, key_id
 from ...config.config import Config, build
 from ...config.settings import flag_of
 from ...config.sources import Given
 from ...errors import BadConfiguration, Refused, UsageError
+from ...net.voucher import Voucher
 from .address import bind_on_route, chosen_bind
 from .checks import check_seeds_reachable, check_state_directory
 from .files import NodeFiles
@@ -29,7 +30,7 @@ class Plan:
 
     config: Config
     changes: Mapping[str, object]
-    key: bytes = attrs.field(repr=False)
+    key: bytes | Voucher = attrs.field(repr=False)
     is_new_key: bool
 
     @property
@@ -73,13 +74,16 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
     return Plan(config=_checked(files, changes), changes=changes, key=key, is_new_key=is_new_key)
 
 
-def _has_key(files: NodeFiles, key: bytes, *, force: bool) -> bool:
+def _has_key(files: NodeFiles, key: bytes | Voucher, *, force: bool) -> bool:
     try:
-        return os.path.lexists(files.key_file) and key in files.keys(files.state)
+        keys = files.keys(files.state) if os.path.lexists(files.key_file) else []
     except BadConfiguration:
         if force:
             return False
         raise
+    if isinstance(key, Voucher):
+        return key.key_id in map(key_id, keys)
+    return key in keys
 
 
 def _refuse_other_key(files: NodeFiles) -> None:

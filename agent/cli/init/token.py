@@ -1,4 +1,4 @@
-"""The token with which a machine joins: key, cluster name and seeds in one word, with a checksum.
+"""The token with which a machine joins: key or voucher, cluster name and seeds in one word, with a checksum.
 
 It has only letters, digits and an underscore, so that no shell needs quotes and a double click selects all of it. The
 token is a secret, so no message may repeat it.
@@ -18,13 +18,16 @@ from ....gossip.values.member import Address
 from ....gossip.wire.keyring import KEY_BYTES
 from ...config.addresses import seed
 from ...errors import UsageError
+from ...net.voucher import VOUCHER_BYTES, Voucher
 
 PREFIX = "shoal1_"
+_EXPIRING_PREFIX = "shoal2_"
+PREFIXES: str = f"{PREFIX} or {_EXPIRING_PREFIX}"
 _CHECKSUM_BYTES = 4
 # Limit of the lines into which a mail program or terminal may have broken a token.
 _PIECES = 32
 _ANY_VERSION = re.compile(r"shoal[0-9]+_")
-_TOKEN = re.compile(rf"{PREFIX}([a-z2-7\s]*)")
+_TOKEN = re.compile(rf"({PREFIX}|{_EXPIRING_PREFIX})([a-z2-7\s]*)")
 _AGAIN = "run shoal invite on a node of the cluster, and copy the whole command that it prints"
 
 
@@ -32,14 +35,19 @@ _AGAIN = "run shoal invite on a node of the cluster, and copy the whole command 
 class Invitation:
     """Everything that a machine needs to join a cluster."""
 
-    key: bytes = attrs.field(repr=False)
+    key: bytes | Voucher = attrs.field(repr=False)
+    """The cluster key, or a voucher for which the first seed hands out the key."""
     cluster: str
     seeds: tuple[Address, ...]
 
     @property
     def token(self) -> str:
-        body = self.key + "\n".join((self.cluster, *map(address_text, self.seeds))).encode()
-        return PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
+        body = bytes(self.key) + "\n".join((self.cluster, *map(address_text, self.seeds))).encode()
+        prefix, checksum = PREFIX, _checksum(body)
+        if isinstance(self.key, Voucher):
+            # This checksum covers the prefix, so that a typo cannot turn one kind of token into the other.
+            prefix, checksum = _EXPIRING_PREFIX, _checksum(_EXPIRING_PREFIX.encode() + body)
+        return prefix + base64.b32encode(body + checksum).decode().rstrip("=").lower()
 
 
 def looks_like_token(text: str) -> bool:
@@ -56,22 +64,29 @@ def read_token(text: str, where: str) -> Invitation:
     if found is None:
         if looks_like_token(text):
             raise UsageError(f"the token in {where} is of a later version of shoal", hint="update shoal here")
-        raise UsageError(f"{where} holds no token; a token begins with {PREFIX}", hint=_AGAIN)
-    for letters in itertools.accumulate(found[1].split()[:_PIECES]):
-        if (invitation := _decoded(letters)) is not None:
+        raise UsageError(f"{where} holds no token; a token begins with {PREFIXES}", hint=_AGAIN)
+    for letters in itertools.accumulate(found[2].split()[:_PIECES]):
+        if (invitation := _decoded(found[1], letters)) is not None:
             return invitation
     raise UsageError(f"the token in {where} is incomplete or mistyped: its checksum does not match", hint=_AGAIN)
 
 
-def _decoded(letters: str) -> Invitation | None:
+def _decoded(prefix: str, letters: str) -> Invitation | None:
+    key_end = VOUCHER_BYTES if prefix == _EXPIRING_PREFIX else KEY_BYTES
     try:
         data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
-        cluster, *seeds = data[KEY_BYTES:-_CHECKSUM_BYTES].decode().split("\n")
-        invitation = Invitation(key=data[:KEY_BYTES], cluster=cluster, seeds=tuple(map(seed, seeds)))
+        cluster, *addresses = data[key_end:-_CHECKSUM_BYTES].decode().split("\n")
+        seeds = tuple(map(seed, addresses))
     except ValueError:
         return None
+    if not seeds:
+        return None
+    key = data[:key_end]
+    if prefix == _EXPIRING_PREFIX:
+        key = Voucher.from_bytes(key)
+    invitation = Invitation(key=key, cluster=cluster, seeds=seeds)
     # Comparing the whole text also finds a typo in the last letter, some bits of which are not decoded.
-    return invitation if seeds and invitation.token == PREFIX + letters else None
+    return invitation if invitation.token == prefix + letters else None
 
 
 def _checksum(body: bytes) -> bytes:

@@ -65,6 +65,8 @@ class KeyManager:
         """Refused documents by member and order, with the reason, for the doctor."""
         self.name_of: Callable[[str], str] = short_id
         """Returns the name of a node by its id in hex, for messages."""
+        self.on_switch: Callable[[], None] = lambda: None
+        """Is called when this node begins to encrypt with another key."""
         self._wake = trio.Event()
         self._removals = trio.Event()
         self._lingering: tuple[bytes, ...] = ()
@@ -192,6 +194,8 @@ class KeyManager:
         # Assign even when unchanged: the setter clears the record of which peer used which key.
         self.seal.ring = ring
         self._note_holders()
+        if ring.in_use != before.in_use:
+            self.on_switch()
         if ring != before:
             log.info("keys.changed", in_use=ring.in_use, installed=", ".join(ring.ids), was=", ".join(before.ids))
         self.announce()

@@ -26,7 +26,7 @@ async def run(backend, name, arguments, caller):
 
 
 @pytest.mark.parametrize(
-    "call", ["observe", "fail", "override", "cordon", "forget", "join", "reload", "keys_rotate", "leave"]
+    "call", ["observe", "fail", "override", "cordon", "forget", "join", "reload", "keys_rotate", "keys_invite", "leave"]
 )
 def test_what_reaches_beyond_the_own_labels_takes_an_administrator(backend, call):
     with pytest.raises(NoPermission, match="needs admin permission; this user has write permission"):

@@ -8,6 +8,8 @@ import stat
 import subprocess
 import sys
 import sysconfig
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pages
@@ -84,7 +86,7 @@ def machine(network, directory, clean_environment):
 
 
 def token_in(text):
-    return next(word for word in text.split() if word.startswith("shoal1_"))
+    return next(word for word in text.split() if word.startswith(("shoal1_", "shoal2_")))
 
 
 @pytest.fixture
@@ -227,6 +229,68 @@ def test_a_token_with_only_the_uplink_names_the_private_network_on_both_machines
     assert advice in beta.shoal("init", "--join", token_in(printed), "--timeout", "0.1s", code=75)
     token = token_in(alpha.shoal(*advice.split()[1:]))
     assert beta.shoal("init", "--join", token, "--force").endswith("joined, 2 nodes\n")
+
+
+def test_a_machine_with_only_a_direct_cable_names_the_network_of_the_cable(machine):
+    alpha, beta = machine("alpha"), machine("beta", v4=False)
+    beta.run("ip", "address", "add", "169.254.7.7/16", "dev", "eth0", "scope", "link")
+    lasting = alpha.shoal("init")
+    for printed in (alpha.shoal("invite", "--uses", "1"), lasting):
+        assert "--bind 169.254.0.0/16" in beta.shoal("init", "--join", token_in(printed), "--timeout", "0.1s", code=75)
+
+
+def test_of_four_simultaneous_joiners_one_gets_the_key(machine):
+    alpha, *joiners = map(machine, ("alpha", "beta", "gamma", "delta", "epsilon"))
+    alpha.shoal("init")
+    line = f"shoal init --no-start --join {token_in(alpha.shoal('invite', '--uses', '1'))} >&2; echo $?"
+    with ThreadPoolExecutor(4) as pool:
+        codes = [*pool.map(lambda joiner: int(joiner.typed(line)), joiners)]
+    assert sorted(codes) == [0, 5, 5, 5]
+    winner = joiners.pop(codes.index(0))
+    assert winner.path("/etc/shoal/gossip.key").read_text() == alpha.path("/etc/shoal/gossip.key").read_text()
+    assert not any(joiner.path("/etc/shoal").exists() for joiner in joiners)
+    assert winner.typed(line) == "0\n", "a joined machine can repeat the command"
+
+
+@pytest.mark.long
+def test_a_local_refusal_costs_no_use_and_a_refused_token_stops_no_agent(machine, user):
+    alpha, beta = machine("alpha"), machine("beta")
+    alpha.shoal("init")
+    beta.shoal("init")
+    expired = token_in(alpha.shoal("invite", "--expires", "1s"))
+    join = ("init", "--join", token_in(alpha.shoal("invite", "--uses", "1")))
+    assert "belongs to a cluster already" in beta.shoal(*join, code=5)
+    assert "old key again" in beta.shoal(*join, "--force", "--no-start", code=5)
+    assert "another agent" in beta.shoal(*join, "--config", "/run/other", code=75)
+    assert "7931" in beta.shoal(*join, "--config", "/run/other", "--socket", "/run/other.sock", code=75)
+    beta.run("install", "-d", "-o", "65534", "/run/roots/state")
+    read_only = ("--no-start", "--config", "/run/roots", "--socket", "/run/other.sock")
+    assert "cannot write to /run/roots" in beta.shoal(*join, *read_only, user=user, code=77)
+    time.sleep(1)
+    assert "has expired" in beta.shoal("init", "--force", "--join", expired, code=5)
+    assert beta.shoal("members", "-q") == "beta\n"
+    assert beta.shoal(*join, "--force").endswith("joined, 2 nodes\n")
+
+
+@pytest.mark.long
+def test_a_change_of_the_key_and_a_restart_revoke_invitations(machine, user):
+    alpha, beta = machine("alpha"), machine("beta")
+    start = ("init", "--join", token_in(alpha.shoal("init", "--no-start")))
+    assert "needs a running agent" in alpha.shoal("invite", "--expires", "1h", code=5)
+    alpha.shoal(*start)
+    assert "sudo" in alpha.shoal("invite", "--expires", "1h", user=user, code=77)
+
+    token = token_in(alpha.shoal("invite", "--expires", "1h"))
+    old = json.loads(alpha.shoal("keys", "-o", "json"))["in_use"]
+    new = json.loads(alpha.shoal("keys", "install", "-o", "json", text=alpha.shoal("keys", "gen")))["id"]
+    alpha.shoal("keys", "use", new)
+    alpha.shoal("keys", "use", old)
+    assert "changed its key" in beta.shoal("init", "--join", token, code=5)
+
+    token = token_in(alpha.shoal("invite", "--expires", "1h"))
+    assert "will rejoin" in alpha.typed("shoal leave 2>&1 >/dev/null && flock /var/lib/shoal/lock true")
+    alpha.shoal(*start)
+    assert "has restarted" in beta.shoal("init", "--join", token, code=5)
 
 
 def test_a_forced_join_over_a_vpn_takes_its_address_unless_somebody_has_said_otherwise(machine):

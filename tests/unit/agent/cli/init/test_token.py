@@ -1,13 +1,16 @@
 import textwrap
 
+import attrs
 import pytest
 from shoal.agent.cli.init.token import PREFIX, Invitation, read_token
 from shoal.agent.errors import UsageError
+from shoal.agent.net.voucher import Voucher
 
 INVITATION = Invitation(
     key=bytes(range(32)), cluster="lab", seeds=(("10.0.0.1", 7931), ("fd00::1", 1), ("a.example", 2))
 )
 TOKEN = INVITATION.token
+EXPIRING = attrs.evolve(INVITATION, key=Voucher(key_id="0cc79800", fingerprint=b"f" * 32, secret=b"s" * 16))
 
 
 @pytest.mark.parametrize(
@@ -25,16 +28,22 @@ def test_a_token_is_found_as_people_copy_it(text):
     assert read_token(text, "here") == INVITATION
 
 
-def test_every_typo_and_every_cut_is_refused_without_showing_the_token():
-    places = range(len(PREFIX), len(TOKEN))
-    typos = [TOKEN[:at] + letter + TOKEN[at + 1 :] for at in places for letter in "ab0" if letter != TOKEN[at]]
-    for text in (*typos, *(TOKEN[:at] for at in places), TOKEN + "a"):
+def test_an_expiring_token_is_read_back():
+    assert read_token("\r\n".join(textwrap.wrap(EXPIRING.token.upper(), 40)), "here") == EXPIRING
+
+
+@pytest.mark.parametrize("token", [TOKEN, EXPIRING.token], ids=["lasting", "expiring"])
+def test_every_typo_and_every_cut_is_refused_without_showing_the_token(token):
+    places = range(len(PREFIX), len(token))
+    typos = [token[:at] + letter + token[at + 1 :] for at in places for letter in "ab0" if letter != token[at]]
+    typos += {prefix + token[len(PREFIX) :] for prefix in ("shoal1_", "shoal2_")} - {token}
+    for text in (*typos, *(token[:at] for at in places), token + "a"):
         with pytest.raises(UsageError, match="incomplete or mistyped") as refusal:
             read_token(text, "here")
-        assert TOKEN[10:20] not in refusal.value.message
+        assert token[10:20] not in refusal.value.message
 
 
-@pytest.mark.parametrize(("text", "says"), [("10.0.0.1:7931", "holds no token"), ("shoal2_abc", "later version")])
+@pytest.mark.parametrize(("text", "says"), [("10.0.0.1:7931", "holds no token"), ("shoal3_abc", "later version")])
 def test_other_text_is_named_for_what_it_is(text, says):
     with pytest.raises(UsageError, match=says):
         read_token(text, "here")

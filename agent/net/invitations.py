@@ -1,0 +1,230 @@
+"""Invitations that expire: an agent hands the cluster key to a machine that knows an invitation's secret.
+
+The exchange runs on the gossip port. `Invitations` is the agent's side, and `fetch_key` that of `shoal init`:
+
+1. The new machine sends `JOIN`. Without an open invitation, the agent answers `REFUSED`, and reads no TLS.
+2. The agent answers `_ACCEPTED`, and a TLS 1.3 handshake follows.
+3. The new machine compares the agent's certificate with the token's fingerprint, and only then sends the secret.
+4. The agent answers `_ACCEPTED` and the key, or `REFUSED`.
+
+TLS 1.3 has forward secrecy, so an expired token is worthless even together with a recording of the join. Invitations
+exist only in the memory of one agent. So one clock decides, and uses are counted exactly, which gossip could not do.
+
+An agent must import this module only at its first invitation, because the TLS libraries take several MiB.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import hashlib
+import math
+import secrets
+import ssl
+import tempfile
+from collections.abc import Callable
+
+import attrs
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from ...gossip.values.address import address_text
+from ...gossip.values.member import Address
+from ...gossip.wire.keyring import KEY_BYTES, key_id
+from ..errors import Refused, TryAgain
+from ..log import Log
+from .stream import JOIN, REFUSED
+from .voucher import SECRET_BYTES, Voucher
+
+log: Log = Log("shoal.agent")
+
+# Limit of open invitations, so that a script in a loop cannot fill the agent's memory.
+MAX_OPEN = 1024
+# Limit of handshakes that start in a second, because any host can ask for one. `StreamServer` limits their duration
+# and how many are open at once, as it does for all connections.
+HANDSHAKES_A_SECOND = 50
+# Limit of bytes that either side reads from a connection. A handshake with post-quantum key shares needs about 2 KiB.
+HANDSHAKE_BYTES = 16 * 1024
+_RETRY_SECONDS = 0.5
+_ACCEPTED = b"+"
+_INVITE_AGAIN = "get a new token with shoal invite --expires 1h on a node of the cluster"
+
+
+@attrs.define
+class _OpenInvitation:
+    key: bytes = attrs.field(repr=False)
+    expires_at: float
+    uses_left: float
+
+
+class Invitations:
+    """The open invitations of one agent. `clock` returns monotonic seconds, which must include time in suspend."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._context, self._fingerprint = _server_context()
+        self._open: dict[bytes, _OpenInvitation] = {}
+        """The invitations by the SHA-256 of their secret, so that the duration of a lookup reveals no secret."""
+        self._handshake_turn = trio.Lock()
+
+    def add(self, key: bytes, seconds: float, uses: int | None) -> Voucher:
+        """Opens an invitation that hands out `key`. With `uses` None, any number of machines may fetch the key."""
+        self._drop_spent()
+        if len(self._open) >= MAX_OPEN:
+            raise Refused(f"{MAX_OPEN} invitations are open already", hint="restart this agent to revoke them all")
+        secret = secrets.token_bytes(SECRET_BYTES)
+        self._open[_sha256(secret)] = _OpenInvitation(key, self._clock() + seconds, uses or math.inf)
+        return Voucher(key_id=key_id(key), fingerprint=self._fingerprint, secret=secret)
+
+    def revoke_all(self) -> None:
+        self._open.clear()
+
+    async def serve(self, stream: trio.abc.Stream, source: Address) -> None:
+        """Answers a connection that has sent `JOIN`. Raises BrokenResourceError if the client breaks the protocol."""
+        # Connections wait for their turn instead of being refused, so that one busy host cannot lock others out.
+        async with self._handshake_turn:
+            await trio.sleep(1 / HANDSHAKES_A_SECOND)
+        self._drop_spent()
+        if not self._open:
+            await stream.send_all(REFUSED)
+            return
+        await stream.send_all(_ACCEPTED)
+        tls = trio.SSLStream(_LimitedStream(stream), self._context, server_side=True)
+        key = self._use(await _receive_exactly(tls, SECRET_BYTES))
+        if key is None:
+            await tls.send_all(REFUSED)
+            return
+        log.info("keys.invitation_used", address=address_text(source))
+        await tls.send_all(_ACCEPTED + key)
+
+    def _use(self, secret: bytes) -> bytes | None:
+        """Counts one use, and returns the key. It never awaits, so two machines cannot both take the last use."""
+        self._drop_spent()
+        invitation = self._open.get(_sha256(secret))
+        if invitation is None:
+            return None
+        invitation.uses_left -= 1
+        return invitation.key
+
+    def _drop_spent(self) -> None:
+        now = self._clock()
+        self._open = {digest: each for digest, each in self._open.items() if now < each.expires_at and each.uses_left}
+
+
+async def fetch_key(address: Address, voucher: Voucher, seconds: float) -> bytes:
+    """Fetches the cluster key from the inviting agent. Retries failed connections for `seconds`.
+
+    Raises:
+        Refused: the invitation is no longer open, or another server answers.
+        TryAgain: the agent did not respond in time.
+    """
+    cause = "timed out"
+    with trio.move_on_after(seconds):
+        while True:
+            try:
+                async with await trio.open_tcp_stream(*address) as stream:
+                    return await _ask_for_key(stream, address, voucher)
+            except (OSError, trio.BrokenResourceError) as error:
+                cause = str(error) or str(error.__cause__)
+            await trio.sleep(_RETRY_SECONDS)
+    raise TryAgain(
+        f"the inviting agent at {address_text(address)} did not send the key within {seconds:g} s: {cause}",
+        hint="check that the agent runs, and that its firewall admits this machine over TCP; then repeat this command",
+    )
+
+
+async def _ask_for_key(stream: trio.abc.Stream, address: Address, voucher: Voucher) -> bytes:
+    await stream.send_all(JOIN)
+    await _expect_accepted(stream)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # The fingerprint replaces the check of issuer, name and dates. The handshake still proves that the server has the
+    # certificate's private key.
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    tls = trio.SSLStream(_LimitedStream(stream), context)
+    await tls.do_handshake()
+    certificate = tls.getpeercert(binary_form=True)
+    if certificate is None or _sha256(certificate) != voucher.fingerprint:
+        raise Refused(
+            f"the certificate of {address_text(address)} does not match the token: the inviting agent has restarted,"
+            " or another machine answers at its address",
+            hint=_INVITE_AGAIN,
+        )
+    await tls.send_all(voucher.secret)
+    await _expect_accepted(tls)
+    return await _receive_exactly(tls, KEY_BYTES)
+
+
+async def _expect_accepted(stream: trio.abc.Stream) -> None:
+    if await _receive_exactly(stream, len(_ACCEPTED)) != _ACCEPTED:
+        raise Refused(
+            "the token has expired or is used up, or the inviting agent has restarted or changed its key",
+            hint=_INVITE_AGAIN,
+        )
+
+
+async def _receive_exactly(stream: trio.abc.Stream, count: int) -> bytes:
+    received = b""
+    while len(received) < count:
+        piece = await stream.receive_some(count - len(received))
+        if not piece:
+            raise trio.BrokenResourceError("the connection was closed")
+        received += piece
+    return received
+
+
+@attrs.define
+class _LimitedStream(trio.abc.Stream):
+    """A stream that breaks after it has received `HANDSHAKE_BYTES`. OpenSSL alone accepts far larger handshakes."""
+
+    _stream: trio.abc.Stream
+    _bytes_left: int = HANDSHAKE_BYTES
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        if not self._bytes_left:
+            raise trio.BrokenResourceError(f"the handshake exceeds {HANDSHAKE_BYTES} bytes")
+        piece = await self._stream.receive_some(min(max_bytes or HANDSHAKE_BYTES, self._bytes_left))
+        self._bytes_left -= len(piece)
+        return piece
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self._stream.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._stream.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
+def _sha256(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()
+
+
+def _server_context() -> tuple[ssl.SSLContext, bytes]:
+    """Returns a context with a new self-signed certificate, and the certificate's fingerprint."""
+    private_key = ec.generate_private_key(ec.SECP256R1())
+    # X.509 requires a name and dates, but clients check only the fingerprint.
+    name, now = x509.Name.from_rfc4514_string("CN=shoal"), dt.datetime.now(dt.UTC)
+    builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).not_valid_before(now).not_valid_after(now)
+    builder = builder.serial_number(x509.random_serial_number()).public_key(private_key.public_key())
+    certificate = builder.sign(private_key, hashes.SHA256())
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.num_tickets = 0  # no session is ever resumed
+    # `ssl` loads a private key only from a file. The password stays in memory, so what reaches the disk is useless.
+    pem, password = serialization.Encoding.PEM, secrets.token_hex().encode()
+    encryption = serialization.BestAvailableEncryption(password)
+    try:
+        with tempfile.NamedTemporaryFile() as file:
+            file.write(private_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption))
+            file.write(certificate.public_bytes(pem))
+            file.flush()
+            context.load_cert_chain(file.name, password=password)
+    except OSError as error:
+        hint = "the agent needs a temporary directory with free space"
+        raise Refused(f"the agent cannot prepare its TLS certificate: {error}", hint=hint) from error
+    return context, certificate.fingerprint(hashes.SHA256())

@@ -1,0 +1,154 @@
+"""Expiring invitations, through a real `StreamServer` on loopback."""
+
+import contextlib
+import socket
+import ssl
+
+import attrs
+import pytest
+import trio
+from shoal.agent.errors import Refused, TryAgain
+from shoal.agent.net import invitations, stream
+from shoal.agent.net.invitations import Invitations, fetch_key
+
+from tests.deadlines import PATIENCE
+
+KEY = bytes(range(32))
+
+
+class Inviter:
+    def __init__(self):
+        self.now, self.failures = 0.0, []
+        self.invitations = Invitations(lambda: self.now)
+        listener = socket.create_server(("127.0.0.1", 0))
+        self.address = listener.getsockname()
+        self.server = stream.StreamServer(listener, self._ignore, self.failures.append)
+        self.server.serve_join = self.invitations.serve
+
+    async def _ignore(self, _request, _source):
+        return None
+
+    async def admits(self, voucher):
+        try:
+            return await fetch_key(self.address, voucher, PATIENCE) == KEY
+        except Refused:
+            return False
+
+    async def admitted_at_once(self, voucher, count):
+        results = []
+
+        async def join():
+            results.append(await self.admits(voucher))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(join)
+        return sum(results)
+
+    @contextlib.asynccontextmanager
+    async def greeted(self, answer=b"+"):
+        async with await trio.open_tcp_stream(*self.address) as client:
+            await client.send_all(stream.JOIN)
+            assert await client.receive_some(1) == answer
+            yield client
+
+
+@pytest.fixture
+async def inviter(nursery):
+    inviter = Inviter()
+    nursery.start_soon(inviter.server.run)
+    return inviter
+
+
+def tls_client(connection, version=ssl.TLSVersion.TLSv1_3):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, version
+    return trio.SSLStream(connection, context)
+
+
+@pytest.mark.parametrize(("uses", "admitted"), [(1, 1), (3, 3), (None, 4)])
+async def test_simultaneous_joiners_are_counted_exactly(inviter, uses, admitted):
+    assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, uses), 4) == admitted
+
+
+async def test_the_last_use_goes_to_one_of_several_finished_handshakes(inviter):
+    voucher = inviter.invitations.add(KEY, 60, 1)
+    async with inviter.greeted() as first, inviter.greeted() as second:
+        clients = [tls_client(first), tls_client(second)]
+        for byte in voucher.secret:
+            for client in clients:
+                await client.send_all(bytes([byte]))
+        assert {await client.receive_some() for client in clients} == {b"+" + KEY, b"-"}
+
+
+async def test_more_joiners_than_slots_are_paced_and_all_admitted(inviter, monkeypatch):
+    monkeypatch.setattr(stream, "SERVED_AT_ONCE", 4)
+    began = trio.current_time()
+    assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, None), 8) == 8
+    assert trio.current_time() - began >= 8 / invitations.HANDSHAKES_A_SECOND
+    assert "streams: made way" in inviter.failures
+
+
+async def test_each_invitation_expires_and_then_no_tls_is_accepted(inviter):
+    short, long = inviter.invitations.add(KEY, 10, None), inviter.invitations.add(KEY, 20, None)
+    inviter.now = 10
+    assert not await inviter.admits(short)
+    assert await inviter.admits(long)
+    inviter.now = 20
+    async with inviter.greeted(b"-") as client:
+        assert await client.receive_some() == b""
+
+
+async def test_a_wrong_secret_gets_no_key_and_another_certificate_gets_no_secret(inviter):
+    voucher = inviter.invitations.add(KEY, 60, 1)
+    assert not await inviter.admits(attrs.evolve(voucher, secret=bytes(16)))
+    with pytest.raises(Refused, match="does not match the token"):
+        await fetch_key(inviter.address, attrs.evolve(voucher, fingerprint=bytes(32)), PATIENCE)
+    assert await inviter.admits(voucher), "a secret that had arrived would have taken the only use"
+
+
+async def test_older_tls_is_refused(inviter):
+    inviter.invitations.add(KEY, 60, 1)
+    async with inviter.greeted() as client:
+        with pytest.raises(trio.BrokenResourceError):
+            await tls_client(client, ssl.TLSVersion.TLSv1_2).do_handshake()
+
+
+async def test_a_large_handshake_is_cut_off(inviter):
+    inviter.invitations.add(KEY, 60, 1)
+    # The first record of a ClientHello of 64 KiB, for whose rest OpenSSL would wait.
+    record = bytes.fromhex("16 0301 4000 01 010000") + bytes(0x4000 - 4)
+    async with inviter.greeted() as client:
+        with contextlib.suppress(trio.BrokenResourceError):
+            await client.send_all(record)
+            await client.receive_some()
+    assert inviter.failures == ["streams: broken"]
+
+
+async def test_a_silent_client_is_cut_off(inviter, monkeypatch):
+    monkeypatch.setattr(stream, "SERVE_SECONDS", 0.2)
+    inviter.invitations.add(KEY, 60, 1)
+    async with await trio.open_tcp_stream(*inviter.address) as client:
+        with contextlib.suppress(trio.BrokenResourceError):
+            await client.send_all(stream.JOIN)
+            while await client.receive_some():
+                pass
+    assert inviter.failures == ["streams: too slow"]
+
+
+async def test_a_silent_agent_is_named(inviter):
+    async def stay_silent(_stream, _source):
+        await trio.sleep_forever()
+
+    inviter.server.serve_join = stay_silent
+    with pytest.raises(TryAgain, match=r"127\.0\.0\.1:\d+ did not send the key within 0.1 s"):
+        await fetch_key(inviter.address, inviter.invitations.add(KEY, 60, 1), 0.1)
+
+
+async def test_only_open_invitations_count_towards_the_limit(inviter, monkeypatch):
+    monkeypatch.setattr(invitations, "MAX_OPEN", 1)
+    inviter.invitations.add(KEY, 60, 1)
+    with pytest.raises(Refused, match="open already"):
+        inviter.invitations.add(KEY, 60, 1)
+    inviter.now = 60
+    assert await inviter.admits(inviter.invitations.add(KEY, 60, 1))
