@@ -99,6 +99,7 @@ class WorkerKeywords(DemandKeywords, total=False):
     version: str | int | None
     update: bool
     restart: bool
+    stop_first: bool
     idle: str | float | timedelta | None
     model: str | PathLike[str] | None
     context: int | str | None

@@ -60,14 +60,19 @@ class HostLoop(ABC):
         future.add_done_callback(wake)
         await done.wait()
 
-    def run(self, awaitable: Awaitable[object]) -> object:
-        """Awaits something in a task, and blocks this other thread meanwhile. The task has the context of both."""
+    def run(self, awaitable: Awaitable[object], first: Callable[[], object] | None = None) -> object:
+        """Awaits something in a task, and blocks this other thread meanwhile.
+
+        The task has the context of both, and begins with a call of `first`.
+        """
         outcome, context = Future[object](), self._context.copy()
         for variable, value in contextvars.copy_context().items():
             context.run(variable.set, value)
 
         async def work() -> None:
             try:
+                if first is not None:
+                    first()
                 outcome.set_result(await awaitable)
             except BaseException as error:  # noqa: BLE001 - the thread raises it; here it would end the loop
                 outcome.set_exception(AgentClosed(_ENDED) if self._is_closed else error)

@@ -16,7 +16,8 @@ workers are first sorted into sets (`sets`), and then each set gets its treatmen
 
 Workers are started until enough count (`placing`), last on the nodes where others have failed (`failures`). `roles`
 says if this supervisor is the one to do it. A healthy worker is moved only from the CPU to a GPU (`moves`). An
-on-demand service misses its worker only while a request needs it (`waking`).
+on-demand service misses its worker only while a request needs it (`waking`). With `stop_first`, a worker ends where
+its replacement would otherwise start.
 
 Doubt stops the ends, but not the starts. Nothing ends while a worker is suspect, because that one may be dead. An
 isolated node cannot tell the death of all others from its own cut cable, so it fills its own room, and ends no healthy
@@ -38,6 +39,7 @@ from .placing import Starter
 from .roles import Role
 from .rollout import Rollout
 from .sets import SeenWorker, WorkerSets, first_to_end
+from .stop_first import StopFirst
 from .values import (
     LISTEN_SECONDS,
     STEADY_SECONDS,
@@ -84,6 +86,7 @@ class Supervision:
         self._rollout = Rollout(self.role, self._book)
         self._mover = Mover(self.role, self._book)
         self._waker = Waker(service.idle_seconds)
+        self._stop_first = StopFirst(self.role, self._book)
         self._seen: dict[tuple[str, str], SeenWorker] = {}
         self._sight: tuple[str | None, float] | None = None
         """The view's `isolated_on`, and since when it has been so. None while blind."""
@@ -159,7 +162,8 @@ class Supervision:
         sets = self._sets(now)
         has_suspects = any(worker.state == "suspect" for worker in view.workers)
         is_sure = not has_suspects and len(view.workers) == len(whole.workers)
-        self._rollout.follow(sets, now, is_vacating=bool(view.vacating or view.stopping), may_end=is_sure)
+        self._stop_first.follow(view, may_end=is_sure)
+        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, now), may_end=is_sure)
         if self.role.is_given_up:
             self._retreat(sets, now)
             return self._book.take()
@@ -172,7 +176,8 @@ class Supervision:
         for seen, cause in ends.items() if acts else ():
             self._end(seen, cause, now)
         sets = self._sets(now)
-        self._mover.follow(sets, now, has_starts=bool(self._starter.placed), may_end=is_sure)
+        has_starts = bool(self._starter.placed) or (self.role.stops_first and missing > 0)
+        self._mover.follow(sets, now, has_starts=has_starts, may_end=is_sure and not view.old_claims)
         self._plan_starts(missing, sets, view, now)
         orders = self._book.take()
         self._seeks_capacity = missing > 0
@@ -185,17 +190,18 @@ class Supervision:
         self._is_settled = self._is_settled and not free.names
         if self.search is not None and self.search.is_for_move:
             if (node_id := self._mover.choose(free, sets, now)) is not None:
-                starter.begin(node_id, free.names[node_id], RoomSearch(), now)
-                self._book.tell(f"starts a worker on {free.names[node_id]}, to move the model from the CPU to a GPU")
+                self._move_to(node_id, free.names[node_id], sets, now)
             return self._book.take()
         lasted = starter.searched(free, now)
-        if self._waker.is_on_demand:
+        if self.role.stops_first and not self._startable(sets):
+            self._stop_predecessor(sets, free, lasted, now)
+        elif self._waker.is_on_demand:
             self._wake(sets, free, lasted, now)
         elif not free.names:
             self._lack_room(sets, free, lasted, now)
         elif not starter.in_line or lasted >= STEADY_SECONDS:  # a start in line is about to get the room
             staying = [seen.worker for seen in sets.current]
-            for node in starter.spread(free, staying, self._missing(sets) - len(starter.placed), now):
+            for node in starter.spread(free, staying, self._startable(sets) - len(starter.placed), now):
                 self._tell_start(f"starts a worker on {node}", sets)
         return self._book.take()
 
@@ -216,13 +222,21 @@ class Supervision:
     def _sets(self, now: float) -> WorkerSets:
         return WorkerSets.of(self._seen.values(), self.role, self._service.start_seconds, now)
 
+    def _has_unlisted_claims(self, view: WorkersView, now: float) -> bool:
+        """Returns True while a worker stops, or loads before it has published anything."""
+        starter = self._starter
+        loading = [each for each in starter.placed + starter.in_line if each.number in view.start_of_claim.values()]
+        is_loading = any(starter.age(each, now) < self._service.start_seconds for each in loading)
+        return is_loading or bool(view.vacating or view.stopping or view.old_claims)
+
     def _has_timers(self, sets: WorkerSets, view: WorkersView, now: float) -> bool:
         """Returns True if time alone can change a decision, apart from the searches."""
         steady = sum(seen.serves and seen.is_proven for seen in sets.current)
         # A suspect one is left out of the view after some time, without an event.
         has_suspects = any(each.state == "suspect" for each in (*view.workers, *view.supervisors))
         is_changing = self._starter.placed or view.vacating or self.is_updating(now) or self._waker.is_paused(now)
-        return bool(is_changing) or has_suspects or steady < len(self._seen) or steady > self.role.count
+        is_unsteady = steady < len(self._seen) or steady > self.role.count
+        return bool(is_changing or view.old_claims) or has_suspects or is_unsteady
 
     def _needless(self, sets: WorkerSets, view: WorkersView) -> dict[SeenWorker, Cause]:
         needless = sets.needless(self.role)
@@ -236,9 +250,14 @@ class Supervision:
         missing = self.role.count - len(sets.counted)
         return 1 if missing == 0 and self._rollout.wants_worker else max(0, missing)
 
+    def _startable(self, sets: WorkerSets) -> int:
+        return self._stop_first.startable(self._missing(sets), sets)
+
     def _acts(self, sets: WorkerSets, now: float, *, has_surplus: bool) -> bool:
         missing = self._missing(sets)
         is_in_order = not (missing or sets.loading) and len(self._seen) <= self.role.count
+        if self._stop_first.is_waiting(sets) and not (has_surplus or self._startable(sets)):
+            is_in_order = True  # or a standby would step in, and both would start a successor
         is_short = missing > 0 and not (sets.loading or sets.outdated)
         return self.role.acts(now, is_short=is_short, has_surplus=has_surplus, is_in_order=is_in_order)
 
@@ -268,6 +287,7 @@ class Supervision:
         return view._replace(
             workers=[each for each in view.workers if each.node_id == here],
             supervisors=[each for each in view.supervisors if each.node_id == here],
+            old_claims=[each for each in view.old_claims if each.node_id == here],
             closed={**view.closed, **{node: NodeClosure.OUT_OF_REACH for node, _ in self._seen if node != here}},
         )
 
@@ -277,8 +297,9 @@ class Supervision:
             self._note_end(self._seen.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
         for key, worker in listed.items():
             if (seen := self._seen.get(key)) is None:
+                number = view.start_of_claim.get(worker.claim_id or "")
                 # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
-                is_own = self._starter.settle(worker, now) and REVISION not in worker.labels
+                is_own = self._starter.settle(worker, number, now) and REVISION not in worker.labels
                 seen = self._seen[key] = SeenWorker(worker, self.role.revision if is_own else Revision.of(worker), now)
             was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
             self._book.add(*seen.follow(worker, now, is_outdated=self.role.replaces(seen.revision)))
@@ -399,6 +420,11 @@ class Supervision:
     def _plan_starts(self, missing: int, sets: WorkerSets, view: WorkersView, now: float) -> None:
         """Withdraws the starts that are not needed, and sets `search` if more are."""
         starter, failures = self._starter, self._failures
+        if self.role.stops_first:
+            startable = self._stop_first.startable(missing, sets)
+            starter.withdraw(*(starter.placed + starter.in_line)[startable:])
+            if startable or not self._stop_first.may_stop_next(sets):  # otherwise it searches room for a successor
+                missing = startable
         starter.withdraw(*starter.placed[missing or int(self._mover.is_moving) :])
         taken: set[str] = set()
         if self._service.one_per_node:
@@ -414,7 +440,7 @@ class Supervision:
             if self._mover.wants_search and not self._waker.is_on_demand:
                 self.search = RoomSearch(_WATCHED_NODES, tuple(sorted(taken)), view.isolated_on, is_for_move=True)
         elif missing > len(starter.placed) and starter.may_search(now):
-            is_vacating = bool(view.vacating or view.stopping or sets.ending)
+            is_vacating = bool(view.vacating or view.stopping or view.old_claims or sets.ending)
             may_clear = self._rollout.wants_worker and not (is_vacating or starter.placed)
             if is_vacating:
                 starter.forget_lack()
@@ -425,6 +451,26 @@ class Supervision:
                 only=view.isolated_on,
                 clearable=tuple(sorted({seen.worker.node_id for seen in sets.outdated})) if may_clear else (),
             )
+
+    def _move_to(self, node_id: str, node: str, sets: WorkerSets, now: float) -> None:
+        if self.role.stops_first:
+            for seen in self._stop_first.first_of([seen for seen in sets.current if seen.is_on_cpu]):
+                self._end(seen, Cause.BEFORE_MOVE, now)
+        else:
+            self._starter.begin(node_id, node, RoomSearch(), now)
+            self._book.tell(f"starts a worker on {node}, to move the model from the CPU to a GPU")
+
+    def _stop_predecessor(self, sets: WorkerSets, free: FreeNodes, lasted: float, now: float) -> None:
+        """Stops the next worker that is to be replaced, once its successor has room."""
+        if not free.names:
+            self._lack_room(sets, free, lasted, now)
+        elif not sets.retiring:
+            nodes = [seen.worker.node_id for seen in sets.outdated]
+            if (outdated := self._rollout.make_room(sets, nodes, lasted, now)) is not None:
+                self._end(outdated, Cause.BEFORE_UPDATE, now)
+        elif lasted >= STEADY_SECONDS:
+            for seen in self._stop_first.first_of(sets.retiring):
+                self._end(seen, seen.retires_for or Cause.SURPLUS, now)
 
     def _wake(self, sets: WorkerSets, free: FreeNodes, lasted: float, now: float) -> None:
         """Starts an on-demand worker. Only the wait queue keeps names in order that see the same free capacity."""
@@ -457,7 +503,7 @@ class Supervision:
         unhealthy = sum(seen.retires_for is Cause.UNHEALTHY for seen in sets.retiring)
         # The successor of a stopping actor will get its capacity. Not every `start` can wait for a node.
         may_wait = free.is_busy and self._missing(sets) > unhealthy + self._stopping and (has_lasted or not paused)
-        if may_wait and self.search and self._starter.wait_in_line(self.search, now):
+        if may_wait and self._startable(sets) and self.search and self._starter.wait_in_line(self.search, now):
             self._tell_start("waits in line for a node", sets)
 
     def _lack(self, sets: WorkerSets, why: str) -> SupervisorEvent:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from ..client.client import Client
 from ..client.host_loop import HostLoop, current_loop
+from ..client.start_claims import interruptible_start
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
 from .sight import WatchingClient
@@ -66,8 +68,9 @@ class HostedSupervision:
     def _running(self, loop: HostLoop | None) -> Generator[Supervisor]:
         with contextlib.ExitStack() as stack:
             shoal = self._embedded or stack.enter_context(Client(self._socket_path))
+            awaiting = loop and partial(_await_start, loop)
             yield stack.enter_context(
-                supervise_on(shoal, queue_socket=self._socket_path, awaiting=loop and loop.run, **self._arguments)
+                supervise_on(shoal, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
             )
 
     @contextlib.asynccontextmanager
@@ -83,6 +86,12 @@ class HostedSupervision:
             yield AsyncSupervisor(await loop.result(entered), loop)
         finally:
             await loop.close(after=_in_thread(leave))
+
+
+def _await_start(loop: HostLoop, started: Awaitable[object]) -> object:
+    """Moves a start from its thread to a task."""
+    start = interruptible_start()
+    return loop.run(started, first=start and start.runs_here)
 
 
 def _in_thread(work: Callable[[], _Result]) -> Future[_Result]:

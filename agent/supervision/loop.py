@@ -19,6 +19,7 @@ from ...capabilities.values.values import STR_BYTES
 from .. import __version__
 from ..client import requests
 from ..client.claim import new_id
+from ..client.start_claims import StartClaims
 from ..client.values import Label, Worker
 from ..client.worker_labels import FAILED_AT, FAILURE, VERSION
 from ..errors import AgentClosed, DeadlinePassed, ShoalError, UpdateFailed
@@ -26,11 +27,12 @@ from ..jobs.queue.process.tie import Tie
 from ..jobs.submitting import Job
 from .decisions import LOOK_SECONDS, Supervision
 from .events import SupervisorEvent, SupervisorOrder, named, setback, warning
+from .old_claims import OldClaims
 from .reach import why_unreachable
 from .room import RoomFinder
 from .sight import Lookout, Presence, WatchingClient, changes_of
 from .spread import SpreadHint
-from .starts import end_of_log, run_start
+from .starts import end_of_log, follow_handover, run_start
 from .values import (
     STEADY_SECONDS,
     DialWorker,
@@ -72,7 +74,8 @@ class SupervisorLoop:
             request = {**request, "features": sorted({*request["features"], "serving"})}
         self._room = RoomFinder(shoal, request)
         self._inbox: SimpleQueue[tuple[int, StartFailure] | None] = SimpleQueue()
-        self._ties: dict[int, Tie] = {}
+        self._starts: dict[int, tuple[Tie, StartClaims]] = {}
+        self._old_claims = OldClaims(shoal, service.name, _in_thread, lambda: self._failure is None)
         self._ending: list[threading.Thread] = []
         self._vacating: list[Worker] = []
         self._listed: Sequence[Worker] = ()
@@ -126,8 +129,8 @@ class SupervisorLoop:
             self._fail(AgentClosed(f"the supervisor of {self._name} has ended"))
             self._inbox.put(None)
             deciding.join(STEADY_SECONDS)
-            for tie in list(self._ties.values()):
-                tie.cut()
+            for number in list(self._starts):
+                self._withdraw(number)
             until = time.monotonic() + STEADY_SECONDS
             for thread in self._ending:  # the caller closes the client next, and nobody would repeat these orders
                 thread.join(until - time.monotonic())
@@ -164,9 +167,14 @@ class SupervisorLoop:
             self._fail(error)
             raise
 
-    def _hear(self, number: int, failure: StartFailure) -> None:
-        if (tie := self._ties.pop(number, None)) is not None:
+    def _withdraw(self, number: int) -> None:
+        if (start := self._starts.pop(number, None)) is not None:
+            tie, claims = start
+            claims.is_withdrawn = True
             tie.cut()
+
+    def _hear(self, number: int, failure: StartFailure) -> None:
+        self._withdraw(number)
         self._obey(self._decisions.start_failed(number, failure, time.monotonic()))
 
     def _look(self) -> float:
@@ -174,7 +182,10 @@ class SupervisorLoop:
         decisions, ready, token = self._decisions, (), self._lookout.token
         try:
             view = self._lookout.view(self._presence.user, decisions.nodes_in_doubt)
+            if decisions.role.stops_first:
+                view = view._replace(old_claims=self._old_claims.follow(view, self._presence.user))
         except ShoalError as error:
+            self._old_claims.needs_survey = True
             self._obey(decisions.blind(error.message))
         else:
             self._follow_stops(view)
@@ -182,7 +193,8 @@ class SupervisorLoop:
                 view = view._replace(stops=self._stops_by_nodes(view))
                 self._check_fit()
             vacating = {worker.node_id for worker in tuple(self._vacating)}
-            view = view._replace(vacating=vacating, stopping=len(self._stopping))
+            claimed = {each: number for number, (_, claims) in self._starts.copy().items() for each in claims.ids}
+            view = view._replace(vacating=vacating, stopping=len(self._stopping), start_of_claim=claimed)
             self._room.has_changed |= self._lookout.token != token
             self._obey(decisions.observe(view, time.monotonic()))
             if decisions.search is not None:
@@ -243,10 +255,10 @@ class SupervisorLoop:
         for order in orders if self._failure is None else ():
             match order:
                 case StartWorker():
-                    self._ties[order.number] = Tie()
-                    _in_thread(partial(self._run_start, order, self._ties[order.number]))
+                    self._starts[order.number] = start = Tie(), StartClaims()
+                    _in_thread(partial(self._run_start, order, *start))
                 case WithdrawStart():
-                    self._ties.pop(order.number).cut()
+                    self._withdraw(order.number)
                 case EndWorker(worker):
                     self._vacating.append(worker)
                     self._ending = [each for each in self._ending if each.is_alive()]
@@ -268,7 +280,7 @@ class SupervisorLoop:
         with contextlib.suppress(OSError, ValueError):  # a closed terminal or a full disk must not end the supervision
             self._report(event)
 
-    def _run_start(self, order: StartWorker, tie: Tie) -> None:
+    def _run_start(self, order: StartWorker, tie: Tie, claims: StartClaims) -> None:
         jobs: list[Job] = []
 
         def start() -> object:
@@ -279,9 +291,10 @@ class SupervisorLoop:
                 self._latest_job = started
             return started
 
+        claims.runs_here()
         failure = run_start(start, tie, has_node=order.node is not None, cares=lambda: self._failure is None)
         self._room.learned = tie.requirement or self._room.learned
-        if failure is not None:
+        if (failure := failure or follow_handover(self._shoal, claims)) is not None:
             if jobs and not failure.is_refusal:
                 self._latest_job = jobs[0]
             self._inbox.put((order.number, failure))

@@ -83,9 +83,13 @@ class Starter:
         self.begin(None, None, within, now)
         return True
 
-    def settle(self, worker: Worker, now: float) -> bool:
-        """Returns True if a new worker is taken for the result of a start. If it is not that, a surplus ends later."""
-        starts = [start for start in self.placed if start.node_id == worker.node_id] + self.in_line
+    def settle(self, worker: Worker, number: int | None, now: float) -> bool:
+        """Returns True if a new worker is taken for the result of a start. If it is not that, a surplus ends later.
+
+        `number`: that of the start which has made the worker's claim, if that is known.
+        """
+        starts = [start for start in self._open if start.number == number]
+        starts += [start for start in self.placed if start.node_id == worker.node_id] + self.in_line
         if starts:
             del self._open[starts[0]]
             self._failures.succeeded(None, now)

@@ -20,7 +20,18 @@ from ..client.acting import (
     seniority,
 )
 from ..client.on_demand import count_of
-from ..client.worker_labels import COUNT, GIVEN_UP, MOVES, RESTART, REVISION, TRIAL, UNCHECKED, VERSION, text_label
+from ..client.worker_labels import (
+    COUNT,
+    GIVEN_UP,
+    MOVES,
+    RESTART,
+    REVISION,
+    STOP_FIRST,
+    TRIAL,
+    UNCHECKED,
+    VERSION,
+    text_label,
+)
 from .events import OrderBook, RevisionProven, SupervisorEvent, warning
 from .values import STANDBY_SECONDS, Revision, Service, WorkersView
 
@@ -67,6 +78,8 @@ class Role:
         """The node of a supervisor that knows no moves, and would end a move's new worker as a surplus."""
         self.all_know_successors: bool = False
         """All supervisors stop a replaced actor first. With two orders, both it and its successor could be stopped."""
+        self.stops_first: bool = service.stop_first
+        """A standby also takes this from the acting supervisor, and keeps it after a takeover."""
         self._given_up: set[tuple[int, str]] = set()
         self._latest_rank, self._latest_count = BELOW_ALL, 0
         """Those of the highest proven revision so far. They hold when its supervisor is gone."""
@@ -79,6 +92,7 @@ class Role:
         revision = self.revision
         given_up = " ".join(f"{number}:{digest}" for number, digest in sorted(self._given_up)[-_MOST_GIVEN_UP:])
         rare = {RESTART: revision.restart, TRIAL: revision.is_trial, GIVEN_UP: given_up}
+        rare[STOP_FIRST] = self._service.stop_first
         always = {COUNT: self.count if self.is_first else self._service.count, REVISION: revision.number, MOVES: True}
         return {**always, **revision.worker_labels, **{key: value for key, value in rare.items() if value}}
 
@@ -100,6 +114,20 @@ class Role:
         elif not self.revision.is_trial:
             advice = "install the newer command there too"
             self._book.once("standbys", warning(f"{old_standbys_text(self._old_standbys)}; {advice}"))
+
+    def _warn_of_early_starters(self, supervisors: Sequence[Worker]) -> None:
+        acting = acting_supervisor(supervisors, self._given_up)
+        for each in supervisors:
+            if STOP_FIRST in each.labels:
+                continue
+            release, risk = text_label(each.labels, VERSION), "may start a successor before the old worker has stopped"
+            if not release or lacks(release, "stop_first"):
+                text = f"the supervisor on {each.node} has an older release, and {risk}; upgrade and restart it"
+            elif each is acting:
+                text = f"the active supervisor on {each.node} {risk}; give it --stop-first too"
+            else:
+                continue
+            self._book.once(f"stop first {each.instance}", warning(text))
 
     def rank(self, revision: Revision) -> tuple[int, str]:
         return BELOW_ALL if revision.rank in self._given_up else revision.rank
@@ -131,6 +159,8 @@ class Role:
             self.revision = top
         highest = max(self.rank(top), self._latest_rank)
         was_first, acting_node = self.is_first, self._find_acting(supervisors)
+        if self._service.stop_first:
+            self._warn_of_early_starters(supervisors)
 
         # An equal command gets a higher number if it is installed while this supervisor is away, or after a third one.
         # A standby does not take that number, because it would then take over in the middle of an update.
@@ -168,6 +198,7 @@ class Role:
         first = acting_supervisor(supervisors, self._given_up)
         if first is not None and first.instance != self._me:
             self.is_first, self.count = False, count_of(first, self._service.count)
+            self.stops_first = self._service.stop_first or STOP_FIRST in first.labels
             return first.node
         self.is_first, self._undone_since, self._has_stepped_in = True, None, False
         self.count = self._latest_count if self._latest_rank > self.revision.rank else self._service.count

@@ -106,7 +106,7 @@ class Rollout:
         (seen,) = candidates
         if lacked_s < (_SHORTFALL_SECONDS if is_short and seen.serves else STEADY_SECONDS):
             return None
-        if sets.serving == [seen]:
+        if sets.serving == [seen] and not self._role.stops_first:
             self._book.add(warning("has no room for a second worker, so callers will wait until the new one is ready"))
         self._gap_since = now
         return seen

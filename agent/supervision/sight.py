@@ -69,7 +69,7 @@ class Lookout:
                 raise TryAgain("the agent has restarted")
         view = own_view(found, user)
         return view._replace(
-            closed={node_id: why for node_id in in_doubt(view.workers) if (why := self._closure(node_id))},
+            closed={node_id: why for node_id in in_doubt(view.workers) if (why := closure_of(self._shoal, node_id))},
             isolated_on=here.node_id if found.picture.isolated else None,
             other_users=tuple(sorted({each.user for each in (*found, *found.supervisors) if each.user} - {user})),
             is_used=is_used(found.notes, user),
@@ -90,12 +90,13 @@ class Lookout:
             return next((row["prospect"] for row in own if row.get("evicts")), "")
         return ""
 
-    def _closure(self, node_id: str) -> NodeClosure | None:
-        try:
-            node = self._shoal.show(node_id)
-        except NoMatch:
-            return NodeClosure.FORGOTTEN
-        return _CLOSURES.get(node.state) or _CLOSURES.get(node.schedulable)
+
+def closure_of(shoal: AnyClient, node_id: str) -> NodeClosure | None:
+    try:
+        node = shoal.show(node_id)
+    except NoMatch:
+        return NodeClosure.FORGOTTEN
+    return _CLOSURES.get(node.state) or _CLOSURES.get(node.schedulable)
 
 
 class Presence:

@@ -5,13 +5,18 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from ..client.claim import NotReserved
 from ..errors import AgentClosed, DeadlinePassed, ShoalError
 from ..jobs.queue.process.tie import CURRENT_TIE, Tie
 from ..jobs.submitting import Job
 from .values import StartFailure
+from .workers import has_claim_ended
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+    from ..client.start_claims import StartClaims
 
 # Seconds for which a job may wait for the node that was chosen for it. Another job may have been faster.
 _GRANT_SECONDS = 3.0
@@ -19,6 +24,8 @@ _GRANT_SECONDS = 3.0
 _GOSSIP_SECONDS = 5.0
 # Seconds between two looks whether the supervisor still cares for a job.
 _FOLLOW_SECONDS = 30.0
+# Seconds between two looks at the claims that a start has handed over.
+_CLAIM_SECONDS = 1.0
 _REASON_CHARACTERS = 300
 _LOG_LINES = 15
 
@@ -37,6 +44,17 @@ def run_start(
     if tie.has_published:
         time.sleep(_GOSSIP_SECONDS)
         return None if tie.is_cut else StartFailure("its worker exited at once")
+    return None
+
+
+def follow_handover(shoal: AnyClient, claims: StartClaims) -> StartFailure | None:
+    """Follows a start that has returned, until its worker appears. Some actors publish nothing while they load."""
+    while claims.handed_over and not claims.is_withdrawn:
+        time.sleep(_CLAIM_SECONDS)
+        has_ended = (has_claim_ended(shoal, each["claim_id"], each["node_id"]) for each in claims.handed_over)
+        if all(has_ended) and not claims.is_withdrawn:
+            node = claims.handed_over[-1]["name"]
+            return StartFailure(f"the claim on {node} ended before a worker appeared; see the actor's log there")
     return None
 
 

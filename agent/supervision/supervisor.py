@@ -40,7 +40,7 @@ MAX_COUNT = 1000
 _CHOOSING = ("publish", "node", "require", "requirement", *AMOUNTS)
 # Limit of the idle time, as of each duration on the command line.
 _LONGEST_IDLE_SECONDS = 366 * 86400
-_OF_SUPERVISORS = ("node", "avoid", "version", "update", "restart", "idle")
+_OF_SUPERVISORS = ("node", "avoid", "version", "update", "restart", "idle", "stop_first")
 _OF_COMMANDS = (
     "model", "context", "health", "labels", "port", "health_time", "drain_time", "time", "grace", "ttl", "log",
     "error_log", "cwd", "env",
@@ -97,7 +97,8 @@ def supervise(  # noqa: PLR0913 - the options of the command
 
     `update`: start a rolling update of the workers that have another command or version. `restart`: replace all workers
     in a rolling update. `start_time`: a worker that is not ready after this many seconds has failed. `report`: called
-    with a message for each action; by default, the messages go to stderr.
+    with a message for each action; by default, the messages go to stderr. `stop_first`: at every replacement, start the
+    successor only when the old worker's claim has ended or its node is dead. Use it if workers save state as they stop.
 
     Raises:
         UsageError: an argument is wrong.
@@ -154,6 +155,7 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
     on, avoid = (listed(requests.plain(given.pop(key, ()))) for key in ("node", "avoid"))
     given.pop("idle", None)
     update, restart = given.pop("update", False), given.pop("restart", False)
+    stop_first = bool(given.pop("stop_first", False))
     version = str(given.pop("version")) if "version" in given else None
     require = requests.one_requirement(requirement, require)
     tell = functools.partial(_tell, name, report)
@@ -191,7 +193,7 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
             digest = command_digest(job, on, version, idle)
             for text in workers.warnings:
                 tell(warning(text))
-        service = Service(name, count, digest, seconds, one_per_node=bool(given.get("port")), idle_seconds=idle)
+        service = Service(name, count, digest, seconds, bool(given.get("port")), idle, stop_first)
         revision = next_revision(shoal, service, restart=restart) if update or restart else None
         loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=start_one, report=tell)
         stack.enter_context(loop.running())

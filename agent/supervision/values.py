@@ -27,6 +27,7 @@ class Service:
     """The workers that a user wants. `digest` stands for what was typed, and is "" for a `start` without a version.
 
     `idle_seconds`: above 0, the one worker runs on demand, and its node stops it after this time without a request.
+    `stop_first`: a successor starts only when its predecessor's claim has ended.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Service:
     start_seconds: float = START_SECONDS
     one_per_node: bool = False
     idle_seconds: int = 0
+    stop_first: bool = False
 
 
 class Revision(NamedTuple):
@@ -87,8 +89,18 @@ class Cause(enum.Enum):
     OUTDATED = "it is outdated, and enough other workers are ready"
     ON_CPU = "it runs on the CPU, and enough other workers are ready"
     MAKES_ROOM = "it is outdated, and its replacement needs the room"
+    BEFORE_UPDATE = "it is outdated, and must stop before its successor starts"
+    BEFORE_MOVE = "it runs on the CPU, and must stop before its successor starts on a GPU"
     GIVEN_UP = "its update has failed"
     STILL_THERE = "it has not stopped yet"
+
+
+class WorkerClaim(NamedTuple):
+    """The claim of a worker, with the id and the name of its node."""
+
+    claim_id: str
+    node_id: str
+    node: str
 
 
 class WorkersView(NamedTuple):
@@ -97,6 +109,8 @@ class WorkersView(NamedTuple):
     `closed` needs to cover only `nodes_in_doubt`. `vacating`: the nodes on which a worker that this supervisor has
     ended still holds its room, to finish its answers. `isolated_on`: the own node, if it hears no other. All are ids.
     `stopping`: the number of actors that are no longer listed, but may keep their claims for a grace period.
+    `old_claims`: with `stop_first`, the claims of unlisted workers that are not known to have ended.
+    `start_of_claim`: by claim id, the number of the open start that has made the claim.
 
     The rest is for on-demand services. `is_used`: a proxy has a request. `is_awaited`: it holds one. `stops`: by
     instance, why its node has stopped each worker that is `gone`; "" if it has exited by itself.
@@ -112,6 +126,8 @@ class WorkersView(NamedTuple):
     is_used: bool = False
     is_awaited: bool = False
     stops: Mapping[str, str] = {}
+    old_claims: Sequence[WorkerClaim] = ()
+    start_of_claim: Mapping[str, int] = {}
 
 
 class RoomSearch(NamedTuple):

@@ -57,7 +57,9 @@ class Waker:
         was_wanted, self.wants_worker = self.wants_worker, is_needed and not self.is_paused(now)
         if sets.counted:
             self._last_stop, self.vanished = "", None
-        if sets.counted or not was_wanted:
+        if view.old_claims:
+            self._progress_at, self._waits_for = now, "its previous worker is still stopping"
+        elif sets.counted or not was_wanted:
             self._progress_at, self._waits_for = now, ""
 
     def searched(self, free: FreeNodes, now: float) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ...capabilities.values.errors import nearest
 from ..client.acting import has_revisions
@@ -110,13 +110,35 @@ def holds_room(shoal: AnyClient, worker: Worker) -> bool:
     return False
 
 
+def has_claim_ended(shoal: AnyClient, claim_id: str, node_id: str) -> bool:
+    """Returns True only if that is certain. An unanswered query proves nothing."""
+    with contextlib.suppress(ShoalError):
+        answer = _ask_for_claim(shoal, claim_id, node_id)
+        if any(row["claim_id"] == claim_id for row in answer["claims"]):
+            return False
+        # Only an agent of the same machine can have granted the claim.
+        return not any(_is_beside(shoal, row["node_id"], node_id) for row in answer.get("unanswered", ()))
+    return False
+
+
+def _is_beside(shoal: AnyClient, node_id: str, other_id: str) -> bool:
+    node = shoal.show(node_id)
+    hosts = {each.addr.rpartition(":")[0] for each in (node, shoal.show(other_id))}
+    return len(hosts) == 1 and node.state not in ("dead", "left")
+
+
+def _ask_for_claim(shoal: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
+    answer = shoal.call("claims", {"claim_id": claim_id, "node": node_id})
+    if not answer["claims"] and answer.get("has_ended") is False:  # an embedded agent's GPU is another agent's
+        return shoal.call("claims", {"all": True})
+    return answer
+
+
 def await_stop(shoal: AnyClient, worker: Worker, cares: Callable[[], bool]) -> None:
     """Returns when the holder of a worker's claim is not in its grace period, or the claim's node does not answer."""
     asked, pause = {"claim_id": worker.claim_id, "node": worker.node_id}, _POLL_SECONDS
     with contextlib.suppress(ShoalError):
-        answer = shoal.call("claims", asked)
-        if not answer["claims"] and answer.get("has_ended") is False:  # an embedded agent's GPU is another agent's
-            answer = shoal.call("claims", {"all": True})
+        answer = _ask_for_claim(shoal, worker.claim_id, worker.node_id)
         while cares() and (rows := [it for it in answer["claims"] if it["claim_id"] == worker.claim_id]):
             if not rows[0].get("stopping"):
                 return

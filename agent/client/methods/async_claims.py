@@ -9,6 +9,7 @@ from ...errors import BadArgument, Refused, ShoalError
 from .. import requests
 from ..claim import AsyncClaim, Claim, ClaimList, GpuList, NotReserved, received
 from ..protocol import field
+from ..start_claims import note_claims
 from .async_streams import AsyncStreams
 from .holding import Lease, Reserving
 
@@ -53,7 +54,7 @@ class AsyncClaimCalls(AsyncStreams):
         cancellation or its time limit. By default, the claim of a published worker gets 30 s after a cancellation.
 
         Raises:
-            NotReserved: no node fits, or none became free in time.
+            NotReserved: no node fits, or none became free in time, or a supervisor has withdrawn the waiting `start`.
         """
         async with self._reserved(requests.reserve(wanted), wanted.get("on_wait")) as claims:
             yield claims[0]
@@ -78,6 +79,7 @@ class AsyncClaimCalls(AsyncStreams):
         answers, answer = await self._granted(args | requests.given(graceful=self._is_graceful or None), on_wait)
         served = requests.given(served=answer.get("served"))
         claims = [received(AsyncClaim(row | served)) for row in answer["claims"]]
+        note_claims(claims, is_handover=bool(args.get("handover")))
         async with self._held(answers, Lease(claims, self._new_event(), is_graceful=self._is_graceful)):
             yield claims
 
@@ -103,6 +105,7 @@ class AsyncClaimCalls(AsyncStreams):
             if not field(answer, "ok", bool):
                 raise requests.read(NotReserved.of, answer)
             requests.read(lambda rows: [dict(row) for row in rows], field(answer, "claims", list))
+            reserving.granted()
             unless_granted.pop_all()
         return answers, answer
 
@@ -125,6 +128,7 @@ class AsyncClaimCalls(AsyncStreams):
             await answers.close()
             raise Refused(f"the claim {answer.get('claim_id')!r} cannot be kept: {answer['lost']}")
         lease.take(answer)
+        note_claims(kept)
         async with self._held(answers, lease):
             yield kept
 
@@ -141,6 +145,7 @@ class AsyncClaimCalls(AsyncStreams):
                 raise
             (answers, answer), is_told = await self._begin("claim_held", args), False
         claim = received(AsyncClaim(answer))
+        note_claims([claim])
         if answer.get("granted") is True:
             async with self._held(answers, Lease([claim], self._new_event(), is_told=is_told, is_graceful=True)):
                 yield claim
@@ -160,7 +165,9 @@ class AsyncClaimCalls(AsyncStreams):
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
         """
-        return received(Claim(await self._run_command("claim", requests.claim(claim_id, node, wanted))))
+        claim = received(Claim(await self._run_command("claim", requests.claim(claim_id, node, wanted))))
+        note_claims([claim])
+        return claim
 
     async def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Claim:
         """Renews a claim's lease. Raises Refused if the claim has ended, and NoPermission if `ttl_s` is too long."""
@@ -207,7 +214,10 @@ class AsyncClaimCalls(AsyncStreams):
         A node that does not answer within 3 s is skipped, and the whole call takes at most 9 s.
         Takes the arguments of `claim` except `time`, and `options`, `policy` and `key` of `place`.
         """
-        return await self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
+        answer = await self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
+        if answer.get("ok"):
+            note_claims([answer["claim"]])
+        return answer
 
     async def wait(
         self,

@@ -14,6 +14,7 @@ from ...errors import AgentClosed, BadArgument, BadFrame, Cancelled, Refused, Sh
 from .. import requests
 from ..claim import Claim, ClaimList, GpuList, NotReserved, received
 from ..protocol import GRACE_S, field
+from ..start_claims import note_claims
 from .holding import RETRY_SECONDS, Holding, Lease, Reserving, unknown_option
 from .publishing import publication
 
@@ -358,7 +359,7 @@ class ClaimCalls(Streams):
         cancellation or its time limit. By default, the claim of a published worker gets 30 s after a cancellation.
 
         Raises:
-            NotReserved: no node fits, or none became free in time.
+            NotReserved: no node fits, or none became free in time, or a supervisor has withdrawn the waiting `start`.
         """
         with self._reserved(requests.reserve(wanted), wanted.get("on_wait")) as claims:
             yield claims[0]
@@ -381,6 +382,7 @@ class ClaimCalls(Streams):
         answers, answer = self._granted(args | requests.given(graceful=self._is_graceful or None), on_wait)
         served = requests.given(served=answer.get("served"))
         claims = [received(Claim(row | served)) for row in answer["claims"]]
+        note_claims(claims, is_handover=bool(args.get("handover")))
         with self._held(answers, Lease(claims, self._new_event(), is_graceful=self._is_graceful)):
             yield claims
 
@@ -406,6 +408,7 @@ class ClaimCalls(Streams):
             if not field(answer, "ok", bool):
                 raise requests.read(NotReserved.of, answer)
             requests.read(lambda rows: [dict(row) for row in rows], field(answer, "claims", list))
+            reserving.granted()
             unless_granted.pop_all()
         return answers, answer
 
@@ -426,6 +429,7 @@ class ClaimCalls(Streams):
             answers.close()
             raise Refused(f"the claim {answer.get('claim_id')!r} cannot be kept: {answer['lost']}")
         lease.take(answer)
+        note_claims(kept)
         with self._held(answers, lease):
             yield kept
 
@@ -440,6 +444,7 @@ class ClaimCalls(Streams):
                 raise
             (answers, answer), is_told = self._begin("claim_held", args), False
         claim = received(Claim(answer))
+        note_claims([claim])
         if answer.get("granted") is True:
             with self._held(answers, Lease([claim], self._new_event(), is_told=is_told, is_graceful=True)):
                 yield claim
@@ -459,7 +464,9 @@ class ClaimCalls(Streams):
         Raises:
             NoPermission: `ttl_s` is over 3600, and the user is not an administrator. Renew the claim, or use `hold`.
         """
-        return received(Claim(self._run_command("claim", requests.claim(claim_id, node, wanted))))
+        claim = received(Claim(self._run_command("claim", requests.claim(claim_id, node, wanted))))
+        note_claims([claim])
+        return claim
 
     def renew(self, claim_id: str, *, node: AnyNode | None = None, ttl_s: int | None = None) -> Claim:
         """Renews a claim's lease. Raises Refused if the claim has ended, and NoPermission if `ttl_s` is too long."""
@@ -504,7 +511,10 @@ class ClaimCalls(Streams):
         A node that does not answer within 3 s is skipped, and the whole call takes at most 9 s.
         Takes the arguments of `claim` except `time`, and `options`, `policy` and `key` of `place`.
         """
-        return self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
+        answer = self._run_command("place_claim", requests.place_claim(task, claim_id, **more))
+        if answer.get("ok"):
+            note_claims([answer["claim"]])
+        return answer
 
     def wait(
         self,

@@ -55,6 +55,7 @@ _OPTIONS = (
     *INSTALL_OPTIONS,
     flag("--update", "start a rolling update: replace workers that run another command, one at a time"),
     flag("--restart", "like --update, but replace all workers, for example after you changed their code"),
+    flag("--stop-first", "at every replacement, start the new worker only after the old worker has stopped"),
     option(
         "--start-time TIME",
         "a worker that is not ready after this time has failed [default: 10m]",
@@ -122,7 +123,8 @@ def _option_in(word: str) -> str:
 
 def _check_line(parser: Parser, options: argparse.Namespace) -> None:
     """Refuses options that would have no effect together."""
-    if options.command and (last := options.command[-1]) in ("--install", "--uninstall", "--update", "--restart"):
+    flags = "--install", "--uninstall", "--update", "--restart", "--stop-first"
+    if options.command and (last := options.command[-1]) in flags:
         output.warn(f"the command gets {last} as its argument; the options of shoal go before the command")
     if options.uninstall:
         if options.nodes and not options.command and options.count != 0:
@@ -181,7 +183,7 @@ def _supervise(options: argparse.Namespace) -> int:
             agent, job, on, report, was_checked=run is not None, insists=is_typed, idle_seconds=idle
         )
         digest = command_digest(job, on, idle_seconds=idle)
-        service = Service(name, options.count, digest, options.start_time, bool(job.port), idle)
+        service = Service(name, options.count, digest, options.start_time, bool(job.port), idle, options.stop_first)
         with explained(agent, workers.request, "shoal supervise"):
             if unit is not None:
                 RoomFinder(shoal, workers.request).check()
