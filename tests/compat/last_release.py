@@ -56,15 +56,15 @@ def _function_of(test):
 def prepare(tree):
     """Fills a folder with the release's public tests. Returns for each test function why it is left out, or ""."""
     sys.path.append(str(HERE.parent / "system"))
-    from releases import RELEASES, ROOT, python
+    from releases import RELEASES, ROOT, facts_of, python
 
     release = RELEASES[-1]
     archive = subprocess.check_output(["git", "-C", ROOT, "archive", release, *_OF_RELEASE])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)
         tar.extractall(tree)
-    cutting = [*python(release), HERE / "public_tests.py", tree, HERE / release / "surface.txt"]
-    reasons = json.loads(subprocess.check_output(cutting))
+    cutting = [*python(release), HERE / "public_tests.py", tree]
+    reasons = json.loads(subprocess.check_output(cutting, input="\n".join(facts_of(release, "surface.txt")), text=True))
     for name in _OF_TODAY:
         (tree / name).symlink_to(ROOT / name)
     for plugin in (HERE / "last_release.py", HERE / release / "corrected.toml"):

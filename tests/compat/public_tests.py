@@ -1,6 +1,6 @@
 """Cuts a release's tests down to those that use only public interfaces. It runs under that release.
 
-    python tests/compat/public_tests.py TREE SURFACE
+    python tests/compat/public_tests.py TREE <FACTS
 
 A statement of a module, or a method, is internal if it, or a program in one of its strings:
 
@@ -224,4 +224,4 @@ def cut(tree, public):
 
 
 if __name__ == "__main__":
-    json.dump(cut(Path(sys.argv[1]), PublicNames(Path(sys.argv[2]).read_text().splitlines())), sys.stdout)
+    json.dump(cut(Path(sys.argv[1]), PublicNames(sys.stdin.read().splitlines())), sys.stdout)

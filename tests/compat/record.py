@@ -15,14 +15,15 @@ from pathlib import Path
 import installed_lines
 import scene
 import stored_jobs
-from releases import python
+from releases import facts_of, python, store_facts
 
 from tests.system.conftest import AgentProcess, environment, wait_until
 
 
 def record(release, agents, directory):
     folder = scene.HERE / release
-    (folder / "surface.txt").write_bytes(subprocess.check_output([*python(release), scene.HERE / "surface.py"]))
+    surface = subprocess.check_output([*python(release), scene.HERE / "surface.py"], text=True)
+    store_facts(release, "surface.txt", set(surface.splitlines()))
     agent, other = scene.start_pair(agents, directory, release)
     codes, commands = zip(*scene.commands_of(release), strict=True)
     outcomes = scene.run(release, agent, commands)
@@ -30,13 +31,13 @@ def record(release, agents, directory):
     assert not wrong, wrong
     # A counter of gossip appears only when its event has happened.
     fields = [line for line in scene.fields(commands, outcomes) if not line.startswith("status .gossip.")]
-    (folder / "fields.txt").write_text("".join(f"{line}\n" for line in sorted(fields)))
+    store_facts(release, "fields.txt", set(fields))
 
     if scene.has_proxy(release):
         serve_for_a_moment(release, agent)
     (directory / "second.key").touch(0o600)
     (directory / "second.key").write_bytes(base64.b64encode(bytes(range(1, 33))))
-    claims = scene.STORING_CLAIMS if "command claim" in scene.lines_of(release, "surface.txt") else ()
+    claims = scene.STORING_CLAIMS if "command claim" in facts_of(release, "surface.txt") else ()
     outcomes = scene.run(release, agent, (*claims, *scene.STORING))
     assert not any(outcome["code"] for outcome in outcomes), outcomes
     with contextlib.ExitStack() as stack:
@@ -46,6 +47,8 @@ def record(release, agents, directory):
         agent.stop()
     if (agent.state / "claims.changes").exists():  # only a killed agent leaves claims in that log
         outcomes = scene.run(release, agent.start().ready(), scene.LOGGED_CLAIMS)
+        if scene.has_grace(release):
+            claim_with_terms(agent)
         if scene.has_workers(release):
             kill_with_workers(agent)
         else:
@@ -53,7 +56,7 @@ def record(release, agents, directory):
         assert not any(outcome["code"] for outcome in outcomes), outcomes
     shutil.rmtree(folder / "state", ignore_errors=True)
     shutil.copytree(agent.state, folder / "state", ignore=shutil.ignore_patterns("lock"))
-    if "command submit" in scene.lines_of(release, "surface.txt"):
+    if "command submit" in facts_of(release, "surface.txt"):
         stored_jobs.record(release, agents("worker", labels=scene.GPU_BOX).of_release(release).start().ready())
     if scene.has_proxy(release):
         installed_lines.record(release, agents("server", labels=scene.GPU_BOX).of_release(release).start().ready())
@@ -69,6 +72,14 @@ def serve_for_a_moment(release, agent):
             supervisor.terminate()
         subprocess.run([*line, "0"], check=True, **where)
         wait_until(lambda: not agent.call("claims")["claims"], "the end of the worker")
+
+
+def claim_with_terms(agent):
+    agent.call("uncordon")
+    for claim_id, terms in scene.STORED_TERMS.items():
+        assert agent.call("claim", {"claim_id": claim_id, "cpus": 1, "ttl_s": 3600, **terms})["granted"]
+    agent.call("cancel", {"claim_id": "stopping"})
+    agent.call("cordon")
 
 
 def kill_with_workers(agent):

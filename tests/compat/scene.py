@@ -12,7 +12,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "system")]
 
-from releases import python  # noqa: E402
+from releases import facts_of, python  # noqa: E402
 
 from tests.system.conftest import PATIENCE, agree, environment, wait_until  # noqa: E402
 
@@ -56,22 +56,24 @@ def start_pair(agents, directory, release):
     return start(agents, directory, **{"gpu-box": (release, GPU_BOX), "plain": (release, PLAIN)})
 
 
-def lines_of(release, name):
-    return [line for line in (HERE / release / name).read_text().splitlines() if not line.startswith("#")]
-
-
 def has_workers(release):
-    return "command workers" in lines_of(release, "surface.txt")
+    return "command workers" in facts_of(release, "surface.txt")
 
 
 def has_proxy(release):
     """Returns True from 0.5.0 on, which also brought installed lines, fixed ports, drain times and kept room."""
-    return "command proxy" in lines_of(release, "surface.txt")
+    return "command proxy" in facts_of(release, "surface.txt")
+
+
+def has_grace(release):
+    """Returns True from 0.8.0 on, which also stores groups, idle limits, and that a job left processes behind."""
+    return "argument claim graceful" in facts_of(release, "surface.txt")
 
 
 def commands_of(release):
     """Returns the exit code and the text of each command of a release."""
-    return [(int(code), text) for code, text in (line.split(" ", 1) for line in lines_of(release, "commands.txt"))]
+    lines = [line for line in (HERE / release / "commands.txt").read_text().splitlines() if not line.startswith("#")]
+    return [(int(code), text) for code, text in (line.split(" ", 1) for line in lines)]
 
 
 def run(release, agent, commands, form="json"):
@@ -141,3 +143,10 @@ LOGGED_CLAIMS = (
     "release gone",
     "cordon",
 )
+# By claim id. The record cancels the claim `stopping`.
+STORED_TERMS = {
+    "graceful": {"graceful": True, "grace_s": 900, "worker": "actor"},
+    "stopping": {"graceful": True, "grace_s": 900},
+    "pair.0": {"group": "pair"},
+    "on-demand": {"worker": "model", "idle_limit_s": 1800},
+}

@@ -21,12 +21,13 @@ from tests.system.conftest import PATIENCE, wait_until
 # The store names its home. All homes have paths of one length, so that one can replace the other in a binary file.
 _PREFIX = "shoal-jobs-"
 _UNTIL = 'echo "$SHOAL_JOB" >>ran; echo begun; while [ ! -e {} ]; do sleep 0.1; done'
+_LEAVE = "sleep 600 & "
 _RUN = 'echo "$SHOAL_JOB.$SHOAL_TASK.$MINE" >>ran'
 # The arguments of `submit` for jobs 1 to 8, and the state of each when the queue is killed.
 JOBS = (
     (("--name", "first", "--array", "0-1", "--", "echo", "task {}"), "done"),
-    (("--", "sh", "-c", "exit 7"), "failed"),
-    (("--gpus", "1", "--", "sh", "-c", _UNTIL.format("go")), "running"),  # it ends while no queue runs
+    (("--", "sh", "-c", _LEAVE + "exit 7"), "failed"),
+    (("--gpus", "1", "--", "sh", "-c", _LEAVE + _UNTIL.format("go")), "running"),  # it ends while no queue runs
     (("--gpus", "1", "--time", "1h", "--", "sh", "-c", _UNTIL.format("never")), "running"),  # its machine loses power
     (("--gpus", "1", "--array", "3-5", "--max-running", "1", "--retries", "1", "--", "sh", "-c", _RUN), "waiting"),
     (("--after", "5", "--log", "after-{job}.log", "--", "sh", "-c", _RUN + "; echo after"), "waiting"),

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 import scene
-from releases import RELEASES, TODAY, marks_of, python
+from releases import RELEASES, TODAY, facts_of, marks_of, python
 from shoal.agent.client.frames import REQUEST_BYTES, decode, encode
 
 from tests.system.conftest import PATIENCE, environment
@@ -47,7 +47,7 @@ def test_the_commands_of_a_release_end_as_they_did(agent_of, written_for, client
         assert [
             (command, outcome["code"], outcome["err"]) for code, command, outcome in ends if outcome["code"] != code
         ] == []
-    lost = lost_fields(scene.lines_of(written_for, "fields.txt"), scene.fields(commands, outcomes))
+    lost = lost_fields(facts_of(written_for, "fields.txt"), scene.fields(commands, outcomes))
     assert [line for line in lost if not line.startswith(CONTRADICTED.get(written_for, ()))] == []
 
 

@@ -88,6 +88,8 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
     if release == "d138bc4":
         return
 
+    if scene.has_grace(release):
+        assert all(agent.call("release", {"claim_id": each})["released"] for each in scene.STORED_TERMS)
     first = 2
     if release != "1004c0c":
         first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16}.get(release, 18)
@@ -117,3 +119,17 @@ def test_after_a_reboot_the_gpu_of_a_supervised_worker_is_kept_for_it(agents, di
     assert agent.call("claims")["claims"] == []
     assert "the replacement of the worker web" in agent.call("claim", {"claim_id": "job", "gpus": 2})["reason"]
     assert agent.call("claim", {"claim_id": "job", "gpus": 1})["gpus"] == [1]
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if scene.has_grace(each)])
+def test_claims_keep_their_grace_periods_groups_and_idle_limits(agents, directory, release):
+    agent = scene.make(agents, directory, "gpu-box", TODAY, scene.GPU_BOX)
+    install(release, agent.state, "127.0.0.1:9")
+    claims = {each["claim_id"]: each for each in agent.start().ready().call("claims")["claims"]}
+    assert claims["pair.0"]["group"] == "pair"
+    assert "was cancelled" in claims["stopping"]["stopping"]
+    with agent.client() as shoal:
+        assert shoal.cancel("graceful") == pytest.approx(900, abs=PATIENCE)
+    agent.stop()
+    stored = json.loads((agent.state / "claims.json").read_text())["value"]["claims"]
+    assert [each["idle_limit_s"] for each in stored if each["claim_id"] == "on-demand"] == [1800]

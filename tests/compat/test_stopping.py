@@ -8,6 +8,7 @@ from releases import RELEASES, TODAY, marks_of, python
 
 from tests.system.conftest import PATIENCE, environment
 
+WITHOUT_GRACE = [it for it in RELEASES if scene.has_workers(it) and not scene.has_grace(it)]
 # Arguments: the sockets of the holder's agent and of the claimed node's, and that node's name.
 HOLDER = """
 import sys
@@ -27,7 +28,7 @@ for hold in (
 """
 
 
-@pytest.mark.parametrize("old", [pytest.param(it, marks=marks_of(it)) for it in RELEASES if scene.has_workers(it)])
+@pytest.mark.parametrize("old", [pytest.param(it, marks=marks_of(it)) for it in WITHOUT_GRACE])
 def test_with_an_older_library_or_agent_a_cancelled_worker_loses_its_claim_at_once(agents, directory, old):
     new_node, old_node = scene.start(agents, directory, new=(TODAY, scene.PLAIN), old=(old, scene.PLAIN))
     for library, own, claimed in ((old, new_node, new_node), (TODAY, old_node, new_node), (TODAY, new_node, old_node)):

@@ -9,9 +9,8 @@ import sys
 from inspect import Parameter
 
 import pytest
-import scene
 import surface
-from releases import RELEASES
+from releases import RELEASES, facts_of
 
 # Beginnings of the facts that cannot be checked here, or no longer hold.
 EXCEPTED = {
@@ -31,6 +30,7 @@ EXCEPTED = {
     "15f608c0": (),
     "2a01ce46": (),
     "3e5c7697": (),
+    "8e36826c": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -89,14 +89,14 @@ def holds(fact):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_all_that_a_release_offered_is_still_there(release):
-    broken = [fact for fact in scene.lines_of(release, "surface.txt") if not holds(fact)]
+    broken = [fact for fact in facts_of(release, "surface.txt") if not holds(fact)]
     assert [fact for fact in broken if not fact.startswith(EXCEPTED[release])] == [], "add; never rename or remove"
     assert [each for each in EXCEPTED[release] if not any(fact.startswith(each) for fact in broken)] == []
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_no_released_call_has_a_new_required_argument(release):
-    facts = set(scene.lines_of(release, "surface.txt"))
+    facts = facts_of(release, "surface.txt")
     required = {fact for fact in todays_facts() if fact.startswith("required ")}
     assert {fact for fact in required - facts if f"request {fact.split()[1]}" in facts} == set()
 

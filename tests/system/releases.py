@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+_RECORDS = ROOT / "tests" / "compat"
 # The commits of the releases, oldest first.
-RELEASES = ("d138bc4", "1004c0c", "78ccd073", "9aaedb20", "5eba27e6", "15f608c0", "2a01ce46", "3e5c7697")
+RELEASES = ("d138bc4", "1004c0c", "78ccd073", "9aaedb20", "5eba27e6", "15f608c0", "2a01ce46", "3e5c7697", "8e36826c")
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
 
@@ -25,6 +26,27 @@ PACKAGES = ("agent", "capabilities", "gossip", "placement")
 def marks_of(release):
     """Returns the marks of a test that is repeated for each release. CI takes the last two, so it does not grow."""
     return {RELEASES[-1]: (), RELEASES[-2]: pytest.mark.long}.get(release, pytest.mark.big)
+
+
+def facts_of(release, name):
+    """Returns the set of a release's facts in `surface.txt` or `fields.txt` of `tests/compat`."""
+    return _replayed(RELEASES[: RELEASES.index(release) + 1], name)
+
+
+def store_facts(release, name, facts):
+    """Stores a set of facts as the lines that the release has added (+) and replaced (-)."""
+    before = _replayed(RELEASES[: RELEASES.index(release)], name)
+    lines = [f"-{fact}\n" for fact in sorted(before - facts)] + [f"+{fact}\n" for fact in sorted(facts - before)]
+    (_RECORDS / release / name).write_text("".join(lines))
+
+
+def _replayed(releases, name):
+    facts = set()
+    for release in releases:
+        for line in (_RECORDS / release / name).read_text().splitlines():
+            change = {"+": facts.add, "-": facts.remove}[line[0]]
+            change(line[1:])
+    return facts
 
 
 def python(release):

@@ -29,6 +29,8 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
             "4": ("lost", None),
             "8": ("cancelled", None),
         }
+        if scene.has_grace(release):
+            assert {name for name, task in tasks.items() if "`wait`" in (task["reason"] or "")} == {"2", "3"}
         ran = (home / "ran").read_text().splitlines()
         assert sorted(ran) == ["5.3.mine", "5.4.mine", "5.5.mine", "6..mine", "7.a b.mine", "7.c.mine"]
         assert ran.index("6..mine") > ran.index("5.5.mine")

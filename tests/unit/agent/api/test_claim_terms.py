@@ -1,7 +1,6 @@
 """The table of a claim's terms, against the calls that derive from it and against what each release took."""
 
 import re
-from pathlib import Path
 
 import attrs
 import pytest
@@ -10,9 +9,8 @@ from shoal.agent.api.calls import table
 from shoal.agent.client.claim_terms import TERMS, known_to, terms_for
 from shoal.agent.node.claims.claim import ClaimRequest
 
-from tests.system.releases import RELEASES
+from tests.system.releases import RELEASES, facts_of
 
-COMPAT = Path(__file__).parents[3] / "compat"
 NAMES = {term.name for term in TERMS}
 # The arguments of `claim` that say what and where to claim, or that one agent adds for another.
 NO_TERMS = {"node", "claim_id", "generation", "requirement", "ticket", "place", "more_ids"}
@@ -51,7 +49,7 @@ def test_unset_terms_are_not_passed_on():
 @pytest.mark.parametrize(("minor", "release"), list(enumerate(RELEASES))[1:])  # the first commit had no claims
 @pytest.mark.parametrize("call", ["claim", "reserve_held"])
 def test_an_older_agent_is_sent_exactly_the_terms_that_it_took(minor, release, call):
-    facts = (COMPAT / release / "surface.txt").read_text()
+    facts = "\n".join(facts_of(release, "surface.txt"))
     taken = set(re.findall(rf"^argument {call} (\w+)", facts, re.MULTILINE))
     if not taken:
         assert (minor, call) == (1, "reserve_held")
