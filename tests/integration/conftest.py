@@ -200,8 +200,9 @@ class Wire:
     async def send(self, *messages):
         await self.stream.send_all(b"".join(encode(message, REQUEST_BYTES) for message in messages))
 
-    async def receive(self):
-        with trio.fail_after(5):  # sooner than any timeout of the server closes the connection
+    async def receive(self, within=5):
+        """The default deadline is shorter than the server's timeouts, so None means that it has closed at once."""
+        with trio.fail_after(within):
             while (message := self.reader.next_message()) is None:
                 data = await self.stream.receive_some(1 << 16)
                 if not data:
@@ -212,7 +213,7 @@ class Wire:
     async def ask(self, call, args=None, **fields):
         message = {"id": 1, "call": call, **fields}
         await self.send(message if args is None else {**message, "args": args})
-        return await self.receive()
+        return await self.receive(PATIENCE)
 
 
 @pytest.fixture
@@ -268,7 +269,7 @@ def connect(serving, socket_path):
         async with await trio.open_unix_socket(socket_path) as stream:
             wire = Wire(stream)
             if greeted:
-                await wire.receive()
+                await wire.receive(PATIENCE)
             yield wire
 
     return connect
