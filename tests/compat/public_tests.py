@@ -25,7 +25,7 @@ import surface
 _FROM = re.compile(r"from (shoal[\w.]*) import (\([^)]*\)|\w+(?: as \w+)?(?:, \w+(?: as \w+)?)*)")
 _DOTTED = re.compile(r"(?<!from )\bshoal\.(?:agent|capabilities|gossip|placement)[\w.]*\w")
 # Fixtures load these only to start agents sooner.
-_PRELOADED = ("shoal.agent.cli.entry", "shoal.agent.daemon.process")
+_PRELOADED = ("shoal.agent.cli.entry", "shoal.agent.daemon.process", "shoal.agent.api.calls.nodes")
 _PRIVATE = re.compile(r"(?:^|[\w)\]]\.)(_[a-zA-Z]\w*)")
 _OF_PYTHON = frozenset({"_asdict", "_exit", "_make", "_replace"})
 _TOOLING = re.compile(r"pyproject\.toml|\bdeploy/[a-z-]+(?![\w.-])")

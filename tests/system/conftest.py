@@ -455,6 +455,48 @@ def throughout():
     return throughout
 
 
+def facts_of(agent):
+    """Returns the part of an agent's view that is equal on all agents of a calm cluster, by the name of the node."""
+    keys = ("node_id", "state", "addr", "generation", "incarnation")
+    return {name: {key: row[key] for key in keys} for name, row in agent.rows().items()}
+
+
+@pytest.fixture
+def settled():
+    """Waits until all agents show the same living nodes at these addresses, and then no change for `seconds`.
+
+    On a busy machine an agent may miss a probe, and refute the suspicion with a new incarnation. The calm time then
+    begins again. Any other change fails the test at once, and suspicions that go on fail it at the deadline.
+    """
+
+    def settled(agents, addresses, seconds=6):
+        for agent in agents:
+            agent.ready()
+        wanted = {name: ("alive", address) for name, address in addresses.items()}
+
+        def suspicions():
+            return sum(agent.output().count("node.suspected") for agent in agents)
+
+        def stays_calm():
+            earlier = suspicions()
+            view, *others = map(facts_of, agents)
+            shown = {name: (row["state"], row["addr"]) for name, row in view.items()}
+            if shown != wanted or any(other != view for other in others):
+                return False
+            until = time.monotonic() + seconds
+            while time.monotonic() < until:
+                time.sleep(10 * PAUSE)
+                views = [facts_of(agent) for agent in agents]
+                if suspicions() > earlier:
+                    return False
+                assert views == [view] * len(agents)
+            return view
+
+        return wait_until(stays_calm, f"{seconds} s in which all agents show {addresses}")
+
+    return settled
+
+
 @pytest.fixture
 def watch():
     return Watch

@@ -11,7 +11,8 @@ from pathlib import Path
 from shoal.agent.cli import main
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["shoal.agent.cli.entry", "shoal.agent.daemon.process"])
+# An agent loads the last module at its first `members`. On a busy machine that takes so long that it misses a probe.
+FORKS.set_forkserver_preload(["shoal.agent.cli.entry", "shoal.agent.daemon.process", "shoal.agent.api.calls.nodes"])
 
 CLONE_NEWNS = 0x20000
 

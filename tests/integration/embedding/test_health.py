@@ -41,7 +41,7 @@ def agent(tmp_path):
 
 def shows(agent, *wanted):
     """Waits until the worker has this state and health label; without any, until it is withdrawn."""
-    for _ in range(1000):
+    for _ in range(int(PATIENCE / 0.01)):
         shown = [word for each in agent.workers("cart") for word in (each.state, each.labels.get("shoal.health"))]
         if shown == list(wanted):
             return True

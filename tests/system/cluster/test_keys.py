@@ -30,19 +30,14 @@ def key_file(directory):
 
 
 @pytest.fixture
-def sealed(agents, key_file, eventually):
+def sealed(agents, key_file, joined):
     """Starts an encrypted cluster; the first agent is the seed of the others."""
 
     def sealed(*names, keys=(OLD,)):
         path = str(key_file("cluster.key", *keys))
         seed = agents(names[0], gossip={"key_file": path}).start().ready()
         settings = {"key_file": path, "seeds": [seed.address]}
-        made = [seed, *(agents(name, gossip=settings).start() for name in names[1:])]
-        for agent in made[1:]:
-            agent.ready()
-        alive = dict.fromkeys(names, "alive")
-        eventually(lambda: all(agent.states() == alive for agent in made), "an encrypted cluster")
-        return made
+        return joined([seed, *(agents(name, gossip=settings).start() for name in names[1:])])
 
     return sealed
 

@@ -49,7 +49,7 @@ def test_a_stopped_agent_has_left_and_never_failed(cluster, watch, eventually):
         assert not agent.socket.exists()
     assert one.states() == {"one": "alive", "two": "left", "three": "left"}
     for name, node_id in ids.items():
-        assert seen.kinds(node_id) == ["left"], name
+        assert eventually(lambda node_id=node_id: seen.kinds(node_id), "the watcher's event") == ["left"], name
 
 
 def test_the_leave_command_ends_the_agent(cluster, shoal, eventually):

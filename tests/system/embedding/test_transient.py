@@ -85,7 +85,7 @@ def test_forget_takes_all_gone_namesakes_and_spares_the_living_one(agents, event
     twins = [agents(f"twin{n}", node={"name": "twin"}, gossip={"seeds": [desk.address]}).start() for n in range(3)]
     eventually(lambda: [row["name"] for row in desk.call("members")["nodes"]].count("twin") == 3)
     for twin in twins[1:]:
-        twin.process.terminate()
+        twin.ready().process.terminate()
     eventually(lambda: desk.status()["members"]["left"] == 2)
     desk.call("forget", {"node": "twin"})
     assert desk.status()["members"] == {"alive": 2, "suspect": 0, "dead": 0, "left": 0}

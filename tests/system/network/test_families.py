@@ -12,39 +12,11 @@ pytestmark = pytest.mark.root
 ANY = f"[::]:{PORT}"
 
 
-def facts(agent):
-    """Returns what must be equal on all agents and must not change."""
-    return {
-        name: (row["node_id"], row["state"], row["addr"], row["generation"], row["incarnation"])
-        for name, row in agent.rows().items()
-    }
-
-
-@pytest.fixture
-def settled(throughout, eventually):
-    """Waits until all agents report the same nodes with these addresses, and checks that nothing changes afterwards."""
-
-    def settled(agents, addresses):
-        def agree():
-            shown = [facts(agent) for agent in agents]
-            return all(each == shown[0] for each in shown) and {n: (f[1], f[2]) for n, f in shown[0].items()} == {
-                name: ("alive", address) for name, address in addresses.items()
-            }
-
-        eventually(agree, "the same view with one address for each node")
-        before = facts(agents[0])
-        throughout(6, lambda: all(facts(agent) == before for agent in agents), "an unchanged view")
-
-    return settled
-
-
 def test_a_cluster_over_ipv6(network, on_host, settled):
     names = ("one", "two", "three", "four")
     hosts = {name: network.host(name, v4=False, v6=True) for name in names}
     gossip = {"seeds": [hosts["one"].address6]}
     agents = [on_host(name, gossip={**gossip, "bind": host.address6}).start() for name, host in hosts.items()]
-    for agent in agents:
-        agent.ready()
     settled(agents, {name: host.address6 for name, host in hosts.items()})
 
 
@@ -58,8 +30,6 @@ def test_an_ipv6_only_lan_without_a_default_route_needs_no_address_in_the_config
     one = on_host("one", gossip={"bind": ANY}).start()
     one.ready()
     agents = [one, *(on_host(name, gossip=gossip).start() for name in ("two", "three"))]
-    for agent in agents:
-        agent.ready()
     settled(agents, {name: host.address6 for name, host in hosts.items()})
 
 
@@ -74,8 +44,6 @@ def test_a_cluster_over_link_local_addresses(network, on_host, settled):
     agents = [
         on_host(name, gossip={**gossip, "bind": f"[{address}%eth0]:{PORT}"}).start() for name, address in local.items()
     ]
-    for agent in agents:
-        agent.ready()
     settled(agents, {name: f"[{address}]:{PORT}" for name, address in local.items()})
 
 
@@ -92,8 +60,6 @@ def test_nodes_with_ipv4_and_ipv6_are_listed_once(network, on_host, settled, wat
         "five": {"bind": hosts["five"].address, "seeds": [one.address]},
     }
     agents = [on_host(name, gossip=gossip[name]).start() for name in names]
-    for agent in agents:
-        agent.ready()
     watching = [watch(agent) for agent in agents]
     addresses = {name: host.address for name, host in hosts.items()} | {"three": hosts["three"].address6}
     settled(agents, addresses)

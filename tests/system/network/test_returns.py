@@ -108,17 +108,8 @@ def test_a_whole_cluster_comes_back_without_seeds(spread_out, network, throughou
     throughout(3, lambda: all(agent.living() == set(names) for agent in agents), "all agents know each other")
 
 
-def places(agent):
-    """Returns the id, address, generation and incarnation of each alive node, by name."""
-    return {
-        name: (row["node_id"], row["addr"], row["generation"], row["incarnation"])
-        for name, row in agent.rows().items()
-        if row["state"] == "alive"
-    }
-
-
 @pytest.mark.needs("unshare", "hostname")
-def test_the_copy_of_a_running_node_takes_a_new_id(spread_out, on_host, watch, throughout, eventually):
+def test_the_copy_of_a_running_node_takes_a_new_id(spread_out, on_host, watch, settled, eventually):
     """As after a copy of the state directory to another machine, while the original still runs."""
     agents = one, _, _, twin = spread_out("one", "two", "three", "twin", gossip={"profile": "lan"})
     shared = twin.node_id
@@ -133,14 +124,8 @@ def test_the_copy_of_a_running_node_takes_a_new_id(spread_out, on_host, watch, t
     eventually(lambda: clone.node_id != shared, "the copy to take another id")
     assert twin.node_id == shared, "the claims of the original go by its id"
 
-    def settled():
-        shown = [places(agent) for agent in agents]
-        wanted = {agent.name: (agent.node_id, agent.address) for agent in agents}
-        return all(each == shown[0] for each in shown) and {n: row[:2] for n, row in shown[0].items()} == wanted
-
-    eventually(settled, "five nodes, each at its address")
-    before = places(one)
-    throughout(5, lambda: all(places(agent) == before for agent in agents), "an unchanged view")
+    view = settled(agents, {agent.name: agent.address for agent in agents}, seconds=5)
+    assert [view[agent.name]["node_id"] for agent in agents] == [agent.node_id for agent in agents]
     assert [agent.output().count("node.id_conflict") for agent in agents] == [0, 0, 0, 0, 1]
     kinds = {
         agent.name: [event["event"] for event in seen.events] for agent, seen in zip(agents[:4], watching, strict=True)

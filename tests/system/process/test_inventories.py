@@ -20,11 +20,11 @@ def needs(program):
 
 
 @pytest.fixture
-def asked(agents, eventually):
+def asked(agents, joined, eventually):
     """An agent that knows two living nodes, and one that has left."""
     first = agents("gpu-box", labels=NODES["gpu-box"]).start().ready()
     others = [agents(name, labels=NODES[name], gossip={"seeds": [first.address]}).start() for name in [*NODES][1:]]
-    eventually(lambda: first.states() == dict.fromkeys(NODES, "alive"), "the cluster")
+    joined([first, *others])
     others[1].stop()
     eventually(lambda: first.states()["old-box"] == "left", "a node to leave")
     return first

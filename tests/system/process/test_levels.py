@@ -75,13 +75,13 @@ def test_a_member_of_the_group_cannot_change_facts_that_placement_uses(agents, d
 
 @pytest.mark.big
 def test_who_set_a_label_and_who_recorded_a_failure_is_seen_from_another_node(
-    agents, directory, group, eventually, shoal
+    agents, directory, group, joined, eventually, shoal
 ):
     directory.chmod(0o755)
     settings = {"api": {"group": group.gr_name, "group_calls": ["fail"]}, "detect": {"enabled": True}}
     one = agents("one", **settings).start().ready()
     two = agents("two", gossip={"seeds": [one.address]}).start().ready()
-    eventually(lambda: "two" in one.rows(), "the record of two at one")
+    joined([one, two])
     assert as_member(one.socket, group.gr_gid, "labels_set", {"labels": {"rack": 7}})["ok"]
     assert as_member(one.socket, group.gr_gid, "fail", {"node": "two", "failure": "timeout"})["ok"]
     eventually(lambda: two.call("history")["history"], "the failure")

@@ -127,4 +127,4 @@ def test_a_join_waits_until_its_agent_shows_every_instance(agents, monkeypatch):
         joining = pool.submit(await_published, "ray", {"a", "b"})
         assert not wait([joining], 0.5).done
         with client.published("ray", "b", "b"):
-            joining.result(5)
+            joining.result(5)  # sooner than it gives up
