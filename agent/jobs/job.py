@@ -10,7 +10,7 @@ import re
 
 from ...capabilities.values.phrases import exact_time
 from ..client.environment import set_by_claim, without_claim
-from ..client.worker_labels import REVISION
+from ..client.worker_labels import IDLE, REVISION
 from .values import Plain
 
 TYPE_CHECKING = False
@@ -87,6 +87,10 @@ class JobTerms(Plain):
     def ending_s(self) -> float:
         """The seconds that the claim must last after a cancel or the time limit."""
         return self.grace_s + self.longest_drain_s
+
+    @property
+    def is_on_demand(self) -> bool:
+        return IDLE in (self.labels or {})
 
     @property
     def shortest_drain_s(self) -> float:

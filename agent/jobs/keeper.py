@@ -36,7 +36,6 @@ from ..client.claim import Claim
 from ..client.environment import JOB_PORTS
 from ..client.late_imports import load_code_soon
 from ..client.methods.holding import Lease
-from ..client.worker_labels import IDLE
 from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
 from . import events, processes, surroundings
 from .agent_client import JobClient
@@ -265,6 +264,8 @@ class _CommandKeeper:
         source, message = self._inbox.take(min(self._deadlines.next_at(), self._memory.poll_at) - time.monotonic())
         if self._worker is not None:  # before a cancel, whose drain depends on it
             self._deadlines.checked(may_serve=self._worker.may_serve)
+            if self._worker.is_unused:
+                self._deadlines.unused(time.monotonic())
         self._follow_lease(time.monotonic())
         self._handle(message, time.monotonic(), is_order=source is self)
         if self._command is not None:
@@ -411,8 +412,10 @@ class _CommandKeeper:
             end = end.but(
                 peak_gpu_mb=released.get("peak_gpu_memory_mb"), strayed=stray_text(released.get("stray_gpus") or ())
             )
-            if end.cause == CANCELLED and IDLE in (self._terms.labels or {}):
+            if end.cause == CANCELLED and self._terms.is_on_demand:
                 end = end.but(reason=self._why_stopped())
+                if end.reason and self._worker is not None and self._worker.mistake_text:  # a failed load
+                    end = end.but(cause=FAILED, reason=self._worker.mistake_text)
         is_stored = self._store(end)
         if self._tmpdir:
             surroundings.remove_tmpdir(self._tmpdir)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from ...client.methods import claim_marks
+from ...client.worker_labels import LOOPBACK, MISTAKE_SECONDS, REFUSED_PATH
 from . import sockets
 from .check import accepts, address_of, host_to_check, only_on_loopback
 
@@ -23,23 +24,38 @@ _LABEL_BYTES = 256
 class StartAdvice:
     """`text` continues "the worker". Without a `claim_id`, the server is said to run already, so it gets no time.
 
-    `knows_port`: its command names its port.
+    `knows_port`: its command names its port. `mistake`: the value of the label `MISTAKE`, or "".
     """
 
     def __init__(self, port: int, claim_id: str, *, knows_port: bool) -> None:
         self.text: str = ""
+        self.mistake: str = ""
+        self._suspected, self._suspected_at = "", 0.0
         self._port, self._claim_id, self._knows_port = port, claim_id, knows_port
         self._search_at = _SEARCH_SECONDS
         self._other_port: int | None = None
 
     def look(self, host: str, problem: str, waited: float, status: int | None = None) -> bool:
         """Returns True if there is new advice. `problem` and `status`: what the check has found."""
-        before = self.text
-        self.text = self._find(host, problem, waited, status).encode()[:_LABEL_BYTES].decode(errors="ignore")
+        before, loopback = self.text, only_on_loopback(host, self._port)
+        text = self._find(host, loopback, problem, waited, status)
+        self.text = text.encode()[:_LABEL_BYTES].decode(errors="ignore")
+        self._time_mistake(loopback, status, waited)
         return self.text not in ("", before)
 
-    def _find(self, host: str, problem: str, waited: float, status: int | None) -> str:
-        if loopback := only_on_loopback(host, self._port):
+    def _time_mistake(self, loopback: str, status: int | None, waited: float) -> None:
+        suspected = ""
+        if loopback:
+            suspected = LOOPBACK
+        elif status in _PATH_REFUSED:
+            suspected = REFUSED_PATH
+        if suspected != self._suspected:
+            self._suspected, self._suspected_at, self.mistake = suspected, waited, ""
+        elif waited >= self._suspected_at + MISTAKE_SECONDS:
+            self.mistake = suspected
+
+    def _find(self, host: str, loopback: str, problem: str, waited: float, status: int | None) -> str:
+        if loopback:
             everywhere = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - only advice
             return (
                 f"listens only on loopback ({address_of(loopback, self._port)}), where other nodes cannot reach it;"

@@ -52,6 +52,10 @@ SPARED_SECONDS = 0.2
 SPARED_PART = 2 / 3
 # Seconds between two counts of the requests of a worker that drains.
 COUNT_SECONDS = 0.25
+# Seconds from the withdrawal of an unused on-demand worker to its SIGTERM, while another model waits for the GPU. They
+# cover gossip's own delay, but need not cover a slow link: a proxy that connects later hears of the withdrawal during
+# its handshake, and sends nothing.
+UNUSED_SECONDS = 0.25
 # Seconds before the owner ends a claim by which its command must be dead.
 MARGIN_SECONDS = 0.1
 _REQUESTS_TO_END = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -91,6 +95,7 @@ class Deadlines:
         self._shutdown = ""
         self._is_published, self._serves = bool(terms.publish), False
         self._counted_at, self._has_requests = -NEVER, False
+        self._unused_at, self._had_requests = NEVER, False
         self._passed_at = self._warned_at = -NEVER
         self._started_at = self._exited_at = self._ending_at = self._gone_at = NEVER
         self._terminated_at = self._killed_at = self._lost_by = self._spared_at = NEVER
@@ -111,8 +116,13 @@ class Deadlines:
         if not self.is_ending:
             self._serves = may_serve
 
+    def unused(self, now: float) -> None:
+        """Notes that the withdrawn worker runs on demand, and that no proxy uses it."""
+        self._unused_at = min(self._unused_at, now)
+
     def counted(self, requests: int) -> None:
         self._has_requests = requests > 0
+        self._had_requests |= self._has_requests
 
     def passed(self, now: float, number: int) -> None:
         """Notes that a signal of the caller went to the command's process group."""
@@ -237,9 +247,12 @@ class Deadlines:
             return NEVER
         if not self._may_drain():
             return self._ending_at
-        terms = self._terms
-        latest = max(self._ending_at, self._time_up_at() + terms.shortest_drain_s)
-        return min(self._ending_at + (terms.longest_drain_s if self._has_requests else terms.shortest_drain_s), latest)
+        latest = max(self._ending_at, self._time_up_at() + self._terms.shortest_drain_s)
+        if self._has_requests:
+            return min(self._ending_at + self._terms.longest_drain_s, latest)
+        if self.cause == CANCELLED and not self._had_requests:
+            latest = min(self._unused_at + UNUSED_SECONDS, latest)
+        return min(self._ending_at + self._terms.shortest_drain_s, latest)
 
     def _kill_at(self) -> float:
         if self._terminated_at == NEVER:

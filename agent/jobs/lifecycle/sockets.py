@@ -13,7 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-_ESTABLISHED, _LISTENS = 1, 10
+_ESTABLISHED, _HALF_OPEN, _LISTENS = 1, 3, 10
 # From netlink(7) and sock_diag(7).
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _NLMSG_DONE, _INET_DIAG_INFO = 4, 20, 0x301, 3, 2
 # nlmsghdr with length, type and flags; then inet_diag_req_v2 with family, protocol, extensions, states and local port.
@@ -39,18 +39,22 @@ class CallerConnection(Plain):
 
 
 def connections(port: int) -> list[CallerConnection]:
-    """Returns the open connections to a port. On a kernel without sock_diag, each looks as if it had just been used."""
+    """Returns the connections to a port, also the half-open ones, whose callers may have sent a request already.
+
+    A half-open connection looks as if it had just been used, and so does every one on a kernel without sock_diag.
+    """
     try:
         return [*_diagnosed(socket.AF_INET, port), *_diagnosed(socket.AF_INET6, port)]
     except OSError:
-        rows = _table(_ESTABLISHED)
+        rows = _table(_ESTABLISHED, _HALF_OPEN)
         return [CallerConnection(peer_port=_port(peer)) for local, peer, _ in rows if _port(local) == port]
 
 
 def _diagnosed(family: int, port: int) -> Iterator[CallerConnection]:
     if sys.platform != "linux":
         return
-    wanted = family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _ESTABLISHED, port.to_bytes(2)
+    states = 1 << _ESTABLISHED | 1 << _HALF_OPEN
+    wanted = family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), states, port.to_bytes(2)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         kernel.send(_REQUEST.pack(_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, *wanted))
         while True:
@@ -93,11 +97,11 @@ def listening_ports(pids: Iterable[int]) -> set[int]:
     return {_port(local) for local, _, inode in _table(_LISTENS) if f"socket:[{inode.decode()}]" in opened}
 
 
-def _table(state: int) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Yields the local address, the peer's address and the inode of each socket in this state."""
+def _table(*states: int) -> Iterator[tuple[bytes, bytes, bytes]]:
+    """Yields the local address, the peer's address and the inode of each socket in these states."""
     for name in ("tcp", "tcp6"):
         for row in map(bytes.split, processes.proc_file("net", name).splitlines()[1:]):
-            if int(row[3], 16) == state:
+            if int(row[3], 16) in states:
                 yield row[1], row[2], row[9]
 
 

@@ -11,7 +11,7 @@ import math
 import time
 
 from ...client.worker_health import CHECK_SECONDS, SILENT_SECONDS, UNREADY_SECONDS, WorkerHealth, is_left_to_supervisor
-from ...client.worker_labels import ADVICE
+from ...client.worker_labels import ADVICE, MISTAKE
 from ...errors import ShoalError
 from ..events import Events, in_thread
 from ..job import host_of
@@ -51,6 +51,7 @@ class PublishedWorker:
 
     `changed` is called after each piece of news, and `tell` with each line for the user, both in another thread.
     `may_serve`: it was ready once, and is not overdue. `failure`: why it must end, or "".
+    `is_unused`: it runs on demand, and no proxy had a request for its name when it was withdrawn.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class PublishedWorker:
     ) -> None:
         self.may_serve: bool = False
         self.failure: str = ""
+        self.is_unused: bool = False
         self._agent, self._terms, self._claim_id, self._changed, self._tell = agent, terms, claim_id, changed, tell
         self._host, self._port, self._inbox = "", terms.port, Events()
         self._health = WorkerHealth(terms.health_time_s if claim_id else math.inf)
@@ -89,6 +91,13 @@ class PublishedWorker:
         self.listing.withdraw()
         self._wake()
 
+    @property
+    def mistake_text(self) -> str:
+        """The advice for a worker that has the label `MISTAKE`; otherwise ""."""
+        if self._advice.mistake and not self._health.has_served:
+            return f"the worker {self._terms.publish} {self._advice.text}"
+        return ""
+
     def requests_in_flight(self, idle_s: float) -> int:
         """Counts the requests of callers. `idle_s`: the seconds since the server last computed."""
         own = {check.own_port for check in self._open}
@@ -114,6 +123,10 @@ class PublishedWorker:
                 self._open -= {check}
                 self._status = result.status
                 self._take(result.error, time.monotonic())
+        if self._terms.is_on_demand and self.may_serve:
+            with contextlib.suppress(ShoalError):
+                self.is_unused = not self._agent.workers(self._terms.publish).notes
+                self._changed()
 
     def _node_host(self) -> str:
         """Returns the address of this node; "" while it has none, or its agent is away."""
@@ -172,6 +185,8 @@ class PublishedWorker:
                 news = self._advice.text
             if self._advice.text:
                 labels[ADVICE] = self._advice.text
+            if self._advice.mistake and self._terms.is_on_demand:
+                labels[MISTAKE] = self._advice.mistake
         self.may_serve = health.has_served and not overdue
         if overdue and not self._is_left_to_supervisor():
             self.failure = overdue

@@ -4,6 +4,7 @@ The rule: an on-demand worker keeps its resources only until other work needs th
 
     the worker                  a waiting worker evicts it    a waiting job evicts it
     loads                       never                         never
+    cannot become ready         at once                       at once
     has a request               after its turn                never
     has no request              at once                       after five minutes without a request
 
@@ -16,6 +17,7 @@ stored, so a restart of the agent counts as a use.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
@@ -28,7 +30,7 @@ from ....placement.resources.stock import Allocation, Stock, freed
 from ....placement.resources.usage import WorkerKind, WorkerUsage
 from ...client.acting import acting_supervisor
 from ...client.on_demand import is_used
-from ...client.worker_labels import TRIAL
+from ...client.worker_labels import LOOPBACK, MISTAKE, REFUSED_PATH, TRIAL
 from .books import Books
 from .claim import Claim, ClaimRequest
 from .forecast import TimedAmounts, room_of
@@ -145,7 +147,8 @@ class OnDemandWorkers:
     def __init__(self, list_workers: Callable[[str], WorkerListing]) -> None:
         self._list_workers = list_workers
         self.claims: list[Claim] = []
-        # These three are by fence.
+        # These are by fence.
+        self._broken: set[int] = set()
         self._in_use: set[int] = set()
         self._used_at: dict[int, float] = {}
         self._stopping_since: dict[int, float] = {}
@@ -154,6 +157,7 @@ class OnDemandWorkers:
         """Takes the claims of all workers. Call it at least once a second, because a proxy's note lasts only 2 s."""
         self.claims = [claim for claim in workers if claim.idle_limit_s]
         self._in_use = {claim.fence for claim in self.claims if self._is_in_use(claim)}
+        self._broken = {claim.fence for claim in self.claims if claim.ready_at is None and self._is_broken(claim)}
         self._used_at = {claim.fence: self._used_at.get(claim.fence, now) for claim in self.claims}
         self._used_at |= dict.fromkeys(self._in_use, now)
         stopping = (claim.fence for claim in self.claims if claim.is_cancelled)
@@ -166,6 +170,14 @@ class OnDemandWorkers:
             return True
         acting = acting_supervisor([each for each in listing.supervisors if each.user == _user(claim)])
         return acting is not None and (claim.ready_at is None or TRIAL in acting.labels)
+
+    def _is_broken(self, claim: Claim) -> bool:
+        """Some sound servers refuse their health path while they load. So that counts only if nobody awaits them."""
+        listing, user = self._list_workers(claim.worker), _user(claim)
+        mistakes = [each.labels.get(MISTAKE) for each in listing.workers if each.claim_id == claim.claim_id]
+        acting = acting_supervisor([each for each in listing.supervisors if each.user == user])
+        is_awaited = is_used(listing.notes, user) or (acting is not None and TRIAL in acting.labels)
+        return LOOPBACK in mistakes or (REFUSED_PATH in mistakes and not is_awaited)
 
     def expired(self, now: float) -> Iterator[tuple[Claim, str]]:
         """Yields the workers whose idle time is over, each with the end of a sentence that says so."""
@@ -183,8 +195,11 @@ class OnDemandWorkers:
     def _obstacle(self, claim: Claim, amounts: Allocation, now: float) -> Obstacle:
         name, used_at, is_in_use = _named(claim), self._used_at[claim.fence], claim.fence in self._in_use
         if claim.is_cancelled:
-            is_slow = is_in_use or now >= self._stopping_since[claim.fence] + _DRAIN_SECONDS
+            drains = is_in_use and claim.ready_at is not None
+            is_slow = drains or now >= self._stopping_since[claim.fence] + _DRAIN_SECONDS
             return Obstacle(now + _DRAIN_SECONDS if is_slow else now, used_at, amounts, f"{name} is stopping")
+        if claim.fence in self._broken:
+            return Obstacle(now, -math.inf, amounts, f"{name} cannot become ready", claim)
         loaded_s = (now if claim.ready_at is None else claim.ready_at) - (claim.granted_at or 0.0)
         turn_s = max(TURN_SECONDS, loaded_s)
         if claim.ready_at is None:  # the load is guessed to take as long again

@@ -197,6 +197,13 @@ def sigterm_after_a_cancel(deadlines, busy_from, busy_until):
     return pytest.approx(now)
 
 
+@pytest.mark.parametrize(("busy", "terminated"), [((0, 0), 10.25), ((10.24, 50), 50), ((10, 10.1), 12)])
+def test_an_unused_worker_stops_quickly_unless_a_request_arrives(busy, terminated):
+    deadlines = serving()
+    deadlines.unused(10)
+    assert sigterm_after_a_cancel(deadlines, *busy) == terminated
+
+
 @pytest.mark.parametrize(
     ("terms", "busy", "terminated"),
     [

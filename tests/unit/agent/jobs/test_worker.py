@@ -167,3 +167,17 @@ def test_a_wrong_health_path_is_told_at_once_but_not_a_server_that_loads(status,
         problem = (check := ServerCheck("127.0.0.1", port, "/healthz")).run(20)
     assert found.look("127.0.0.1", problem, 1, check.status) == is_told
     assert ("--health needs a path" in found.text) == is_told
+
+
+def test_a_mistake_must_last_for_30_s_and_slowness_is_none(monkeypatch):
+    found = advice.StartAdvice(1, "id", knows_port=True)
+
+    def mistakes(*times, status=None, loopback=""):
+        monkeypatch.setattr(advice, "only_on_loopback", lambda *_: loopback)
+        for waited in times:
+            found.look("192.0.2.1", "a problem", waited, status)
+            yield found.mistake
+
+    assert [*mistakes(0, 300), *mistakes(301, 600, status=503)] == [""] * 4
+    assert [*mistakes(601, 630, 631, status=404), *mistakes(632, status=503)] == ["", "", "path", ""]
+    assert [*mistakes(700, 729, 730, loopback="127.0.0.1")] == ["", "", "loopback"]

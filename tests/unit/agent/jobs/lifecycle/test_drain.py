@@ -60,3 +60,14 @@ def test_the_kernel_tells_who_has_spoken_last(ends):
 def test_without_sock_diag_each_connection_counts(ends, monkeypatch):
     monkeypatch.setattr(sockets, "_SOCK_DIAG_BY_FAMILY", 99)
     assert [is_in_flight(each, 90) for each in sockets.connections(ends[0])] == [True]
+
+
+@on_linux
+@pytest.mark.parametrize("has_sock_diag", [True, False])
+def test_a_half_open_connection_is_in_flight(monkeypatch, has_sock_diag):
+    if not has_sock_diag:
+        monkeypatch.setattr(sockets, "_SOCK_DIAG_BY_FAMILY", 99)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 60)  # half-open until data arrives
+        with socket.create_connection(listener.getsockname()):
+            assert [is_in_flight(each, 90) for each in sockets.connections(listener.getsockname()[1])] == [True]

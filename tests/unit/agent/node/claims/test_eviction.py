@@ -25,6 +25,7 @@ class Box:
         groups = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24576, count=gpus)]
         self.measured = Measured(NodeCapabilities({"cpu_usable_milli": 8000}, groups), None, devices_in(groups))
         self.ledger, self.books, self.now, self.notes, self.supervisor = Ledger(), Books(Offer()), 1000.0, {}, {}
+        self.rows = []
         self.line = WaitingLine(self.ledger, self.books)
         self.line.services.list_workers = self._listing
         self.stops()
@@ -33,7 +34,7 @@ class Box:
         row = Worker(name, "-", "-", user="ann")
         notes = [row._replace(labels=note_labels(self.notes[name], is_held=False))] if name in self.notes else []
         return WorkerListing(
-            (), () if self.supervisor is None else (row._replace(labels=self.supervisor),), notes=notes
+            self.rows, () if self.supervisor is None else (row._replace(labels=self.supervisor),), notes=notes
         )
 
     def stops(self, after=0.0):
@@ -112,6 +113,21 @@ def test_no_victim_goes_while_another_one_loads():
     assert box.stops(5000) == []
     box.ledger.publish(loading, "b", box.now)
     assert box.stops() == ["b"]
+
+
+@pytest.mark.parametrize("waiter", ["new", ""], ids=["worker", "job"])
+@pytest.mark.parametrize("awaited_by", ["request", "update", None])
+@pytest.mark.parametrize("mistake", ["loopback", "path", None])
+def test_a_loading_worker_is_evicted_only_for_a_mistake(mistake, awaited_by, waiter):
+    box = Box()
+    box.load("a", 20, is_ready=False)
+    labels = {"a": {"shoal.mistake": mistake}, "on another node": {"shoal.mistake": "loopback"}}
+    box.rows = [Worker("a", "-", "-", claim_id=claim_id, labels=labels[claim_id]) for claim_id in labels]
+    box.notes = {"a": "ann"} if awaited_by == "request" else {}
+    box.supervisor = {"shoal.trial": True} if awaited_by == "update" else {}
+    assert box.stops(40) == []
+    box.wait(20, waiter)
+    assert bool(box.stops()) == (mistake == "loopback" or (mistake == "path" and not awaited_by))
 
 
 def test_a_load_that_hangs_without_a_supervisor_ends_after_the_idle_time():
