@@ -1,64 +1,84 @@
-"""The API keys of a proxy: reads their file, and checks the key of a request.
+"""The API key of a request, without I/O: whether it is valid, how the proxy asks for it, and what a worker sees.
 
-Only digests are kept, and no message repeats a line of the file, so a key cannot end up in a log.
+A browser can send a key only as the password of Basic authentication. It then adds that password to every request to
+the proxy, also to those that another site causes. So in such a request, the password does not count.
 """
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-import os
-import re
-from collections.abc import Sequence
+import base64
+import binascii
+from collections.abc import Mapping
 
 import h11
 
-from ...capabilities.values.saved_text import NotText, decode
-from ...capabilities.values.typed_labels import without_quotes
-from ..errors import BadArgument
+from ..api.http.origin import is_from_other_site
+from .rules import HeaderList, OwnAnswer, ProxyPolicy, error_answer
 
-# Limit of the file: about a thousand keys. A wrong, large file is not read whole.
-FILE_BYTES = 64 << 10
-_COMMENT = re.compile(r"(^|\s)#.*")
-# A heading, a list or NAME=KEY would silently become a key that nobody sends, or one that anybody can guess.
-_NO_KEY = re.compile(r"[^!-~]|,|^[A-Z_]+=[^=]")
+KEY_HEADERS = b"authorization", b"x-api-key"
 
 
-def read_key_digests(path: str | os.PathLike[str]) -> tuple[bytes, ...]:
-    """Reads a file with one key on each line. Raises BadArgument."""
+def admit(policy: ProxyPolicy, request: h11.Request, fields: Mapping[str, str]) -> tuple[bool, h11.Request]:
+    """Returns True if the client may use the proxy, and the request with the key that a worker should see."""
+    keys = policy.client_keys
+    if keys is None:
+        return True, request
+    has_key = keys.has(_credentials(fields, "bearer")) or keys.has(fields.get("x-api-key", "").encode())
+    password = _password(fields)
+    is_admitted = has_key or (keys.has(password) and _is_from_own_site(fields))
+    if policy.worker_keys is not None:
+        if is_admitted and policy.worker_keys.keys and request.method != b"TRACE":  # its response would show the key
+            return True, _with_key(request, policy.worker_keys.keys[0])
+        return is_admitted, _with_key(request, None)
+    if is_admitted and not has_key:
+        return True, _with_key(request, password)
+    return is_admitted, request
 
-    def refused(problem: str, hint: str | None = None) -> BadArgument:
-        return BadArgument(f"the API key file {os.fspath(path)!r} {problem}", hint=hint, path="api_key_file")
 
+def key_refused(request: h11.Request, fields: Mapping[str, str]) -> OwnAnswer:
+    """Makes a browser ask for a password, also after a wrong one. A page that sends its own key handles the 401."""
+    text = "the API key is missing or wrong; send it as `Authorization: Bearer KEY` or as `x-api-key: KEY`"
+    headers = [(b"WWW-Authenticate", b"Bearer")]
+    if request.method == b"GET" and not _credentials(fields, "bearer") and "x-api-key" not in fields:
+        text += ", or in a browser as the password, with any user name"
+        headers.append((b"WWW-Authenticate", b'Basic realm="shoal proxy"'))
+    return error_answer(401, "invalid_api_key", text, headers)
+
+
+def without_cause(answer: OwnAnswer) -> OwnAnswer:
+    """Returns the answer for a client without a key. The cause of a failure names users, nodes and workers' ports."""
+    match answer.document:
+        case {"error": {"code": str(code)}} if answer.status >= 500:
+            return error_answer(answer.status, code, "the service is not available; send an API key to see why")
+        case _:
+            return answer
+
+
+def _credentials(fields: Mapping[str, str], scheme: str) -> bytes:
+    given, _, token = fields.get("authorization", "").partition(" ")
+    return token.encode().strip() if given.lower() == scheme else b""
+
+
+def _password(fields: Mapping[str, str]) -> bytes:
     try:
-        with open(os.path.expanduser(path), "rb") as file:  # noqa: PTH111, PTH123 - Path would read "" as "."
-            data = file.read(FILE_BYTES + 1)
-        if len(data) > FILE_BYTES:
-            raise refused(f"is larger than the limit of {FILE_BYTES} bytes")
-        lines = decode(data, lenient=True).split("\n")
-    except OSError as error:
-        raise refused(f"cannot be read: {error.strerror}") from None
-    except NotText as error:
-        raise refused(f"cannot be read: {error}") from None
-    digests: list[bytes] = []
-    for number, line in enumerate(lines, 1):
-        key = without_quotes(_COMMENT.sub("", line).strip())
-        if _NO_KEY.search(key):
-            hint = "write one key on each line, in ASCII and without spaces, commas or NAME=; # begins a comment"
-            raise refused(f"has more than a key in line {number}", hint)
-        if key:
-            digests.append(hashlib.sha256(key.encode()).digest())
-    if not digests:
-        raise refused("holds no key", "write one key on each line")
-    return tuple(digests)
+        return base64.b64decode(_credentials(fields, "basic")).partition(b":")[2].strip()
+    except binascii.Error:
+        return b""
 
 
-def has_key(request: h11.Request, digests: Sequence[bytes]) -> bool:
-    """Compares digests, which are equally long, so the time tells nothing about a key or its length."""
-    fields = dict(request.headers)
-    scheme, _, token = fields.get(b"authorization", b"").partition(b" ")
-    offered = [fields.get(b"x-api-key", b"")]
-    if scheme.lower() == b"bearer":
-        offered.append(token.strip())
-    offered_digests = [hashlib.sha256(key).digest() for key in offered]
-    return any(hmac.compare_digest(given, known) for given in offered_digests for known in digests)
+def _is_from_own_site(fields: Mapping[str, str]) -> bool:
+    """Returns True also for a link that a person has followed, and for a client that is no browser."""
+    host = fields.get("host", "localhost").lower()
+    if "origin" in fields and fields["origin"].lower() not in (f"http://{host}", f"https://{host}"):
+        return False
+    return not is_from_other_site(fields)
+
+
+def _with_key(request: h11.Request, key: bytes | None) -> h11.Request:
+    """Replaces all of the client's credentials."""
+    headers: HeaderList = [each for each in request.headers.raw_items() if each[0].lower() not in KEY_HEADERS]
+    if key is not None:
+        headers.append((b"Authorization", b"Bearer " + key))
+        if b"x-api-key" in dict(request.headers):
+            headers.append((b"X-Api-Key", key))
+    return h11.Request(method=request.method, target=request.target, headers=headers, http_version=request.http_version)

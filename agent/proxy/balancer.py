@@ -15,12 +15,13 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from ...placement.index.workers import STATES, WorkerListing, WorkerRow
-from ..client.on_demand import DemandState, Phase, demand_state
+from ..client.acting import acting_supervisor
+from ..client.on_demand import CLOSES_QUIET_STREAMS, LOAD_FAILED, DemandState, Phase, demand_state
 from ..client.service_status import advice_of, last_failure_of
 from ..client.values import Worker
 from ..client.worker_labels import IDLE, SERVED
 from .choice import WorkerChoice
-from .values import Delivery, RequestTraits, Upstream
+from .values import Delivery, NameState, RequestTraits, Upstream
 
 
 class ProxyView(NamedTuple):
@@ -112,9 +113,15 @@ class Balancer:
         """Returns True for an on-demand name of which no worker serves, also while one loads."""
         return name in self.on_demand and not self.serves(name)
 
-    def is_available(self, name: str) -> bool:
-        """Returns True if a worker serves, or a request would start one."""
-        return self.serves(name) or (name in self.on_demand and not self.is_in(name, Phase.FAILED))
+    def state_of(self, name: str) -> NameState:
+        if self.serves(name):
+            return NameState.SERVING
+        if name not in self.on_demand or self.is_in(name, Phase.FAILED):
+            return NameState.DOWN
+        acting = acting_supervisor(self._supervisors(name))
+        if acting is None or LOAD_FAILED in acting.labels or self.is_in(name, Phase.BLOCKED):
+            return NameState.FAILING
+        return NameState.SLEEPING
 
     def is_in(self, name: str, phase: Phase) -> bool:
         """Returns False while the agent is away, because the phase may have changed long ago."""
@@ -129,6 +136,13 @@ class Balancer:
 
     def is_ready(self, upstream: Upstream) -> bool:
         return upstream in self._listed and self._listed[upstream].state == "ready"
+
+    def closes_quiet_streams(self, upstream: Upstream) -> bool:
+        return upstream in self._listed and self._listed[upstream].labels.get(CLOSES_QUIET_STREAMS) is True
+
+    def is_withdrawn(self, upstream: Upstream) -> bool:
+        """Returns True for a worker that has left the list, as it does when its drain begins."""
+        return upstream not in self._listed and not self._view.is_stale
 
     def is_at_own_address(self, upstream: Upstream, host: str) -> bool:
         """Returns True for a worker on this node. The node may also publish servers that run elsewhere."""

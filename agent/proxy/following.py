@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable, Sequence
 
 from ..client.client import Client
+from ..client.values import Workers
+from ..client.worker_labels import IDLE
 from ..config.addresses import split_port
 from ..errors import ShoalError
 from ..supervision.sight import is_joining
@@ -20,10 +22,13 @@ _OF_NO_EFFECT = ("bookmark", "keys", "load", "claims", "history", "engines", "vi
 
 
 class ViewReader:
-    """Follows the workers of some names. Raises ShoalError if the agent gives no first `view`."""
+    """Follows the workers of some names. Raises ShoalError if the agent gives no first `view`.
 
-    def __init__(self, shoal: Client, names: Sequence[str]) -> None:
-        self._shoal, self._names = shoal, names
+    `finds_names`: it also follows all on-demand services.
+    """
+
+    def __init__(self, shoal: Client, names: Sequence[str], *, finds_names: bool = False) -> None:
+        self._shoal, self._names, self._finds_names = shoal, names, finds_names
         self._changed, self._closed = threading.Event(), threading.Event()
         self.view: ProxyView = self._read()
 
@@ -38,7 +43,7 @@ class ViewReader:
     def _read(self) -> ProxyView:
         # The nodes come first. In the other order, a node that died in between would seem to have kept its workers.
         gone = self._shoal.members(labels=False, states=("dead", "left"))
-        found = [self._shoal.workers(name) for name in self._names]
+        found = self._workers()
         status = self._shoal.status()
         return ProxyView(
             workers=tuple(worker for each in found for worker in each),
@@ -50,6 +55,14 @@ class ViewReader:
             is_stale=is_joining(status),
             host=split_port(status.get("addr") or "")[0],
         )
+
+    def _workers(self) -> list[Workers]:
+        if not self._finds_names:
+            return [self._shoal.workers(name) for name in self._names]
+        found = self._shoal.workers()
+        names = {*self._names, *(each.name for each in (*found, *found.supervisors) if IDLE in each.labels)}
+        supervisors = tuple(each for each in found.supervisors if each.name in names)
+        return [Workers((each for each in found if each.name in names), supervisors)]
 
     def _watch(self) -> None:
         while not self._closed.is_set():

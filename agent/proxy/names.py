@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -11,7 +10,11 @@ from urllib.parse import unquote
 
 import h11
 
-from .rules import INFERENCE, HeaderList, OwnAnswer, ProxyPolicy, error_answer
+from . import ollama
+from .rules import INFERENCE, HeaderList, OwnAnswer, ProxyPolicy, error_answer, path_of
+from .values import NameState
+
+StateOfName = Callable[[str], NameState]
 
 # A field that only the requests of a shorter path have. Others, as behind a name `v1`, are the same on both paths.
 _TELLING_FIELDS = {"/completions": "prompt", "/embeddings": "input"}
@@ -19,8 +22,6 @@ _BOUNDARY = re.compile(r'multipart/form-data\s*;(?:.*;)?\s*boundary="?([^";]+)',
 _MODEL_PART = re.compile(rb'(?im)^content-disposition:\s*form-data\s*;\s*name="?model"?\s*(;|$)')
 # Limits of the search in a form: its parts, and the bytes of one that may be the model.
 _PARTS, _PART_BYTES = 256, 1024
-# The version that a sleeping name reports: the ollama that the proxy is tested with. Clients refuse one that is old.
-_OLLAMA_VERSION = "0.24.0"
 
 
 class NameRoute(NamedTuple):
@@ -33,10 +34,10 @@ class NameRoute(NamedTuple):
 
 
 def route_of(
-    policy: ProxyPolicy, request: h11.Request, body: bytes | bytearray, serves: Callable[[str], bool], *, is_whole: bool
+    policy: ProxyPolicy, request: h11.Request, body: bytes | bytearray, state_of: StateOfName, *, is_whole: bool
 ) -> NameRoute | None:
     """Returns None if the name may be in the part of the body that was not kept. Raises OwnAnswer."""
-    if len(policy.names) == 1:
+    if not policy.routes_by_name:
         return NameRoute(policy.names[0], request.target)
     path, mark, query = request.target.decode().partition("?")
     first, slash, rest = path[1:].partition("/")
@@ -63,32 +64,26 @@ def route_of(
     if name := _name_in(policy, found):
         return NameRoute(name, request.target)
     # ollama's clients need a real version, and any name may be the ollama.
-    if is_read and path == "/api/version" and (served := list(filter(serves, policy.names))):
+    served = [each for each in policy.names if state_of(each) is not NameState.DOWN]
+    if is_read and path == "/api/version" and served:
         return NameRoute(served[0], request.target, others=served[1:])
     if is_read:
-        _answer_for_all_names(policy, path, serves)
+        _answer_for_all_names(policy, path, state_of)
     if is_whole:
         raise _model_problem(policy, found, problem)
     return None
 
 
-def answer_for_sleeping(
-    policy: ProxyPolicy, name: str, head: h11.Request, is_available: Callable[[str], bool]
-) -> NoReturn:
+def answer_for_sleeping(policy: ProxyPolicy, name: str, head: h11.Request, state_of: StateOfName) -> NoReturn:
     """Raises the answer to a request that does not wake its name. Clients stop if what they ask first fails."""
-    path = head.target.partition(b"?")[0].decode()
+    path = path_of(head)
     if head.method == b"OPTIONS":
         raise _preflight_answer(head)
-    if path == "/api/show":
-        shown: dict[str, object] = {"template": "", "model_info": {}, "capabilities": ["completion"]}
-        raise OwnAnswer(200, _tag(name) | shown)
     if head.method in (b"GET", b"HEAD"):
         if path == "/api/version":
-            raise OwnAnswer(200, {"version": _OLLAMA_VERSION})
-        if path == "/api/ps":
-            raise OwnAnswer(200, {"models": []})
+            raise OwnAnswer(200, {"version": ollama.VERSION})
         aliases = {alias: name for alias, meant in policy.aliases.items() if meant == name}
-        _answer_for_all_names(policy._replace(names=(name,), aliases=aliases), path.removeprefix("/v1"), is_available)
+        _answer_for_all_names(policy._replace(names=(name,), aliases=aliases), path.removeprefix("/v1"), state_of)
     raise error_answer(503, "asleep", f"{name} runs on demand and is not loaded; a POST, such as a chat, loads it")
 
 
@@ -97,15 +92,23 @@ def _preflight_answer(request: h11.Request) -> OwnAnswer:
     return OwnAnswer(200, {}, [(b"Access-Control-Allow-Methods", b"*"), (b"Access-Control-Allow-Headers", asked)])
 
 
-def _answer_for_all_names(policy: ProxyPolicy, path: str, serves: Callable[[str], bool]) -> None:
+def _answer_for_all_names(policy: ProxyPolicy, path: str, state_of: StateOfName) -> None:
     """Raises the answer if the path is that of a list of models, or of a health check."""
     _answer_for_models(policy, path)
     if path == "/api/tags":
-        raise OwnAnswer(200, {"models": list(map(_tag, policy.all_names))})
-    if path in ("/health", "/"):  # ollama's clients check the latter
-        names = {each: "ok" if serves(each) else "unavailable" for each in policy.names}
-        is_up = "ok" in names.values()
-        raise OwnAnswer(200 if is_up else 503, {"status": "ok" if is_up else "unavailable", "names": names})
+        raise OwnAnswer(200, {"models": list(map(ollama.listed_model, policy.all_names))})
+    states = {name: state_of(name) for name in policy.names}
+    if path == "/api/ps":
+        awake = [name for name, state in states.items() if state is NameState.SERVING]
+        raise OwnAnswer(200, {"models": list(map(ollama.loaded_model, awake))})
+    if path in ("/health", "/"):
+        healthy = NameState.SERVING, NameState.SLEEPING
+        names = {name: "ok" if state in healthy else "unavailable" for name, state in states.items()}
+        if "ok" in names.values():
+            raise OwnAnswer(200, {"status": "ok", "names": names})
+        # ollama's clients check `/` first. After a 503, they would never send the request that tries the load again.
+        may_try = path == "/" and NameState.FAILING in states.values()
+        raise OwnAnswer(200 if may_try else 503, {"status": "unavailable", "names": names})
 
 
 def needs_no_key(policy: ProxyPolicy, request: h11.Request) -> bool:
@@ -117,7 +120,7 @@ def needs_no_key(policy: ProxyPolicy, request: h11.Request) -> bool:
         return b"access-control-request-method" in fields
     path = request.target.decode()[1:]
     first, _, rest = path.partition("/")
-    if len(policy.names) > 1 and policy.name_of(first):
+    if policy.routes_by_name and policy.name_of(first):
         path = rest
     return request.method in (b"GET", b"HEAD") and path in ("", "health")
 
@@ -172,13 +175,15 @@ def _model_in_form(body: bytes | bytearray, boundary: bytes) -> str | None:
 def _model_problem(policy: ProxyPolicy, found: Mapping[str, Any], problem: str) -> OwnAnswer:
     if isinstance(model := found.get("model"), str):
         return _unknown(policy, model)
+    if not policy.names:
+        return error_answer(404, "model_not_found", "this proxy serves no model yet; see shoal supervise --idle")
     problem = problem or "the request names no model"
     text = f'{problem}; give one of {", ".join(policy.all_names)} as "model" of a JSON body or a form, or as /NAME/...'
     return error_answer(404, "model_not_found", text)
 
 
 def _unknown(policy: ProxyPolicy, model: str) -> OwnAnswer:
-    text = f"the model {model[:100]!r} does not exist; this proxy serves {', '.join(policy.all_names)}"
+    text = f"the model {model[:100]!r} does not exist; this proxy serves {', '.join(policy.all_names) or 'none yet'}"
     return error_answer(404, "model_not_found", text)
 
 
@@ -193,13 +198,6 @@ def _answer_for_models(policy: ProxyPolicy, path: str) -> None:
 
 def _model(name: str) -> dict[str, object]:
     return {"id": name, "object": "model", "created": 0, "owned_by": "shoal"}
-
-
-def _tag(name: str) -> dict[str, object]:
-    """Returns a row of ollama's list. Typed clients require every field, and ollama's command requires a digest."""
-    details = dict.fromkeys(("parent_model", "format", "family", "parameter_size", "quantization_level"), "")
-    row = {"name": name, "model": name, "modified_at": "0001-01-01T00:00:00Z", "size": 0}  # ollama shows "Never"
-    return {**row, "digest": hashlib.sha256(name.encode()).hexdigest(), "details": {**details, "families": []}}
 
 
 def with_prefix(policy: ProxyPolicy, headers: HeaderList, prefix: bytes, host: bytes) -> HeaderList:

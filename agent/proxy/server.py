@@ -22,12 +22,13 @@ from ...capabilities.values.checks import check_name
 from ...capabilities.values.errors import ValueRefused
 from ..client import requests
 from ..client.client import Client
+from ..client.model_names import alias_hint
 from ..config.addresses import NoAddress, is_elsewhere, port_number, split_port
 from ..errors import AddressInUse, AddressUnusable, BadArgument
 from ..forks import guard_socket
-from .api_keys import read_key_digests
 from .descriptors import MAX_CALLERS
 from .following import ViewReader
+from .key_files import KeyFile
 from .notes import Notes
 from .peer import CallerGone, HttpPeer, close_socket
 from .relay import CALLER_SECONDS, ProxyState, serve_caller
@@ -66,6 +67,8 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
     api_key_file: str | os.PathLike[str] | None = None,
     report: Callable[[str], object] | None = None,
     socket_path: str | os.PathLike[str] | None = None,
+    worker_key_file: str | os.PathLike[str] | None = None,
+    on_demand: bool = False,
 ) -> Generator[Proxy]:
     """Runs a proxy for the workers of these names in a background thread, until the `with` block exits.
 
@@ -86,6 +89,8 @@ def open_proxy(  # noqa: PLR0913 - the options of the command
         allow_host=allow_host,
         alias=alias,
         api_key_file=api_key_file,
+        worker_key_file=worker_key_file,
+        on_demand=on_demand,
     )
     with listen_at(*listen_address(listen)) as listener, proxy_on(listener, policy, user, report, socket_path) as proxy:
         yield proxy
@@ -110,10 +115,11 @@ def proxy_on(
                 report(text)
 
     with Client(socket_path) as shoal, guard_socket(listener), contextlib.closing(Notes(shoal)) as notes:
-        reader = ViewReader(shoal, policy.names)
+        reader = ViewReader(shoal, policy.names, finds_names=policy.finds_names)
         url = f"http://{_address_text(*listener.getsockname()[:2])}"
-        tell(f"serving {', '.join(policy.names)} at {url}")
-        if problem := alias_problem(policy):
+        served = [*policy.names, "all on-demand services"] if policy.finds_names else policy.names
+        tell(f"serving {', '.join(served)} at {url}")
+        for problem in filter(None, (alias_problem(policy), *policy.key_warnings)):
             tell(f"warning: {problem}")
         upstreams = Upstreams(policy, user or _own_user(), tell, notes)
         with _in_thread(ProxyState(policy, upstreams), listener, reader) as ended:
@@ -129,14 +135,14 @@ def policy_of(  # noqa: PLR0913 - the options of the command
     allow_host: str | Iterable[str] = (),
     alias: Mapping[str, str] | str | Iterable[str] = (),
     api_key_file: str | os.PathLike[str] | None = None,
+    worker_key_file: str | os.PathLike[str] | None = None,
+    on_demand: bool = False,
 ) -> ProxyPolicy:
     """Checks the options. Raises BadArgument."""
-    try:
-        names = tuple(dict.fromkeys(check_name(name, "name") for name in names))
-    except ValueRefused as error:
-        raise BadArgument(f"argument {error}", path="name") from None
-    if not names:
-        raise BadArgument("expected the name of some workers, got none", path="name")
+    names = tuple(dict.fromkeys(_checked_name(name, "name") for name in names))
+    if not names and not on_demand:
+        hint = "give a NAME, or --on-demand for all your on-demand services"
+        raise BadArgument("expected the name of some workers, got none", hint=hint, path="name")
     seconds = _WAIT_SECONDS if wait is None else requests.duration(wait, "wait")
     if not isinstance(seconds, int | float) or not seconds >= 0:
         raise BadArgument(f"argument wait: expected a time of 0 or more, got {wait!r}", path="wait")
@@ -146,19 +152,32 @@ def policy_of(  # noqa: PLR0913 - the options of the command
     hosts = frozenset(each if "/" in each else split_port(each)[0] for each in _lowered(allow_host))
     if wrong := [each for each in hosts if not _HOST.fullmatch(each)]:
         raise BadArgument(f"expected a host such as chat.example, got {wrong[0]!r}", path="allow_host")
-    keys = () if api_key_file is None else read_key_digests(api_key_file)
-    policy = ProxyPolicy(names, seconds, resend, hosts, origins)
-    return policy._replace(aliases=_aliases(alias, names), key_digests=keys, waits_for_loads=wait is None)
+    policy = ProxyPolicy(names, seconds, resend, hosts, origins, waits_for_loads=wait is None, finds_names=on_demand)
+    if api_key_file is not None:
+        policy = policy._replace(client_keys=KeyFile(api_key_file))
+    if worker_key_file is not None:
+        if api_key_file is None:
+            text = "with only the workers' key, the proxy would admit everybody"
+            raise BadArgument(text, hint="add --api-key-file with the keys of your users", path="worker_key_file")
+        policy = policy._replace(worker_keys=KeyFile(worker_key_file, "worker_key_file"))
+    return policy._replace(aliases=_aliases(alias, policy))
 
 
-def _aliases(given: Mapping[str, str] | str | Iterable[str], names: tuple[str, ...]) -> dict[str, str]:
+def _checked_name(name: str, argument: str) -> str:
+    try:
+        return check_name(name, argument)
+    except ValueRefused as error:
+        raise BadArgument(f"argument {error}", hint=alias_hint(name), path=argument) from None
+
+
+def _aliases(given: Mapping[str, str] | str | Iterable[str], policy: ProxyPolicy) -> dict[str, str]:
     if isinstance(given, Mapping):
-        return _checked([f"{alias}={name}" for alias, name in cast("Mapping[str, str]", given).items()], names)
+        return _checked([f"{alias}={name}" for alias, name in cast("Mapping[str, str]", given).items()], policy)
     texts = [given] if isinstance(given, str) else list(given)
     try:
-        return _checked([pair for text in texts for pair in _pairs_in(text)], names)
+        return _checked([pair for text in texts for pair in _pairs_in(text)], policy)
     except BadArgument:  # 0.6.0 took each text as one alias, and what it accepted must still start
-        return _checked(texts, names)
+        return _checked(texts, policy)
 
 
 def _pairs_in(text: str) -> list[str]:
@@ -183,11 +202,15 @@ def alias_problem(policy: ProxyPolicy) -> str:
     return ""
 
 
-def _checked(pairs: Iterable[str], names: tuple[str, ...]) -> dict[str, str]:
-    aliases: dict[str, str] = {}
+def _checked(pairs: Iterable[str], policy: ProxyPolicy) -> dict[str, str]:
+    names, aliases = policy.names, dict[str, str]()
     for text in pairs:
         alias, _, name = map(str.strip, text.rpartition("="))
-        if not alias or name not in names:
+        if policy.finds_names:  # the service may be added later
+            if not alias:
+                raise BadArgument(f"expected ALIAS=NAME, got {text!r}", path="alias")
+            _checked_name(name, "alias")
+        elif not alias or name not in names:
             hint = f"write it the other way round: {name}={alias}" if alias in names else None
             problem = f"expected ALIAS=NAME with one of the names {', '.join(names)}, got {text!r}"
             raise BadArgument(problem, hint=hint, path="alias")
@@ -283,7 +306,10 @@ def _in_thread(traffic: ProxyState, listener: socket.socket, reader: ViewReader)
 async def serve(traffic: ProxyState, listener: socket.socket, ending: trio.Event) -> None:
     """Serves until `ending`. Then it frees the port, and lets the running requests finish."""
     async with trio.open_nursery() as nursery:
+        traffic.background = nursery
         nursery.start_soon(traffic.upstreams.run)
+        for file in traffic.policy.key_files:
+            nursery.start_soon(file.follow, traffic.upstreams.report)
         async with trio.open_nursery() as callers:
             async with trio.open_nursery() as accepting:
                 accepting.start_soon(_accept, traffic, listener, callers)

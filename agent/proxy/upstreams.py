@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import socket
-from collections.abc import Awaitable, Callable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
+from typing import NamedTuple
 
+import h11
 import trio
 
 from ..jobs.lifecycle.check import host_to_check
 from .balancer import Balancer, ProxyView, address_in
 from .demand import NamesInUse
 from .notes import Notes
-from .peer import HttpPeer, WorkerBroke, close_socket, connect
+from .ollama import SHOWN_BYTES, ShownModel, ShownModels
+from .peer import CallerGone, HttpPeer, WorkerBroke, close_socket, connect
+from .quiet_streams import StreamMeter
 from .rules import ProxyPolicy
 from .values import Delivery, Upstream
 
@@ -29,7 +34,18 @@ DIAL_SECONDS = 4.0
 _ROUND_SECONDS = 0.5
 # A lost worker's connection breaks after this many seconds of silence. An answer that still flows refutes a verdict.
 QUIET_SECONDS = 2.0
+# Seconds for which a name that `--on-demand` has found outlasts its service, whose supervisor may only be restarting.
+FOUND_SECONDS = 15.0
+# Limit in seconds for a response to the proxy's own request. An open request holds up the worker's drain.
+_ASK_SECONDS = 10.0
 _NO_ANSWER = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN)
+
+
+class _Connection(NamedTuple):
+    delivery: Delivery
+    scope: trio.CancelScope
+    meter: StreamMeter | None
+    """None if the worker's quiet streams are never closed."""
 
 
 class Upstreams:
@@ -41,11 +57,13 @@ class Upstreams:
         self.notes: Notes = notes
         self.changed: trio.Event = trio.Event()
         self.report: Callable[[str], None] = report
-        self._user = user
+        self.shown: ShownModels = ShownModels()
+        self._policy, self._user = policy, user
+        self._found_until: dict[str, float] = {}
         self._refused: set[str] = set()
         self._avoided: Mapping[Upstream, str] = {}
-        self._summaries = dict.fromkeys(policy.names, "")
-        self._connections: dict[HttpPeer, tuple[Upstream, trio.CancelScope]] = {}
+        self._summaries: dict[str, str] = {}
+        self._connections: dict[HttpPeer, _Connection] = {}
         self._dialling: set[Upstream] = set()
         self._local_hosts: dict[Upstream, str] = {}
         """Where this machine reaches its own workers, after it has lost the address in their handles."""
@@ -57,22 +75,35 @@ class Upstreams:
         self.tell_demand()
         self.changed.set()
         self.changed = trio.Event()
-        for name, before in self._summaries.items():
-            if (summary := self.balancer.summary(name)) != before:
-                self._summaries[name] = summary
+        # A name that has just gone gets its deadline, but only from an agent that knows the whole cluster.
+        until = math.inf if view.is_stale else trio.current_time() + FOUND_SECONDS
+        self._found_until = {name: min(self._found_until[name], until) for name in self.found_names()}
+        self._found_until |= dict.fromkeys(self.balancer.on_demand, math.inf)
+        names = self._policy.with_found(self.found_names()).names
+        before, self._summaries = self._summaries, {name: self.balancer.summary(name) for name in names}
+        for name, summary in self._summaries.items():
+            if summary != before.get(name):
                 self.report(f"{name}: {summary}")
+
+    def found_names(self) -> Iterator[str]:
+        return (name for name, until in self._found_until.items() if trio.current_time() < until)
 
     async def use(self, delivery: Delivery, talk: Callable[[HttpPeer], Awaitable[None]]) -> bool:
         """Runs `talk` on a new connection. Returns False if the worker was not reached. Raises WorkerBroke."""
         self.balancer.choice.opened(delivery)
+        meter = StreamMeter(delivery.began) if self.balancer.closes_quiet_streams(delivery.worker) else None
         try:
             connection = await self._connect(delivery.worker, is_dial=False)
             if connection is None:
                 return False
+            # An unused on-demand worker stops right after its withdrawal, which may have come during the handshake.
+            if delivery.worker.name in self.balancer.on_demand and self.balancer.is_withdrawn(delivery.worker):
+                close_socket(connection)
+                return False
             with contextlib.closing(HttpPeer(connection, WorkerBroke)) as worker, trio.CancelScope() as scope:
                 # Without a reset, each request would keep a port in TIME_WAIT, and 500 a second would use them up.
                 worker.set_close(resets=True)
-                self._connections[worker] = delivery.worker, scope
+                self._connections[worker] = _Connection(delivery, scope, meter)
                 try:
                     await talk(worker)
                 except WorkerBroke as error:
@@ -82,9 +113,24 @@ class Upstreams:
                     del self._connections[worker]
                     self.balancer.ended(delivery, trio.current_time())
                 return True
+            if meter is not None and meter.is_quiet:
+                raise CallerGone
             raise WorkerBroke("was lost with its node")
         finally:
             self.balancer.choice.closed(delivery)
+
+    async def ask_to_show(self, upstream: Upstream, model: ShownModel, head: h11.Request) -> None:
+        """Remembers the worker's description of a model. Any failure is ignored, because it may be no ollama."""
+        with trio.move_on_after(_ASK_SECONDS), contextlib.suppress(WorkerBroke, h11.ProtocolError):
+            if (connection := await self._connect(upstream, is_dial=False)) is None:
+                return
+            with contextlib.closing(HttpPeer(connection, WorkerBroke)) as worker:
+                await worker.send(*model.request(head))
+                response, body = await worker.next_event(), bytearray()
+                while len(body) <= SHOWN_BYTES and isinstance(event := await worker.next_event(), h11.Data):
+                    body += event.data
+            if isinstance(response, h11.Response) and response.status_code == 200:
+                self.shown.remember(model, body)
 
     def failed(self, upstream: Upstream, why: str, *, is_dial: bool = False, is_silent: bool = False) -> None:
         if self.balancer.failed(upstream, why, is_dial=is_dial, is_silent=is_silent):
@@ -97,6 +143,7 @@ class Upstreams:
                     self._dialling.add(upstream)
                     nursery.start_soon(self._dial, upstream)
                 self._break_lost()
+                self._close_quiet_streams()
                 self._tell_avoided()
                 self.tell_demand()
                 await trio.sleep(_ROUND_SECONDS)
@@ -132,9 +179,17 @@ class Upstreams:
 
     def _break_lost(self) -> None:
         now = trio.current_time()
-        for worker, (upstream, scope) in self._connections.items():
-            if worker.quiet_seconds(now) >= QUIET_SECONDS and self.balancer.is_lost(upstream):
+        for worker, (delivery, scope, _) in self._connections.items():
+            if worker.quiet_seconds(now) >= QUIET_SECONDS and self.balancer.is_lost(delivery.worker):
                 scope.cancel()
+
+    def _close_quiet_streams(self) -> None:
+        for delivery, scope, meter in self._connections.values():
+            if meter is not None and delivery.is_page_stream:
+                meter.add(trio.current_time(), delivery.answer_bytes)
+                if meter.is_quiet and self.balancer.is_withdrawn(delivery.worker):
+                    self.report(f"{delivery.worker.name}: closes a quiet stream, so that {delivery.worker} can stop")
+                    scope.cancel()
 
     async def _dial(self, upstream: Upstream) -> None:
         if (connection := await self._connect(upstream, is_dial=True)) is not None:

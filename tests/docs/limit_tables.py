@@ -42,7 +42,8 @@ LIMITS = {
             "{relay.KEPT_BYTES:bytes}, or {peer.PIECE_BYTES:bytes} while {relay.ALL_KEPT_BYTES:bytes} are buffered in"
             " total. A larger body is streamed, and never retried"
         ),
-        "the file of API keys": "{api_keys.FILE_BYTES:bytes}",
+        "a file of API keys": "{key_files.FILE_BYTES:bytes}",
+        "remembered responses to `/api/show`": "{ollama.SHOWN_MODELS}, of up to {ollama.SHOWN_BYTES:bytes} each",
         "requests waiting for a worker": "{relay.MAX_HELD}; further requests get a 503 at once",
         "client connections": "{descriptors.MAX_CALLERS}, or fewer if the limit on open files is low; others wait",
         "retry budget for 5xx and 429": (

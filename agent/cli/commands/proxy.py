@@ -15,14 +15,16 @@ from ...errors import ShoalError, UsageError
 from .. import output
 from ..command import command, present
 from ..installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
+from ..installing.installer import FILE_OPTIONS
 from ..parser import flag, option, positional
 
-_OF_POLICY = "wait", "resend", "allow_origin", "allow_host", "alias", "api_key_file"
+_OF_POLICY = "wait", "resend", "allow_origin", "allow_host", "alias", "on_demand"
 _TRUTH_VALUES = "true", "false", "yes", "no", "on", "off", "1", "0"
 
 
 @command(
-    positional("names", "the workers' name; with several, requests are routed by model", nargs="+", metavar="NAME"),
+    positional("names", "the workers' name; with several, requests are routed by model", nargs="*", metavar="NAME"),
+    flag("--on-demand", "also serve all your on-demand services, as they are added and removed"),
     option("--listen HOST:PORT", "the address to listen on [default: 127.0.0.1:8080]"),
     option("--user USER", "use the workers of this user [default: your own]"),
     option("--wait TIME", "how long a request may wait for a worker [default: 60s, plus an on-demand worker's load]"),
@@ -35,6 +37,7 @@ _TRUTH_VALUES = "true", "false", "yes", "no", "on", "off", "1", "0"
     option(
         "--api-key-file FILE", "accept only requests with one of the API keys in this file, which has one on each line"
     ),
+    option("--worker-key-file FILE", "send workers the first key in this file, instead of the client's API key"),
     *INSTALL_OPTIONS,
 )
 def proxy(options: argparse.Namespace) -> int:
@@ -46,17 +49,17 @@ def proxy(options: argparse.Namespace) -> int:
         raise UsageError(
             f"{stray!r} is no name of workers", hint=f"to listen there, write --listen {shlex.quote(stray)}"
         )
-    given = present(**{name: getattr(options, name) for name in _OF_POLICY})
-    if options.uninstall:  # the key file may be gone
-        given.pop("api_key_file", None)
+    files = () if options.uninstall else FILE_OPTIONS  # they may be gone
+    given = present(**{name: getattr(options, name) for name in (*_OF_POLICY, *files)})
     policy = policy_of(options.names, **given)  # refused before the command is installed, or waits for the agent
     address = listen_address(options.listen or LISTEN)
+    unit_names = options.names or ["on-demand"]
     if options.uninstall:
-        return uninstall("proxy", options.names)
+        return uninstall("proxy", unit_names)
     if options.unit_run is None:  # an installed service has run before, and must start without its workers
         _refuse_stray_values(options)
     if options.install:
-        return install("proxy", options.names, options)
+        return install("proxy", unit_names, options, start_warnings=policy.key_warnings)
 
     def report(text: str) -> None:
         output.write_event(text, options.output)
@@ -71,7 +74,7 @@ def proxy(options: argparse.Namespace) -> int:
         policy = policy._replace(drain_s=handover.DRAIN_SECONDS)
         handover.continue_in_child()
     with proxy_on(listener, policy, options.user, report, options.socket or None) as running:
-        _warn_of_typos(options.names, options.socket)
+        _warn_of_typos([*dict.fromkeys((*policy.names, *policy.aliases.values()))], options.socket)
         serves(options.unit_run)
         running.serve_forever()
     return 0

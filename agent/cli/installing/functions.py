@@ -98,7 +98,7 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
     """Returns the words after `shoal`. Raises BadArgument, and TypeError for an unknown keyword."""
     if kind not in get_args(LineKind):
         raise BadArgument(f"argument kind: expected 'supervise', 'proxy' or 'publish', got {kind!r}", path="kind")
-    if not names or (len(names) > 1 and kind != "proxy"):
+    if not (names or options.get("on_demand")) or (len(names) > 1 and kind != "proxy"):
         raise BadArgument(f"expected a name after {kind!r}, got {len(names)} names", path="name")
     try:
         words = [kind, *(check_name(name, "name") for name in names), action]

@@ -21,6 +21,7 @@ from ...jobs.agent_client import new_secret
 from ...jobs.detached.logout import lingers
 from ...jobs.job import portable
 from .. import output
+from ..command import command_of
 from ..parser import Argument, Parser
 from . import progress
 from .line import InstalledLine, LineRevision
@@ -42,6 +43,9 @@ def _add_options(parser: Parser) -> None:
 
 
 INSTALL_OPTIONS: tuple[Argument, ...] = (_add_options,)
+FILE_OPTIONS = "api_key_file", "worker_key_file"
+# These options act once, so a later line loses nothing without them.
+_ONE_TIME_OPTIONS = frozenset({"--install", "--update", "--restart"})
 
 
 def unit_of(command: str, names: Sequence[str]) -> UserUnit:
@@ -53,15 +57,24 @@ def unit_of(command: str, names: Sequence[str]) -> UserUnit:
 
 
 def install(
-    command: str, names: Sequence[str], options: argparse.Namespace, revision: LineRevision | None = None
+    command: str,
+    names: Sequence[str],
+    options: argparse.Namespace,
+    revision: LineRevision | None = None,
+    *,
+    start_warnings: Sequence[str] = (),
 ) -> int:
-    """Installs `options.words`, and returns the exit code when the command serves or has failed."""
+    """Installs `options.words`, and returns the exit code when the command serves or has failed.
+
+    `start_warnings`: those that the command gives at its start. They are shown here if it already runs.
+    """
     unit = unit_of(command, names)
     await_agent(options.socket)
     # Only workers and relative paths need the directory. Other lines must not fail when it is deleted.
-    has_relative_path = bool(options.socket) or not (getattr(options, "api_key_file", None) or "/").startswith("/")
+    paths = (getattr(options, name, None) or "/" for name in FILE_OPTIONS)
+    has_relative_path = bool(options.socket) or not all(path.startswith("/") for path in paths)
     line = _line_of(options.words, revision, needs_directory=revision is not None or has_relative_path)
-    unit.read()  # if it is of a later release, nothing may change
+    earlier = unit.read().current  # if it is of a later release, nothing may change
     with Client(options.socket or None) as shoal:
         socket_path = shoal.socket_path
     _check_manager_may_use(socket_path)
@@ -70,8 +83,11 @@ def install(
         output.warn("this agent is not the system service; after a reboot, the unit waits until you start the agent")
     unit.enable()
     if unit.read().has_proven(line) and unit.runs_steadily():
+        output.warn(*start_warnings)
         _tell(f"{unit.name} already runs this command; to restart it: systemctl --user restart {unit.name}")
         return 0
+    if earlier is not None and (dropped := dropped_options(command, earlier.words, line.words)):
+        output.warn(f"this install drops {', '.join(dropped)} from {unit.name}; repeat each option that should stay")
     with progress.listening(line.token) as listener:
         unit.store(unit.read().pushed(line))
         try:
@@ -105,6 +121,28 @@ def uninstall(command: str, names: Sequence[str]) -> int:
         systemctl("daemon-reload")
     _tell(f"{unit.name} is stopped and removed")
     return 0
+
+
+def dropped_options(command: str, earlier: Sequence[str], later: Sequence[str]) -> list[str]:
+    """Takes the words of two lines. Returns the options that only the earlier line has."""
+    return sorted(_options_in(command, earlier) - _options_in(command, later) - _ONE_TIME_OPTIONS)
+
+
+def _options_in(command: str, words: Sequence[str]) -> set[str]:
+    """Returns the long names of shoal's own options. Those of a supervised command do not count."""
+    actions = command_of(command).parser(command).options_by_word()
+    found, rest, has_name = set[str](), iter(words[1:]), False
+    for word in rest:
+        if word == "--" or (command == "supervise" and has_name and not word.startswith("-")):
+            break
+        name = word.partition("=")[0] if word.startswith("--") else word[:2]
+        if (action := actions.get(name)) is None:
+            has_name = True
+            continue
+        found.add(next((each for each in action.option_strings if each.startswith("--")), name))
+        if word == name and action.nargs != 0:
+            next(rest, None)
+    return found
 
 
 def _tell(text: str) -> None:

@@ -140,6 +140,20 @@ def test_a_worker_that_its_user_stops_is_not_said_to_be_evicted(lab, models, eve
     eventually(lambda: b"  cancelled by " in lab.run(command="jobs")[1], "the reason of its job")
 
 
+@pytest.mark.long
+def test_a_proxy_finds_a_later_model_which_the_hint_of_cancel_unloads(lab, models, eventually):
+    models.url = models.stack.enter_context(open_proxy(on_demand=True, listen=0, report=models.lines.append)).url
+    assert models.ask("a")[0] == 404
+    models.stack.enter_context(models.supervised("a", gpus=1))
+    eventually(lambda: models.ask("a") == (200, "a"), "the new model")
+    hint = lab.run("a", command="cancel")[2].decode().rpartition("shoal cancel")[2]
+    code, _, err = lab.run(*hint.split(), command="cancel")
+    assert (code, err) == (0, b"")
+    eventually(lambda: not lab.claims(), "the stop of the worker")
+    models.use("a")
+    assert models.loads() == ["a", "a"]
+
+
 def test_a_supervisor_warns_at_its_start_if_no_node_fits_and_speaks_of_no_workers_at_its_end(lab):
     process = lab.start("big", "--idle", "1h", "--gpus", "3", "--", "true", command="supervise")
     assert b"a request could not start a worker now: no available node fits" in process.stderr.readline()

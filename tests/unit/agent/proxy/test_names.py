@@ -8,6 +8,7 @@ import pytest
 from shoal.agent.proxy import names
 from shoal.agent.proxy.rules import OwnAnswer, traits_of
 from shoal.agent.proxy.server import policy_of
+from shoal.agent.proxy.values import NameState
 
 POLICY = policy_of(["chat", "coder", "api"], alias="Qwen/Qwen3-8B=chat")
 PLAIN = policy_of(["chat", "coder"], alias={"Qwen/Qwen3-8B": "chat"})
@@ -22,8 +23,9 @@ def head(line, **headers):
 def routed(line, body=b"", policy=POLICY, serving=("chat",), is_whole=True, **headers):
     """Returns the name and target, or the proxy's own answer."""
     body = body if isinstance(body, bytes) else json.dumps(body).encode()
+    states = dict.fromkeys(policy.names, NameState.DOWN) | dict.fromkeys(serving, NameState.SERVING)
     try:
-        route = names.route_of(policy, head(line, **headers), body, serving.__contains__, is_whole=is_whole)
+        route = names.route_of(policy, head(line, **headers), body, states.get, is_whole=is_whole)
     except OwnAnswer as answer:
         return answer
     return route and " ".join((route.name, route.target.decode(), *route.others))

@@ -15,12 +15,12 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.testing
-from shoal.agent.client.on_demand import DemandState, Phase
+from shoal.agent.client.on_demand import CLOSES_QUIET_STREAMS, LOAD_FAILED, DemandState, Phase
 from shoal.agent.client.values import Worker
 from shoal.agent.client.worker_labels import IDLE
-from shoal.agent.proxy import demand, outliers, peer, relay, rules, upstreams
-from shoal.agent.proxy.api_keys import read_key_digests
+from shoal.agent.proxy import demand, outliers, peer, quiet_streams, relay, rules, upstreams
 from shoal.agent.proxy.balancer import ProxyView
+from shoal.agent.proxy.key_files import KeyFile
 from shoal.agent.proxy.peer import HttpPeer, WorkerBroke
 from shoal.agent.proxy.rules import ProxyPolicy
 from shoal.agent.proxy.server import serve
@@ -764,9 +764,14 @@ async def test_a_connection_has_no_delay_gives_up_silence_after_a_minute_and_is_
                 await peer.connect(*server.getsockname(), 0.05)
 
 
-async def test_without_a_key_a_request_is_refused_before_its_body_and_a_key_passes_unchanged(rig, tmp_path):
+@pytest.fixture
+def keys(tmp_path):
     (tmp_path / "key").write_text("secret\n")
-    rig.policy(key_digests=read_key_digests(tmp_path / "key"))
+    return KeyFile(tmp_path / "key")
+
+
+async def test_without_a_key_a_request_is_refused_before_its_body_and_a_key_passes_unchanged(rig, keys):
+    rig.policy(client_keys=keys)
     caller = await rig.call(request("POST /v1/completions", "Authorization: Bearer secre").removesuffix(b"{}"))
     await rig.refuses(caller, 401, "API key")
     for line, *headers in ("POST /v1/completions", "X-Api-Key: secret"), ("GET /health",):
@@ -776,8 +781,8 @@ async def test_without_a_key_a_request_is_refused_before_its_body_and_a_key_pass
     assert "secre" not in str(rig.log)
 
 
-def on_demand(rig, phase, text="", workers=(), name="chat", **view):
-    labels = {IDLE: 60, **DemandState(phase, text).labels}
+def on_demand(rig, phase, text="", workers=(), name="chat", labels=(), **view):
+    labels = {IDLE: 60, **DemandState(phase, text).labels, **dict(labels)}
     rig.see(workers, supervisors=(Worker(name, "s", "-", "a", user="ann", node_id="a", labels=labels),), **view)
 
 
@@ -839,10 +844,15 @@ async def test_ollamas_version_is_a_workers_if_any_has_one(rig, answer, body):
     assert (await read(caller, body)).startswith(b"HTTP/1.1 200")
 
 
-async def test_a_page_that_is_opened_without_a_key_wakes_nothing(rig):
-    rig.policy(key_digests=(b"x" * 32,))
+async def test_a_sleeping_page_asks_for_the_key_and_wakes_nothing(rig, keys):
+    rig.policy(client_keys=keys)
+    await rig.call(request("GET /", "Accept: text/html", body=b""))
+    await rig.arrival(OK)
     on_demand(rig, Phase.ASLEEP)
-    assert (await rig.own_answer(await rig.call(request("GET /", "Accept: text/html", body=b""))))[0] == 200
+    for path, wanted, status in ("/", "text/html", 401), ("/", "*/*", 200), ("/health", "text/html", 200):
+        assert (await rig.own_answer(await rig.call(request(f"GET {path}", f"Accept: {wanted}", body=b""))))[
+            0
+        ] == status
     await rig.refuses(await rig.call(request()), 401, "API key")
     assert not rig.notes.demand
 
@@ -882,3 +892,162 @@ async def test_after_a_failed_load_requests_fail_at_once_and_ask_for_no_start(ri
     assert (await rig.own_answer(await rig.call(request("GET /health"))))[0] == 503
     on_demand(rig, Phase.ASLEEP)
     assert not rig.notes.demand.get("chat")
+
+
+async def answer_to(rig, line, *headers, **fields):
+    return await rig.own_answer(
+        await rig.call(request(line, *headers, body=json.dumps(fields).encode() if fields else b""))
+    )
+
+
+async def test_only_a_client_with_a_key_learns_the_cause_of_a_failure(rig, keys):
+    rig.policy(client_keys=keys, wait_s=0)
+    rig.see([])
+    told, plain = await answer_to(rig, "GET /health", "x-api-key: secret"), await answer_to(rig, "GET /health")
+    assert ["ann" in document["error"].pop("message") for _, document in (told, plain)] == [True, False]
+    assert told == plain
+
+
+@pytest.mark.parametrize(
+    ("phase", "labels"), [(Phase.ASLEEP, {LOAD_FAILED: True}), (Phase.WAKING, {LOAD_FAILED: True}), (Phase.BLOCKED, {})]
+)
+async def test_a_model_that_cannot_load_is_unhealthy_but_can_be_tried(rig, phase, labels):
+    on_demand(rig, phase, labels=labels)
+    unhealthy = {"status": "unavailable", "names": {"chat": "unavailable"}}
+    assert await answer_to(rig, "GET /health") == (503, unhealthy)
+    assert await answer_to(rig, "GET /") == (200, unhealthy)
+    await rig.call(request())
+    await becomes(lambda: rig.notes.demand == {"chat": True})
+
+
+async def test_found_names_come_and_go_with_their_aliases_but_outlast_a_restart(rig, monkeypatch):
+    async def models():
+        return [each["id"] for each in (await answer_to(rig, "GET /v1/models"))[1]["data"]]
+
+    rig.policy(names=(), finds_names=True, aliases={"family:8b": "coder"})
+    assert await models() == []
+    on_demand(rig, Phase.ASLEEP, name="coder")
+    assert (await answer_to(rig, "POST /v1/completions", model="chat"))[0] == 404
+    rig.see([])
+    assert await models() == ["coder", "family:8b"]
+    monkeypatch.setattr(upstreams, "FOUND_SECONDS", 0)
+    rig.see([], is_stale=True)
+    assert await models() == ["coder", "family:8b"]
+    rig.see([])
+    assert await models() == []
+
+
+EVENTS = BEGUN.replace(b"OK\r\n", b"OK\r\nContent-Type: text/event-stream; charset=utf-8\r\n")
+SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\none\r\n"
+WEBSOCKET = request("GET /ws", "Upgrade: websocket", "Connection: Upgrade", body=b"")
+
+
+@pytest.mark.parametrize(
+    ("sent", "answer", "has_label", "is_closed"),
+    [
+        (WEBSOCKET, SWITCHED, True, True),
+        (request("GET /events"), EVENTS, True, True),
+        (request("GET /events"), EVENTS, False, False),
+        (request("POST /events"), EVENTS, True, False),
+        (request("GET /file"), BEGUN, True, False),
+    ],
+    ids=["WebSocket", "events", "drain time", "POST", "download"],
+)
+async def test_a_drain_closes_only_the_quiet_streams_of_pages(rig, monkeypatch, sent, answer, has_label, is_closed):
+    async def stays_open():
+        await trio.sleep(0.05)
+        await worker.send_all(b"3\r\ntwo\r\n")
+        return b"two" in await read(caller, b"two\r\n")
+
+    monkeypatch.setattr(quiet_streams, "WINDOW_SECONDS", 0.01)
+    rig.see([rig.workers[0]._replace(labels={IDLE: 60, CLOSES_QUIET_STREAMS: has_label})])
+    caller = await rig.call(sent)
+    worker = await rig.arrival(answer)
+    assert await stays_open()
+    rig.see([], is_stale=True)
+    assert await stays_open()
+    rig.see([])
+    if is_closed:
+        assert await read(caller) == b""
+        assert await read(worker) in (b"", b"RESET")
+    else:
+        assert await stays_open()
+
+
+async def test_both_directions_of_a_websocket_count_as_its_traffic(rig, monkeypatch):
+    totals = []
+    monkeypatch.setattr(quiet_streams.StreamMeter, "add", lambda _meter, _now, total: totals.append(total))
+    rig.see([rig.workers[0]._replace(labels={CLOSES_QUIET_STREAMS: True})])
+    caller = await rig.call(WEBSOCKET)
+    worker = await rig.arrival(SWITCHED)
+    await read(caller, b"one")
+    await caller.send_all(bytes(500))
+    await worker.send_all(bytes(600))
+    await becomes(lambda: 1100 in totals)
+
+
+async def describe_model(worker, *capabilities):
+    body = json.dumps({"license": "x" * 200_000, "capabilities": capabilities}).encode()
+    await worker.send_all(BEGUN.removesuffix(b"3\r\none\r\n") + b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body))
+    await read(worker)
+
+
+async def test_a_sleeping_model_is_shown_as_its_worker_last_showed_it(rig):
+    async def capabilities(*headers, **fields):
+        on_demand(rig, Phase.ASLEEP)
+        caller = await rig.call(request("POST /api/show", *headers, body=json.dumps(fields).encode()))
+        return (await rig.own_answer(caller))[1]["capabilities"]
+
+    key, body = "x-api-key: of the worker", b'{"model": "big"}'
+    on_demand(rig, Phase.AWAKE, workers=rig.workers[:1])
+    for answer, is_asked in (OK.replace(b"200", b"400"), False), (OK, True), (OK, False):
+        await rig.call(request("POST /api/chat", key, body=body))
+        await read(await rig.arrival(answer))
+        assert rig.sent.startswith(b"POST /api/chat")
+        if is_asked:
+            await describe_model(await rig.arrival(), "tools")
+            assert all(each in rig.sent for each in (b"POST /api/show", key.encode(), body))
+    assert await capabilities(key, model="big:latest") == await capabilities(key, model="", name="big") == ["tools"]
+    assert await capabilities(key, model="small") == await capabilities(model="big") == ["completion"]
+
+    on_demand(rig, Phase.AWAKE, workers=rig.workers[:1])
+    rig.nursery.start_soon(read, await rig.call(request("POST /api/show", key, body=body)), b"vision")
+    await describe_model(await rig.arrival(), "vision")
+    assert await capabilities(key, model="big") == ["vision"]
+
+
+@pytest.mark.parametrize("keep_alive", [0, 0.0, "0", "0s", "0m0s"])
+async def test_ollama_stop_wakes_nothing(rig, keep_alive):
+    on_demand(rig, Phase.ASLEEP)
+    status, document = await answer_to(rig, "POST /api/generate", model="chat", prompt="", keep_alive=keep_alive)
+    assert (status, document["done_reason"], rig.notes.demand) == (200, "unload", {})
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"prompt": "Hi"}, {"messages": [{}]}, {"input": "Hi"}, *({"keep_alive": it} for it in (None, -1, "0.5s"))],
+)
+async def test_a_prompt_or_a_preload_is_no_stop(rig, fields):
+    on_demand(rig, Phase.ASLEEP)
+    await rig.call(request("POST /api/chat", body=json.dumps({"keep_alive": 0} | fields).encode()))
+    await becomes(lambda: rig.notes.demand == {"chat": True})
+
+
+async def test_ollama_ps_lists_the_awake_names_unless_the_only_name_can_answer(rig):
+    on_demand(rig, Phase.ASLEEP, workers=rig.workers, name="coder")
+    await rig.call(request("GET /api/ps"))
+    await rig.arrival(OK)
+    rig.policy(names=("coder", "chat"))
+    assert [each["name"] for each in (await answer_to(rig, "GET /api/ps"))[1]["models"]] == ["chat"]
+
+
+async def test_a_request_is_held_if_its_on_demand_worker_is_withdrawn_during_the_handshake(rig, monkeypatch):
+    async def connect(*arguments):
+        on_demand(rig, Phase.ASLEEP)
+        return await peer.connect(*arguments)
+
+    monkeypatch.setattr(upstreams, "connect", connect)
+    on_demand(rig, Phase.AWAKE, workers=rig.workers)
+    await rig.call(request("POST /pay"))
+    await becomes(lambda: rig.traffic.held)
+    assert not rig.arrivals

@@ -296,11 +296,35 @@ def test_a_wrong_name_is_named(names):
         policy_of(names)
 
 
+def test_a_refused_name_of_a_model_points_to_an_alias():
+    with pytest.raises(BadArgument) as caught:
+        policy_of(["family:8b"])
+    assert caught.value.hint.endswith("--alias family:8b=family-8b")
+
+
+@pytest.mark.parametrize("alias", ["chat", "chat=family:8b", "a="])
+def test_an_alias_of_a_later_service_needs_a_possible_name(alias):
+    with pytest.raises(BadArgument, match=r"(?i)alias"):
+        policy_of([], on_demand=True, alias=alias)
+
+
 def test_options_are_read_as_people_type_them():
-    assert policy_of(["chat"]) == (("chat",), 60, False, set(), set(), 10, {}, (), True)
+    assert policy_of(["chat"]) == (("chat",), 60, False, set(), set(), 10, {}, None, True, None, False)
     given = {"allow_origin": "HTTP://UI:3000/", "allow_host": ["Box:80", "*"], "alias": ["a=b=chat", "chat=chat"]}
     policy = policy_of(["chat"], wait=0, resend=True, **given)
-    assert policy == (("chat",), 0, True, {"box", "*"}, {"http://ui:3000"}, 10, {"a=b": "chat"}, (), False)
+    assert policy == (
+        ("chat",),
+        0,
+        True,
+        {"box", "*"},
+        {"http://ui:3000"},
+        10,
+        {"a=b": "chat"},
+        None,
+        False,
+        None,
+        False,
+    )
     for text in 80, ":80", "localhost:80", "http://127.0.0.1:80/":
         assert listen_address(text) == ("127.0.0.1", 80)
 

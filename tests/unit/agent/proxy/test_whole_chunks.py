@@ -7,7 +7,7 @@ import h11
 import pytest
 from shoal.agent.proxy import relay, rules
 from shoal.agent.proxy.peer import WorkerBroke
-from shoal.agent.proxy.values import Delivery
+from shoal.agent.proxy.values import Delivery, RequestTraits
 
 # Bodies that look like framing are what could make the relay lose its place.
 WORDS = b"data: token\n\n", b"\r\n", b"\r\n\r\n", b"\r", b"\n", b"1", b"5", b"0\r\n\r\n", b"1\r\nx\r\n", b"x" * 40
@@ -58,8 +58,8 @@ async def outcome(pieces, version):
     caller.http.next_event()
     worker.http.send(request)
     reader.send(request)
-    traffic = SimpleNamespace(is_ending=False, descriptors=SimpleNamespace(is_crowded=False))
-    passage, delivery, reads = relay._Passage(traffic, caller), Delivery(None, None, 0), []
+    traffic = SimpleNamespace(policy=None, is_ending=False, descriptors=SimpleNamespace(is_crowded=False))
+    passage, delivery, reads = relay._Passage(traffic, caller), Delivery(RequestTraits("chat"), None, 0), []
     attempts = SimpleNamespace(retries_status=lambda delivery, _now: delivery.status == 500)
     try:
         await passage._pass_answer(worker, delivery, attempts)

@@ -99,6 +99,25 @@ def test_a_line_runs_in_the_surroundings_in_which_it_was_typed(machine, monkeypa
     assert machine.journal("\n") == f"{machine.root} typed of systemd None 0o27 -7200 222\n"
 
 
+def test_an_install_names_the_options_that_it_drops(machine):
+    machine.publish(9000, "--health /up")
+    code, said = machine.publish(9001)
+    assert (code, f"drops --health from {UNIT}" in said) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "dropped"),
+    [
+        ("proxy a b --resend --api-key-file=key --wait 1", "proxy a --wait=2", "--api-key-file --resend"),
+        ("proxy a -ojson", "proxy --output json a", ""),
+        ("supervise a --restart --port 1 -- serve --model m", "supervise a -- serve --port 1", "--port"),
+        ("supervise --gpus 1 a serve --model m", "supervise a --install serve --gpus 1", "--gpus"),
+    ],
+)
+def test_only_lasting_options_of_shoal_count_as_dropped(earlier, later, dropped):
+    assert installer.dropped_options(earlier.split()[0], earlier.split(), later.split()) == dropped.split()
+
+
 @pytest.mark.parametrize("path", ["key", "/etc/key"])
 def test_a_relative_key_file_keeps_its_directory(machine, monkeypatch, path):
     monkeypatch.chdir(machine.root)
