@@ -48,11 +48,14 @@ class Member:
         return [claim.uid for claim in self.lab.books("box").ledger] == [UID]
 
 
+def test_the_write_calls_are_those_that_have_a_use():
+    assert {f"use_{name}" for name in WRITE_CALLS} == {name for name in globals() if name.startswith("use_")}
+
+
 @pytest.mark.parametrize("home", ["box", "desk"])
 @pytest.mark.parametrize("name", WRITE_CALLS)
 async def test_a_member_uses_each_write_call(open_lab, wire_of, monkeypatch, name, home):
-    use = globals().get(f"use_{name}")
-    assert use, f"add a function use_{name} to {__file__}"
+    use = globals()[f"use_{name}"]
     groups = frozenset({os.getgid()})
     monkeypatch.setattr("shoal.agent.api.socket.listener.group_id", lambda _name: os.getgid())
     monkeypatch.setattr(caller, "_linux_peer", lambda _socket: (os.getpid(), UID, groups))
