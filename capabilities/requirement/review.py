@@ -211,7 +211,8 @@ def _part_of_name(
     """Yields a warning about `gpu_name=A100` if no node has exactly this name, but one has a name that contains it."""
     if not isinstance(term, Equals):
         return
-    texts = [name for name in dict.fromkeys(names) if isinstance(name, str)]
+    # The shortest name is the closest: `rtx-3080` means `geforce-rtx-3080`, not `geforce-rtx-3080-ti`.
+    texts = sorted((name for name in dict.fromkeys(names) if isinstance(name, str)), key=len)
     part = re.compile(re.escape(str(term.value)), re.IGNORECASE)
     if term.value not in texts and (found := next(filter(None, map(part.search, texts)), None)) and found[0]:
         text = f"{write_term(term, in_device=in_device)} compares the whole name, such as {found.string!r}"
