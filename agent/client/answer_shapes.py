@@ -55,7 +55,7 @@ _SERVICE = Fields(
         "avoided": many(Fields(dict.fromkeys(("node", "handle", "proxy", "why"), TEXT))),
         "old_standbys": TEXTS,
         "on_cpu": nullable(TEXT),
-        **dict.fromkeys(("on_one_node", "phase", "phase_text"), nullable(TEXT)),
+        **dict.fromkeys(("on_one_node", "phase", "phase_text", "unhealthy"), nullable(TEXT)),
         "load_fails": FLAG,
     },
 )

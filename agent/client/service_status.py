@@ -21,11 +21,15 @@ from .worker_labels import (
     AVOIDED_WORKER,
     CROWDED_NODE,
     DIGEST,
+    EDITION,
     FAILED_AT,
     FAILURE,
+    HEALTH,
     ON_CPU,
     OUTDATED,
+    PATIENT,
     REVISION,
+    SILENT,
     SPARE_NODE,
     TRIAL,
     WHY,
@@ -90,6 +94,8 @@ class ServiceStatus(NamedTuple):
     phase_text: str | None = None
     load_fails: bool = False
     """True if it runs on demand, and its last load has failed or the loading worker says why it is not ready."""
+    unhealthy: str | None = None
+    """Says which of its actors fail their health check now. That replaces the last failure in texts for people."""
 
     @property
     def is_resting(self) -> bool:
@@ -153,7 +159,7 @@ class ServiceStatus(NamedTuple):
             parts.append(f"the update to revision {self.given_up} was given up")
         if self.old_standbys:
             parts.append(old_standbys_text(self.old_standbys))
-        parts += filter(None, (self.on_cpu, self.on_one_node))
+        parts += filter(None, (self.unhealthy, self.on_cpu, self.on_one_node))
         parts += map(str, self.avoided)
         return parts
 
@@ -209,7 +215,7 @@ def _status(name: str, user: str | None, workers: Sequence[Worker], supervisors:
     states = Counter(worker.state for worker in workers)
     status = ServiceStatus(name, user, states["ready"], states["draining"], states["suspect"], states["starting"])
     living = [each for each in supervisors if each.state != "suspect"]
-    status = status._replace(on_cpu=_on_cpu(workers, living))
+    status = status._replace(on_cpu=_on_cpu(workers, living), unhealthy=_unhealthy_actors(workers))
     if (acting := acting_supervisor(living or supervisors)) is None:
         is_supervised = any(REVISION in worker.labels for worker in workers)
         return status._replace(is_supervised=is_supervised, failure=advice_of(workers) or None)
@@ -247,6 +253,21 @@ def _uneven_spread(workers: Sequence[Worker], labels: Mapping[str, object]) -> s
     share = "all" if len(crowded) == len(workers) else f"{len(crowded)} of {len(workers)}"
     remedy = f"`shoal cancel {shlex.quote(claims[-1])}` restarts one on another node"
     return f"{share} workers are on {crowded[0].node}, although {spare_node} could take one; {remedy}"
+
+
+def _unhealthy_actors(workers: Sequence[Worker]) -> str | None:
+    # A server gets `HEALTH` from its keeper, and so with an `EDITION`. Its log says more than this text could.
+    actors = [it for it in workers if it.state == "starting" and HEALTH in it.labels and EDITION not in it.labels]
+    if not actors:
+        return None
+    nodes = sorted({each.node for each in actors})
+    where = and_more(nodes[:3], len(nodes))
+    text = f"{len(actors)} actors on {where} fail their health check"
+    if len(actors) == 1:
+        text = f"the actor {actors[0].instance} on {where} fails its health check"
+    if all(each.labels[HEALTH] == SILENT and PATIENT in each.labels for each in actors):
+        text += " (no answer yet, but still within health_time)"
+    return text
 
 
 def _on_cpu(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | None:

@@ -51,6 +51,8 @@ def _next_step(service: ServiceStatus) -> str:
         return "if a node fits, `shoal claims` shows what holds its resources; only on-demand workers are evicted"
     if service.suspect:
         return f"check the nodes that `shoal workers {name}` shows as suspect"
+    if service.unhealthy:
+        return "read the output of the actor's own process; if its messages take long, set or raise its health_time"
     if not service.is_supervised:
         return "start the server, or correct its address or the options that publish it"
     if service.load_fails or (service.starting and service.failure):

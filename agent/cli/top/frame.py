@@ -171,7 +171,7 @@ def _workers(state: TopState, spare: int) -> list[StyledLine]:
     if not services or spare < 2:
         return []
     rows = [(it.name, it.user or "-", it.text, ", ".join(sorted(nodes.get((it.name, it.user), ())))) for it in services]
-    explained = [each for each in services if each.failure][: room - len(services)]
+    explained = [each for each in services if each.failure and not each.unhealthy][: room - len(services)]
     lines: list[StyledLine] = [(f"WORKERS: {len(workers)}", _HEAD)]
     for service, line in zip(services, aligned(rows), strict=True):
         lines.append((line, _LEVELS[service.level]))

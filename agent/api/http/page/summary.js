@@ -186,7 +186,7 @@ function serviceItem(service, workers) {
     h("span.cut", h("strong", service.name), " ", h("span.soft", userOf(service))),
     h(`span.${LEVEL_STYLES[service.level] ?? (service.ready ? "good" : "")}`, service.text),
     nodes.length > 0 && h("span.soft", `on ${nodes.length > LISTED ? counted(nodes.length, "node") : nodes.join(", ")}`),
-    service.failure && h("span.soft", `last failure${ago}: ${service.failure}`),
+    !service.unhealthy && service.failure && h("span.soft", `last failure${ago}: ${service.failure}`),
   );
 }
 

@@ -72,7 +72,7 @@ class NamedJobs:
         """While workers fail in a row, the log of the one that runs does not have the error yet."""
         for service in ask_services(self._agent, self._name):
             if service.state == "down" and service.failure and is_own(service.to_map()):
-                output.warn(f"{self._name} is down; {last_failure(service, time.time())}")
+                output.warn(f"{self._name} is down; {service.unhealthy or last_failure(service, time.time())}")
 
     def _published(self) -> TableRow:
         with contextlib.suppress(UnknownCall, BadArgument):  # an old agent, or a name that only a job can have

@@ -2,6 +2,7 @@
 
 import pytest
 from shoal.agent.api.http.service_metrics import MAX_SERVICES, service_families
+from shoal.agent.cli.commands import doctor_workers
 from shoal.agent.client.service_status import ServiceStatus, ask_services, service_statuses
 from shoal.agent.client.values import Worker
 from shoal.agent.errors import UnknownCall
@@ -152,3 +153,20 @@ def test_an_on_demand_service_is_healthy_while_it_sleeps_or_wakes(workers, label
     assert ServiceStatus.of(status.to_map()) == status
     _, family, _ = service_families([status])
     assert family.readings == ((("chat", "ann"), wanted),)
+
+
+@pytest.mark.parametrize(
+    ("labels", "count", "ending"),
+    [
+        ({"health": "failing"}, 1, "the actor w on a fails its health check"),
+        ({"health": "silent"}, 2, "2 actors on a fail their health check"),
+        ({"health": "silent", "patient": True}, 1, "still within health_time)"),
+        ({"health": "silent", "edition": 2}, 1, "last failure: long ago"),
+    ],
+)
+def test_doctor_names_an_unhealthy_actor_and_keeps_the_log_for_servers(monkeypatch, labels, count, ending):
+    services = service_statuses([worker("starting", **labels)] * count, [supervisor(1, failure="long ago")])
+    monkeypatch.setattr(doctor_workers, "ask_services", lambda _: services)
+    [(_, what, next_step)] = doctor_workers.check_services(None)
+    assert what.endswith(ending)
+    assert ("shoal logs" in next_step, services[0].failure) == ("edition" in labels, "long ago")
