@@ -80,6 +80,9 @@ async def _find_and_cancel(request: Request) -> Answer:
                 about["of_worker"] = True
             step = request.api.request(cancel, about, request.caller)
             answer = await (_cancel_here(step) if node.node_id == agent.node_id else step.forward(node, "cancel"))
+        is_own = row.get("user") == (request.caller.name or str(request.caller.uid))
+        if has_worker and is_own and answer["limit_s"] and not row.get("job"):
+            coordinator.own_stops.note(request.caller, row)
         coordinator.signals.send(row["claim_id"], node.node_id)  # an older owner does not signal the node that asked
         return answer
 

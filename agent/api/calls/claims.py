@@ -19,6 +19,7 @@ import trio
 
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer, list_of
+from ....placement.claiming import Part
 from ....placement.explain.wording import reason_text
 from ....placement.index.gpu_owners import granting_node, passed_on
 from ....placement.nodes.node_record import NodeRecord
@@ -46,6 +47,8 @@ from ..claim_arguments import (
     target,
     term_arguments,
 )
+from ..claims.coordinator import CALL_SECONDS
+from ..claims.own_stops import WantedCapacity
 from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, insist
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
@@ -91,6 +94,37 @@ async def claim(request: Request) -> Answer:
     is renewed. `attached`: the caller renews it while its work runs, so `ends_s` is its time limit, and not the end of
     its lease.
     """
+    if request.caller.node or request.caller.is_placed:
+        return await _claim_once(request)
+    answer, _ = await claim_after_own_stops(request)
+    return answer
+
+
+async def claim_after_own_stops(request: Request) -> tuple[Answer, float]:
+    """Returns the answer to a user's `claim`, and a time before the node gave that answer (see `own_stops`)."""
+    agent, sent = request.agent, 0.0
+
+    async def attempt() -> Answer:
+        nonlocal sent
+        sent = trio.current_time()
+        return await _claim_once(request)
+
+    async def wanted(answer: Answer) -> WantedCapacity | None:
+        asked, node = claim_request(request), agent.view.get(answer["node_id"])
+        situation = Situation(Task(requirement=asked.requirement), now=agent.now(), query=True)
+        if answer["granted"] or node is None or any(standing_against(target(request), situation)):
+            return None
+        demand = asked.demand
+        if any(isinstance(name, str) for name in demand.named_gpus):  # the view has no uuids
+            demand = attrs.evolve(demand, named_gpus=())
+        return WantedCapacity([Part(node, demand)], asked.requirement)
+
+    own_stops = request.api.coordinator.own_stops
+    answer, _ = await own_stops.outlast(request.caller, attempt, wanted, CALL_SECONDS - WITHDRAW_SECONDS)
+    return answer, sent
+
+
+async def _claim_once(request: Request) -> Answer:
     node, arguments, agent = target(request), request.arguments, request.agent
     check_ttl(request, node)
     asked = claim_request(request)

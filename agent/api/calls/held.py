@@ -29,7 +29,7 @@ from ..claims.renewer import Loss, Renewer
 from ..claims.slow_drivers import HELD_EXTRA_SECONDS
 from ..node_maps import NODE, find_node
 from ..registry import Answer, Request, Send, stream
-from .claims import CLAIM_ARGUMENTS, claim
+from .claims import CLAIM_ARGUMENTS, claim, claim_after_own_stops
 from .reserve import RESERVE_ARGUMENTS, answer_to_reserve
 
 PROCESS_ENDED = "the process that opened this connection has ended"
@@ -44,8 +44,8 @@ async def claim_held(request: Request, send: Send) -> None:
     the reason in `lost`, up to 3 s after watchers get the event `claim-lost`. With `renewals`, the stream goes on as
     `keep` does. `graceful`: as in `keep`.
     """
-    sent, given = trio.current_time(), {name: value for name, value in request.given.items() if name != "renewals"}
-    granted = await claim.run(request.api.request(claim, given | {"attached": True}, request.caller))
+    given = {name: value for name, value in request.given.items() if name != "renewals"}
+    granted, sent = await claim_after_own_stops(request.api.request(claim, given | {"attached": True}, request.caller))
     if granted.get("granted") is not True:
         await send(granted)
         return
@@ -89,7 +89,8 @@ async def keep(request: Request, send: Send) -> None:
 
     With `graceful`, a cancellation or the time limit first brings an answer with the reason in `stopping`. The claims
     then last until the caller disconnects, or for `limit_s` more seconds. That needs a claim with `grace_s`, or that of
-    a published worker, which gets 30 s after a cancellation by default.
+    a published worker, which gets 30 s after a cancellation by default. `monotonic_s` is the machine's monotonic clock
+    at that answer, for a caller that reads it late.
     """
 
     def unknown() -> list[str]:

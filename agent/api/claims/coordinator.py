@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+import attrs
 import trio
 
 from ....placement.claiming import Part
@@ -18,8 +19,10 @@ from ....placement.explain.feasibility import Verdict, verdict_of
 from ....placement.index.gpu_owners import awaits_handover
 from ....placement.rules.select import Decision
 from ...errors import ShoalError, TryAgain
+from ...node.claims.ledger import STOPPING_HINT
 from ..agent_handle import AgentHandle
 from .node_renewals import NodeRenewals
+from .own_stops import OwnStops, WantedCapacity
 from .owners import WITHDRAW_SECONDS, Later, Owners, Run
 from .request import Outcome, Refusal, ReserveRequest
 from .search import Search
@@ -63,6 +66,7 @@ class Coordinator:
     def __init__(self, agent: AgentHandle, run: Run, later: Later) -> None:
         self._agent = agent
         self.owners: Owners = Owners(agent, run, later)
+        self.own_stops: OwnStops = OwnStops(self.owners)
         self.signals: Signals = Signals()
         self.waitlist: Waitlist = Waitlist(self.owners, self.signals, self._can_wait)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
@@ -82,6 +86,26 @@ class Coordinator:
 
     async def reserve(self, request: ReserveRequest, patience: Patience = NO_PATIENCE) -> Outcome:
         """Returns the claims for a request, or the refusals. The same request with the same id gets the same claims."""
+        if patience.seconds or not self.own_stops.of(request.caller):
+            return await self._reserve(request, patience)
+        request = attrs.evolve(request, since=None)  # each attempt needs a fresh view
+
+        async def wanted(outcome: Outcome) -> WantedCapacity | None:
+            if outcome.claims:
+                return None
+            parts = await Search(self.owners, request).room_if_idle()
+            return WantedCapacity(parts, request.task.requirement, request.copies, request.strategy)
+
+        outcome, blockers = await self.own_stops.outlast(
+            request.caller, lambda: self._reserve(request, patience), wanted, CALL_SECONDS - WITHDRAW_SECONDS
+        )
+        # A search does not ask every node that looks full.
+        node = self._agent.view.get(blockers[0].claim["node_id"]) if blockers else None
+        if node is not None and all(each.node.node_id != node.node_id for each in outcome.refusals):
+            return outcome._replace(refusals=(Refusal(node, STOPPING_HINT), *outcome.refusals))
+        return outcome
+
+    async def _reserve(self, request: ReserveRequest, patience: Patience) -> Outcome:
         key, began = (request.caller.uid, request.claim_id), trio.current_time()
         async with self._running.setdefault(key, trio.Lock()):
             waiter = Waiter(

@@ -47,6 +47,7 @@ LINGER_SECONDS = 2.0
 # Limit in bytes of that discarded input, so that a client cannot keep the agent busy with it.
 LINGER_BYTES = 1 << 20
 
+_CLAIMING_CALLS = "claim", "reserve", "place_claim"
 _LIMITS = {"idle": IDLE_SECONDS, "head": HEAD_SECONDS, "body": BODY_SECONDS}
 _INTERNAL_ERROR = "the agent failed to handle this request; its log has the details"
 _COMMON = {
@@ -168,7 +169,7 @@ class HttpConnection(BaseConnection):
     async def _answer_command(self, call: Command, request: Request, deadline: float) -> None:
         with self._api.running(call, request):
             with trio.move_on_at(deadline):
-                answer = await _with_helper(lambda: self._give_up_when_ended(request), lambda: call.run(request))
+                answer = await _with_helper(lambda: self._give_up_when_ended(call, request), lambda: call.run(request))
                 self._send(HTTPStatus.OK, {"content-type": JSON}, json_line(answer))
                 return
             raise DeadlinePassed("the call did not finish before its deadline")
@@ -207,10 +208,11 @@ class HttpConnection(BaseConnection):
         return not await self._receive(1, socket.MSG_PEEK)
 
     @trio.lowlevel.enable_ki_protection
-    async def _give_up_when_ended(self, request: Request) -> None:
+    async def _give_up_when_ended(self, call: Command, request: Request) -> None:
+        awaits_stop = call.name in _CLAIMING_CALLS and self._api.coordinator.own_stops.of(self._caller)
         if await self._has_ended():
             with contextlib.suppress(OSError):
-                if request.arguments.get("wait_s"):
+                if request.arguments.get("wait_s") or awaits_stop:
                     # A waiter that has gone must not get a grant. On a Unix socket, this fails after a full close.
                     self._sock.send(b"")
                 await trio.sleep(ENDED_SECONDS)

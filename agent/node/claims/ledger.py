@@ -41,6 +41,7 @@ from .table import ClaimTable
 
 # Limit of the claims that a refusal names for one pool.
 _CLAIMS_NAMED = 3
+STOPPING_HINT = "a holder is stopping, so reserve with `wait` (or --wait) to get its resources"
 
 
 class Ledger(ClaimTable):
@@ -60,7 +61,7 @@ class Ledger(ClaimTable):
         if existing is None:
             return None
         if existing.is_stopping:
-            raise ClaimConflict("the claim with this id is still stopping; wait for its end, or choose a new id")
+            raise ClaimConflict("the claim with this id is still stopping; reserve with `wait`, or choose a new id")
         demand = request.demand
         sums = amounts_of({**dict(existing.sums), MEMORY: existing.asked[0]})
         if (existing.holder, existing.uid, sums) != (request.holder, request.uid, amounts_of(demand.sums)):
@@ -87,6 +88,9 @@ class Ledger(ClaimTable):
             if isinstance(outcome, Shortage):
                 holders = self._holders(outcome.pools)
                 why = shortage_text(outcome._replace(stock=stock._replace(holders=holders)))
+                stopping = {pool for claim in self if claim.is_stopping for pool in pools_of(claim)}
+                if stopping.issuperset(outcome.pools) and not outcome.is_lasting:
+                    why += f"; {STOPPING_HINT}"
                 raise Denied(f"only {len(taken)} of {len(requests)} copies fit; then {why}" if taken else why)
             taken.append(outcome)
             stock = stock.after(outcome)

@@ -11,6 +11,11 @@ from shoal.agent.errors import BadArgument
 AT_ONCE = 10
 
 
+@pytest.fixture(autouse=True)
+def _quick_refusals(monkeypatch):
+    monkeypatch.setattr("shoal.agent.api.claims.own_stops.STOP_SECONDS", 0.1)
+
+
 async def told(claim):
     with trio.fail_after(AT_ONCE):
         await claim.lost.wait()

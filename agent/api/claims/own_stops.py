@@ -1,0 +1,147 @@
+"""`OwnStops`: lets a request without `wait` outlast the workers that its own user has just cancelled.
+
+Programs cancel a worker and then claim its resources, but the worker keeps them for its grace period. So `cancel` notes
+each such worker here, and a refused request that would fit without those workers is retried whenever one has ended.
+The request does not enter the wait queue, because it must not wait for anybody else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from os.path import commonprefix
+from typing import NamedTuple, TypeVar
+
+import attrs
+import trio
+
+from ....capabilities.requirement.requirement import PlacementRequirement
+from ....placement.claiming import Part, Strategy, most_copies
+from ....placement.nodes.stocks import stock_of
+from ....placement.resources.binding import binding_of
+from ....placement.resources.demand import CPUS, MEMORY, WHOLE
+from ....placement.resources.fit import copies_that_fit
+from ....placement.resources.stock import Allocation, Stock
+from ...errors import ShoalError
+from ..answer_forms import Answer
+from ..caller import Caller
+from .owners import Owners
+
+# Limit in seconds, from a cancellation, for which requests wait for the worker. Clients time out after 10 s.
+STOP_SECONDS = 5.0
+# Seconds between two questions to a node about its stopping workers, however many requests wait for them.
+_POLL_SECONDS = 0.1
+# Seconds before the caller's own deadline at which a wait ends, so that the caller gets a refusal and not a timeout.
+_ANSWER_SECONDS = 0.25
+
+_Result = TypeVar("_Result")
+
+
+@attrs.define(eq=False)
+class StoppingWorker:
+    """The claim of a cancelled worker, for which requests of the user `uid` wait `until` a time."""
+
+    claim: Answer
+    uid: int
+    until: float
+    has_ended: bool = False
+
+
+class WantedCapacity(NamedTuple):
+    """A refused request. `parts`: the nodes that could serve it if they were idle."""
+
+    parts: Sequence[Part]
+    requirement: PlacementRequirement | None
+    copies: int = 1
+    strategy: Strategy = Strategy.PACK
+
+    def blockers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
+        """Returns the stopping workers that are worth a wait; none if the request would not fit even without them."""
+        room, blockers = list[Part](), list[StoppingWorker]()
+        for part in self.parts:
+            here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
+            stock = _without(stock_of(part.node), (stop.claim for stop in here))
+            binding = binding_of(self.requirement, part.node.capabilities)
+            copies, _ = copies_that_fit(stock, part.demand, binding, self.copies)
+            if copies:
+                room.append(part._replace(copies=copies))
+                blockers += here
+        return blockers if most_copies(room, self.strategy) >= self.copies else []
+
+
+class OwnStops:
+    """The workers that their own users have cancelled through this agent in the last `STOP_SECONDS`."""
+
+    def __init__(self, owners: Owners) -> None:
+        self._owners = owners
+        self._stops: dict[tuple[str, int], StoppingWorker] = {}
+        """By node id and fence."""
+        self._polled: set[str] = set()
+
+    def note(self, caller: Caller, claim: Answer) -> None:
+        now = trio.current_time()
+        self._stops = {key: stop for key, stop in self._stops.items() if stop.until > now}
+        self._stops.setdefault(
+            (claim["node_id"], claim["fence"]), StoppingWorker(claim, caller.uid, now + STOP_SECONDS)
+        )
+
+    def of(self, caller: Caller) -> list[StoppingWorker]:
+        own = (stop for stop in self._stops.values() if stop.uid == caller.uid)
+        return [stop for stop in own if not stop.has_ended and stop.until > trio.current_time()]
+
+    async def outlast(
+        self,
+        caller: Caller,
+        attempt: Callable[[], Awaitable[_Result]],
+        wanted: Callable[[_Result], Awaitable[WantedCapacity | None]],
+        seconds: float,
+    ) -> tuple[_Result, list[StoppingWorker]]:
+        """Returns the result of the last attempt, and the workers that are still in its way. Retries for `seconds`.
+
+        `wanted` returns None for a result that is a grant.
+        """
+        deadline = min(trio.current_time() + seconds, trio.current_effective_deadline() - _ANSWER_SECONDS)
+        stops, blockers = self.of(caller), list[StoppingWorker]()
+        result = await attempt()
+        with trio.move_on_at(deadline):
+            while stops and (capacity := await wanted(result)) is not None:
+                blockers = capacity.blockers(stops)
+                if not await self._one_ends(blockers, caller):
+                    break
+                stops, blockers = [stop for stop in stops if not stop.has_ended], []
+                result = await attempt()
+        return result, blockers
+
+    async def _one_ends(self, stops: Sequence[StoppingWorker], caller: Caller) -> bool:
+        with trio.move_on_at(max((stop.until for stop in stops), default=-math.inf)):
+            while not any(stop.has_ended for stop in stops):
+                for node_id in {stop.claim["node_id"] for stop in stops} - self._polled:
+                    self._polled.add(node_id)
+                    self._owners.later(partial(self._poll, node_id, caller))
+                await trio.sleep(_POLL_SECONDS / 2)
+            return True
+        return False
+
+    @trio.lowlevel.enable_ki_protection
+    async def _poll(self, node_id: str, caller: Caller) -> None:
+        stops = [stop for stop in self._stops.values() if stop.claim["node_id"] == node_id]
+        prefix = commonprefix([stop.claim["claim_id"] for stop in stops])  # noqa: RUF071 - ids, not paths
+        with contextlib.suppress(ShoalError):
+            answer = await self._owners.ask(node_id, "claims", {"claim_id": prefix} if prefix else {}, caller)
+            fences = {row["fence"] for row in answer["claims"]}
+            for stop in stops:
+                stop.has_ended = stop.claim["fence"] not in fences
+        await trio.sleep(_POLL_SECONDS)
+        self._polled.remove(node_id)
+
+
+def _without(stock: Stock, claims: Iterable[Answer]) -> Stock:
+    """Returns a node's stock after the end of these claims. The view may show some of them as ended already."""
+    for claim in claims:
+        sums = {**claim["resources"], CPUS: round(claim["cpus"] * WHOLE), MEMORY: claim["memory_mb"]}
+        gpus = tuple(claim["gpus"])
+        returned = tuple((pool, -amount) for pool, amount in sums.items())
+        stock = stock.after(Allocation(returned, gpus, -round(claim["gpu_share"] * WHOLE), -claim["gpu_memory_mb"]))
+    return stock._replace(gpus=tuple(gpu._replace(claimed_milli=max(0, gpu.claimed_milli)) for gpu in stock.gpus))
