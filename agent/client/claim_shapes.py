@@ -100,7 +100,8 @@ _RESERVED = Fields(
 )
 _KEPT = (
     Fields(
-        {"renewed_s": NUMBER}, {**_STRAY, **_TIME, "limit_s": nullable(NUMBER), "cancelled": FLAG, "stopping": TEXT}
+        {"renewed_s": NUMBER},
+        {**_STRAY, **_TIME, "limit_s": nullable(NUMBER), "cancelled": FLAG, "stopping": TEXT, "monotonic_s": NUMBER},
     ),
     Fields({"lost": TEXT, "claim_id": TEXT}),
 )

@@ -241,6 +241,20 @@ def test_keep_repeats_its_secret_and_refuses_a_claim_that_has_ended(agent, enter
         _ = block.value
 
 
+@pytest.mark.parametrize(("age", "left"), [(300, 200), (9000, 500), (-9000, 500)])
+def test_the_grace_counts_from_when_the_agent_sent_the_stop_unless_its_clock_is_another(
+    agent, enter, monkeypatch, age, left
+):
+    monkeypatch.setattr("shoal.agent.client.methods.holding._IMPORTED_AT", time.monotonic() - 1000)
+    block = enter("reserve", gpus=1)
+    stream = agent.asked("reserve_held").send(**GRANTED)
+    stream.send(renewed_s=50, limit_s=500, stopping="cancelled", monotonic_s=time.monotonic() - age)
+    assert lost(block.value) == "cancelled"
+    assert left - 60 < block.value.grace_left_s <= left
+    stream.send(lost="it has ended", claim_id="a")
+    block.leave().result(PATIENCE)
+
+
 def test_a_stop_sets_lost_and_the_claim_is_kept_through_a_restart_until_a_real_loss(agent, enter):
     block = enter("reserve", gpus=1, grace="1m")
     stream = agent.asked("reserve_held").send(**GRANTED)
