@@ -10,7 +10,7 @@ import functools
 import math
 import os
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
 import trio
@@ -181,6 +181,11 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
             # An ending agent withdraws all of its sections. In a forked child, the runtime belongs to the parent.
             if self._is_running:
                 self._in_loop(block.close)
+
+    @contextlib.asynccontextmanager
+    async def _publication(self, *names: str, **more: Any) -> AsyncGenerator[None]:
+        with self.published(*names, **more):
+            yield
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> Changes:
         """Returns the changes from now on, in a bounded queue: `with agent.changes() as changes`.

@@ -32,7 +32,10 @@ from .streams import SystemTask, is_in_trio
 if TYPE_CHECKING:
     from ..client.claim import AsyncClaim, Claim
     from ..client.hints import ClaimKeywords, ReserveKeywords, Strategy
+    from ..client.methods.async_actor import AsyncPublishedActor
+    from ..client.methods.blocking import PublishedActor
     from ..client.requests import AnyNode, LabelSelection
+    from ..client.values import Label
 
 _Arguments = ParamSpec("_Arguments")
 _Value = TypeVar("_Value")
@@ -250,6 +253,18 @@ class TrioClient(Client):
         self, claims: Iterable[Mapping[str, Any]], *, handover: str | None = None
     ) -> EitherBlock[list[Claim], list[AsyncClaim]]:
         return EitherBlock(super().keep(claims, handover=handover), _AwaitedCalls(self).keep(claims, handover=handover))
+
+    def actor(
+        self,
+        name: str,
+        handle: str,
+        claim: Mapping[str, Any],
+        *,
+        handover: str | None = None,
+        labels: Mapping[str, Label] | None = None,
+    ) -> EitherBlock[PublishedActor, AsyncPublishedActor]:
+        asked: dict[str, Any] = {"handle": handle, "claim": claim, "handover": handover, "labels": labels}
+        return EitherBlock(super().actor(name, **asked), _AwaitedCalls(self).actor(name, **asked))
 
     def hold(
         self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from abc import abstractmethod
 
 from ...errors import BadArgument, Refused, ShoalError
@@ -10,6 +11,7 @@ from .. import requests
 from ..claim import AsyncClaim, Claim, ClaimList, GpuList, NotReserved, received
 from ..protocol import field
 from ..start_claims import note_claims
+from .async_actor import AsyncPublishedActor
 from .async_streams import AsyncStreams
 from .holding import Lease, Reserving
 
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 
     from ..hints import AnyRequirement, AsyncAnswers, ClaimKeywords, DemandKeywords, ReserveKeywords, Strategy
     from ..requests import AnyAddress, AnyNode
+    from ..values import Label
 
 
 class AsyncClaimCalls(AsyncStreams):
@@ -131,6 +134,36 @@ class AsyncClaimCalls(AsyncStreams):
         note_claims(kept)
         async with self._held(answers, lease):
             yield kept
+
+    @contextlib.asynccontextmanager
+    async def actor(
+        self,
+        name: str,
+        handle: str,
+        claim: Mapping[str, Any],
+        *,
+        handover: str | None = None,
+        labels: Mapping[str, Label] | None = None,
+    ) -> AsyncGenerator[AsyncPublishedActor]:
+        """Keeps a claim of this machine, and publishes its worker: as starting at once, and as ready after `ready()`.
+
+        In the block, load the actor, call `actor.ready(health=...)`, wait for `actor.claim.lost`, and finish within
+        `actor.claim.grace_left_s`. The worker's instance is the claim's id. `handover`: as in `keep`. `labels`: those
+        that a supervisor has passed to `start`, and your own.
+
+        Raises:
+            Refused: the claim has ended.
+        """
+        async with self.keep([claim], handover=handover) as (kept,), contextlib.AsyncExitStack() as block:
+            publication = functools.partial(
+                self._publication, name, kept.claim_id, handle, claim_id=kept.claim_id, labels=labels
+            )
+            await block.enter_async_context(publication(state="starting"))
+            yield AsyncPublishedActor(kept, publication, block, self._sleep)
+
+    def _publication(self: Any, *names: str, **more: Any) -> Any:
+        """Returns the subclass's `published` as the same kind of block as `keep`."""
+        return self.published(*names, **more)
 
     @contextlib.asynccontextmanager
     async def hold(
