@@ -19,7 +19,7 @@ from ..client.acting import acting_supervisor
 from ..client.on_demand import CLOSES_QUIET_STREAMS, LOAD_FAILED, DemandState, Phase, demand_state
 from ..client.service_status import advice_of, last_failure_of
 from ..client.values import Worker
-from ..client.worker_labels import IDLE, SERVED
+from ..client.worker_labels import IDLE, MISTAKE, SERVED
 from .choice import WorkerChoice
 from .values import Delivery, NameState, RequestTraits, Upstream
 
@@ -120,6 +120,8 @@ class Balancer:
             return NameState.DOWN
         acting = acting_supervisor(self._supervisors(name))
         if acting is None or LOAD_FAILED in acting.labels or self.is_in(name, Phase.BLOCKED):
+            return NameState.FAILING
+        if any(MISTAKE in each.labels for each in self._listed.values() if each.name == name):
             return NameState.FAILING
         return NameState.SLEEPING
 

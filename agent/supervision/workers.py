@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ...capabilities.values.errors import nearest
 from ..client.acting import has_revisions
 from ..client.claim import new_id
+from ..client.on_demand import demand_state
 from ..client.values import Worker
 from ..client.worker_labels import COUNT, REVISION
 from ..errors import BadArgument, NoMatch, Partial, Refused, ShoalError
@@ -65,10 +66,10 @@ def end_workers(
     view = _view_without(shoal, name, user, lambda _: True)
     if others := [each.node for each in view.supervisors]:
         text = f"a supervisor of {name} runs on {' and '.join(others)}, and would start the workers again"
-        raise Refused(
-            text,
-            hint=f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall",
-        )
+        hint = f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall"
+        if demand_state(view.supervisors) is not None:
+            hint += f". To unload the model only until its next request: shoal cancel --name {name} --everywhere"
+        raise Refused(text, hint=hint)
     workers, problems = [each for each in view.workers if is_meant(each.node_id)], list[str]()
     hidden = [
         f"{runtime.instance} on {node.name}"

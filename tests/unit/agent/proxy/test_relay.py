@@ -17,7 +17,7 @@ import trio
 import trio.testing
 from shoal.agent.client.on_demand import CLOSES_QUIET_STREAMS, LOAD_FAILED, DemandState, Phase
 from shoal.agent.client.values import Worker
-from shoal.agent.client.worker_labels import IDLE
+from shoal.agent.client.worker_labels import IDLE, LOOPBACK, MISTAKE
 from shoal.agent.proxy import demand, outliers, peer, quiet_streams, relay, rules, upstreams
 from shoal.agent.proxy.balancer import ProxyView
 from shoal.agent.proxy.key_files import KeyFile
@@ -918,6 +918,13 @@ async def test_a_model_that_cannot_load_is_unhealthy_but_can_be_tried(rig, phase
     assert await answer_to(rig, "GET /") == (200, unhealthy)
     await rig.call(request())
     await becomes(lambda: rig.notes.demand == {"chat": True})
+
+
+@pytest.mark.parametrize(("labels", "status"), [({}, 200), ({MISTAKE: LOOPBACK}, 503)])
+async def test_a_loading_model_is_healthy_unless_it_cannot_become_ready(rig, labels, status):
+    rig.see([])
+    on_demand(rig, Phase.WAKING, workers=[rig.workers[0]._replace(state="starting", labels=labels)])
+    assert (await answer_to(rig, "GET /health"))[0] == status
 
 
 async def test_found_names_come_and_go_with_their_aliases_but_outlast_a_restart(rig, monkeypatch):
