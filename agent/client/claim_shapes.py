@@ -96,7 +96,7 @@ _RESERVED = Fields(
         "explanation": nullable(EXPLANATION),
         "denied": _REFUSALS,
     },
-    {"need": nullable(NEED), "served": nullable(SERVED), "warnings": TEXTS},
+    {"need": nullable(NEED), "served": nullable(SERVED), "warnings": TEXTS, "speed": INT},
 )
 _KEPT = (
     Fields(

@@ -22,6 +22,9 @@ LOAD_FAILED = "shoal.load_failed"  # present from a failed load until one succee
 # Of a worker without an explicit `--drain-time`. While it drains, proxies close its quiet WebSockets and event streams.
 CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
 
+# Of a worker that shares its GPU with no other on-demand worker. A standby supervisor learns the need from it.
+ALONE = "shoal.alone"
+
 # Of a proxy's note.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"

@@ -6,12 +6,13 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ...capabilities.record.features import lacking
 from ..client import requests
-from ..client.on_demand import CLOSES_QUIET_STREAMS
+from ..client.claim_terms import known_to
+from ..client.on_demand import ALONE, CLOSES_QUIET_STREAMS
 from ..client.worker_labels import IDLE
 from ..errors import BadArgument, Refused, UnknownNode
 from ..jobs.agent_client import JobClient, avoided
@@ -22,7 +23,8 @@ from ..jobs.queue.client import JobQueues
 from ..jobs.specify import health_path
 from ..jobs.submitting import Job, enqueue, log_in
 from .events import SupervisorEvent, warning
-from .room import all_of
+from .room import RoomFinder, all_of
+from .values import CPU_SPEED, RoomSearch
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
 _DIGEST_DIGITS = 12
 # The default drain time of an on-demand worker. Anybody's request can evict it, and that must not cut a long response.
 _ON_DEMAND_DRAIN_SECONDS = 3600.0
+# The flags of an embedder or a reranker. One question often needs such a model and a chat model, so they share a GPU.
+_HELPER_FLAGS = frozenset(("--embedding", "--embeddings", "--rerank", "--reranking"))
 _ID_BEGINNING = re.compile(r"[0-9A-Fa-f]{4,32}")
 
 
@@ -77,7 +81,8 @@ class WorkerCommand:
         choice = node_choice(agent, on or of_script, avoided(spec.request), was_checked=was_checked)
         request |= requests.given(requirement=all_of(request.get("requirement", ""), choice) or None)
         if idle_seconds:
-            request["idle_limit_s"] = idle_seconds
+            takes_turns = _HELPER_FLAGS.isdisjoint(" ".join(options.command).split())  # also within `sh -c`
+            request |= known_to(agent.status()["version"], {"idle_limit_s": idle_seconds, "takes_turns": takes_turns})
             spec = spec.but(terms=spec.terms.but(labels={**(spec.terms.labels or {}), **idle_labels}))
         is_home = os.path.realpath(spec.directory) == os.path.realpath(os.path.expanduser(b"~"))  # noqa: PTH111 - bytes
         self._batch = batch.but(spec=spec.but(request=request, terms=spec.terms.but(follows_home=is_home)), requeues=0)
@@ -85,10 +90,32 @@ class WorkerCommand:
             request = {**request, "options": {"time_s": spec.terms.time_s}}
         features = [*spec.features, "submit", "idle"] if idle_seconds else [*spec.features, "submit"]
         self.request: Mapping[str, Any] = {**request, "features": features}
+        if idle_seconds:
+            self.warnings = [*self.warnings, *self._on_demand_warnings(options)]
+
+    def _on_demand_warnings(self, options: JobOptions) -> Iterator[str]:
+        """Names the mistakes that would otherwise show only at a request, perhaps days later."""
+        is_told = options.gpus is not None or any("gets no GPU" in text for text in self.warnings)
+        if not is_told and self._lacks_gpu() and self._agent.find("gpu_count>=1", labels=False):
+            yield (
+                "the worker gets no GPU: shoal cannot size its model from a file on this machine, or no GPU suits it;"
+                " add --gpu-memory SIZE (--gpus 0 for the CPU)"
+            )
+        if not options.health:
+            yield "without --health, requests reach the worker as soon as its port opens; add --health PATH"
+
+    def _lacks_gpu(self) -> bool:
+        if self.request.get("gpus") or self.request.get("gpu_memory"):
+            return False
+        if "task" not in self.request:
+            return True
+        return RoomFinder(self._agent, self.request).waking_speed(RoomSearch()) == CPU_SPEED
 
     def start(self, node: str | None, requirement: str, labels: Mapping[str, Label]) -> Job:
         agent, spec = self._agent, self._batch.spec
         request = {**spec.request, **requests.given(node=node, requirement=requirement or None)}
+        if ALONE in labels:
+            request |= known_to(agent.status()["version"], {"alone": True})
         terms = spec.terms.but(labels={**(spec.terms.labels or {}), **labels})
         queues = JobQueues(agent)
         job = enqueue(agent, queues, self._batch.but(spec=spec.but(request=request, terms=terms)), None)

@@ -31,7 +31,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ...capabilities.values.phrases import counted
-from ..client.worker_labels import OUTDATED, OVERDUE, REVISION, WHY_ON_CPU
+from ..client.worker_labels import MISTAKE, OUTDATED, OVERDUE, REVISION, WHY_ON_CPU
 from .events import OrderBook, SupervisorEvent, SupervisorOrder, named, setback, warning
 from .failures import FailureMemory
 from .moves import Mover
@@ -85,7 +85,7 @@ class Supervision:
         self._starter = Starter(self._failures, self._book)
         self._rollout = Rollout(self.role, self._book)
         self._mover = Mover(self.role, self._book)
-        self._waker = Waker(service.idle_seconds)
+        self._waker = Waker(service.idle_seconds, self._count_against_update)
         self._stop_first = StopFirst(self.role, self._book)
         self._seen: dict[tuple[str, str], SeenWorker] = {}
         self._sight: tuple[str | None, float] | None = None
@@ -208,12 +208,15 @@ class Supervision:
     def start_failed(self, number: int, failure: StartFailure, now: float) -> list[SupervisorOrder]:
         if (start := self._starter.pop(number)) is None:  # its worker's end has counted, but only the start knows why
             if self._waker.is_on_demand and not failure.is_refusal:
-                self._note_failed_load(now)
+                self._note_failed_load(number, failure, now)
             return (
                 [] if failure.is_refusal else [SupervisorEvent(failure.text, failure=failure.reason, job=failure.job)]
             )
         if failure.is_refusal:
             self._failures.refused(start.node_id, now)
+        elif self._waker.is_on_demand:
+            self._waker.exited(failure, self.role.revision, now)
+            self._starter.forget_room()
         else:
             self._note_failure(start.node_id, self.role.revision, now)
         text = f"{start.title} has failed: {failure.text}"
@@ -302,13 +305,16 @@ class Supervision:
                 is_own = self._starter.settle(worker, number, now) and REVISION not in worker.labels
                 seen = self._seen[key] = SeenWorker(worker, self.role.revision if is_own else Revision.of(worker), now)
             was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
+            had_served = seen.has_served
             self._book.add(*seen.follow(worker, now, is_outdated=self.role.replaces(seen.revision)))
+            if seen.has_served and not had_served:
+                self._waker.loaded(worker)
             if seen.retires_for is Cause.UNHEALTHY and not was_unhealthy:
                 self._failures.blamed(worker.node_id, now)
             if seen.is_proven and not was_proven:
                 self._failures.succeeded(worker.node_id, now)
                 self._failures.resume_all()
-                self._waker.succeeded(worker.node_id)
+                self._waker.succeeded()
                 if self.role.is_like_own(seen.revision):
                     self._rollout.proven()
 
@@ -323,6 +329,10 @@ class Supervision:
             text = f"{named(worker)} is gone: its node {closure.value}"
             is_drained = closure is NodeClosure.DRAINING or (closure is NodeClosure.LEFT and worker.draining)
             self._book.add(SupervisorEvent(text) if is_drained else setback(text))
+            return
+        if self._waker.is_on_demand and MISTAKE in worker.labels and not self.role.replaces(seen.revision):
+            self._book.add(setback(f"{named(worker)} {seen.advice}"))
+            self._note_failure(worker.node_id, seen.revision, now)
             return
         if stop:
             self._book.tell(f"{named(worker)} {stop}")
@@ -341,18 +351,30 @@ class Supervision:
         else:
             self._note_failure(worker.node_id, seen.revision, now, has_served=seen.has_served)
 
-    def _note_failed_load(self, now: float) -> None:
+    def _note_failed_load(self, number: int, failure: StartFailure, now: float) -> None:
         """Takes the failure of an on-demand worker's job, which may be known before or after its worker is gone."""
-        for seen in (self._waker.vanished, *self._seen.values()):
-            if seen is not None and not seen.is_proven and seen.ended_at is None:
-                self._note_failure(seen.worker.node_id, seen.revision, now)
-                return
+        listed = self._seen.values() if number == self._starter.last_number else ()
+        for seen in (*listed, self._waker.vanished):
+            if seen is None or seen.is_proven or seen.ended_at is not None:
+                continue
+            if failure.node_id not in (None, seen.worker.node_id):
+                continue
+            seen.ended_at = now
+            self._starter.withdraw(*self._starter.in_line)  # its nodes were chosen before this failure
+            if seen.has_served or MISTAKE in seen.worker.labels:
+                self._waker.failed(seen.worker.node_id, seen.revision, now)
+            else:
+                self._waker.exited(failure._replace(node_id=seen.worker.node_id), seen.revision, now)
+            return
 
     def _note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
         if self._waker.is_on_demand:
-            self._waker.failed(node_id, now)
+            self._waker.failed(node_id, revision, now)
         else:
             self._failures.failed(node_id, now, has_served=has_served)
+            self._count_against_update(revision)
+
+    def _count_against_update(self, revision: Revision) -> None:
         if self.role.is_like_own(revision):
             self._rollout.failed()
 
@@ -447,10 +469,12 @@ class Supervision:
             self.search = RoomSearch(
                 # So many surely include enough nodes without a worker, a start or a failure.
                 limit=2 * self.role.count + len(failures),
-                avoid=tuple(sorted({*failures.paused_nodes(now), *self._waker.failed_nodes, *taken})),
+                avoid=tuple(sorted({*failures.paused_nodes(now), *taken})),
                 only=view.isolated_on,
                 clearable=tuple(sorted({seen.worker.node_id for seen in sets.outdated})) if may_clear else (),
             )
+            if self._waker.is_on_demand:
+                self.search = self._waker.narrowed(self.search)
 
     def _move_to(self, node_id: str, node: str, sets: WorkerSets, now: float) -> None:
         if self.role.stops_first:
@@ -474,10 +498,8 @@ class Supervision:
 
     def _wake(self, sets: WorkerSets, free: FreeNodes, lasted: float, now: float) -> None:
         """Starts an on-demand worker. Only the wait queue keeps names in order that see the same free capacity."""
-        waker, starter, can_fit = self._waker, self._starter, bool(free.names) or free.is_busy
-        waker.searched(free, now)
-        if waker.failed_nodes and (waker.is_blocked(now) or not can_fit):  # they get another try
-            waker.failed_nodes.clear()
+        starter, can_fit = self._starter, bool(free.names) or free.is_busy
+        if not self._waker.accepts(free, now):
             starter.withdraw(*starter.in_line)
             starter.forget_room()
         elif free.clearable:  # an update takes the place of its own worker before that of another service

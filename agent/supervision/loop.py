@@ -19,6 +19,7 @@ from ...capabilities.values.values import STR_BYTES
 from .. import __version__
 from ..client import requests
 from ..client.claim import new_id
+from ..client.on_demand import ALONE
 from ..client.start_claims import StartClaims
 from ..client.values import Label, Worker
 from ..client.worker_labels import FAILED_AT, FAILURE, VERSION
@@ -175,6 +176,9 @@ class SupervisorLoop:
 
     def _hear(self, number: int, failure: StartFailure) -> None:
         self._withdraw(number)
+        if self._service.idle_seconds and failure.node_id:
+            neighbours = self._lookout.neighbours(self._presence.user)
+            failure = failure._replace(neighbours=neighbours.get(failure.node_id, frozenset()))
         self._obey(self._decisions.start_failed(number, failure, time.monotonic()))
 
     def _look(self) -> float:
@@ -200,7 +204,11 @@ class SupervisorLoop:
             if decisions.search is not None:
                 free = self._room.find(decisions.search)
                 if self._service.idle_seconds:
-                    free = free._replace(swap=self._lookout.swap_prospect(self._presence.user, self._note))
+                    free = free._replace(
+                        swap=self._lookout.swap_prospect(self._presence.user, self._note),
+                        speed=self._room.waking_speed(decisions.search),
+                        neighbours=self._lookout.neighbours(self._presence.user),
+                    )
                 self._obey(decisions.place(free, time.monotonic()))
             ready = decisions.ready(time.monotonic())
         now = time.monotonic()
@@ -285,6 +293,8 @@ class SupervisorLoop:
 
         def start() -> object:
             labels = self._decisions.role.revision.worker_labels
+            if order.within.alone:
+                labels[ALONE] = True
             started = self._start(self._name_or_id(order), self._room.requirement(order.within), labels)
             if isinstance(started, Job):
                 jobs.append(started)

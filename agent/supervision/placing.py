@@ -25,7 +25,7 @@ class Starter:
         self._failures, self._book = failures, book
         self._open: dict[StartWorker, float] = {}
         """Oldest first, each with its time."""
-        self._last_number = 0
+        self.last_number: int = 0
         self._room: tuple[bool, float] | None = None
         """The searches have found room, or none, since this time."""
         self.next_search: float = -math.inf
@@ -111,7 +111,7 @@ class Starter:
             self._book.add(setback(text) if is_late else SupervisorEvent(text), WithdrawStart(start.number))
 
     def begin(self, node_id: str | None, node: str | None, within: RoomSearch, now: float) -> None:
-        self._last_number += 1
-        start = StartWorker(self._last_number, node_id, node, within)
+        self.last_number += 1
+        start = StartWorker(self.last_number, node_id, node, within)
         self._open[start] = now
         self._book.add(start)

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ..client.claim import new_id
 from ..client.models.engine_jobs import SLOW_WAYS
 from ..client.protocol import MAX_RUNTIMES, USER_RUNTIMES
 from ..client.worker_labels import number_label
@@ -88,6 +89,17 @@ class RoomFinder:
             rows = (row for row in self._explain(search)["eligible"] if not self._limit_reached(row))
             return {row["node_id"]: row["name"] for row in rows if row.get("way") not in SLOW_WAYS}
         return {}
+
+    def waking_speed(self, search: RoomSearch) -> int | None:
+        """Returns the value for `FreeNodes.speed`. An agent before release 0.9 does not tell it."""
+        if "task" not in self._request:
+            return None
+        asked = {name: value for name, value in self._request.items() if name != "options"}
+        asked |= self._request.get("options", {})  # the time limit
+        asked |= {"requirement": self.requirement(search), "claim_id": new_id(), "wait_s": True, "check": True}
+        with contextlib.suppress(ShoalError):
+            return self._shoal.call("reserve", asked).get("speed")
+        return None
 
     def cpus_of(self, node_id: str) -> int:
         """Returns 0 if they are not known."""

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from ..client.methods.any_client import AnyClient
 from ..client.on_demand import is_awaited, is_used
 from ..client.values import Label, Worker, Workers
-from ..client.worker_labels import EDITION
+from ..client.worker_labels import EDITION, IDLE
 from ..errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain, UnknownCall
 from .values import NodeClosure, WorkersView
 
@@ -81,6 +81,15 @@ class Lookout:
         with contextlib.suppress(ShoalError):
             return self._shoal.call("claims", {"claim_id": worker.claim_id, "node": worker.node_id}).get("stop") or ""
         return ""
+
+    def neighbours(self, user: str) -> dict[str, frozenset[str]]:
+        """Returns the value for `FreeNodes.neighbours`."""
+        found: dict[str, frozenset[str]] = {}
+        with contextlib.suppress(ShoalError):
+            for worker in self._shoal.workers():
+                if IDLE in worker.labels and worker.claim_id and (worker.name, worker.user) != (self._name, user):
+                    found[worker.node_id] = found.get(worker.node_id, frozenset()) | {worker.claim_id}
+        return found
 
     def swap_prospect(self, user: str, note: str) -> str:
         """Returns the prospect of the waiting start with this note, if it waits only for on-demand workers; else ""."""

@@ -74,7 +74,8 @@ def _follow(job: Job, tie: Tie, *, has_node: bool, cares: Callable[[], bool]) ->
             return StartFailure(f"job {job} did not begin: {waited_for or task['reason']}", is_refusal=True)
         if task["state"] == "cancelled":
             return StartFailure(f"job {job} was cancelled", is_refusal=True)
-        return StartFailure(f"job {job} on {task['node']}: {task['reason'] or 'exit code 0'}", job=str(job))
+        reason = f"job {job} on {task['node']}: {task['reason'] or 'exit code 0'}"
+        return StartFailure(reason, job=str(job), node_id=next((log["node_id"] for log in task.get("logs", ())), None))
     return None
 
 

@@ -20,6 +20,8 @@ LISTEN_SECONDS = 0.5
 STEADY_SECONDS = 2.0
 # Seconds for which a standby leaves a task to the acting supervisor.
 STANDBY_SECONDS = 30.0
+# The lowest and the highest `Speed` of placement, which a supervisor does not import.
+CPU_SPEED, GPU_SPEED = 0, 2
 
 
 @dataclass(frozen=True)
@@ -142,6 +144,8 @@ class RoomSearch(NamedTuple):
     only: str | None = None
     clearable: tuple[str, ...] = ()
     is_for_move: bool = False
+    alone: bool = False
+    """See `tries.Try`."""
 
 
 class FreeNodes(NamedTuple):
@@ -156,6 +160,10 @@ class FreeNodes(NamedTuple):
     is_busy: bool = False
     clearable: Collection[str] = ()
     swap: str = ""
+    speed: int | None = None
+    """The speed that an on-demand model would get on the best of these nodes; None if its size is not estimated."""
+    neighbours: Mapping[str, frozenset[str]] = {}
+    """For an on-demand service, the claim ids of other on-demand workers, by node id."""
 
 
 class StartFailure(NamedTuple):
@@ -169,6 +177,10 @@ class StartFailure(NamedTuple):
     is_refusal: bool = False
     detail: str = ""
     job: str = ""
+    node_id: str | None = None
+    """The node of the job. A worker that fails at once may never have been listed."""
+    neighbours: frozenset[str] = frozenset()
+    """Those of that node after the failure; see `FreeNodes`."""
 
     @property
     def text(self) -> str:

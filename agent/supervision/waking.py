@@ -3,23 +3,25 @@
 The supervisor only starts the worker. Its node stops it (`node/claims/eviction`), so that needs no supervisor.
 
 The backoff is for all nodes together, and much longer than that of ordinary workers, because each try may evict a
-model that works. No I/O, and no clock.
+model that works. Before the first backoff, other nodes get their `tries`. No I/O, and no clock.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ...capabilities.values.phrases import exact_time
-from ..client.on_demand import LOAD_FAILED, DemandState, Phase, demand_state
+from ..client.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
 from ..client.worker_labels import COUNT, IDLE
 from .roles import Role
 from .sets import SeenWorker, WorkerSets
-from .values import FreeNodes, WorkersView
+from .tries import Tries, Try
+from .values import FreeNodes, Revision, RoomSearch, StartFailure, WorkersView
 
 if TYPE_CHECKING:
-    from ..client.values import Label
+    from ..client.values import Label, Worker
 
 # Bounds in seconds of the backoff, which doubles with each failed load.
 _FIRST_PAUSE, _LONGEST_PAUSE = 10, 600
@@ -32,14 +34,16 @@ _BLOCKED_SECONDS = 10.0
 
 
 class Waker:
-    """The demand for one service. `failed_nodes`: the ids of the nodes that the next start leaves out if it can."""
+    """The demand for one service. `round_failed` is called with the revision whenever a backoff begins."""
 
-    def __init__(self, idle_seconds: int) -> None:
-        self._idle_seconds = idle_seconds
+    def __init__(self, idle_seconds: int, round_failed: Callable[[Revision], None]) -> None:
+        self._idle_seconds, self._round_failed = idle_seconds, round_failed
         self.is_on_demand: bool = False
         """True if this supervisor or the acting one has an idle time. It is False until the first view."""
         self.wants_worker: bool = False
-        self.failed_nodes: set[str] = set()
+        self._tries, self._try = Tries(), Try()
+        self._failing: Revision | None = None
+        """The revision whose load has exited, while its round goes on."""
         self.vanished: SeenWorker | None = None
         """The last worker, if it has vanished before its proof."""
         self._pause, self._paused_until, self._doubt_until = 0, -math.inf, -math.inf
@@ -54,15 +58,40 @@ class Waker:
             is_needed = view.is_awaited or is_updating or (view.is_used and bool(sets.retiring))
         else:  # a standby is needed only if the acting supervisor does not react
             is_needed = view.is_awaited and acting is not None and acting.phase is Phase.ASLEEP
+        if self._failing is not None and not (is_needed or sets.loading):
+            self._back_off(self._failing, now)
         was_wanted, self.wants_worker = self.wants_worker, is_needed and not self.is_paused(now)
+        if self.wants_worker and not (was_wanted or sets.loading):
+            self._tries.forget_searches()
         if sets.counted:
-            self._last_stop, self.vanished = "", None
+            self._last_stop = ""
         if view.old_claims:
             self._progress_at, self._waits_for = now, "its previous worker is still stopping"
         elif sets.counted or not was_wanted:
             self._progress_at, self._waits_for = now, ""
 
-    def searched(self, free: FreeNodes, now: float) -> None:
+    def narrowed(self, search: RoomSearch) -> RoomSearch:
+        """Returns the search for the next try."""
+        self._try = self._tries.best or Try()
+        return self._try.narrowed(search)
+
+    def accepts(self, free: FreeNodes, now: float) -> bool:
+        """Takes the answer to that search. Returns False if another try is better, or if the round is over."""
+        tries = self._tries
+        self._note_progress(free, now)
+        tries.searched(self._try, free.speed, free.neighbours)
+        if not (free.names or free.is_busy) or (self.is_blocked(now) and not self._try.is_patient):
+            tries.skip(self._try)
+        if tries.best == self._try:
+            return True
+        self._progress_at, self._waits_for = now, ""
+        if tries.best is None and self._failing is not None:
+            self._back_off(self._failing, now)
+        elif tries.best is None:
+            tries.start_over()
+        return False
+
+    def _note_progress(self, free: FreeNodes, now: float) -> None:
         if free.swap:
             self._progress_at, self._waits_for = now, f"in the wait queue: {free.swap}"
         elif not self.is_blocked(now):  # afterwards the text stays, because each change of it is gossiped
@@ -74,24 +103,44 @@ class Waker:
     def is_paused(self, now: float) -> bool:
         return now < max(self._paused_until, self._doubt_until)
 
-    def failed(self, node_id: str | None, now: float) -> None:
+    def exited(self, failure: StartFailure, revision: Revision, now: float) -> None:
+        """Notes a load that has exited. Only the first round goes on after that."""
+        if failure.node_id is not None:
+            self._tries.failed(failure.node_id, failure.neighbours)
+        if failure.node_id is None or self._pause:
+            self._back_off(revision, now)
+        else:
+            self._failing, self.vanished, self._doubt_until, self._progress_at = revision, None, -math.inf, now
+
+    def failed(self, node_id: str | None, revision: Revision, now: float) -> None:
+        """Notes a load that hangs, or a crash soon after the load. Either would cost too much on each further node."""
         if node_id is not None:
-            self.failed_nodes.add(node_id)
+            self._tries.failed(node_id, frozenset())
+        self._back_off(revision, now)
+
+    def _back_off(self, revision: Revision, now: float) -> None:
+        self._failing = None
+        self._tries.end_round()
+        self._round_failed(revision)
         self._pause = min(_LONGEST_PAUSE, 2 * self._pause or _FIRST_PAUSE)
         self._paused_until, self.wants_worker, self.vanished = now + self._pause, False, None
 
     def doubt(self, seen: SeenWorker, now: float) -> None:
         self.vanished, self._doubt_until = seen, now + _CAUSE_SECONDS
 
-    def succeeded(self, node_id: str) -> None:
-        self.failed_nodes.discard(node_id)
+    def loaded(self, worker: Worker) -> None:
+        """Notes a worker that has become ready. The backoff is reset only when it has `succeeded`."""
+        self._tries.loaded(worker.node_id, is_alone=ALONE in worker.labels)
+        self._failing = self.vanished = None
+
+    def succeeded(self) -> None:
         self._pause, self._paused_until = 0, -math.inf
 
     def stopped(self, seen: SeenWorker, why: str) -> None:
         """Notes a worker that its node has stopped, as for an eviction. That is no failure."""
         self._last_stop = f"its worker on {seen.worker.node} {why}"
         if seen.has_served:
-            self.succeeded(seen.worker.node_id)
+            self.succeeded()
 
     def labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
         """A standby of an earlier release goes by the count. So the count is 1 only while there is a worker."""

@@ -20,8 +20,8 @@ def home_lab(login_tree, network, tmp_path):
         pytest.skip("needs openai")
     labs = []
 
-    def home_lab(*names):
-        labs.append(lab := HomeLab(login_tree, network, tmp_path, names))
+    def home_lab(*names, **gpu):
+        labs.append(lab := HomeLab(login_tree, network, tmp_path, names, **gpu))
         lab.power_on(*names)
         lab.desk.shoal("wait", "--members", str(len(names)))
         return lab

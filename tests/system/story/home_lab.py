@@ -35,7 +35,7 @@ kill $!
 class HomeLab:
     """Machines with one GPU each. ann works at the first, her `desk`. Each of her homes has the model and the key."""
 
-    def __init__(self, tree, network, directory, names):
+    def __init__(self, tree, network, directory, names, **gpu):
         self._tree, self._network, self._directory = tree, network, directory
         self.names, self.running, self._power = names, {}, {name: contextlib.ExitStack() for name in names}
         programs = directory / "bin"
@@ -55,7 +55,7 @@ class HomeLab:
         for number, name in enumerate(names):
             network.host(name)
             logins.make_disk(tree, directory / name)
-            fake_nvidia.FakeDriver(directory / name / "nvidia", fake_nvidia.gpu(number))
+            fake_nvidia.FakeDriver(directory / name / "nvidia", fake_nvidia.gpu(number, **gpu))
             tiny_model.write(directory / name / "home/ann/model.gguf")
             (directory / name / "home/ann/key").write_text("secret\n")
 

@@ -31,7 +31,7 @@ def test_models_take_turns_on_one_gpu(home_lab):
     def shows(step):
         return examples.matches(step, lab.ann_types(step.command))
 
-    lab = home_lab("alpha")
+    lab = home_lab("alpha", mb=100)  # the tiny model needs 53 MiB
     lab.install_ollama()
     lab.ann_types("cp model.gguf coder.gguf")
     text = pages.read("docs/guides/serve.md").replace("gpu-box", "alpha")

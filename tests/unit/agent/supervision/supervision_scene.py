@@ -61,9 +61,14 @@ class Scene:
             if search := self.core.search:
                 names = {node: node for node in self.free if node not in search.avoid and search.only in (None, node)}
                 clearable = [node for node in search.clearable if self.is_busy and node in self.suits]
-                orders += self.core.place(FreeNodes(names, "no GPU is free", self.is_busy, clearable), self.now)
+                orders += self.core.place(
+                    self.found(search, FreeNodes(names, "no GPU is free", self.is_busy, clearable)), self.now
+                )
             self.now += STEP
         return self.told(orders)
+
+    def found(self, _search, free):
+        return free
 
     def told(self, orders):
         told = []

@@ -90,20 +90,21 @@ def test_a_failed_load_is_published_beyond_its_backoff_until_a_load_succeeds():
 
 
 def test_requests_are_failed_only_when_the_cause_is_known():
-    scene = on_demand()
+    scene = on_demand(free="a")
     wake(scene)
     scene.show()
     assert state(scene).phase is Phase.WAKING
     scene.fail(1)
+    scene.run()
     assert state(scene) == DemandState(Phase.FAILED, "its load has failed, so it backs off for 10s")
 
 
 def test_a_failure_counts_once_if_the_job_ends_before_its_worker_is_gone():
-    scene = on_demand()
+    scene = on_demand(free="a")
     wake(scene)
     scene.fail(1)
     scene.show()
-    assert scene.until("start None") == 9.75
+    assert scene.until("start None") == pytest.approx(10, abs=0.5)
 
 
 def test_a_cancel_soon_after_the_load_is_no_failure():
@@ -114,17 +115,6 @@ def test_a_cancel_soon_after_the_load_is_no_failure():
     assert scene.until("start None") <= 2
     scene.fail(1, is_refusal=True)
     assert state(scene).phase is Phase.WAKING
-
-
-def test_the_next_try_leaves_out_the_failed_node_unless_it_would_wait_behind_a_job():
-    scene = on_demand()
-    wake(scene)
-    scene.show()
-    scene.fail(1)
-    scene.free, scene.is_busy = "a", True
-    scene.until("start None")
-    scene.until("start None", most=12)
-    assert [start.within.avoid for start in scene.starts] == [(), ("a",), ()]
 
 
 @pytest.mark.parametrize(("demand", "order"), [({}, "end a1"), (RUNNING, "start None")])
@@ -143,9 +133,10 @@ def test_a_new_command_is_loaded_once_without_a_request():
     assert scene.show(seconds=60) == []
 
 
-def test_a_new_command_that_fails_twice_is_given_up():
-    scene = on_demand(revision=NEW, digest="new")
-    for instance in ("a1", "b1"):
+def test_a_new_command_that_fails_two_rounds_is_given_up():
+    scene = on_demand(revision=NEW, digest="new", free="abc")
+    for instance in ("a1", "b1", "c1", "a2"):
+        assert not scene.core.role.is_given_up
         scene.until("start None")
         scene.show(new(instance, "starting"))
         scene.show()

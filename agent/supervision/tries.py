@@ -1,0 +1,122 @@
+"""`Tries`: chooses where an on-demand model is loaded next, after loads that have exited.
+
+A node may just lack the model's file or its engine, and an estimate may be too low for a shared GPU. So a failed load
+says little about the next one. A *round* is the tries between two backoffs; `waking` ends it.
+
+A try seldom names a node. It leaves nodes out, and the wait queue chooses among the others. No I/O, and no clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from .values import CPU_SPEED, GPU_SPEED, RoomSearch
+
+# Limit of the tries in one round that evict. Without it, a wrong command would unload a model on each node.
+_MOST_EVICTIONS = 2
+
+
+class Try(NamedTuple):
+    """The nodes for one load: `only` this one, or any but those to `avoid`.
+
+    `alone`: the worker shares its GPU with no other on-demand worker. `is_patient`: it waits even behind a job.
+    """
+
+    avoid: frozenset[str] = frozenset()
+    only: str | None = None
+    alone: bool = False
+    is_patient: bool = False
+
+    def narrowed(self, search: RoomSearch) -> RoomSearch:
+        avoid, only = self.avoid.union(search.avoid), search.only or self.only
+        if search.only and self.only not in (None, search.only):  # this node is cut off from that one
+            avoid |= {search.only}
+        clearable = tuple(node for node in search.clearable if node not in self.avoid and self.only in (None, node))
+        return search._replace(avoid=tuple(sorted(avoid)), only=only, clearable=clearable, alone=self.alone)
+
+
+class Tries:
+    """The memory of one service's loads. Nodes are named by id. *Neighbours* are the other on-demand workers."""
+
+    def __init__(self) -> None:
+        self._loaded_on: str | None = None
+        self._needs_own_gpu = False
+        self._failed: set[str] = set()
+        """The nodes whose latest load has failed."""
+        self._tried: set[str] = set()
+        """Those that have failed since the model last loaded anywhere."""
+        self._crowded: list[str] = []
+        """Those of the tried nodes on which the model has yet to be tried alone."""
+        self._evictions = 0
+        self._has_tried_alone = False
+        # The rest is what the searches for the coming load have found.
+        self._speeds: dict[Try, int] = {}
+        self._skipped: set[Try] = set()
+        self._neighbours: dict[str, set[str]] = {}
+        self._occupied: frozenset[str] = frozenset()
+        self._is_estimated = self._is_alone = False
+
+    @property
+    def best(self) -> Try | None:
+        """The first of the fastest tries; None if none is left. A try counts as fast until a search says otherwise."""
+        spared = self._occupied if self._evictions >= _MOST_EVICTIONS else frozenset[str]()
+        tries = (each._replace(avoid=each.avoid | spared) for each in self._in_order())
+        left = (each for each in tries if each not in self._skipped)
+        return max(left, key=lambda each: self._speeds.get(each, GPU_SPEED), default=None)
+
+    def _in_order(self) -> Iterator[Try]:
+        alone = self._needs_own_gpu
+        may_return = bool(self._tried) and self._loaded_on not in (None, *self._tried)
+        if may_return:
+            yield Try(only=self._loaded_on, alone=alone)
+        if self._failed != self._tried:
+            yield Try(frozenset(self._failed), alone=alone)
+        yield Try(frozenset(self._tried), alone=alone, is_patient=not self._tried)
+        if not self._has_tried_alone:
+            yield from (Try(only=node_id, alone=True) for node_id in self._crowded)
+        if may_return:  # the model is known to load there, so a wait is better than a backoff
+            yield Try(only=self._loaded_on, alone=alone, is_patient=True)
+
+    def searched(self, asked: Try, speed: int | None, neighbours: Mapping[str, frozenset[str]]) -> None:
+        """Takes the fields of `FreeNodes`. The last search before a load is for the try that is then made."""
+        self._is_estimated, self._is_alone = speed not in (None, CPU_SPEED), asked.alone
+        self._speeds[asked] = GPU_SPEED if speed is None else speed
+        self._occupied = frozenset(neighbours)
+        for node_id, workers in neighbours.items():
+            self._neighbours.setdefault(node_id, set()).update(workers)
+
+    def skip(self, asked: Try) -> None:
+        """Leaves out a try whose nodes do not suit, or are taken by jobs. The first try on all nodes always stays."""
+        if self._tried or not asked.is_patient:
+            self._skipped.add(asked)
+
+    def forget_searches(self) -> None:
+        self._speeds, self._skipped, self._neighbours = {}, set(), {}
+
+    def failed(self, node_id: str, neighbours: frozenset[str]) -> None:
+        """Takes the neighbours that the node still has. Those that have gone since the searches count as evicted."""
+        self._evictions += not self._neighbours.get(node_id, set()) <= neighbours
+        self._has_tried_alone |= self._is_alone
+        if node_id in self._crowded:
+            self._crowded.remove(node_id)
+        if neighbours and self._is_estimated and not self._is_alone:
+            self._crowded.insert(0 if node_id == self._loaded_on else len(self._crowded), node_id)
+        self._failed.add(node_id)
+        self._tried.add(node_id)
+        self.forget_searches()
+
+    def loaded(self, node_id: str, *, is_alone: bool) -> None:
+        self._loaded_on, self._needs_own_gpu = node_id, is_alone
+        self._failed.discard(node_id)
+        self.start_over()
+        self.end_round()
+
+    def end_round(self) -> None:
+        self._evictions, self._has_tried_alone = 0, False
+        self.forget_searches()
+
+    def start_over(self) -> None:
+        """Gives each node another try."""
+        self._tried, self._crowded = set(), []
+        self.forget_searches()

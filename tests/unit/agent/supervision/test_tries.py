@@ -1,0 +1,135 @@
+"""Where the supervisor of an on-demand model tries it after a failed load."""
+
+import pytest
+from shoal.agent.supervision.values import CPU_SPEED, GPU_SPEED, FreeNodes
+from shoal.placement.models.load import Speed
+from supervision_scene import Scene, worker
+
+
+class Lab(Scene):
+    """The wait queue takes the first fastest node of `nodes`. All arguments are letters of nodes.
+
+    A load evicts a neighbour on the `full` nodes, and joins one on the `shared` nodes. `jobs` hold their nodes.
+    """
+
+    def __init__(self, nodes, *, full="", shared="", cpus="", jobs="", is_estimated=True):
+        self.nodes, self.full, self.shared, self.cpus, self.jobs = nodes, full, shared, cpus, jobs
+        self.is_estimated = is_estimated
+        super().__init__(1, idle_seconds=600)
+
+    def _fastest(self, search):
+        allowed = [node for node in self.nodes if node not in search.avoid and search.only in (None, node)]
+        return [node for node in allowed if node not in self.cpus] or allowed
+
+    def found(self, search, _free):
+        nodes = self._fastest(search)
+        speed = GPU_SPEED if set(nodes) - set(self.cpus) else CPU_SPEED
+        neighbours = dict.fromkeys(self.full + self.shared, frozenset(["other"]))
+        return FreeNodes({}, "busy", bool(nodes), speed=speed if self.is_estimated else None, neighbours=neighbours)
+
+    def request(self, loads_on=""):
+        """Returns the nodes tried, in capitals where alone, and a final ! for a backoff, or ? for an endless wait."""
+        self.demand = {}
+        while self.run() or self.label("shoal.phase") == "failed":
+            pass
+        self.demand, tried, until = {"is_used": True, "is_awaited": True}, "", self.now + 100
+        while self.label("shoal.phase") != "failed":
+            if self.now > until:
+                return f"{tried}?"
+            if "start None" not in self.run():
+                continue
+            start = self.starts[-1]
+            if not (node := next((each for each in self._fastest(start.within) if each not in self.jobs), "")):
+                continue
+            alone = {"alone": True} if start.within.alone else {}
+            tried += node.upper() if alone else node
+            if tried[-1] in loads_on:
+                self.show(worker(f"{node}1", **alone))
+                self.demand = {"stops": {f"{node}1": "was evicted"}}
+                self.show()
+                return tried
+            stays = node in self.shared and not alone
+            self.fail(start.number, node_id=node, neighbours=frozenset(["other"] if stays else []))
+        return f"{tried}!"
+
+
+def test_the_speeds_are_those_of_placement():
+    assert (min(Speed), max(Speed)) == (CPU_SPEED, GPU_SPEED)
+
+
+def test_one_request_finds_the_node_with_the_file_and_the_next_goes_there_at_once():
+    lab = Lab("abc")
+    assert [lab.request("c"), lab.request("c")] == ["abc", "c"]
+    assert lab.label("shoal.load_failed") is None
+
+
+def test_the_node_of_the_last_load_is_the_first_other_one():
+    lab = Lab("c")
+    lab.request("c")
+    lab.nodes = "abc"
+    assert lab.request("c") == "ac"
+
+
+def test_two_tries_evict_and_later_rounds_make_one_try_on_untried_nodes_first():
+    lab = Lab("abcde", full="abcd")
+    assert [lab.request() for _ in range(5)] == ["abe!", "c!", "d!", "a!", "b!"]
+
+
+def test_a_gpu_of_its_own_comes_before_the_cpu_and_is_remembered_if_it_helped():
+    lab = Lab("cab", shared="a", cpus="c")
+    assert [lab.request("Ac"), lab.request("Ac")] == ["abA", "A"]
+    lab = Lab("cab", shared="a", cpus="c")
+    assert [lab.request("c"), lab.request("ac")] == ["abAc", "a"]
+
+
+def test_a_round_has_one_try_alone_and_none_for_stated_amounts():
+    lab = Lab("ab", shared="ab")
+    assert [lab.request("B"), lab.request("B")] == ["abA!", "B"]
+    assert Lab("ab", shared="ab", is_estimated=False).request() == "ab!"
+
+
+def test_a_job_on_an_untried_node_does_not_hide_the_failure_or_block_a_repaired_node():
+    lab = Lab("ab", jobs="b")
+    assert [lab.request(), lab.request("a")] == ["a!", "a"]
+
+
+def test_it_waits_behind_a_job_where_it_is_known_to_load():
+    lab = Lab("ab")
+    lab.request("b")
+    lab.jobs = "b"
+    assert (lab.request("b"), lab.label("shoal.phase"), lab.starts[-1].within.only) == ("a?", "blocked", "b")
+
+
+def loading(**labels):
+    scene = Scene(1, idle_seconds=600)
+    scene.demand = {"is_used": True, "is_awaited": True}
+    scene.until("start None")
+    scene.show(worker("a1", "starting", **labels))
+    return scene
+
+
+def test_a_round_whose_client_has_left_ends_as_failed():
+    scene = loading()
+    scene.demand = {}
+    scene.fail(1)
+    assert (scene.show(seconds=60), scene.label("shoal.load_failed")) == ([], True)
+
+
+def test_a_late_result_is_not_blamed_on_the_next_worker():
+    scene = loading()
+    scene.show()
+    scene.until("start None")
+    scene.show(worker("a2", "starting"))
+    scene.fail(1, node_id="a")
+    assert scene.run(60) == []
+
+
+@pytest.mark.parametrize("is_result_first", [True, False])
+def test_a_mistake_in_the_command_is_one_failure_and_is_tried_nowhere_else(is_result_first):
+    scene = loading(mistake="loopback", advice="listens only on loopback")
+    scene.demand["stops"] = {"a1": "was evicted"}
+    if not is_result_first:
+        scene.show()
+    scene.fail(1, node_id="a")
+    assert scene.show(seconds=5) == []
+    assert scene.label("shoal.phase_text") == "its load has failed, so it backs off for 10s"
