@@ -72,3 +72,7 @@ def test_models_take_turns_on_one_gpu(home_lab):
         assert "tiny" in lab.ann_types("ollama --version && ollama list && ollama show tiny")
         assert loaded() == []
         assert "hello" in lab.ann_types("ollama run tiny Hi </dev/null")
+        assert "tiny" in lab.ann_types("ollama ps")
+    lab.desk.eventually(lambda: not loaded(), "the end of the idle time")
+    assert "num_predict" in lab.ann_types("ollama stop tiny && ollama show tiny")
+    assert loaded() == []
