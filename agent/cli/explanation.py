@@ -191,11 +191,13 @@ def _near_misses(report: Answer, limit: int | None) -> list[list[str]]:
 
 def _undetected_tools_advice(miss: Answer) -> str:
     """Names the labels to set for missing tools that no agent looks for. Returns "" if there are none."""
-    from ...capabilities.values.labels import LABELS, tool_label
+    from ...capabilities.probes.software.tools import PRESENT, TOOLS
+    from ...capabilities.values.labels import tool_label
 
+    detected = {tool_label(name) for name in (*PRESENT, *(tool.name for tool in TOOLS))}
     # Agents name the tools only in the text: "only problem: lacks git, blender".
     tools = miss["text"].partition("lacks ")[2].split(", ")
-    undetected = [tool for tool in tools if tool_label(tool) not in LABELS]
+    undetected = [tool for tool in tools if tool_label(tool) not in detected]
     if not undetected:
         return ""
     labels = " ".join(f"{tool_label(tool)}=true" for tool in undetected)

@@ -18,6 +18,7 @@ import attrs
 import trio
 
 from ....capabilities.requirement.requirement import PlacementRequirement
+from ....capabilities.requirement.review import WarningKind, review
 from ....capabilities.values.checks import integer, list_of
 from ....placement.claiming import Part
 from ....placement.explain.wording import reason_text
@@ -246,7 +247,13 @@ def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None,
     if agent.claims.has_unknown_jobs(agent.socket_path):
         return "its agent has started without its claims, and processes of earlier jobs still run"
     situation = Situation(Task(requirement=requirement), now=agent.now(), query=True)
-    return "; ".join(map(reason_text, (*standing_against(here, situation), *terms_against(here, time_s))))
+    reasons = (*standing_against(here, situation), *terms_against(here, time_s))
+    texts = [reason_text(reason) for reason in reasons]
+    if requirement is not None and here.capabilities is not None and any(reason.terms for reason in reasons):
+        # Tables shorten the names of cards, so the refusal gives the whole name.
+        warnings = review(requirement, [here.capabilities])
+        texts += (str(warning) for warning in warnings if warning.kind is WarningKind.NO_SUCH_VALUE)
+    return "; ".join(texts)
 
 
 def _denied(agent: AgentHandle, node: NodeRecord, why: str) -> Answer:

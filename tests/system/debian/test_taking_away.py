@@ -80,6 +80,15 @@ def test_a_running_machine_is_expelled_and_jobs_go_on(boot):
     assert typed(alpha, "ann", "shoal wait --job 1") == "1: done\n"
 
 
+def test_a_removed_machine_stays_out(boot):
+    alpha, beta = boot("alpha", "beta")
+    assert "will rejoin" in beta.typed("shoal drain", "shoal leave 2>&1", "systemctl disable shoal")
+    alpha.eventually(lambda: alpha.shoal("members", "-o", "name") == "alpha\n", "the leave")
+    alpha.typed("shoal forget beta", "shoal keys gen | shoal keys rotate -")
+    beta.typed("systemctl restart shoal", "! shoal wait --members 2 --timeout 15s")
+    assert "beta" not in alpha.shoal("members")
+
+
 def test_nothing_of_a_removed_user_runs_or_comes_back(boot):
     alpha, beta = boot("alpha", "beta")
     for machine in (alpha, beta):

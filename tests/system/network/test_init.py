@@ -231,6 +231,7 @@ def test_a_token_with_only_the_uplink_names_the_private_network_on_both_machines
     assert beta.shoal("init", "--join", token, "--force").endswith("joined, 2 nodes\n")
 
 
+@pytest.mark.long
 def test_a_machine_with_only_a_direct_cable_names_the_network_of_the_cable(machine):
     alpha, beta = machine("alpha"), machine("beta", v4=False)
     beta.run("ip", "address", "add", "169.254.7.7/16", "dev", "eth0", "scope", "link")
@@ -278,7 +279,7 @@ def test_a_change_of_the_key_and_a_restart_revoke_invitations(machine, user):
     start = ("init", "--join", token_in(alpha.shoal("init", "--no-start")))
     assert "needs a running agent" in alpha.shoal("invite", "--expires", "1h", code=5)
     alpha.shoal(*start)
-    assert "sudo" in alpha.shoal("invite", "--expires", "1h", user=user, code=77)
+    assert "sudo" in alpha.shoal("invite", "--expires", "1h", "--config", "/etc/shoal", user=user, code=77)
 
     token = token_in(alpha.shoal("invite", "--expires", "1h"))
     old = json.loads(alpha.shoal("keys", "-o", "json"))["in_use"]

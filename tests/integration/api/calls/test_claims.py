@@ -30,6 +30,15 @@ def gpus(backend):
     return backend
 
 
+@pytest.mark.parametrize(("shown", "whole"), [("RTX 3080 Ti", "geforce-rtx-3080-ti"), ("RTX 3080", "geforce-rtx-3080")])
+async def test_the_refusal_of_a_shortened_card_name_gives_the_whole_name(answer, backend, shown, whole):
+    here = backend.view.get(N1)
+    cards = [DeviceGroup(kind="gpu", model=model) for model in ("geforce-rtx-3080-ti", "geforce-rtx-3080")]
+    backend.view = backend.view.replace(attrs.evolve(here, capabilities=attrs.evolve(here.capabilities, devices=cards)))
+    assert f"'{whole}'" in (await answer("claim", claim_id="a", gpus=1, requirement=f'gpu[model="{shown}"]'))["reason"]
+    assert (await answer("claim", claim_id="a", gpus=1, requirement=f"gpu[model={whole}]"))["granted"]
+
+
 async def test_a_claim_takes_what_it_names_until_it_is_released(answer, gpus):
     gpus.other_answers = {"claims": []}
     granted = await answer("claim", claim_id="a", memory_mb=1000, gpus=1, ttl_s=60)
