@@ -58,6 +58,11 @@ def revision_after(service: Service, view: WorkersView, *, restart: bool, stored
     return Revision(number, service.digest, number if restart else 0, is_trial=restart or not is_proven)
 
 
+def _knows(supervisor: Worker, feature: str) -> bool:
+    release = text_label(supervisor.labels, VERSION)
+    return bool(release) and not lacks(release, feature)
+
+
 def _stands_by(acting_node: str) -> str:
     return f"stands by: the supervisor on {acting_node} is active"
 
@@ -78,6 +83,8 @@ class Role:
         """The node of a supervisor that knows no moves, and would end a move's new worker as a surplus."""
         self.all_know_successors: bool = False
         """All supervisors stop a replaced actor first. With two orders, both it and its successor could be stopped."""
+        self.all_know_patience: bool = False
+        """All supervisors rank a busy actor like one that serves, when they choose a surplus."""
         self.stops_first: bool = service.stop_first
         """A standby also takes this from the acting supervisor, and keeps it after a takeover."""
         self._given_up: set[tuple[int, str]] = set()
@@ -120,8 +127,8 @@ class Role:
         for each in supervisors:
             if STOP_FIRST in each.labels:
                 continue
-            release, risk = text_label(each.labels, VERSION), "may start a successor before the old worker has stopped"
-            if not release or lacks(release, "stop_first"):
+            risk = "may start a successor before the old worker has stopped"
+            if not _knows(each, "stop_first"):
                 text = f"the supervisor on {each.node} has an older release, and {risk}; upgrade and restart it"
             elif each is acting:
                 text = f"the active supervisor on {each.node} {risk}; give it --stop-first too"
@@ -148,8 +155,8 @@ class Role:
         supervisors = sorted(view.supervisors, key=seniority)
         self._remember(supervisors)
         self.older_release_on = next((each.node for each in supervisors if MOVES not in each.labels), "")
-        releases = (text_label(each.labels, VERSION) for each in supervisors)
-        self.all_know_successors = all(release and not lacks(release, "succession") for release in releases)
+        self.all_know_successors = all(_knows(each, "succession") for each in supervisors)
+        self.all_know_patience = all(_knows(each, "patience") for each in supervisors)
         if self.is_given_up:
             return
         known = [Revision.of(each) for each in (*supervisors, *view.workers)]

@@ -22,6 +22,7 @@ FEATURES = {
     "graceful": ("0.8.0", "a grace period for the holder of a claim"),
     "succession": ("0.8.0", "stopping a replaced actor first"),
     "idle": ("0.8.0", "--idle"),
+    "patience": ("0.9.0", "sparing a silent actor within its health_time"),
     "stop_first": ("0.9.0", "--stop-first"),
 }
 _RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")

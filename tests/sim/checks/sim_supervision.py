@@ -112,6 +112,8 @@ class World:
     Supervisors sleep as long as they ask for, unless `sleeps` is false.
     """
 
+    health_seconds = SILENCE_ENDS
+
     def __init__(
         self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5), drain_seconds=1.5, limit=math.inf,
         without_gpu=(), is_off=False, sleeps=True,
@@ -134,10 +136,13 @@ class World:
     def after(self, seconds, action):
         self._later.append((self.now + seconds, action))
 
+    def _service(self, digest):
+        return Service("w", self.count, digest, self.start_seconds)
+
     def start_supervisor(self, machine):
         if machine.supervises and machine.has_power and machine.supervision is None:
             me = f"s{next(self._numbers)}"
-            machine.lines = machine.lines or [(Service("w", self.count, "first", self.start_seconds), None)]
+            machine.lines = machine.lines or [(self._service("first"), None)]
             machine.supervision = Supervision(me, *machine.lines[-1])
             labels = machine.supervision.labels(self.now)
             machine.entry = self._worker(machine, me, "ready", self._stamp(machine), labels)
@@ -149,7 +154,7 @@ class World:
 
     def install(self, machine, digest, *, restart=False):
         """Updates as `--install` does. The workers of a digest that begins with "broken" fail everywhere."""
-        service, stored = Service("w", self.count, digest, self.start_seconds), machine.lines[-1][1]
+        service, stored = self._service(digest), machine.lines[-1][1]
         revision = revision_after(service, self._view(machine), restart=restart, stored=stored)
         self.log.append(f"{self.now:7.2f} INSTALL {revision} on {machine.name}")
         machine.lines = [*machine.lines, (service, revision)] if revision.is_trial else [(service, revision)]
@@ -241,7 +246,7 @@ class World:
 
     def _health(self, process):
         silence = self.now - process.silent_since
-        return OVERDUE if silence >= SILENCE_ENDS else SILENT if silence >= SILENCE_SHOWS else ""
+        return OVERDUE if silence >= self.health_seconds else SILENT if silence >= SILENCE_SHOWS else ""
 
     def _keep(self, machine):
         """Does what keepers do. They leave an overdue worker to a supervisor while no other is ready."""
@@ -372,7 +377,7 @@ class World:
                 )
                 if node.is_broken or labels[DIGEST].startswith("broken"):
                     process.ready_at, process.ends_at = float("inf"), self.now + 1
-                node.processes.append(process)
+                self._launch(node, process)
                 del machine.starts[start.number]
                 self.after(5, partial(self._hear_of_end, machine, machine.supervision, start, node, process))
                 return
@@ -383,6 +388,9 @@ class World:
                 machine,
                 machine.supervision.start_failed(start.number, StartFailure("no claim", is_refusal=True), self.now),
             )
+
+    def _launch(self, node, process):
+        node.processes.append(process)
 
     def _hear_of_end(self, machine, core, start, node, process):
         """A start follows its job, so the supervisor also hears of a worker that was never in its view."""
@@ -434,7 +442,7 @@ def random_faults(world, number, kinds=FAULTS):
     for _ in range(number):
         machine, seconds = chance.choice(world.machines), chance.choice((1, 5, 12, 40)) * chance.uniform(0.5, 1.5)
         kind = chance.choice(kinds)
-        world.log.append(f"{world.now:7.2f} FAULT {kind} {machine.name} for {seconds:.1f} s")
+        world.log.append(f"{world.now:7.2f} FAULT {getattr(kind, '__name__', kind)} {machine.name} for {seconds:.1f} s")
         if kind == "power":
             world.power_off(machine)
             world.after(seconds, lambda machine=machine: world.power_on(machine))
@@ -460,6 +468,9 @@ def random_faults(world, number, kinds=FAULTS):
         elif kind == "update":
             if able := [each for each in world.machines if each.supervision and each.has_agent]:
                 world.install(chance.choice(able), chance.choice(("good", "good", "broken")) + str(len(world.log)))
+        elif callable(kind):
+            kind()
+            seconds = 0
         else:
             world.drain(machine)
             world.after(seconds, lambda machine=machine: setattr(machine, "draining", False))

@@ -224,6 +224,10 @@ class Cluster:
         raise NoMatch("no such claim")
 
     def _claims(self, arguments):
+        if "all" in arguments:
+            held = [(claim_id, node) for claim_id, (node, until) in self.holding.items() if self.clock.now < until]
+            row = {"worker": "web", "user": "ann", "cancelled": True}
+            return {"claims": [row | {"claim_id": it, "node_id": f"id-{node}", "name": node} for it, node in held]}
         node, until = self.holding.get(arguments["claim_id"], ("", 0))
         row = {**arguments, "node_id": arguments["node"], "stopping": self.stop_reason}
         return {"claims": [row] if self.clock.now < until and arguments["node"] == f"id-{node}" else []}

@@ -285,3 +285,12 @@ def test_a_standby_with_an_old_command_is_not_advised_to_undo_the_update(revisio
     scene.run(5)
     stands_by = "this command is outdated by revision 2, so it stands by: the supervisor on z is active"
     assert scene.warnings == [f"{stands_by}; install the newer command here{more}"]
+
+
+@pytest.mark.parametrize(("standby", "stopped"), [("0.9.0", "c1"), ("0.8.0", "a1")])
+def test_a_new_actor_in_a_long_message_outlasts_an_outdated_one_if_all_supervisors_agree(standby, stopped):
+    both = [supervisor("me", 1, 2, revision=1, digest="new", version="0.9.0"), supervisor("d", 2, 2, version=standby)]
+    scene = Scene(2, new("a1"), worker("c1"), free="b", revision=NEW, digest="new", supervisors=both)
+    scene.until("start b")
+    busy = worker("a1", "starting", revision=1, digest="new", served=True, health="silent", patient=True)
+    assert scene.show(busy, new("b1"), worker("c1"), seconds=13)[:2] == ["withdraw 1", f"end {stopped}"]

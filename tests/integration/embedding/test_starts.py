@@ -1,0 +1,127 @@
+"""A supervisor's `start` that is withdrawn, or whose actor fails or stops slowly, with a real agent."""
+
+import asyncio
+import time
+
+import pytest
+import trio
+from shoal.agent import AgentThread, Client, Config, NotReserved, aio, open_local_agent
+
+from tests.deadlines import PATIENCE
+
+
+@pytest.fixture
+def shoal(tmp_path, monkeypatch):
+    """A client of a node with two GPUs."""
+    monkeypatch.setenv("SHOAL_API_SOCKET", path := str(tmp_path / "s"))
+    labels = {"ram_mb": 65536, "cpu_count": 8, "gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24576}
+    settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": path, "group": "no-such-group"}}
+    with AgentThread(Config.of(settings | {"detect": {"enabled": False}, "labels": labels})), Client() as client:
+        yield client
+
+
+def until(holds):
+    ends = time.monotonic() + PATIENCE
+    while not holds():
+        assert time.monotonic() < ends
+        time.sleep(0.02)
+
+
+def await_waiters(shoal, *notes):
+    until(lambda: sorted(row["note"] for row in shoal.call("claims", {"own": True})["waiters"]) == [*notes])
+
+
+def withdraw(shoal, before, after):
+    """Another worker takes the place of the start. `before` and `after`: the notes of the waiting requests."""
+    await_waiters(shoal, *before)
+    with shoal.hold("other", cpus=1), shoal.published("echo", "other", "here", claim_id="other"):
+        await_waiters(shoal, *after)
+
+
+def test_a_withdrawn_blocking_start_leaves_the_wait_queue_without_a_failure(shoal):
+    def start(publish, **wanted):
+        try:
+            with shoal.reserve(wait=True, note="first", **wanted):
+                pass
+        except NotReserved as error:
+            verdicts.append(error.verdict)
+            raise
+
+    verdicts, lines = [], []
+    with shoal.hold("all", gpus=2), shoal.supervise("echo", count=1, start=start, gpus=1, report=lines.append):
+        withdraw(shoal, ["first"], [])
+        until(lambda: verdicts)
+    assert verdicts[0] == "cancelled"
+    assert not any("failed" in line for line in lines)
+
+
+@pytest.mark.parametrize("library", [asyncio, trio])
+def test_a_withdrawal_spares_later_calls_and_spawned_tasks(shoal, library):
+    async def scene(client, spawn, in_thread):
+        async def wait(note):
+            async with client.reserve(wait=True, gpus=1, note=note):
+                granted.add(note)
+
+        async def start(**_):
+            if not started:
+                started.append(spawn(wait, "spawned"))
+                with pytest.raises(NotReserved):
+                    await wait("first")
+                await wait("later")
+
+        async with client.supervise("echo", count=1, start=start, gpus=1):
+            await in_thread(withdraw, shoal, ["first", "spawned"], ["later", "spawned"])
+            shoal.release("all")
+            await in_thread(until, lambda: len(granted) == 2)
+
+    async def in_asyncio():
+        async with aio.Client() as client:
+            await scene(client, lambda work, note: asyncio.create_task(work(note)), asyncio.to_thread)
+
+    async def in_trio():
+        async with open_local_agent() as client, trio.open_nursery() as nursery:
+            await scene(client, nursery.start_soon, trio.to_thread.run_sync)
+
+    granted, started = set(), []
+    shoal.claim("all", gpus=2, ttl_s=600)
+    trio.run(in_trio) if library is trio else asyncio.run(in_asyncio())
+    assert granted == {"later", "spawned"}
+
+
+def test_an_actor_that_runs_inside_its_start_may_wait_for_more_claims(shoal):
+    def start(publish, node, require, **amounts):
+        with (
+            shoal.hold("own", **amounts),
+            shoal.published(publish, "one", "here", claim_id="own"),
+            shoal.reserve(gpus=1, wait=True, on_wait=lambda text, _: reports.append(text)) as claim,
+        ):
+            granted.append(claim)
+
+    reports, granted = [], []
+    with shoal.hold("all", gpus=2), shoal.supervise("echo", count=1, start=start, cpus=1) as supervisor:
+        supervisor.wait(PATIENCE)
+        reports.clear()
+        until(lambda: reports)
+    until(lambda: granted)
+
+
+def test_a_claim_that_was_handed_over_and_ends_without_a_worker_is_a_failed_start(shoal):
+    def start(publish, **wanted):
+        with shoal.reserve(handover="s" * 32, **wanted) as claim, shoal.keep([claim], handover="s" * 32):
+            pass
+
+    lines = []
+    with shoal.supervise("echo", count=1, start=start, gpus=1, report=lines.append):
+        until(lambda: any("ended before a worker appeared" in line for line in lines))
+
+
+def test_with_stop_first_a_new_supervisor_waits_for_the_last_save(shoal):
+    lines, starts = [], []
+    with shoal.reserve(gpus=1, grace=600) as claim, shoal.published("echo", "old", "here", claim_id=claim.claim_id):
+        shoal.cancel(claim.claim_id)
+        options = {"start": lambda **given: starts.append(given), "report": lines.append, "stop_first": True}
+        with shoal.supervise("echo", count=1, gpus=1, **options):
+            until(lambda: any(f"waits for the claim {claim.claim_id}" in line for line in lines))
+            assert not starts
+            shoal.release(claim.claim_id)
+            until(lambda: starts)

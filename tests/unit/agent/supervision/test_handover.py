@@ -1,0 +1,57 @@
+"""Starts that hand their claim to an actor, which publishes nothing while it loads. In virtual time."""
+
+import math
+
+from shoal.agent.client.start_claims import note_claims
+from shoal.agent.errors import TryAgain
+
+FAILED = "ended before a worker appeared"
+
+
+def hand_over(cluster, claim_id, node, seconds):
+    cluster.holding[claim_id] = node, cluster.clock.now + seconds
+    note_claims([{"claim_id": claim_id, "node_id": f"id-{node}", "name": node}], is_handover=True)
+
+
+def test_a_start_has_failed_when_all_its_claims_have_ended_and_is_retried_with_backoff(cluster, clock):
+    def start(node, **_):
+        times.append(clock.now)
+        hand_over(cluster, "short", node, 1)
+        hand_over(cluster, "long", node, 20)
+
+    times = []
+    with cluster.supervise(start=start, node="a"):
+        clock.sleep(75)
+    assert [int(each - times[0]) for each in times] == [0, 21, 43, 67]
+    assert cluster.await_line(FAILED).startswith("warning: the start on a has failed: the claim on a")
+
+
+def test_an_unanswered_query_is_no_failure(cluster, clock):
+    cluster.errors["call claims"] = TryAgain("a does not answer")
+    with cluster.supervise(start=lambda node, **_: hand_over(cluster, "c", node, 1)):
+        clock.sleep(60)
+        assert not any(FAILED in line for line in cluster.lines)
+        cluster.errors.clear()
+        cluster.await_line(FAILED, 2)
+
+
+def test_a_failed_load_is_noticed_after_a_later_start_on_its_node_has_succeeded(cluster, clock):
+    def start(node, **_):
+        claim_id, seconds = next(claims)
+        hand_over(cluster, claim_id, node, seconds)
+        if seconds == math.inf:
+            cluster.add_worker(node)
+
+    claims, cluster.nodes["a"].slots = iter([("doomed", 20), ("a1", math.inf), ("a2", math.inf)]), 9
+    with cluster.supervise(2, start=start, node="a") as supervisor:
+        assert len(supervisor.wait(30)) == 2
+
+
+def test_an_update_that_has_stopped_the_old_actor_outlasts_a_long_load(cluster):
+    def start(node, labels, **_):
+        hand_over(cluster, "a2", node, math.inf)
+        cluster.after(120, lambda: cluster.add_worker(node, labels=labels))
+
+    cluster.add_worker("a")
+    with cluster.supervise(start=start, version=2, update=True, stop_first=True) as supervisor:
+        assert [worker.instance for worker in supervisor.wait(150)] == ["a2"]

@@ -1,0 +1,105 @@
+"""A supervisor with `stop_first`, in virtual time. Its actors need 50 s to stop."""
+
+import pytest
+from shoal.agent.errors import TryAgain
+from supervision_scene import Scene, sick, supervisor, worker
+
+RETIRING = [worker("a1", "draining"), worker("a1", trouble="gpu"), worker("a1", trouble="time"), sick("a1", "silent")]
+
+
+def cancel(cluster):
+    cluster.drain_seconds = 50
+    cluster.call("cancel", {"claim_id": "a1", "node": "id-a"})
+
+
+@pytest.fixture
+def stopping(cluster, clock):
+    """The only worker has just been cancelled."""
+    cluster.add_worker("a")
+    with cluster.supervise(stop_first=True):
+        clock.sleep(11)
+        cancel(cluster)
+        clock.sleep(1)
+        yield cluster
+
+
+def assert_start_after(seconds, cluster):
+    cluster.clock.sleep(seconds - 1)
+    assert not cluster.starts
+    cluster.clock.sleep(2)
+    assert len(cluster.starts) == 1
+
+
+def test_the_successor_waits_for_the_old_claim_beside_free_capacity(stopping):
+    assert_start_after(49, stopping)
+    assert sum("waits for the claim a1 on a" in line for line in stopping.lines) == 1
+
+
+def test_a_silent_node_is_awaited_through_a_restart_and_until_it_is_dead(stopping, clock):
+    stopping.errors["call claims"] = TryAgain("a does not answer")
+    for state, seconds in (("left", 5), ("alive", 100), ("dead", 0)):
+        stopping.nodes["a"].state = state
+        clock.sleep(seconds)
+    assert_start_after(10, stopping)
+
+
+def test_a_worker_that_dies_with_its_node_is_replaced_at_once(cluster, clock):
+    cluster.add_worker("b")
+    with cluster.supervise(stop_first=True):
+        clock.sleep(11)
+        cluster.errors["call claims"], cluster.nodes["b"].state = TryAgain("b does not answer"), "dead"
+        cluster.remove("b1")
+        clock.sleep(0.5)
+        assert cluster.instances() == ["a1"]
+
+
+def test_a_new_supervisor_waits_for_a_worker_that_it_has_never_seen(cluster):
+    cluster.add_worker("a")
+    cancel(cluster)
+    with cluster.supervise(stop_first=True):
+        assert_start_after(50, cluster)
+
+
+@pytest.mark.parametrize(("takes_over", "seconds"), [(True, 50), (False, 80)])
+def test_a_standby_without_the_option_waits_too(cluster, clock, takes_over, seconds):
+    cluster.add_worker("a")
+    cluster.add_supervisor("b", {"count": 1, "shoal.revision": 0, "shoal.stop_first": True})
+    with cluster.supervise():
+        clock.sleep(11)
+        cancel(cluster)
+        if takes_over:
+            del cluster.supervisors[0]
+        assert_start_after(seconds, cluster)
+
+
+@pytest.mark.parametrize("old", RETIRING)
+def test_a_worker_is_stopped_only_when_its_successor_has_room(old):
+    scene = Scene(1, old, free="", is_busy=True, stop_first=True)
+    assert (scene.run(60), scene.said("must run on")) == ([], 1)
+    scene.free = "b"
+    assert scene.run(5) == ["end a1"]
+    assert scene.show() == ["start b"]
+
+
+def test_the_next_worker_is_stopped_when_the_previous_successor_serves():
+    first, second = worker("a2", "draining"), worker("a1", "draining")
+    scene = Scene(2, first, second, free="b", stop_first=True)
+    assert scene.run(8) == ["end a2"]
+    assert scene.show(second, seconds=20) == ["start b"]
+    assert scene.show(second, worker("b1", "starting"), seconds=60) == ["withdraw 1"]
+    assert scene.show(second, worker("b1"), seconds=5) == ["end a1"]
+
+
+@pytest.mark.parametrize(
+    ("other", "words"),
+    [
+        (supervisor("b", 9, 1, version="0.8.0"), "the supervisor on b has an older release"),
+        (supervisor("b", 9, 1), "the supervisor on b has an older release"),
+        (supervisor("b", 1, 1, version="0.9.0"), "give it --stop-first too"),
+        (supervisor("b", 9, 1, version="0.9.0"), None),
+    ],
+)
+def test_a_supervisor_that_would_not_wait_is_named_once(other, words):
+    scene = Scene(1, worker("a1"), supervisors=[supervisor("me", 5, 1, stop_first=True), other], stop_first=True)
+    scene.run(5)
+    assert [words in line for line in scene.warnings] == ([True] if words else [])
