@@ -1,4 +1,4 @@
-"""The simulated cluster with actors as its workers. They load slowly, fail, think for minutes, and save as they stop."""
+"""The simulated cluster with actors, which load slowly, fail, think for minutes, and save as they stop."""
 
 import dataclasses
 import math
