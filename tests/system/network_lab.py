@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 PORT = 7931
@@ -112,6 +113,17 @@ class Network:
     def lose(self, share):
         """Drops this share of all TCP and UDP packets at random, until the next change."""
         self.drop_where(LOSSES.format(permille=round(share * 1000)))
+
+    @contextlib.contextmanager
+    def delayed(self, one, other, seconds):
+        """Connects two hosts only to each other, by a link with this delay in each direction."""
+        self._ip(self.switch, *(f"link set {name} nomaster" for name in (one, other)))
+        line = sys.executable, Path(__file__).with_name("delay_line.py"), str(seconds), one, other
+        try:
+            with subprocess.Popen([*self._at_switch, *line], stdin=subprocess.PIPE):
+                yield
+        finally:
+            self._ip(self.switch, *(f"link set {name} master bridge0" for name in (one, other)))
 
     def cut(self, some, others):
         """Drops all packets between these hosts, given by name."""

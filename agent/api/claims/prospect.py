@@ -22,6 +22,8 @@ class Prospect(NamedTuple):
     """True if it waits only for on-demand workers."""
     eviction: str = ""
     """A node's words on the on-demand workers that it is going to evict, unless other room comes first."""
+    behind: str = ""
+    """For an on-demand worker, the jobs in its way and their node."""
 
     @classmethod
     def of(cls, lines: Sequence[NodeLine], layout: Layout, now: float) -> Prospect | None:
@@ -43,7 +45,9 @@ class Prospect(NamedTuple):
             first = min(swaps, key=lambda line: (line.standing.ahead, line.node_id not in layout)).standing
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
         # The reservation may rest on a guess about another node. The waiter takes whichever has room first.
-        return min(heard.values())._replace(eviction=evicting.reason if evicting else "")
+        reserved_first = sorted(lines, key=lambda line: line.node_id not in layout)
+        jobs = (f"{line.standing.behind} on {line.part.node.name}" for line in reserved_first if line.standing.behind)
+        return min(heard.values())._replace(eviction=evicting.reason if evicting else "", behind=next(jobs, ""))
 
     @property
     def starts_within_s(self) -> float | None:
@@ -67,4 +71,7 @@ def prospect_fields(prospect: Prospect | None) -> dict[str, Any]:
     """Returns the fields of a waiter's row."""
     if prospect is None:
         return {"starts_within_s": None, "prospect": None, "evicts": False}
-    return {"starts_within_s": prospect.starts_within_s, "prospect": str(prospect), "evicts": prospect.is_swap}
+    fields = {"starts_within_s": prospect.starts_within_s, "prospect": str(prospect), "evicts": prospect.is_swap}
+    if prospect.behind:
+        fields["behind"] = prospect.behind
+    return fields

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import attrs
 
+from ....capabilities.values.phrases import and_more
 from ....placement.resources.binding import Binding
 from ....placement.resources.demand import GPUS, WHOLE, Demand
 from ....placement.resources.fit import Shortage, copies_that_fit, fit
@@ -32,7 +33,7 @@ from ....placement.resources.wording import shortage_text
 from .books import Books, pools_of
 from .claim import Claim, ClaimRequest
 from .eviction import Obstacle, Swap, patience_text
-from .forecast import RunTimes, TimedAmounts, end_of, forecast, room_of, with_room, without_foreign_use
+from .forecast import RunTimes, TimedAmounts, end_of, forecast, freed, room_of, with_room, without_foreign_use
 from .ledger import wanted_by
 from .services import Services, Vacancy
 from .tickets import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
@@ -44,7 +45,7 @@ _MAX_RESERVATIONS = 16
 _PATIENCE_SECONDS = 30.0
 # Limit in seconds of the time for which a turn is taken to occupy the node, if its work has no shorter limit.
 _TURN_GUESS_SECONDS = 3600.0
-# Limit of the workers that a reason names.
+# Limit of the workers or jobs that a reason names.
 _WORKERS_NAMED = 4
 # The waiters of release 0.2 compare a reason with these words.
 _KEPT_FOR_OLDER = "what is free is kept for an older waiter"
@@ -315,6 +316,7 @@ class LinePlan:
             is_swap=swap is not None,
             unused_s=0.0 if swap is None else swap.unused_s(now),
             may_evict=bool(eviction),
+            behind=self._jobs_in_the_way(ticket, position),
         )
 
     def _latest_start(self, ticket: Ticket) -> float:
@@ -334,6 +336,21 @@ class LinePlan:
         position = self.position(ticket)
         later = self._swap(ticket, position, self._obstacles(ticket, position, as_worker=True))
         return patience_text(later) if later is not None and later.obstacles else ""
+
+    def _jobs_in_the_way(self, ticket: Ticket, position: Position) -> str:
+        """Names the jobs that an on-demand worker would still wait for after all evictions."""
+        if not ticket.request.idle_limit_s:
+            return ""
+        jobs: list[Obstacle] = []
+        for claim in filter(self._is_passing, self._running.claims.values()):
+            name = f"job {claim.job}" if claim.job else f"the claim {claim.claim_id}"
+            end, text = end_of(claim, self._node.devices, self.now), f"{name} of {claim.user or claim.uid}"
+            jobs.append(Obstacle(end.at, self.now, end.amounts, text, is_evictable=False))
+        evictable = (each.amounts for each in self._obstacles(ticket, position))
+        stock = reduce(freed, evictable, position.stock_until(math.inf))
+        if (needed := Swap.of(stock, jobs, lambda left: self.fits(left, ticket.request, 1))) is None:
+            return ""
+        return and_more([each.text for each in needed.obstacles[:_WORKERS_NAMED]], len(needed.obstacles))
 
     def _reason(self, ticket: Ticket, room: int) -> str:
         demand, binding = self._wanted(ticket.request)

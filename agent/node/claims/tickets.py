@@ -80,6 +80,7 @@ class Standing(NamedTuple):
     `latest`: the seconds after which time limits alone have made room for the ticket, if nobody else took it.
     `is_swap`: only on-demand workers are in its way. `unused_s`: the seconds since those had a request.
     `may_evict`: evictions would make room, now or once the workers have been unused for long enough.
+    `behind`: for an on-demand worker, the jobs that must end before it fits, in words.
     """
 
     room: int = 0
@@ -92,6 +93,7 @@ class Standing(NamedTuple):
     is_swap: bool = False
     unused_s: float = 0.0
     may_evict: bool = False
+    behind: str = ""
 
     def to_plain(self) -> list[Any]:
         return [_plain(field) for field in self]
@@ -153,4 +155,5 @@ standing_from_plain: Check = _row(
     is_swap=flag,
     unused_s=_LIMIT,
     may_evict=flag,
+    behind=text(_TEXT_BYTES, empty=True),
 )

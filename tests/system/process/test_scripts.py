@@ -34,6 +34,7 @@ SMALL = {
     "idle_agent.py": None,  # it needs the last release, and minutes
     "jobs/exec_start.py": ["1"],
     "jobs/failover.py": None,
+    "jobs/keeper_cpu.py": None,  # it needs the last release, and minutes
     "jobs/submitit_map.py": ["--calls", "2"],
     "jobs/sweep.py": ["--tasks", "6", "--backlog", "200", "--idle", "1"],
     "joining.py": None,  # it needs root

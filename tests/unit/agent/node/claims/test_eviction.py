@@ -178,3 +178,12 @@ def test_no_room_is_kept_for_an_evicted_worker_and_its_idle_time_is_stored():
     assert Claim.from_plain(claim.to_plain()).idle_limit_s == 600
     box.ledger.release("a")
     assert box.wait(20, name="").room == 1
+
+
+def test_waking_workers_are_told_only_the_jobs_in_their_way():
+    box = Box()
+    box.load("unused", 8)
+    for job, demand in (("6", Demand(cpus_milli=1000)), ("7", Demand(gpu_memory_mb=10240))):
+        box.line.grant([attrs.evolve(request("", 1), claim_id=job, job=job, demand=demand)], box.now)
+        box.stops(1)
+    assert [box.wait(20, name).behind for name in ("first", "second", "")] == ["job 7 of ann", "job 7 of ann", ""]

@@ -1,0 +1,94 @@
+"""On-demand workers on another host than their proxy: behind a slow link, or listening only on loopback."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+from network_lab import Network
+
+pytestmark = [pytest.mark.root, pytest.mark.needs("ip", "nft"), pytest.mark.long]
+
+# After SIGTERM its port stays open for a second, as that of an engine that unloads its model.
+ENGINE = """
+import http.server, os, signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(1), os._exit(0)))
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.send_response(200)
+        self.end_headers()
+http.server.ThreadingHTTPServer((sys.argv[1], int(sys.argv[2])), Handler).serve_forever()
+"""
+# The beginning of each program on `home`. The proxy never resends a POST to /run.
+PRELUDE = f"""
+import contextlib, json, sys, time, urllib.error, urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from shoal.agent import Client, open_proxy, supervise
+stack, pool, away = contextlib.ExitStack(), ThreadPoolExecutor(16), Client(sys.argv[1])
+def serve(hosts, **amounts):
+    global url
+    for name, host in hosts.items():
+        command = [sys.executable, "-Sc", {ENGINE!r}, host, "{{port}}"]
+        stack.enter_context(supervise(name, idle="1h", node="away", command=command, **amounts))
+    url = stack.enter_context(open_proxy(*hosts, listen=0, wait=120)).url
+def ask(name, after=0):
+    time.sleep(after)
+    try:
+        return urllib.request.urlopen(f"{{url}}/{{name}}/run", b"").status
+    except urllib.error.HTTPError as error:
+        return error.read().decode()
+def until(condition):
+    while not condition():
+        time.sleep(0.2)
+"""
+
+
+@pytest.fixture
+def hosts(make_lab):
+    """Yields the network, the lab, and a function that runs a program on `home` and returns its `result`."""
+    with Network() as network, make_lab([network.host("home"), network.host("away")]) as lab:
+        ssh = lab.directory / "ssh"
+        ssh.write_text(ssh.read_text().replace("exec env", f"exec {' '.join(lab.away.within)} env"))
+
+        def run(program):
+            code = f"{PRELUDE}{program}\nstack.close(); print(json.dumps(result))"
+            line = [*lab.home.within, sys.executable, "-c", code, lab.away.socket]
+            return json.loads(subprocess.check_output(line, env=lab.variables, cwd=lab.directory).splitlines()[-1])
+
+        yield network, lab, run
+        lab.run("--all", command="cancel")
+
+
+def test_requests_that_race_with_the_stop_of_unused_workers_are_answered_over_a_slow_link(hosts):
+    network, _, run = hosts
+    program = """
+names = "abcdefgh"
+serve(dict.fromkeys(names, ""), cpus=1)
+result = list(pool.map(ask, names))
+until(lambda: not away.workers().notes)
+requests = []
+for number, name in enumerate(names):  # from 0.1 s before its worker's stop to 0.32 s after
+    claim_id = away.workers(name)[0].claim_id
+    requests.append(pool.submit(ask, name, after=0.06 * number))
+    time.sleep(0.1)
+    away.cancel(claim_id)
+    time.sleep(0.4)
+result += [each.result() for each in requests]
+"""
+    with network.delayed("home", "away", 0.2):
+        assert run(program) == [200] * 16
+
+
+def test_a_worker_on_loopback_gives_way_and_its_request_and_job_get_the_advice(hosts):
+    _, lab, run = hosts
+    sound, broken = run("""
+serve({"broken": "127.0.0.1", "sound": ""}, gpus=2)
+held = pool.submit(ask, "broken")
+until(lambda: away.workers("broken"))
+result = ask("sound"), held.result()
+""")
+    assert sound == 200
+    assert "--host 0.0.0.0" in broken
+    (job,) = json.loads(lab.run("1", "-o", "json", command="jobs")[1])["jobs"]
+    assert job["state"] == "failed"
+    assert "listens only on loopback" in job["reason"]
