@@ -18,18 +18,22 @@ from ..values import Plain
 # margin at any time; and a change below the noise is no change.
 _PLENTIFUL, _MARGIN, _NOISE = 0.25, 0.02, 0.002
 # Seconds without growth after which a job may keep its memory. Some nodes never have plenty.
-_STEADY_SECONDS = 600.0
+_HELD_SECONDS = 600.0
 _HIGHEST_SCORE = 1000
 # The least seconds between two regular measurements. The kernel's own peak covers only the largest single process.
 MEASURE_SECONDS = 2.0
-# The part of a core that regular measurements may use, and early ones again. A large job has long page tables to read.
-_CPU_BUDGET = 0.01
+# The parts of a core for measuring a job that changes, and a steady one. A large job has long page tables to read.
+_CPU_BUDGET, _STEADY_CPU_BUDGET = 0.01, 0.0005
+# A job is steady while its size changes by less than this part. It is still measured after the given seconds.
+_CHANGE, _LONGEST_SECONDS = 0.01, 120.0
 # A job is measured early when this part of the available memory has gone.
 _DROP = 1 / 3
 # Early measurements that may exceed the budget in a row. This many drops lead from an empty node to a full one.
 _BURST = 15
-# The fastest allocation that polling is meant to follow, and the shortest pause that is worth its CPU time.
-_MB_PER_SECOND, _SHORTEST_POLL_SECONDS = 2500, 0.2
+# The fastest allocation that polling is meant to follow.
+_MB_PER_SECOND = 2500
+# The shortest pauses between two polls, for a job that changes and for a steady one.
+_POLL_SECONDS, _STEADY_POLL_SECONDS = 0.1, 1.0
 
 
 class NodeMemory(Plain):
@@ -69,7 +73,7 @@ class Allowance:
         self._earned_mb = max(self._earned_mb, job.used_mb - node.shortage_mb)
         if job.used_mb > self._level_mb + _NOISE * node.total_mb:
             self._level_mb, self._level_since = job.used_mb, now
-        elif now >= self._level_since + _STEADY_SECONDS:
+        elif now >= self._level_since + _HELD_SECONDS:
             self._earned_mb = max(self._earned_mb, job.used_mb)
             self._level_mb, self._level_since = job.used_mb, now
 
@@ -83,29 +87,41 @@ class Allowance:
 
 
 class MeasuringSchedule:
-    """Says when to poll the node's memory, which is cheap, and when to measure the job, which is not.
+    """Says when to poll, which is cheap, and when to measure the job, which is not.
 
+    A poll reads the node's memory and `rss`, the sum of the resident pages of the job's known processes. That sum only
+    shows a change: it counts shared pages many times, and misses new processes.
     The budget is in CPU time. By the wall clock, jobs would be measured least on a node that is thrashing.
     """
 
     def __init__(self, now: float) -> None:
-        self._regular_at, self._most_available_mb = now + MEASURE_SECONDS, 0
-        # A token bucket for early measurements: each takes `_cost_s` of the budget, which is whole again at `_paid_at`.
-        self._cost_s, self._paid_at = 0.0, now
+        self._measured_at, self._cpu_s, self._is_steady = now, 0.0, False
+        self._most_available_mb = self._used_mb = self._rss = 0
+        self._paid_at = now  # the time at which the token bucket of the early measurements is full again
 
-    def polled(self, node: NodeMemory, now: float) -> bool:
+    def polled(self, node: NodeMemory, rss: int, now: float) -> bool:
         """Returns True if the job is to be measured now."""
+        self._is_steady &= math.isclose(rss, self._rss, rel_tol=_CHANGE)
         self._most_available_mb = max(self._most_available_mb, node.available_mb)
         gone_mb = self._most_available_mb - node.available_mb
         has_dropped = gone_mb >= max(_DROP * self._most_available_mb, _NOISE * node.total_mb)
-        return now >= self._regular_at or (has_dropped and self._paid_at <= now + _BURST * self._cost_s)
+        has_budget = self._paid_at <= now + _BURST * self._cpu_s / _CPU_BUDGET
+        return now >= self._regular_at() or (has_dropped and has_budget)
 
-    def measured(self, node: NodeMemory, now: float, cpu_s: float) -> None:
-        self._most_available_mb, self._cost_s = node.available_mb, cpu_s / _CPU_BUDGET
-        if now < self._regular_at:
-            self._paid_at = max(self._paid_at, now) + self._cost_s
-        self._regular_at = now + max(MEASURE_SECONDS, self._cost_s)
+    def measured(self, node: NodeMemory, used_mb: int, rss: int, now: float, cpu_s: float) -> None:
+        if now < self._regular_at():
+            self._paid_at = max(self._paid_at, now) + cpu_s / _CPU_BUDGET
+        self._is_steady = math.isclose(used_mb, self._used_mb, rel_tol=_CHANGE, abs_tol=1)
+        self._most_available_mb, self._used_mb, self._rss = node.available_mb, used_mb, rss
+        self._measured_at, self._cpu_s = now, cpu_s
 
     def next_poll_at(self, node: NodeMemory, now: float) -> float:
-        pause = max(_SHORTEST_POLL_SECONDS, _DROP * node.available_mb / _MB_PER_SECOND)
-        return min(now + pause, now + MEASURE_SECONDS, self._regular_at)
+        shortest = _STEADY_POLL_SECONDS if self._is_steady else _POLL_SECONDS
+        pause = max(shortest, _DROP * node.available_mb / _MB_PER_SECOND)
+        return min(now + pause, now + MEASURE_SECONDS, self._regular_at())
+
+    def _regular_at(self) -> float:
+        pause = max(MEASURE_SECONDS, self._cpu_s / _CPU_BUDGET)
+        if self._is_steady:
+            pause = max(pause, min(self._cpu_s / _STEADY_CPU_BUDGET, _LONGEST_SECONDS))
+        return self._measured_at + pause

@@ -13,7 +13,7 @@ import time
 
 from .. import processes
 from ..messages import SIGNALLED
-from .allowance import Allowance, JobMemory, MeasuringSchedule, NodeMemory
+from .allowance import MEASURE_SECONDS, Allowance, JobMemory, MeasuringSchedule, NodeMemory
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,7 +33,8 @@ class MemoryWatch:
         self.peak_resident_mb: int = 0
         self._claimed_mb, self._is_server, self._peak_used_mb = claimed_mb, is_server, 0
         self._allowance, self._scores = Allowance(claimed_mb), OomScores()
-        self._killed_at = self._scarce_at = -math.inf
+        self._pids, self._rss = list[int](), 0
+        self._counted_at = self._killed_at = self._scarce_at = -math.inf
 
     def started(self, now: float) -> None:
         self._schedule, self._kills = MeasuringSchedule(now), _oom_kills()
@@ -44,24 +45,28 @@ class MemoryWatch:
         node = node_memory()
         if node.shortage_mb:
             self._scarce_at = now
-        if self._schedule.polled(node, now):
+        if now >= self._counted_at + MEASURE_SECONDS:
+            self._count_kills(now)
+            self._rss = _resident_pages(self._pids)
+        if self._schedule.polled(node, self._rss, now):
             cpu_before = time.thread_time()
-            self._measure(now)
-            self._schedule.measured(node, now, time.thread_time() - cpu_before)
+            used_mb = self._measure(now)
+            self._schedule.measured(node, used_mb, self._rss, now, time.thread_time() - cpu_before)
         self.poll_at = self._schedule.next_poll_at(node, now)
 
-    def _measure(self, now: float) -> None:
-        pids = processes.descendants()
-        job = job_memory(pids)
+    def _measure(self, now: float) -> int:
+        self._pids = list(processes.descendants())
+        self._rss, job = _resident_pages(self._pids), job_memory(self._pids)
         self.peak_resident_mb = max(self.peak_resident_mb, job.resident_mb)
         self._peak_used_mb = max(self._peak_used_mb, job.used_mb)
         # The node is read after the job. What a job takes during a slow measurement must not look plentiful.
         if not self._is_server and (node := node_memory()).total_mb:
             self._allowance.note(job, node, now)
-            self._scores.apply(pids, self._allowance.oom_score(job, node))
-        self._count_kills(now)
+            self._scores.apply(self._pids, self._allowance.oom_score(job, node))
+        return job.used_mb
 
     def _count_kills(self, now: float) -> None:
+        self._counted_at = now
         if (kills := _oom_kills()) > self._kills:
             self._kills, self._killed_at = kills, now
 
@@ -135,6 +140,10 @@ def job_memory(pids: Iterable[int]) -> JobMemory:
         used += _number(sizes, b"Pss:") - _number(sizes, b"Pss_File:") + _number(sizes, b"SwapPss:")
         largest = max(largest, sum(_number(sizes, name) for name in (b"Anonymous:", b"Pss_Shmem:", b"Swap:")))
     return JobMemory(used_mb=used >> 10, largest_mb=largest >> 10, resident_mb=resident >> 10)
+
+
+def _resident_pages(pids: Iterable[int]) -> int:
+    return sum(_number(processes.proc_file(pid, "statm"), b"", column=1) for pid in pids)
 
 
 def node_memory() -> NodeMemory:

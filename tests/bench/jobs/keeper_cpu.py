@@ -29,8 +29,8 @@ time.sleep(86400)
 """
 # The number of processes, and the MiB of each.
 JOBS = {"small": ("1", "10"), "16 processes": ("16", "10"), "large": ("1", "2048")}
-# Seconds until a new keeper has loaded its code.
-SETTLE_SECONDS = 15
+# Seconds until a new keeper has loaded its code, and its job has stopped growing.
+SETTLE_SECONDS = 30
 
 
 def start_jobs(stack, shoal, available_mb):

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from network_lab import Network
+from network_lab import Network, why_not
 
 pytestmark = [pytest.mark.root, pytest.mark.needs("ip", "nft"), pytest.mark.long]
 
@@ -46,6 +46,8 @@ def until(condition):
 @pytest.fixture
 def hosts(make_lab):
     """Yields the network, the lab, and a function that runs a program on `home` and returns its `result`."""
+    if why := why_not():
+        pytest.skip(why)
     with Network() as network, make_lab([network.host("home"), network.host("away")]) as lab:
         ssh = lab.directory / "ssh"
         ssh.write_text(ssh.read_text().replace("exec env", f"exec {' '.join(lab.away.within)} env"))

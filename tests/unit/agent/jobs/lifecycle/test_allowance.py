@@ -23,6 +23,7 @@ class Node:
             "meminfo": f"MemTotal: {100_000 << 10} kB\nMemAvailable:{available << 10} kB\n",
             "kstat/zfs/arcstats": f"name type data\nl2_size 4 7\nc_min 4 4096\nsize   4   {self.zfs * 1000 << 20}\n",
             "smaps_rollup": f"Pss: {kb + 9_000_000} kB\nPss_File: 9000000 kB\nAnonymous: {kb} kB\n",
+            "statm": f"9 {kb // 4} 0\n",
             "vmstat": f"oom_kill {self.kills}\n",
             "oom_score_adj": f"{self.score(pid)}\n",
         }[name].encode()
@@ -146,20 +147,25 @@ def test_the_warning(node, claim, size, code, seconds_after_kill, warning):
     assert node.watches["job"].warning(code, "a", node.now) == warning
 
 
-def measurements(available_at, cpu_s, seconds):
+def measurements(available_at, cpu_s, seconds, size_at=lambda now: 1000 * now):
     schedule, now, times = MeasuringSchedule(0), 0, []
     while now < seconds:
         node = NodeMemory(total_mb=100_000, available_mb=available_at(now))
-        if schedule.polled(node, now):
-            schedule.measured(node, now, cpu_s)
+        if schedule.polled(node, size_at(now), now):
+            schedule.measured(node, size_at(now), size_at(now), now, cpu_s)
             times.append(now)
         now = schedule.next_poll_at(node, now)
     return times
 
 
-def test_a_steady_node_is_measured_with_a_hundredth_of_a_core_at_most():
+def test_a_growing_job_is_measured_with_a_hundredth_of_a_core_at_most():
     assert measurements(lambda _: 500, cpu_s=0.001, seconds=7) == [2, 4, 6]
     assert measurements(lambda _: 500, cpu_s=0.5, seconds=110) == [2, 52, 102]
+
+
+def test_a_steady_job_is_measured_seldom_until_it_changes():
+    times = measurements(lambda _: 50_000, cpu_s=0.02, seconds=99, size_at=lambda now: 100 if now < 50 else 200)
+    assert times == [2, 4, 44, 50, 52, 92]
 
 
 def test_a_large_job_is_measured_whenever_a_third_of_the_available_memory_has_gone():
