@@ -105,7 +105,7 @@ _KEPT = (
     ),
     Fields({"lost": TEXT, "claim_id": TEXT}),
 )
-_PROSPECT = {"starts_within_s": nullable(NUMBER), "prospect": nullable(TEXT), "evicts": FLAG}
+_PROSPECT = {"starts_within_s": nullable(NUMBER), "prospect": nullable(TEXT), "evicts": FLAG, "behind": TEXT}
 _WAITING = Fields({"waiting": Fields({"text": TEXT, "waited_s": NUMBER}, _PROSPECT)})
 _WAITER = Fields(
     {**_WHO, "demand": TEXT, "copies": INT, "waited_s": NUMBER, "nodes": TEXTS},

@@ -204,8 +204,10 @@ class SupervisorLoop:
             if decisions.search is not None:
                 free = self._room.find(decisions.search)
                 if self._service.idle_seconds:
+                    swap, behind = self._lookout.prospect(self._presence.user, self._note)
                     free = free._replace(
-                        swap=self._lookout.swap_prospect(self._presence.user, self._note),
+                        swap=swap,
+                        behind=behind,
                         speed=self._room.waking_speed(decisions.search),
                         neighbours=self._lookout.neighbours(self._presence.user),
                     )

@@ -91,13 +91,14 @@ class Lookout:
                     found[worker.node_id] = found.get(worker.node_id, frozenset()) | {worker.claim_id}
         return found
 
-    def swap_prospect(self, user: str, note: str) -> str:
-        """Returns the prospect of the waiting start with this note, if it waits only for on-demand workers; else ""."""
+    def prospect(self, user: str, note: str) -> tuple[str, str]:
+        """Returns `swap` and `behind` of `FreeNodes` for the waiting start with this note."""
         with contextlib.suppress(ShoalError):
             waiters = self._shoal.call("claims", {"own": True, "fold": True})["waiters"]
-            own = (row for row in waiters if (row["note"], row["user"]) == (note, user))
-            return next((row["prospect"] for row in own if row.get("evicts")), "")
-        return ""
+            own = [row for row in waiters if (row["note"], row["user"]) == (note, user)]
+            swap = next((row["prospect"] for row in own if row.get("evicts")), "")
+            return swap, next((row["behind"] for row in own if "behind" in row), "")
+        return "", ""
 
 
 def closure_of(shoal: AnyClient, node_id: str) -> NodeClosure | None:

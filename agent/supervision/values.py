@@ -164,6 +164,8 @@ class FreeNodes(NamedTuple):
     """The speed that an on-demand model would get on the best of these nodes; None if its size is not estimated."""
     neighbours: Mapping[str, frozenset[str]] = {}
     """For an on-demand service, the claim ids of other on-demand workers, by node id."""
+    behind: str = ""
+    """The jobs for which an on-demand worker's start waits, in words."""
 
 
 class StartFailure(NamedTuple):

@@ -94,6 +94,8 @@ class Waker:
     def _note_progress(self, free: FreeNodes, now: float) -> None:
         if free.swap:
             self._progress_at, self._waits_for = now, f"in the wait queue: {free.swap}"
+        elif free.behind:
+            self._waits_for = f"the nodes that fit are busy; it waits for {free.behind}"
         elif not self.is_blocked(now):  # afterwards the text stays, because each change of it is gossiped
             self._waits_for = free.why_none
 
