@@ -309,3 +309,16 @@ def test_a_name_without_a_worker_shows_its_last_failure(lab, client, eventually)
     assert lab.run("broken", command="logs")[:2] == (0, b"no such model\n")
     with client.published("own", "w", "h:1"):
         assert b"no submitted jobs" in lab.run("own", command="logs")[2]
+
+
+@pytest.mark.long
+def test_with_stop_first_the_successor_of_a_command_loads_its_last_save(lab, client, eventually):
+    script = 'echo load >>"$0"; trap \'sleep 2; echo save >>"$0"; exit\' TERM; "$@" & wait'
+    journal = lab.directory / "journal"
+    process = started(lab, "web --count 1 --gpus 1 --stop-first", "sh", "-c", script, str(journal), *SERVER)
+    eventually(lambda: ready(client), "the first worker")
+    client.cancel(client.workers("web")[0].claim_id)
+    eventually(lambda: len(journal.read_text().split()) == 3, "the successor")
+    process.terminate()
+    assert "waits for the claim" in process.communicate()[0]
+    assert journal.read_text().split() == ["load", "save", "load"]
