@@ -7,9 +7,13 @@ import math
 from collections import Counter
 
 import attrs
-from shoal.agent.client.on_demand import Phase, demand_state, is_awaited, is_used, note_labels
+from shoal.agent.api.task_arguments import parse
+from shoal.agent.client.on_demand import ALONE, Phase, demand_state, is_awaited, is_used, note_labels
 from shoal.agent.client.values import Worker
+from shoal.agent.client.worker_labels import ADVICE, MISTAKE, MISTAKE_SECONDS
+from shoal.agent.proxy.quiet_streams import StreamMeter
 from shoal.agent.supervision.decisions import Supervision
+from shoal.agent.supervision.room import RoomFinder
 from shoal.agent.supervision.values import (
     EndWorker,
     FreeNodes,
@@ -19,7 +23,12 @@ from shoal.agent.supervision.values import (
     WithdrawStart,
     WorkersView,
 )
+from shoal.placement import Demand, Policy, Task, place
+from shoal.placement.claiming import looking_full
 from shoal.placement.index.workers import WorkerListing
+from shoal.placement.models.load import Speed
+from shoal.placement.models.model import Model as Weights
+from shoal.placement.models.waking import Waking
 from sim_line import FOR_EVER, Job, Lab
 
 # Seconds for which a proxy's note outlasts a request, and for which a keeper waits at least before it stops a worker.
@@ -27,7 +36,7 @@ LINGER = WITHDRAW = 2.0
 
 
 class DemandLab(Lab):
-    """Nodes with these numbers of GPUs of 24 GiB. `stops`: the name and reason of each stop by a node."""
+    """Nodes with these numbers of GPUs. `stops`: the name and reason of each stop by a node."""
 
     def __init__(self, gpus, seed=0, **faults):
         super().__init__(gpus, seed, gossip=0.2, **faults)
@@ -48,13 +57,15 @@ class DemandLab(Lab):
     def start(self, job, claims):
         for node, claim in claims:
             for gpu in claim.gpus:
-                self._memory[node, gpu] += job.gpu_gib or 24
-                assert self._memory[node, gpu] <= 24, f"the memory of GPU {gpu} of {node.node_id} is granted twice"
+                self._memory[node, gpu] += claim.gpu_memory_mb
+                assert self._memory[node, gpu] <= node.gpu_mb, (
+                    f"the memory of GPU {gpu} of {node.node_id} is granted twice"
+                )
         super().start(job, claims)
 
     def end(self, job):
         for node, claim in job.claims:
-            self._memory.subtract({(node, gpu): job.gpu_gib or 24 for gpu in claim.gpus})
+            self._memory.subtract({(node, gpu): claim.gpu_memory_mb for gpu in claim.gpus})
         super().end(job)
 
     def _stop(self, _node, claim, why):
@@ -75,6 +86,7 @@ class Instance:
     ready_at: float = math.inf
     requests: int = 0
     is_listed: bool = True
+    labels: dict = attrs.field(factory=dict)
 
 
 class Model:
@@ -83,6 +95,10 @@ class Model:
     def __init__(self, lab, name, gib, load_s=3.0, idle_s=10**6, user="ann", home=0):
         self.lab, self.name, self.gib, self.load_s, self.user, self.home = lab, name, gib, load_s, user, home
         self.service, self.is_broken = Service(name, 1, "digest", idle_seconds=idle_s), False
+        self.lacking, self.mistake = set(), ""
+        """The ids of the nodes without its file, and the mistake of its command as the keeper labels it."""
+        self.is_estimated = self.needs_own_gpu = False
+        self.tabs, self._tasks = 0, {}
         self.instances, self.held, self.waits, self.loads, self.refused = [], [], [], 0, 0
         self.running, self.used_at, self._busy_since = 0, -math.inf, math.inf
         self._starts, self._stops, self._look_at, self._shown = {}, {}, math.inf, None
@@ -95,6 +111,22 @@ class Model:
         self._deliver()
         self._gossip()
 
+    def give_up(self):
+        self.held = []
+        self._gossip()
+
+    def open_tab(self):
+        """Opens a stream that carries only pings, and that its client never closes."""
+        self.ask(math.inf)
+
+    def _watch_tab(self, instance, meter):
+        meter.add(self.lab.now, int(self.lab.now))
+        if instance in self.instances and (instance.is_listed or not meter.is_quiet):
+            self.lab.after(0.5, self._watch_tab, instance, meter)
+        else:
+            self.tabs -= 1
+            self._answered(instance)
+
     def _deliver(self):
         listing = self.lab.listings[self.name]
         ready = {row.instance for row in listing.workers if row.state == "ready"}
@@ -104,7 +136,11 @@ class Model:
                 self._busy_since = min(self._busy_since, self.lab.now)
                 self.waits.append(self.lab.now - since)
                 self.running, instance.requests = self.running + 1, instance.requests + 1
-                self.lab.after(seconds, self._answered, instance)
+                if seconds == math.inf:
+                    self.tabs += 1
+                    self._watch_tab(instance, StreamMeter(self.lab.now))
+                else:
+                    self.lab.after(seconds, self._answered, instance)
             self.held = []
         elif (state := demand_state(listing.supervisors)) and state.phase is Phase.FAILED:
             self.refused, self.held = self.refused + len(self.held), []
@@ -119,7 +155,24 @@ class Model:
     def _started(self, job):
         self.instances.append(instance := Instance(job, *job.claims[0]))
         self.loads += 1
-        self.lab.after(self.load_s, self.crash if self.is_broken else self._ready, instance)
+        if job.task.waking and job.task.waking.alone:
+            instance.labels = {ALONE: True}
+        has_company = any(it.claim.gpus == instance.claim.gpus != () for it in self._others(instance.node))
+        if instance.node.node_id in self.lacking or (self.needs_own_gpu and has_company):
+            self.lab.after(self.lab.chance.choice((0.01, 1.0)), self.crash, instance)
+        elif self.mistake:
+            self.lab.after(1 + MISTAKE_SECONDS, self._label_mistake, instance)
+        else:
+            self.lab.after(self.load_s, self.crash if self.is_broken else self._ready, instance)
+        self._gossip()
+
+    def _others(self, node):
+        return [
+            it for model in self.lab.models.values() if model is not self for it in model.instances if it.node is node
+        ]
+
+    def _label_mistake(self, instance):
+        instance.labels = {**instance.labels, MISTAKE: self.mistake, ADVICE: "has a mistake"}
         self._gossip()
 
     def _ready(self, instance):
@@ -132,6 +185,9 @@ class Model:
     def check_stop(self, instance, why):
         """A node hears of a request only after the delay of gossip."""
         now, delay = self.lab.now, self.lab.gossip + 0.01
+        if MISTAKE in instance.labels:
+            self.lab.after(WITHDRAW, self._hear_failure, instance.job)
+            return
         assert instance.ready_at <= now, f"{self.name} {why} while it loads"
         is_busy = self._busy_since < now - delay
         if "a claim" in why or "without a request" in why:
@@ -159,7 +215,10 @@ class Model:
 
     def _hear_failure(self, job):
         if (number := self._followed.get(job)) is not None:
-            self.core.start_failed(number, StartFailure("exit code 1"), self.lab.now)
+            node_id = job.claims[0][0].node_id
+            neighbours = self._neighbours().get(node_id, frozenset())
+            failure = StartFailure("exit code 1", node_id=node_id, neighbours=neighbours)
+            self._obey(self.core.start_failed(number, failure, self.lab.now))
             self._starts.pop(number, None)
             self._wake(self.lab.now)
 
@@ -200,26 +259,57 @@ class Model:
         demand = {"is_used": is_used(listing.notes, self.user), "is_awaited": is_awaited(listing.notes, self.user)}
         orders = core.observe(WorkersView(listing.workers, listing.supervisors, stops=self._stops, **demand), now)
         if core.search is not None:
-            task = self.lab.nodes[self.home].wait_groups.get(self._job().kind)
-            prospect = task and task.wait_group.prospect(now)
-            swap = str(prospect) if prospect and prospect.is_swap else ""
-            orders += core.place(FreeNodes({}, "busy", is_busy=True, swap=swap), now)
+            orders += core.place(self._search(core.search), now)
+        self._obey(orders)
+        self._wake(core.next_look(now))
+        self._gossip()
+
+    def _search(self, search):
+        waiting = filter(None, (self.lab.nodes[self.home].wait_groups.get(job.kind) for job in self._starts.values()))
+        prospects = (each.wait_group.prospect(self.lab.now) for each in waiting)
+        swap = next((str(each) for each in prospects if each and each.is_swap), "")
+        task = self._task(search)
+        speed = task.least_speed if task and self.is_estimated else None
+        return FreeNodes({}, "busy", task is not None, swap=swap, speed=speed, neighbours=self._neighbours())
+
+    def _obey(self, orders):
         for order in orders:
             if isinstance(order, StartWorker):
-                self._starts[order.number] = job = self.lab.submit(self._job())
+                self._starts[order.number] = job = self.lab.submit(self._job(order.within))
                 self._followed[job] = order.number
             elif isinstance(order, WithdrawStart):
                 self._withdraw(order.number)
             elif isinstance(order, EndWorker):
                 for instance in [each for each in self.instances if each.claim.claim_id == order.worker.claim_id]:
-                    instance.node.ledger.cancel(instance.node.ledger.get(instance.claim.claim_id), now)
+                    instance.node.ledger.cancel(instance.node.ledger.get(instance.claim.claim_id), self.lab.now)
                     self.drain(instance, "was cancelled")
-        self._wake(core.next_look(now))
-        self._gossip()
 
-    def _job(self):
+    def _neighbours(self):
+        rows = [row for name, listing in self.lab.listings.items() if name != self.name for row in listing.workers]
+        return {row.node_id: frozenset(it.claim_id for it in rows if it.node_id == row.node_id) for row in rows}
+
+    def _task(self, search):
+        """Returns the task at its best speed, as `reserve` would; None if it can never fit."""
+        if search.only in search.avoid:
+            return None
+        if search not in self._tasks:
+            task = Task(requirement=parse(RoomFinder(None, {}).requirement(search)))
+            tasks = [attrs.evolve(task, demand=Demand(gpu_memory_mb=1024 * self.gib))]
+            if self.is_estimated:
+                model = Weights(name=self.name, weights_mb=1024 * (self.gib - 2))
+                task = attrs.evolve(task, model=model, waking=Waking(takes_turns=True, alone=search.alone))
+                tasks = [attrs.evolve(task, least_speed=speed) for speed in reversed(Speed)]
+            self._tasks[search] = next(filter(self._can_fit, tasks), None)
+        return self._tasks[search]
+
+    def _can_fit(self, task):
+        view = self.lab.nodes[self.home].view()
+        decision = place(view, task, policy=Policy.agent, now=self.lab.now)
+        return decision.ok or any(looking_full(decision, view))
+
+    def _job(self, search):
         terms = {"worker": self.name, "gpu_gib": self.gib, "idle_limit_s": self.service.idle_seconds}
-        return Job(self.user, FOR_EVER, home=self.home, on_start=self._started, **terms)
+        return Job(self.user, FOR_EVER, home=self.home, on_start=self._started, task=self._task(search), **terms)
 
     # Gossip.
 
@@ -230,6 +320,7 @@ class Model:
                 instance=each.claim.claim_id,
                 claim_id=each.claim.claim_id,
                 node=each.node.node_id,
+                labels=each.labels,
                 node_id=each.node.node_id,
                 state="ready" if each.ready_at <= now else "starting",
             )

@@ -17,6 +17,7 @@ from shoal.agent.api.claims.waiters import Waiter
 from shoal.agent.cluster.section_fields import usage_fields
 from shoal.agent.node.claims.books import Books, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
+from shoal.agent.node.claims.eviction import usage_of_workers
 from shoal.agent.node.claims.fairness import share_in
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.claims.line import PLAN_SECONDS, WaitingLine, key_of
@@ -49,6 +50,8 @@ class Job:
     on_end: object = None
     gpu_gib: int = 0
     idle_limit_s: float | None = None
+    task: Task | None = None
+    """What to place, if that is more than the demand."""
     name: str = ""
     worker: str = ""
     submitted: float = 0.0
@@ -67,6 +70,8 @@ class Job:
 
     @property
     def kind(self):
+        if self.task is not None:
+            return f"{self.worker}/{self.name}"
         return f"{self.user}/{self.gpus}/{self.cpus}/{self.copies}/{self.strategy}{self.worker}{self.gpu_gib or ''}"
 
     @property
@@ -77,7 +82,7 @@ class Job:
 class Lab:
     """Nodes with these numbers of `gpus`. `slow` stretches all periodic work, so that long runs take less time."""
 
-    def __init__(self, gpus, seed=0, *, delay=0.002, loss=0.0, gossip=0.5, slow=1.0, cpus=64):
+    def __init__(self, gpus, seed=0, *, delay=0.002, loss=0.0, gossip=0.5, slow=1.0, cpus=64, gib=None):
         self.chance, self.delay, self.loss, self.gossip, self.slow = random.Random(seed), delay, loss, gossip, slow
         self.now, self.calls, self.jobs, self.in_use = 0.0, 0, [], Counter()
         self._events, self._numbers = [], itertools.count()
@@ -85,7 +90,8 @@ class Lab:
         """What gossip says of each service; see `sim_services`."""
         self.stop = None
         """Called with the node, the claim and the reason when an on-demand worker must stop; see `sim_demand`."""
-        self.nodes = [Node(self, number, count, cpus) for number, count in enumerate(gpus)]
+        gib = gib or [24] * len(gpus)  # of each node's GPUs
+        self.nodes = [Node(self, number, count, cpus, gib[number]) for number, count in enumerate(gpus)]
         self.by_id = {node.node_id: node for node in self.nodes}
 
     def after(self, seconds, action, *arguments):
@@ -170,9 +176,10 @@ class Lab:
 class Node:
     """An agent: the owner of its GPUs, and the home of some wait groups."""
 
-    def __init__(self, lab, number, gpus, cpus):
+    def __init__(self, lab, number, gpus, cpus, gib=24):
         self.lab, self.node_id, self.generation = lab, f"n{number:04}", 1
-        groups = [DeviceGroup(kind="gpu", vendor="nvidia", count=gpus, vram_mb=24576)] if gpus else []
+        self.gpu_mb = 1024 * gib
+        groups = [DeviceGroup(kind="gpu", vendor="nvidia", count=gpus, vram_mb=self.gpu_mb)] if gpus else []
         have = NodeCapabilities({"gpu_count": gpus, "cpu_usable_milli": 1000 * cpus, "ram_mb": 1 << 18}, groups)
         self.measured, self.ledger = Measured(have, 1 << 18, devices_in(groups)), Ledger()
         vitals = NodeVitals(ram_available_mb=1 << 18, load1_centi=0)
@@ -206,6 +213,7 @@ class Node:
             lab.call(self, home, lambda home=home, kind=kind: home.signal(kind, self.node_id))
         if is_new or before.held != self.line.held:
             usage = self.books.usage._replace(serial=next(self._serials), held=self.line.held)
+            usage = usage._replace(workers=usage_of_workers(self.line.services.workers.values(), self.books))
             self.record = attrs.evolve(self.record, **usage_fields(usage))
             lab.after(lab.gossip, setattr, self, "gossiped", self.record)
         if (self.line or self.line.services.on_demand.claims) and not self._is_ticking:
@@ -329,7 +337,7 @@ class WaitGroupTask:
         now, self._wake_at = max(at, self.lab.now), math.inf
         if now >= self._look_at:
             view, options = home.view(), Options(pick=Pick.PACK, seed=self._name)
-            decision = place(view, Task(demand=self.demand), policy=Policy.agent, now=now, options=options)
+            decision = place(view, job.task or Task(demand=self.demand), policy=Policy.agent, now=now, options=options)
             self.wait_group.look(
                 candidates_for(decision, view, job.copies, job.strategy, self.wait_group.reserves_on), now
             )
@@ -347,18 +355,18 @@ class WaitGroupTask:
         else:
             self.wake(min(self._look_at, self.wait_group.wake_at))
 
-    def _request(self, **more):
+    def _request(self, part, **more):
         job, holder = self.sample, self.home.node_id
         more["worker"] = job.worker
         if job.idle_limit_s:
-            more |= {"idle_limit_s": job.idle_limit_s, "grace_s": 3600.0}
+            more |= {"idle_limit_s": job.idle_limit_s, "grace_s": 3600.0, "takes_turns": True}
         return ClaimRequest(
-            holder=holder, uid=job.uid, user=job.user, demand=self.demand, ticket=job.kind, ttl=LEASE, **more
+            holder=holder, uid=job.uid, user=job.user, demand=part.demand, ticket=job.kind, ttl=LEASE, **more
         )
 
     def _ask(self, effect):
         owner, summary = self.lab.by_id[effect.part.node.node_id], getattr(effect, "summary", None)
-        request = self._request(claim_id="", attempt=f"{self._name}/{effect.serial}", wait_group=summary)
+        request = self._request(effect.part, claim_id="", attempt=f"{self._name}/{effect.serial}", wait_group=summary)
         if not isinstance(effect, Renew):
             self.lab.call(self.home, owner, lambda: owner.withdraw(request))
             return
@@ -382,7 +390,7 @@ class WaitGroupTask:
         terms = {"hold": len(turn.parts) > 1, "wait_group": turn.summaries.get(owner.node_id)}
         terms |= {"time_s": job.seconds} if job.is_limited else {}
         ids = (f"{job.name}.{self._name}.{next(self._tries)}" for _ in range(parts[0].copies))
-        requests = [self._request(claim_id=claim_id, **terms) for claim_id in ids]
+        requests = [self._request(parts[0], claim_id=claim_id, **terms) for claim_id in ids]
 
         def answered(granted="no answer"):
             if isinstance(granted, str):
