@@ -283,7 +283,7 @@ def agents(directory, request):
 
 def _take_port_range(lock):
     """Returns ports that no other test process uses, even of another run. The socket `lock` binds the port before."""
-    for first in range(21_000, 31_000, 200):
+    for first in range(23_000, 32_000, 200):  # the tests of earlier releases use those from 21 000, without a lock
         with contextlib.suppress(OSError):
             lock.bind(("127.0.0.1", first))
             return range(first + 1, first + 200)

@@ -41,7 +41,7 @@ cli.main()
 
 
 @pytest.fixture
-def nodes(agents, free_port, eventually):
+def nodes(agents, free_port, joined, eventually):
     addresses = {name: f"127.0.0.1:{free_port()}" for name in ("desk", "a", "b")}
     nodes = {}
     for name, address in addresses.items():
@@ -49,6 +49,7 @@ def nodes(agents, free_port, eventually):
         nodes[name] = agents(name, gossip=gossip, labels={} if name == "desk" else GPU)
         nodes[name].command = (sys.executable, "-c", DYING)
         nodes[name].start()
+    joined(nodes.values())
     eventually(lambda: len(nodes["desk"].call("find", {"gpus": 1})["nodes"]) == 2, "both GPUs")
     return nodes
 
