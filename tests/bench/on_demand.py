@@ -7,7 +7,7 @@ which a stand-in for ssh reaches. The model is a web server that sleeps for a se
 starting it directly to its first response, and is subtracted from the other figures.
 
 `start_s`: the median wait while the GPU is free. `swap_s`: the same while an unused model holds the GPU. That includes
-the 2 s for which a keeper leaves a withdrawn worker running, in case a request is on its way.
+the 0.25 s for which a keeper leaves a withdrawn worker running, in case a request is on its way.
 """
 
 import argparse
