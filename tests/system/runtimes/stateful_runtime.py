@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import random
+import signal
 import sqlite3
 import sys
 import time
@@ -33,6 +34,10 @@ class Counter:
         self.who = {"actor": claim_id, "state": name, "epoch": self.store.epoch}
         note("opened", **self.who)
 
+    async def ping(self):
+        async with self.turn:
+            pass
+
     async def count(self, seconds):
         async with self.turn:
             await asyncio.sleep(seconds)
@@ -45,20 +50,43 @@ class Counter:
                 note("saved", began=began, count=count, **self.who)
 
 
-async def live(shoal, order, holding):
+@contextlib.asynccontextmanager
+async def held(shoal, order):
+    """Yields the claim, and the function that makes the actor ready. A hidden actor is not listed while it loads."""
+    service, labels = order["publish"], order["labels"]
+    if "claim" in order and not order["is_hidden"]:
+        async with shoal.actor(service, NODE, order["claim"], handover=order["secret"], labels=labels) as actor:
+            yield actor.claim, actor.ready
+        return
+
+    async def ready(**health):
+        name = claim.claim_id
+        await stack.enter_async_context(shoal.published(service, name, NODE, claim_id=name, labels=labels, **health))
+
     if "claim" in order:
         block = shoal.keep([order["claim"]], handover=order["secret"])
     else:
         block = shoal.reserve(node=NODE, wait=10, **order["wanted"])
-    async with block as held:
-        claim = held[0] if "claim" in order else held
+    async with block as got, contextlib.AsyncExitStack() as stack:
+        claim = got[0] if "claim" in order else got
+        yield claim, ready
+
+
+async def live(shoal, order, holding):
+    async with held(shoal, order) as (claim, ready):
         name, unit = claim.claim_id, "writer" if claim.resources else f"GPU of {NODE}"
         holding.set()
         note("took", actor=name, unit=unit)
         try:
+            await asyncio.sleep(order["load_s"])
+            if order["fate"] == "killed":
+                os.kill(os.getpid(), signal.SIGKILL)
+            if order["fate"] == "failed":
+                note("failed", actor=name)
+                raise MemoryError
             actors[name] = actor = Counter(name, order["state"] or unit)
-            async with shoal.published(order["publish"], name, NODE, claim_id=name, labels=order["labels"]):
-                await claim.lost.wait()
+            await ready(health=actor.ping, health_time="10m")
+            await claim.lost.wait()
             del actors[name]
             await actor.count(CHANCE.uniform(0.3, 1.5))  # the last save, after all accepted messages
         finally:
@@ -75,7 +103,7 @@ async def main():
                 await holding.wait()
             elif (actor := actors.get(order["to"])) is not None:
                 note("accepted", message=order["message"], **actor.who)
-                await actor.count(CHANCE.uniform(0, 0.3))
+                await actor.count(order.get("seconds_of_work") or CHANCE.uniform(0, 0.3))
                 note("answered", message=order["message"], **actor.who)
 
     tasks = set()

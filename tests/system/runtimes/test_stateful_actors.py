@@ -23,6 +23,8 @@ from shoal.agent import ShoalError, supervise
 
 RUNTIME = (Path(__file__).parent / "stateful_runtime.py").read_text()
 GPU = {"gpu_nvidia": True, "gpu_count": 1, "gpu_vram_mb": 24576}
+# The backoff after the few failures in a row that a test causes.
+BACKOFF_SECONDS = 16
 FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-3").split("-"))
 
 
@@ -30,12 +32,14 @@ class Troupe:
     """A runtime on each agent, their supervisors on the first, and clients that keep sending messages.
 
     `state`: the name under which all actors keep their state; by default, that of the GPU or unit that each holds.
+    `most_load_s`: each load takes a random time up to this. `fates`: how the next loads end, "failed" or "killed".
     """
 
     def __init__(self, directory, python, eventually, seed):
         self._directory, self._python, self.until = directory, python, eventually
         self._seed, self.chance = seed, random.Random(seed)
         self.agents, self.runtimes, self.state = {}, {}, None
+        self.most_load_s, self.fates = 1, []
         self._services, self._supervising, self._versions = {}, contextlib.ExitStack(), itertools.count(1)
         self._is_over, self._threads, self._rivals = threading.Event(), [], []
 
@@ -68,7 +72,10 @@ class Troupe:
     def _start(self, publish, node, labels, **wanted):
         """Lets the runtime claim for itself, or hands a claim over as the manual does."""
         order = {"publish": publish, "labels": labels, "state": self.state}
-        if node is not None and self.chance.random() < 0.5:
+        order |= {"load_s": self.chance.uniform(0, self.most_load_s), "is_hidden": self.chance.random() < 0.5}
+        order["fate"] = self.fates.pop() if self.fates else None
+        # A supervisor cannot see the end of a claim that was neither published nor handed over.
+        if node is not None and not order["fate"] and self.chance.random() < 0.5:
             self._ask(node, **order, wanted=wanted)
             return
         secret = secrets.token_hex(16)
@@ -81,6 +88,9 @@ class Troupe:
             runtime.connect(str(self._directory / f"{node}.runtime"))
             runtime.sendall(json.dumps(order).encode() + b"\n")
             runtime.recv(1)
+
+    def send_long_message(self, worker, seconds):
+        self._ask(worker.handle, seconds + 60, to=worker.instance, message="long", seconds_of_work=seconds)
 
     def _send_messages(self, name):
         """Asks every node's view, because stale views and the other side of a partition have clients too."""
@@ -151,6 +161,15 @@ def keyed(directory):
     return {"key_file": str(directory / "key")}
 
 
+@pytest.fixture
+def start(agents, free_port, keyed):
+    def start(name, seeds=(), **settings):
+        gossip = {"bind": f"127.0.0.1:{free_port()}", "seeds": seeds, **keyed}
+        return agents(name, gossip=gossip, **settings).start().ready()
+
+    return start
+
+
 def update(troupe):
     troupe.supervise()
 
@@ -188,11 +207,7 @@ def restart_during_a_stop(troupe):
         *(pytest.param(seed, 3, marks=pytest.mark.big) for seed in range(FIRST, LAST + 1)),
     ],
 )
-def test_actors_that_stop_in_time_share_no_gpu_and_drop_no_message(agents, free_port, keyed, troupe, rounds):
-    def start(name, seeds=(), **settings):
-        gossip = {"bind": f"127.0.0.1:{free_port()}", "seeds": seeds, **keyed}
-        return agents(name, gossip=gossip, **settings).start().ready()
-
+def test_actors_that_stop_in_time_share_no_gpu_and_drop_no_message(start, troupe, rounds):
     desk = start("desk", resources={"writer": 1})
     nodes = [desk, *(start(name, [desk.address], labels=GPU) for name in "ab")]
     troupe.begin(nodes, infer={"gpus": 1}, writer={"resources": {"writer": 1}, "grace": 40})
@@ -221,6 +236,57 @@ def test_actors_that_stop_in_time_share_no_gpu_and_drop_no_message(agents, free_
     answered = {row["message"] for row in troupe.noted("answered") if row["at"] < stops[row["actor"]]["at"]}
     assert [row for row in troupe.noted("accepted") if row["message"] not in answered] == []
     assert troupe.noted("refused") == [], "each state belongs to a GPU or unit, so it never has two actors"
+
+
+def replace_actor(troupe):
+    worker = troupe.serving("infer")
+    troupe.until(lambda: troupe.desk.call("cancel", {"claim_id": worker.claim_id}))
+    troupe.until(lambda: troupe.noted("left", actor=worker.instance), "the end of the grace period")
+
+
+def failed_load(troupe):
+    before = len(troupe.noted("failed"))
+    troupe.fates.append("failed")
+    replace_actor(troupe)
+    troupe.until(lambda: len(troupe.noted("failed")) > before, "the failure", 120)
+
+
+def killed_load(troupe):
+    troupe.fates.append("killed")
+    replace_actor(troupe)
+    [node] = troupe.until(lambda: [node for node, it in troupe.runtimes.items() if it.poll()], "the kill", 120)
+    troupe.start_runtime(node)
+
+
+def long_message(troupe):
+    """Without a `health_time`, silence gets an actor a replacement after 32 s."""
+    worker, started = troupe.serving("infer"), troupe.noted("took")
+    troupe.send_long_message(worker, troupe.chance.uniform(38, 45))
+    assert (troupe.serving("infer").instance, troupe.noted("took")) == (worker.instance, started)
+
+
+@pytest.mark.parametrize(
+    ("seed", "most_load_s", "more_faults"),
+    [
+        pytest.param(0, 2, [], marks=pytest.mark.long),
+        *(pytest.param(seed, 20, [long_message, restart], marks=pytest.mark.big) for seed in range(FIRST, LAST + 1)),
+    ],
+)
+def test_a_service_recovers_from_failed_loads_and_spares_a_busy_actor(start, troupe, most_load_s, more_faults):
+    desk = start("desk")
+    troupe.most_load_s = most_load_s
+    troupe.begin([desk, *(start(name, [desk.address], labels=GPU) for name in "ab")], infer={"gpus": 1})
+
+    faults = [failed_load, killed_load, *more_faults]
+    for fault in troupe.chance.sample(faults, len(faults)):
+        print(f"--- {fault.__name__}")
+        fault(troupe)
+        ended = time.monotonic()
+        last = troupe.serving("infer")
+        assert time.monotonic() - ended < most_load_s + BACKOFF_SECONDS + 30
+    time.sleep(most_load_s)  # a needless start would show by now
+    assert troupe.serving("infer").instance == last.instance
+    assert len(troupe.noted("took")) == 5, "the first actor, and two loads for each of the two that did not finish"
 
 
 @contextlib.contextmanager
