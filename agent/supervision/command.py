@@ -90,18 +90,17 @@ class WorkerCommand:
             request = {**request, "options": {"time_s": spec.terms.time_s}}
         features = [*spec.features, "submit", "idle"] if idle_seconds else [*spec.features, "submit"]
         self.request: Mapping[str, Any] = {**request, "features": features}
-        if idle_seconds:
-            self.warnings = [*self.warnings, *self._on_demand_warnings(options)]
+        self._options = options
 
-    def _on_demand_warnings(self, options: JobOptions) -> Iterator[str]:
+    def on_demand_warnings(self) -> Iterator[str]:
         """Names the mistakes that would otherwise show only at a request, perhaps days later."""
-        is_told = options.gpus is not None or any("gets no GPU" in text for text in self.warnings)
+        is_told = self._options.gpus is not None or any("gets no GPU" in text for text in self.warnings)
         if not is_told and self._lacks_gpu() and self._agent.find("gpu_count>=1", labels=False):
             yield (
                 "the worker gets no GPU: shoal cannot size its model from a file on this machine, or no GPU suits it;"
                 " add --gpu-memory SIZE (--gpus 0 for the CPU)"
             )
-        if not options.health:
+        if not self._options.health:
             yield "without --health, requests reach the worker as soon as its port opens; add --health PATH"
 
     def _lacks_gpu(self) -> bool:

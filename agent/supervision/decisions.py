@@ -208,7 +208,9 @@ class Supervision:
     def start_failed(self, number: int, failure: StartFailure, now: float) -> list[SupervisorOrder]:
         if (start := self._starter.pop(number)) is None:  # its worker's end has counted, but only the start knows why
             if self._waker.is_on_demand and not failure.is_refusal:
-                self._note_failed_load(number, failure, now)
+                listed = self._seen.values() if number == self._starter.last_number else ()
+                if self._waker.job_failed(failure, listed, now):
+                    self._starter.withdraw(*self._starter.in_line)  # its nodes were chosen before this failure
             return (
                 [] if failure.is_refusal else [SupervisorEvent(failure.text, failure=failure.reason, job=failure.job)]
             )
@@ -350,22 +352,6 @@ class Supervision:
             self._waker.doubt(seen, now)
         else:
             self._note_failure(worker.node_id, seen.revision, now, has_served=seen.has_served)
-
-    def _note_failed_load(self, number: int, failure: StartFailure, now: float) -> None:
-        """Takes the failure of an on-demand worker's job, which may be known before or after its worker is gone."""
-        listed = self._seen.values() if number == self._starter.last_number else ()
-        for seen in (*listed, self._waker.vanished):
-            if seen is None or seen.is_proven or seen.ended_at is not None:
-                continue
-            if failure.node_id not in (None, seen.worker.node_id):
-                continue
-            seen.ended_at = now
-            self._starter.withdraw(*self._starter.in_line)  # its nodes were chosen before this failure
-            if seen.has_served or MISTAKE in seen.worker.labels:
-                self._waker.failed(seen.worker.node_id, seen.revision, now)
-            else:
-                self._waker.exited(failure._replace(node_id=seen.worker.node_id), seen.revision, now)
-            return
 
     def _note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
         if self._waker.is_on_demand:

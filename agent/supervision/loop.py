@@ -10,7 +10,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NoReturn
@@ -65,6 +65,7 @@ class SupervisorLoop:
         request: Mapping[str, Any],
         start: Callable[[str | None, str, Mapping[str, Label]], object],
         report: Callable[[SupervisorEvent], object],
+        on_demand_warnings: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self._shoal, self._name, self._start, self._report = shoal, service.name, start, report
         instance = new_id()
@@ -85,7 +86,7 @@ class SupervisorLoop:
         """The last that began or failed."""
         self._last_failure: Mapping[str, Label] = {}
         self._last_warning = ""
-        self._is_fit_checked = revision is not None and revision.is_trial  # a trial searches at once
+        self._on_demand_warnings, self._has_warned = on_demand_warnings, False
         self._spread = SpreadHint(self._room)
         self._changed = threading.Condition()
         self._ready: tuple[Worker, ...] = ()
@@ -195,7 +196,7 @@ class SupervisorLoop:
             self._follow_stops(view)
             if self._service.idle_seconds:
                 view = view._replace(stops=self._stops_by_nodes(view))
-                self._check_fit()
+                self._warn_once()
             vacating = {worker.node_id for worker in tuple(self._vacating)}
             claimed = {each: number for number, (_, claims) in self._starts.copy().items() for each in claims.ids}
             view = view._replace(vacating=vacating, stopping=len(self._stopping), start_of_claim=claimed)
@@ -226,12 +227,18 @@ class SupervisorLoop:
             self._changed.notify_all()
         return seconds
 
-    def _check_fit(self) -> None:
-        """Warns once if no node could take an on-demand worker. Otherwise only its first request would show that."""
-        if not self._is_fit_checked:
-            self._is_fit_checked, free = True, self._room.find(RoomSearch())
+    def _warn_once(self) -> None:
+        """Warns of what only an on-demand service's first request would show. Call it once the cluster is known."""
+        if self._has_warned:
+            return
+        self._has_warned = True
+        if not self._decisions.role.revision.is_trial:  # a trial searches at once
+            free = self._room.find(RoomSearch())
             if not (free.names or free.is_busy):
                 self._announce(warning(f"a request could not start a worker now: {free.why_none}"))
+        with contextlib.suppress(ShoalError):
+            for text in self._on_demand_warnings():
+                self._announce(warning(text))
 
     def _stops_by_nodes(self, view: WorkersView) -> dict[str, str]:
         """Returns the `stops` of the view. Notes too that an evicted worker keeps a fixed port while it drains."""

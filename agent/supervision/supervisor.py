@@ -195,7 +195,10 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
                 tell(warning(text))
         service = Service(name, count, digest, seconds, bool(given.get("port")), idle, stop_first)
         revision = next_revision(shoal, service, restart=restart) if update or restart else None
-        loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=start_one, report=tell)
+        warnings = workers.on_demand_warnings if isinstance(workers, WorkerCommand) else tuple[str, ...]
+        loop = SupervisorLoop(
+            shoal, service, revision, request=workers.request, start=start_one, report=tell, on_demand_warnings=warnings
+        )
         stack.enter_context(loop.running())
         yield Supervisor(loop)
 

@@ -9,12 +9,12 @@ model that works. Before the first backoff, other nodes get their `tries`. No I/
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from ...capabilities.values.phrases import exact_time
 from ..client.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
-from ..client.worker_labels import COUNT, IDLE
+from ..client.worker_labels import COUNT, IDLE, MISTAKE
 from .roles import Role
 from .sets import SeenWorker, WorkerSets
 from .tries import Tries, Try
@@ -44,7 +44,7 @@ class Waker:
         self._tries, self._try = Tries(), Try()
         self._failing: Revision | None = None
         """The revision whose load has exited, while its round goes on."""
-        self.vanished: SeenWorker | None = None
+        self._vanished: SeenWorker | None = None
         """The last worker, if it has vanished before its proof."""
         self._pause, self._paused_until, self._doubt_until = 0, -math.inf, -math.inf
         self._progress_at = -math.inf
@@ -105,6 +105,21 @@ class Waker:
     def is_paused(self, now: float) -> bool:
         return now < max(self._paused_until, self._doubt_until)
 
+    def job_failed(self, failure: StartFailure, listed: Iterable[SeenWorker], now: float) -> bool:
+        """Takes the failure of a job whose worker is `listed` or has vanished. Returns True if that was a load."""
+        for seen in (*listed, self._vanished):
+            if seen is None or seen.is_proven or seen.ended_at is not None:
+                continue
+            if failure.node_id not in (None, seen.worker.node_id):
+                continue
+            seen.ended_at = now
+            if seen.has_served or MISTAKE in seen.worker.labels:
+                self.failed(seen.worker.node_id, seen.revision, now)
+            else:
+                self.exited(failure._replace(node_id=seen.worker.node_id), seen.revision, now)
+            return True
+        return False
+
     def exited(self, failure: StartFailure, revision: Revision, now: float) -> None:
         """Notes a load that has exited. Only the first round goes on after that."""
         if failure.node_id is not None:
@@ -112,7 +127,7 @@ class Waker:
         if failure.node_id is None or self._pause:
             self._back_off(revision, now)
         else:
-            self._failing, self.vanished, self._doubt_until, self._progress_at = revision, None, -math.inf, now
+            self._failing, self._vanished, self._doubt_until, self._progress_at = revision, None, -math.inf, now
 
     def failed(self, node_id: str | None, revision: Revision, now: float) -> None:
         """Notes a load that hangs, or a crash soon after the load. Either would cost too much on each further node."""
@@ -125,15 +140,15 @@ class Waker:
         self._tries.end_round()
         self._round_failed(revision)
         self._pause = min(_LONGEST_PAUSE, 2 * self._pause or _FIRST_PAUSE)
-        self._paused_until, self.wants_worker, self.vanished = now + self._pause, False, None
+        self._paused_until, self.wants_worker, self._vanished = now + self._pause, False, None
 
     def doubt(self, seen: SeenWorker, now: float) -> None:
-        self.vanished, self._doubt_until = seen, now + _CAUSE_SECONDS
+        self._vanished, self._doubt_until = seen, now + _CAUSE_SECONDS
 
     def loaded(self, worker: Worker) -> None:
         """Notes a worker that has become ready. The backoff is reset only when it has `succeeded`."""
         self._tries.loaded(worker.node_id, is_alone=ALONE in worker.labels)
-        self._failing = self.vanished = None
+        self._failing = self._vanished = None
 
     def succeeded(self) -> None:
         self._pause, self._paused_until = 0, -math.inf

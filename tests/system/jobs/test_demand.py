@@ -187,7 +187,56 @@ def test_after_a_failed_load_requests_fail_at_once_with_the_cause(lab, models):
     first, second = models.ask("bad"), models.ask("bad")
     assert first[0] == second[0] == 503
     assert "exit code 3; see shoal logs" in second[1]
-    assert (models.loads(), models.status("bad").state) == (["bad"], "down")
+    assert (models.loads(), models.status("bad").state) == (["bad", "bad"], "down")  # one try on each node
+
+
+@pytest.mark.parametrize(
+    ("options", "command", "is_warned"),
+    [
+        ({}, "whisper-server", True),
+        ({}, "llama-server -m /elsewhere/coder.gguf", True),
+        ({}, "llama-server -m llama3.1-8b-Q4_K_M.gguf", False),
+        ({}, "vllm serve /elsewhere/coder", False),
+        ({"gpus": 0}, "whisper-server", False),
+        ({"gpu_memory": "3GiB"}, "whisper-server", False),
+    ],
+)
+def test_a_supervisor_warns_of_a_worker_without_a_gpu_or_a_health_path(models, eventually, options, command, is_warned):
+    with supervise("a", idle="1h", command=command.split(), report=models.lines.append, **options):
+        eventually(lambda: "without --health" in str(models.lines), "the last warning")
+    assert ("gets no GPU" in str(models.lines)) == is_warned
+
+
+def serve_estimated(models, **flags):
+    """Serves each name as a llama-server with these flags, on one GPU. `crowded` exits unless it has the whole GPU."""
+    lab, program = models.lab, models.lab.directory / "llama-server"
+    (lab.directory / "engine.py").write_text(ENGINE)
+    check = '[ "$2" != crowded ] || [ "$SHOAL_GPU_SHARE" = 1 ] || exit 4'
+    program.write_text(f'#!/bin/sh\n{check}\nexec {sys.executable} -S engine.py "$2" "$4"\n')
+    program.chmod(0o755)
+    models.stack.enter_context(models.supervised("resident", None, count=1, gpus=1, node="away")).wait(PATIENCE)
+    for name, words in flags.items():
+        command = [str(program), "--alias", name, "--port", "{port}", *words.split()]
+        supervisor = supervise(name, idle="1h", command=command, node="away", report=models.lines.append)
+        models.stack.enter_context(supervisor).wait(PATIENCE)
+    models.open_proxy(*flags)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("flag", "awake"), [("", {"huge"}), ("--embeddings", {"huge", "small"})])
+def test_a_model_that_would_be_squeezed_evicts_any_but_an_embedder(models, flag, awake):
+    serve_estimated(models, small=f"-m qwen2.5-14b-Q4_K_M.gguf -c 8192 {flag}", huge="-m llama3.3-70b-Q4_K_M.gguf")
+    models.use("small")
+    models.use("huge")
+    assert {each.name for each in models.client.workers()} == {"resident", *awake}
+
+
+@pytest.mark.long
+def test_a_model_that_fails_beside_another_loads_alone_while_its_request_is_held(models):
+    serve_estimated(models, **dict.fromkeys(("small", "crowded"), "-m llama3.1-8b-Q4_K_M.gguf -c 8192"))
+    models.use("small")
+    models.use("crowded")
+    assert "was evicted for crowded" in models.status("small").text
 
 
 @pytest.mark.long

@@ -199,7 +199,15 @@ def _supervise(options: argparse.Namespace) -> int:
                 output.warn(*_stays_installed(name, service))
             else:
                 revision = None
-            loop = SupervisorLoop(shoal, service, revision, request=workers.request, start=workers.start, report=report)
+            loop = SupervisorLoop(
+                shoal,
+                service,
+                revision,
+                request=workers.request,
+                start=workers.start,
+                report=report,
+                on_demand_warnings=workers.on_demand_warnings,
+            )
             with loop.running():
                 signal.signal(signal.SIGTERM, _exit)
                 return _run_by_hand(loop, options) if run is None else _run_under_unit(loop, run)
