@@ -3,8 +3,8 @@
 When gossip reports a change, the roster rebuilds that node's `NodeRecord`, replaces the view, and informs the watchers,
 in one turn of trio's thread. So readers in any thread see a complete view, old or new.
 
-Vitals and claims arrive many times a second. Unless somebody watches them, they are applied lazily: the next reader of
-`view` merges the latest ones.
+Vitals, claims and runtimes arrive many times a second. Unless somebody watches them, they are decoded lazily: the next
+reader of `view` merges the latest ones.
 
 `events` feeds it, and the API reads it through `daemon/handle`.
 """
@@ -63,8 +63,10 @@ class Roster:
         """`link`: returns the network class of the route to an address, and whether it is a fast cable."""
         self._link = link
         self._view = View.of((), here=here.hex())
-        # Members with newer vitals or claims than in the view. The lock is for readers in other threads.
+        # Members with newer vitals or sections than in the view. The lock is for readers in other threads.
         self._pending: dict[str, Member] = {}
+        # Runtimes are kept apart: if new vitals brought them into the view, their event would name no changed worker.
+        self._pending_runtimes: dict[str, Member] = {}
         self._heard: dict[str, list[tuple[NodeRecord, bytes]]] = {}
         self._lock = threading.RLock()
         self.subscriptions: Subscriptions = Subscriptions()
@@ -97,10 +99,14 @@ class Roster:
 
     def _apply_pending(self, node_id: str) -> None:
         member, record = self._pending.get(node_id), self._view.get(node_id)
+        with_runtimes, sections = self._pending_runtimes.pop(node_id, None), self._sections.get(node_id)
         if member is not None and record is not None:
-            sections = self._sections.get(node_id)
-            claims = {} if sections is None else sections.claims(member)
-            self._view = self._view.replace(attrs.evolve(record, **volatile_fields(member), **claims))
+            fields = volatile_fields(member)
+            if sections is not None:
+                fields |= sections.claims(member)
+                if with_runtimes is not None:
+                    fields |= sections.runtimes(with_runtimes)
+            self._view = self._view.replace(attrs.evolve(record, **fields))
         for node, section in self._heard.get(node_id, ()):
             if (usage := fields_of(SectionKind.CLAIMS, section).get("usage")) is not None:
                 self._put_usage(node, usage)
@@ -129,6 +135,8 @@ class Roster:
         if self._can_defer(change, member):
             with self._lock:
                 self._pending[node_id] = member
+                if change.section == SectionKind.RUNTIMES:
+                    self._pending_runtimes[node_id] = member
             self.subscriptions.skip(_event_name(change))
         else:
             self._rebuild(change, member)
@@ -189,12 +197,14 @@ class Roster:
             self._view = self.view.remove(node_id)
 
     def _can_defer(self, change: Changed, member: Member) -> bool:
-        """Returns True for new claims or vitals that no subscriber wants, unless the vitals show a clock's drift."""
+        """Returns True for claims, runtimes or vitals that no subscriber wants, unless vitals show a clock's drift."""
         if (sections := self._sections.get(change.node_id.hex())) is None:
             return False
         if change.what is ChangeKind.VITALS:
             return not sections.needs_update(member, self._epoch()) and not self.subscriptions.of_vitals
-        return change.section == SectionKind.CLAIMS and not change.again and not self.subscriptions.is_needed
+        if change.again or self.subscriptions.is_needed or _event_name(change) in sections.unreported:
+            return False
+        return change.section in (SectionKind.CLAIMS, SectionKind.RUNTIMES)
 
     def section_heard(self, node: NodeRecord, section: bytes) -> None:
         """Notes the claims section that came with a node's answer. Its caller need not wait for the decoding."""

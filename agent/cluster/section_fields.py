@@ -39,6 +39,7 @@ SHIFT_SECONDS = 0.5
 _BASIC_RELEASE = "0.1."
 
 _OUTLIVING = (SectionKind.RUNTIMES, SectionKind.SCHEDULE, SectionKind.CLAIMS)
+_NO_RUNTIMES: dict[str, Any] = attrs.asdict(RuntimesPayload(), recurse=False)
 _NO_CLAIMS: dict[str, Any] = {"usage": None, "gpus_taken": (), "reserved_mb": None}
 
 NO_SOURCES: Mapping[str, LabelSource] = MappingProxyType({})
@@ -95,6 +96,13 @@ class NodeSections:
         if section is None or section.generation < member.generation:
             return {}
         return self._with_latest_usage(_NO_CLAIMS | self._decode(SectionKind.CLAIMS, section), member)
+
+    def runtimes(self, member: Member) -> dict[str, Any]:
+        """Returns only the fields that follow from the runtimes of the member's current run, like `claims`."""
+        section = member.sections.get(SectionKind.RUNTIMES)
+        if section is None or section.generation < member.generation:
+            return {}
+        return _NO_RUNTIMES | self._decode(SectionKind.RUNTIMES, section)
 
     def _with_latest_usage(self, fields: dict[str, Any], member: Member) -> dict[str, Any]:
         usage: Usage | None = fields.get("usage")

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any
+from weakref import WeakValueDictionary
 
 import attrs
 
@@ -103,10 +104,13 @@ def runtime_of_row(row: object, path: str) -> Runtime:
 
 def _runtime_or_none(row: object, path: str) -> Runtime | None:
     try:
-        return runtime_of_row(row, path)
-    except ValueRefused:
+        key = packed(row)
+        return _DECODED.get(key) or _DECODED.setdefault(key, runtime_of_row(row, path))
+    except (ValueRefused, ValueError):  # msgpack reads deeper nesting than it writes
         return None
 
 
+# The rows in use, by their bytes. A new version of a section repeats most rows, which need no second check.
+_DECODED: WeakValueDictionary[bytes, Runtime] = WeakValueDictionary()
 _ROWS = list_of(Check(_runtime_or_none), max_items=_MAX_ROWS)
 _SECTION = row_of(dict.fromkeys(attrs.fields_dict(RuntimesPayload), _ROWS), required=1)

@@ -710,3 +710,31 @@ def test_a_claims_section_that_its_owner_has_emptied_leaves_the_view(table):
     table.show()
     assert table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=1 << 30, claims=3))).usage.claims == 3
     assert table.publish(SectionKind.CLAIMS, b"", version=2).usage is None
+
+
+def with_workers(version, *instances):
+    workers = tuple(Runtime(name="web", instance=each, handle="tcp://n2:80") for each in instances)
+    return member(THERE, sections={SectionKind.RUNTIMES: Section(7, version, b"", RuntimesPayload(workers).encode())})
+
+
+def test_workers_are_decoded_only_when_read_and_only_the_changed_rows(monkeypatch):
+    table, decode, decoded = Table(), DECODERS[SectionKind.RUNTIMES], []
+    (first,) = table.show(
+        ChangeKind.SECTION, section=SectionKind.RUNTIMES, sections=with_workers(1, "a").sections
+    ).runtimes
+    monkeypatch.setitem(DECODERS, SectionKind.RUNTIMES, lambda payload: decoded.append(payload) or decode(payload))
+    for version, instance in enumerate("bcd", 2):
+        change = Changed(THERE, ChangeKind.SECTION, SectionKind.RUNTIMES)
+        table.roster.changed(change, with_workers(version, "a", instance))
+    assert decoded == []
+    kept, new = table.roster.view.get(THERE.hex()).runtimes
+    assert (kept is first, new.instance, len(decoded)) == (True, "d", 1)
+
+
+def test_an_event_names_the_changed_worker_although_vitals_came_in_the_same_packet():
+    table = Table()
+    table.show()
+    with table.roster.subscriptions.subscribe() as subscription:
+        table.show(ChangeKind.VITALS, sections=with_workers(1, "a").sections)
+        table.tell(ChangeKind.SECTION, section=SectionKind.RUNTIMES)
+        assert subscription.take().keys == ("web/a",)
