@@ -18,7 +18,7 @@ from ...gossip.wire.frames import WRONG_KEY
 from ...placement.explain.wording import duration_text
 from ..node.clock import ahead_of_peers, apart
 from ..node.keys.facts import REPLACE
-from ..node.sections import DIRECT_SINCE
+from ..node.sections import BATCHES_SINCE, DIRECT_SINCE
 from .doctor_check import OK, PROBLEM, SHOWN_NODES, WARNING, OkText, Problems, check, listed
 from .doctor_facts import DoctorFacts, PeerFacts
 from .doctor_machine import MACHINE_CHECKS
@@ -330,16 +330,19 @@ def _versions(facts: DoctorFacts) -> Problems:
 
 def _updates_text(facts: DoctorFacts) -> str:
     if len(facts.peers) >= MAX_MEMBERS:
-        return f"above {MAX_MEMBERS} nodes, changes of claims spread by rate-limited gossip"
+        return "changes of claims and workers reach each node in shared batches"
     return "changes of claims and workers go straight to each node"
 
 
 @check("updates", _updates_text)
 def _updates(facts: DoctorFacts) -> Problems:
-    older = [peer.name or peer.addr for peer in facts.peers if is_older(peer.version or "", DIRECT_SINCE)]
-    if older and len(facts.peers) < MAX_MEMBERS:
+    needed = DIRECT_SINCE
+    if len(facts.peers) >= MAX_MEMBERS:
+        needed = BATCHES_SINCE
+    older = [peer.name or peer.addr for peer in facts.peers if is_older(peer.version or "", needed)]
+    if older:
         what = f"changes of claims spread slowly in the whole cluster because of these older nodes: {listed(older)}"
-        yield OK, what, f"upgrade these nodes to {DIRECT_SINCE}, also those that are embedded in a program"
+        yield OK, what, f"upgrade these nodes to {needed}, also those that are embedded in a program"
 
 
 def _version_key(version: str) -> tuple[int, ...]:

@@ -1,7 +1,7 @@
 """Chooses how this node's claims and runtimes reach the other nodes: by direct updates, or by rate-limited gossip.
 
 An agent before `DIRECT_SINCE` relays every section that it hears, also by anti-entropy. So one such member makes all
-nodes use gossip, at the rate that it can carry.
+nodes use gossip, at the rate that it can carry. A member before `BATCHES_SINCE` makes them send whole sections.
 
 `parts` publishes through it, and `cluster/events` feeds it.
 """
@@ -15,7 +15,7 @@ from ...gossip.values.effects import Changed
 from ...gossip.values.member import Member, SectionKind
 from ..net.driver import Driver
 from ..node.claims.section import pause_seconds
-from ..node.sections import DIRECT_SINCE, agent_version
+from ..node.sections import BATCHES_SINCE, DIRECT_SINCE, agent_version
 
 # Seconds for which a node counts as a sender of claims after its last change, at least.
 _SENDER_SECONDS = 5.0
@@ -28,6 +28,8 @@ class Updates:
         self._driver = driver
         self._older: set[bytes] = set()
         """The living members that do not know direct updates."""
+        self._without_batches: set[bytes] = set()
+        """The living members that cannot read batches."""
         self._gossiped_at: dict[bytes, float] = {}
         """The time at which each other node last sent its claims by gossip."""
 
@@ -39,15 +41,19 @@ class Updates:
         """Notes a member's release, and whether it gossips its claims."""
         if member is None or not member.state.is_living:
             self._older.discard(change.node_id)
+            self._without_batches.discard(change.node_id)
             self._gossiped_at.pop(change.node_id, None)
         elif change.section == SectionKind.CLAIMS:
             if member.node_id != self._driver.node.identity.node_id and self._gossips_claims(member):
                 self._gossiped_at[member.node_id] = time.monotonic()
         elif change.section in (None, SectionKind.RECORD) and (record := member.sections.get(SectionKind.RECORD)):
-            if is_older(agent_version(record.payload) or "", DIRECT_SINCE):
-                self._older.add(member.node_id)
-            else:
-                self._older.discard(member.node_id)
+            version = agent_version(record.payload) or ""
+            for older, since in ((self._older, DIRECT_SINCE), (self._without_batches, BATCHES_SINCE)):
+                if is_older(version, since):
+                    older.add(member.node_id)
+                else:
+                    older.discard(member.node_id)
+        self._driver.node.use_batches(is_on=not self._without_batches)
 
     def _gossips_claims(self, member: Member) -> bool:
         """Returns True if the member's claims have changed since its start, and cannot go by direct updates."""

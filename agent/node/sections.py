@@ -38,6 +38,8 @@ _SCHEDULES = (Schedulable.YES, Schedulable.CORDONED, Schedulable.DRAINING)
 WEIGHT_LIMIT = 1000
 # The first release that knows direct updates (`gossip/dissemination/direct`).
 DIRECT_SINCE = "0.7.0"
+# The first release that reads batches of deltas (`gossip/dissemination/batches`).
+BATCHES_SINCE = "0.9.0"
 # Limit of an operator's reason in characters, because every node receives and shows it.
 REASON_CHARACTERS = 200
 # Limit of seconds and ticks in a section. No real clock reaches it, and sums of larger numbers could lose precision.

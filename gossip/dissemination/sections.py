@@ -40,7 +40,7 @@ _MAX_WANTED = 8192
 _MAX_SCANNED = _MAX_PULLS * _MAX_WANTS
 # Seconds between two scans. With one timer for each section, a push of invented rows would stall this node.
 _SCAN_SECONDS = 0.05
-_ROUNDING = 0.001  # seconds by which the timer of a scan may come early
+TIMER_ROUNDING = 0.001  # seconds by which a timer may come early
 _ASK_SECONDS = 5.0
 # Gossip ticks to wait before an advertised version is pulled. Its owner may still be sending it.
 _ADVERT_TICKS = 2
@@ -107,8 +107,11 @@ class Sections:
         return section
 
     def _spread_own(self, kind: int, now: float) -> None:
+        self._core.report_change(self._core.me.node_id, ChangeKind.SECTION, kind)
+        self.gossip_own(kind, now)
+
+    def gossip_own(self, kind: int, now: float) -> None:
         node_id = self._core.me.node_id
-        self._core.report_change(node_id, ChangeKind.SECTION, kind)
         self._broadcast.queue_row(node_id, now, first=True)
         self._broadcast.queue_section(node_id, kind, now)
 
@@ -151,7 +154,8 @@ class Sections:
             return False
         if held is not None and held[:3] >= section[:3]:
             return False
-        self._wanted.pop((item.node_id, item.kind), None)
+        if (wanted := self._wanted.get((item.node_id, item.kind))) and wanted.version <= section[:2]:
+            del self._wanted[item.node_id, item.kind]
         more = len(section.payload) - (0 if held is None else len(held.payload))
         # The byte limit applies only to members that never answered this node, because they may be invented.
         if more > 0 and entry.reached is None and (refusal := core.admission.section_refusal(more, core.table, now)):
@@ -210,7 +214,7 @@ class Sections:
             if self._wanted:
                 self._schedule_scan(spread_time(self._core.settings, self._core.table.size), now)
             return
-        horizon = now + _ROUNDING
+        horizon = now + TIMER_ROUNDING
         later = min((wanted.due for wanted in self._wanted.values() if wanted.due > horizon), default=None)
         if later is not None:
             self._schedule_scan(max(later - now, _SCAN_SECONDS), now)

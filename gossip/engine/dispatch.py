@@ -65,6 +65,8 @@ class Dispatch:
             Purpose.GOSSIP: lambda _, now: parts.broadcast.tick(now),
             Purpose.PULL: lambda _, now: parts.sections.pull_due(now),
             Purpose.UPDATE: lambda _, now: parts.updates.send_due(now),
+            Purpose.OFFER: parts.updates.on_offer_timer,
+            Purpose.BATCH: lambda token, now: parts.updates.collector.send_due(token.number, now),
             Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
             Purpose.PAGE: lambda token, now: parts.datagram_sync.on_timer(token.number, now),
             Purpose.EXTRA: lambda _, __: parts.stream_sync.schedule_random(),

@@ -219,8 +219,18 @@ class Node:
             self._parts.broadcast.burst(now)
         return self._core.take_effects()
 
+    def use_batches(self, *, is_on: bool) -> None:
+        """Lets `publish_directly` send differences, in a cluster of any size. Off by default.
+
+        Switch it on only while all members run release 0.9 or later. A node reads and relays batches in either case.
+        """
+        self._parts.updates.uses_batches = is_on
+
     def can_publish_directly(self, payload: bytes) -> bool:
-        """Returns True if the compressed payload fits a datagram, and the cluster has 2 to 512 members."""
+        """Returns True if the compressed payload fits a datagram, and the cluster has 2 to 512 members.
+
+        With `use_batches`, that holds for any section in any cluster of two or more members.
+        """
         return self._parts.updates.accepts(payload)
 
     def publish_directly(self, kind: int, payload: bytes, now: float) -> list[Effect]:

@@ -67,8 +67,8 @@ class Apply:
         if items.unknown:
             self._core.counters["items of unknown type"] += items.unknown
         result = self.merge_items(items, sender.node_id, now) if items is not NO_ITEMS else _NO_NEWS
-        if (items.updates or items.adverts) and sender.node_id in self._core.table.living:
-            self._merge_updates(items, sender, now)
+        if items is not NO_ITEMS and sender.node_id in self._core.table.living:
+            self._merge_updates(message, now)
         if items.bulk:
             self.backlog.add(
                 items.bulk, NewsSource.GOSSIP, lambda part, later: self.merge_items(part, sender.node_id, later)
@@ -77,10 +77,13 @@ class Apply:
             return MergeResult(result.has_news, (sender.node_id, *result.outdated))
         return result
 
-    def _merge_updates(self, items: Items, sender: SenderClaim, now: float) -> None:
-        """Merges the direct updates and the adverts of a message. Adverts about this node go to the refutation."""
-        for update in items.updates:
-            self._updates.merge(sender, update, now)
+    def _merge_updates(self, message: Message, now: float) -> None:
+        """Merges the direct updates and the adverts of a message. Those about this node go to the refutation."""
+        sender, items = message.sender, message.items
+        self._updates.receive(message, now)
+        for delta in items.batch.deltas if items.batch else ():
+            if delta.node_id == self._core.identity.node_id:
+                self._refutation.about_my_sections(delta.generation, (delta.advert.head,), now)
         for advert in items.adverts:
             if advert.node_id == self._core.identity.node_id:
                 self._refutation.about_my_sections(advert.generation, (advert.head,), now)

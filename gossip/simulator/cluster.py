@@ -69,7 +69,7 @@ class Cluster(Shell):
         index = len(self.machines)
         address = address or simulated_address(index)
         identity = identity or Identity(node_id=self._node_id(), generation=_EPOCH_MS, boot_id=self._boot_id())
-        node = Node(identity, settings or self.settings, self._new_rng(), advertise=address, seal=seal)
+        node = self._new_node(identity, settings or self.settings, address, seal)
         machine = Machine(index, address, node, identity, clock=SimulatedClock(local=index * UPTIME_SECONDS), seal=seal)
         self.machines.append(machine)
         self.by_address[address] = machine
@@ -79,9 +79,7 @@ class Cluster(Shell):
     def advertise(self, index: int, address: Address) -> None:
         """Sets the advertised address of a machine before its start. The machine's real address does not change."""
         machine = self.machines[index]
-        machine.node = Node(
-            machine.identity, machine.node.settings, self._new_rng(), advertise=address, seal=machine.seal
-        )
+        machine.node = self._new_node(machine.identity, machine.node.settings, address, machine.seal)
 
     def clone(self, index: int) -> Machine:
         """Adds a machine with a copy of another one's current state directory, without starting it."""
@@ -90,6 +88,18 @@ class Cluster(Shell):
         machine = self.add(identity=identity)
         self._index_of[stored.node_id] = index
         return machine
+
+    def _new_node(
+        self,
+        identity: Identity,
+        settings: Settings,
+        address: Address,
+        seal: Frames | None,
+        peers: Iterable[Address] = (),
+    ) -> Node:
+        node = Node(identity, settings, self._new_rng(), advertise=address, seal=seal, remembered=peers)
+        node.use_batches(is_on=True)
+        return node
 
     def _new_rng(self) -> Random:
         """Returns the random number generator for a new process."""
@@ -140,9 +150,8 @@ class Cluster(Shell):
             machine.moves += 1
             machine.address = simulated_address(index, machine.moves)
             self.by_address[machine.address] = machine
-        settings, address = machine.node.settings, machine.address
-        machine.node = Node(
-            machine.identity, settings, self._new_rng(), advertise=address, seal=machine.seal, remembered=remembered
+        machine.node = self._new_node(
+            machine.identity, machine.node.settings, machine.address, machine.seal, remembered
         )
         machine.up, machine.powered, machine.left = True, True, False
         machine.life += 1

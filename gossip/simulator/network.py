@@ -12,9 +12,6 @@ import attrs
 
 from ..values.member import Address
 
-# Bytes of the IPv4 and UDP headers, included in all counts.
-UDP_HEADERS = 28
-
 
 @attrs.frozen(kw_only=True)
 class Network:

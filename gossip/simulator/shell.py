@@ -35,8 +35,9 @@ from ..values.effects import (
     Wake,
 )
 from ..values.member import Address
+from ..wire.frames import UDP_HEADERS
 from .machine import Machine
-from .network import UDP_HEADERS, Network, Partitions
+from .network import Network, Partitions
 
 # A timer this late is reported to the node as a pause, as in the agent's driver.
 _LAG_SECONDS = 1.0

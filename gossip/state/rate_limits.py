@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import math
 from collections import Counter
 from collections.abc import Generator, Iterable
 from typing import TypeVar
@@ -62,6 +63,19 @@ class RateLimit:
             self._second, self._taken = now, 0
         self._taken += 1
         return self._taken <= self._limit
+
+
+class LeakyBucket:
+    """A limit on an average rate. Each use adds the seconds that it takes at this rate, and time drains them."""
+
+    def __init__(self) -> None:
+        self.empty_at: float = NEVER
+
+    def add(self, seconds: float, now: float, limit: float = math.inf) -> None:
+        self.empty_at = now + min(self.level(now) + seconds, limit)
+
+    def level(self, now: float) -> float:
+        return max(self.empty_at - now, 0.0)
 
 
 class NewsSource(enum.Enum):

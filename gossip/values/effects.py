@@ -32,6 +32,8 @@ class Purpose(enum.Enum):
     PUSH = "push"
     PULL = "pull"
     UPDATE = "direct update"
+    OFFER = "offer to a collector"
+    BATCH = "batch of a collector"
     IDENTITY_CHECK = "identity check"
     IDENTITY_PING = "repeated ping of the identity check"
     PROOF = "ping to the sender of a stream"

@@ -21,6 +21,7 @@ PLAIN_KEY_ID = 0
 HEADER_BYTES = 4
 _CRC_BYTES = 4
 SEAL_BYTES = 28  # bytes of nonce and tag in an encrypted frame
+UDP_HEADERS = 28  # bytes of the IPv4 and UDP headers
 # The `path` of FrameRefused for a frame with another key or cluster; also the name of its counter.
 WRONG_KEY = "wrong key or cluster"
 # Limit of a datagram in bytes. With the IP and UDP headers, it fits the IPv6 minimum MTU (1280). Larger packets could

@@ -33,6 +33,11 @@ _SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
     items.BODY: ("body", bytes),
     items.RECEIVER_CLAIM: ("receiver_claim", items.parse_receiver_claim),
     items.UPDATES: ("updates", items.parse_updates),
+    items.OFFER: ("offer", items.parse_delta),
+    items.BATCH: ("batch", items.parse_batch),
+    items.ARC: ("arc", items.parse_arc),
+    items.HELD: ("held", items.parse_numbers),
+    items.MISSED: ("missed", items.parse_numbers),
 }
 
 

@@ -31,13 +31,26 @@ from ..values.member import (
     Section,
 )
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
-from .messages import Advert, Head, ReceiverClaim, Row, SectionItem, SyncPosition, Update, VitalsItem, Want
+from .frames import PAYLOAD_BYTES
+from .messages import (
+    Advert,
+    Batch,
+    Delta,
+    Head,
+    ReceiverClaim,
+    Row,
+    SectionItem,
+    SyncPosition,
+    Update,
+    VitalsItem,
+    Want,
+)
 
 BUCKETS = 64
 ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_CLAIM = range(
     1, 14
 )
-UPDATES, ADVERT = range(14, 16)
+UPDATES, ADVERT, OFFER, BATCH, ARC, HELD, MISSED = range(14, 21)
 ITEM_HEADER = 3
 _AGE_FLAG = 16
 # Two bytes at the end of the row say which accusers were refused, one bit each. Older versions skip them.
@@ -50,12 +63,21 @@ RANKS = tuple(Rank)  # by number; faster than calling `Rank`
 _CACHED_ROWS = 512
 # Limit of a message's updates before compression, so that a small datagram cannot cause much decoding.
 UPDATES_BYTES = 4096
-_RAW_DEFLATE = -15  # without zlib's header and checksum, because the frame has its own
+# Limit of the deltas in a batch. The rest of a datagram holds the headers, an address, an arc and some batch numbers.
+BATCH_BYTES = 1050
+# Limit of the batch numbers in an item, and so of the batches that one request can ask for.
+MAX_NUMBERS = 16
+_WAIT_LIMIT = 0xFFFF  # hundredths of a second
+RAW_DEFLATE = -15  # without zlib's header and checksum, because the frame has its own
 
 _ROW = struct.Struct(">16sQIBB")  # node id, generation, incarnation, flags, counts
 _HEAD = struct.Struct(">BI8s")  # section kind, version, digest
 _SECTION = struct.Struct(">16sQBI8s")  # node id, generation, section kind, version, digest
 _UPDATE = struct.Struct(">BIH")  # section kind, version, length
+_DELTA = struct.Struct(">16sQBI8sH")  # node id, generation, section kind, version, digest, length
+_BATCH = struct.Struct(">I16sH")  # batch number, node id of the origin, time in the queue in 0.01 s
+_ARC = struct.Struct(">16s")  # node id
+_NUMBER = struct.Struct(">I")  # batch number
 _VITALS = struct.Struct(f">16sQH{VITALS_BYTES}s")  # node id, generation, age in 0.1 s, vitals
 _WANT = struct.Struct(">16sQBI")  # node id, generation, section kind, version
 _HASHES = struct.Struct(f">{BUCKETS}I")
@@ -67,6 +89,7 @@ _CLAIM_REFUSED = 4  # flag of a receiver claim, above the two bits of the rank
 HASHES_BYTES = ITEM_HEADER + _HASHES.size
 POSITION_BYTES = ITEM_HEADER + _POSITION.size
 VITALS_ITEM_BYTES = ITEM_HEADER + _VITALS.size
+DELTA_OVERHEAD = _DELTA.size
 SECTION_OVERHEAD = ITEM_HEADER + _SECTION.size
 
 
@@ -107,7 +130,25 @@ def pack_updates(updates: Iterable[Update]) -> bytes | None:
     if sum(_UPDATE.size + len(update.payload) for update in updates) > UPDATES_BYTES:
         return None
     data = b"".join(_UPDATE.pack(kind, version, len(payload)) + payload for kind, version, payload in updates)
-    return pack_item(UPDATES, zlib.compress(data, wbits=_RAW_DEFLATE))
+    return pack_item(UPDATES, zlib.compress(data, wbits=RAW_DEFLATE))
+
+
+def pack_delta(delta: Delta) -> bytes:
+    """Packs a delta without an item's header, as part of a batch or an offer."""
+    return _DELTA.pack(*delta[:-1], len(delta.body)) + delta.body
+
+
+def pack_batch(batch: Batch) -> bytes:
+    head = _BATCH.pack(batch.number, batch.origin, min(round(batch.waited * 100), _WAIT_LIMIT))
+    return pack_item(BATCH, head + b"".join(map(pack_delta, batch.deltas)))
+
+
+def pack_numbers(kind: int, numbers: list[int], free_bytes: int = PAYLOAD_BYTES) -> bytes:
+    """Returns an item with the first batch numbers that fit `free_bytes`, or nothing if there is none."""
+    count = min(len(numbers), MAX_NUMBERS, (free_bytes - ITEM_HEADER) // _NUMBER.size)
+    if count <= 0:
+        return b""
+    return pack_item(kind, b"".join(map(_NUMBER.pack, numbers[:count])))
 
 
 def pack_advert(advert: Advert) -> bytes:
@@ -254,7 +295,7 @@ def _check_version(version: int) -> None:
 
 def parse_updates(body: bytes) -> tuple[Update, ...]:
     """Returns the last update of each kind. Decompresses at most `UPDATES_BYTES`."""
-    stream = zlib.decompressobj(_RAW_DEFLATE)
+    stream = zlib.decompressobj(RAW_DEFLATE)
     try:
         data = stream.decompress(body, UPDATES_BYTES + 1)
     except zlib.error as error:
@@ -270,6 +311,40 @@ def parse_updates(body: bytes) -> tuple[Update, ...]:
         _check_version(version)
         updates[kind] = Update(_section_kind(kind, "section"), version, data[end - length : end])
     return tuple(updates.values())
+
+
+def parse_delta(data: bytes, start: int = 0) -> Delta:
+    """Returns the delta at `start`, still compressed. It must end within `BATCH_BYTES`, so that it can be passed on."""
+    node_id, generation, kind, version, digest, length = unpack("updates", _DELTA, data, start)
+    end = start + _DELTA.size + length
+    if end > BATCH_BYTES:
+        raise WireError("updates", f"at most {BATCH_BYTES} bytes of deltas", end)
+    check_length("updates", data, end)
+    check_generation(generation, "section generation")
+    _check_version(version)
+    return Delta(node_id, generation, _section_kind(kind, "section"), version, digest, data[end - length : end])
+
+
+def parse_batch(body: bytes) -> Batch:
+    number, origin, hundredths = unpack("updates", _BATCH, body)
+    return Batch(number, origin, _parse_deltas(body[_BATCH.size :]), hundredths / 100)
+
+
+def _parse_deltas(data: bytes) -> tuple[Delta, ...]:
+    deltas: list[Delta] = []
+    start = 0
+    while start < len(data):
+        deltas.append(parse_delta(data, start))
+        start += _DELTA.size + len(deltas[-1].body)
+    return tuple(deltas)
+
+
+def parse_arc(body: bytes) -> bytes:
+    return unpack("updates", _ARC, body)[0]
+
+
+def parse_numbers(body: bytes) -> tuple[int, ...]:
+    return struct.unpack_from(f">{min(len(body) // _NUMBER.size, MAX_NUMBERS)}I", body)
 
 
 def parse_advert(body: bytes) -> Advert:

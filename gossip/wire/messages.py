@@ -121,6 +121,32 @@ class Advert(NamedTuple):
     head: Head
 
 
+class Delta(NamedTuple):
+    """A version of a section, compressed against the version before it."""
+
+    node_id: bytes
+    generation: int
+    kind: int
+    version: int
+    digest: bytes
+    body: bytes
+
+    @property
+    def advert(self) -> Advert:
+        return Advert(self.node_id, self.generation, Head(self.kind, self.version, self.digest))
+
+
+class Batch(NamedTuple):
+    """The deltas that share a datagram, under a random number."""
+
+    number: int
+    origin: bytes
+    """The node that made the batch: a collector, or the owner of its deltas."""
+    deltas: tuple[Delta, ...]
+    waited: float = 0.0
+    """Seconds that the oldest delta spent in the collector's queue."""
+
+
 class SyncPosition(NamedTuple):
     """The position that a sync by pages has reached: after this row or section of this node (see `datagram_sync`)."""
 
@@ -172,6 +198,14 @@ class Items(NamedTuple):
     """Body of a call or its answer. The protocol does not read it."""
     bulk: tuple[bytes, ...] = ()
     """Unparsed rows, sections and vitals of a long stream message, in slices for `item_parser.parse`."""
+    offer: Delta | None = None
+    batch: Batch | None = None
+    arc: bytes | None = None
+    """The receiver relays `batch` to the members between itself and this id."""
+    held: tuple[int, ...] = ()
+    """Numbers of the sender's latest batches, newest first."""
+    missed: tuple[int, ...] = ()
+    """Numbers of the batches that the sender asks for."""
 
 
 NO_ITEMS = Items()

@@ -59,6 +59,11 @@ _ITEMS = {
         "sections of the sender, which the receiver does not relay",
     ),
     "ADVERT": ("{SECTION}", "a section version that the sender has, so that the receiver can pull it"),
+    "OFFER": ("a delta: {DELTA}; raw DEFLATE", "a change of the sender, for the receiver's next batch"),
+    "BATCH": (f"{{BATCH}}; at most {items.BATCH_BYTES} bytes of deltas", "changes of any nodes"),
+    "ARC": ("{ARC}", "the receiver relays the batch to the members between itself and this id"),
+    "HELD": (f"up to {items.MAX_NUMBERS} x {{NUMBER}}", "the sender's latest batches"),
+    "MISSED": ("like `held`", "asks for batches"),
 }
 
 

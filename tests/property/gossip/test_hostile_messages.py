@@ -7,6 +7,7 @@ fields, and answers the node's own requests. A seed repeats a run; `SHOAL_FUZZ_S
 import contextlib
 import os
 import struct
+import zlib
 from random import Random
 
 import pytest
@@ -36,6 +37,7 @@ NEEDED = {
     wire.SYNCED: (items.HASHES,),
     wire.PAGE: (items.HASHES, items.POSITION),
     wire.PAGED: (items.HASHES,),
+    wire.GOSSIP: (items.BATCH, items.ARC),
     wire.PULL: (items.WANT,),
     wire.CALL: (items.BODY,),
 }
@@ -76,6 +78,13 @@ class Forger(Random):
     def head(self, payload):
         return struct.pack(">BI8s", self.randint(1, 15), self.number(32, 1) or 1, items.digest_of(payload))
 
+    def delta(self, payload):
+        body = zlib.compress(payload, wbits=-15)
+        return struct.pack(">16sQ", *self.who()[:2]) + self.head(payload) + len(body).to_bytes(2) + body
+
+    def batch_numbers(self, count):
+        return b"".join(self.randrange(40).to_bytes(4) for _ in range(count))
+
     def vitals(self):
         return self.number(32, 5).to_bytes(4) + self.randbytes(26)
 
@@ -94,6 +103,12 @@ class Forger(Random):
                 ">QIB", *self.who(self.node.identity.node_id)[1:], self.getrandbits(8)
             ),
             items.PADDING: lambda: bytes(200),
+            items.ADVERT: lambda: owner + self.head(payload),
+            items.OFFER: lambda: self.delta(payload),
+            items.BATCH: lambda: self.batch_numbers(1) + owner[:16] + self.randbytes(2) + self.delta(payload) * 2,
+            items.ARC: lambda: self.who()[0],
+            items.HELD: lambda: self.batch_numbers(20),
+            items.MISSED: lambda: self.batch_numbers(20),
         }
         body = bodies.get(kind, lambda: self.randbytes(8))()
         if self.random() < damage:
@@ -114,7 +129,7 @@ class Forger(Random):
         elif kind == wire.PING_REQUEST:
             parts.append(struct.pack(">16sQH", *self.who()[:2], self.number(16, 300)))
         parts.append(items.pack_address(source) if stream and self.random() < 0.9 else b"")
-        more = self.choices((*BULK, *BULK, *range(15)), k=self.choice((0, 1, 2, 6)))
+        more = self.choices((*BULK, *BULK, *range(items.MISSED + 2)), k=self.choice((0, 1, 2, 6)))
         parts += map(self.item, (*NEEDED.get(kind, ()), *more))
         if stream and self.random() < 0.05:  # long enough to be merged in slices
             long = [self.item(each, damage=0.002) for each in self.choices(BULK, k=30)]
@@ -182,7 +197,9 @@ class Run:
 
     def command(self):
         node, forger, now = self.node, self.forger, self.now
+        node.use_batches(is_on=forger.random() < 0.8)
         commands = (
+            lambda: node.publish_directly(forger.randint(1, 8), forger.randbytes(forger.choice((9, 900, 2000))), now),
             lambda: node.publish(forger.randint(1, 8), forger.randbytes(9), now),
             lambda: node.set_vitals(Vitals(reserved_mb=forger.randrange(99)), now),
             lambda: node.resumed(forger.choice((5, 4000)), now),
@@ -193,7 +210,7 @@ class Run:
             lambda: node.leave(now),
         )
         with contextlib.suppress(UnknownNode):
-            self.execute(forger.choices(commands, (20, 30, 10, 8, 8, 2, 8, 1))[0]())
+            self.execute(forger.choices(commands, (30, 20, 30, 10, 8, 8, 2, 8, 1))[0]())
         assert node.me in node.members()
         node.snapshot()
 

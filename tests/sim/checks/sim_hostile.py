@@ -6,6 +6,7 @@ from collections import Counter
 from random import Random
 
 from shoal.gossip import ChangeKind, Rank, SectionKind, Settings, State, Vitals
+from shoal.gossip.dissemination.deltas import delta_of
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND
 from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, LivenessClaim, Section
@@ -13,7 +14,7 @@ from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Advert, Head, Row, SenderClaim, Update
+from shoal.gossip.wire.messages import Advert, Batch, Head, Row, SenderClaim, Update
 from sim_checks import demand, rest
 
 _FRAMES = PlainFrames("shoal")
@@ -39,7 +40,7 @@ class Liar:
     def begin(self):
         if self._cluster.now >= self._until:
             return
-        about_sections = (self._section, self._withdrawn, self._kinds, self._update)
+        about_sections = (self._section, self._withdrawn, self._kinds, self._update, self._batch)
         lies = (self._invent, self._accuse, self._outdate, *about_sections, self._vitals, self._push)
         lie = self._chance.choice(lies)
         self.told[lie.__name__] += 1
@@ -109,6 +110,18 @@ class Liar:
         self._cluster.inject(victim.index, data, owner.claim.address)
         head = Head(SectionKind.RUNTIMES, version, b"\xff" * 8)
         self._say(victim, items.pack_advert(Advert(owner.node_id, owner.claim.generation, head)))
+
+    def _batch(self, victim):
+        """Has a forged delta relayed to everybody, offers it, asks for it, and names a batch that does not exist."""
+        owner, number = self._about(), self._chance.getrandbits(31)
+        lie = Section(owner.claim.generation, self._chance.choice(_VERSIONS), items.digest_of(b"lie"), b"lie")
+        delta = delta_of(owner.node_id, SectionKind.CLAIMS, None, lie)
+        batch = Batch(
+            number, owner.node_id, (delta, delta._replace(kind=SectionKind.RUNTIMES, body=b"junk")), waited=600
+        )
+        self._say(victim, items.pack_batch(batch), items.pack_item(items.ARC, victim.node.identity.node_id))
+        self._say(victim, items.pack_item(items.OFFER, items.pack_delta(delta)))
+        self._say(victim, items.pack_numbers(items.MISSED, [number] * 16), items.pack_numbers(items.HELD, [number + 1]))
 
     def _kinds(self, victim):
         """Sends a row with unused kinds of sections, as many as a row can contain."""

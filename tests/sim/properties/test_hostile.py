@@ -8,7 +8,7 @@ import sim_hostile as hostile
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 def test_p17_one_hostile_member(seed):
     liar = hostile.a_liar_changes_nothing_for_long(seed)
-    assert len(liar.told) == 9, "every kind of false statement was sent"
+    assert len(liar.told) == 10, "every kind of false statement was sent"
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))

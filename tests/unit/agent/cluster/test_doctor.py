@@ -52,7 +52,7 @@ def test_an_older_member_that_slows_the_updates_is_named_in_a_remark():
     (remark,) = (each for each in diagnose(attrs.evolve(WELL, peers=peers)) if each.check == "updates")
     assert (remark.level, remark.what.endswith("older nodes: old"), "0.7.0" in remark.todo) == (OK, True, True)
     (large,) = (each for each in diagnose(attrs.evolve(WELL, peers=peers * 200)) if each.check == "updates")
-    assert (large.todo, "above 512 nodes" in large.what) == ("", True)
+    assert large.todo.startswith("upgrade these nodes to 0.9.0")
 
 
 def test_a_full_member_table_is_a_problem():

@@ -22,6 +22,7 @@ class FakeDriver:
     def __init__(self):
         me = member("me")
         self.node = SimpleNamespace(identity=me, me=me, can_publish_directly=lambda payload: len(payload) < 1000)
+        self.node.use_batches = lambda is_on: setattr(self, "uses_batches", is_on)
         self.updates = Updates(self)
 
     def publish(self, _kind, _payload, *, directly):
@@ -47,6 +48,14 @@ def test_one_older_member_means_gossip_for_as_long_as_it_is_there(later):
     assert driver.updates.claim_senders() == 2
     driver.hear(later, RECORD)
     assert (driver.is_direct(), driver.updates.claim_senders()) == (True, 0)
+
+
+@pytest.mark.parametrize("later", [member("old", "0.9.0"), member("old", state=State.DEAD)], ids=["upgraded", "dead"])
+def test_batches_are_used_while_all_members_can_read_them(later):
+    driver = FakeDriver()
+    for heard, uses_batches in ((member("new", "0.10.0"), True), (member("old", "0.8.0"), False), (later, True)):
+        driver.hear(heard, RECORD)
+        assert (driver.uses_batches, driver.is_direct()) == (uses_batches, True)
 
 
 def test_only_sections_that_go_by_gossip_share_its_rate_limit():

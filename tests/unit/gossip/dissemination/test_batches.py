@@ -1,0 +1,166 @@
+"""Deltas and batches at one node: what it sends, relays, repeats and refuses."""
+
+from random import Random
+
+import pytest
+from shoal.gossip import Ask, SectionKind, Send, Wake
+from shoal.gossip.dissemination.deltas import delta_of, patched
+from shoal.gossip.values.effects import Purpose, Token
+from shoal.gossip.values.errors import WireError
+from shoal.gossip.values.member import SECTION_LIMIT
+from shoal.gossip.wire import codec as wire
+from shoal.gossip.wire import item_parser, items
+from shoal.gossip.wire.frames import PAYLOAD_BYTES
+from shoal.gossip.wire.messages import Batch, Delta
+
+RUNTIMES = SectionKind.RUNTIMES
+ORIGIN = bytes([4]) * 16
+ROWS = Random(1).randbytes(SECTION_LIMIT)
+
+
+@pytest.fixture
+def node(kit):
+    """Node 5, among the members 1 to 9."""
+    node = kit.node(5)
+    node.use_batches(is_on=True)
+    for number in (1, 2, 3, 4, 6, 7, 8, 9):
+        node.meet(kit.speaker(number), kit.address(number))
+    node._parts.broadcast.clear()
+    return node
+
+
+@pytest.fixture
+def batch(kit):
+    """`batch(version)`: the item in which the section of node 2 grows by 500 bytes. Its number is the version."""
+
+    def batch(version):
+        base, new = (kit.section(ROWS[: 500 * each], version=each) for each in (version - 1, version))
+        return items.pack_batch(Batch(version, ORIGIN, (delta_of(kit.id(2), RUNTIMES, base, new),)))
+
+    return batch
+
+
+@pytest.fixture
+def hear(kit, node):
+    def hear(sender, *parts, now=1.0, cookie=0):
+        data = kit.frames.wrap(wire.message(wire.GOSSIP, kit.speaker(sender), parts, cookie))
+        return node.receive(data, kit.address(sender), now)
+
+    return hear
+
+
+def pulls(node):
+    return [effect.to for effect in node.wake(Token(Purpose.PULL), 3.0) if isinstance(effect, Ask)]
+
+
+def test_an_owner_in_a_small_cluster_sends_only_the_difference_to_everybody_at_once(kit, node):
+    node.publish(RUNTIMES, ROWS, 0.0)
+    effects = node.publish_directly(RUNTIMES, changed := ROWS[:8000] + ROWS[8100:], 1.0)
+    sent = kit.opened(effects)
+    assert len({to for _, to in sent}) == len(sent) == 8
+    assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) < 300
+    for message, _ in sent:
+        assert (patched(kit.section(ROWS), *message.items.batch.deltas).payload, message.items.arc) == (changed, None)
+
+
+def test_deltas_are_applied_in_any_order_without_a_pull(kit, node, batch, hear):
+    for version in (3, 2, 1, 2):
+        hear(2, batch(version))
+    assert node.member(kit.id(2)).sections[RUNTIMES].payload == ROWS[:1500]
+    assert (pulls(node), node.queued) == ([], 0)
+
+
+def test_a_delta_without_its_base_is_pulled_although_an_older_one_arrives(kit, node, batch, hear):
+    hear(3, batch(3))
+    hear(4, batch(1))
+    assert pulls(node) == [kit.address(3)]
+
+
+def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
+    bomb = delta_of(kit.id(2), RUNTIMES, None, kit.section(bytes(SECTION_LIMIT)))
+    hear(2, items.pack_batch(Batch(1, ORIGIN, (bomb,))))
+    assert (dict(node.member(kit.id(2)).sections), pulls(node)) == ({}, [kit.address(2)])
+
+
+@pytest.mark.parametrize(
+    ("end", "arcs"),
+    [(6, []), (8, [(6, 7), (7, 8)]), (3, [(6, 8), (8, 1), (1, 3)]), (5, [(4, None), (6, 9), (9, 3), (3, 5)])],
+)
+def test_a_relay_divides_its_arc_once(kit, batch, hear, end, arcs):
+    parts = batch(1), items.pack_item(items.ARC, kit.id(end))
+    sent = [(to, message.items.arc) for message, to in kit.opened(hear(4, *parts))]
+    assert sent == [(kit.address(first), last and kit.id(last)) for first, last in arcs]
+    assert hear(4, *parts) == []
+
+
+def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, hear):
+    node.move(("fd00::5", 7931), 0.0)
+    node._core.sends_address = True
+    sizes = []
+    for number in range(1, 1000):
+        delta = Delta(kit.id(2), 1000, RUNTIMES, number, bytes(8), bytes(items.BATCH_BYTES - items.DELTA_OVERHEAD))
+        parts = items.pack_batch(Batch(number, ORIGIN, (delta,))), items.pack_item(items.ARC, kit.id(5))
+        sizes += [len(effect.data) for effect in hear(4, *parts, now=number / 100) if isinstance(effect, Send)]
+    assert 30_000 < sum(sizes) / 10 < 37_000
+    assert max(sizes) - kit.frames.overhead <= PAYLOAD_BYTES
+
+
+def test_a_member_asks_once_for_the_batches_that_it_lacks(kit, batch, hear):
+    hear(2, batch(1))
+    held = items.pack_numbers(items.HELD, [2, 1])
+    ((request, to),) = kit.opened(hear(3, held, cookie=77))
+    assert (request.items.missed, request.request, to) == ((2,), 77, kit.address(3))
+    assert hear(4, held) == []
+
+
+def test_a_batch_is_repeated_only_to_an_address_that_knows_its_cookie(kit, batch, hear):
+    hear(2, batch(1))
+    missed = items.pack_numbers(items.MISSED, [1])
+    (reply,) = hear(3, missed)
+    assert len(reply.data) <= len(kit.gossip(3, missed))
+    ((challenge, _),) = kit.opened([reply])
+    ((to_another, _),) = kit.opened(hear(4, missed, cookie=challenge.request))
+    assert to_another.items.batch is None
+    ((repeated, to),) = kit.opened(hear(3, missed, cookie=challenge.request))
+    assert (repeated.items.batch.number, repeated.items.arc, to) == (1, None, kit.address(3))
+
+
+def test_any_node_collects_but_only_the_deltas_of_their_sender(kit, node, hear):
+    deltas = {number: delta_of(kit.id(number), RUNTIMES, None, kit.section(b"web")) for number in (2, 3, 4)}
+    effects = []
+    for sender, owner in ((2, 2), (3, 3), (3, 4)):
+        effects += hear(sender, items.pack_item(items.OFFER, items.pack_delta(deltas[owner])))
+    (timer,) = (effect for effect in effects if isinstance(effect, Wake))
+    ((message, to),) = kit.opened(node.wake(timer.token, 1.0))
+    assert (timer.after, message.items.batch.deltas) == (0, (deltas[2], deltas[3]))
+    assert to == kit.address(message.items.arc[0])
+
+
+def test_a_large_unsent_section_goes_by_gossip_when_an_older_member_joins(kit, node):
+    node.publish_directly(RUNTIMES, b"web", 1.0)
+    node.publish_directly(RUNTIMES, ROWS, 1.01)
+    node.use_batches(is_on=False)
+    assert kit.opened(node.wake(Token(Purpose.UPDATE), 1.1)) == []
+    assert (node._core.me.sections[RUNTIMES].payload, node.queued) == (ROWS, 1)
+
+
+GOOD = Delta(b"a" * 16, 1, RUNTIMES, 1, bytes(8), bytes(500))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        *(items.pack_item(kind, bytes(5)) for kind in (items.OFFER, items.BATCH, items.ARC)),
+        *(
+            items.pack_batch(Batch(1, ORIGIN, (GOOD._replace(**{field: 0}),)))
+            for field in ("generation", "kind", "version")
+        ),
+        items.pack_batch(Batch(1, ORIGIN, (GOOD, GOOD))),
+        items.pack_item(items.OFFER, items.pack_delta(GOOD)[:-1]),
+        items.pack_item(items.OFFER, items.pack_delta(GOOD._replace(body=bytes(items.BATCH_BYTES)))),
+    ],
+    ids=range(9),
+)
+def test_malformed_or_oversized_items_are_refused(data):
+    with pytest.raises(WireError):
+        item_parser.parse(data, 0)
