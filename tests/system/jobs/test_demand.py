@@ -208,10 +208,10 @@ def test_a_supervisor_warns_of_a_worker_without_a_gpu_or_a_health_path(models, e
 
 
 def serve_estimated(models, **flags):
-    """Serves each name as a llama-server with these flags, on one GPU. `crowded` exits unless it has the whole GPU."""
+    """Serves each name as a llama-server with these flags, on one GPU. `crowded` exits while `small` runs."""
     lab, program = models.lab, models.lab.directory / "llama-server"
     (lab.directory / "engine.py").write_text(ENGINE)
-    check = '[ "$2" != crowded ] || [ "$SHOAL_GPU_SHARE" = 1 ] || exit 4'
+    check = 'echo $$ >"$2.pid"; [ "$2" = crowded ] && kill -0 "$(cat small.pid)" && exit 4'
     program.write_text(f'#!/bin/sh\n{check}\nexec {sys.executable} -S engine.py "$2" "$4"\n')
     program.chmod(0o755)
     models.stack.enter_context(models.supervised("resident", None, count=1, gpus=1, node="away")).wait(PATIENCE)
