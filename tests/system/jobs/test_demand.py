@@ -181,6 +181,17 @@ def test_waiters_name_the_on_demand_worker_in_their_way(lab, models, eventually)
     eventually(lambda: b"ahead; waits until on-demand workers" in lab.run(command="jobs")[1], "the reason of the job")
 
 
+@pytest.mark.long
+def test_a_name_that_waits_behind_a_job_says_which(lab, models, eventually):
+    job = lab.run("--gpus", "2", "--on", "away", "--", "sleep", "900", command="submit")[1].decode().strip()
+    eventually(lab.claims, "the job")
+    models.serve("a", gpus=1, node="away")
+    models.url = models.stack.enter_context(open_proxy("a", "other", listen=0, wait=0)).url
+    words = f"it waits for job {job} of {lab.claims()[0]['user']} on away"
+    eventually(lambda: words in models.ask("a")[1], "the job in the proxy's error")
+    assert words in models.status("a").text
+
+
 def test_after_a_failed_load_requests_fail_at_once_with_the_cause(lab, models):
     (lab.directory / "broken.bad").touch()
     models.serve("bad", "other", gpus=1)
