@@ -112,8 +112,11 @@ class Crowd:
         parts.append(self._measure(member))
         relayed = self.chance.choices(self.members, k=int(self.settings.vitals_budget / 2 / items.VITALS_ITEM_BYTES))
         parts += [items.pack_vitals(other.node_id, 1, 0.0, self._measure(other)) for other in relayed]
+        self.send_from(member, b"".join(parts))
+
+    def send_from(self, member, message):
         source = _PKTINFO.pack(0, socket.inet_aton(member.claim.address[0]), bytes(4))
-        self.udp.sendmsg([self.seal.wrap(b"".join(parts), AGENT)], [(socket.IPPROTO_IP, _IP_PKTINFO, source)], 0, AGENT)
+        self.udp.sendmsg([self.seal.wrap(message, AGENT)], [(socket.IPPROTO_IP, _IP_PKTINFO, source)], 0, AGENT)
 
     def _execute(self, effects):
         """The seed only answers: it has no timers, and asks nothing."""
@@ -276,6 +279,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--members", type=int, nargs="+", default=[100, 1000, 5000, 10_000])
     parser.add_argument("--idle", type=float, default=60, help="seconds of each idle measurement; 0 for none")
+    return run_in_namespaces(bench, parser)
+
+
+def run_in_namespaces(bench, parser):
     parser.add_argument("--python", default=sys.executable, help="the agent's interpreter, as for another release")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

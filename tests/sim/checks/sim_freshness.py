@@ -8,8 +8,10 @@ from random import Random
 from typing import NamedTuple
 
 from shoal.agent.node.claims.section import encode_usage, pause_seconds
+from shoal.agent.node.runtime_section import RuntimesPayload
 from shoal.gossip import ChangeKind, SectionKind
 from shoal.gossip.values.effects import Changed
+from shoal.placement.nodes.runtimes import Runtime
 from shoal.placement.resources.stock import Holder
 from shoal.placement.resources.usage import GpuUsage, Shape, Usage
 from sim_checks import false_deaths, rest
@@ -42,6 +44,19 @@ def claims_of_a_busy_node(serial, chance):
     return encode_usage(usage)
 
 
+def workers_of_a_node(owner, serial, count):
+    """Returns the section of a node that has replaced the oldest of its `count` actors `serial` times."""
+    workers = []
+    for number in range(serial, serial + count):
+        chance = Random(f"{owner} {number}")
+        instance, claim_id, port = chance.randbytes(6).hex(), chance.randbytes(8).hex(), chance.randrange(1 << 16)
+        started, handle = 1_700_000_000_000 + 997 * number, f"tcp://10.0.0.1:{port}"
+        workers.append(
+            Runtime(name="actor", instance=instance, handle=handle, user="ann", claim_id=claim_id, started=started)
+        )
+    return RuntimesPayload(tuple(workers)).encode()
+
+
 class Freshness(NamedTuple):
     """Delays run from a change until an observer has that change or a later one. Bytes are UDP and TCP together."""
 
@@ -58,15 +73,17 @@ class BusyCluster:
     """A cluster in which the claims of `owners` change at random times, `rate` times a second in all.
 
     With `directly=False`, owners gossip as they do beside an older agent, at the pace at which the rate limit settles.
+    With `actors`, each owner has so many workers, and these change instead of its claims.
     """
 
-    def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0):
+    def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
         self.cluster = rest(count, seed, network=network, record=bytes(440))
         self.cluster.recorded = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
         self.observers = set(range(max(0, count - _OBSERVERS), count))
         self.dead = set()
         self._chance, self._rate, self._owners = Random(seed), rate, list(owners or range(count))
         self._directly, self._padding = directly, bytes(padding)
+        self._actors, self._kind = actors, SectionKind.RUNTIMES if actors else CLAIMS
         self._pause = pause_seconds(0 if directly else len(self._owners) - 1)
         self._due = {owner: self._chance.uniform(0, self._pause) for owner in self._owners}
         self._waiting = set()
@@ -98,19 +115,22 @@ class BusyCluster:
             return
         self._due[owner] = self.cluster.now + self._pause
         serial = len(self._changes[owner])
-        payload = claims_of_a_busy_node(serial, self._chance) + self._padding
+        if self._actors:
+            payload = workers_of_a_node(owner, serial, self._actors)
+        else:
+            payload = claims_of_a_busy_node(serial, self._chance) + self._padding
         self._serial_of[owner, payload] = serial
-        (self.cluster.publish_directly if self._directly else self.cluster.publish)(owner, payload, CLAIMS)
+        (self.cluster.publish_directly if self._directly else self.cluster.publish)(owner, payload, self._kind)
 
     def _observe(self, machine, effects):
         self._execute(machine, effects)
         for effect in effects if machine.index in self.observers else ():
-            if type(effect) is Changed and effect.section == CLAIMS:
+            if type(effect) is Changed and effect.section == self._kind:
                 owner = self.cluster.index_of(effect.node_id)
                 self._arrived(owner, machine.index, self._serial_of[owner, self._held(owner, machine.index)])
 
     def _held(self, owner, observer):
-        return self.cluster.section(observer, owner, CLAIMS).payload
+        return self.cluster.section(observer, owner, self._kind).payload
 
     def _arrived(self, owner, observer, serial):
         if owner != observer and owner not in self.dead:

@@ -31,6 +31,14 @@ def test_p19_changes_arrive_soon_despite_loss_and_deaths(count):
     assert figures.false_deaths == 0
 
 
+def test_p19_a_change_among_many_actors_arrives_at_once_and_costs_only_its_difference():
+    busy = BusyCluster(12, 1, rate=5, owners=range(3), actors=48)
+    busy.cluster.run(6)
+    figures = busy.measure(6)
+    assert figures.median_s <= 0.05
+    assert figures.mean_bytes_s <= 2000
+
+
 def test_p19_one_very_busy_owner_keeps_its_byte_budget_and_delays_no_probe():
     busy = BusyCluster(100, 1, rate=200, owners=[0])
     busy.cluster.run(5)
