@@ -155,6 +155,7 @@ class Supervision:
         if view.stopping < self._stopping:  # its capacity has just become free
             self._starter.forget_room()
         self._stopping = view.stopping
+        self._starter.follow(view.handovers, now)
         self._follow_workers(view, now)
         self._follow_starts(view, now)
         self._take_back_ends(now)
@@ -430,10 +431,10 @@ class Supervision:
         starter, failures = self._starter, self._failures
         if self.role.stops_first:
             startable = self._stop_first.startable(missing, sets)
-            starter.withdraw(*(starter.placed + starter.in_line)[startable:])
+            starter.withdraw_beyond(startable, starter.placed + starter.in_line)
             if startable or not self._stop_first.may_stop_next(sets):  # otherwise it searches room for a successor
                 missing = startable
-        starter.withdraw(*starter.placed[missing or int(self._mover.is_moving) :])
+        starter.withdraw_beyond(missing or int(self._mover.is_moving), starter.placed)
         taken: set[str] = set()
         if self._service.one_per_node:
             taken = {*view.vacating, *(each.node_id or "" for each in (*view.workers, *starter.placed))}

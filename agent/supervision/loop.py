@@ -45,6 +45,7 @@ from .values import (
     StartFailure,
     StartWorker,
     WithdrawStart,
+    WorkerClaim,
     WorkersView,
 )
 from .workers import await_stop, end_worker, holds_room
@@ -198,8 +199,7 @@ class SupervisorLoop:
                 view = view._replace(stops=self._stops_by_nodes(view))
                 self._warn_once()
             vacating = {worker.node_id for worker in tuple(self._vacating)}
-            claimed = {each: number for number, (_, claims) in self._starts.copy().items() for each in claims.ids}
-            view = view._replace(vacating=vacating, stopping=len(self._stopping), start_of_claim=claimed)
+            view = self._with_claims_of_starts(view)._replace(vacating=vacating, stopping=len(self._stopping))
             self._room.has_changed |= self._lookout.token != token
             self._obey(decisions.observe(view, time.monotonic()))
             if decisions.search is not None:
@@ -247,6 +247,14 @@ class SupervisorLoop:
             self._vacating.append(worker)
             _in_thread(partial(self._await_room, worker))
         return {worker.instance: self._lookout.why_stopped(worker) for worker in gone}
+
+    def _with_claims_of_starts(self, view: WorkersView) -> WorkersView:
+        start_of_claim, handovers = dict[str, int](), dict[int, WorkerClaim]()
+        for number, (_, claims) in self._starts.copy().items():
+            start_of_claim |= dict.fromkeys(claims.ids, number)
+            for claim in claims.handed_over:
+                handovers[number] = WorkerClaim(claim["claim_id"], claim["node_id"], claim["name"])
+        return view._replace(start_of_claim=start_of_claim, handovers=handovers)
 
     def _follow_stops(self, view: WorkersView) -> None:
         """Counts each worker that has left the list as stopping, until its node says otherwise."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .events import OrderBook, SupervisorEvent, setback
 from .failures import FailureMemory
-from .values import STEADY_SECONDS, FreeNodes, NodeClosure, RoomSearch, StartWorker, WithdrawStart
+from .values import STEADY_SECONDS, FreeNodes, NodeClosure, RoomSearch, StartWorker, WithdrawStart, WorkerClaim
 
 if TYPE_CHECKING:
     from ..client.values import Worker
@@ -26,6 +26,7 @@ class Starter:
         self._open: dict[StartWorker, float] = {}
         """Oldest first, each with its time."""
         self.last_number: int = 0
+        self._handovers: Mapping[int, WorkerClaim] = {}
         self._room: tuple[bool, float] | None = None
         """The searches have found room, or none, since this time."""
         self.next_search: float = -math.inf
@@ -82,6 +83,20 @@ class Starter:
             return False
         self.begin(None, None, within, now)
         return True
+
+    def follow(self, handovers: Mapping[int, WorkerClaim], now: float) -> None:
+        """Notes the starts whose actors are loading. Such a start has left the wait queue, and has a node."""
+        self._handovers = handovers
+        for start in self.in_line:
+            if (claim := handovers.get(start.number)) is not None:
+                del self._open[start]
+                self._open[start._replace(node_id=claim.node_id, node=claim.node)] = now
+
+    def withdraw_beyond(self, needed: int, starts: Sequence[StartWorker]) -> None:
+        """Withdraws the newest of these starts. An actor that is loading will appear anyway, so its start counts on."""
+        revocable = [start for start in starts if start.number not in self._handovers]
+        loading = len(starts) - len(revocable)
+        self.withdraw(*revocable[max(0, needed - loading) :])
 
     def settle(self, worker: Worker, number: int | None, now: float) -> bool:
         """Returns True if a new worker is taken for the result of a start. If it is not that, a surplus ends later.

@@ -113,6 +113,7 @@ class WorkersView(NamedTuple):
     `stopping`: the number of actors that are no longer listed, but may keep their claims for a grace period.
     `old_claims`: with `stop_first`, the claims of unlisted workers that are not known to have ended.
     `start_of_claim`: by claim id, the number of the open start that has made the claim.
+    `handovers`: by the number of an open start, the claim that it has made for an actor to adopt.
 
     The rest is for on-demand services. `is_used`: a proxy has a request. `is_awaited`: it holds one. `stops`: by
     instance, why its node has stopped each worker that is `gone`; "" if it has exited by itself.
@@ -130,6 +131,7 @@ class WorkersView(NamedTuple):
     stops: Mapping[str, str] = {}
     old_claims: Sequence[WorkerClaim] = ()
     start_of_claim: Mapping[str, int] = {}
+    handovers: Mapping[int, WorkerClaim] = {}
 
 
 class RoomSearch(NamedTuple):

@@ -55,3 +55,25 @@ def test_an_update_that_has_stopped_the_old_actor_outlasts_a_long_load(cluster):
     cluster.add_worker("a")
     with cluster.supervise(start=start, version=2, update=True, stop_first=True) as supervisor:
         assert [worker.instance for worker in supervisor.wait(150)] == ["a2"]
+
+
+def test_a_loading_actor_still_counts_after_another_worker_has_come_and_gone(cluster, clock):
+    with cluster.supervise(start=lambda node, **_: hand_over(cluster, "a1", node, math.inf)):
+        clock.sleep(5)
+        other = cluster.add_worker("b")
+        clock.sleep(1)
+        cluster.remove(other)
+        clock.sleep(20)
+    assert sum("starts a worker" in line for line in cluster.lines) == 1
+
+
+def test_a_queued_start_that_has_got_its_claim_is_not_repeated_on_a_free_node(cluster, clock):
+    def start(node, **_):
+        nodes.append(node)
+        clock.sleep(5)
+        hand_over(cluster, "a1", "a", math.inf)
+
+    nodes, cluster.holding = [], {f"job{at}": (node, 5) for at, node in enumerate("aabb")}
+    with cluster.supervise(start=start):
+        clock.sleep(30)
+    assert nodes == [None]

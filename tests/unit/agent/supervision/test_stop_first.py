@@ -2,6 +2,7 @@
 
 import pytest
 from shoal.agent.errors import TryAgain
+from shoal.agent.supervision.values import WorkerClaim
 from supervision_scene import Scene, sick, supervisor, worker
 
 RETIRING = [worker("a1", "draining"), worker("a1", trouble="gpu"), worker("a1", trouble="time"), sick("a1", "silent")]
@@ -103,3 +104,12 @@ def test_a_supervisor_that_would_not_wait_is_named_once(other, words):
     scene = Scene(1, worker("a1"), supervisors=[supervisor("me", 5, 1, stop_first=True), other], stop_first=True)
     scene.run(5)
     assert [words in line for line in scene.warnings] == ([True] if words else [])
+
+
+def test_a_request_for_an_on_demand_worker_waits_for_the_old_claim():
+    scene = Scene(1, stop_first=True, idle_seconds=60)
+    scene.demand = {"is_awaited": True, "old_claims": [WorkerClaim("a1", "a", "a")]}
+    assert scene.run(30) == []
+    assert "its previous worker is still stopping" in scene.core.labels(scene.now).values()
+    scene.demand = {"is_awaited": True}
+    assert scene.run() == ["start None"]
