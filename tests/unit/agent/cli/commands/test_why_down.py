@@ -74,7 +74,7 @@ def test_the_proxy_refuses_an_address_as_a_name(capsys):
 
 
 def test_a_proxy_with_a_pattern_as_an_alias_is_installed_and_one_without_its_keys_is_only_removed(monkeypatch):
-    monkeypatch.setattr("shoal.agent.cli.commands.proxy.install", lambda *_: 0)
+    monkeypatch.setattr("shoal.agent.cli.commands.proxy.install", lambda *_, **__: 0)
     monkeypatch.setattr("shoal.agent.cli.commands.proxy.uninstall", lambda *_: 0)
     assert main(["proxy", "chat", "coder", "--alias", "gpt-*=chat", "--install"]) == 0
     assert [main(["proxy", "chat", "--api-key-file", "gone", it]) for it in ("--install", "--uninstall")] == [2, 0]
