@@ -29,7 +29,7 @@ from ..config.config import Config
 from ..config.seed_sources import seed_text
 from ..errors import TryAgain
 from ..log import Log
-from ..node.clock import ahead_of_peers, apart, elapsed
+from ..node.clock import ahead_of_peers, apart
 from ..node.history import Histories
 from ..node.record.layers import Reloaded
 from ..node.runtimes import Runtimes
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from ...capabilities.gpu_check import Activity
     from ..api.metrics.metric import Family
     from ..cluster.doctor_facts import DoctorFacts
-    from ..net.invitations import Invitations
     from ..node.claims.claims import Claims
     from ..node.keys.keyring import KeyManager
     from .capacity_metrics import CapacityMeter
@@ -89,7 +88,6 @@ class RunningAgent:
         self._stop = stop
         self._http = http
         self._metrics = metrics
-        self._invitations: Invitations | None = None
         self._reloading = trio.Lock()
         self._examining = trio.Lock()
         self._placements = itertools.count()
@@ -257,13 +255,7 @@ class RunningAgent:
         return peer
 
     def invite(self, keys: KeyManager, seconds: float, uses: int | None) -> bytes:
-        if self._invitations is None:
-            from ..net.invitations import Invitations  # loads TLS, which most agents never need
-
-            self._invitations = Invitations(elapsed)
-            keys.on_switch = self._invitations.revoke_all
-            self._parts.driver.serve_joins_with(self._invitations.serve)
-        return bytes(self._invitations.add(keys.ring.keys[0], seconds, uses))
+        return bytes(self._parts.invitations(keys).add(keys.ring.keys[0], seconds, uses))
 
     def forget(self, node_id: str) -> None:
         self._parts.driver.forget(bytes.fromhex(node_id))

@@ -43,7 +43,7 @@ from ..net.links import Links
 from ..net.seeds import check_seeds
 from ..net.udp import unbound_pair
 from ..node.claims.section import Publisher
-from ..node.clock import Clock, ClockReading
+from ..node.clock import Clock, ClockReading, elapsed
 from ..node.engines import watch_engines
 from ..node.gpu_owner.offered import OfferedMachine
 from ..node.gpus import minor_card_remark
@@ -59,6 +59,7 @@ from ..node.vitals import sample_periodically
 from .updates import Updates
 
 if TYPE_CHECKING:
+    from ..net.invitations import Invitations
     from ..node.claims.claims import Claims
     from ..node.keys.keyring import KeyManager
 
@@ -80,6 +81,7 @@ class AgentParts:
         self.started_at: float = time.monotonic()
         self.state: StateDirectory | None = state
         self.keys: KeyManager | None = _keys(config, state)
+        self._invitations: Invitations | None = None
 
         # Gossip, and the other nodes.
         is_bound = isinstance(endpoint, Endpoint)
@@ -185,6 +187,16 @@ class AgentParts:
     def counters(self) -> dict[str, int]:
         """The counters of the gossip core and of its sockets."""
         return {**self.node.counters, **self.driver.counters}
+
+    def invitations(self, keys: KeyManager) -> Invitations:
+        """Returns the open invitations. The first call loads TLS, which most agents never need."""
+        if self._invitations is None:
+            from ..net.invitations import Invitations
+
+            self._invitations = Invitations(elapsed)
+            keys.on_switch = self._invitations.revoke_all
+            self.driver.serve_joins_with(self._invitations.serve)
+        return self._invitations
 
     def connect_api(self, api: Api) -> None:
         """Passes the calls of other nodes to the API. This is a second step, because the API is built on the parts."""
