@@ -291,6 +291,32 @@ def need_figures(chance, records):
     }
 
 
+def churn_figures(chance, records):
+    """Times the queries of a replica, each directly after the claims and the load of one node have changed."""
+    # Imported here, because `--release` also runs this file under a release with other inner modules.
+    from shoal.agent.api.calls.snapshot import Snapshot
+    from shoal.agent.embedding.queries import ViewQueries
+
+    class Queries(ViewQueries):
+        def _snapshot(self):
+            return Snapshot(view, NOW, "", ClusterState)
+
+    def after_changes(query):
+        nonlocal view
+        for record in chance.choices(records, k=50):
+            view = view.replace(attrs.evolve(in_use(chance, record), vitals=vitals(chance), vitals_at=NOW))
+            yield query
+
+    view, shoal = View.of([in_use(chance, record) for record in records]), Queries()
+    queries = {
+        "churn_find_best_us": lambda: shoal.find_suitable_nodes("gpu_vram_mb>=8000", 1),
+        "churn_find_all_us": lambda: shoal.find_suitable_nodes("gpu_vram_mb>=8000"),
+        "churn_find_gpu_us": lambda: shoal.find(limit=1, gpus=1),
+        "churn_place_gpu_us": lambda: shoal.place(gpus=1),
+    }
+    return {name: microseconds(after_changes(query)) for name, query in queries.items()}
+
+
 def update_figures(chance, view, records):
     held = [view]
     changes = [
@@ -364,6 +390,7 @@ def main(counts):
         figures |= place_figures(chance, view, records)
         figures |= need_figures(chance, records)
         figures |= update_figures(chance, view, records)
+        figures |= churn_figures(chance, records)
         print(json.dumps(figures))
 
 

@@ -74,7 +74,8 @@ def test_claims_across_releases(agents, directory, eventually, release, today_as
 @pytest.mark.long
 @pytest.mark.parametrize("first", ["asker", "owner"])
 def test_held_claims_are_renewed_while_their_agents_are_upgraded_in_turn(agents, directory, eventually, first):
-    made = scene.start(agents, directory, asker=(RELEASES[-1], scene.PLAIN), owner=(RELEASES[-1], scene.GPU_BOX))
+    old = "3e5c7697"  # the last release that renews each claim in a call of its own
+    made = scene.start(agents, directory, asker=(old, scene.PLAIN), owner=(old, scene.GPU_BOX))
     asker, owner = made
     with asker.client() as client, contextlib.ExitStack() as stack:
         held = [stack.enter_context(client.reserve(node="owner", cpus=0.01, ttl_s=15)) for _ in range(12)]

@@ -17,7 +17,9 @@ from shoal.agent.jobs import INSTALLED_FLAG
 
 from tests.system.conftest import environment
 
-WITH_PROXY = [pytest.param(each, marks=marks_of(each)) for each in RELEASES if scene.has_proxy(each)]
+WITH_OLDER_PROXY = [
+    pytest.param(each, marks=marks_of(each)) for each in RELEASES if scene.has_proxy(each) and not scene.has_grace(each)
+]
 
 
 @pytest.mark.long
@@ -30,7 +32,7 @@ def test_on_demand_workers_go_only_to_nodes_that_can_evict(agents, directory):
     assert (outcome["code"], too_old in outcome["err"]) == (5, True)
 
 
-@pytest.mark.parametrize("release", WITH_PROXY)
+@pytest.mark.parametrize("release", WITH_OLDER_PROXY)
 def test_the_doctor_names_older_proxies_however_they_were_started(agents, directory, eventually, release):
     def start(release, *words):
         line = [*python(release), "-m", "shoal.agent.cli", *words]
