@@ -21,7 +21,7 @@ EXCEPTIONS = {
     "completion": "a command, found by its name in cli/table.py",
     **dict.fromkeys(("readinto", "seekable"), "io's buffered reader calls it"),
     "dispatch_table": "pickle reads it",
-    **dict.fromkeys(("check_hostname", "minimum_version", "num_tickets", "verify_mode"), "ssl reads it"),
+    "num_tickets": "ssl reads it",
     "row_factory": "sqlite3 reads it",
     "maxlong": "reprlib reads it",
     "maxother": "reprlib reads it",

@@ -56,7 +56,7 @@ def machines(debian_package, network, tmp_path):
 
         def boot(host):
             logins.make_disk(tree, tmp_path / host.name)
-            return stack.enter_context(logins.booted(tree, tmp_path / host.name, host))
+            return stack.enter_context(logins.booted(tree, tmp_path / host.name, host, "--capability=CAP_NET_ADMIN"))
 
         gamma = boot(hosts[2])
         gamma.typed("systemctl stop shoal", "rm -rf /etc/credstore/gossip.key /etc/shoal/shoal.toml /var/lib/shoal/*")
