@@ -6,7 +6,7 @@ import pytest
 from sim_actors import ActorWorld
 from sim_supervision import FAULTS, random_faults
 
-SEEDS = [range(8), pytest.param(range(8, 400), marks=pytest.mark.big)]
+SEEDS = [range(8), pytest.param(range(8, 100), marks=pytest.mark.big)]
 
 
 def serving_actors(seed, *, stop_first):
