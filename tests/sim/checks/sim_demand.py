@@ -98,7 +98,7 @@ class Model:
         self.lacking, self.mistake = set(), ""
         """The ids of the nodes without its file, and the mistake of its command as the keeper labels it."""
         self.is_estimated = self.needs_own_gpu = False
-        self.tabs, self._tasks = 0, {}
+        self._tasks = {}
         self.instances, self.held, self.waits, self.loads, self.refused = [], [], [], 0, 0
         self.running, self.used_at, self._busy_since = 0, -math.inf, math.inf
         self._starts, self._stops, self._look_at, self._shown = {}, {}, math.inf, None
@@ -116,16 +116,18 @@ class Model:
         self._gossip()
 
     def open_tab(self):
-        """Opens a stream that carries only pings, and that its client never closes."""
-        self.ask(math.inf)
+        """Opens a stream that carries only pings, and that its client never closes. It does not count as use."""
+        for instance in self.instances:
+            if instance.is_listed and instance.ready_at <= self.lab.now:
+                instance.requests += 1
+                self._watch_tab(instance, StreamMeter(self.lab.now))
 
     def _watch_tab(self, instance, meter):
         meter.add(self.lab.now, int(self.lab.now))
         if instance in self.instances and (instance.is_listed or not meter.is_quiet):
             self.lab.after(0.5, self._watch_tab, instance, meter)
         else:
-            self.tabs -= 1
-            self._answered(instance)
+            instance.requests -= 1
 
     def _deliver(self):
         listing = self.lab.listings[self.name]
@@ -136,11 +138,7 @@ class Model:
                 self._busy_since = min(self._busy_since, self.lab.now)
                 self.waits.append(self.lab.now - since)
                 self.running, instance.requests = self.running + 1, instance.requests + 1
-                if seconds == math.inf:
-                    self.tabs += 1
-                    self._watch_tab(instance, StreamMeter(self.lab.now))
-                else:
-                    self.lab.after(seconds, self._answered, instance)
+                self.lab.after(seconds, self._answered, instance)
             self.held = []
         elif (state := demand_state(listing.supervisors)) and state.phase is Phase.FAILED:
             self.refused, self.held = self.refused + len(self.held), []

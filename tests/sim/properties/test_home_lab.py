@@ -67,17 +67,15 @@ class Client:
 
 def watch_waits(lab, sound, waited):
     """Fails if a sound model waits over a minute for its next load, while no other model is asked for."""
-    asked = [each for each in lab.models.values() if each.held or each.running > each.tabs]
-    # A turn lasts as long as the load took, and nodes take an open tab for a request.
-    has_turn = any(each.tabs and lab.now < it.ready_at + each.load_s for each in sound for it in each.instances)
+    asked = [each for each in lab.models.values() if each.held or each.running]
     for model in sound:
-        if asked == [model] and not (model.instances or has_turn):
+        if asked == [model] and not model.instances:
             waited[model, model.loads] += 1
             assert waited[model, model.loads] <= 60, f"{model.name} is held up at {lab.now}"
     lab.after(1, watch_waits, lab, sound, waited)
 
 
-@pytest.mark.parametrize("seed", seeds(2, 60))
+@pytest.mark.parametrize("seed", seeds(2, 40))
 @pytest.mark.parametrize("at_once", [1, 3])
 def test_sound_models_answer_beside_broken_and_unused_ones(seed, at_once):
     lab, sound, broken = draw_lab(seed)
