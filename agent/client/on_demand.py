@@ -17,7 +17,7 @@ from .worker_labels import COUNT, FAILURE, IDLE, number_label, text_label
 # Of a supervisor that has the label `IDLE`.
 PHASE = "shoal.phase"
 PHASE_TEXT = "shoal.phase_text"
-LOAD_FAILED = "shoal.load_failed"  # present from a failed load until one succeeds
+LOAD_FAILED = "shoal.load_failed"  # present from a failed load until one succeeds, and while no node suits
 
 # Of a worker without an explicit `--drain-time`. While it drains, proxies close its quiet WebSockets and event streams.
 CLOSES_QUIET_STREAMS = "shoal.closes_quiet"

@@ -19,7 +19,7 @@ from ...capabilities.values.values import STR_BYTES
 from .. import __version__
 from ..client import requests
 from ..client.claim import new_id
-from ..client.on_demand import ALONE
+from ..client.on_demand import ALONE, LOAD_FAILED
 from ..client.start_claims import StartClaims
 from ..client.values import Label, Worker
 from ..client.worker_labels import FAILED_AT, FAILURE, VERSION
@@ -52,6 +52,8 @@ from .workers import await_stop, end_worker, holds_room
 
 # Limit in seconds of a sleep. A frozen agent sends no event, and only a call that times out reveals it.
 _LONGEST_SLEEP = 60.0
+# Seconds between two searches while no node suits an on-demand service. A node that joins does not wake its supervisor.
+_FIT_SECONDS = 5.0
 
 
 class SupervisorLoop:
@@ -88,6 +90,8 @@ class SupervisorLoop:
         self._last_failure: Mapping[str, Label] = {}
         self._last_warning = ""
         self._on_demand_warnings, self._has_warned = on_demand_warnings, False
+        self._doubts_fit = revision is None or not revision.is_trial  # a trial searches at once
+        self._fits_nowhere = False
         self._spread = SpreadHint(self._room)
         self._changed = threading.Condition()
         self._ready: tuple[Worker, ...] = ()
@@ -197,6 +201,7 @@ class SupervisorLoop:
             self._follow_stops(view)
             if self._service.idle_seconds:
                 view = view._replace(stops=self._stops_by_nodes(view))
+                self._check_fit()
                 self._warn_once()
             vacating = {worker.node_id for worker in tuple(self._vacating)}
             view = self._with_claims_of_starts(view)._replace(vacating=vacating, stopping=len(self._stopping))
@@ -205,6 +210,7 @@ class SupervisorLoop:
             if decisions.search is not None:
                 free = self._room.find(decisions.search)
                 if self._service.idle_seconds:
+                    self._doubts_fit |= not (free.names or free.is_busy)
                     swap, behind = self._lookout.prospect(self._presence.user, self._note)
                     free = free._replace(
                         swap=swap,
@@ -217,6 +223,8 @@ class SupervisorLoop:
         now = time.monotonic()
         self._spread.follow(*decisions.spread(now), now)
         seconds = min(decisions.next_look(now), self._spread.until) - now
+        if self._fits_nowhere:
+            seconds = min(seconds, _FIT_SECONDS)
         try:
             self._presence.show(self._labels())
         except ShoalError:
@@ -227,15 +235,20 @@ class SupervisorLoop:
             self._changed.notify_all()
         return seconds
 
+    def _check_fit(self) -> None:
+        """Finds out if any node could take an on-demand worker. If none could, the service must not look healthy."""
+        if self._doubts_fit:
+            free = self._room.find(RoomSearch())
+            self._doubts_fit = not (free.names or free.is_busy)
+            if self._doubts_fit and not self._fits_nowhere:
+                self._announce(setback(f"a request could not start a worker now: {free.why_none}", is_warning=True))
+            self._fits_nowhere = self._doubts_fit
+
     def _warn_once(self) -> None:
         """Warns of what only an on-demand service's first request would show. Call it once the cluster is known."""
         if self._has_warned:
             return
         self._has_warned = True
-        if not self._decisions.role.revision.is_trial:  # a trial searches at once
-            free = self._room.find(RoomSearch())
-            if not (free.names or free.is_busy):
-                self._announce(warning(f"a request could not start a worker now: {free.why_none}"))
         with contextlib.suppress(ShoalError):
             for text in self._on_demand_warnings():
                 self._announce(warning(text))
@@ -274,6 +287,8 @@ class SupervisorLoop:
     def _labels(self) -> dict[str, Label]:
         labels = {**self._decisions.labels(time.monotonic()), VERSION: __version__, **self._last_failure}
         labels |= self._spread.labels
+        if self._fits_nowhere:
+            labels[LOAD_FAILED] = True
         return {key: _as_label(value) for key, value in labels.items()}
 
     def _obey(self, orders: Sequence[SupervisorOrder]) -> None:

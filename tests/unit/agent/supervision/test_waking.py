@@ -204,3 +204,17 @@ def test_wrong_arguments_are_refused(cluster, options, words):
 def test_without_idle_the_count_is_required(cluster):
     with pytest.raises(TypeError, match="count"), supervise("web", command=["serve"]):
         pass
+
+
+def test_a_service_that_no_node_suits_does_not_look_healthy_until_one_does(cluster):
+    def is_failing():
+        return "shoal.load_failed" in cluster.supervisors[-1].labels
+
+    for node in cluster.nodes.values():
+        node.slots = 0
+    with cluster.supervise(None, command=["serve"], idle="90s"):
+        assert cluster.clock.wait(is_failing, 5)
+        cluster.clock.sleep(20)
+        cluster.nodes["b"].slots = 1
+        assert cluster.clock.wait(lambda: not is_failing(), 11)
+    assert sum("could not start a worker now" in line for line in cluster.lines) == 1
