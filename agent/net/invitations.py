@@ -44,6 +44,9 @@ MAX_OPEN = 1024
 # Limit of handshakes that start in a second, because any host can ask for one. `StreamServer` limits their duration
 # and how many are open at once, as it does for all connections.
 HANDSHAKES_A_SECOND = 50
+# Limits of the connections that wait for a handshake. They must not fill `StreamServer`, which would then close the
+# oldest just as its turn comes. The limit for one host keeps a busy host from locking others out.
+MAX_WAITING, MAX_WAITING_PER_HOST = 16, 4
 # Limit of bytes that either side reads from a connection. A handshake with post-quantum key shares needs about 2 KiB.
 HANDSHAKE_BYTES = 16 * 1024
 _RETRY_SECONDS = 0.5
@@ -67,6 +70,7 @@ class Invitations:
         self._open: dict[bytes, _OpenInvitation] = {}
         """The invitations by the SHA-256 of their secret, so that the duration of a lookup reveals no secret."""
         self._handshake_turn = trio.Lock()
+        self._waiting_hosts: list[str] = []
 
     def add(self, key: bytes, seconds: float, uses: int | None) -> Voucher:
         """Opens an invitation that hands out `key`. With `uses` None, any number of machines may fetch the key."""
@@ -82,9 +86,15 @@ class Invitations:
 
     async def serve(self, stream: trio.abc.Stream, source: Address) -> None:
         """Answers a connection that has sent `JOIN`. Raises BrokenResourceError if the client breaks the protocol."""
-        # Connections wait for their turn instead of being refused, so that one busy host cannot lock others out.
-        async with self._handshake_turn:
-            await trio.sleep(1 / HANDSHAKES_A_SECOND)
+        host, waiting = source[0], self._waiting_hosts
+        if len(waiting) >= MAX_WAITING or waiting.count(host) >= MAX_WAITING_PER_HOST:
+            return  # `fetch_key` retries a closed connection
+        waiting.append(host)
+        try:
+            async with self._handshake_turn:
+                await trio.sleep(1 / HANDSHAKES_A_SECOND)
+        finally:
+            waiting.remove(host)
         self._drop_spent()
         if not self._open:
             await stream.send_all(REFUSED)

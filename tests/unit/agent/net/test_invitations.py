@@ -7,6 +7,7 @@ import ssl
 import attrs
 import pytest
 import trio
+import trio.testing
 from shoal.agent.errors import Refused, TryAgain
 from shoal.agent.net import invitations, stream
 from shoal.agent.net.invitations import Invitations, fetch_key
@@ -87,6 +88,27 @@ async def test_more_joiners_than_slots_are_paced_and_all_admitted(inviter, monke
     assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, None), 8) == 8
     assert trio.current_time() - began >= 8 / invitations.HANDSHAKES_A_SECOND
     assert "streams: made way" in inviter.failures
+
+
+async def test_a_crowd_leaves_slots_free_and_a_busy_host_locks_nobody_out(autojump_clock):
+    server, answered = Invitations(trio.current_time), []
+
+    async def join(host):
+        client, served = trio.testing.memory_stream_pair()
+        async with served:
+            await server.serve(served, (host, 1))
+        if await client.receive_some():
+            answered.append(host)
+
+    async with trio.open_nursery() as nursery:
+        for hosts in ["10.0.0.1"] * 100, [f"10.0.1.{number}" for number in range(100)]:
+            for host in hosts:
+                nursery.start_soon(join, host)
+            await trio.sleep(0.001)
+    assert answered.count("10.0.0.1") == invitations.MAX_WAITING_PER_HOST
+    assert len(answered) == invitations.MAX_WAITING < stream.SERVED_AT_ONCE / 2
+    await join("10.0.2.1")
+    assert answered[-1] == "10.0.2.1"
 
 
 async def test_each_invitation_expires_and_then_no_tls_is_accepted(inviter):
