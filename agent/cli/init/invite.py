@@ -10,7 +10,7 @@ from pathlib import Path
 from ....gossip.values.member import Address
 from ....gossip.wire.keyring import key_id
 from ...client.client import Client
-from ...config.addresses import seed
+from ...config.addresses import NoAddress, seed
 from ...config.config import Config, build
 from ...config.sources import Given
 from ...errors import Refused, UnknownCall, Unreachable
@@ -44,7 +44,11 @@ def invitation_of(
     in_use = next((key for key in keys if status.get("encryption") == f"key {key_id(key)}"), None)
     if in_use is not None and status.get("addr"):
         others = (row["addr"] for row in sorted(members, key=lambda row: row["name"]) if not row["unreachable"])
-        seeds = [*map(seed, dict.fromkeys((status["addr"], *others)))]
+        try:
+            seeds = [*map(seed, dict.fromkeys((status["addr"], *others)))]
+        except NoAddress as error:
+            hint = "set gossip.bind to an address that is not link-local"
+            raise Refused(f"a token cannot name the nodes of this cluster: {error}", hint=hint) from None
         key = in_use
         if expires_s is not None:
             key = _new_voucher(socket or config.api.socket, expires_s, uses)

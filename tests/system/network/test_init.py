@@ -240,6 +240,14 @@ def test_a_machine_with_only_a_direct_cable_names_the_network_of_the_cable(machi
         assert "--bind 169.254.0.0/16" in beta.shoal("init", "--join", token_in(printed), "--timeout", "0.1s", code=75)
 
 
+@pytest.mark.long
+def test_invite_refuses_a_link_local_ipv6_address_by_name(machine):
+    alpha = machine("alpha")
+    alpha.run("ip", "address", "add", "fe80::1/64", "dev", "eth0", "nodad")
+    alpha.shoal("init", "--bind", "fe80::1%eth0")
+    assert "fe80::1: it is link-local" in alpha.shoal("invite", "--uses", "1", code=5)
+
+
 def test_of_four_simultaneous_joiners_one_gets_the_key(machine):
     alpha, *joiners = map(machine, ("alpha", "beta", "gamma", "delta", "epsilon"))
     alpha.shoal("init")
