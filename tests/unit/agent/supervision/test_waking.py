@@ -210,6 +210,7 @@ def test_a_service_that_no_node_suits_does_not_look_healthy_until_one_does(clust
     def is_failing():
         return "shoal.load_failed" in cluster.supervisors[-1].labels
 
+    cluster.version = "0.8.0"
     for node in cluster.nodes.values():
         node.slots = 0
     with cluster.supervise(None, command=["serve"], idle="90s"):
