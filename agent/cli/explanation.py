@@ -183,26 +183,10 @@ def _near_misses(report: Answer, limit: int | None) -> list[list[str]]:
         advice = _ADVICE.get(miss["kind"], "").format(name=miss["name"])
         # Older agents do not say if a single node can ever fit.
         advice = _LESS_MEMORY if miss.get("lasting", never) and advice == _WAIT else advice
-        if miss["kind"] == "missing_tools":
-            advice = _undetected_tools_advice(miss) or advice
+        if "shoal labels set" in miss["text"]:  # the agent's own advice, for a tool that it does not detect
+            advice = ""
         rows.append([miss["name"], miss["text"] + (f" ({advice})" if advice else "")])
     return rows
-
-
-def _undetected_tools_advice(miss: Answer) -> str:
-    """Names the labels to set for missing tools that no agent looks for. Returns "" if there are none."""
-    from ...capabilities.probes.software.tools import PRESENT, TOOLS
-    from ...capabilities.values.labels import tool_label
-
-    detected = {tool_label(name) for name in (*PRESENT, *(tool.name for tool in TOOLS))}
-    # Agents name the tools only in the text: "only problem: lacks git, blender".
-    tools = miss["text"].partition("lacks ")[2].split(", ")
-    undetected = [tool for tool in tools if tool_label(tool) not in detected]
-    if not undetected:
-        return ""
-    labels = " ".join(f"{tool_label(tool)}=true" for tool in undetected)
-    command = f"sudo shoal labels set {labels}"
-    return f"shoal does not detect {', '.join(undetected)}; if installed, run on {miss['name']}: {command}"
 
 
 def _eligible(report: Answer) -> list[list[str]]:

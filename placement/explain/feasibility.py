@@ -23,7 +23,7 @@ from ..rules.filter import Reason, ReasonKind, shortage_reasons
 from ..rules.running import served_key, way_when_idle
 from ..rules.situation import Situation
 from ..rules.spread import take
-from .wording import reason_text, term_text
+from .wording import reason_text, term_text, undetected_tools_advice
 
 Excluded = tuple[NodeFacts, tuple[Reason, ...]]
 
@@ -262,6 +262,8 @@ class NearMiss:
     def text(self) -> str:
         if self.reason.kind is ReasonKind.CONSTRAINT:
             return f"only {_missed_term(self.reason.terms[0])}"
+        if advice := undetected_tools_advice(self.reason):
+            return f"only problem: {reason_text(self.reason)} ({advice})"
         return f"only problem: {reason_text(self.reason)}"
 
 

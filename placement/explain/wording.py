@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from ...capabilities.record.features import lacking
 from ...capabilities.requirement.failing import FailingTerm
+from ...capabilities.values.labels import LABELS, tool_label
 from ...capabilities.values.phrases import counted, exact_time
 from ..experience.failures import FailureRecord
 from ..nodes.facts import Status
@@ -106,6 +107,17 @@ def _schedule(what: str, aim: str) -> Callable[[Reason], str]:
 def _tools(reason: Reason) -> str:
     missing = reason.wanted
     return "lacks " + ", ".join(missing) if isinstance(missing, tuple) else "lacks a tool"
+
+
+def undetected_tools_advice(reason: Reason) -> str:
+    """Names the labels to set for missing tools that no agent looks for. Returns "" if there are none."""
+    if reason.kind is not ReasonKind.MISSING_TOOLS or not isinstance(reason.wanted, tuple):
+        return ""
+    tools = [tool for tool in reason.wanted if tool_label(tool) not in LABELS]
+    if not tools:
+        return ""
+    labels = " ".join(f"{tool_label(tool)}=true" for tool in tools)
+    return f"shoal does not detect {', '.join(tools)}; where it is installed, run sudo shoal labels set {labels}"
 
 
 def _no_room(reason: Reason) -> str:

@@ -92,8 +92,8 @@ def check_new_node(alpha, beta, gamma):
     join = alpha.shoal("invite", "--uses", "1").strip()
     assert "firewall" in gamma.typed(f"! {join} --timeout 2s 2>&1")
     lasting = alpha.shoal("invite").strip()
-    assert "not joined" in gamma.typed(f"! {lasting} --config /var/lib/trial --timeout 10s 2>&1")
-    gamma.typed("shoal leave", "flock /var/lib/trial/state/lock true")
+    assert "not joined" in gamma.typed(f"! {lasting} --config /var/lib/trial --socket /run/t.sock --timeout 10s 2>&1")
+    gamma.typed("shoal --socket /run/t.sock leave", "flock /var/lib/trial/state/lock true")
     for node in (alpha, beta):
         node.typed("sed -i 's/10.79.0.2/&, 10.79.0.3/' /etc/lab.nft", "nft -f /etc/lab.nft")
     assert gamma.typed(join).endswith("joined, 3 nodes\n")
@@ -122,7 +122,7 @@ def test_another_machine_reaches_only_ssh_and_https(machines):
         assert port in reachable(alpha, beta, f"{prefix}2")
         assert 22 in reachable(alpha, gamma, f"{prefix}3"), "outgoing connections work"
     assert 2019 not in reachable(alpha, alpha, "127.0.0.1"), "local users cannot reconfigure Caddy"
-    assert logins.log_in(alpha, "shoal exec --on beta -- hostname").endswith("\nbeta\n")
+    assert logins.log_in(alpha, "shoal exec --on beta -- hostname") == "beta\n"
     check_https(alpha, beta, gamma)
     check_new_node(alpha, beta, gamma)
 

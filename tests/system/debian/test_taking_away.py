@@ -83,7 +83,7 @@ def test_a_running_machine_is_expelled_and_jobs_go_on(boot):
 def test_a_removed_machine_stays_out(boot):
     alpha, beta = boot("alpha", "beta")
     assert "will rejoin" in beta.typed("shoal drain", "shoal leave 2>&1", "systemctl disable shoal")
-    alpha.eventually(lambda: alpha.shoal("members", "-o", "name") == "alpha\n", "the leave")
+    alpha.eventually(lambda: " left " in alpha.shoal("members"), "the leave")
     alpha.typed("shoal forget beta", "shoal keys gen | shoal keys rotate -")
     beta.typed("systemctl restart shoal", "! shoal wait --members 2 --timeout 15s")
     assert "beta" not in alpha.shoal("members")

@@ -61,7 +61,9 @@ async def test_a_placement_in_every_form(shoal, cluster, form, check):
 async def test_a_tool_that_is_never_detected_gets_its_label_as_advice(shoal, cluster):
     code, _, err = await shoal("place", "--tool", "blender", "--tool", "helm")
     assert code == 3
-    assert "(shoal does not detect blender; if installed, run on n3: sudo shoal labels set tool_blender=true)" in err
+    assert (
+        "(shoal does not detect blender; where it is installed, run sudo shoal labels set tool_blender=true)\n" in err
+    )
 
 
 async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
