@@ -14,7 +14,7 @@ sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "system")]
 
 from releases import facts_of, python  # noqa: E402
 
-from tests.system.conftest import PATIENCE, agree, environment, wait_until  # noqa: E402
+from tests.system.conftest import PATIENCE, environment, wait_for_cluster, wait_until  # noqa: E402
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 _MACHINE = {"cpu_count": 32, "ram_mb": 131072, "tool_git": True, "tool_go": True}
@@ -46,7 +46,7 @@ def start(agents, directory, **members):
     made = []
     for name, (release, labels) in members.items():
         made.append(make(agents, directory, name, release, labels, seed=made[0].ready() if made else None).start())
-    wait_until(lambda: agree(made, dict.fromkeys(members, "alive")), "the cluster")
+    wait_for_cluster(made)
     wait_until(lambda: all(row.get("vitals") for agent in made for row in agent.rows().values()), "vitals")
     return made
 

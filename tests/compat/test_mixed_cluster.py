@@ -21,13 +21,22 @@ def test_all_releases_share_members_labels_history_and_keys(agents, directory, e
     for agent in made:
         eventually(lambda agent=agent: {row["labels"].get("says") for row in agent.rows().values()} == names, "labels")
         eventually(lambda agent=agent: {row["name"] for row in agent.call("history")["history"]} == names, "history")
+
+    def finds_and_places_all(agent):
         for requirement in ("gpu[vram_mb>=20GiB]*2", "gpu_nvidia, gpu_vram_mb>=24000, ram_mb>=100GiB"):
-            assert {row["name"] for row in agent.call("find", {"requirement": requirement})["nodes"]} == names
-        assert agent.call("place", {"task": "run a 7b model", "options": {"count": len(made)}})["ok"]
-    for key in "abcdefgh":
+            if {row["name"] for row in agent.call("find", {"requirement": requirement})["nodes"]} != names:
+                return False
+        return agent.call("place", {"task": "run a 7b model", "options": {"count": len(made)}})["ok"]
+
+    def pick_the_same(key):
         asked = {"task": "x", "options": {"pick": f"sticky:{key}"}}
         first, today = (agent.call("place", asked)["nodes"][0]["name"] for agent in (made[0], made[-1]))
-        assert first == today == made[1].call("place", {"task": "x", "options": {"key": key}})["nodes"][0]["name"]
+        return first == today == made[1].call("place", {"task": "x", "options": {"key": key}})["nodes"][0]["name"]
+
+    # On a busy machine, one of so many agents is often a suspect for a moment, and placement skips suspects.
+    for agent in made:
+        eventually(lambda agent=agent: finds_and_places_all(agent), f"all nodes in the answers of {agent.name}")
+    eventually(lambda: all(map(pick_the_same, "abcdefgh")), "the same node for each key")
     for agent in made:
         agent.call("cordon")
     eventually(lambda: not any(agent.call("find")["nodes"] for agent in made), "the cordons")
