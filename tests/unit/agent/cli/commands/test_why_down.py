@@ -10,6 +10,7 @@ from shoal.agent.cli import main
 from shoal.agent.cli.commands.doctor_workers import check_services
 from shoal.agent.cli.commands.jobs.of_name import NamedJobs
 from shoal.agent.cli.commands.proxy import _refuse_stray_values, _warn_of_typos
+from shoal.agent.cli.installing.functions import command_line
 from shoal.agent.client.service_status import ServiceStatus
 from shoal.agent.errors import UsageError
 
@@ -78,3 +79,12 @@ def test_a_proxy_with_a_pattern_as_an_alias_is_installed_and_one_without_its_key
     monkeypatch.setattr("shoal.agent.cli.commands.proxy.uninstall", lambda *_: 0)
     assert main(["proxy", "chat", "coder", "--alias", "gpt-*=chat", "--install"]) == 0
     assert [main(["proxy", "chat", "--api-key-file", "gone", it]) for it in ("--install", "--uninstall")] == [2, 0]
+
+
+def test_a_proxy_needs_a_name_unless_it_serves_on_demand(monkeypatch):
+    units = []
+    monkeypatch.setattr("shoal.agent.cli.commands.proxy.install", lambda _, names, *__, **___: units.extend(names))
+    assert main(["proxy", "--install"]) == 2
+    for names in [], ["chat"]:
+        main(command_line("proxy", names, "--install", {"on_demand": True}))
+    assert units == ["on-demand", "chat"]
