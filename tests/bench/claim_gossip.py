@@ -2,8 +2,8 @@
 
     claim_gossip.py [NODES] [SECONDS]
 
-Each node sends a section of 16 different claims at the pace that agents keep. Prints the bytes a second that a node
-sends, UDP and TCP together, idle and busy, as JSON.
+Each node sends a section of 16 different claims as it does beside an old release. Prints the bytes a second that a
+node sends, UDP and TCP together, idle and busy, as JSON.
 """
 
 import json

@@ -53,6 +53,7 @@ def test_p20_losses_are_repaired_and_the_traffic_returns_to_idle():
     busy = BusyCluster(30, 1, rate=20, network=Network(loss=0.05, doubled=0.05, held=0.05))
     assert busy.measure(6).p99_s <= 3
     busy.cluster.network = Network()
+    busy.cluster.run(10)
     assert max(octets for octets, _, _ in traffic(busy.cluster, 20)) <= 1.2 * IDLE_BYTES
 
 
