@@ -118,6 +118,10 @@ class Task:
     reading: Reading | None = attrs.field(default=None, eq=False, repr=False)
     """What the description states. Only the order by need uses it; the other orders keep their released answers."""
 
+    def __setstate__(self, state: dict[str, object]) -> None:
+        """A task that an older release has pickled lacks the newer fields."""
+        vars(self).update(vars(Task()) | state)
+
     @property
     def recorded_class(self) -> str:
         """The class of work in the scopes of runs and failures."""
