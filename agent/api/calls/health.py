@@ -14,6 +14,7 @@ from ....capabilities.values.checks import flag, text
 from ....placement.index.workers import workers_of
 from ...client.values import Worker
 from ...client.worker_health import is_left_to_supervisor
+from ...client.worker_labels import REVISION, number_label
 from ...errors import NoMatch, ShoalError
 from ...node.reported_health import TICK_SECONDS, ReportedHealth
 from ...node.runtime_section import FIELDS, MAX_LABELS
@@ -46,9 +47,9 @@ async def report_health(request: Request) -> Answer:
     if not (found := request.agent.runtimes.checked(given["runtime"], given["instance"], uid)):
         raise NoMatch(f"you have published no checked worker {given['runtime']}/{given['instance']} on this node")
     for health in found:
-        had_passed = health.has_passed
+        was_unchecked = health.is_unchecked
         health.report(given["error"], request.agent.now())
-        if health.has_passed and not had_passed:
+        if was_unchecked and not health.is_unchecked:
             request.agent.runtimes.announce()
     return {}
 
@@ -66,7 +67,18 @@ def new_health(request: Request) -> ReportedHealth | None:
         raise refuse("state", "only a ready worker has health checks", "check the worker in the block that serves")
     if len(given["labels"]) > MAX_LABELS - _HEALTH_LABELS:
         raise refuse("labels", f"a worker with health checks can have at most {MAX_LABELS - _HEALTH_LABELS} labels")
-    return ReportedHealth(given["health_time_s"] if given["claim_id"] else math.inf, request.agent.now())
+    limit_s = given["health_time_s"] if given["claim_id"] else math.inf
+    return ReportedHealth(limit_s, request.agent.now(), is_unchecked=_may_prove_update(request))
+
+
+def _may_prove_update(request: Request) -> bool:
+    """Other workers get no label while they are healthy, because programs compare labels with those they published."""
+    agent, given = request.agent, request.arguments
+    if REVISION in given["labels"]:
+        return True
+    # In a rolling restart without a version, only the supervisor has a revision.
+    supervisors = workers_of(agent.view, given["runtime"], agent.now()).supervisors
+    return any(number_label(each.labels, REVISION) > 0 for each in supervisors)
 
 
 def follow_health(request: Request, health: ReportedHealth, publication: contextlib.ExitStack) -> None:

@@ -147,10 +147,10 @@ async def use_publish_runtime(member):
 
 
 async def use_report_health(member):
-    await member.call("publish_runtime", **WORKER, handle="here", checked=True)
+    await member.call("publish_runtime", **WORKER, handle="here", checked=True, labels={"shoal.revision": 1})
     await member.call("report_health", **WORKER)
     (health,) = member.lab[member.home]._handle.runtimes.checked("cart", "one", UID)
-    assert health.has_passed
+    assert not health.is_unchecked
 
 
 async def use_observe_own(member):

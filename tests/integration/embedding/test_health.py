@@ -191,6 +191,16 @@ def test_a_report_needs_a_checked_worker(agent):
         agent.call("report_health", {"runtime": "cart", "instance": "one", "error": "ill"})
 
 
+@pytest.mark.parametrize(("revision", "added"), [(0, {}), (1, {"shoal.unchecked": True})])
+def test_an_actor_without_a_version_has_only_its_own_labels_except_in_a_rolling_restart(agent, revision, added):
+    with (
+        agent.published("cart", "supervisor", "-", state="supervising", labels={"shoal.revision": revision}),
+        agent.reserve(cpus=1) as claim,
+        agent.published(*WORKER, claim_id=claim.claim_id, labels={"shard": 3}, health=lambda: claim.lost.wait(5)),
+    ):
+        assert agent.workers("cart")[0].labels == {"shard": 3, **added}
+
+
 def test_an_actor_is_labelled_until_its_first_check_passes(agent):
     may_pass, checks = threading.Event(), threading.Semaphore(0)
 
@@ -198,9 +208,10 @@ def test_an_actor_is_labelled_until_its_first_check_passes(agent):
         checks.release()
         may_pass.wait(30)
 
-    with agent.reserve(cpus=1) as claim, agent.published(*WORKER, claim_id=claim.claim_id, health=check):
+    own = {"shoal.revision": 1}
+    with agent.reserve(cpus=1) as claim, agent.published(*WORKER, claim_id=claim.claim_id, labels=own, health=check):
         [worker] = agent.workers("cart")
-        assert (worker.state, worker.labels) == ("ready", {"shoal.unchecked": True})
+        assert (worker.state, worker.labels) == ("ready", {**own, "shoal.unchecked": True})
         may_pass.set()
         assert all(checks.acquire(timeout=PATIENCE) for _ in range(2))
         assert "shoal.unchecked" not in agent.workers("cart")[0].labels
