@@ -101,7 +101,7 @@ async def claim(request: Request) -> Answer:
     return answer
 
 
-async def claim_after_own_stops(request: Request) -> tuple[Answer, float]:
+async def claim_after_own_stops(request: Request, patience_s: float | None = None) -> tuple[Answer, float]:
     """Returns the answer to a user's `claim`, and a time before the node gave that answer (see `own_stops`)."""
     agent, sent = request.agent, 0.0
 
@@ -121,7 +121,8 @@ async def claim_after_own_stops(request: Request) -> tuple[Answer, float]:
         return WantedCapacity([Part(node, demand)], asked.requirement)
 
     own_stops = request.api.coordinator.own_stops
-    answer, _ = await own_stops.outlast(request.caller, attempt, wanted, CALL_SECONDS - WITHDRAW_SECONDS)
+    seconds = min(patience_s or CALL_SECONDS, CALL_SECONDS - WITHDRAW_SECONDS)
+    answer, _ = await own_stops.outlast(request.caller, attempt, wanted, seconds)
     return answer, sent
 
 

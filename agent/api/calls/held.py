@@ -22,7 +22,7 @@ from ... import forks
 from ...errors import Cancelled, ShoalError, TryAgain
 from ..arguments import Argument
 from ..caller import Level
-from ..claim_arguments import ANY_ID, FENCE, GRACEFUL, HANDOVER, term_arguments
+from ..claim_arguments import ANY_ID, FENCE, GRACEFUL, HANDOVER, TIME, term_arguments
 from ..claims.owners import WITHDRAW_SECONDS
 from ..claims.prospect import Prospect, prospect_fields
 from ..claims.renewer import Loss, Renewer
@@ -36,16 +36,23 @@ PROCESS_ENDED = "the process that opened this connection has ended"
 _KEPT = fields({"claim_id": ANY_ID.check, "node": NODE.check, "fence": FENCE}, "claim_id", "node", "fence")
 
 
-@stream(*CLAIM_ARGUMENTS, *term_arguments("claim_held"), Argument("renewals", flag, default=False), level=Level.WRITE)
+@stream(
+    *CLAIM_ARGUMENTS,
+    *term_arguments("claim_held"),
+    Argument("renewals", flag, default=False),
+    Argument("patience_s", TIME.check, default=None),
+    level=Level.WRITE,
+)
 async def claim_held(request: Request, send: Send) -> None:
     """Makes a claim that lasts while the caller is connected. The agent renews it, and releases it at the end.
 
     The first answer is that of `claim`. The claim can be lost, for example when its node dies. A last answer then gives
     the reason in `lost`, up to 3 s after watchers get the event `claim-lost`. With `renewals`, the stream goes on as
-    `keep` does. `graceful`: as in `keep`.
+    `keep` does. `graceful`: as in `keep`. `patience_s` shortens the wait for workers that you have just cancelled.
     """
-    given = {name: value for name, value in request.given.items() if name != "renewals"}
-    granted, sent = await claim_after_own_stops(request.api.request(claim, given | {"attached": True}, request.caller))
+    given = {name: value for name, value in request.given.items() if name not in ("renewals", "patience_s")}
+    asked = request.api.request(claim, given | {"attached": True}, request.caller)
+    granted, sent = await claim_after_own_stops(asked, request.arguments["patience_s"])
     if granted.get("granted") is not True:
         await send(granted)
         return

@@ -13,7 +13,7 @@ from ..protocol import field
 from ..start_claims import note_claims
 from .async_actor import AsyncPublishedActor
 from .async_streams import AsyncStreams
-from .holding import Lease, Reserving
+from .holding import OWN_STOP_SECONDS, Lease, Reserving
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -171,6 +171,8 @@ class AsyncClaimCalls(AsyncStreams):
     ) -> AsyncGenerator[AsyncClaim]:
         """Makes a `claim` on one node, and holds it during the block. The block runs even if `granted` is false."""
         args, is_told = requests.claim(claim_id, node, wanted), True
+        if self.timeout < OWN_STOP_SECONDS:  # a stream has no deadline that would tell the agent
+            args["patience_s"] = self.timeout
         try:
             answers, answer = await self._begin("claim_held", {**args, "renewals": True, "graceful": True})
         except BadArgument as error:

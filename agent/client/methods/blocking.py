@@ -26,7 +26,7 @@ from .. import requests
 from ..claim import Claim, ClaimList, GpuList, NotReserved, received
 from ..protocol import GRACE_S, field
 from ..start_claims import note_claims
-from .holding import RETRY_SECONDS, Holding, Lease, Reserving, unknown_option
+from .holding import OWN_STOP_SECONDS, RETRY_SECONDS, Holding, Lease, Reserving, unknown_option
 from .publishing import publication
 
 TYPE_CHECKING = False
@@ -520,6 +520,8 @@ class ClaimCalls(Streams):
     def hold(self, claim_id: str, *, node: AnyNode | None = None, **wanted: Unpack[ClaimKeywords]) -> Generator[Claim]:
         """Makes a `claim` on one node, and holds it during the block. The block runs even if `granted` is false."""
         args, is_told = requests.claim(claim_id, node, wanted), True
+        if self.timeout < OWN_STOP_SECONDS:  # a stream has no deadline that would tell the agent
+            args["patience_s"] = self.timeout
         try:
             answers, answer = self._begin("claim_held", {**args, "renewals": True, "graceful": True})
         except BadArgument as error:

@@ -67,6 +67,17 @@ async def test_the_refusal_after_a_slow_stop_names_wait(open_lab, monkeypatch, c
         nursery.cancel_scope.cancel()
 
 
+async def test_hold_is_refused_within_a_short_timeout(open_lab):
+    def refusal():
+        with Client(lab["desk"].socket_path, timeout=1.5) as hasty, hasty.hold("next", node="box", gpus=1) as claim:
+            return claim.reason
+
+    async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
+        await nursery.start(cancelled_worker, lab, "one", math.inf)
+        assert "is stopping" in await trio.to_thread.run_sync(refusal)
+        nursery.cancel_scope.cancel()
+
+
 async def test_callers_that_time_out_or_disconnect_get_no_grant(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         async with trio.open_nursery() as nursery:
