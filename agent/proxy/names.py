@@ -106,8 +106,8 @@ def _answer_for_all_names(policy: ProxyPolicy, path: str, state_of: StateOfName)
         names = {name: "ok" if state in healthy else "unavailable" for name, state in states.items()}
         if "ok" in names.values():
             raise OwnAnswer(200, {"status": "ok", "names": names})
-        # ollama's clients check `/` first. After a 503, they would never send the request that tries the load again.
-        may_try = path == "/" and NameState.FAILING in states.values()
+        # After a 503, a load balancer or ollama's client would never send the request that tries the load again.
+        may_try = NameState.FAILING in states.values()
         raise OwnAnswer(200 if may_try else 503, {"status": "unavailable", "names": names})
 
 

@@ -914,17 +914,17 @@ async def test_only_a_client_with_a_key_learns_the_cause_of_a_failure(rig, keys)
 async def test_a_model_that_cannot_load_is_unhealthy_but_can_be_tried(rig, phase, labels):
     on_demand(rig, phase, labels=labels)
     unhealthy = {"status": "unavailable", "names": {"chat": "unavailable"}}
-    assert await answer_to(rig, "GET /health") == (503, unhealthy)
+    assert await answer_to(rig, "GET /health") == (200, unhealthy)
     assert await answer_to(rig, "GET /") == (200, unhealthy)
     await rig.call(request())
     await becomes(lambda: rig.notes.demand == {"chat": True})
 
 
-@pytest.mark.parametrize(("labels", "status"), [({}, 200), ({MISTAKE: LOOPBACK}, 503)])
+@pytest.mark.parametrize(("labels", "status"), [({}, "ok"), ({MISTAKE: LOOPBACK}, "unavailable")])
 async def test_a_loading_model_is_healthy_unless_it_cannot_become_ready(rig, labels, status):
     rig.see([])
     on_demand(rig, Phase.WAKING, workers=[rig.workers[0]._replace(state="starting", labels=labels)])
-    assert (await answer_to(rig, "GET /health"))[0] == status
+    assert (await answer_to(rig, "GET /health"))[1]["status"] == status
 
 
 async def test_found_names_come_and_go_with_their_aliases_but_outlast_a_restart(rig, monkeypatch):
