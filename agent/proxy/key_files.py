@@ -26,6 +26,8 @@ FILE_BYTES = 64 << 10
 # While an editor saves a file, the file may be empty or end within a key. So a key counts if two of the last `_READS`
 # reads have found it: a new key after 1 s, and a removed key for another 2.5 s.
 _READ_SECONDS, _READS = 0.5, 6
+# Once the program has closed such a descriptor, the path leads to the next file that it opens.
+_DESCRIPTOR = re.compile(r"/dev/stdin|/(dev|proc/[^/]+)/fd/\d+")
 _COMMENT = re.compile(r"(^|\s)#.*")
 # A heading, a list or NAME=KEY would silently become a key that nobody sends, or one that anybody can guess.
 _NO_KEY = re.compile(r"[^!-~]|,|^[A-Z_]+=[^=]")
@@ -45,7 +47,7 @@ class KeyFile:
         self._title, self._argument = f"the API key file {os.fspath(path)!r}", argument
         self._path = Path(os.path.expanduser(path)).absolute()  # noqa: PTH111 - Path's raises for an unknown user
         first = self._read(is_first=True)
-        self._is_pipe = not self._path.is_file()
+        self._is_followed = self._path.is_file() and not _DESCRIPTOR.fullmatch(str(self._path))
         self._reads = deque([first], maxlen=_READS)
         self._take(first)
 
@@ -54,8 +56,8 @@ class KeyFile:
         return hashlib.sha256(key).digest() in self._digests
 
     async def follow(self, report: Callable[[str], None]) -> None:
-        """Takes over the file's edits until it is cancelled. A pipe can be read only once."""
-        while not self._is_pipe:
+        """Takes over the file's edits until it is cancelled. A pipe or a file descriptor is read only once."""
+        while self._is_followed:
             await trio.sleep(_READ_SECONDS)
             await self.refresh(report)
 

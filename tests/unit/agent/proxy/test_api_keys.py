@@ -155,6 +155,14 @@ async def test_a_file_that_cannot_be_read_keeps_its_keys_and_warns_once(read, tm
     assert (file.keys, "earlier keys" in warning) == ([ANN], True)
 
 
+async def test_a_descriptor_is_read_once_because_another_file_may_get_its_number(tmp_path):
+    (tmp_path / "key").write_bytes(ANN)
+    with (tmp_path / "key").open() as opened:
+        file = KeyFile(f"/dev/fd/{opened.fileno()}")
+    await file.follow(pytest.fail)
+    assert file.has(ANN)
+
+
 async def test_a_pipe_is_read_once():
     reader, writer = os.pipe()
     os.write(writer, ANN)
