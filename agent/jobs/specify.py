@@ -204,8 +204,9 @@ def is_nothing(request: Mapping[str, Any]) -> bool:
 
 def note_of(command: Sequence[str]) -> str:
     """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
-    # By mistake, the first word may be TOKEN=VALUE, or a whole command line in quotes.
-    program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", command[0])
+    program = command[0]
+    if not os.path.isfile(program):  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
+        program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]
     note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in note)

@@ -17,3 +17,10 @@ from shoal.agent.jobs.specify import note_of
 )
 def test_a_note_has_no_value_of_a_variable(command, note):
     assert note_of(command) == note
+
+
+def test_a_program_in_a_directory_like_a_variable_keeps_its_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "lr=0.1").mkdir()
+    (tmp_path / "lr=0.1/train.sh").touch()
+    assert note_of(["lr=0.1/train.sh"]) == "train.sh"
