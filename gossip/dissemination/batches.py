@@ -27,7 +27,7 @@ from ..values.member import Address
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import DATAGRAM_BYTES, PAYLOAD_BYTES
-from ..wire.messages import Batch, Gossip, Message
+from ..wire.messages import DeltaBatch, Gossip, Message
 
 # Limit of the parts into which a relay divides its arc. A tree over 10 000 members then has five levels below its root.
 _MAX_ARCS = 8
@@ -49,19 +49,19 @@ class Batches:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._kept: dict[int, Batch] = {}
+        self._kept: dict[int, DeltaBatch] = {}
         self._announced: dict[int, _Period] = {}
         self._asked_at: dict[int, float] = {}
         self._budget = LeakyBucket()
 
-    def keep(self, batch: Batch) -> bool:
+    def keep(self, batch: DeltaBatch) -> bool:
         """Stores a batch for repeating. Returns False if it is a duplicate."""
         if batch.number in self._kept:
             return False
         put_bounded(self._kept, batch.number, batch, _MAX_KEPT)
         return True
 
-    def announce(self, batch: Batch, sent_at: float) -> None:
+    def announce(self, batch: DeltaBatch, sent_at: float) -> None:
         """Names a batch in packets, from when all members should have it until the table's hash would reveal a loss."""
         begins = sent_at + self._core.settings.gossip_tick / 2
         period = _Period(begins, begins + self._core.quiet_seconds())
@@ -80,7 +80,7 @@ class Batches:
         """Fills the rest of a datagram with the numbers of the latest batches."""
         return body + self.held(PAYLOAD_BYTES - wire.HEADER_BYTES - len(self._core.address_item()) - len(body), now)
 
-    def start_tree(self, batch: Batch) -> None:
+    def start_tree(self, batch: DeltaBatch) -> None:
         """Sends a batch to all members by way of a random one. That member also returns it to this node."""
         table = self._core.table
         for root in table.living.sample(self._core.rng, _MAX_ARCS):
@@ -88,7 +88,7 @@ class Batches:
                 self.send(items.pack_batch(batch) + items.pack_item(items.ARC, root), address)
                 return
 
-    def relay(self, batch: Batch, end: bytes, now: float) -> None:
+    def relay(self, batch: DeltaBatch, end: bytes, now: float) -> None:
         """Passes a batch on to the members after this node and before the id `end`."""
         table, me = self._core.table, self._core.me.node_id
         # The collector has done its share by sending every batch once. So it is in no arc, and the root serves it.

@@ -20,7 +20,7 @@ from ..state.entry import NEVER
 from ..values.effects import Purpose, Token
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import Batch, Delta
+from ..wire.messages import Delta, DeltaBatch
 from .batches import Batches
 from .sections import TIMER_ROUNDING, Sections
 
@@ -57,7 +57,7 @@ class Collector:
             return
         deltas, arrivals = zip(*map(self._queue.pop, list(islice(self._queue, self._fitting()))), strict=True)
         self._batches.start_tree(
-            Batch(self._core.rng.getrandbits(32), self._core.me.node_id, deltas, now - min(arrivals))
+            DeltaBatch(self._core.rng.getrandbits(32), self._core.me.node_id, deltas, now - min(arrivals))
         )
         self._sent_at, self._due = now, math.inf
         if self._queue:
@@ -79,7 +79,7 @@ class Collector:
 
 
 @attrs.define
-class _Offer:
+class _OpenOffer:
     delta: Delta
     tries: int
     sent_at: float
@@ -93,7 +93,7 @@ class Offers:
         self._core = core
         self._sections = sections
         self._collector = collector
-        self._open: dict[int, _Offer] = {}
+        self._open: dict[int, _OpenOffer] = {}
         self._patience = _PATIENCE_TICKS * core.settings.gossip_tick
 
     def __contains__(self, kind: int) -> bool:
@@ -101,7 +101,7 @@ class Offers:
 
     def offer(self, delta: Delta, now: float, tries: int = 0) -> None:
         core, table, point = self._core, self._core.table, _POINTS[tries]
-        self._open[delta.kind] = _Offer(delta, tries + 1, now, now + self._patience)
+        self._open[delta.kind] = _OpenOffer(delta, tries + 1, now, now + self._patience)
         core.wake(Purpose.OFFER, self._patience, bytes([delta.kind]), delta.version)
         alive = (each for each in table.living.after(point) if each not in table.suspects)
         collector = min([core.me.node_id, *islice(alive, 1)], key=lambda each: (each < point, each))
@@ -110,7 +110,7 @@ class Offers:
         elif address := table.address_of(collector):
             core.send(core.message(wire.GOSSIP, (items.pack_item(items.OFFER, items.pack_delta(delta)),)), address)
 
-    def on_batch(self, batch: Batch, now: float) -> None:
+    def on_batch(self, batch: DeltaBatch, now: float) -> None:
         """Closes the offers that a batch brings back, and gives more time to those that may be in a long queue."""
         # An honest queue is shorter than one batch for each member, so no collector can stall an owner for longer.
         longest = self._core.table.size * _FULL_BATCH_TICKS * self._core.settings.gossip_tick

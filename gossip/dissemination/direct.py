@@ -31,7 +31,7 @@ from ..values.member import SECTION_LIMIT, Address, Section, SectionKind, State
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import DATAGRAM_BYTES, PAYLOAD_BYTES, UDP_HEADERS
-from ..wire.messages import Advert, Batch, Delta, Head, Message, SectionItem, SenderClaim, Update
+from ..wire.messages import Advert, Delta, DeltaBatch, Head, Message, SectionItem, SenderClaim, Update
 from .batches import Batches
 from .broadcast import LARGEST_SPREAD, MAX_FANOUTS
 from .collector import Collector, Offers
@@ -165,7 +165,7 @@ class DirectUpdates:
             for delta in self._take_deltas(now):
                 self._offers.offer(delta, now)
         else:
-            batch = Batch(self._core.rng.getrandbits(32), self._core.me.node_id, self._take_deltas(now))
+            batch = DeltaBatch(self._core.rng.getrandbits(32), self._core.me.node_id, self._take_deltas(now))
             self._batches.keep(batch)
             self._batches.announce(batch, now + self._fan_out_seconds())
             for delta in batch.deltas:
@@ -234,7 +234,7 @@ class DirectUpdates:
             self._count_updates(1, now, limit=self._round_seconds())
             self._advertise(_advert(sender.node_id, update.kind, section), now)
 
-    def _merge_batch(self, batch: Batch, sender: bytes, now: float) -> None:
+    def _merge_batch(self, batch: DeltaBatch, sender: bytes, now: float) -> None:
         me = self._core.me.node_id
         new = [delta for delta in batch.deltas if delta.node_id != me and self._deltas.merge(delta, sender, now)]
         # Only a batch with something new is announced. Otherwise members could pass an old batch around for ever.

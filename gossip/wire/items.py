@@ -34,8 +34,8 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from .frames import PAYLOAD_BYTES
 from .messages import (
     Advert,
-    Batch,
     Delta,
+    DeltaBatch,
     Head,
     ReceiverClaim,
     Row,
@@ -138,7 +138,7 @@ def pack_delta(delta: Delta) -> bytes:
     return _DELTA.pack(*delta[:-1], len(delta.body)) + delta.body
 
 
-def pack_batch(batch: Batch) -> bytes:
+def pack_batch(batch: DeltaBatch) -> bytes:
     head = _BATCH.pack(batch.number, batch.origin, min(round(batch.waited * 100), _WAIT_LIMIT))
     return pack_item(BATCH, head + b"".join(map(pack_delta, batch.deltas)))
 
@@ -325,9 +325,9 @@ def parse_delta(data: bytes, start: int = 0) -> Delta:
     return Delta(node_id, generation, _section_kind(kind, "section"), version, digest, data[end - length : end])
 
 
-def parse_batch(body: bytes) -> Batch:
+def parse_batch(body: bytes) -> DeltaBatch:
     number, origin, hundredths = unpack("updates", _BATCH, body)
-    return Batch(number, origin, _parse_deltas(body[_BATCH.size :]), hundredths / 100)
+    return DeltaBatch(number, origin, _parse_deltas(body[_BATCH.size :]), hundredths / 100)
 
 
 def _parse_deltas(data: bytes) -> tuple[Delta, ...]:

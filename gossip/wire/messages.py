@@ -136,7 +136,7 @@ class Delta(NamedTuple):
         return Advert(self.node_id, self.generation, Head(self.kind, self.version, self.digest))
 
 
-class Batch(NamedTuple):
+class DeltaBatch(NamedTuple):
     """The deltas that share a datagram, under a random number."""
 
     number: int
@@ -199,7 +199,7 @@ class Items(NamedTuple):
     bulk: tuple[bytes, ...] = ()
     """Unparsed rows, sections and vitals of a long stream message, in slices for `item_parser.parse`."""
     offer: Delta | None = None
-    batch: Batch | None = None
+    batch: DeltaBatch | None = None
     arc: bytes | None = None
     """The receiver relays `batch` to the members between itself and this id."""
     held: tuple[int, ...] = ()

@@ -23,7 +23,7 @@ from shoal.gossip.dissemination.deltas import delta_of
 from shoal.gossip.values.member import Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Batch, SectionItem, SenderClaim
+from shoal.gossip.wire.messages import DeltaBatch, SectionItem, SenderClaim
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "sim" / "checks"))
 from sim_freshness import claims_of_a_busy_node, workers_of_a_node
@@ -54,7 +54,7 @@ class BusyCrowd(joining.Crowd):
         deltas = [self.change(owner, self.chance.choice(KINDS)) for owner in self.chance.sample(self.owners, count)]
         while fitting := len(wire.fitting_prefix(map(items.pack_delta, deltas), items.BATCH_BYTES)):
             relay = self.chance.choice(self.members)
-            batch = Batch(self.chance.getrandbits(32), relay.node_id, tuple(deltas[:fitting]))
+            batch = DeltaBatch(self.chance.getrandbits(32), relay.node_id, tuple(deltas[:fitting]))
             self.send_from(relay, wire.message(wire.GOSSIP, SenderClaim(*relay.claim[:3]), [items.pack_batch(batch)]))
             del deltas[:fitting]
 

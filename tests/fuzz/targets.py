@@ -52,7 +52,7 @@ def gossip_messages() -> list[bytes]:
     from shoal.gossip.values.member import LivenessClaim, Section
     from shoal.gossip.wire import codec as wire
     from shoal.gossip.wire import items
-    from shoal.gossip.wire.messages import Batch, Flag, Head, Row, SenderClaim, Summary, Want
+    from shoal.gossip.wire.messages import DeltaBatch, Flag, Head, Row, SenderClaim, Summary, Want
 
     me, other = SenderClaim(b"a" * 16, 1000, 3), b"b" * 16
     section = Section(1000, 2, items.digest_of(b"payload"), b"payload")
@@ -72,7 +72,7 @@ def gossip_messages() -> list[bytes]:
     whole = [ping + b"".join(rows), ack + rows[0], asked]
     plain = [wire.message(kind, me, [*rows, *more], request=5) for kind in range(1, 16)]
     delta = delta_of(me.node_id, 3, None, section)
-    batch = [items.pack_batch(Batch(7, other, (delta,))), items.pack_item(items.ARC, other)]
+    batch = [items.pack_batch(DeltaBatch(7, other, (delta,))), items.pack_item(items.ARC, other)]
     batch += [items.pack_item(items.OFFER, items.pack_delta(delta))]
     batch += [items.pack_numbers(kind, [7, 8]) for kind in (items.HELD, items.MISSED)]
     return [*whole, *plain, wire.message(wire.GOSSIP, me, batch), wire.message(wire.GOSSIP, me, [rows[1]])]

@@ -14,7 +14,7 @@ from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Advert, Batch, Head, Row, SenderClaim, Update
+from shoal.gossip.wire.messages import Advert, DeltaBatch, Head, Row, SenderClaim, Update
 from sim_checks import demand, rest
 
 _FRAMES = PlainFrames("shoal")
@@ -116,7 +116,7 @@ class Liar:
         owner, number = self._about(), self._chance.getrandbits(31)
         lie = Section(owner.claim.generation, self._chance.choice(_VERSIONS), items.digest_of(b"lie"), b"lie")
         delta = delta_of(owner.node_id, SectionKind.CLAIMS, None, lie)
-        batch = Batch(
+        batch = DeltaBatch(
             number, owner.node_id, (delta, delta._replace(kind=SectionKind.RUNTIMES, body=b"junk")), waited=600
         )
         self._say(victim, items.pack_batch(batch), items.pack_item(items.ARC, victim.node.identity.node_id))

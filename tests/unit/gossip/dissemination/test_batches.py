@@ -11,7 +11,7 @@ from shoal.gossip.values.member import SECTION_LIMIT
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
 from shoal.gossip.wire.frames import PAYLOAD_BYTES
-from shoal.gossip.wire.messages import Batch, Delta
+from shoal.gossip.wire.messages import Delta, DeltaBatch
 
 RUNTIMES = SectionKind.RUNTIMES
 ORIGIN = bytes([4]) * 16
@@ -35,7 +35,7 @@ def batch(kit):
 
     def batch(version):
         base, new = (kit.section(ROWS[: 500 * each], version=each) for each in (version - 1, version))
-        return items.pack_batch(Batch(version, ORIGIN, (delta_of(kit.id(2), RUNTIMES, base, new),)))
+        return items.pack_batch(DeltaBatch(version, ORIGIN, (delta_of(kit.id(2), RUNTIMES, base, new),)))
 
     return batch
 
@@ -78,7 +78,7 @@ def test_a_delta_without_its_base_is_pulled_although_an_older_one_arrives(kit, n
 
 def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
     bomb = delta_of(kit.id(2), RUNTIMES, None, kit.section(bytes(SECTION_LIMIT)))
-    hear(2, items.pack_batch(Batch(1, ORIGIN, (bomb,))))
+    hear(2, items.pack_batch(DeltaBatch(1, ORIGIN, (bomb,))))
     assert (dict(node.member(kit.id(2)).sections), pulls(node)) == ({}, [kit.address(2)])
 
 
@@ -99,7 +99,7 @@ def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, he
     sizes = []
     for number in range(1, 1000):
         delta = Delta(kit.id(2), 1000, RUNTIMES, number, bytes(8), bytes(items.BATCH_BYTES - items.DELTA_OVERHEAD))
-        parts = items.pack_batch(Batch(number, ORIGIN, (delta,))), items.pack_item(items.ARC, kit.id(5))
+        parts = items.pack_batch(DeltaBatch(number, ORIGIN, (delta,))), items.pack_item(items.ARC, kit.id(5))
         sizes += [len(effect.data) for effect in hear(4, *parts, now=number / 100) if isinstance(effect, Send)]
     assert 30_000 < sum(sizes) / 10 < 37_000
     assert max(sizes) - kit.frames.overhead <= PAYLOAD_BYTES
@@ -152,10 +152,10 @@ GOOD = Delta(b"a" * 16, 1, RUNTIMES, 1, bytes(8), bytes(500))
     [
         *(items.pack_item(kind, bytes(5)) for kind in (items.OFFER, items.BATCH, items.ARC)),
         *(
-            items.pack_batch(Batch(1, ORIGIN, (GOOD._replace(**{field: 0}),)))
+            items.pack_batch(DeltaBatch(1, ORIGIN, (GOOD._replace(**{field: 0}),)))
             for field in ("generation", "kind", "version")
         ),
-        items.pack_batch(Batch(1, ORIGIN, (GOOD, GOOD))),
+        items.pack_batch(DeltaBatch(1, ORIGIN, (GOOD, GOOD))),
         items.pack_item(items.OFFER, items.pack_delta(GOOD)[:-1]),
         items.pack_item(items.OFFER, items.pack_delta(GOOD._replace(body=bytes(items.BATCH_BYTES)))),
     ],
