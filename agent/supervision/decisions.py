@@ -307,6 +307,7 @@ class Supervision:
                 # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
                 is_own = self._starter.settle(worker, number, now) and REVISION not in worker.labels
                 seen = self._seen[key] = SeenWorker(worker, self.role.revision if is_own else Revision.of(worker), now)
+                seen.is_handed_over = number in view.handovers
             was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
             had_served = seen.has_served
             self._book.add(*seen.follow(worker, now, is_outdated=self.role.replaces(seen.revision)))
@@ -353,6 +354,8 @@ class Supervision:
             self._waker.doubt(seen, now)
         else:
             self._note_failure(worker.node_id, seen.revision, now, has_served=seen.has_served)
+            if seen.is_handed_over and not seen.has_served:
+                self._book.add(setback(f"an actor did not finish loading on {worker.node}; see its log there"))
 
     def _note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
         if self._waker.is_on_demand:

@@ -9,6 +9,7 @@ from shoal.agent.supervision.values import (
     Revision,
     Service,
     StartFailure,
+    WorkerClaim,
     WorkersView,
 )
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
@@ -420,6 +421,18 @@ def test_a_late_or_overdue_worker_does_not_end_while_another_is_suspect():
         "stops a1 on a: it did not become ready within the start time",
         "stops b1 on b: it has failed its health check for too long",
     ]
+
+
+@pytest.mark.parametrize(("state", "failures"), [("starting", 1), ("ready", 0)])
+def test_an_actor_that_ends_while_it_loads_is_the_last_failure(state, failures):
+    scene, actor = Scene(1), worker("a1", state)
+    scene.until("start a")
+    number = scene.starts[0].number
+    claim = WorkerClaim(actor.claim_id, "a", "a")
+    scene.demand = {"start_of_claim": {actor.claim_id: number}, "handovers": {number: claim}}
+    scene.show(actor)
+    orders = scene.core.observe(WorkersView([], ()), scene.now)
+    assert sum("did not finish loading on a" in getattr(each, "failure", "") for each in orders) == failures
 
 
 def test_each_change_of_a_worker_is_told_once():
