@@ -195,7 +195,7 @@ _ANSWERS: dict[str, Check] = {
             **dict.fromkeys(("addr", "cluster", "profile", "schedulable", "state_dir", "version"), TEXT),
             **dict.fromkeys(("address_why", "unreachable", "encryption", "metrics"), nullable(TEXT)),
             **dict.fromkeys(("isolated", "joined", "leaving"), FLAG),
-            **dict.fromkeys(("generation", "weight", "watchers"), INT),
+            **dict.fromkeys(("generation", "weight", "watchers", "round_trip_ms"), INT),
             **dict.fromkeys(("seeds", "warnings", "http", "forgotten"), TEXTS),
             **dict.fromkeys(("gossip", "calls"), by_name(NUMBER)),
             "disk_free_mb": by_name(nullable(INT)),

@@ -194,6 +194,7 @@ class RunningAgent:
             "state_dir": self.config.node.state_dir,
             "disk_free_mb": dict(parts.own_record.disk_free_mb),
             "warnings": list(self.warnings),
+            "round_trip_ms": round(1000 * parts.node.longest_round_trip),
             "uptime_s": round(time.monotonic() - parts.started_at, 3),
             "gossip": parts.counters,
         }

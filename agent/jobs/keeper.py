@@ -265,7 +265,7 @@ class _CommandKeeper:
         if self._worker is not None:  # before a cancel, whose drain depends on it
             self._deadlines.checked(may_serve=self._worker.may_serve)
             if self._worker.is_unused:
-                self._deadlines.unused(time.monotonic())
+                self._deadlines.unused(time.monotonic(), self._worker.round_trip_s)
         self._follow_lease(time.monotonic())
         self._handle(message, time.monotonic(), is_order=source is self)
         if self._command is not None:

@@ -128,6 +128,12 @@ class Node:
         return self._core.round_trips
 
     @property
+    def longest_round_trip(self) -> float:
+        """The smoothed round-trip time of the most distant living member, in seconds; 0 if none was measured."""
+        table = self._core.table
+        return max((entry.rtt[0] for entry in table.entries(table.living) if entry.rtt), default=0.0)
+
+    @property
     def queued(self) -> int:
         """Number of rows and sections that wait to be sent."""
         return len(self._parts.broadcast)

@@ -53,9 +53,9 @@ SPARED_PART = 2 / 3
 # Seconds between two counts of the requests of a worker that drains.
 COUNT_SECONDS = 0.25
 # Seconds from the withdrawal of an unused on-demand worker to its SIGTERM, while another model waits for the GPU. They
-# cover gossip's own delay, but need not cover a slow link: a proxy that connects later hears of the withdrawal during
-# its handshake, and sends nothing.
-UNUSED_SECONDS = 0.25
+# cover gossip's own delay. The round trips are added: in one, the news reaches a distant client, and that client's last
+# connection arrives here. The other is a margin.
+UNUSED_SECONDS, _UNUSED_ROUND_TRIPS = 0.25, 2
 # Seconds before the owner ends a claim by which its command must be dead.
 MARGIN_SECONDS = 0.1
 _REQUESTS_TO_END = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -116,9 +116,9 @@ class Deadlines:
         if not self.is_ending:
             self._serves = may_serve
 
-    def unused(self, now: float) -> None:
+    def unused(self, now: float, round_trip_s: float = 0.0) -> None:
         """Notes that the withdrawn worker runs on demand, and that no proxy uses it."""
-        self._unused_at = min(self._unused_at, now)
+        self._unused_at = min(self._unused_at, now + _UNUSED_ROUND_TRIPS * round_trip_s)
 
     def counted(self, requests: int) -> None:
         self._has_requests = requests > 0

@@ -52,6 +52,7 @@ class PublishedWorker:
     `changed` is called after each piece of news, and `tell` with each line for the user, both in another thread.
     `may_serve`: it was ready once, and is not overdue. `failure`: why it must end, or "".
     `is_unused`: it runs on demand, and no proxy had a request for its name when it was withdrawn.
+    `round_trip_s`: that to the most distant node at that time. An agent before release 0.9 does not tell it.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class PublishedWorker:
         self.may_serve: bool = False
         self.failure: str = ""
         self.is_unused: bool = False
+        self.round_trip_s: float = math.inf
         self._agent, self._terms, self._claim_id, self._changed, self._tell = agent, terms, claim_id, changed, tell
         self._host, self._port, self._inbox = "", terms.port, Events()
         self._health = WorkerHealth(terms.health_time_s if claim_id else math.inf)
@@ -125,6 +127,7 @@ class PublishedWorker:
                 self._take(result.error, time.monotonic())
         if self._terms.is_on_demand and self.may_serve:
             with contextlib.suppress(ShoalError):
+                self.round_trip_s = self._agent.call("status").get("round_trip_ms", math.inf) / 1000
                 self.is_unused = not self._agent.workers(self._terms.publish).notes
                 self._changed()
 

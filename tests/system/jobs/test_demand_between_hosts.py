@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from network_lab import Network, why_not
+from releases import TODAY, python
 
 pytestmark = [pytest.mark.root, pytest.mark.needs("ip", "nft"), pytest.mark.long]
 
@@ -21,7 +22,7 @@ http.server.ThreadingHTTPServer((sys.argv[1], int(sys.argv[2])), Handler).serve_
 """
 # The beginning of each program on `home`. The proxy never resends a POST to /run.
 PRELUDE = f"""
-import contextlib, json, sys, time, urllib.error, urllib.request
+import contextlib, json, subprocess, sys, time, urllib.error, urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from shoal.agent import Client, open_proxy, supervise
 stack, pool, away = contextlib.ExitStack(), ThreadPoolExecutor(16), Client(sys.argv[1])
@@ -39,7 +40,7 @@ def ask(name, after=0):
         return error.read().decode()
 def until(condition):
     while not condition():
-        time.sleep(0.2)
+        time.sleep(0.02)
 """
 
 
@@ -61,24 +62,28 @@ def hosts(make_lab):
         lab.run("--all", command="cancel")
 
 
-def test_requests_that_race_with_the_stop_of_unused_workers_are_answered_over_a_slow_link(hosts):
+@pytest.mark.parametrize(("release", "delay"), [(TODAY, 0.2), ("8e36826c", 0.4)])
+def test_requests_that_race_with_the_stop_of_unused_workers_are_answered_over_a_slow_link(hosts, release, delay):
     network, _, run = hosts
-    program = """
-names = "abcdefgh"
+    program = f"""
+names = "abcd"
 serve(dict.fromkeys(names, ""), cpus=1)
+line = [*{python(release)!r}, "-m", "shoal.agent.cli", "proxy", *names, "--listen", "0", "--wait", "120"]
+proxy = stack.enter_context(subprocess.Popen(line, stdout=subprocess.PIPE, text=True))
+stack.callback(proxy.terminate)
+url = proxy.stdout.readline().split()[-1]
 result = list(pool.map(ask, names))
 until(lambda: not away.workers().notes)
 requests = []
-for number, name in enumerate(names):  # from 0.1 s before its worker's stop to 0.32 s after
-    claim_id = away.workers(name)[0].claim_id
-    requests.append(pool.submit(ask, name, after=0.06 * number))
-    time.sleep(0.1)
-    away.cancel(claim_id)
-    time.sleep(0.4)
+for number, name in enumerate(names):  # each is sent while the news of its worker's withdrawal is on its way
+    pool.submit(away.cancel, away.workers(name)[0].claim_id)
+    until(lambda: not away.workers(name))
+    requests.append(pool.submit(ask, name, after={delay} * number / len(names)))
+    time.sleep(1)
 result += [each.result() for each in requests]
 """
-    with network.delayed("home", "away", 0.2):
-        assert run(program) == [200] * 16
+    with network.delayed("home", "away", delay):
+        assert run(program) == [200] * 8
 
 
 def test_a_worker_on_loopback_gives_way_and_its_request_and_job_get_the_advice(hosts):

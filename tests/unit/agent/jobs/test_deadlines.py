@@ -197,6 +197,13 @@ def sigterm_after_a_cancel(deadlines, busy_from, busy_until):
     return pytest.approx(now)
 
 
+@pytest.mark.parametrize(("round_trip_s", "terminated"), [(0.4, 11.05), (float("inf"), 12)])
+def test_an_unused_worker_waits_for_distant_clients(round_trip_s, terminated):
+    deadlines = serving()
+    deadlines.unused(10, round_trip_s)
+    assert sigterm_after_a_cancel(deadlines, 0, 0) == terminated
+
+
 @pytest.mark.parametrize(("busy", "terminated"), [((0, 0), 10.25), ((10.24, 50), 50), ((10, 10.1), 12)])
 def test_an_unused_worker_stops_quickly_unless_a_request_arrives(busy, terminated):
     deadlines = serving()
