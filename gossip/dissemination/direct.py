@@ -36,7 +36,7 @@ from .batches import Batches
 from .broadcast import LARGEST_SPREAD, MAX_FANOUTS
 from .collector import Collector, Offers
 from .deltas import DeltaReader, delta_of
-from .sections import Sections
+from .sections import TIMER_ROUNDING, Sections
 
 # Limit of members for a fan-out. Each takes an entry in the neighbour (ARP) table, which holds 1024 on Linux.
 MAX_MEMBERS = 512
@@ -67,7 +67,8 @@ class DirectUpdates:
         self.collector: Collector = Collector(core, self._batches)
         self._offers = Offers(core, sections, self.collector)
         self._deltas = DeltaReader(core, sections)
-        self._is_scheduled = False
+        self._timers: list[float] = []
+        """The times of the pending timers, earliest first."""
         self._sent_at = NEVER
         self._budget = LeakyBucket()
         """The bytes of this node's fan-outs."""
@@ -100,13 +101,13 @@ class DirectUpdates:
         self._core.report_change(me.node_id, ChangeKind.SECTION, kind)
         if kind != SectionKind.CLAIMS:
             self._held_until = NEVER
-        elif not self._is_scheduled:
+        elif not self._timers:
             self._held_until = self._tick_ends
         self._send_unless_sending(now)
 
     def send_due(self, now: float) -> None:
         """Handles the timer."""
-        self._is_scheduled = False
+        del self._timers[:1]
         self._send(now)
 
     def on_offer_timer(self, token: Token, now: float) -> None:
@@ -125,9 +126,15 @@ class DirectUpdates:
         for address in self._receivers[:_SLICE]:
             self._batches.send(self._body, address)
         del self._receivers[:_SLICE]
-        if (self._receivers or self._ready()) and not self._is_scheduled:
-            self._is_scheduled = True
-            core.wake(Purpose.UPDATE, _SLICE_SECONDS if self._receivers else max(self._due(now) - now, _SLICE_SECONDS))
+        if self._receivers:
+            self._wake_within(_SLICE_SECONDS, now)
+        elif self._ready():
+            self._wake_within(max(self._due(now) - now, _SLICE_SECONDS), now)
+
+    def _wake_within(self, seconds: float, now: float) -> None:
+        if not self._timers or now + seconds + TIMER_ROUNDING < self._timers[0]:
+            self._timers.insert(0, now + seconds)
+            self._core.wake(Purpose.UPDATE, seconds)
 
     def _ready(self) -> dict[int, Section]:
         """Returns the unsent sections, oldest first, except those whose base is still on its way to the members."""

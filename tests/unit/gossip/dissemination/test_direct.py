@@ -109,6 +109,15 @@ def test_a_fan_out_goes_in_slices(kit, among):
     assert len({to for effects in slices for _, to in sent(kit, effects)}) == 70
 
 
+def test_the_next_slice_does_not_wait_for_the_timer_of_held_claims(kit, among):
+    node = among(40)
+    node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
+    assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
+    assert waits(node.publish_directly(RUNTIMES, b"web", 1.06)) == [0.02]
+    assert len(sent(kit, node.wake(DUE, 1.08))) == 8
+    assert node.wake(DUE, 1.2) == []
+
+
 def test_invented_members_at_one_address_get_one_datagram(kit, among):
     node = among(0)
     for number in range(2, 30):
