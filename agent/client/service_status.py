@@ -275,7 +275,10 @@ def _on_cpu(workers: Sequence[Worker], supervisors: Sequence[Worker]) -> str | N
         return None
     nodes, acting = sorted({each.node for each in slow}), acting_supervisor(supervisors)
     partly = "partly " if all(each.labels[ON_CPU] == "offload" for each in slow) else ""
-    why = (acting and text_label(acting.labels, WHY_ON_CPU)) or "no GPU had room for it at its start"
+    guess = "no GPU had room for it at its start"
+    if acting and FAILURE in acting.labels:
+        guess += ", or it failed on those that had"
+    why = (acting and text_label(acting.labels, WHY_ON_CPU)) or guess
     return f"the model runs {partly}on the CPU of {and_more(nodes[:3], len(nodes))}: {why}"
 
 

@@ -200,3 +200,10 @@ def test_without_a_supervisor_the_remark_stays_and_tells_an_offload_apart():
     (service,) = service_statuses(rows, [])
     assert service.notes == ["the model runs partly on the CPU of a, b: no GPU had room for it at its start"]
     assert service_statuses([*rows, slow("d1")], [])[0].on_cpu.startswith("the model runs on the CPU of a, b, d: ")
+
+
+def test_after_a_failure_the_remark_does_not_blame_full_gpus_alone():
+    (acting,) = of_this_release("me")
+    assert service_statuses([slow("a1")], [acting])[0].on_cpu.endswith("at its start")
+    acting.labels["shoal.failure"] = "job 1 on b: exit code 1"
+    assert service_statuses([slow("a1")], [acting])[0].on_cpu.endswith("or it failed on those that had")
