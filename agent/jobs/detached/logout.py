@@ -32,20 +32,20 @@ _ESCAPED = re.compile(rb"/shoal-[0-9a-f]{16}\.scope")
 _SESSION = r"/session-\w+\.scope"
 # The scopes that logind makes for a login and tmux for a pane. Both have SendSIGHUP=yes (systemd.kill(5)).
 _HUNG_UP = rf"{_SESSION}|/tmux-spawn-[\w-]+\.scope"
+# The scope of a desktop's terminal or a tmux pane, in the user's own systemd.
+_TERMINAL = r"/user@.*\.scope"
 _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl enable-linger"
 
 
 def way_to_outlive() -> tuple[list[str], str]:
     """Returns the words to put before a command so that it survives the logout, and a warning if it will not."""
-    try:
-        with open("/proc/self/cgroup", encoding="utf-8", errors="replace") as file:
-            cgroups = file.read()
-    except OSError:
-        return [], ""
+    cgroups = processes.proc_file("self", "cgroup").decode(errors="replace")
     is_doomed = bool(re.search(_SESSION, cgroups)) and _says(*_ASK_LOGIND) == b"b true\n"
     if not is_doomed and "/user@" not in cgroups:
         return [], ""
     if not lingers():
+        if re.search(_TERMINAL, cgroups):  # no scope survives the logout, but an own one survives an OOM kill
+            return _own_scope(), _ADVICE
         return [], _ADVICE
     if not (words := _own_scope()):
         return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""

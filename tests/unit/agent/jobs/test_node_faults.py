@@ -65,3 +65,13 @@ def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(
     escape = logout.LateEscape(logout._ADVICE)
     assert [escape.attempt() for _ in range(4)] == [False, False, True, False]
     assert moves == [[os.getpid(), 1], [1]]
+
+
+@pytest.mark.parametrize(("unit", "has_own_scope"), [("tmux-spawn-0d1f.scope", True), ("shoal-queue.service", False)])
+def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(monkeypatch, unit, has_own_scope):
+    monkeypatch.setattr(logout.processes, "proc_file", lambda *_: f"0::/user@1000.service/{unit}".encode())
+    monkeypatch.setattr(logout, "lingers", lambda: False)
+    monkeypatch.setattr(logout, "_says", lambda *_: b"")
+    prefix, warning = logout.way_to_outlive()
+    assert ("--property=OOMPolicy=continue" in prefix) == has_own_scope
+    assert "enable-linger" in warning
