@@ -15,7 +15,6 @@ from ...config.config import Config, build
 from ...config.sources import Given
 from ...errors import Refused, UnknownCall, Unreachable
 from ...net.voucher import Voucher
-from ..command import present
 from ..output import Answer
 from .address import announced_address
 from .files import NodeFiles
@@ -74,11 +73,11 @@ def invitation_of(
 def _new_voucher(socket: str, expires_s: float, uses: int | None) -> Voucher:
     try:
         with Client(socket or None) as client:
-            answer = client.call("keys_invite", present(expires_s=math.ceil(expires_s), uses=uses))
+            voucher = client.keys_invite(math.ceil(expires_s), uses=uses)
     except UnknownCall:
         hint = "upgrade and restart the agent, or invite on another node"
         raise Refused("the agent is of an older release, which has no tokens that expire", hint=hint) from None
-    return Voucher.from_bytes(bytes.fromhex(answer["voucher"]))
+    return Voucher.from_bytes(bytes.fromhex(voucher))
 
 
 def configured_seeds(config: Config) -> tuple[Address, ...]:

@@ -164,6 +164,10 @@ class AsyncSocketCalls(AsyncQueries, AsyncClaimCalls):
         """Rotates to a new `key` (base64), or to the installed key with the id `to`. Answers like `keys_list`."""
         return await self.call("keys_rotate", requests.given(key=key, id=to))
 
+    async def keys_invite(self, expires_s: int, *, uses: int | None = None) -> str:
+        """Opens an invitation, and returns the voucher for the token of `shoal invite`."""
+        return field(await self.call("keys_invite", requests.given(expires_s=expires_s, uses=uses)), "voucher", str)
+
     async def keys_remove(self, key: str, *, force: bool = False) -> None:
         """Removes the key with this id on all nodes."""
         await self.call("keys_remove", {"id": key, "force": force})

@@ -81,7 +81,7 @@ async def test_without_keys_every_call_says_what_to_do(answer):
 async def test_keys_are_for_admins(serving):
     levels = {name: serving.call(name).level for name in serving.names if name.startswith("keys_")}
     assert set(levels.values()) == {Level.ADMIN}
-    assert len(levels) == 5
+    assert len(levels) == 6
 
 
 async def test_the_doctor_answers_findings(answer, backend):
