@@ -10,8 +10,8 @@ from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import open_agent
 from shoal.gossip.values.address import address_text
 
-# Seconds for one test on a loaded machine. Passing tests need much less.
-PATIENCE = 90
+# Seconds for one test on a loaded machine. Its agents share one thread, and the largest need 10 s of CPU time.
+PATIENCE = 240
 
 
 class Lab:

@@ -222,7 +222,7 @@ config = Config.of({
 })
 thread = AgentThread(config)
 agent = thread.start()
-agent.joined(timeout=PATIENCE)
+agent.joined(timeout=45)
 print("joined", flush=True)
 """
 
