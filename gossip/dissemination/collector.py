@@ -116,9 +116,13 @@ class Offers:
         longest = self._core.table.size * _FULL_BATCH_TICKS * self._core.settings.gossip_tick
         for kind, offer in list(self._open.items()):
             if offer.delta in batch.deltas:
-                del self._open[kind]
+                self._close(kind, now)
             elif now - offer.sent_at < min(2 * batch.waited - self._core.settings.gossip_tick, longest):
                 offer.deadline = now + self._patience
+
+    def _close(self, kind: int, now: float) -> None:
+        del self._open[kind]
+        self._sections.settle_offered(kind, now)
 
     def on_timer(self, token: Token, now: float) -> None:
         (kind,) = token.key
@@ -130,5 +134,5 @@ class Offers:
         elif offer.tries < len(_POINTS):
             self.offer(offer.delta, now, offer.tries)
         else:
-            del self._open[kind]
+            self._close(kind, now)
             self._sections.gossip_own(kind, now)

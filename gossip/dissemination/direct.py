@@ -93,7 +93,7 @@ class DirectUpdates:
     def publish(self, kind: int, payload: bytes, now: float) -> None:
         """Sets a section of this node. It is shown here at once, and sent as soon as the rate limits allow."""
         me = self._core.me
-        held = me.sections.get(kind)
+        held = me.offered.get(kind) or me.sections.get(kind)
         if (shown := me.unsent.get(kind, held)) is not None and shown.payload == payload:
             return
         version = 1 if held is None else held.version + 1
@@ -169,23 +169,24 @@ class DirectUpdates:
         if not self.uses_batches:
             self._send_whole_sections(now)
         elif self._needs_collector(now):
-            for delta in self._take_deltas(now):
+            for delta in self._take_deltas():
                 self._offers.offer(delta, now)
         else:
-            batch = DeltaBatch(self._core.rng.getrandbits(32), self._core.me.node_id, self._take_deltas(now))
+            batch = DeltaBatch(self._core.rng.getrandbits(32), self._core.me.node_id, self._take_deltas())
             self._batches.keep(batch)
             self._batches.announce(batch, now + self._fan_out_seconds())
             for delta in batch.deltas:
+                self._sections.settle_offered(delta.kind, now)
                 self._advertise(delta.advert, now)
             self._fan_out(self._batches.with_held(items.pack_batch(batch), now), now)
 
-    def _take_deltas(self, now: float) -> tuple[Delta, ...]:
-        """Stores the unsent sections whose deltas fit one batch, and returns these deltas."""
+    def _take_deltas(self) -> tuple[Delta, ...]:
+        """Takes the unsent sections whose deltas fit one batch, and returns these deltas."""
         me = self._core.me
         deltas = [delta_of(me.node_id, kind, me.sections.get(kind), unsent) for kind, unsent in self._ready().items()]
         del deltas[len(wire.fitting_prefix(map(items.pack_delta, deltas), items.BATCH_BYTES)) :]
         for delta in deltas:
-            self._sections.set_own(delta.kind, me.unsent[delta.kind].payload, now)
+            self._sections.set_offered(delta.kind, me.unsent[delta.kind])
         return tuple(deltas)
 
     def _send_whole_sections(self, now: float) -> None:

@@ -79,7 +79,7 @@ class Sections:
             raise SectionTooLarge(kind, len(payload), SECTION_LIMIT)
         me = self._core.me
         held = me.sections.get(kind)
-        if held is not None and held.payload == payload and kind not in me.unsent:
+        if held is not None and held.payload == payload and kind not in me.unsent and kind not in me.offered:
             return False
         self.set_own(kind, payload, now)
         self._spread_own(kind, now)
@@ -97,14 +97,27 @@ class Sections:
     def set_own(self, kind: int, payload: bytes, now: float, *, above: int = 0) -> Section:
         """Stores the next version of a section of this node, in place of an unsent one. The caller sends it."""
         me = self._core.me
-        held = me.sections.get(kind)
+        held = me.offered.get(kind) or me.sections.get(kind)
         version = max(above, 0 if held is None else held.version) + 1
         section = Section(me.claim.generation, version, items.digest_of(payload), payload)
-        me.sections = {**me.sections, kind: section}
-        me.unsent = {other: unsent for other, unsent in me.unsent.items() if other != kind}
-        _name_in_row(me, kind, section)
-        self._core.table.touch(me, now)
+        self.set_offered(kind, section)
+        self.settle_offered(kind, now)
         return section
+
+    def set_offered(self, kind: int, section: Section) -> None:
+        """Fixes the next version of a section of this node, but keeps it out of the row and the hashes."""
+        me = self._core.me
+        me.offered = {**me.offered, kind: section}
+        me.unsent = {other: unsent for other, unsent in me.unsent.items() if other != kind}
+
+    def settle_offered(self, kind: int, now: float) -> None:
+        """Stores the offered version, unless a later one has replaced it."""
+        me = self._core.me
+        if (section := me.offered.get(kind)) is not None:
+            me.sections = {**me.sections, kind: section}
+            me.offered = {other: offered for other, offered in me.offered.items() if other != kind}
+            _name_in_row(me, kind, section)
+            self._core.table.touch(me, now)
 
     def _spread_own(self, kind: int, now: float) -> None:
         self._core.report_change(self._core.me.node_id, ChangeKind.SECTION, kind)

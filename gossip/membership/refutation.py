@@ -130,7 +130,8 @@ class Refutation:
         core = self._core
         if core.leaving or generation != core.me.claim.generation:
             return False
-        mine = {kind: Head(kind, held.version, held.digest) for kind, held in core.me.sections.items()}
+        sent = {**core.me.sections, **core.me.offered}
+        mine = {kind: Head(kind, held.version, held.digest) for kind, held in sent.items()}
         forged = [head for head in heads if head > mine.get(head.kind, Head(head.kind, 0, b""))]
         if not forged or not self._overrides.take(now):
             return bool(forged)
@@ -269,7 +270,7 @@ class Refutation:
     def _begin_generation(self, generation: int, now: float) -> None:
         """Publishes this node's claim in a new generation. Versions of sections and vitals begin at 1 again."""
         me = self._core.me
-        latest, me.unsent = {**me.sections, **me.unsent}, NO_SECTIONS
+        latest, me.offered, me.unsent = me.member().sections, NO_SECTIONS, NO_SECTIONS
         me.sections = {kind: section._replace(generation=generation, version=1) for kind, section in latest.items()}
         heads = tuple(Head(kind, held.version, held.digest) for kind, held in sorted(me.sections.items()))
         me.row = me.row._replace(heads=heads)

@@ -58,6 +58,8 @@ class Entry:
     sections: Mapping[int, Section] = NO_SECTIONS
     unsent: Mapping[int, Section] = NO_SECTIONS
     """This node's own sections that wait for a direct update. They are shown, but no row or hash covers them yet."""
+    offered: Mapping[int, Section] = NO_SECTIONS
+    """Those that wait at a collector. If a hash covered them, a long queue would keep all nodes syncing."""
     vitals: bytes | None = None
     vitals_generation: int = 0
     vitals_at: float = NEVER
@@ -152,7 +154,7 @@ class Entry:
             address=claim.address,
             state=self.shown,
             since=self.shown_at,
-            sections=MappingProxyType({**self.sections, **self.unsent}),
+            sections=MappingProxyType({**self.sections, **self.offered, **self.unsent}),
             vitals=_unpack_vitals(self.vitals) if self.vitals is not None else None,
             vitals_at=self.vitals_at if known else None,
             began_at=self.began_at,

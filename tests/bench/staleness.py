@@ -7,7 +7,7 @@
 
 `claims` runs the agent's search for room against the real ledgers of nodes with 8 GPUs. Tasks of 4 GPUs arrive at
 random, last 30 minutes on average, and ask for the share `--busy` of all GPUs. None waits in line. Each comes from
-another caller, who knows only what gossip has brought: a node publishes its claims as it does beside an old release, and
+another caller, who knows only what gossip has brought: a node publishes its claims as beside an old release, and
 its load is renewed as often as `loads` finds. The row "current" has a view without any delay. A refusal is wrong if
 some node had room.
 """

@@ -69,6 +69,13 @@ def test_p20_when_all_owners_change_at_once_each_member_gets_each_change_once():
     assert sum(machine.bytes_out for machine in cluster.machines) <= 1.5 * 30 * 30 * 900
 
 
+@pytest.mark.long
+def test_p20_a_lasting_queue_at_the_collector_causes_no_syncs():
+    busy = BusyCluster(30, 1, rate=150)
+    busy.cluster.run(busy.cluster.settings.sync_interval + 2)
+    assert max(streams for _, _, streams in traffic(busy.cluster, 3)) == 0
+
+
 @pytest.mark.big
 def test_p20_a_large_cluster_has_a_current_view_despite_loss_and_dead_collectors():
     busy = BusyCluster(600, 1, rate=20, network=Network(loss=0.05))
