@@ -52,11 +52,13 @@ def leave(options: argparse.Namespace) -> None:
     shoal.leave()
     output.write_outcome(options.output, {"left": True}, "left the cluster; the agent stops")
     # The agent finds the cluster again through its seeds, or through the peers in its state directory.
-    if status.get("seeds") or status.get("state_dir"):
-        output.warn(
-            "the agent will rejoin when it starts again, as the service does at each boot; to keep this machine out,"
-            " run shoal forget and shoal keys rotate on another node"
-        )
+    if not (status.get("seeds") or status.get("state_dir")):
+        return
+    rejoins = "the agent will rejoin when it starts again, as the service does at each boot"
+    if status.get("encryption"):
+        output.warn(f"{rejoins}; to keep this machine out, run shoal forget and shoal keys rotate on another node")
+    elif sys.stderr and sys.stderr.isatty():  # without a key, there is no step that a script could have missed
+        output.warn(rejoins)
 
 
 @command(
