@@ -8,7 +8,8 @@ import pytest
 
 GPU = {"gpu_nvidia": True, "gpu_count": 1, "gpu_vram_mb": 24576, "ram_mb": 32768}
 # Seconds of the group's lease. A claim whose node was killed before it answered is in the way for this long.
-TTL = 12
+# Two thirds of it must cover an agent's restart on a loaded machine.
+TTL = 24
 # An agent that sends itself the signal in the file CONFIG.CALL when it has made or served that call.
 DYING = """
 import os, pathlib, sys

@@ -20,7 +20,8 @@ HOOKS = {"quick": "#!/bin/sh\necho hook-ran=true\n", "slow": "#!/bin/sh\nsleep 6
 IN_A_CLONE = ("export PIP_NO_INDEX=1 PIP_FIND_LINKS=/given/wheels", "cp -r /given/clone ~", "cd ~/clone")
 SERVE = '[ $1 != broken ] || { echo no such model; exit 3; }; exec python3 -m http.server "$SHOAL_PORT"'
 
-pytestmark = [pytest.mark.root]
+# The first test also installs Debian, for which `make_tree` allows 10 minutes.
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
 
 def install(debian):

@@ -32,6 +32,7 @@ SMALL = {
     "gossip.py": ["--nodes", "4", "--rounds", "40"],
     "gpus.py": ["3", "1"],
     "idle_agent.py": None,  # it needs the last release, and minutes
+    "intake.py": None,  # it prints a table
     "jobs/exec_start.py": ["1"],
     "jobs/failover.py": None,
     "jobs/keeper_cpu.py": None,  # it needs the last release, and minutes
