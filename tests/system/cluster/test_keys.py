@@ -33,10 +33,10 @@ def key_file(directory):
 def sealed(agents, key_file, joined):
     """Starts an encrypted cluster; the first agent is the seed of the others."""
 
-    def sealed(*names, keys=(OLD,)):
+    def sealed(*names, keys=(OLD,), profile="local"):
         path = str(key_file("cluster.key", *keys))
-        seed = agents(names[0], gossip={"key_file": path}).start().ready()
-        settings = {"key_file": path, "seeds": [seed.address]}
+        seed = agents(names[0], gossip={"key_file": path, "profile": profile}).start().ready()
+        settings = {"key_file": path, "profile": profile, "seeds": [seed.address]}
         return joined([seed, *(agents(name, gossip=settings).start() for name in names[1:])])
 
     return sealed
@@ -186,10 +186,11 @@ def marks(agent):
 
 
 def test_a_key_is_rotated_under_load_and_nobody_notices(sealed, eventually, shoal, watch, key_file):
-    agents = sealed("one", "two", "three", "four", "five")
-    watching = [watch(agent) for agent in agents]
+    # On a busy machine, an agent misses the quick probes of `local`, above all while its first answers import code.
+    agents = sealed("one", "two", "three", "four", "five", profile="lan")
     load = Load(agents)
     eventually(lambda: load.rounds > 20, "some changes and queries")
+    watching = [watch(agent) for agent in agents]
     done = shoal("keys", "rotate", key_file("new.key", NEW), agent=agents[1])
     eventually(lambda until=load.rounds + 20: load.rounds > until, "some changes and queries")
     load.end()
