@@ -65,7 +65,7 @@ def test_the_commands_and_http_show_them(agents, shoal):
             ["embed", user, "short", "1/2", "one"],
         ]
         assert shoal("workers", "--user", user, "-o", "name", agent=one).stdout == "10.0.0.7:8000\n"
-        other = shoal("workers", "embed", "--user", "nobody", agent=one)
+        other = shoal("workers", "embed", "--user", f"not-{user}", agent=one)
         assert (other.returncode, other.stdout, f"try --user {user}" in other.stderr) == (3, "", True)
         assert f"embed/w1  ready at 10.0.0.7:8000, of {user}" in shoal("show", agent=one).stdout
         mistyped = shoal("workers", "embd", "-o", "json", agent=one)
