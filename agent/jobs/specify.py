@@ -61,7 +61,7 @@ def job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) 
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}
-    request |= {"note": name or options.publish or note_of(command)} | ({"task": task} if task else {})
+    request |= {"note": name or options.publish or note_of(command, options.cwd)} | ({"task": task} if task else {})
     arguments = [os.fsencode(word) for word in command]
     directory = directory or surroundings.working_directory()
     variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
@@ -202,10 +202,11 @@ def is_nothing(request: Mapping[str, Any]) -> bool:
     return set("123456789").isdisjoint("".join(map(str, amounts)))
 
 
-def note_of(command: Sequence[str]) -> str:
+def note_of(command: Sequence[str], cwd: str | os.PathLike[str] | None = None) -> str:
     """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
     program = command[0]
-    if not os.path.isfile(program):  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
+    # By mistake, the first word may be TOKEN=VALUE, or a whole command line in quotes.
+    if not os.path.isfile(os.path.join(os.fsdecode(cwd or ""), program)):
         program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]
     note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]

@@ -24,3 +24,5 @@ def test_a_program_in_a_directory_like_a_variable_keeps_its_name(tmp_path, monke
     (tmp_path / "lr=0.1").mkdir()
     (tmp_path / "lr=0.1/train.sh").touch()
     assert note_of(["lr=0.1/train.sh"]) == "train.sh"
+    monkeypatch.chdir("/")
+    assert note_of(["lr=0.1/train.sh"], cwd=tmp_path) == "train.sh"
