@@ -147,7 +147,8 @@ class JobSpec(Plain):
         if self.is_distributed:
             assigned |= _torch_variables(claims, rank)
         held = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
-        held["memory_mb"] = claim.get("memory_mb", 0)
+        if "version" in claim["launch"]:  # 0.2.0 states no version, and its keeper refuses any further field
+            held["memory_mb"] = claim.get("memory_mb", 0)
         return Launch(
             arguments=self.arguments,
             directory=self.directory,

@@ -18,6 +18,13 @@ def test_a_message_of_another_release_is_read_as_far_as_it_is_known(spec, grant)
         RelayOrder.of(order)
 
 
+def test_a_node_that_states_no_version_gets_only_the_fields_that_name_a_claim(spec, grant):
+    old = grant("a")["claims"][0] | {"memory_mb": 512}
+    new = old | {"launch": old["launch"] | {"version": "0.9.0"}}
+    assert set(spec.launch([old], 0, "").claim) == {"claim_id", "node", "fence"}
+    assert spec.launch([new], 0, "").claim["memory_mb"] == 512
+
+
 def test_a_copy_with_several_gpus_leaves_the_local_rank_to_its_launcher(spec, grant):
     claims = grant("a", "b")["claims"]
     claims[1]["gpus"] = [0, 1]
