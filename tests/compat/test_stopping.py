@@ -1,4 +1,4 @@
-"""A cancelled worker has no grace period if its library, its own agent or its claim's agent is of an older release."""
+"""A cancelled worker whose library, own agent or claim's agent is of an older release."""
 
 import subprocess
 
@@ -26,6 +26,16 @@ for hold in (
             assert not there.claims()
             assert claim.lost.wait(10)
 """
+# Argument: the agent's socket.
+HASTY_CLIENT = """
+import sys
+from shoal.agent import Client
+shoal, hasty = Client(sys.argv[1]), Client(sys.argv[1], timeout=2.5)
+with shoal.hold("held", cpus=1), shoal.published("infer", "a", "h:1", claim_id="held"):
+    assert shoal.cancel("held") > 0
+    with hasty.hold("held", cpus=1) as claim:
+        assert not claim.granted
+"""
 
 
 @pytest.mark.parametrize("old", [pytest.param(it, marks=marks_of(it)) for it in WITHOUT_GRACE])
@@ -34,3 +44,9 @@ def test_with_an_older_library_or_agent_a_cancelled_worker_loses_its_claim_at_on
     for library, own, claimed in ((old, new_node, new_node), (TODAY, old_node, new_node), (TODAY, new_node, old_node)):
         command = [*python(library), "-c", HOLDER, own.socket, claimed.socket, claimed.name]
         subprocess.run(command, env=environment(), timeout=PATIENCE, check=True)
+
+
+def test_a_library_that_sends_no_timeout_gets_its_refusal_in_time(agents, directory):
+    (node,) = scene.start(agents, directory, new=(TODAY, scene.PLAIN))
+    command = [*python("8e36826c"), "-c", HASTY_CLIENT, node.socket]
+    subprocess.run(command, env=environment(), timeout=PATIENCE, check=True)

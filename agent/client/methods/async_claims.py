@@ -171,10 +171,10 @@ class AsyncClaimCalls(AsyncStreams):
     ) -> AsyncGenerator[AsyncClaim]:
         """Makes a `claim` on one node, and holds it during the block. The block runs even if `granted` is false."""
         args, is_told = requests.claim(claim_id, node, wanted), True
-        if self.timeout < OWN_STOP_SECONDS:  # a stream has no deadline that would tell the agent
-            args["patience_s"] = self.timeout
+        # A stream has no deadline, so only `patience_s` tells the agent how long this client waits.
+        options = {"renewals": True, "graceful": True, "patience_s": min(self.timeout, OWN_STOP_SECONDS)}
         try:
-            answers, answer = await self._begin("claim_held", {**args, "renewals": True, "graceful": True})
+            answers, answer = await self._begin("claim_held", args | options)
         except BadArgument as error:
             if error.details.get("path") != "renewals":
                 raise
