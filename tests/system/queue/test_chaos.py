@@ -460,10 +460,14 @@ def weather(site, storm, kinds):
             check_task(storm, sweep, task, [run for run in runs if (run.name, run.task) == (sweep.name, task["task"])])
     check_claims(storm, runs, polls)
     for machine, user, job in storm.bad_jobs:
-        # One that a fault has delayed, or a step of the clock has aged, tries for two more minutes.
-        site.wait_until(functools.partial(has_failed, machine, user, job), "the failure of a bad job", 100 + 120)
-        (task,) = machine.wait(job, user)
-        assert (task["state"], "File name too long" in task["reason"]) == ("failed", True)
+        # A wiped node's earlier id counts as a node that is down, and the job would wait to try its log there.
+        machine.run("shoal forget gamma", "root", check=False)
+        # A job that a fault has delayed, or a step of the clock has aged, tries for two more minutes.
+        with contextlib.suppress(AssertionError):
+            site.wait_until(functools.partial(has_failed, machine, user, job), "the failure of a bad job", 100 + 120)
+        (task,) = machine.tasks(job, user)
+        story = f"{task} after {storm.faults}\n{machine.run('shoal members', user).stdout}"
+        assert (task["state"], "File name too long" in task["reason"]) == ("failed", True), story
     assert not list(site.directory.glob("home/*/.local/state/shoal/jobs/*/*damaged*"))
     assert len({fault.kind for fault in storm.faults}) > len(set(kinds)) / 2
     site.wait_until(lambda: not site.claims(), "the release of all claims", 100)
@@ -479,6 +483,14 @@ def weather(site, storm, kinds):
 def test_a_few_faults(faulty_site):
     storm = Storm(faulty_site, 0, longest_pause=0.2, cut_seconds=(0,), tasks=8)
     weather(faulty_site, storm, ("queue", "runner", "keeper", "clock back"))
+
+
+@pytest.mark.big
+def test_a_bad_job_after_a_wiped_state(faulty_site):
+    storm = Storm(faulty_site, 0, tasks=8)
+    storm.blow(("wiped state",))
+    faulty_site.await_cluster()
+    weather(faulty_site, storm, ("bad job",))
 
 
 @pytest.mark.big
