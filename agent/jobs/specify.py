@@ -61,10 +61,11 @@ def job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) 
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}
-    request |= {"note": name or options.publish or note_of(command, options.cwd)} | ({"task": task} if task else {})
     arguments = [os.fsencode(word) for word in command]
     directory = directory or surroundings.working_directory()
     variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
+    note = name or options.publish or note_of(command, is_found=_is_found(arguments[0], directory, variables))
+    request |= {"note": note} | ({"task": task} if task else {})
     terms = surroundings.callers_terms(arguments[0], directory, variables).but(time_s=options.time, **as_worker)
     terms = surroundings.with_script(terms, arguments, directory)
     return JobSpec(
@@ -178,11 +179,15 @@ def unread_directives(spec: JobSpec) -> list[str]:
     return []
 
 
+def _is_found(program: bytes, directory: bytes, variables: Mapping[bytes, bytes]) -> bool:
+    folders = [b""] if b"/" in program else variables.get(b"PATH", os.fsencode(os.defpath)).split(b":")
+    return any(os.path.isfile(os.path.join(directory, each, program)) for each in folders)
+
+
 def missing_program(spec: JobSpec) -> list[str]:
     """Returns a warning if the command's program is not on this machine. The job's node may have it."""
     program = spec.arguments[0]
-    folders = [b""] if b"/" in program else spec.variables.get(b"PATH", os.fsencode(os.defpath)).split(b":")
-    if b"{}" in program or any(os.path.isfile(os.path.join(spec.directory, each, program)) for each in folders):
+    if b"{}" in program or _is_found(program, spec.directory, spec.variables):
         return []
     name = os.fsdecode(program)
     if b" " in program:
@@ -202,11 +207,11 @@ def is_nothing(request: Mapping[str, Any]) -> bool:
     return set("123456789").isdisjoint("".join(map(str, amounts)))
 
 
-def note_of(command: Sequence[str], cwd: str | os.PathLike[str] | None = None) -> str:
+def note_of(command: Sequence[str], *, is_found: bool) -> str:
     """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
     program = command[0]
-    # By mistake, the first word may be TOKEN=VALUE, or a whole command line in quotes.
-    if not os.path.isfile(os.path.join(os.fsdecode(cwd or ""), program)):
+    is_path_in_array = "{}" in program and " " not in program
+    if not (is_found or is_path_in_array):  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
         program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]
     note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]

@@ -152,7 +152,8 @@ class JobScript:
         if not spec.name and not terms.publish:  # else a script with `#!/usr/bin/env bash` would be listed as "env"
             named = " ".join(self._interpreter).split()
             program = [word for word in named if not word.startswith("-") and os.path.basename(word) != "env"][:1]
-            spec = spec.but(request={**spec.request, "note": note_of([*program, self._path])})
+            note = note_of([*program, self._path], is_found=all(map(os.path.isfile, program)))
+            spec = spec.but(request={**spec.request, "note": note})
 
         # Those of a surrounding allocation would make Lightning and others take shoal for Slurm.
         variables = {name: value for name, value in spec.variables.items() if not name.startswith(b"SLURM")}

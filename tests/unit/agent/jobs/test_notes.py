@@ -1,7 +1,14 @@
 """The note that all users see of a job without a name."""
 
+from types import SimpleNamespace
+
 import pytest
-from shoal.agent.jobs.specify import note_of
+from shoal.agent.jobs.options import JobOptions
+from shoal.agent.jobs.specify import job_spec
+
+
+def note_of(command, **options):
+    return job_spec(SimpleNamespace(hello=dict), JobOptions(command=command, **options)).request["note"]
 
 
 @pytest.mark.parametrize(
@@ -13,16 +20,16 @@ from shoal.agent.jobs.specify import note_of
         (["train --token=secret"], "train --token=..."),
         (["env", "KEY=secret", "python3"], "env"),
         (["runs/lr=0.1/train.sh"], "train.sh"),
+        (["lr={}/train.sh"], "train.sh"),
+        (["train --token=secret {}"], "train --token=..."),
     ],
 )
 def test_a_note_has_no_value_of_a_variable(command, note):
     assert note_of(command) == note
 
 
-def test_a_program_in_a_directory_like_a_variable_keeps_its_name(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_a_program_that_the_job_will_find_keeps_its_name(tmp_path):
     (tmp_path / "lr=0.1").mkdir()
-    (tmp_path / "lr=0.1/train.sh").touch()
-    assert note_of(["lr=0.1/train.sh"]) == "train.sh"
-    monkeypatch.chdir("/")
-    assert note_of(["lr=0.1/train.sh"], cwd=tmp_path) == "train.sh"
+    (tmp_path / "lr=0.1/n=1.sh").touch()
+    assert note_of(["lr=0.1/n=1.sh"], cwd=tmp_path) == "n=1.sh"
+    assert note_of(["n=1.sh"], env={"PATH": f"{tmp_path}/lr=0.1"}) == "n=1.sh"
