@@ -19,7 +19,6 @@ import trio
 from ....capabilities.values.checks import fields, flag, list_of
 from ....placement.request.options import MAX_COUNT
 from ... import forks
-from ...client.protocol import GRACE_S
 from ...errors import Cancelled, ShoalError, TryAgain
 from ..arguments import Argument
 from ..caller import Level
@@ -34,6 +33,8 @@ from .claims import CLAIM_ARGUMENTS, claim, claim_after_own_stops
 from .reserve import RESERVE_ARGUMENTS, answer_to_reserve
 
 PROCESS_ENDED = "the process that opened this connection has ended"
+# The library of 0.8.0 sends `graceful`, but not its timeout. It always waits at least 2 s for the first answer.
+_UNSTATED_PATIENCE_SECONDS = 1.5
 _KEPT = fields({"claim_id": ANY_ID.check, "node": NODE.check, "fence": FENCE}, "claim_id", "node", "fence")
 
 
@@ -50,13 +51,13 @@ async def claim_held(request: Request, send: Send) -> None:
     The first answer is that of `claim`. The claim can be lost, for example when its node dies. A last answer then gives
     the reason in `lost`, up to 3 s after watchers get the event `claim-lost`. With `renewals`, the stream goes on as
     `keep` does. `graceful`: as in `keep`. `patience_s` limits the wait for workers that you have just cancelled: by
-    default 5 s, or 2 s with `graceful`.
+    default 5 s, or 1.5 s with `graceful`.
     """
     given = {name: value for name, value in request.given.items() if name not in ("renewals", "patience_s")}
     asked = request.api.request(claim, given | {"attached": True}, request.caller)
     patience_s = request.arguments["patience_s"]
     if patience_s is None and given.get("graceful"):
-        patience_s = GRACE_S  # the library of 0.8.0 does not send its timeout, but always waits this much longer
+        patience_s = _UNSTATED_PATIENCE_SECONDS
     granted, sent = await claim_after_own_stops(asked, patience_s)
     if granted.get("granted") is not True:
         await send(granted)
