@@ -122,7 +122,7 @@ def test_an_installed_line_outlasts_a_logout_a_broken_update_and_a_reboot(boot):
         log_in(alpha, f"mkdir 'a %i dir'; cd a*; {SERVE}")
         output = log_in(alpha, f"{install} broken || echo exit $?; find ~ -name 'shoal-supervise*'")
         assert "no such model" in output
-        assert output.endswith("it has never served\nexit 1\n")
+        assert output.endswith("it never became ready\nexit 1\n")
 
         same = f"printf '%s|' {ODD} {ODD} 0027 | cmp - said.*"
         assert "is installed" in log_in(alpha, f"rm a*/said.*; umask 027; export WORD={ODD}; {install} {ODD}; {same}")
@@ -237,7 +237,7 @@ def test_another_count_replaces_no_worker_and_a_restart_goes_on_after_ctrl_c(boo
         first = serving(alpha)
         assert "and not in /home/ann;" in log_in(alpha, f"mkdir other; cd other; {line('--install --count 2')}")
         assert first.keys() < serving(alpha).keys()
-        assert f"{UNIT} runs on" in log_in(alpha, interrupted("--install --restart --count 1", "Ctrl-C"))
+        assert f"{UNIT} keeps running" in log_in(alpha, interrupted("--install --restart --count 1", "Ctrl-C"))
         alpha.eventually(lambda: [*serving(alpha).values()] == [3], "a new worker")
         assert "installed line of web stays" in log_in(alpha, interrupted("--update --count 2", "keeps 2"))
 
