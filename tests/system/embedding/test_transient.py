@@ -72,7 +72,7 @@ def test_runs_that_have_ended_block_nothing_and_leave_the_lists(desk, eventually
 @pytest.mark.big
 def test_after_1000_runs_memory_and_state_are_bounded(desk, eventually):
     resident = []
-    for runs in (400, 600):  # the first ones fill the tables that have a limit
+    for runs in (1000, 600):  # the first ones fill the tables that have a limit
         run_script(desk, runs)
         assert_nothing_is_left(desk, eventually)
         resident.append(psutil.Process(desk.process.pid).memory_info().rss)
