@@ -35,7 +35,7 @@ PRELOADED = (
 # The folders whose tests are about what agents do with each other, and not about the process (see `forked_agent`).
 FORKING = ("cluster", "hostile", "jobs", "network", "proxy")
 # Fixtures that take up to a minute.
-SHARED = ("debian_tree", "debian_package", "wheel")
+SHARED = ("debian_package", "debian_tree", "wheel")  # the package first: two builds at once would collide in build/
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
 
 
