@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 # Limit of a made-up note, which must fit a table.
 _NOTE_CHARACTERS = 32
+# The end of a path such as `lr=0.1/train.sh`, but not of a URL. The file may be on another node, or be built later.
+_PATH_OF_SCRIPT = re.compile(r"[^/]/[\w.-]+\.\w+$")
 # Bytes at the beginning of a script in which its first `#SBATCH` line is expected.
 _HEAD_BYTES = 4096
 # A job that a Slurm script submits must not take that script's definitions for its own.
@@ -211,7 +213,8 @@ def note_of(command: Sequence[str], *, is_found: bool) -> str:
     """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
     program = command[0]
     is_path_in_array = "{}" in program and " " not in program
-    if not (is_found or is_path_in_array):  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
+    is_path = is_found or is_path_in_array or _PATH_OF_SCRIPT.search(program)
+    if not is_path:  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
         program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]
     note = " ".join(word.rpartition("/")[2] for word in words)[:_NOTE_CHARACTERS]

@@ -20,7 +20,11 @@ def note_of(command, **options):
         (["train --token=secret"], "train --token=..."),
         (["env", "KEY=secret", "python3"], "env"),
         (["runs/lr=0.1/train.sh"], "train.sh"),
+        (["lr=0.2/train.sh"], "train.sh"),
         (["lr={}/train.sh"], "train.sh"),
+        (["./my runs lr={}/train.sh"], "train.sh"),
+        (["https_proxy=http://ann:secret@proxy.lab"], "https_proxy=..."),
+        (["HOOK=https://secret.lab"], "HOOK=..."),
         (["train --token=secret {}"], "train --token=..."),
     ],
 )
