@@ -17,10 +17,12 @@ def pyright(tmp_path, *arguments):
     """Checks a copy, as another project sees it: without this project's configuration and editable install."""
     for each in PACKAGES:
         shutil.copytree(TREE / each, tmp_path / "shoal" / each, ignore=shutil.ignore_patterns("__pycache__"))
+    # Pyright looks for libraries in the first Python on the PATH, and `.venv` may not be activated.
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return subprocess.run(
         [sys.executable, "-m", "pyright", *arguments],
         cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        env={**os.environ, "PYTHONPATH": str(tmp_path), "PATH": path},
         capture_output=True,
         text=True,
         check=False,
