@@ -62,14 +62,20 @@ class Starter:
         return now - self._room[1]
 
     def spread(self, free: FreeNodes, counted: Sequence[Worker], number: int, now: float) -> list[str]:
-        """Starts up to `number` workers, by failures and then by the spread. Returns the names of their nodes."""
+        """Starts up to `number` workers, by failures, real GPUs and then the spread. Returns their nodes' names."""
         failures, names = self._failures, list[str]()
         load = Counter(each.node_id for each in (*counted, *self.placed))
         # The room of a node that has just got a start may be gone. Another node would spoil the spread.
         recent = {start.node_id for start in self.placed if self.age(start, now) < STEADY_SECONDS}
+        # For a moment, the view lacks the real GPU of a worker that has just stopped.
+        is_early = self.searched(free, now) < STEADY_SECONDS
+
+        def rank(node: str) -> tuple[int, ...]:
+            return failures.blame(node), node in free.graphics, load[node], node in recent, failures.streak(node)
+
         for _ in range(number):
-            best = min(free.names, key=lambda n: (failures.blame(n), load[n], n in recent, failures.streak(n)))
-            if best in recent:
+            best = min(free.names, key=rank)
+            if best in recent or (is_early and best in free.graphics):
                 break
             load[best] += 1
             recent.add(best)

@@ -87,7 +87,8 @@ class RoomFinder:
         """Returns the names of the nodes on which a further worker would run at full speed, by id."""
         with contextlib.suppress(ShoalError):
             rows = (row for row in self._explain(search)["eligible"] if not self._limit_reached(row))
-            return {row["node_id"]: row["name"] for row in rows if row.get("way") not in SLOW_WAYS}
+            fast = (row for row in rows if row.get("way") not in SLOW_WAYS and not row.get("is_last_resort"))
+            return {row["node_id"]: row["name"] for row in fast}
         return {}
 
     def waking_speed(self, search: RoomSearch) -> int | None:
@@ -150,7 +151,8 @@ class RoomFinder:
             # The short lists may hold only nodes that were not asked for.
             why = _nearest(explained) or _nearest(self._explain(search._replace(limit=_MOST_NODES)))
             head = "the nodes that fit are busy" if is_busy else "no available node fits"
-            return FreeNodes({}, f"{head} ({why})" if why else head, is_busy=is_busy)
+            hints = () if is_busy else explained.get("hints", ())
+            return FreeNodes({}, "; ".join((f"{head} ({why})" if why else head, *hints)), is_busy=is_busy)
         if not (usable := [row for row in eligible if not self._limit_reached(row)]):
             if len(eligible) < min(explained["eligible_count"], _MOST_NODES):
                 return self._free_nodes(search._replace(limit=_MOST_NODES))
@@ -163,7 +165,8 @@ class RoomFinder:
             return FreeNodes({}, "no GPU has enough free memory for the model now", is_busy=True)
         request, rows = self._request, fast or usable
         needs_gpus = request.get("gpus") or request.get("gpu_memory") or request.get("task", {}).get("model")
-        return FreeNodes({row["node_id"]: row["name"] for row in (rows if needs_gpus else _least_crowded_first(rows))})
+        names = {row["node_id"]: row["name"] for row in (rows if needs_gpus else _least_crowded_first(rows))}
+        return FreeNodes(names, graphics=frozenset(row["node_id"] for row in rows if row.get("is_last_resort")))
 
     def _limit_reached(self, row: Mapping[str, Any]) -> str:
         """Returns the limit for which a node would refuse another worker, or "". An agent before 0.7 does not tell."""

@@ -168,6 +168,8 @@ class FreeNodes(NamedTuple):
     """For an on-demand service, the claim ids of other on-demand workers, by node id."""
     behind: str = ""
     """The jobs for which an on-demand worker's start waits, in words."""
+    graphics: frozenset[str] = frozenset()
+    """The ids in `names` of the nodes that would give integrated graphics to a worker that prefers a real GPU."""
 
 
 class StartFailure(NamedTuple):
