@@ -120,9 +120,13 @@ async def claim_after_own_stops(request: Request, patience_s: float | None = Non
             demand = attrs.evolve(demand, named_gpus=())
         return WantedCapacity([Part(node, demand)], asked.requirement)
 
-    own_stops = request.api.coordinator.own_stops
+    coordinator = request.api.coordinator
     seconds = min(patience_s or CALL_SECONDS, CALL_SECONDS - WITHDRAW_SECONDS)
-    answer, _ = await own_stops.outlast(request.caller, attempt, wanted, seconds)
+    answer, _ = await coordinator.owners.ask_until_safe(
+        lambda: coordinator.own_stops.outlast(request.caller, attempt, wanted, seconds),
+        lambda result: [result[0]] if result[0]["granted"] else [],
+        request.caller,
+    )
     return answer, sent
 
 
@@ -139,6 +143,7 @@ async def _claim_once(request: Request) -> Answer:
         naming = parse(arguments["requirement"]).equals("node.id", node.node_id)
         request = request.api.request(claim, {**request.given, "requirement": str(naming)}, request.caller)
         asked = claim_request(request)
+    await request.api.coordinator.owners.releases.complete(node.node_id, asked.claim_id, *arguments["more_ids"])
     if node.node_id != agent.node_id:
         requests = request.api.coordinator.owners.requests_of(request.caller, node.node_id)
         async with contextlib.nullcontext() if request.caller.is_placed else requests.turn():
@@ -207,7 +212,6 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
     """Forwards a claim to the agent of `node`. Withdraws the claim if the outcome is unknown, as after a timeout."""
     given = known_to(node.version, request.given)
     ids = request.arguments["claim_id"], *request.arguments["more_ids"]
-    request.api.coordinator.owners.owed.difference_update((node.node_id, claim_id) for claim_id in ids)
     if node.is_basic:
         if not demand.is_basic:
             return _denied(request.agent, node, TOO_OLD)

@@ -81,8 +81,13 @@ async def reserve_held(request: Request, send: Send) -> None:
     """
     if not request.arguments["detach"]:
         request = attrs.evolve(request, arguments={**request.arguments, "attached": True})
-    async with request.api.coordinator.owners.unless_delivered(request.caller) as granted:
-        answer = await _reserve_with_news(request, send, granted)
+    owners = request.api.coordinator.owners
+
+    async def ask() -> Answer:
+        async with owners.unless_delivered(request.caller) as granted:
+            return await _reserve_with_news(request, send, granted)
+
+    answer = await owners.ask_until_safe(ask, lambda answer: answer["claims"], request.caller)
     if not answer["ok"] or request.arguments["detach"]:
         await send(answer)
         return

@@ -87,14 +87,17 @@ async def reserve(request: Request) -> Answer:
 
     With `wait_s` (seconds, or true for ever), the request waits while the cluster is busy. `copies` asks for the demand
     that many times, all or nothing, laid out by the `strategy`. If nothing is granted, `ok` is false, and `verdict`,
-    `reason` and `explanation` say why. It is safe to repeat a request with the same `claim_id`.
+    `reason` and `explanation` say why. A request with the same `claim_id` gets the same claims, until this agent
+    restarts. After that, hold them with `keep` or `renew`.
 
     `time_s` and `grace_s`: as in `claim`. A claim with `handover` cannot be extended.
     """
     # Only shoal's own processes send these. With `handover` and `adopt_s`, a claim ends if nobody has adopted it that
     # many seconds after the grant. `extendable`: its adopter follows an extension. `features` leaves out the nodes
     # whose release lacks one. With `check`, nothing is claimed or awaited, and `verdict` says if it could be granted.
-    return await answer_to_reserve(request)
+    return await request.api.coordinator.owners.ask_until_safe(
+        lambda: answer_to_reserve(request), lambda answer: answer["claims"], request.caller
+    )
 
 
 async def answer_to_reserve(request: Request, progress: Progress | None = None, driver_seconds: float = 0.0) -> Answer:
@@ -323,7 +326,9 @@ async def place_claim(request: Request) -> Answer:
         least_mb=task.memory_request_mb or _as_read(request, task).min_free_ram_mb + _MARGIN_MB,
         named_gpus=demand.named_gpus,
     )
-    outcome = await coordinator.reserve(asked)
+    outcome = await coordinator.owners.ask_until_safe(
+        lambda: coordinator.reserve(asked), lambda it: it.claims, request.caller
+    )
     return await Search(coordinator.owners, asked).decide(
         lambda decision, _: _placed(request, asked, outcome, decision), known=outcome.decision
     )

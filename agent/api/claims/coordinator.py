@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Hashable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import attrs
@@ -60,6 +60,15 @@ class Patience(NamedTuple):
 NO_PATIENCE = Patience()
 
 
+class _Granted(NamedTuple):
+    """What is needed to repeat a request. It has no node records, because each would keep tens of KiB alive."""
+
+    amounts: Hashable
+    claim_ids: list[str]
+    parts: list[tuple[str, tuple[Any, ...]]]
+    """The node id of each `Part`, and its other fields."""
+
+
 class Coordinator:
     """The coordinator of one agent. `run` and `later`: see `owners`."""
 
@@ -74,7 +83,7 @@ class Coordinator:
         """The kinds of the waiters that are looking for room before they stand in line."""
         self._ages: dict[int, deque[tuple[float, float]]] = {}
         """By uid, the begin and the end of recent waits. Both rise, so the first is the oldest."""
-        self._grants: dict[tuple[int, str], tuple[ReserveRequest, tuple[Part, ...]]] = {}
+        self._grants: dict[tuple[int, str], _Granted] = {}
         """The latest grants by uid and claim id, oldest first."""
         self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """Locks, so that a repeated request waits for the first."""
@@ -117,7 +126,8 @@ class Coordinator:
                 if patience.seconds:
                     self._note_age(request.caller.uid, waiter.since)
             if outcome.claims:
-                self._grants[key] = request, outcome.parts
+                parts = [(part.node.node_id, part[1:]) for part in outcome.parts]
+                self._grants[key] = _Granted(request.amounts, request.claim_ids, parts)
                 if len(self._grants) > _MAX_GRANTS:
                     del self._grants[next(iter(self._grants))]
             else:
@@ -208,8 +218,8 @@ class Coordinator:
 
     def nodes_of(self, uid: int, claim_id: str) -> list[str]:
         """Returns the ids of the nodes that last granted this claim id to the user through this agent."""
-        _, parts = self._grants.get((uid, claim_id), (None, ()))
-        return [part.node.node_id for part in parts]
+        granted = self._grants.get((uid, claim_id))
+        return [node_id for node_id, _ in granted.parts] if granted else []
 
     async def _repeat(self, search: Search, key: tuple[int, str]) -> Outcome | None:
         """Asks the nodes that granted this id before. Returns None if there are none, or a claim or node is gone.
@@ -220,13 +230,14 @@ class Coordinator:
         """
         if key not in self._grants:
             return None
-        (earlier, parts), request, view = self._grants[key], search.request, self._agent.view
-        parts = tuple(part._replace(node=view.get(part.node.node_id) or part.node) for part in parts)
+        earlier, request, view = self._grants[key], search.request, self._agent.view
+        parts = tuple(Part(node, *rest) for node_id, rest in earlier.parts if (node := view.get(node_id)) is not None)
         held: set[str] = set()
         for part in parts:
-            if part.node.node_id not in view or part.node.state.is_gone:
+            if part.node.state.is_gone:
                 continue
             try:
+                await self.owners.releases.complete(part.node.node_id, *earlier.claim_ids)
                 rows = (await self.owners.ask(part.node.node_id, "claims", {}, request.caller))["claims"]
             except ShoalError as error:
                 silent = (part.node.name,) if isinstance(error, TryAgain) else ()
@@ -236,7 +247,7 @@ class Coordinator:
         if not held.issuperset(earlier.claim_ids):
             del self._grants[key]
             return None
-        if not request.asks_the_same(earlier):
+        if request.amounts != earlier.amounts:
             return Outcome(
                 refusals=(Refusal(parts[0].node, "this claim id is used for another claim; choose a new id"),)
             )

@@ -28,6 +28,7 @@ from ..answer_forms import Answer
 from ..caller import Caller, Level
 from .call_queue import CallQueue, RequestQueue
 from .refresher import Refreshed, Refresher
+from .releases import Grant, Releases
 from .request import ReserveRequest
 
 # Limit in seconds for the answer of one node, so that there is time to ask others after one or two that do not answer.
@@ -61,8 +62,7 @@ class Owners:
 
     def __init__(self, agent: AgentHandle, run: Run, later: Later) -> None:
         self.later: Later = later
-        self.owed: set[tuple[str, str]] = set()
-        """The node id and claim id of each release that is still tried. A new request for that claim ends the tries."""
+        self.releases: Releases = Releases(agent, self.ask)
         self.agent: AgentHandle = agent
         self.refresher: Refresher = Refresher(self._measure)
         self.in_flight: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -74,7 +74,6 @@ class Owners:
         self._queues: WeakValueDictionary[str, CallQueue] = WeakValueDictionary()
         self._requests: WeakValueDictionary[tuple[int, str], RequestQueue] = WeakValueDictionary()
         self._run = run
-        self._giving_back: dict[tuple[str, str], trio.Event] = {}
 
     def requests_of(self, caller: Caller, node_id: str) -> RequestQueue:
         """Requests that name a node have a queue of their own, so that a node that hangs delays no other requests."""
@@ -103,13 +102,6 @@ class Owners:
         # A request that names its node has paused in that node's queue, and a waiter must not miss its turn.
         if request.named_node is None and not request.ticket and not await self._catches_up(part.node.node_id):
             return "the node is overloaded, and the renewals of its claims are behind"
-        # The node would take the request for a repetition, and answer with the claim that is about to be released.
-        for claim_id in ids:
-            if (given_back := self._giving_back.get((part.node.node_id, claim_id))) is not None:
-                with trio.move_on_after(NODE_SECONDS):
-                    await given_back.wait()
-                if not given_back.is_set():
-                    raise TryAgain(_NO_ANSWER)
         arguments = {**self.demand_arguments(request, part), **request.terms, "claim_id": ids[0]}
         arguments |= {"generation": part.node.generation, **({"hold": True} if hold else {})}
         if request.copies > 1:
@@ -178,23 +170,28 @@ class Owners:
 
     async def give_back(self, claims: Iterable[Answer], caller: Caller) -> None:
         """Releases claims, also if the caller is cancelled. A node that is slow is asked again in the background."""
-        left = {(claim["node_id"], claim["claim_id"]): claim for claim in claims}
+        grants = self.releases.begin((Grant.of(claim, caller) for claim in claims), caller)
 
-        async def release(key: tuple[str, str], **only: Any) -> None:
-            await self.ask(key[0], "release", {"claim_id": key[1], **only}, caller)
-            del left[key]
-
-        async def release_later(key: tuple[str, str]) -> None:
-            await insist(partial(release, key, fence=left[key]["fence"]))
-            self._giving_back.pop(key).set()
+        async def release_later(grant: Grant) -> None:
+            await insist(partial(self.releases.send, grant, is_late=True))
+            self.releases.give_up(grant)
 
         with trio.move_on_after(WITHDRAW_SECONDS, shield=True):
-            await for_each(list(left), release)
-        for key in left.keys() - self._giving_back.keys():
-            # Release 0.1 takes no fence, so a late try there could end a new claim with the same id.
-            if (node := self.agent.view.get(key[0])) is not None and not node.is_basic:
-                self._giving_back[key] = trio.Event()
-                self.later(partial(release_later, key))
+            await for_each(grants, self.releases.send)
+        for grant in filter(self.releases.is_owed, grants):
+            self.later(partial(release_later, grant))
+
+    async def ask_until_safe(
+        self, ask: Callable[[], Awaitable[_Result]], claims_of: Callable[[_Result], Sequence[Answer]], caller: Caller
+    ) -> _Result:
+        """Repeats a request for claims while it gets one that an earlier holder has begun to release meanwhile."""
+        while True:
+            begun = self.releases.begun
+            result = await ask()
+            claims = claims_of(result)
+            if self.releases.since(begun).isdisjoint(Grant.of(claim, caller) for claim in claims):
+                return result
+            await self.give_back(claims, caller)
 
     @contextlib.asynccontextmanager
     async def unless_delivered(self, caller: Caller) -> AsyncGenerator[list[Answer]]:

@@ -86,10 +86,10 @@ class ReserveRequest:
     def claim_ids(self) -> list[str]:
         return [self.claim_id] if self.copies == 1 else [f"{self.claim_id}.{rank}" for rank in range(self.copies)]
 
-    def asks_the_same(self, other: ReserveRequest) -> bool:
-        return all(getattr(self, name) == getattr(other, name) for name in ("least_mb", "named_gpus", "copies")) and (
-            self.task.demand == other.task.demand
-        )
+    @property
+    def amounts(self) -> Hashable:
+        """The part of a request that must stay the same when it is repeated."""
+        return self.task.demand, self.least_mb, self.named_gpus, self.copies
 
 
 class Refusal(NamedTuple):

@@ -41,6 +41,8 @@ ENDED_SECONDS = 60.0
 # Seconds between two heartbeats on a stream. Proxies and browsers give up after a minute or two. If the client is gone,
 # sending the second heartbeat fails.
 BEAT_SECONDS = 15.0
+# Seconds between two checks of a half-closed stream. Many clients close their sending side a moment before the rest.
+_HALF_CLOSED_SECONDS = 0.5
 # Limit in seconds for discarding a client's input after the last answer. Closing with unread input would reset the
 # connection, and the answer could be lost.
 LINGER_SECONDS = 2.0
@@ -185,23 +187,42 @@ class HttpConnection(BaseConnection):
             await self._send_chunk(form.media_type, form.event(answer))
 
         with self._api.running(call, request):
-            await _with_helper(lambda: self._send_heartbeats(form), lambda: call.run(request, send))
+            await _with_helper(lambda: self._watch_client(form), lambda: call.run(request, send))
         if self._is_sending:
             self._end()
 
     @trio.lowlevel.enable_ki_protection
-    async def _send_heartbeats(self, form: StreamFormat) -> None:
-        """Sends heartbeats on a stream, so that a failed write reveals a dead connection.
+    async def _watch_client(self, form: StreamFormat) -> None:
+        """Ends a stream whose client has gone. Over TCP, only a heartbeat that fails reveals that.
 
         In JSON lines a heartbeat is an empty line, which some readers reject. So in that format, only clients that have
-        closed their sending side get heartbeats. For other clients, a read reveals the disconnect.
+        closed their sending side get heartbeats.
         """
-        if form is JSON_LINES and not await self._has_ended():
-            return
+        async with trio.open_nursery() as nursery:
+            if form is EVENT_STREAM:
+                nursery.start_soon(self._send_heartbeats, form)
+            if not await self._has_ended():
+                return
+            if form is JSON_LINES:
+                nursery.start_soon(self._send_heartbeats, form)
+            while self._is_connected():  # noqa: ASYNC110 - after a half-close, the socket is always readable
+                await trio.sleep(_HALF_CLOSED_SECONDS)
+            self._scope.cancel()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _send_heartbeats(self, form: StreamFormat) -> None:
         while True:
             await trio.sleep(BEAT_SECONDS)
             if self._is_sending:
                 await self._send_chunk(form.media_type, form.heartbeat)
+
+    def _is_connected(self) -> bool:
+        """Returns False if the client has closed both sides. On a Unix socket, even an empty write then fails."""
+        try:
+            self._sock.send(b"")
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return True
 
     async def _has_ended(self) -> bool:
         """Waits until the client sends no more. Returns False when it sends another request."""
@@ -211,10 +232,8 @@ class HttpConnection(BaseConnection):
     async def _give_up_when_ended(self, call: Command, request: Request) -> None:
         awaits_stop = call.name in _CLAIMING_CALLS and self._api.coordinator.own_stops.of(self._caller)
         if await self._has_ended():
-            with contextlib.suppress(OSError):
-                if request.arguments.get("wait_s") or awaits_stop:
-                    # A waiter that has gone must not get a grant. On a Unix socket, this fails after a full close.
-                    self._sock.send(b"")
+            is_waiter = request.arguments.get("wait_s") or awaits_stop
+            if not is_waiter or self._is_connected():  # a waiter that has gone must not get a grant
                 await trio.sleep(ENDED_SECONDS)
             self._scope.cancel()
 

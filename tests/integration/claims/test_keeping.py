@@ -1,7 +1,5 @@
 """Claims after their grant: finding, listing, handing over and releasing them, also while an agent restarts."""
 
-from unittest.mock import Mock
-
 import pytest
 import trio
 from shoal.agent.errors import Refused, TryAgain
@@ -54,17 +52,6 @@ async def test_a_block_that_ends_while_its_node_is_away_releases_when_the_node_i
             await lab.stop("box")
         await lab.start("box")
         await lab.until_empty()
-
-
-async def test_a_release_that_is_owed_spares_a_new_block_with_the_same_id(open_lab, monkeypatch):
-    async with open_lab(desk=0, box=1) as lab:
-        with monkeypatch.context() as patch:
-            async with lab["desk"].hold("job", node="box", gpus=1):
-                patch.setattr(lab.books("box"), "release", Mock(side_effect=TryAgain("not now")))
-            async with lab["desk"].hold("job", node="box", gpus=1):
-                patch.undo()
-                await trio.sleep(1)
-                assert lab.held() == {"box": ["job"]}
 
 
 async def test_a_node_that_does_not_answer_is_named_and_the_rest_is_shown(open_lab):

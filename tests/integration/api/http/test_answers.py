@@ -296,9 +296,27 @@ async def test_a_stream_that_writes_is_a_post_and_has_a_line_at_its_end(http_cli
         assert json.loads(await events(client, 1))["granted"]
         assert [claim.claim_id for claim in backend.claims.ledger] == ["a"]
         assert not lines()
-    await trio.sleep(3 * BEAT_SECONDS)
+    await trio.sleep(0.1)
     assert not len(backend.claims.ledger)
     assert [(line["call"], line["outcome"]) for line in lines()] == [("claim_held", "cancelled")]
+
+
+@pytest.mark.parametrize("accept", ["*/*", "text/event-stream"])
+@pytest.mark.parametrize("half_closes", [False, True])
+async def test_a_claim_lasts_until_both_sides_of_its_stream_are_closed(
+    http_client, backend, autojump_clock, accept, half_closes
+):
+    async with http_client() as client:
+        await client.send("POST", "/v1/claim-held?claim_id=a", accept=accept)
+        await client.event()
+        await events(client, 1)
+        if half_closes:
+            await client.stream.send_eof()
+            for _ in range(3):
+                assert isinstance(await client.event(), h11.Data), "a heartbeat"
+        assert len(backend.claims.ledger) == 1
+    await trio.sleep(1)
+    assert not len(backend.claims.ledger)
 
 
 async def test_a_wrong_argument_of_a_watch_is_a_problem(http_client):

@@ -1,0 +1,107 @@
+"""`Releases`: keeps the end of an earlier holder from ending the claim of a later one with the same id.
+
+A node takes a request with a known id for a repetition, and answers with the same claim and the same fence. So a fence
+does not protect a restarted actor from its predecessor's release. Three rules do:
+
+1. A claim is released only when no stream holds it any more.
+2. A request first completes the releases of its id that are under way. Abandoning them would not do, because a try
+   that has timed out can still arrive.
+3. A request is repeated if its answer has a claim whose release has begun meanwhile (see `Owners.ask_until_safe`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import islice
+from typing import Any, NamedTuple
+
+from ...errors import NoPermission, Refused, ShoalError
+from ..agent_handle import AgentHandle
+from ..caller import Caller
+
+# Limit of remembered releases. Rule 3 needs only those between a node's answer and its delivery to the caller.
+_RECENT = 4096
+
+_Ask = Callable[[str, str, Mapping[str, Any], Caller], Awaitable[object]]
+
+
+class Grant(NamedTuple):
+    """One grant of a claim id to a user. `is_adopted`: the user holds it through a handover."""
+
+    node_id: str
+    claim_id: str
+    fence: int
+    uid: int
+    is_adopted: bool
+
+    @classmethod
+    def of(cls, claim: Mapping[str, Any], caller: Caller, *, is_adopted: bool = False) -> Grant:
+        return cls(claim["node_id"], claim["claim_id"], claim["fence"], caller.uid, is_adopted)
+
+
+class Releases:
+    """The releases that this agent makes for its callers. `ask`: see `Owners.ask`."""
+
+    def __init__(self, agent: AgentHandle, ask: _Ask) -> None:
+        self._agent = agent
+        self._ask = ask
+        self._streams: Counter[Grant] = Counter()
+        self._owed: dict[Grant, Caller] = {}
+        self._recent: deque[Grant] = deque(maxlen=_RECENT)
+        self.begun: int = 0
+
+    def add_stream(self, grants: Iterable[Grant]) -> None:
+        self._streams.update(grants)
+
+    def remove_stream(self, grants: Iterable[Grant]) -> None:
+        for grant in grants:
+            self._streams[grant] -= 1
+            if not self._streams[grant]:
+                del self._streams[grant]
+
+    def begin(self, grants: Iterable[Grant], caller: Caller) -> list[Grant]:
+        """Returns the grants to release, which are owed until `send` succeeds or `give_up` is called.
+
+        An adopted claim ends with any of its adopter's streams.
+        """
+        unheld = [grant for grant in grants if grant.is_adopted or grant not in self._streams]
+        self._owed |= dict.fromkeys(unheld, caller)
+        self._recent += unheld
+        self.begun += len(unheld)
+        return unheld
+
+    def since(self, begun: int) -> set[Grant]:
+        """Returns the grants whose release began after the counter `begun` had this value."""
+        return set(islice(reversed(self._recent), self.begun - begun))
+
+    def is_owed(self, grant: Grant) -> bool:
+        return grant in self._owed
+
+    def give_up(self, grant: Grant) -> None:
+        self._owed.pop(grant, None)
+
+    async def complete(self, node_id: str, *claim_ids: str) -> None:
+        """Sends the owed releases of these ids now, since their next try may be seconds away. Raises as `send`."""
+        for grant in [grant for grant in self._owed if grant.claim_id in claim_ids and grant.node_id == node_id]:
+            await self.send(grant, is_late=True)
+
+    async def send(self, grant: Grant, *, is_late: bool = False) -> None:
+        """Tries once, if the release is still owed. Raises an error that can pass."""
+        node = self._agent.view.get(grant.node_id)
+        # Release 0.1 takes no fence, so a late try there could end a new claim with the same id.
+        if grant in self._owed and node is not None and not (node.is_basic and is_late):
+            arguments: dict[str, Any] = {"claim_id": grant.claim_id}
+            if not node.is_basic:
+                arguments |= {"fence": grant.fence, "unless_adopted": not grant.is_adopted}
+            try:
+                await self._ask(grant.node_id, "release", arguments, self._owed[grant])
+            except ShoalError as error:
+                if not is_final(error):
+                    raise
+        self._owed.pop(grant, None)
+
+
+def is_final(error: ShoalError) -> bool:
+    """Returns True if the claim's node has said that the caller has no such claim."""
+    return isinstance(error, NoPermission) or (type(error) is Refused and "repeat" not in error.details)
