@@ -150,7 +150,7 @@ WHOLE_NODE = NODE.also(
         "warnings": nullable(TEXTS),
         "label_sources": by_name(SOURCE),
     },
-    {"workers": many(WORKER), "max_time_s": nullable(INT)},
+    {"workers": many(WORKER), "max_time_s": nullable(INT), "ends_with_agent": TEXTS},
 )
 VIEW = Fields({"known": INT, "isolated": FLAG, "youngest_s": AGE, "oldest_s": AGE, "stale": INT, "unknown": INT}).where(
     lambda view: (view["youngest_s"] is None) == (view["oldest_s"] is None),

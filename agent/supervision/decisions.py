@@ -293,7 +293,6 @@ class Supervision:
         return view._replace(
             workers=[each for each in view.workers if each.node_id == here],
             supervisors=[each for each in view.supervisors if each.node_id == here],
-            old_claims=[each for each in view.old_claims if each.node_id == here],
             closed={**view.closed, **{node: NodeClosure.OUT_OF_REACH for node, _ in self._seen if node != here}},
         )
 

@@ -69,6 +69,7 @@ class SupervisorLoop:
         start: Callable[[str | None, str, Mapping[str, Label]], object],
         report: Callable[[SupervisorEvent], object],
         on_demand_warnings: Callable[[], Iterable[str]] = tuple,
+        actor_grace: float | None = None,
     ) -> None:
         self._shoal, self._name, self._start, self._report = shoal, service.name, start, report
         instance = new_id()
@@ -80,7 +81,14 @@ class SupervisorLoop:
         self._room = RoomFinder(shoal, request)
         self._inbox: SimpleQueue[tuple[int, StartFailure] | None] = SimpleQueue()
         self._starts: dict[int, tuple[Tie, StartClaims]] = {}
-        self._old_claims = OldClaims(shoal, service.name, _in_thread, lambda: self._failure is None)
+        self._old_claims = OldClaims(
+            shoal,
+            service.name,
+            actor_grace,
+            in_thread=_in_thread,
+            cares=lambda: self._failure is None,
+            report=self._announce,
+        )
         self._ending: list[threading.Thread] = []
         self._vacating: list[Worker] = []
         self._listed: Sequence[Worker] = ()

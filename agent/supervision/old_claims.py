@@ -1,7 +1,8 @@
 """`OldClaims`: follows the claims of workers that are no longer listed, for a service with `stop_first`.
 
 A cancelled worker leaves the list at once, but keeps its claim while it saves its state. Gossip does not carry claims,
-so a thread asks the claim's node. An unanswered query proves nothing.
+so a thread asks the claim's node. An unanswered query proves nothing. While the node's agent is away, the thread dials
+the agent's port instead, and `MachineWatch` decides.
 """
 
 from __future__ import annotations
@@ -12,59 +13,130 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ..errors import ShoalError
-from .sight import closure_of
-from .values import NodeClosure, WorkerClaim, WorkersView
-from .workers import has_claim_ended
+from ..errors import NoMatch, ShoalError
+from ..jobs.job import GRACE_SECONDS, SUPERVISED_TTL_SECONDS
+from .events import SupervisorEvent, setback
+from .reach import is_machine_up
+from .stop_first import MachineWatch
+from .values import STEADY_SECONDS, WorkerClaim, WorkersView
+from .workers import ask_for_claim, has_claim_ended
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
 
 _POLL_SECONDS = 0.25
-# Seconds for which the node of a stopping worker must be gone. An agent that restarts is gone for a moment too.
-_RESTART_SECONDS = 10.0
-_GONE = NodeClosure.DEAD, NodeClosure.LEFT, NodeClosure.FORGOTTEN
 
 
 class OldClaims:
-    """The old claims of one service. `in_thread` runs a function in the background, which ends when `cares` fails."""
+    """The old claims of one service. `in_thread` runs a function in the background, which ends when `cares` fails.
 
-    def __init__(
-        self, shoal: AnyClient, name: str, in_thread: Callable[[Callable[[], None]], object], cares: Callable[[], bool]
+    `grace`: the seconds in which an actor stops after it has lost its claim, if the user has set them.
+    """
+
+    def __init__(  # noqa: PLR0913 - the parts of a supervisor
+        self,
+        shoal: AnyClient,
+        name: str,
+        grace: float | None,
+        *,
+        in_thread: Callable[[Callable[[], None]], object],
+        cares: Callable[[], bool],
+        report: Callable[[SupervisorEvent], object],
     ) -> None:
-        self._shoal, self._name, self._in_thread, self._cares = shoal, name, in_thread, cares
+        self._shoal, self._name, self._in_thread, self._cares, self._report = shoal, name, in_thread, cares, report
+        self._grace = GRACE_SECONDS if grace is None else grace
+        self._isolated_on: str | None = None
         self._listed: set[WorkerClaim] = set()
-        self._followed: set[WorkerClaim] = set()
+        self._followed: dict[WorkerClaim, MachineWatch] = {}
+        self._survival: dict[WorkerClaim, float] = {}
+        """The seconds for which each worker can run without its agent."""
         self.needs_survey: bool = True
         """True if a worker may have begun to stop while this supervisor did not look."""
 
     def follow(self, view: WorkersView, user: str) -> list[WorkerClaim]:
-        """Returns the claims that have no worker in this view, and may not have ended. Raises ShoalError."""
+        """Returns the claims that have no worker within reach, and may not have ended. Raises ShoalError."""
+        # 1. Collect the claims of the earlier view, and of this one.
         known = set(self._listed)
         if self.needs_survey:
             for row in self._shoal.call("claims", {"all": True})["claims"]:
                 if (row.get("worker"), row["user"]) == (self._name, user) and (row["cancelled"] or row.get("stopping")):
                     known.add(WorkerClaim(row["claim_id"], row["node_id"], row["name"]))
             self.needs_survey = False
-        self._listed = {WorkerClaim(each.claim_id or "", each.node_id, each.node) for each in view.workers}
-        self._followed -= self._listed
-        for claim in known - self._listed - self._followed:
-            if view.closed.get(claim.node_id) not in _GONE:
-                self._followed.add(claim)
-                self._in_thread(partial(self._await_end, claim))
+        self._isolated_on = view.isolated_on
+        in_reach = [each for each in view.workers if not self._is_cut_off(each.node_id)]
+        self._listed = {WorkerClaim(each.claim_id or "", each.node_id, each.node) for each in in_reach}
+        known.update(self._listed, followed := self._followed.copy())
+
+        # 2. Ask for the lease of each new claim, while its agent can still answer.
+        for claim in known - set(self._survival):
+            self._survival[claim] = SUPERVISED_TTL_SECONDS + self._grace
+            self._in_thread(partial(self._ask_for_lease, claim))
+        for claim in set(self._survival) - known:
+            del self._survival[claim]
+
+        # 3. Follow the claims that are not listed. Those of one node share their dials.
+        watches = {claim.node_id: watch for claim, watch in followed.items()}
+        for claim in known:
+            if claim in self._listed:
+                self._followed.pop(claim, None)
+            elif claim not in followed:
+                watch = self._followed[claim] = watches.setdefault(claim.node_id, MachineWatch(time.monotonic()))
+                self._in_thread(partial(self._await_end, claim, watch))
         return sorted(self._followed.copy())
 
-    def _await_end(self, claim: WorkerClaim) -> None:
-        alive_at = time.monotonic()
-        while self._cares() and claim in self._followed:
-            if not self._is_gone(claim.node_id):
-                alive_at = time.monotonic()
-            is_dead = time.monotonic() >= alive_at + _RESTART_SECONDS
-            if is_dead or has_claim_ended(self._shoal, claim.claim_id, claim.node_id):
-                self._followed.discard(claim)
+    def _ask_for_lease(self, claim: WorkerClaim) -> None:
+        while self._cares() and claim in self._survival:
+            with contextlib.suppress(ShoalError):
+                node = self._shoal.call("show", {"node": claim.node_id})["node"]
+                if claim.claim_id in node.get("ends_with_agent", ()):
+                    self._survival[claim] = 0.0
+                    return
+                for row in ask_for_claim(self._shoal, claim.claim_id, claim.node_id)["claims"]:
+                    if row["claim_id"] == claim.claim_id:
+                        self._survival[claim] = row["ttl_s"] + self._grace
+                return
+            time.sleep(STEADY_SECONDS)
+
+    def _await_end(self, claim: WorkerClaim, watch: MachineWatch) -> None:
+        while self._cares() and self._followed.get(claim) is watch:
+            with contextlib.suppress(ShoalError):
+                # The worker may have been listed again during a dial.
+                if not self._may_still_run(claim, watch) and self._followed.get(claim) is watch:
+                    self._followed.pop(claim, None)
             time.sleep(_POLL_SECONDS)
 
-    def _is_gone(self, node_id: str) -> bool:
-        with contextlib.suppress(ShoalError):
-            return closure_of(self._shoal, node_id) in _GONE
-        return False
+    def _may_still_run(self, claim: WorkerClaim, watch: MachineWatch) -> bool:
+        try:
+            address = self._address_if_away(claim.node_id)
+        except NoMatch:
+            return False
+        if address is None:
+            watch.saw_agent(time.monotonic())
+            return not has_claim_ended(self._shoal, claim.claim_id, claim.node_id)
+        survival = self._survival.get(claim, 0.0)
+        if survival and watch.begin_dial(time.monotonic()):
+            is_up = is_machine_up(address)
+            if is_up and not watch.is_up:
+                self._report(_waiting_for(claim.node, survival))
+            watch.dialled(time.monotonic(), is_up=is_up)
+        return watch.may_still_run(survival, time.monotonic())
+
+    def _is_cut_off(self, node_id: str) -> bool:
+        """An isolated node declares no other node dead, so it goes on listing their workers."""
+        return self._isolated_on not in (None, node_id)
+
+    def _address_if_away(self, node_id: str) -> str | None:
+        """Returns the address of a node whose agent is away. Raises NoMatch if the node was forgotten."""
+        try:
+            node = self._shoal.show(node_id)
+        except NoMatch:
+            for peer in self._shoal.status().get("missed", ()):  # the supervisor's own agent has restarted
+                if peer.get("node_id") == node_id:
+                    return peer["address"]
+            raise
+        return node.addr if node.state in ("dead", "left") or self._is_cut_off(node_id) else None
+
+
+def _waiting_for(node: str, seconds: float) -> SupervisorEvent:
+    text = f"the successor waits up to {seconds:.0f} s: {node} is up without its agent, so its worker may still run"
+    return setback(f"{text}; start that agent, or once the worker has stopped: shoal forget {node}", is_warning=True)

@@ -1,4 +1,4 @@
-"""Dials a worker as a caller would. Its own node checks only the server, and so cannot see a firewall."""
+"""Dials another machine, to learn what its agent cannot tell: that a firewall hides a worker, or that it is up."""
 
 from __future__ import annotations
 
@@ -9,6 +9,18 @@ from ..jobs.job import host_of
 
 # Limit in seconds of one connection. It allows two lost packets.
 _DIAL_SECONDS = 4.0
+# Limit in seconds of a dial of an agent's port. After a power loss, a `stop_first` successor starts that much later.
+_AGENT_DIAL_SECONDS = 2.5
+
+
+def is_machine_up(node_address: str) -> bool:
+    """Returns True if the agent's port refuses a connection, or accepts it, as the port of a hung agent does."""
+    port = int(node_address.rpartition(":")[2])
+    try:
+        socket.create_connection((host_of(node_address), port), _AGENT_DIAL_SECONDS).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
 
 
 def own_port(worker: Worker, node_address: str) -> int | None:

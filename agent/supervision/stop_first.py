@@ -3,16 +3,57 @@
 There is one rule: workers and old claims together never exceed the count. Where a supervisor would otherwise start a
 worker above the count, it stops the predecessor instead. The end of that claim leaves a vacancy, which is filled like
 any other. That needs no memory, so a standby can finish the replacement.
+
+A worker outlives its agent, and then nobody can say if its claim has ended. `MachineWatch` decides how long it counts.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from .events import OrderBook
 from .roles import Role
 from .sets import SeenWorker, WorkerSets, first_to_end
 from .values import WorkerClaim, WorkersView
+
+# Seconds between two dials. Each stays in the backlog of a hung agent, and a full backlog looks like silence.
+_DIAL_INTERVAL = 4.0
+# Seconds for which a machine that has answered during the wait must be silent. Lost packets must not end the wait.
+_SILENT_SECONDS = 10.0
+
+
+class MachineWatch:
+    """Tells a stopped agent from a stopped machine, for one node with old claims."""
+
+    def __init__(self, now: float) -> None:
+        self._agent_seen_at = now
+        self._answered_at = self._next_dial = -math.inf
+        self.is_up: bool | None = None
+        """The result of the latest dial; None if there was none since the agent went away."""
+
+    def saw_agent(self, now: float) -> None:
+        """Notes that the node is a living member, and within reach."""
+        self._agent_seen_at = self._answered_at = now
+        self.is_up = None
+
+    def begin_dial(self, now: float) -> bool:
+        """Returns True if the caller should now dial the port of the absent agent, and then call `dialled`."""
+        if now < self._next_dial:
+            return False
+        self._next_dial = now + _DIAL_INTERVAL
+        return True
+
+    def dialled(self, now: float, *, is_up: bool) -> None:
+        """`is_up`: the port has refused or accepted the connection."""
+        self.is_up = is_up
+        if is_up:
+            self._answered_at = now
+
+    def may_still_run(self, survival_seconds: float, now: float) -> bool:
+        """Returns True if a worker that survives so long without its agent must still be awaited."""
+        is_off = self.is_up is False and now >= self._answered_at + _SILENT_SECONDS
+        return not is_off and now < self._agent_seen_at + survival_seconds
 
 
 class StopFirst:

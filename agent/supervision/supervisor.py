@@ -98,7 +98,7 @@ def supervise(  # noqa: PLR0913 - the options of the command
     `update`: start a rolling update of the workers that have another command or version. `restart`: replace all workers
     in a rolling update. `start_time`: a worker that is not ready after this many seconds has failed. `report`: called
     with a message for each action; by default, the messages go to stderr. `stop_first`: at every replacement, start the
-    successor only when the old worker's claim has ended or its node is dead. Use it if workers save state as they stop.
+    successor only when the old worker's claim has ended or its machine is down. Use it if workers save state on exit.
 
     Raises:
         UsageError: an argument is wrong.
@@ -197,7 +197,14 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
         revision = next_revision(shoal, service, restart=restart) if update or restart else None
         warnings = workers.on_demand_warnings if isinstance(workers, WorkerCommand) else tuple[str, ...]
         loop = SupervisorLoop(
-            shoal, service, revision, request=workers.request, start=start_one, report=tell, on_demand_warnings=warnings
+            shoal,
+            service,
+            revision,
+            request=workers.request,
+            start=start_one,
+            report=tell,
+            on_demand_warnings=warnings,
+            actor_grace=workers.grace if isinstance(workers, _StartFunction) else None,
         )
         stack.enter_context(loop.running())
         yield Supervisor(loop)
@@ -211,6 +218,9 @@ class _StartFunction:
         self._require, self._text = require, "" if require is None else requests.requirement_text(require)
         demand = {name: value for name, value in amounts.items() if name in AMOUNTS}
         self.request = requests.demand(demand) | {"requirement": all_of(self._text, choice)}
+        self.grace: float | None = None
+        with contextlib.suppress(BadArgument):  # the `grace` in a user's partial may mean something else
+            self.grace = requests.grace_seconds(self._start.keywords.get("grace"))
 
     def start(self, node: str | None, requirement: str, labels: Mapping[str, Label]) -> object:
         require = self._require if requirement == self._text else requirement

@@ -114,7 +114,7 @@ def holds_room(shoal: AnyClient, worker: Worker) -> bool:
 def has_claim_ended(shoal: AnyClient, claim_id: str, node_id: str) -> bool:
     """Returns True only if that is certain. An unanswered query proves nothing."""
     with contextlib.suppress(ShoalError):
-        answer = _ask_for_claim(shoal, claim_id, node_id)
+        answer = ask_for_claim(shoal, claim_id, node_id)
         if any(row["claim_id"] == claim_id for row in answer["claims"]):
             return False
         # Only an agent of the same machine can have granted the claim.
@@ -128,7 +128,7 @@ def _is_beside(shoal: AnyClient, node_id: str, other_id: str) -> bool:
     return len(hosts) == 1 and node.state not in ("dead", "left")
 
 
-def _ask_for_claim(shoal: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
+def ask_for_claim(shoal: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
     answer = shoal.call("claims", {"claim_id": claim_id, "node": node_id})
     if not answer["claims"] and answer.get("has_ended") is False:  # an embedded agent's GPU is another agent's
         return shoal.call("claims", {"all": True})
@@ -139,7 +139,7 @@ def await_stop(shoal: AnyClient, worker: Worker, cares: Callable[[], bool]) -> N
     """Returns when the holder of a worker's claim is not in its grace period, or the claim's node does not answer."""
     asked, pause = {"claim_id": worker.claim_id, "node": worker.node_id}, _POLL_SECONDS
     with contextlib.suppress(ShoalError):
-        answer = _ask_for_claim(shoal, worker.claim_id, worker.node_id)
+        answer = ask_for_claim(shoal, worker.claim_id, worker.node_id)
         while cares() and (rows := [it for it in answer["claims"] if it["claim_id"] == worker.claim_id]):
             if not rows[0].get("stopping"):
                 return

@@ -72,7 +72,8 @@ def show(request: Request) -> Answer:
     """Returns the details of one node: its state, labels, devices, current load and inference engines.
 
     `node` is a name, an id or an id prefix; the default is this node. The `warnings` of hardware detection are null for
-    other nodes, because gossip does not carry them.
+    other nodes, because gossip does not carry them. If workers run in the process of an embedded agent,
+    `ends_with_agent` lists their claim ids.
     """
     token, view, now = request.agent.subscriptions.token, request.agent.view, request.agent.now()
     wanted = request.arguments["node"]
@@ -81,6 +82,8 @@ def show(request: Request) -> Answer:
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None
     node = {**row, "label_sources": sources, "warnings": warnings, "max_time_s": record.max_time_s or None}
+    if hosted := [it.claim_id for it in (*record.runtimes, *record.starting) if it.ends_with_agent and it.claim_id]:
+        node["ends_with_agent"] = hosted
     return {"node": node, "view": view_map(view, now, token)}
 
 

@@ -27,6 +27,7 @@ def cluster(clock, monkeypatch):
     cluster = Cluster(clock)
     for module, name in ((supervisor, "Client"), (supervisor, "JobClient"), (hosted, "Client")):
         monkeypatch.setattr(module, name, cluster.connect)
+    monkeypatch.setattr(old_claims, "is_machine_up", cluster.dial)
     monkeypatch.setattr(command, "JobQueues", lambda agent: agent)
     monkeypatch.setattr(command, "enqueue", cluster.enqueue)
     monkeypatch.setattr(command, "log_in", lambda *_, **__: cluster.login_warnings)

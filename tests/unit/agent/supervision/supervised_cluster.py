@@ -48,6 +48,7 @@ class Cluster:
         self.errors, self.changes, self.login_warnings, self.status_of_agent = {}, [], [], {}
         self.is_isolated, self.holding, self.load_seconds, self.drain_seconds = False, {}, 1, 0
         self.on_job, self._numbers, self.stop_reason = self.serve, defaultdict(int), None
+        self.are_machines_up, self.dials, self.lease_seconds = False, [], 60
         for name in "ab":
             self.add_node(name)
 
@@ -117,6 +118,11 @@ class Cluster:
     def fail(self, job):
         job.task |= {"attempt": 1, "node": job.batch.spec.request["node"]}
         job.end("exit code 3")
+
+    def dial(self, address):
+        self.dials.append(address)
+        self.clock.sleep(0 if self.are_machines_up else 2.5)
+        return self.are_machines_up
 
     # The client.
 
@@ -201,6 +207,9 @@ class Cluster:
         ]
         return [node for node in self.find(requirement, labels=False) if held.count(node.name) < node.slots]
 
+    def _show(self, arguments):
+        return {"node": vars(self.show(arguments["node"]))}
+
     def _find(self, arguments):
         return {"nodes": self._free(arguments["requirement"])}
 
@@ -229,7 +238,9 @@ class Cluster:
             row = {"worker": "web", "user": "ann", "cancelled": True}
             return {"claims": [row | {"claim_id": it, "node_id": f"id-{node}", "name": node} for it, node in held]}
         node, until = self.holding.get(arguments["claim_id"], ("", 0))
-        row = {**arguments, "node_id": arguments["node"], "stopping": self.stop_reason}
+        row = {**arguments, "node_id": arguments["node"], "stopping": self.stop_reason, "ttl_s": self.lease_seconds}
+        if any(each.claim_id == arguments["claim_id"] for each in self.rows):
+            return {"claims": [row]}
         return {"claims": [row] if self.clock.now < until and arguments["node"] == f"id-{node}" else []}
 
 

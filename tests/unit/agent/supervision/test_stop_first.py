@@ -1,7 +1,13 @@
 """A supervisor with `stop_first`, in virtual time. Its actors need 50 s to stop."""
 
+import errno
+import socket
+from functools import partial
+from unittest.mock import Mock
+
 import pytest
 from shoal.agent.errors import TryAgain
+from shoal.agent.supervision.reach import is_machine_up
 from shoal.agent.supervision.values import WorkerClaim
 from supervision_scene import Scene, sick, supervisor, worker
 
@@ -44,14 +50,126 @@ def test_a_silent_node_is_awaited_through_a_restart_and_until_it_is_dead(stoppin
     assert_start_after(10, stopping)
 
 
-def test_a_worker_that_dies_with_its_node_is_replaced_at_once(cluster, clock):
+def test_a_worker_that_dies_with_its_node_is_replaced_after_one_dial(cluster, clock):
     cluster.add_worker("b")
     with cluster.supervise(stop_first=True):
         clock.sleep(11)
         cluster.errors["call claims"], cluster.nodes["b"].state = TryAgain("b does not answer"), "dead"
         cluster.remove("b1")
+        clock.sleep(3)
+        assert (cluster.instances(), len(cluster.dials)) == (["a1"], 1)
+        assert not any("shoal forget" in line for line in cluster.lines)
+
+
+def stop_agent(cluster, state="left"):
+    """Lets the workers on b serve, and then stops only their agent."""
+    cluster.clock.sleep(11)
+    cluster.errors["call claims"], cluster.nodes["b"].state = TryAgain("b does not answer"), state
+    cluster.are_machines_up = True
+    if state == "suspect":
+        cluster.is_isolated = True
+    else:
+        cluster.rows = []
+
+
+@pytest.fixture
+def orphaned(cluster, clock):
+    """The only worker has run without its agent for 21 s."""
+    cluster.add_worker("b")
+    with cluster.supervise(stop_first=True):
+        stop_agent(cluster)
+        clock.sleep(21)
+        assert not cluster.starts
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("state", "options", "seconds"),
+    [
+        ("left", {}, 90),
+        ("dead", {"grace": "1m"}, 120),
+        ("left", {"grace": 0}, 60),
+        ("suspect", {}, 90),
+    ],
+)
+def test_a_worker_without_its_agent_is_awaited_for_its_lease_and_grace(cluster, state, options, seconds):
+    cluster.add_worker("b")
+    with cluster.supervise(stop_first=True, **options):
+        stop_agent(cluster, state)
+        assert_start_after(seconds, cluster)
+    [line] = [line for line in cluster.lines if "shoal forget b" in line]
+    assert f"waits up to {seconds} s: b is up without its agent" in line
+
+
+@pytest.mark.parametrize(("grace", "seconds"), [(5, 65), ("polite", 90)])
+def test_the_grace_may_be_fixed_in_the_start_function(cluster, grace, seconds):
+    cluster.add_worker("b")
+    with cluster.supervise(stop_first=True, start=partial(cluster.start, grace=grace)):
+        stop_agent(cluster)
+        assert_start_after(seconds, cluster)
+
+
+def test_the_lease_is_asked_for_until_the_node_answers(cluster, clock):
+    cluster.add_worker("b")
+    cluster.errors["call show"] = TryAgain("the agent is busy")
+    with cluster.supervise(stop_first=True):
+        cluster.after(5, cluster.errors.clear)
+        stop_agent(cluster)
+        assert_start_after(90, cluster)
+
+
+def test_the_workers_of_one_node_share_a_dial_every_4_seconds(cluster, clock):
+    for _ in range(3):
+        cluster.add_worker("b")
+    with cluster.supervise(3, stop_first=True):
+        stop_agent(cluster)
+        clock.sleep(39)
+    assert len(cluster.dials) == 10
+
+
+def test_silence_ends_the_wait(orphaned):
+    orphaned.are_machines_up = False
+    assert_start_after(9.5, orphaned)
+
+
+def test_one_lost_dial_does_not_end_the_wait(orphaned, clock):
+    orphaned.are_machines_up = False
+    clock.sleep(6)
+    orphaned.are_machines_up = True
+    assert_start_after(63, orphaned)
+
+
+def test_forget_ends_the_wait_but_a_restart_of_the_own_agent_does_not(orphaned):
+    del orphaned.nodes["b"]
+    orphaned.status_of_agent["missed"] = [{"node_id": "id-b", "address": "127.0.0.1:7931"}]
+    orphaned.after(30, orphaned.status_of_agent.clear)
+    assert_start_after(30, orphaned)
+
+
+def test_an_agent_that_returns_is_asked_for_the_end_of_the_claim(orphaned, clock):
+    orphaned.errors.clear()
+    orphaned.nodes["b"].state, orphaned.holding["b1"] = "alive", ("b", clock.now + 100)
+    assert_start_after(100, orphaned)
+
+
+def test_a_worker_that_ends_with_its_embedded_agent_is_not_awaited(cluster, clock):
+    cluster.nodes["b"].ends_with_agent = [cluster.add_worker("b")]
+    with cluster.supervise(stop_first=True):
+        stop_agent(cluster)
         clock.sleep(0.5)
-        assert cluster.instances() == ["a1"]
+        assert (cluster.instances(), cluster.dials) == (["a1"], [])
+
+
+def test_a_machine_is_up_if_its_port_refuses_or_accepts(monkeypatch):
+    with socket.socket() as agent:
+        agent.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{agent.getsockname()[1]}"
+        assert is_machine_up(address)
+        agent.listen()
+        assert is_machine_up(address)
+    for error in (TimeoutError(), OSError(errno.EHOSTUNREACH, "No route to host")):
+        monkeypatch.setattr(socket, "create_connection", Mock(side_effect=error))
+        assert not is_machine_up(address)
 
 
 def test_a_new_supervisor_waits_for_a_worker_that_it_has_never_seen(cluster):
