@@ -10,9 +10,10 @@ replace the actors that have served all along.
 from __future__ import annotations
 
 from ...placement.index.view import View
+from ...placement.index.workers import lost_supervisors, workers_of
 from ...placement.nodes.node_record import NodeRecord, NodeState
 from ...placement.nodes.runtimes import Runtime
-from ..client.worker_labels import IN_MINORITY, NODE_DIGITS
+from ..client.worker_labels import IN_MINORITY, NODE_DIGITS, STOP_FIRST
 
 # Seconds within which the nodes beyond one partition are declared dead. Nodes that died earlier are on neither side.
 _SAME_FAULT_SECONDS = 60.0
@@ -20,8 +21,17 @@ _SAME_FAULT_SECONDS = 60.0
 _MOST_NODES = 10
 
 
-def predecessors(view: View, actor: Runtime, now: float) -> str:
-    """Returns the value of `FOLLOWS` for a new actor on this node; "" if it needs none."""
+def predecessors(view: View, actor: Runtime, now: float, *, is_command: bool = False) -> str:
+    """Returns the value of `FOLLOWS` for a new actor on this node; "" if it needs none.
+
+    A command counts as an actor if its service stops first. Other commands have no state that callers could lose.
+    """
+    if is_command:
+        # A standby keeps the option of the supervisor that it has lost, but does not publish it.
+        supervisors = (*workers_of(view, actor.name, now).supervisors, *lost_supervisors(view, actor.name))
+        if not any(each.user == actor.user and STOP_FIRST in each.labels for each in supervisors):
+            return ""
+
     # 1. Find the nodes out of reach that had actors of this service, each with the start of its youngest actor.
     index = view.index
     if (publishers := index.publishers.get(actor.name)) is None:

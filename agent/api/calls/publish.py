@@ -87,8 +87,9 @@ def _published(request: Request, *, ends_with_agent: bool = False) -> contextlib
     described = {name: given[name] for name in FIELDS if name != "name"}
     runtime = Runtime(name=given["runtime"], **described, user=user, claim_id=claim_id, ends_with_agent=ends_with_agent)
     uid = None if caller.level is Level.ADMIN else caller.uid
-    is_actor = claim_id is not None and not (held and held.job)  # a command has no state that callers could lose
-    follows = predecessors(request.agent.view, runtime, request.agent.now()) if is_actor else ""
+    follows = ""
+    if claim_id is not None:
+        follows = predecessors(request.agent.view, runtime, request.agent.now(), is_command=bool(held and held.job))
     health = new_health(request)
     block = request.agent.runtimes.published(runtime, uid, stage, follows, health)
     if health is not None:

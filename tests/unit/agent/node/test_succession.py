@@ -1,6 +1,8 @@
 """The stamp of a new actor on node a. Each letter is a node, and the actor on it started at 100."""
 
+import attrs
 import pytest
+from shoal.agent.client.worker_labels import STOP_FIRST
 from shoal.agent.node.succession import predecessors
 from shoal.placement.index.view import View
 from shoal.placement.nodes.node_record import NodeRecord, NodeState
@@ -51,3 +53,15 @@ def test_the_stamp_fits_a_label_and_names_the_latest_losses():
     text = stamp(*lost, *map(node, "nopqrstuvwxyz"))
     assert len(text) <= 256
     assert [word[0] for word in text.split()] == list("bcdefghijk")
+
+
+@pytest.mark.parametrize("supervised_on", "bc")
+@pytest.mark.parametrize(
+    ("user", "labels", "follows"),
+    [("ann", {STOP_FIRST: True}, "cccccccc:100"), ("ann", {}, ""), ("bob", {STOP_FIRST: True}, "")],
+)
+def test_a_command_has_predecessors_only_if_its_service_stops_first(supervised_on, user, labels, follows):
+    nodes = {"a": node("a"), "b": node("b"), "c": node("c", "dead", actor())}
+    supervisor = attrs.evolve(actor(user=user), labels=labels)
+    nodes[supervised_on] = attrs.evolve(nodes[supervised_on], supervisors=(supervisor,))
+    assert predecessors(View.of(nodes.values(), "a" * 32), actor(), NOW, is_command=True) == follows
