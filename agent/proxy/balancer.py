@@ -21,6 +21,7 @@ from ..client.service_status import advice_of, last_failure_of
 from ..client.values import Worker
 from ..client.worker_labels import IDLE, MISTAKE, SERVED
 from .choice import WorkerChoice
+from .error_streaks import ErrorStreaks
 from .values import Delivery, NameState, RequestTraits, Upstream
 
 
@@ -58,6 +59,7 @@ class Balancer:
         self._listed: dict[Upstream, Worker] = {}
         self._has_served: dict[Upstream, bool] = {}
         self.choice: WorkerChoice = WorkerChoice(aliases)
+        self._streaks = ErrorStreaks()
         self.on_demand: dict[str, DemandState] = {}
         """The names that run on demand."""
         self._problems: dict[Upstream, str] = {}
@@ -83,6 +85,7 @@ class Balancer:
             if state := demand_state(self._supervisors(name)):
                 self.on_demand[name] = state
         self.choice.keep_only(self._listed)
+        self._streaks.keep_only(self._listed)
         self._undialable &= self._listed.keys()
         self._problems = {each: why for each, why in self._problems.items() if each in self._listed}
         self._silent &= self._unwatched()
@@ -162,10 +165,14 @@ class Balancer:
         """Learns from a request that has reached its worker."""
         if delivery.worker in self._listed:
             self.choice.learn(delivery, functools.partial(self._ready, delivery.request.name), now)
+            self._streaks.learn(delivery)
 
     def avoided(self, now: float) -> dict[Upstream, str]:
-        """Returns why each ready worker that comes last does so. The text continues "it ..."."""
-        found = {each: f"{error} where others succeed" for each, error in self.choice.outliers(now).items()}
+        """Returns the ready workers that come last or fail every request, each with a text that continues "it ..."."""
+        failing = self._streaks.reported()
+        # Beside a worker that succeeds, only the outliers can tell a broken worker from a faulty client.
+        found = {each: why for each, why in failing.items() if failing.keys() >= set(self._ready(each.name))}
+        found |= {each: f"{error} where others succeed" for each, error in self.choice.outliers(now).items()}
         found.update((each, self._problems[each]) for each in self._undialable)
         return {each: why for each, why in found.items() if self.is_ready(each)}
 

@@ -84,10 +84,15 @@ class ShownModels:
     def __init__(self) -> None:
         self._responses: dict[ShownModel, dict[str, Any]] = {}
         self._asked: deque[tuple[ShownModel, Upstream]] = deque(maxlen=SHOWN_MODELS)
+        self._ollama_names: set[str] = set()
+
+    def note_request(self, request: RequestTraits) -> None:
+        if request.path == SHOW or request.path in _EMPTY_RESULTS:
+            self._ollama_names.add(request.name)
 
     def begin_asking(self, model: ShownModel, worker: Upstream) -> bool:
-        """Returns False if this worker was asked before."""
-        if (model, worker) in self._asked:
+        """Returns False if this worker was asked before, or no client takes it for ollama. It may act on any POST."""
+        if model.name not in self._ollama_names or (model, worker) in self._asked:
             return False
         self._asked.append((model, worker))
         return True

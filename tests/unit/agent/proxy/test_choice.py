@@ -638,3 +638,50 @@ def test_a_broken_worker_of_a_web_site_is_ejected_although_no_page_is_asked_for_
         got.append(delivery.worker.node)
     assert got.count("broken") <= 5
     assert [worker.node for worker in lab.balancer.avoided(lab.now)] == ["broken"]
+
+
+@pytest.mark.parametrize(
+    ("status", "has_worker_key", "why"),
+    [
+        (500, False, "fails every request (status 500)"),
+        (504, True, "fails every request (status 504)"),
+        (401, True, "refuses the proxy's worker key (status 401)"),
+        (403, True, "refuses the proxy's worker key (status 403)"),
+        *((status, False, None) for status in (401, 403)),
+        *((status, True, None) for status in (400, 404, 429, 503)),
+    ],
+)
+@pytest.mark.parametrize("traits", [PAGE, posted(said("Hi"))])
+def test_the_only_worker_is_reported_from_its_tenth_error_until_a_success(traits, status, has_worker_key, why):
+    lab, request = Lab(a=1), traits._replace(has_worker_key=has_worker_key)
+    lab.status["a"] = status
+    assert (lab.asks(9, request), lab.avoided) == (9 * "A", {})
+    assert (lab.ask(request), lab.avoided.get("a"), lab.balancer.serves("chat")) == ("A", why, True)
+    lab.status["a"] = 200
+    assert (lab.ask(), lab.avoided) == ("a", {})
+
+
+def test_a_clients_mistake_breaks_a_streak_of_errors_but_clears_no_report():
+    lab = Lab(a=1)
+    for status, count, reported in (500, 9, ""), (400, 1, ""), (500, 9, ""), (500, 1, "a"), (400, 1, "a"), (0, 1, "a"):
+        lab.status["a"] = status
+        lab.asks(count)
+        assert "".join(lab.avoided) == reported
+    lab.have()
+    lab.have(a=1)
+    assert not lab.avoided
+
+
+def test_a_model_list_or_description_does_not_hide_that_every_chat_fails():
+    lab = Lab(a=1)
+    lab.status["a"] = lambda request: 500 if request.path == CHAT else 200
+    for request in 10 * [unrelated(), PAGE, posted({"model": "chat"}, "/api/show")]:
+        lab.ask(request)
+    assert list(lab.avoided) == ["a"]
+
+
+def test_several_workers_are_reported_if_all_refuse_the_worker_key():
+    lab = Lab(a=1, b=1)
+    lab.status = {"a": 401, "b": 401}
+    lab.asks(30, unrelated()._replace(has_worker_key=True))
+    assert sorted(lab.avoided) == ["a", "b"]

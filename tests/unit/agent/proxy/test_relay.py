@@ -11,6 +11,7 @@ import struct
 import sys
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -1021,6 +1022,37 @@ async def test_a_sleeping_model_is_shown_as_its_worker_last_showed_it(rig):
     rig.nursery.start_soon(read, await rig.call(request("POST /api/show", key, body=body)), b"vision")
     await describe_model(await rig.arrival(), "vision")
     assert await capabilities(key, model="big") == ["vision"]
+
+
+@pytest.mark.parametrize(
+    ("was_shown", "path", "asks"),
+    [
+        (False, "/api/predict", 0),
+        (False, "/v1/chat/completions", 0),
+        (False, "/api/embed", 1),
+        (True, "/v1/chat/completions", 1),
+        (True, "/api/predict", 0),
+    ],
+)
+async def test_the_proxy_asks_to_show_only_a_name_that_a_client_takes_for_ollama(rig, was_shown, path, asks):
+    rig.traffic.upstreams.ask_to_show = ask_to_show = AsyncMock()
+    on_demand(rig, Phase.ASLEEP)
+    if was_shown:
+        await answer_to(rig, "POST /api/show", model="chat")
+    on_demand(rig, Phase.AWAKE, workers=rig.workers[:1])
+    await rig.call(request(f"POST {path}"))
+    await read(await rig.arrival(OK))
+    assert ask_to_show.call_count == asks
+
+
+@pytest.mark.parametrize("is_own_key", [True, False])
+async def test_only_a_refusal_of_the_proxys_own_key_is_reported(rig, keys, is_own_key):
+    rig.policy(client_keys=keys, worker_keys=keys if is_own_key else None)
+    rig.see(rig.workers[:1])
+    for _ in range(10):
+        await rig.call(request("POST /v1/completions", f"Authorization: Bearer {keys.keys[0].decode()}"))
+        await read(await rig.arrival(OK.replace(b"200", b"401")))
+    assert bool(rig.traffic.upstreams.balancer.avoided(0)) == is_own_key
 
 
 @pytest.mark.parametrize("keep_alive", [0, 0.0, "0", "0s", "0m0s"])
