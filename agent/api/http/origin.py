@@ -5,7 +5,8 @@ A browser sends requests for any page, also to loopback. Three headers reveal re
 - `Host`: with DNS rebinding, a site's name resolves to 127.0.0.1, and the browser treats it as the same origin. `Host`
   then has the name of the site instead of a loopback address.
 - `Origin`: sent with every POST from another site, and with all requests of its scripts.
-- `Sec-Fetch-Site`: sent with all requests by browsers since 2023, including those for images.
+- `Sec-Fetch-Site`: sent by browsers since 2023, also for images, but only over HTTPS or to loopback. Over plain HTTP
+  to another host, which a proxy may serve, another site's GET can therefore pass unnoticed.
 
 Browsers cannot reach a Unix socket, so that socket accepts any host (`curl --unix-socket PATH http://localhost/`). It
 refuses a request with an `Origin`, which can only have come through a relay that is open to browsers.

@@ -47,7 +47,7 @@ METRICS: tuple[Metric[_Services], ...] = (
     ),
     metric(
         "shoal_worker_avoided",
-        "1 while the proxy on the node `proxy` avoids a ready worker, for its errors or because it cannot reach it.",
+        "1 while the proxy on the node `proxy` reports a ready worker, for its errors or because it cannot reach it.",
         _avoided,
         *("name", "user", *AvoidedWorker._fields),
     ),
