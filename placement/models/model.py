@@ -92,6 +92,11 @@ class Model:
     """True if llama.cpp is told to put all layers on GPUs, and so does not offload."""
 
     @property
+    def has_count(self) -> bool:
+        """False if the number of parameters is a guess. Without a quantisation, the files' size does not tell it."""
+        return bool(self.parameters or self.quantisation or not self.weights_mb)
+
+    @property
     def has_size(self) -> bool:
         return self.parameters > 0 or self.weights_mb > 0
 

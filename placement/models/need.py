@@ -182,12 +182,11 @@ def _mebibytes(size: float) -> int:
 
 def assumptions(model: Model, origin: str = "") -> str:
     """Returns what the need was computed from: `70B at Q4_K_M, 4k context`. `origin`: of the context, in words."""
-    size = _count_text(parameters_of(model))
+    size = _count_text(parameters_of(model)) if model.has_count else ""
     if model.tuning is not None:
-        return f"{size}, {_TUNING_NAMES[model.tuning]}"
+        return ", ".join(filter(None, (size, _TUNING_NAMES[model.tuning])))
     quantisation = model.quantisation or ("" if model.weights_mb else USUAL_QUANTISATION)
-    # Without a quantisation, the size of the files says nothing of the parameters.
-    parts = [f"{size} at {quantisation}" if quantisation else size if model.parameters else ""]
+    parts = [f"{size} at {quantisation}" if quantisation else size]
     if has_cache(model):
         copies = f"{model.parallel} x " if model.engine is Engine.OLLAMA and model.parallel > 1 else ""
         parts.append(f"{copies}{tokens_text(context_of(model))} context{origin}")

@@ -126,7 +126,8 @@ class Use(NamedTuple):
         if not converted or (model.quantisation or "BF16") not in _UNQUANTISED:
             return model
         ratio = BITS[converted] / BITS[model.quantisation or "BF16"]
-        return attrs.evolve(model, quantisation=converted, bits=0, weights_mb=math.ceil(model.weights_mb * ratio))
+        model = attrs.evolve(model, bits=BITS[converted], weights_mb=math.ceil(model.weights_mb * ratio))
+        return attrs.evolve(model, quantisation=converted, bits=0) if model.has_count else model
 
     def unread_for(self, model: Model | None) -> tuple[str, ...]:
         """Returns `unread`, and a number of layers that leaves a part of this model in main memory."""

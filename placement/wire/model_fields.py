@@ -71,6 +71,9 @@ def _from_figures(value: object, path: str) -> Model:
         if known and given.get("weights_mb"):  # the files then say the size better than a name
             given.setdefault("parameters", 0)
         given["quantisation"] = known or given["quantisation"]
+    elif given.get("weights_mb") and model.quantisation == "BF16" and not given.get("parameters", model.parameters):
+        # A repository's usual 16 bits will do for an estimate, but not for telling its number of parameters.
+        given = {"quantisation": quantisation_in(model.name.lower()), "bits": BITS["BF16"], **given}
     model = attrs.evolve(model, **given)
     if not model.name and not model.has_size:
         raise ValueRefused(path, "a name, parameters or weights_mb", value)

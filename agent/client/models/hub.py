@@ -51,7 +51,13 @@ class _Hub:
         def ask() -> dict[str, int]:
             info = self._api.model_info(self.repository, files_metadata=True, timeout=TIMEOUT_S)
             self._commit = info.sha
-            return {str(file.rfilename): int(file.size) for file in info.siblings or ()}
+            sizes = {str(file.rfilename): file.size for file in info.siblings or ()}
+            if None in sizes.values():  # a mirror may give the sizes only in the tree, where folders have none
+                tree = self._api.list_repo_tree(self.repository, recursive=True, revision=self._commit)
+                sizes |= {str(entry.path): entry.size for entry in tree if hasattr(entry, "size")}
+            if None in sizes.values():
+                raise ValueError("it does not give the sizes of the files")
+            return {name: int(size) for name, size in sizes.items()}
 
         # No timeout of the library covers the lookup of the hub's name, which can take half a minute without a network.
         outcome: list[dict[str, int] | BadArgument] = []
