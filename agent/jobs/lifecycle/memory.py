@@ -151,6 +151,8 @@ def node_memory() -> NodeMemory:
     sizes, zfs = processes.proc_file(".", "meminfo"), processes.proc_file("spl", "kstat/zfs/arcstats")
     # ZFS frees its cache on demand, down to a minimum, but MemAvailable omits that cache.
     cache_bytes = max(0, _number(zfs, b"size ", column=1) - _number(zfs, b"c_min ", column=1))
+    if cache_bytes and b" /proc/meminfo " in processes.proc_file("self", "mountinfo"):
+        cache_bytes = 0  # LXC mounts the container's own figures there, but the cache is the host's
     return NodeMemory(
         total_mb=_number(sizes, b"MemTotal:") >> 10,
         available_mb=(_number(sizes, b"MemAvailable:") >> 10) + (cache_bytes >> 20),

@@ -10,6 +10,8 @@ from operator import itemgetter
 from ..access.probe import ANY_ERROR, ProbeRun
 from ..access.reader import MIB
 from .cgroup import MemoryLimit, locate, memory_limits
+from .mounts import mounts
+from .platform import container_kind
 
 MEMINFO = "/proc/meminfo"
 ZFS_CACHE = "/proc/spl/kstat/zfs/arcstats"
@@ -40,7 +42,7 @@ def detect(probe: ProbeRun) -> None:
     if "SwapTotal" in sizes:
         probe.label("swap_mb", sizes["SwapTotal"] // MIB, MEMINFO)
     label_size(probe, total, limits)
-    available_memory(probe, sizes, limits)
+    available_memory(probe, sizes, limits, has_zfs=has_own_zfs_cache(probe))
     _huge_pages(probe)
 
 
@@ -56,7 +58,7 @@ def machine_memory_mb(probe: ProbeRun) -> int | None:
 
 
 def available_memory(
-    probe: ProbeRun, sizes: Mapping[str, int], limits: Sequence[MemoryLimit], *, has_zfs: bool = True
+    probe: ProbeRun, sizes: Mapping[str, int], limits: Sequence[MemoryLimit], *, has_zfs: bool
 ) -> None:
     """Sets the vital `ram_available_mb`: the available memory of the machine, or less under a cgroup's limit."""
     available = _available(sizes)
@@ -65,6 +67,13 @@ def available_memory(
         bounds = [(available, MEMINFO), *((limit.free(probe), limit.path) for limit in limits)]
         free, source = min(bounds, key=itemgetter(0))
         probe.vital("ram_available_mb", free // MIB, source)
+
+
+def has_own_zfs_cache(probe: ProbeRun) -> bool:
+    """Returns False in LXC, where /proc/meminfo is the container's, but the cache is the host's."""
+    if not probe.exists(ZFS_CACHE) or container_kind(probe)[0] == "lxc":
+        return False
+    return not any(mount.kind == "fuse.lxcfs" and mount.point == MEMINFO for mount in mounts(probe))
 
 
 def _shrinkable_zfs_cache(probe: ProbeRun) -> int:

@@ -16,7 +16,7 @@ from ..access.machine import Facades
 from ..access.probe import ProbeRun
 from ..access.reader import CachedReader, Reader
 from ..host.cgroup import Groups, MemoryLimit, locate, memory_limits
-from ..host.memory import ZFS_CACHE, available_memory, meminfo
+from ..host.memory import available_memory, has_own_zfs_cache, meminfo
 from ..host.platform import container_kind
 from .cpu_use import STAT, BusyShare, ContainerLoad
 from .readings import Sensors, load_and_pressure
@@ -42,7 +42,7 @@ class Sampler:
         self._slow: dict[str, CapValue] = {}
         self._sensors: Sensors | None = None
         self._limits: list[MemoryLimit] = []
-        self._has_zfs = True
+        self._has_zfs = False
         self._groups: Groups | None = None
         self._busy = BusyShare()
         self._container: ContainerLoad | None = None
@@ -93,7 +93,7 @@ class Sampler:
         if search or self._sensors is None or self._groups is None:
             self._groups = locate(probe)
             self._limits = list(memory_limits(probe, self._groups))
-            self._has_zfs = probe.exists(ZFS_CACHE)
+            self._has_zfs = has_own_zfs_cache(probe)
             self._sensors = Sensors(probe)
         if self._container is not None:
             self._container.read(probe, self._groups, time.monotonic())

@@ -4,13 +4,15 @@ import pytest
 from shoal.agent.jobs import processes
 from shoal.agent.jobs.lifecycle import memory
 from shoal.agent.jobs.lifecycle.allowance import MeasuringSchedule, NodeMemory
-from shoal.agent.jobs.lifecycle.memory import MemoryWatch, OomScores
+from shoal.agent.jobs.lifecycle.memory import MemoryWatch, OomScores, node_memory
 
 USUAL = 100
 
 
 class Node:
     """Stands in for /proc. Sizes are percent of the node, and a job's name is its pid."""
+
+    mounts = ""
 
     def __init__(self):
         self.now, self.outside, self.zfs, self.kills = 0, 0, 0, 0
@@ -23,6 +25,7 @@ class Node:
             "meminfo": f"MemTotal: {100_000 << 10} kB\nMemAvailable:{available << 10} kB\n",
             "kstat/zfs/arcstats": f"name type data\nl2_size 4 7\nc_min 4 4096\nsize   4   {self.zfs * 1000 << 20}\n",
             "smaps_rollup": f"Pss: {kb + 9_000_000} kB\nPss_File: 9000000 kB\nAnonymous: {kb} kB\n",
+            "mountinfo": self.mounts,
             "statm": f"9 {kb // 4} 0\n",
             "vmstat": f"oom_kill {self.kills}\n",
             "oom_score_adj": f"{self.score(pid)}\n",
@@ -103,6 +106,11 @@ def test_time_excuses_no_slow_leak_no_earlier_peak_and_no_overrun_of_a_claim(nod
     node.start("job", claim=claim)
     node.resize("job", *sizes, seconds=400)
     assert node.score("job") > 900
+
+
+def test_the_cache_of_zfs_is_the_hosts_in_lxc(node):
+    node.zfs, node.mounts = 80, "9 8 0:40 /proc/meminfo /proc/meminfo rw - fuse.lxcfs lxcfs rw\n"
+    assert node_memory().available_mb == 20_000
 
 
 def test_the_cache_of_zfs_is_available(node):
