@@ -18,7 +18,7 @@ import attrs
 
 from ..capabilities.requirement.requirement import PlacementRequirement
 from ..capabilities.requirement.terms import MaxInt, Not
-from .explain.feasibility import can_pass, may_return
+from .explain.feasibility import may_return
 from .index.bits import selectors
 from .index.preselect import preselected
 from .index.view import View
@@ -32,8 +32,9 @@ from .resources.binding import binding_of
 from .resources.demand import Demand
 from .resources.fit import copies_that_fit
 from .rules.demand_keys import gets_minor_card
-from .rules.filter import reasons_against
+from .rules.filter import can_pass, reasons_against
 from .rules.hashing import mix, node_hash
+from .rules.real_gpus import takes_graphics_last
 from .rules.select import Decision
 
 # Limit of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is out of date.
@@ -70,6 +71,10 @@ class Part(NamedTuple):
     @property
     def may_get_minor(self) -> bool:
         return not self.spares_minor and can_take_minor_card(self.node, self.demand)
+
+    @property
+    def gets_graphics(self) -> bool:
+        return bool(self.demand.gpu_count) and self.node.has_only_graphics
 
     def sparing_minor(self) -> Part:
         return self._replace(spares_minor=True) if self.may_get_minor else self
@@ -155,10 +160,18 @@ def room_now(decision: Decision, copies: int, limits: Mapping[str, int]) -> list
 
 
 def with_fewest_minor(decision: Decision, room: list[Part], copies: int, strategy: Strategy) -> list[Part]:
-    """Returns the room of `room_now` with only as many minor cards as the copies need; all, if it is too small."""
-    if not any(part.may_get_minor for part in room) or most_copies(room, strategy) < copies:
-        return room
+    """Returns the room of `room_now` with only as many graphics, and then minor cards, as the copies need."""
+    if takes_graphics_last(decision.situation):
+        real = [part._replace(copies=0) if part.gets_graphics else part for part in room]
+        room = _topped_up(real, room, copies, strategy)
     spared = [_with_room(decision, part.sparing_minor(), part.copies) if part.may_get_minor else part for part in room]
+    return _topped_up(spared, room, copies, strategy)
+
+
+def _topped_up(spared: list[Part], room: list[Part], copies: int, strategy: Strategy) -> list[Part]:
+    """Adds to `spared`, a part of the `room`, what the copies need of the rest; all of it, if the room is too small."""
+    if most_copies(room, strategy) < copies:
+        return room
     missing = copies - most_copies(spared, strategy)
     if missing > 0 and (copies == 1 or strategy is Strategy.STRICT_PACK):  # any one node will do
         return room

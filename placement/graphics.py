@@ -1,6 +1,6 @@
 """Decides whether a request should wait for a real GPU, and not take the graphics of a processor.
 
-The graphics of a Raspberry Pi or an Intel processor are offered as GPUs, and are nearly always free. But a job that
+Integrated graphics (see `GpuClass`) are offered as GPUs, and are nearly always free. But a job that
 asks for any GPU would seldom run on them. Used by the agent's claims.
 """
 
@@ -11,12 +11,10 @@ from itertools import chain
 
 import attrs
 
-from ..capabilities.requirement.requirement import PlacementRequirement, all_terms
-from ..capabilities.requirement.terms import AnyOf, Devices, IsFalse, LacksLabel, OneOf
-from ..capabilities.values.labels import LABELS
+from ..capabilities.requirement.cards import has_gpu_requirement, with_real_gpu
+from ..capabilities.requirement.requirement import PlacementRequirement
 from .claiming import Part, Strategy, looking_full, most_copies, part_on, room_if_idle
 from .index.view import View
-from .models.gpu_state import UNIFIED_VENDORS
 from .nodes.node_record import NodeRecord
 from .nodes.stocks import stock_of
 from .request.task import Task
@@ -24,29 +22,19 @@ from .resources.binding import Binding
 from .resources.fit import copies_that_fit
 from .rules.select import Decision
 
-# A card, or a processor whose GPU runs models. As a term, it binds older agents too.
-_VENDOR = OneOf("vendor", sorted(filter(None, UNIFIED_VENDORS)))
-_REAL = Devices("gpu", where=[AnyOf([[IsFalse("unified")], [_VENDOR], [LacksLabel("vendor")]])])
-_HAS_REAL = PlacementRequirement([_REAL])
-
 
 def may_get_graphics(view: View, task: Task) -> bool:
-    """Returns True if the task takes any GPU, and a node has only graphics. A model never gets those."""
-    if not (task.demand and task.demand.gpu_count) or task.as_read().model is not None:
+    """Returns True if the task takes any GPU, and a node has only graphics. `rules/real_gpus` judges a sized model."""
+    model = task.as_read().model
+    if not (task.demand and task.demand.gpu_count) or (model is not None and model.has_size):
         return False
-    terms = all_terms(() if task.requirement is None else task.requirement.constraints)
-    if any(term.key.partition("_")[0] == "gpu" and (isinstance(term, Devices) or term.key in LABELS) for term in terms):
+    if task.requirement is not None and has_gpu_requirement(task.requirement):
         return False
-    return bool(view.index.where(view.index.present, "graphics", _has_only_graphics))
-
-
-def _has_only_graphics(node: NodeRecord) -> bool:
-    have = node.capabilities
-    return have is not None and any(each.kind == "gpu" for each in have.devices) and not _HAS_REAL.satisfied_by(have)
+    return bool(view.index.where(view.index.present, "graphics", lambda node: node.has_only_graphics))
 
 
 def on_real_gpus(task: Task) -> Task:
-    return attrs.evolve(task, requirement=(task.requirement or PlacementRequirement()).with_terms(_REAL))
+    return attrs.evolve(task, requirement=with_real_gpu(task.requirement or PlacementRequirement()))
 
 
 def worker_claims(node: NodeRecord) -> set[str]:

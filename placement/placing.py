@@ -18,7 +18,7 @@ import attrs
 from .experience.cluster_state import NO_STATE, ClusterState
 from .index.bits import mask_of, sampled
 from .index.candidates import Candidates
-from .index.preselect import against_job, against_terms, preselected, with_demand_free, with_gpus_taken
+from .index.preselect import against_job, against_terms, preselected, with_demand_free, with_gpus_taken, with_real_gpus
 from .index.serving import is_only_served
 from .index.suited import Suited, devices_in, one_of_each_kind, stored_in
 from .index.view import View
@@ -34,6 +34,7 @@ from .rules.filter import filter_candidates, reasons_against
 from .rules.hashing import mix
 from .rules.merit import NeedScorer
 from .rules.rank import Ranking
+from .rules.real_gpus import is_display_only, sparing_graphics
 from .rules.score import Scorer
 from .rules.select import Decision, decide
 from .rules.situation import Situation
@@ -72,7 +73,7 @@ def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     candidates = view.index.candidates(view.here)
 
     def evaluate(asked: Situation) -> Decision:
-        asked = _on_usable_cards(view, asked)
+        asked = _sparing_graphics(cluster, _on_usable_cards(view, asked))
         pool = EligibleNodes(view, candidates, asked)
         decision = Decision(asked, pool, candidates.by_name, leaders=pool, examples=pool.examples)
         if any(reasons_against(node, asked) for node in decision.chosen):
@@ -97,6 +98,26 @@ def with_usable_cards(view: View, task: Task, policy: Policy, options: Options, 
         return task
     judged = _on_usable_cards(view, Situation(task, policy=policy, now=now, options=options, matching=view.matching))
     return attrs.evolve(task, requirement=judged.task.requirement, reading=judged.task.reading)
+
+
+def with_graphics_decided(view: View, task: Task, policy: Policy, options: Options, now: float) -> Task:
+    """Decides `avoids_graphics` anew, for all tries of a claim. Later tries leave out the nodes that have refused."""
+    task = attrs.evolve(task, avoids_graphics=None)
+    if options.fallbacks or not _display_only(view):  # each fallback needs its own decision
+        return task
+    stored = partial(stored_in, view.index)
+    asked = Situation(task, policy=policy, now=now, options=options, matching=view.matching, stored=stored)
+    return attrs.evolve(task, avoids_graphics=_sparing_graphics(view, asked).task.avoids_graphics)
+
+
+def _sparing_graphics(view: View, situation: Situation) -> Situation:
+    if situation.sized_load is None or not _display_only(view):
+        return situation
+    return sparing_graphics(situation, view.index.candidates(view.here).facts(with_real_gpus(view.index)))
+
+
+def _display_only(view: View) -> int:
+    return view.index.where(view.index.present, "display_only", is_display_only)
 
 
 def _on_usable_cards(view: View, situation: Situation) -> Situation:

@@ -10,8 +10,10 @@ import re
 from ...capabilities.language.parser import parse_requirement
 from ...capabilities.requirement import cards
 from ...capabilities.requirement.requirement import PlacementRequirement
+from ...capabilities.requirement.review import WarningKind, review
 from ...capabilities.requirement.terms import OneOf
 from ...capabilities.values.devices import DeviceGroup, model_slug
+from ...capabilities.values.errors import RequirementError
 from ..client.client import Client
 from .options import JobOptions
 
@@ -32,6 +34,17 @@ def with_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions |
     if cards.chooses_cards(own := _requirement(options)):
         return options
     return options.but(require=str(cards.narrowed(own, OneOf("model", models)))) if models else None
+
+
+def hints_on(text: str, *, has_no_gpu: bool) -> list[str]:
+    try:
+        requirement = parse_requirement(text)
+    except RequirementError:  # the agent reports it
+        return []
+    hints = [str(warning) for warning in review(requirement, ()) if warning.kind is WarningKind.NO_UNIT]
+    if has_no_gpu and any(map(cards.needs_gpu, requirement.constraints)):
+        hints.append("--require only selects the node, so the job gets no GPU; add --gpus 1 (--gpus 0 for the CPU)")
+    return hints
 
 
 def is_of_type(model: str, gpu_type: str) -> bool:

@@ -10,12 +10,17 @@ from collections.abc import Iterable, Iterator
 
 import attrs
 
-from ..values.devices import DeviceGroup
+from ..values.devices import DISPLAY_ONLY, MODEL_VENDORS, DeviceGroup
+from ..values.engine_commands import VLLM_COMPUTE
+from ..values.labels import LABELS
 from ..values.phrases import NEEDS_COMPUTE
 from .requirement import PlacementRequirement, all_terms
-from .terms import AnyOf, Constraint, Devices, MaxInt, Not, Term
+from .terms import AnyOf, Constraint, Devices, IsFalse, LacksLabel, MaxInt, Not, OneOf, Term, all_hold
 
 _OF_CARDS = frozenset({"model", "compute", "gpu_name", "gpu_models", "gpu_compute_capability"})
+# shoal itself adds this term to a job of vLLM, so it is no choice of the user's.
+_OF_VLLM = Devices("gpu", where=[Not(MaxInt("compute", VLLM_COMPUTE - 1))])
+_WITHOUT_GPU = {"gpu_nvidia": False, "gpu_count": 0, "gpu_amd_count": 0, "gpu_intel_count": 0}
 
 
 def with_compute(
@@ -38,6 +43,29 @@ def too_old_text(program: str, least: int) -> str:
         f"{program} {NEEDS_COMPUTE} {least // 100}.{least % 100}, unless it is an old or special build;"
         " every GPU that the job may get is older"
     )
+
+
+def with_real_gpu(requirement: PlacementRequirement) -> PlacementRequirement:
+    """Returns the requirement that also excludes `GpuClass.GRAPHICS`, in terms that older agents understand."""
+    is_real = AnyOf([[IsFalse("unified")], [OneOf("vendor", MODEL_VENDORS)], [LacksLabel("vendor")]])
+    return narrowed(requirement, is_real).with_terms(IsFalse(DISPLAY_ONLY))
+
+
+def has_gpu_requirement(requirement: PlacementRequirement) -> bool:
+    return any(_is_about_gpus(term) and term != _OF_VLLM for term in all_terms(requirement.constraints))
+
+
+def needs_gpu(term: Constraint) -> bool:
+    """Returns True if a node without a GPU cannot satisfy the term."""
+    if isinstance(term, AnyOf):
+        return all(any(map(needs_gpu, terms)) for terms in term.alternatives)
+    return (_is_about_gpus(term) or term.key == "cuda") and (
+        isinstance(term, Devices) or not all_hold([term], _WITHOUT_GPU)
+    )
+
+
+def _is_about_gpus(term: Constraint) -> bool:
+    return term.kind == "gpu" if isinstance(term, Devices) else term.key.startswith("gpu_") and term.key in LABELS
 
 
 def chooses_cards(requirement: PlacementRequirement) -> bool:

@@ -19,7 +19,21 @@ from ..values.values import BARE_MB, CapValue, Kind, kind_of
 from .format import write_term, write_value
 from .patterns import Glob
 from .requirement import PlacementRequirement, all_terms
-from .terms import AnyOf, Constraint, Devices, Equals, HasLabel, IsFalse, IsTrue, MaxInt, MinInt, NotEquals, OneOf
+from .terms import (
+    AnyOf,
+    Constraint,
+    Devices,
+    Equals,
+    HasLabel,
+    IsFalse,
+    IsTrue,
+    MaxInt,
+    MinInt,
+    Not,
+    NotEquals,
+    NotOneOf,
+    OneOf,
+)
 from .versions import VersionBound
 
 # The states of a node in `node.state`. The enumeration is in placement, which this package must not import.
@@ -29,6 +43,7 @@ _ID_DIGITS = 32
 _PART_CHARACTERS = 60
 # Labels with a vendor's long name of a product, of which people type only a part.
 _PRODUCT_KEYS = ("gpu_name", "cpu_model")
+_VERSION_KEYS = ("cuda", "gpu_compute_capability", "gpu.compute")
 
 
 class WarningKind(enum.StrEnum):
@@ -128,6 +143,7 @@ def _label_warnings(term: Constraint, known: _Known) -> Iterator[RequirementWarn
         text = f"{key} is {_type_names(types)} on every node that has it; {mismatch}{_conversion_hint(term, types)}"
         yield RequirementWarning(WarningKind.OTHER_TYPE, key, text)
     yield from _unit_warnings(term, key)
+    yield from _version_warnings(term, key)
     yield from _synonym_values(term)
     if key in _PRODUCT_KEYS:
         yield from _part_of_name(term, key, (record.labels.get(key) for record in known.records))
@@ -229,6 +245,27 @@ def _unit_warnings(term: Constraint, key: str, *, in_device: bool = False) -> It
         yield RequirementWarning(WarningKind.NO_UNIT, key, text)
 
 
+def _version_warnings(term: Constraint, key: str) -> list[RequirementWarning]:
+    """Returns a warning about `cuda>=130`. PyTorch's `cu130` and NVIDIA's `sm_120` have one digit after the point."""
+    match term:
+        case Not():
+            return _version_warnings(term.term, key)
+        case MinInt() | MaxInt():  # the parser has made `<=129` of `<130`, so the text needs the sign
+            sign, numbers = ">=" if isinstance(term, MinInt) else "<=", (term.bound,)
+        case Equals() | NotEquals():
+            sign, numbers = " ", (term.value,)
+        case OneOf() | NotOneOf():
+            sign, numbers = " ", term.values
+        case _:
+            return []
+    head = term.key + sign
+    return [
+        RequirementWarning(WarningKind.NO_UNIT, key, f"{head}{n} means version 1.{n % 100}", f"{head}{n / 10}")
+        for n in numbers
+        if key in _VERSION_KEYS and isinstance(n, int) and n // 100 == 1
+    ]
+
+
 def _node_warnings(term: Constraint, kind: Kind) -> Iterator[RequirementWarning]:
     """Yields warnings about a node fact, such as a wrong type or an unknown state."""
     if mismatch := _type_mismatch(term, {kind}):
@@ -253,6 +290,7 @@ def _device_warnings(term: Devices, known: _Known) -> Iterator[RequirementWarnin
     for inside in all_terms(term.where):
         key, kind = f"{term.kind}.{inside.key}", DEVICE_FIELDS[inside.key].kind
         yield from _unit_warnings(inside, key, in_device=True)
+        yield from _version_warnings(inside, key)
         if inside.key == "model":
             groups = (group for record in known.records for group in record.devices if group.kind == term.kind)
             yield from _part_of_name(inside, key, (group.model for group in groups), in_device=True)

@@ -6,6 +6,7 @@ None is unknown.
 Probes create the groups; records, requirements, placement and the agent read them.
 """
 
+import enum
 import functools
 import re
 from collections import Counter
@@ -27,6 +28,11 @@ MAX_GROUPS = 64
 _MINOR_MB = 4096
 _MINOR_RATIO = 4
 _GIB = 1024
+
+MODEL_VENDORS = ("amd", "apple", "nvidia")
+"""The vendors whose processors have a GPU that engines can use."""
+DISPLAY_ONLY = "gpu_display_only"
+"""The label of a node whose GPU is graphics despite its vendor. Older agents would refuse a new field of a device."""
 
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_]{0,31}")
 
@@ -118,6 +124,31 @@ def group_devices(devices: Iterable[DeviceGroup]) -> tuple[DeviceGroup, ...]:
         counts[attrs.evolve(device, count=1)] += device.count
     groups = (attrs.evolve(identity, count=count) for identity, count in counts.items())
     return tuple(sorted(groups, key=_order))
+
+
+class GpuClass(enum.Enum):
+    """The classes of GPUs. A card and a processor are *real* GPUs."""
+
+    CARD = "a card with its own memory"
+    PROCESSOR = "a processor that runs models in unified memory"
+    GRAPHICS = "graphics for a screen, which are no faster than the CPU"
+
+
+def gpu_class(group: DeviceGroup, labels: Mapping[str, CapValue]) -> GpuClass:
+    """Classifies a GPU of the node with these labels. `cards.with_real_gpu` states the same as a requirement."""
+    if labels.get(DISPLAY_ONLY) or (group.unified and not runs_models(group)):
+        return GpuClass.GRAPHICS
+    return GpuClass.PROCESSOR if group.unified else GpuClass.CARD
+
+
+def runs_models(group: DeviceGroup) -> bool:
+    """Returns True for a GPU that engines can use, however slowly. Of Intel's GPUs, these are only the cards."""
+    is_intel_card = group.vendor == "intel" and not group.unified
+    return group.kind == "gpu" and (group.vendor is None or group.vendor in MODEL_VENDORS or is_intel_card)
+
+
+def is_unsized_card(group: DeviceGroup) -> bool:
+    return group.kind == "gpu" and group.memory_mb is None and not group.unified
 
 
 def minor_cards(groups: Iterable[DeviceGroup]) -> frozenset[DeviceGroup]:

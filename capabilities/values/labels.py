@@ -166,6 +166,7 @@ _TABLE: tuple[tuple[int, str, Kind, str, str], ...] = (
     (280, "gpu_missing_count", INT, "GPUs", "GPUs with a driver that NVML or the KFD does not show"),
     (281, "gpu_driver_slow", BOOL, "", "opening NVML takes a second or more, as without persistence mode"),
     (282, "gpu_cards", STR, "", "count, model and size of each kind of GPU, for people; absent if all are alike"),
+    (283, "gpu_display_only", BOOL, "", "the GPU is AMD graphics that are only meant for a screen; otherwise absent"),
 )
 
 # Instruction sets that all online CPUs have: (code, name after `cpu_feature_`). Without the instruction set, the label

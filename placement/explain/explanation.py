@@ -16,6 +16,7 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.values import CapValue
 from ..experience.cluster_state import NO_STATE, ClusterState
 from ..find import find_suitable_nodes, query_situation, suitable_in_order
+from ..index.preselect import with_real_gpus
 from ..index.view import Ages, View, ages_of
 from ..models.ways import WayKind
 from ..nodes.derive import facts_of
@@ -29,6 +30,7 @@ from ..resources.demand import Demand
 from ..rules.demand_keys import is_overloaded
 from ..rules.filter import Filtered, Reason, filter_candidates, reasons_against
 from ..rules.headroom import headroom
+from ..rules.real_gpus import gets_graphics, takes_graphics_last
 from ..rules.select import Decision
 from ..rules.situation import Situation, typed_value
 from .feasibility import (
@@ -66,6 +68,8 @@ class Eligible:
     """The way in which the node would run the task's model; None without a model."""
     is_overloaded: bool = False
     """True if the node's load leaves too few CPUs idle for the task."""
+    is_last_resort: bool = attrs.field(default=False, repr=False)
+    """True if the task would get integrated graphics here, and prefers the cluster's real GPUs."""
 
 
 @attrs.frozen
@@ -237,6 +241,7 @@ def _eligible(
 ) -> Iterator[Eligible]:
     candidates = view.index.candidates(view.here)
     reserved = candidates.reserved_mb(candidates.reserving)
+    prefers_real = takes_graphics_last(situation) and bool(with_real_gpus(view.index))
     for at, node in enumerate(nodes):
         way = None if situation.sized_load is None else situation.way_on(node)
         yield Eligible(
@@ -246,6 +251,7 @@ def _eligible(
             tier=node.tier(situation.now),
             way=None if way is None else way.kind,
             is_overloaded=is_overloaded(situation, node),
+            is_last_resort=prefers_real and gets_graphics(situation, node),
         )
 
 

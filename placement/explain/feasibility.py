@@ -15,11 +15,11 @@ import attrs
 from ...capabilities.requirement.failing import FailingTerm
 from ...capabilities.requirement.terms import Devices, MaxInt, MinInt
 from ...capabilities.values.phrases import counted
-from ..nodes.facts import NodeFacts, Status, allocatable_if_idle
+from ..nodes.facts import NodeFacts, Status
 from ..nodes.node_record import Tier
 from ..nodes.served import offers_model
 from ..rules.apple_turboquant import REFUSALS
-from ..rules.filter import Reason, ReasonKind, shortage_reasons
+from ..rules.filter import Reason, ReasonKind, exceeds_capacity, shortage_reasons
 from ..rules.running import served_key, way_when_idle
 from ..rules.situation import Situation
 from ..rules.spread import take
@@ -68,7 +68,6 @@ _THE_WORK = frozenset(
         ReasonKind.CLAIM_LIMIT,
     )
 )
-_AMOUNTS = frozenset((ReasonKind.MEMORY_REQUEST, ReasonKind.MIN_FREE_RAM, ReasonKind.EMPIRICAL_PEAK_RAM))
 
 
 def verdict_of(
@@ -113,12 +112,6 @@ def may_return(excluded: Sequence[Excluded], situation: Situation) -> list[NodeF
     return living + [fit.node for fit in would_fit(excluded, situation)]
 
 
-def can_pass(node: NodeFacts, reason: Reason) -> bool:
-    """Returns True if the reason is an amount that the node has when nothing runs on it."""
-    is_amount = reason.shortage is not None or reason.no_room is not None or reason.kind in _AMOUNTS
-    return (is_amount or reason.kind is ReasonKind.CLAIM_LIMIT) and not exceeds_capacity(node, reason)
-
-
 def is_lasting(node: NodeFacts, reason: Reason) -> bool:
     """Returns True if waiting cannot end the reason."""
     return reason.kind in _NEVER or exceeds_capacity(node, reason)
@@ -130,18 +123,6 @@ def lasting_first(excluded: Excluded) -> Excluded:
     if len(reasons) == 1 or node.status != Status.COMPLETE:
         return excluded
     return node, tuple(sorted(reasons, key=lambda reason: not is_lasting(node, reason)))
-
-
-def exceeds_capacity(node: NodeFacts, reason: Reason) -> bool:
-    """Returns True if the task wants more than the node has when nothing runs on it."""
-    if reason.shortage is not None:
-        return reason.shortage.is_lasting
-    if reason.no_room is not None:
-        return reason.no_room.is_lasting
-    if reason.kind not in _AMOUNTS or node.resources is None or not isinstance(reason.wanted, int):
-        return False
-    total = node.resources.ram_total_mb
-    return total > 0 and reason.wanted > allocatable_if_idle(total, 0, node.system_reserve_mb)
 
 
 @attrs.frozen

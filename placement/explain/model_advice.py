@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import attrs
 
+from ...capabilities.values.devices import is_unsized_card, runs_models
 from ..models.defaults import VLLM_FRACTION, default_text, depends_on_node, how_to_set, shorter_contexts
 from ..models.load import Speed
 from ..models.model import Engine, Model, Tuning
@@ -30,10 +31,9 @@ from ..models.ways import Way, WayKind
 from ..nodes.facts import NodeFacts
 from ..request.task import Task
 from ..resources.demand import WHOLE, Demand, gib, units
-from ..rules.filter import reasons_against
+from ..rules.filter import can_pass, reasons_against
 from ..rules.running import Readiness, load_of, readiness, ready_key, way_on, way_when_idle
 from ..rules.select import Decision
-from .feasibility import can_pass
 from .wording import SIZE_ADVICE
 
 # The quantisations to suggest, largest first: those that most models are published in.
@@ -107,6 +107,18 @@ def advice(decision: Decision, granted: ChosenWay | None = None) -> str:
         _shorter_context(task.model, task, node, way, was_awaited=way != decision.situation.way_on(node)),
     )
     return "; ".join(filter(None, parts))
+
+
+def unsized_cards(decision: Decision, way: Way | None) -> str:
+    """Returns a warning if the model runs on the CPU, perhaps only because the size of a card is unknown."""
+    load = decision.situation.sized_load
+    if load is None or not load.may_use_gpus or way is None or way.kind is not WayKind.CPU:
+        return ""
+    for node in decision.examples():
+        groups = () if node.capabilities is None else node.capabilities.devices
+        if any(is_unsized_card(group) and runs_models(group) for group in groups):
+            return f"{node.name} has a card of unknown size, which gets no model; set that node's label gpu_vram_mb"
+    return ""
 
 
 def _for_vllm(model: Model, task: Task, way: Way) -> str:
@@ -229,7 +241,7 @@ def _first_that_fits(forms: Iterable[Model], task: Task, nodes: Sequence[NodeFac
 
 def _quantisations(model: Model) -> Iterator[Model]:
     for name in (_COMMON_OF_VLLM if model.engine is Engine.VLLM else _COMMON) if has_cache(model) else ():
-        if BITS[name] < bits_of(model) and name != model.quantisation:
+        if model.has_count and BITS[name] < bits_of(model) and name != model.quantisation:
             yield attrs.evolve(model, quantisation=name, bits=0, weights_mb=0, parameters=parameters_of(model))
 
 

@@ -17,9 +17,11 @@ from ...capabilities.requirement.model_keys import read_model_key
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.review import RequirementWarning, WarningKind, review
 from ...capabilities.requirement.terms import Constraint, Devices, MinInt
+from ...capabilities.values.devices import GpuClass
 from ...capabilities.values.labels import lookup, nearest
 from ...capabilities.values.phrases import NOT_UNDERSTOOD
 from ..index.view import View
+from ..nodes.node_record import gpu_classes
 from ..request.errors import UnknownNode
 from ..request.options import NO_OPTIONS, Options
 from ..request.task import BACKENDS, Reading
@@ -94,7 +96,7 @@ def _passed_over(read: Reading, model: str) -> Iterator[str]:
 
 
 def hidden_cards(excluded: Iterable[Excluded]) -> Iterator[str]:
-    """Yields a hint for a term on the least of a node's GPUs, if that term excludes a node with a suitable card."""
+    """Yields a hint for a term on the least of a node's GPUs, if that term excludes a node with a suitable GPU."""
     seen: set[Constraint] = set()
     for node, reasons in excluded:
         for term in (failing.constraint for reason in reasons for failing in reason.terms):
@@ -107,6 +109,19 @@ def hidden_cards(excluded: Iterable[Excluded]) -> Iterator[str]:
                 is_gib = field.endswith("_mb") and term.bound % 1024 == 0
                 better = f"gpu[{field}>={term.bound // 1024}GiB]" if is_gib else write_term(one_card)
                 yield f"{term.key} is the least of a node's GPUs, and {node.name} has a better one; write {better}"
+            elif field == "vram_mb" and have is not None and _unified_mb(have) >= term.bound > 0:
+                seen.add(term)
+                yield (
+                    f"{term.key} leaves out unified memory, of which {node.name} has enough; ask with --gpu-memory,"
+                    " or require gpu_memory_mb, which also matches integrated graphics"
+                )
+
+
+def _unified_mb(have: NodeCapabilities) -> int:
+    """Returns the memory of a node's GPU if that is a processor which runs models. Beside a card, it gets no work."""
+    if gpu_classes(have) != {GpuClass.PROCESSOR}:
+        return 0
+    return max(group.memory_mb or 0 for group in have.devices if group.kind == "gpu")
 
 
 def has_mistyped_key(view: View, requirement: PlacementRequirement | None) -> bool:

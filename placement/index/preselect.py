@@ -126,6 +126,10 @@ def against_job(index: Index, mask: int, user: str | None) -> int:
     return 0 if user is None else index.where(mask, ("job", user), lambda record: not record.runs_jobs_of(user))
 
 
+def with_real_gpus(index: Index) -> int:
+    return index.where(index.present, "real_gpus", lambda record: record.has_real_gpu)
+
+
 def with_gpus_taken(index: Index, mask: int, requirement: PlacementRequirement | None) -> int:
     """Returns the nodes of `mask` on which the GPUs that the requirement speaks of are taken or busy."""
     mask &= index.gpus_in_use

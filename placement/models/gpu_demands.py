@@ -67,7 +67,8 @@ def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: b
             yield demand_with(own, own.gpu_milli or WHOLE, each_mb), False
     if own.gpu_count:
         return
-    if is_share:  # for a node on which a share would be of the wrong GPU
+    # For a node on which a share would be of the wrong card. In unified memory, this would claim less than vLLM takes.
+    if is_share and not any(gpu.group.unified for gpu in gpus):
         yield demand_with(own, WHOLE, need.total_mb), False
     if not load.may_split:
         return

@@ -10,13 +10,10 @@ from collections.abc import Iterable
 
 import attrs
 
-from ...capabilities.values.devices import DeviceGroup
+from ...capabilities.values.devices import runs_models
 from ..resources.fit import share_order
 from ..resources.stock import GpuPool, Stock
 
-# Vendors whose GPUs run models. The graphics of an Intel processor or a Raspberry Pi are no faster than its CPU.
-_DISCRETE = frozenset((None, "nvidia", "amd", "intel"))
-UNIFIED_VENDORS = frozenset((None, "apple", "nvidia", "amd"))
 # Step in MiB of the least memory of unequal GPUs. An exact figure would be refused after any change of the measurement.
 _STEP_MB = 256
 # Step in MiB to which foreign use of a GPU is rounded up, so that many nodes have the same state.
@@ -89,10 +86,6 @@ def _coarse(gpu: GpuPool) -> GpuPool:
         graphics_mb=gpu.graphics_mb + -gpu.graphics_mb % _FOREIGN_STEP_MB,
     )
     return rounded if rounded.is_busy == gpu.is_busy else gpu
-
-
-def runs_models(group: DeviceGroup) -> bool:
-    return group.kind == "gpu" and group.vendor in (UNIFIED_VENDORS if group.unified else _DISCRETE)
 
 
 def stepped(mb: int) -> int:

@@ -7,7 +7,9 @@ import functools
 
 import attrs
 
+from ...capabilities.values.devices import runs_models
 from ..resources.demand import Demand
+from ..resources.stock import GpuPool
 from .defaults import depends_on_node, ollama_context
 from .gpu_state import GpuState
 from .model import Engine, Model
@@ -32,7 +34,7 @@ class Load:
     if it has GPUs, they are the only way. `trains`: the work takes its GPUs whole, and cannot run outside them.
     `gpu_part`: the part of each GPU that the engine takes whatever it needs, or 0. Such an engine runs only on GPUs.
     `replicas`: the copies that share the GPUs of `own`. `may_split`: False if such an engine uses only one GPU.
-    `model`: given if its need differs between nodes.
+    `model`: given if its need differs between nodes. `avoids_graphics`: see `Task`.
     """
 
     need: Need | None
@@ -44,6 +46,10 @@ class Load:
     replicas: int = 1
     may_split: bool = True
     model: Model | None = None
+    avoids_graphics: bool = False
+
+    def can_use(self, gpu: GpuPool) -> bool:
+        return runs_models(gpu.group) and not (self.avoids_graphics and gpu.is_graphics)
 
     @property
     def total_mb(self) -> int:

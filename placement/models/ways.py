@@ -20,7 +20,7 @@ from ..resources.fit import Shortage, fit
 from ..resources.stock import Stock
 from .defaults import VLLM_FRACTION, fitted_context, shorter_contexts
 from .gpu_demands import demand_with, gpu_demands
-from .gpu_state import MAX_STATES, GpuState, runs_models, state_of, stepped
+from .gpu_state import MAX_STATES, GpuState, state_of, stepped
 from .load import Load, Speed, with_context
 from .model import Engine, Model
 from .need import USUAL_CONTEXT, Need, own_context
@@ -176,7 +176,7 @@ def _cpu_way(load: Load) -> Way:
 
 
 def _gpu_ways(load: Load, state: GpuState, binding: Binding | None) -> Iterator[Way]:
-    stock = Stock({}, state.usable)
+    stock = Stock({}, tuple(filter(load.can_use, state.usable)))
     if not stock.gpus or not load.may_use_gpus:
         return
     allowed = [gpu for gpu in stock.gpus if binding is None or binding.allows(gpu)]
@@ -227,7 +227,7 @@ def without_loaded(stock: Stock, need: Need, vram_mb: int | None) -> Stock:
 
 def room_mb(load: Load, stock: Stock, binding: Binding | None) -> tuple[int, int]:
     """Returns the MiB on GPUs and in main memory that the work could use together, to say how much is missing."""
-    gpus = [gpu for gpu in stock.gpus if runs_models(gpu.group) and (binding is None or binding.allows(gpu))]
+    gpus = [gpu for gpu in stock.gpus if load.can_use(gpu) and (binding is None or binding.allows(gpu))]
     usable = [
         gpu
         for gpu in gpus

@@ -12,6 +12,7 @@ from typing import Any
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.devices import GpuClass, gpu_class
 from ...capabilities.values.engines import Engines
 from ...capabilities.values.values import CapValue
 from ..resources.stock import busy_from_mb
@@ -213,9 +214,17 @@ class NodeRecord:
 
     @property
     def has_gpus(self) -> bool:
-        """True if the node has a GPU that is worth keeping for GPU work. The graphics of a PC's processor is not."""
+        """True if CPU work should rather go elsewhere. A PC's processor is good for it, whatever its GPU's class."""
         groups = () if self.capabilities is None else self.capabilities.devices
         return any(group.kind == "gpu" and not (group.unified and group.vendor in ("intel", "amd")) for group in groups)
+
+    @property
+    def has_real_gpu(self) -> bool:
+        return bool(gpu_classes(self.capabilities) - {GpuClass.GRAPHICS})
+
+    @property
+    def has_only_graphics(self) -> bool:
+        return gpu_classes(self.capabilities) == {GpuClass.GRAPHICS}
 
     def tier(self, now: float) -> Tier:
         return tier_of(self.state, self.vitals_at, now)
@@ -228,6 +237,10 @@ class NodeRecord:
         if self.vitals is not None and self.vitals.reserved_mb is not None:
             return self.vitals.reserved_mb
         return 0
+
+
+def gpu_classes(have: NodeCapabilities | None) -> set[GpuClass]:
+    return set() if have is None else {gpu_class(group, have.labels) for group in have.devices if group.kind == "gpu"}
 
 
 def tier_of(state: NodeState, vitals_at: float | None, now: float) -> Tier:

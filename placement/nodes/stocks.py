@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...capabilities.values.devices import DeviceGroup
+from ...capabilities.values.devices import DeviceGroup, GpuClass
 from ..resources.binding import binding_of, gpus_implied
 from ..resources.demand import CPUS, MEMORY, WHOLE, Demand
 from ..resources.fit import Shortage, fit, fits, suitable
@@ -18,7 +18,7 @@ from ..resources.stock import Allocation, GpuPool, Pool, Stock, foreign_use
 from ..resources.usage import MAX_GPUS, NO_USAGE, Usage
 from .facts import SYSTEM_RESERVE_MB
 from .inventory import inventory_of
-from .node_record import NodeRecord
+from .node_record import NodeRecord, gpu_classes
 
 _LOST = DeviceGroup(kind="gpu")
 
@@ -109,6 +109,8 @@ def stock_from(have: NodeCapabilities | None, free_mb: int | None, usage: Usage)
         ]
     if inventory.minor_cards:
         gpus = [gpu._replace(is_minor=gpu.group in inventory.minor_cards) for gpu in gpus]
+    if gpu_classes(have) == {GpuClass.GRAPHICS}:
+        gpus = [gpu._replace(is_graphics=True) for gpu in gpus]
     if usage.named_only:
         gpus = [gpu._replace(is_reserved=True) if gpu.number in usage.named_only else gpu for gpu in gpus]
     return Stock(pools, tuple(gpus), usage.holders, beside=usage.beside)

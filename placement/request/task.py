@@ -117,6 +117,8 @@ class Task:
     """The caller. Runs that a user has recorded as their own steer only their placements."""
     reading: Reading | None = attrs.field(default=None, eq=False, repr=False)
     """What the description states. Only the order by need uses it; the other orders keep their released answers."""
+    avoids_graphics: bool | None = attrs.field(default=None, repr=False)
+    """True if the model must not run on integrated graphics. With None, each placement decides that."""
 
     def __setstate__(self, state: dict[str, object]) -> None:
         """A task that an older release has pickled lacks the newer fields."""

@@ -87,7 +87,9 @@ def _claimed_part_with(stock: Stock, more: Mapping[str, int]) -> float:
 
 
 def _misuse(gpu: GpuPool) -> int:
-    """Rates the GPU that the work would get: an idle card is best, then a busy one, then one with unified memory."""
+    """Rates the GPU that the work would get: an idle card is best, then a busy one, unified memory, and graphics."""
+    if gpu.is_graphics:
+        return 3
     return 2 if gpu.group.unified else gpu.is_busy
 
 

@@ -16,7 +16,7 @@ import attrs
 from ...capabilities.record.features import FEATURES, lacks
 from ..experience.failures import FailureRecord
 from ..nodes.derive import as_facts
-from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status
+from ..nodes.facts import DARWIN_PRESSURE, LINUX_PSI, NodeFacts, Resources, Status, allocatable_if_idle
 from ..nodes.node_labels import capabilities_for
 from ..nodes.node_record import NO_NOTE, NodeRecord, NodeState, Schedulable
 from ..nodes.stocks import fit_on
@@ -81,6 +81,7 @@ class ReasonKind(enum.StrEnum):
     CLAIM_LIMIT = "claim_limit"
 
 
+_AMOUNTS = frozenset((ReasonKind.MEMORY_REQUEST, ReasonKind.MIN_FREE_RAM, ReasonKind.EMPIRICAL_PEAK_RAM))
 _SHORT_OF = {
     CPUS: ReasonKind.CPUS,
     MEMORY: ReasonKind.MEMORY_REQUEST,
@@ -160,6 +161,24 @@ def reasons_against(node: NodeFacts, situation: Situation) -> tuple[Reason, ...]
     if not situation.query and (limit := claim_limit(node, task)):
         reasons.append(limit)
     return tuple(reasons)
+
+
+def can_pass(node: NodeFacts, reason: Reason) -> bool:
+    """Returns True if the reason is an amount that the node has when nothing runs on it."""
+    is_amount = reason.shortage is not None or reason.no_room is not None or reason.kind in _AMOUNTS
+    return (is_amount or reason.kind is ReasonKind.CLAIM_LIMIT) and not exceeds_capacity(node, reason)
+
+
+def exceeds_capacity(node: NodeFacts, reason: Reason) -> bool:
+    """Returns True if the task wants more than the node has when nothing runs on it."""
+    if reason.shortage is not None:
+        return reason.shortage.is_lasting
+    if reason.no_room is not None:
+        return reason.no_room.is_lasting
+    if reason.kind not in _AMOUNTS or node.resources is None or not isinstance(reason.wanted, int):
+        return False
+    total = node.resources.ram_total_mb
+    return total > 0 and reason.wanted > allocatable_if_idle(total, 0, node.system_reserve_mb)
 
 
 def claim_limit(node: NodeFacts, task: Task) -> Reason | None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import attrs
 
-from ..models.gpu_state import runs_models
+from ...capabilities.values.devices import runs_models
 from ..models.load import Load
 from ..models.model import Engine, Model
 from ..models.need import need_of, own_context

@@ -21,7 +21,7 @@ from .rank import Ranking
 from .spread import SpreadState, take
 
 # Rank keys in which a node must equal the best one to get a share of the work with `spread`.
-_DECISIVE = ("tier", "prefer", "gpus_free")
+_DECISIVE = ("tier", "prefer", "real_gpu", "gpus_free")
 
 
 def pick_nodes(ranking: Ranking) -> tuple[NodeFacts, ...]:

@@ -19,6 +19,7 @@ from .demand_keys import gets_minor_card
 from .headroom import reserved_by_all
 from .merit import NeedScorer
 from .rank_keys import RankKey, observation_keys, rank_keys
+from .real_gpus import gets_real_gpu
 from .score import Scorer
 from .situation import Situation, as_situation
 
@@ -87,6 +88,14 @@ class Ranking:
         """Returns this order with one more key before all others. No index knows it, so all nodes are compared."""
         ranking = Ranking(self.candidates, self.situation)
         ranking.keys = (RankKey("minor_card", partial(gets_minor_card, self.situation)), *ranking.keys)
+        return ranking
+
+    def with_real_gpus_first(self) -> Ranking:
+        """Does the same for real GPUs. Only the caller's own order of nodes comes before that key."""
+        ranking = Ranking(self.candidates, self.situation)
+        at = max((at for at, key in enumerate(self.keys, 1) if key.name in ("key", "prefer")), default=0)
+        real = RankKey("real_gpu", lambda node: not gets_real_gpu(self.situation, node))
+        ranking.keys = (*self.keys[:at], real, *self.keys[at:])
         return ranking
 
     @cached_property

@@ -146,6 +146,7 @@ def load_of(task: Task) -> Load | None:
             replicas=model.replicas,
             may_split=model.may_split,
             model=model if engine is Engine.OLLAMA or depends_on_node(model) else None,
+            avoids_graphics=bool(task.avoids_graphics),
         )
     if own.gpu_count:
         return Load(need=None, own=own)
@@ -198,7 +199,13 @@ def gpu_state(record: NodeRecord) -> GpuState:
     state: GpuState | None = record.derived.get(GpuState)
     if state is None:
         devices = () if record.capabilities is None else record.capabilities.devices
-        source = devices, record.usage and record.usage.gpus, record.gpus_taken, record.is_basic
+        source = (
+            devices,
+            record.usage and record.usage.gpus,
+            record.gpus_taken,
+            record.is_basic,
+            record.has_only_graphics,
+        )
         if (state := _states.get(source)) is None:
             if len(_states) >= _CACHED:
                 _states.clear()

@@ -23,6 +23,7 @@ from .filter import Filtered, filter_candidates
 from .headroom import headroom, reserved_by_all
 from .pick import pick_nodes
 from .rank import Leaders, Ranking
+from .real_gpus import gets_graphics, gets_real_gpu, is_display_only, sparing_graphics, takes_graphics_last
 from .running import served_key, stored_among
 from .situation import Situation, as_situation
 from .usable_cards import on_usable_cards
@@ -50,6 +51,12 @@ class Decision:
             others = [node for node in eligible if not gets_minor_card(situation, node)]
             self.ranking = self.ranking.with_minor_cards_last()
             self.chosen = pick_nodes(Ranking(others, situation)) or pick_nodes(self.ranking)
+        if any(gets_graphics(situation, node) for node in self.chosen) and (
+            real := [node for node in eligible if gets_real_gpu(situation, node)]
+        ):
+            self.ranking = self.ranking.with_real_gpus_first()
+            on_real = Decision(situation, real, everyone).chosen if takes_graphics_last(situation) else ()
+            self.chosen = on_real or pick_nodes(self.ranking)
         self.fallback: int | None = None
         """Index of the fallback requirement that was used; None for the first requirement."""
         self.first_task: Task = situation.task
@@ -159,6 +166,8 @@ def select_best_node(nodes: Iterable[NodeFacts | NodeRecord], situation: Situati
 
     def evaluate(asked: Situation) -> Decision:
         asked = on_usable_cards(asked, devices, lambda: everyone)
+        if any(map(is_display_only, everyone)):
+            asked = sparing_graphics(asked, everyone)
         return Decision(asked, filter_candidates(everyone, asked).eligible, lambda: everyone)
 
     if situation.policy.rank.is_by_need:

@@ -14,7 +14,7 @@ from ..experience.failures import FailureRecord
 from ..experience.observations import Observation
 from ..explain.explanation import Eligible, Explanation, Total, WhyNot
 from ..explain.feasibility import Item, NearMiss, Relax, WouldFit
-from ..explain.model_advice import ChosenWay, advice, as_run, assumed, chosen_way, need_text
+from ..explain.model_advice import ChosenWay, advice, as_run, assumed, chosen_way, need_text, unsized_cards
 from ..explain.report import Line
 from ..explain.wording import reason_text
 from ..index.view import Ages
@@ -66,6 +66,7 @@ def need_map(decision: Decision, granted: ChosenWay | None = None) -> Plain | No
         "may_use_gpus": load.may_use_gpus,
         "demand": None if way is None else demand_map(way.demand),
         "text": need_text(decision, chosen),
+        **({"warnings": [warning]} if (warning := unsized_cards(decision, way)) else {}),
     }
 
 
@@ -182,6 +183,7 @@ def _eligible(eligible: Eligible) -> Plain:
         "has_gpus": record is not None and record.has_gpus,
         "cpus": 0 if eligible.node.resources is None else eligible.node.resources.cpu_cores,
         "is_overloaded": eligible.is_overloaded,
+        "is_last_resort": eligible.is_last_resort,
         "is_embedded": record is not None and (record.is_embedded or record.is_transient),
         "workers": len(workers),
         "published": dict(Counter(each.user or "" for each in workers + supervisors)),

@@ -49,6 +49,7 @@ def reasons() -> str:
 
 
 RANK_KEY_MEANINGS = {
+    "real_gpu": "gives a real GPU, not [integrated graphics](../behaviour/gpus.md#integrated-graphics); `prefer` wins",
     "minor_card": "would not put work that states no GPU memory on a [minor card](../behaviour/gpus.md#minor-cards)",
     "tier": "is alive with recent vitals; then alive with old vitals; then suspect",
     "prefer": "has more points from the option `prefer`",
@@ -101,7 +102,7 @@ def rank_keys() -> str:
 
     names = _keys(Policy.agent, Mock(spec=NeedScorer))
     names[2:2] = "packing", "spreading", "gpus_free"  # these exclude each other
-    names.insert(0, "minor_card")
+    names[:0] = "real_gpu", "minor_card"
     return table(("key", "the better node"), [(f"`{name}`", RANK_KEY_MEANINGS[name]) for name in names])
 
 

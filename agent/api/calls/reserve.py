@@ -24,7 +24,7 @@ from ....placement.index.view import View
 from ....placement.models.waking import Waking
 from ....placement.nodes.derive import facts_of
 from ....placement.nodes.node_record import NodeRecord, NodeState
-from ....placement.placing import as_meant, with_usable_cards
+from ....placement.placing import as_meant, with_graphics_decided, with_usable_cards
 from ....placement.request.options import MAX_COUNT, Options, Pick
 from ....placement.request.task import Task, user_of
 from ....placement.resources.demand import Demand
@@ -230,7 +230,8 @@ def _own(request: Request, task: Task) -> Task:
 
 
 def _on_usable_cards(request: Request, task: Task, options: Options) -> Task:
-    return with_usable_cards(request.agent.view, task, request.arguments["policy"], options, request.agent.now())
+    view, policy, now = request.agent.view, request.arguments["policy"], request.agent.now()
+    return with_graphics_decided(view, with_usable_cards(view, task, policy, options, now), policy, options, now)
 
 
 def _as_read(request: Request, task: Task) -> Task:

@@ -9,6 +9,7 @@ import attrs
 from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
+from ....placement.placing import with_graphics_decided
 from ...errors import ShoalError
 from ..caller import Caller
 from .owners import Owners, for_each
@@ -22,7 +23,7 @@ async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[
     """Returns the request with which to wait. `settle` lets a restarted agent hear of the nodes with real GPUs."""
     if not request.named_node and may_get_graphics(owners.agent.view, request.task):
         await settle()
-    return _narrowed(request) if await should_ignore_graphics(owners, request) else request
+    return _narrowed(request) if await _should_ignore_graphics(owners, request) else request
 
 
 def _narrowed(request: ReserveRequest) -> ReserveRequest:
@@ -31,8 +32,15 @@ def _narrowed(request: ReserveRequest) -> ReserveRequest:
     return attrs.evolve(request, task=on_real_gpus(request.task), ignores_graphics=True)
 
 
-async def should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
+async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bool:
     """A wait group asks this at each look, because a node may be cordoned, or a worker may take the last real GPU."""
+    task = with_graphics_decided(owners.agent.view, request.task, request.policy, request.options, owners.agent.now())
+    if task != request.task and not request.ignores_graphics:
+        return True
+    return await _should_ignore_graphics(owners, request) != request.ignores_graphics
+
+
+async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
     if request.named_node or not (request.ignores_graphics or may_get_graphics(owners.agent.view, request.task)):
         return False
     copies, strategy = request.copies, request.strategy

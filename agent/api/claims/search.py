@@ -184,8 +184,8 @@ class Search:
                 break
             part, are_too_many = parts[0], len(parts) > TRIES - len(asked)
             is_confirmed = decision.ok and part.node.node_id in self._current.difference(self.owners.in_flight)
-            # Before a minor card is taken, the view may lack the release of a better one.
-            has_doubt = are_too_many or part.may_get_minor
+            # Before a minor card or graphics are taken, the view may lack the release of a better GPU.
+            has_doubt = are_too_many or part.may_get_minor or (part.gets_graphics and not self.request.named_node)
             has_doubt |= decision.ok and self._doubts_view(len(asked), len(decision.ranking.candidates))
             if has_doubt and not is_confirmed and await self._refresh():
                 continue

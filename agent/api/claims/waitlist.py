@@ -26,7 +26,7 @@ from ..shares import Shares
 from .node_line import RENEW_SECONDS, Pace
 from .owners import WITHDRAW_SECONDS, Owners, for_each
 from .prospect import Prospect
-from .real_gpus import should_ignore_graphics
+from .real_gpus import is_stale_about_graphics
 from .request import Outcome, ReserveRequest
 from .search import REFRESHED, Search
 from .signals import Signals
@@ -331,8 +331,7 @@ class _WaitGroupTask:
             candidates = await Search(self._owners, request).decide(where, attrs.evolve(request.options, seed=seed))
             self.wait_group.look(candidates, trio.current_time())
             self._hint = await Search(self._owners, request).time_limit_hint()
-            ignores_graphics = await should_ignore_graphics(self._owners, request)
-            if request.names_other_node(self._agent.view) or ignores_graphics != request.ignores_graphics:
+            if await is_stale_about_graphics(self._owners, request) or request.names_other_node(self._agent.view):
                 self._stop_all(Outcome(is_outdated=True))
             elif not candidates and not await self._waitlist.can_wait(request):
                 self._stop_all(Outcome())

@@ -106,6 +106,8 @@ def place(options: argparse.Namespace) -> int:
     answer = _ask(options, "place", args)
     # If no node fits, the explanation contains the warnings.
     output.warn_of(answer if answer["ok"] else {}, isolated=answer["view"]["isolated"])
+    if need := answer.get("need"):
+        output.warn(*need.get("warnings", ()))
     structured = options.output in output.FOR_PROGRAMS
     if is_packed and structured and "demand" in answer["task"]:  # programs read the amount under its released name
         answer["task"]["memory_request_mb"] = answer["task"]["demand"]["memory"]

@@ -116,7 +116,7 @@ def job_notes(answer: Mapping[str, Any]) -> list[str]:
     has_no_gpu = bool(claims) and not any(claim["gpus"] for claim in claims)
     is_slow = need is not None and need["way"] in SLOW_WAYS
     if need is not None and is_slow:
-        notes.append(f"the model {need['text']}")
+        notes += f"the model {need['text']}", *need.get("warnings", ())
     elif need is not None and need.get("advice"):
         notes.append(need["advice"])
     if served is not None and served["loaded"]:

@@ -13,7 +13,7 @@ import attrs
 
 from ....capabilities import gpu_check
 from ....capabilities.record.record import MAX_RECORD_BYTES, NodeCapabilities
-from ....capabilities.values.devices import DeviceGroup
+from ....capabilities.values.devices import DeviceGroup, is_unsized_card, minor_cards
 from ....capabilities.values.labels import lookup
 from ....capabilities.values.values import CapValue, same
 from ....placement.nodes.inventory import changes_capacity
@@ -97,13 +97,16 @@ class Layers:
         record = record.with_labels(added)
         if not self.detect.enabled:
             return attrs.evolve(record, devices=simulated_gpus(record.labels))
-        return attrs.evolve(record, devices=tuple(map(self._sized, record.devices))) if _SIZE in added else record
+        if _SIZE not in added or (sized := tuple(map(self._sized, record.devices))) == record.devices:
+            return record
+        cards = {group for group in sized if group.kind == "gpu" and not group.unified} - minor_cards(sized)
+        least_mb = min(card.memory_mb or 0 for card in cards)
+        return attrs.evolve(record, labels={"gpu_memory_mb": least_mb, **record.labels}, devices=sized)
 
     def _sized(self, group: DeviceGroup) -> DeviceGroup:
         """Gives a card whose driver does not tell its memory, such as Intel's xe, the size from the label."""
         size = self.operator_labels.get(_SIZE)
-        is_unknown = group.kind == "gpu" and group.memory_mb is None and not group.unified
-        return attrs.evolve(group, vram_mb=size) if is_unknown and type(size) is int and size > 0 else group
+        return attrs.evolve(group, vram_mb=size) if is_unsized_card(group) and type(size) is int and size > 0 else group
 
     @property
     def operator_labels(self) -> dict[str, CapValue]:

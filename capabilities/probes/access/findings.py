@@ -111,6 +111,7 @@ class DetectedGpu:
     condition: Condition = attrs.field(factory=Condition)
     links: tuple[tuple[str, int], ...] | None = None
     """The identities of other cards, each with a score of the link to it (see `gpu/nvml_links`)."""
+    is_display_only: bool = False
 
     @property
     def card(self) -> str:

@@ -35,6 +35,8 @@ APU_VERSIONS = frozenset({
 # A GPU with at most this many MiB is taken for an APU. Firmware reserves this much for an APU by default, and every
 # supported discrete card has more.
 CARVE_OUT_MB = 1024
+# APUs with only two compute units: Raphael, Granite Ridge and Mendocino.
+DISPLAY_DEVICES = frozenset({0x164E, 0x13C0, 0x1506})
 # APUs whose CPU and GPU share one memory pool. The driver reports parts of the pool as both GPU and main memory.
 ONE_MEMORY = frozenset({0x74A0})
 # Values of `current_compute_partition` for a divided card. A container may see only one of the partitions.
@@ -188,6 +190,7 @@ def _gpus(probe: ProbeRun, device: PciDevice, nodes: Sequence[KfdNode]) -> list[
     total = _mebibytes(probe, f"{device.path}/mem_info_vram_total")
     name = readable(product_name(probe, device))
     gpu = DetectedGpu(vendor="amd", name=name, numa=device.numa, source=device.path, address=device.address, number=-1)
+    gpu = attrs.evolve(gpu, is_display_only=device.device in DISPLAY_DEVICES)
     is_divided = len(nodes) > 1 or probe.attribute(f"{device.path}/current_compute_partition") in DIVIDED
     parts = [_as_node(gpu, node, nodes if is_divided else ()) for node in nodes] or [gpu]
     if _is_apu(device, nodes, total):
@@ -217,7 +220,7 @@ def _shared_mb(probe: ProbeRun, device: int | None, carved: int | None, borrowed
     machine = machine_memory_mb(probe)
     if device in ONE_MEMORY:
         return machine or carved
-    reachable = borrowed or machine
+    reachable = min(filter(None, (borrowed, machine)), default=None)  # the driver accepts a limit above the memory
     return reachable + (carved or 0) if reachable is not None else None
 
 
@@ -231,6 +234,7 @@ def _by_node(probe: ProbeRun, node: KfdNode, nodes: Sequence[KfdNode]) -> Detect
     """Builds a `DetectedGpu` from a KFD node alone, for machines where no AMD card is visible on the PCI bus."""
     partitions = [other for other in nodes if other.address[:-1] == node.address[:-1]]
     card = DetectedGpu(vendor="amd", source=NODES, address=f"{node.address[:-1]}0")
+    card = attrs.evolve(card, is_display_only=node.device in DISPLAY_DEVICES)
     gpu = _as_node(card, node, partitions if len(partitions) > 1 else ())
     if node.is_apu or node.device in APU_DEVICES:
         return gpu.on_chip(_shared_mb(probe, node.device, node.memory_mb, None))

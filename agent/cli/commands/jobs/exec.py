@@ -17,7 +17,7 @@ from ....jobs.agent_client import JobClient
 from ....jobs.attached.local import STANDARD
 from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
-from ....jobs.gpu_programs import checked_for_gpus
+from ....jobs.gpu_programs import checked_for_gpus, requirement_hints
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
 from ....jobs.specify import job_spec, may_run_unread, unread_directives, unreplaced_port
@@ -71,7 +71,7 @@ def _exec(options: argparse.Namespace) -> int:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     wanted = options_of(options)
     spec, of_gpus = checked_for_gpus(agent, wanted, job_spec(agent, wanted))
-    output.warn(*of_gpus, *unread_directives(spec), *unreplaced_port(spec))
+    output.warn(*of_gpus, *requirement_hints(spec.request), *unread_directives(spec), *unreplaced_port(spec))
     try:
         run = _started(agent, spec, options)
     except NotReserved as refusal:

@@ -11,6 +11,7 @@ from ....client.claim import NotReserved
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.compose import compose, script_in
+from ....jobs.gpu_programs import requirement_hints
 from ....jobs.queue.batch import LINES_BYTES
 from ....jobs.queue.client import JobQueues
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in
@@ -64,7 +65,7 @@ def _submit(options: argparse.Namespace) -> int:
     lines_from = "standard input" if options.each_line == "-" else f"{options.each_line}"
     submission = compose(agent, wanted, lines_from, in_place=False)
     batch, tasks = submission.batch, submission.tasks
-    output.warn(*submission.warnings)
+    output.warn(*submission.warnings, *requirement_hints(batch.spec.request))
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):

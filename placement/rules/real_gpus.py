@@ -1,0 +1,73 @@
+"""Keeps GPU work on real GPUs, and off integrated graphics (see `GpuClass`).
+
+Work that claims a GPU takes graphics last. A model of known size has the CPU to fall back on, so it uses graphics only
+if no real GPU could ever run it. Used by `select`, `placing`, `claiming` and explanations; `graphics` has the rule for
+requests that wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import attrs
+
+from ...capabilities.requirement.cards import has_gpu_requirement
+from ...capabilities.requirement.patterns import Glob
+from ...capabilities.requirement.requirement import all_terms
+from ...capabilities.requirement.terms import Equals, OneOf
+from ...capabilities.values.devices import DISPLAY_ONLY
+from ..models.load import Speed
+from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
+from ..request.task import Task
+from .filter import can_pass, reasons_against
+from .running import way_when_idle
+from .situation import Situation
+
+
+def is_plain(task: Task) -> bool:
+    """Returns True if the task neither names nodes nor has a GPU requirement."""
+    if task.requirement is None:
+        return True
+    naming = (term for term in all_terms(task.requirement.constraints) if isinstance(term, Equals | OneOf | Glob))
+    return not (any(term.key in ("node.id", "node.name") for term in naming) or has_gpu_requirement(task.requirement))
+
+
+def gets_graphics(situation: Situation, node: NodeFacts) -> bool:
+    return node.record is not None and node.record.has_only_graphics and _gets_gpu(situation, node)
+
+
+def gets_real_gpu(situation: Situation, node: NodeFacts) -> bool:
+    return node.record is not None and node.record.has_real_gpu and _gets_gpu(situation, node)
+
+
+def _gets_gpu(situation: Situation, eligible: NodeFacts) -> bool:
+    if situation.task.demand and situation.task.demand.gpu_count:
+        return True
+    way = situation.way_on(eligible)
+    return way is not None and way.kind.speed is Speed.GPU
+
+
+def takes_graphics_last(situation: Situation) -> bool:
+    """Returns True if a real GPU also outranks the spread and random picks. A caller's own order of nodes wins."""
+    return is_plain(situation.task) and not (situation.options.prefer or situation.options.key)
+
+
+def is_display_only(node: NodeRecord | NodeFacts) -> bool:
+    """Returns True for the only graphics that can run a model. Without such a node, `sparing_graphics` is needless."""
+    return node.capabilities is not None and bool(node.capabilities.get(DISPLAY_ONLY))
+
+
+def sparing_graphics(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
+    """Returns the situation with `Task.avoids_graphics` decided, by those of the nodes that take work now."""
+    task, load = situation.task, situation.sized_load
+    if load is None or task.avoids_graphics is not None or not is_plain(task):
+        return situation
+    on_gpus = attrs.evolve(situation, task=attrs.evolve(task, least_speed=Speed.OFFLOAD, waking=None))
+    load = attrs.evolve(load, least_speed=Speed.OFFLOAD)
+    could_run = any(
+        all(can_pass(node, reason) for reason in reasons_against(node, on_gpus))
+        for node in nodes
+        if node.record is not None and node.record.has_real_gpu and way_when_idle(node, on_gpus.task, load)
+    )
+    return attrs.evolve(situation, task=attrs.evolve(task, avoids_graphics=could_run))
