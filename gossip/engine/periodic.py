@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import heapq
+
 from ..membership import transients
 from ..state.core import Core
 from ..state.entry import NEVER, Entry
@@ -17,6 +19,9 @@ _REAP_PAUSE = 60.0  # seconds between two removals of old tombstones
 # Share of the pings to lost nodes that goes to nodes lost for more than a day. Where machines come and go, most lost
 # nodes never return. They must not delay the search for a part of the cluster that was cut off today.
 _LONG_GONE_SHARE = 0.25
+# Share of the other pings that goes to the latest deaths, which are most likely the other side of a partition. The rest
+# goes to any of the day's deaths, because more nodes may have died since the partition began.
+_LATEST_SHARE = 0.5
 
 
 class Periodic:
@@ -73,12 +78,16 @@ class Periodic:
             self._parts.joiner.ping_lost_seed()
 
     def _lost(self) -> tuple[list[Entry], int]:
-        """Returns the dead nodes to look for (either the recent or the reaped ones), and the number of lost seeds."""
+        """Returns the dead nodes to look for (the reaped, latest or recent ones), and the number of lost seeds."""
         core = self._core
-        entries = [entry for entry in core.table.entries(core.table.gone) if entry.shown is State.DEAD]
+        gone = sorted(core.table.gone)  # the order of a set would make a simulation unrepeatable
+        entries = [entry for entry in core.table.entries(gone) if entry.shown is State.DEAD]
         dead = [entry for entry in entries if not entry.reaped]
         long_gone = [entry for entry in entries if entry.reaped]
         seeds = self._parts.joiner.count_lost() if self._parts.joiner.joined else 0
         if long_gone and (not (dead or seeds) or core.rng.random() < _LONG_GONE_SHARE):
             return long_gone, 0
+        # In one retry interval, the members together can ping as many nodes as there are members.
+        if len(dead) > core.table.size and core.rng.random() < _LATEST_SHARE:
+            return heapq.nlargest(core.table.size, dead, key=lambda entry: entry.ended_at), seeds
         return dead, seeds

@@ -31,6 +31,8 @@ _AT_ONCE = 3  # seeds asked in parallel
 # Limit of remembered addresses asked in one attempt. They may all be dead, and each can take `_ASK_SECONDS`.
 _MAX_REMEMBERED = 3
 _ASK_SECONDS = 5.0
+# Limit of retries for a later page that times out. An overloaded seed is still faster than the syncs that replace it.
+_PAGE_RETRIES = 2
 _BUSY_PAUSE = (0.05, 0.15)
 _REDIRECT = -1  # timer number for `_BUSY_PAUSE`, the wait after a busy seed's reply
 # Failed attempts between two log events: about one event a minute with the lan profile. The first failure is not
@@ -51,6 +53,7 @@ class _SeedRequest(NamedTuple):
     cursor: int = 0
     is_loading: bool = False
     """True for the later pages of the first sync."""
+    retries: int = 0
 
 
 class Joiner:
@@ -237,6 +240,8 @@ class Joiner:
         reply = self._core.decode_reply(outcome)
         if isinstance(reply, Synced):
             self._merge_reply(reply, request, now)
+        elif request.is_loading and isinstance(outcome, TimedOut) and request.retries < _PAGE_RETRIES:
+            self._ask(request._replace(retries=request.retries + 1))
         elif request.is_loading:
             self._core.is_loading = False  # the next attempt compares tables, and pulls the sections
         elif isinstance(reply, SyncRefusal):
@@ -269,7 +274,7 @@ class Joiner:
             self._merging -= 1
             core.record_answer(reply.sender.node_id, request.address)
             if has_more:
-                self._ask(request._replace(cursor=cursor))
+                self._ask(request._replace(cursor=cursor, retries=0))
                 return
             self._complete(later)
             if request.is_loading:

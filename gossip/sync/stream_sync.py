@@ -4,14 +4,15 @@ A sync starts when the hashes differ and
     (a) both tables have not changed for twice the time that gossip needs to spread ("quiet"), or
     (b) the bucket in the packet differs and is quiet on both nodes, or
     (c) one of the tables gained a member in the last 10 s (many nodes start), at most once a second, or
-    (d) all hashes have differed for a whole sync interval.
+    (d) all hashes have differed for as long as a table needs to become quiet. In a very busy cluster they never agree,
+        so this wait has an exponential backoff, up to the sync interval. Each equal hash halves the backoff.
 
 It exchanges all bucket hashes, then the rows of the buckets that differ, then the sections that one node lacks. This
 takes one Sync, and if needed one Push and one Pull. Equal tables cost nothing. `sync_server` answers the requests.
 Where TCP is blocked, see `datagram_sync`.
 
 Tables always differ while news spreads by gossip, which is cheaper than a sync. So rules (a) and (b) wait until they
-are quiet.
+are quiet. Rule (d) repairs a table that other changes keep from becoming quiet.
 
 Gossip sends news a limited number of times, so it can miss a node. Anti-entropy repairs this.
 The alternatives were:
@@ -75,6 +76,8 @@ class StreamSync:
         self._cursor = 0
         self._young_at = NEVER
         self._differs_since: float | None = None
+        self._backoff = 0.0
+        """Seconds that rule (d) waits, if that is longer than its minimum."""
         self._no_news_at: dict[bytes, float] = {}
 
     def compare(self, message: Ping | Ack, now: float) -> None:
@@ -82,6 +85,8 @@ class StreamSync:
         table, sender, flags, summary = self._core.table, message.sender, message.flags, message.summary
         if summary.table_hash == table.hash:
             self._differs_since = None
+            self._backoff /= 2
+            self._no_news_at.pop(sender.node_id, None)  # the next difference is a new one, which a sync may repair
             return
         if self._differs_since is None:
             self._differs_since = now
@@ -91,6 +96,10 @@ class StreamSync:
         quiet = self._core.quiet_seconds()
         bucket = summary.bucket
         young = flags & Flag.YOUNG or self._core.is_young(now)
+        wait = min(max(quiet, self._backoff), interval)
+        is_overdue = now - self._differs_since >= wait
+        if is_overdue:
+            self._backoff = min(2 * wait, interval)
         if (
             (flags & Flag.QUIET_TABLE and now - table.changed_at >= quiet)
             or (
@@ -99,9 +108,9 @@ class StreamSync:
                 and now - table.bucket_changed_at[bucket] >= quiet
             )
             or (young and now - self._young_at >= _YOUNG_PAUSE)
-            or now - self._differs_since >= interval
+            or is_overdue
         ):
-            self._young_at = now
+            self._young_at = self._differs_since = now
             self.schedule(sender.node_id, self._core.rng.random() * self._core.settings.gossip_tick)
 
     def schedule(self, partner: bytes, after: float) -> None:
@@ -186,7 +195,7 @@ class StreamSync:
             self._complete(partner, now, has_news=ended.has_news)
 
     def _complete(self, partner: bytes, now: float, *, has_news: bool) -> None:
-        """Ends a complete sync. After one without news, `compare` skips this partner for a sync interval."""
+        """Ends a complete sync. After one without news, `compare` skips this partner for up to a sync interval."""
         self._partner = None
         if not has_news:
             self._no_news_at[partner] = now

@@ -1,7 +1,7 @@
 """The first sync of a table that needs several pages, and the tombstone of a node that no table has."""
 
 import pytest
-from shoal.gossip import Ask, ConnectionRefused, State, Wake
+from shoal.gossip import Ask, ConnectionRefused, State, TimedOut, Wake
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
@@ -113,6 +113,20 @@ def test_a_join_whose_seed_ends_after_the_first_page_is_tried_again(kit):
     carried.waiting = [effect for effect in carried.waiting if effect is not ask] + joiner.resolved([seed.address], NOW)
     carried.run()
     assert (with_both_sections(joiner), joiner.joined) == (len(MEMBERS), True)
+
+
+@pytest.mark.parametrize("timeouts", [1, 2, 3])
+def test_a_page_that_times_out_is_retried_twice(kit, timeouts):
+    seed, joiner = seed_of(kit, 1), kit.node(2)
+    carried = Wire(kit, joiner, seed)
+    while not carried.requests:
+        carried.step()
+    for _ in range(timeouts):
+        (ask,) = [effect for effect in carried.waiting if isinstance(effect, Ask)]
+        carried.waiting = joiner.answered(ask.token, TimedOut(), NOW)
+    carried.run()
+    assert (with_both_sections(joiner) == len(MEMBERS)) == joiner.joined == (timeouts <= 2)
+    assert (carried.count(Pull), joiner._core.is_loading) == (0, False)
 
 
 def test_a_node_that_was_off_during_a_forget_hears_of_it_when_it_joins(kit):

@@ -177,15 +177,36 @@ def test_a_young_table_is_compared_at_once_but_at_most_once_a_second(kit, pair, 
     assert starts(20.5) == 0
 
 
-def test_a_difference_that_stays_for_a_sync_interval_is_exchanged_at_last(kit, pair, told):
+def sync_timers(effects):
+    return [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
+
+
+def test_a_table_that_is_never_quiet_syncs_with_a_backoff_that_equal_hashes_undo(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
-    started = []
-    for step in range(40):
-        now = 20.0 + step
-        told(seed, kit.row(40, Rank.DEAD, incarnation=step), sender=2, now=now)  # so that the table never gets quiet
-        effects = seed.receive(ping_from(kit, joiner, now), kit.address(2), now)
-        started += [now for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
-    assert started[0] == 50.0
+
+    def starts_sync(now):
+        told(seed, kit.row(40, Rank.DEAD, incarnation=now), sender=2, now=now)
+        timers = sync_timers(seed.receive(ping_from(kit, joiner, now), kit.address(2), now))
+        for timer in timers:
+            seed.answered(timer.token, b"no reply", now)
+        return bool(timers)
+
+    assert list(filter(starts_sync, range(20, 140))) == [21, 23, 27, 34, 47, 73, 103, 133]
+    told(joiner, kit.row(40, Rank.DEAD, incarnation=139), sender=1, now=140)
+    for now in range(140, 146):
+        seed.receive(ping_from(kit, joiner, now), kit.address(2), now)
+    assert list(filter(starts_sync, range(160, 164))) == [161, 163]
+
+
+def test_a_sync_that_taught_nothing_delays_no_repair_once_the_hashes_have_agreed(kit, pair, told):
+    seed, joiner, _ = joined(kit, pair)
+    told(joiner, kit.row(30), sender=30, now=2.0)
+    effects = seed.receive(ping_from(kit, joiner, 60.0), kit.address(2), 60.0)
+    told(seed, kit.row(30), sender=30, now=60.05)
+    syncs_with(pair, seed, joiner, effects, 60.1)
+    seed.receive(ping_from(kit, joiner, 61.0), kit.address(2), 61.0)
+    told(joiner, kit.row(31, Rank.LEFT), sender=1, now=62.0)
+    assert sync_timers(seed.receive(ping_from(kit, joiner, 80.0), kit.address(2), 80.0))
 
 
 def test_a_sync_that_taught_nothing_is_not_repeated_for_an_interval(kit, pair, told):
