@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from shoal.gossip import Ask, SectionKind, Send, Wake
+from shoal.gossip import Ask, Rank, SectionKind, Send, Wake
 from shoal.gossip.dissemination.deltas import delta_of, patched
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.errors import WireError
@@ -91,6 +91,55 @@ def test_a_relay_divides_its_arc_once(kit, batch, hear, end, arcs):
     sent = [(to, message.items.arc) for message, to in kit.opened(hear(4, *parts))]
     assert sent == [(kit.address(first), last and kit.id(last)) for first, last in arcs]
     assert hear(4, *parts) == []
+
+
+def test_an_arc_of_one_member_gets_the_batch(kit, batch, hear):
+    ((message, to),) = kit.opened(hear(4, batch(1), items.pack_item(items.ARC, kit.id(7))))
+    assert (message.items.batch.number, to) == (1, kit.address(6))
+
+
+def test_a_suspect_is_no_relay(kit, node, batch, hear, told):
+    told(node, kit.row(6, Rank.SUSPECT, accusers=(2,)), sender=2)
+    sent = kit.opened(hear(4, batch(1), items.pack_item(items.ARC, kit.id(9))))
+    assert [to for _, to in sent] == [kit.address(7), kit.address(8)]
+
+
+def collected(kit, hear, owner, size, now):
+    """Offers a delta to the node. Returns the timers that the node sets."""
+    delta = delta_of(kit.id(owner), RUNTIMES, None, kit.section(ROWS[:size]))
+    effects = hear(owner, items.pack_item(items.OFFER, items.pack_delta(delta)), now=now)
+    return [effect for effect in effects if isinstance(effect, Wake)]
+
+
+def test_a_suspect_is_no_root_of_a_tree(kit, node, hear, told):
+    for number in (1, 3, 4, 6, 7, 8, 9):
+        told(node, kit.row(number, Rank.SUSPECT, accusers=(2,)), sender=2)
+    for now in (1.0, 1.5, 2.0):
+        (timer,) = collected(kit, hear, 2, 10, now)
+        assert [to for _, to in kit.opened(node.wake(timer.token, now))] == [kit.address(2)]
+
+
+def test_only_a_full_batch_goes_out_before_the_next_tick(kit, node, hear):
+    (timer,) = collected(kit, hear, 2, 10, 1.0)
+    node.wake(timer.token, 1.0)
+    timers = [*collected(kit, hear, 3, 600, 1.0), *collected(kit, hear, 4, 600, 1.0)]
+    assert [timer.after for timer in timers] == pytest.approx([0.2, 0.08])
+
+
+@pytest.mark.parametrize(("now", "offers"), [(1.49, 0), (1.4995, 1)])
+def test_an_offer_is_retried_although_its_timer_comes_a_moment_early(kit, node, now, offers):
+    node._parts.updates._offers.offer(delta_of(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0)
+    (timer,) = (effect for effect in node._core.take_effects() if isinstance(effect, Wake))
+    assert len(kit.opened(node.wake(timer.token, now))) == offers
+
+
+@pytest.mark.parametrize(("waited", "offers"), [(0.25, 1), (0.35, 0)])
+def test_an_offer_gets_more_time_only_behind_a_long_queue(kit, node, hear, waited, offers):
+    node._parts.updates._offers.offer(delta_of(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0)
+    (timer,) = (effect for effect in node._core.take_effects() if isinstance(effect, Wake))
+    other = delta_of(kit.id(2), RUNTIMES, None, kit.section(b"web"))
+    hear(4, items.pack_batch(DeltaBatch(1, ORIGIN, (other,), waited)), now=1.4)
+    assert len(kit.opened(node.wake(timer.token, 1.5))) == offers
 
 
 def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, hear):

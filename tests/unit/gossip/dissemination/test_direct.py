@@ -72,6 +72,14 @@ def test_an_owner_joins_the_batch_of_the_update_that_it_has_just_heard(kit, amon
     assert len(sent(kit, node.wake(DUE, 1.2))) == 2
 
 
+@pytest.mark.parametrize(("heard_at", "wait"), [(1.17, []), (1.19, [0.14]), (1.21, [0.16])])
+def test_an_update_just_before_the_end_of_a_tick_begins_the_next_tick(kit, among, heard_at, wait):
+    node = among(2)
+    for sender, now in ((2, 1.0), (3, heard_at)):
+        node.receive(kit.gossip(sender, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(sender), now)
+    assert waits(node.publish_directly(CLAIMS, b"mine", 1.25)) == pytest.approx(wait)
+
+
 def test_a_change_of_workers_waits_for_no_batch_and_takes_the_claims_along(kit, among):
     node = among(1)
     node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
