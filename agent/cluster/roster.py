@@ -4,7 +4,7 @@ When gossip reports a change, the roster rebuilds that node's `NodeRecord`, repl
 in one turn of trio's thread. So readers in any thread see a complete view, old or new.
 
 Vitals, claims and runtimes arrive many times a second. Unless somebody watches them, they are decoded lazily: the next
-reader of `view` merges the latest ones.
+reader of `view` merges the latest ones. If too many wait for a reader, the oldest are merged without one.
 
 `events` feeds it, and the API reads it through `daemon/handle`.
 """
@@ -42,6 +42,8 @@ LARGE = 250
 _NO_HISTORIES: MappingProxyType[str, History] = MappingProxyType({})
 # Limit of remembered name conflicts. A member that keeps changing its name could otherwise fill the memory.
 _MAX_REPORTED = 1024
+# Limit of members whose changes wait for a reader. The reader merges them all at once, and gossip stalls meanwhile.
+_MAX_PENDING = 128
 
 
 class Roster:
@@ -137,6 +139,8 @@ class Roster:
                 self._pending[node_id] = member
                 if change.section == SectionKind.RUNTIMES:
                     self._pending_runtimes[node_id] = member
+                if len(self._pending) > _MAX_PENDING:
+                    self._apply_pending(next(iter(self._pending)))
             self.subscriptions.skip(_event_name(change))
         else:
             self._rebuild(change, member)
@@ -210,6 +214,8 @@ class Roster:
         """Notes the claims section that came with a node's answer. Its caller need not wait for the decoding."""
         with self._lock:
             self._heard.setdefault(node.node_id, []).append((node, section))
+            if len(self._heard) > _MAX_PENDING:
+                self._apply_pending(next(iter(self._heard)))
 
     def usage_heard(self, node: NodeRecord, usage: Usage) -> None:
         """Puts a usage into the view ahead of gossip, if it is newer. Watchers get the event when gossip brings it."""

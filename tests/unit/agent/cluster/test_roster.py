@@ -706,6 +706,23 @@ def test_claims_that_nobody_watches_are_decoded_once_when_the_view_is_read(table
     assert table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=6)), version=6).usage.serial == 9
 
 
+@pytest.mark.parametrize("by_gossip", [True, False])
+def test_a_reader_merges_only_a_bounded_backlog_and_sees_every_change(table, monkeypatch, by_gossip):
+    monkeypatch.setattr("shoal.agent.cluster.roster._MAX_PENDING", 4)
+    records = [table.show(node_id=bytes([number]) * 16) for number in range(2, 22)]
+    for record in records:
+        node_id, payload = bytes.fromhex(record.node_id), encode_usage(Usage(serial=5))
+        if by_gossip:
+            changed = member(node_id, sections={SectionKind.CLAIMS: Section(7, 1, b"digest", payload)})
+            table.roster.changed(Changed(node_id, ChangeKind.SECTION, SectionKind.CLAIMS), changed)
+        else:
+            table.roster.section_heard(record, payload)
+    decoded, decode = [], DECODERS[SectionKind.CLAIMS]
+    monkeypatch.setitem(DECODERS, SectionKind.CLAIMS, lambda payload: decoded.append(payload) or decode(payload))
+    assert [record.usage.serial for record in table.roster.view] == [5] * 20
+    assert len(decoded) == 4
+
+
 def test_a_claims_section_that_its_owner_has_emptied_leaves_the_view(table):
     table.show()
     assert table.publish(SectionKind.CLAIMS, encode_usage(Usage(serial=1 << 30, claims=3))).usage.claims == 3
