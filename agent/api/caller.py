@@ -58,6 +58,8 @@ class Caller:
     """The name of a user of another node, as its agent says."""
     is_placed: bool = False
     """True if this agent's placement has chosen the node of a claim, and not the user."""
+    skips_suspect: bool = False
+    """True if another node could grant the claim, so that the call gives up when gossip suspects its node."""
 
     @property
     def name(self) -> str:

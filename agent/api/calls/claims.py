@@ -50,7 +50,7 @@ from ..claim_arguments import (
 )
 from ..claims.coordinator import CALL_SECONDS
 from ..claims.own_stops import WantedCapacity
-from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, insist
+from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, Suspected, insist
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
 from ..registry import Answer, Reach, Request, command
@@ -226,13 +226,19 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
             about = {"claim_id": claim_id, "attempt": caller.attempt}
             await request.agent.ask_node(node, "release", about, request.caller)
 
+    owners = request.api.coordinator.owners
     try:
-        return completed(request.agent, await attrs.evolve(request, caller=caller, given=given).forward(node, "claim"))
+        with owners.until_suspected(node.node_id) if caller.skips_suspect else contextlib.nullcontext():
+            answer = await attrs.evolve(request, caller=caller, given=given).forward(node, "claim")
+        return completed(request.agent, answer)
+    except Suspected:
+        owners.later(lambda: insist(withdraw))
+        raise
     except (trio.Cancelled, TryAgain, BadFrame, Internal):
         with trio.move_on_after(WITHDRAW_SECONDS, shield=True) as patience, contextlib.suppress(ShoalError):
             await withdraw()
         if patience.cancelled_caught:
-            request.api.coordinator.owners.later(lambda: insist(withdraw))
+            owners.later(lambda: insist(withdraw))
         raise
 
 

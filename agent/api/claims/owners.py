@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
@@ -16,7 +16,7 @@ import trio
 from ....capabilities.requirement.model_keys import with_plain_keys
 from ....capabilities.values.errors import ValueRefused
 from ....placement.claiming import Part
-from ....placement.nodes.node_record import NodeRecord
+from ....placement.nodes.node_record import NodeRecord, NodeState
 from ....placement.resources.demand import Demand
 from ....placement.rules.demand_keys import amounts_taken
 from ....placement.wire.demands import demand_map
@@ -35,6 +35,8 @@ from .request import ReserveRequest
 # A grant takes one write to disk.
 NODE_SECONDS = 3.0
 _NO_ANSWER = f"no answer within {NODE_SECONDS:.0f} s"
+# Seconds between two checks whether gossip suspects a node that has not answered. A healthy node answers sooner.
+_SUSPICION_POLL_SECONDS = 0.2
 # Limit in seconds for which a request that any node could serve waits for one that is behind with renewals.
 _CATCH_UP_SECONDS = 1.0
 # Limit in seconds to give a claim or a ticket back. The caller waits for it even if it has cancelled.
@@ -55,6 +57,10 @@ Later = Callable[[Callable[[], Awaitable[object]]], None]
 """Runs a function in the background, at most until this agent stops."""
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
+
+
+class Suspected(TryAgain):
+    """A call was given up early, because gossip suspects its node."""
 
 
 class Owners:
@@ -92,12 +98,40 @@ class Owners:
             return await self._run(call, {**arguments, "node": node_id}, caller)
         raise TryAgain(_NO_ANSWER)
 
+    @contextlib.contextmanager
+    def until_suspected(self, node_id: str) -> Generator[None]:
+        """Cancels the block and raises Suspected when the node is no longer shown as alive."""
+        scope = trio.CancelScope()
+
+        # A subscription would need no polling, but it would make the roster decode every change at once.
+        @trio.lowlevel.enable_ki_protection
+        async def watch() -> None:
+            while not scope.cancel_called:
+                await trio.sleep(_SUSPICION_POLL_SECONDS)
+                if not is_alive(self.agent.record_of(node_id)):
+                    scope.cancel()
+
+        self.later(watch)
+        try:
+            with scope:
+                yield
+        finally:
+            scope.cancel()  # ends `watch`
+        if scope.cancelled_caught:
+            raise Suspected("no answer, and the node is suspected of having failed")
+
     async def claim(
-        self, request: ReserveRequest, part: Part, ids: Sequence[str], *, hold: bool = False
+        self,
+        request: ReserveRequest,
+        part: Part,
+        ids: Sequence[str],
+        *,
+        hold: bool = False,
+        skips_suspect: bool = False,
     ) -> list[Answer] | str:
         """Asks a node for a claim under each id. Returns the claims, or the reason for a refusal or an error.
 
-        Raises TryAgain if the node does not answer.
+        Raises TryAgain if the node does not answer. `skips_suspect`: see `Caller`.
         """
         # A request that names its node has paused in that node's queue, and a waiter must not miss its turn.
         if request.named_node is None and not request.ticket and not await self._catches_up(part.node.node_id):
@@ -112,9 +146,10 @@ class Owners:
                 arguments["place"] = summary.to_plain()
             arguments |= {"more_ids": list(ids[1:])} if len(ids) > 1 else {}
         node_id, amounts = part.node.node_id, amounts_taken(sized(request, part.demand), len(ids))
+        caller = attrs.evolve(request.caller, is_placed=True, skips_suspect=skips_suspect)
         self.in_flight[node_id] += amounts
         try:
-            answer = await self.ask(node_id, "claim", arguments, attrs.evolve(request.caller, is_placed=True))
+            answer = await self.ask(node_id, "claim", arguments, caller)
         except TryAgain:
             raise
         except ShoalError as error:  # one node's error must not prevent asking the next
@@ -241,6 +276,10 @@ async def insist(undo: Callable[[], Awaitable[object]]) -> None:
                 await undo()
                 return
             await trio.sleep(_RETRY_SECONDS)
+
+
+def is_alive(node: NodeRecord | None) -> bool:
+    return node is not None and node.state is NodeState.ALIVE
 
 
 def _as_in_0_2(summary: WaitGroupSummary) -> dict[str, Any]:

@@ -34,7 +34,7 @@ from ....placement.rules.hashing import mix, node_hash
 from ....placement.rules.select import Decision
 from ...errors import ShoalError, TryAgain
 from ..answer_forms import Answer
-from .owners import MAX_BATCH, Owners, for_each
+from .owners import MAX_BATCH, Owners, Suspected, for_each, is_alive
 from .request import Outcome, Refusal, ReserveRequest
 from .slow_drivers import DriverWait
 
@@ -64,6 +64,8 @@ class Search:
         self.request: ReserveRequest = request
         self.refusals: dict[str, Refusal] = {}
         self._silent: dict[str, NodeRecord] = {}
+        self._skipped: list[Part] = []
+        """The parts whose answer was not awaited, because gossip suspected their node."""
         self._since = owners.refresher.begun if request.since is None else request.since
         self._current: frozenset[str] = frozenset()
         """The ids of the nodes that have answered a refresh."""
@@ -195,14 +197,21 @@ class Search:
                 break
             if await self._awaited_drivers([part]):
                 continue
-            if claims := await self.acquire([part]):
+            if claims := await self.acquire([part], skips_suspect=self._has_alternative(decision, part)):
                 return Outcome(claims, (part,), tuple(self.refusals.values()), decision)
             asked.append(part.node.node_id)
-            spared += [part._replace(spares_minor=False)] if part.spares_minor else []
-        for part in spared:  # no better card was to be had
+            if part.spares_minor and part not in self._skipped:
+                spared.append(part)
+        # No better card was to be had, and a suspect may only have paused.
+        for part in [each._replace(spares_minor=False) for each in (*spared, *self._skipped)]:
             if claims := await self.acquire([part]):
                 return Outcome(claims, (part,), tuple(self.refusals.values()))
         return self.refused(gave_up=gave_up)
+
+    def _has_alternative(self, decision: Decision, part: Part) -> bool:
+        """Returns True if another alive node fits. Work with a key has none: it keeps its node through a pause."""
+        others = (node.record for node in decision.ranking.candidates if node.node_id != part.node.node_id)
+        return not self.request.options.key and any(map(is_alive, others))
 
     async def _awaited_drivers(self, parts: Sequence[Part]) -> bool:
         return self._drivers is not None and await self._drivers.measure(self.owners, parts, self.request.caller)
@@ -276,7 +285,9 @@ class Search:
             await trio.sleep(random.SystemRandom().uniform(0, _BACKOFF_SECONDS))
         return {node_id: copies // 2 for node_id, copies in asked.items() if shown.get(node_id, 0) >= copies}
 
-    async def acquire(self, parts: Sequence[Part], *, is_repeat: bool = False) -> tuple[Answer, ...]:
+    async def acquire(
+        self, parts: Sequence[Part], *, is_repeat: bool = False, skips_suspect: bool = False
+    ) -> tuple[Answer, ...]:
         """Claims all parts, or none. With several calls, the claims are tentative until all are granted."""
         request, ids = self.request, iter(self.request.claim_ids)
         batches = [(part, list(islice(ids, size))) for part in parts for size in _sizes(part)]
@@ -287,10 +298,14 @@ class Search:
                 self.refusals[part.node.node_id] = Refusal(part.node, "no answer in time")
                 self._silent[part.node.node_id] = part.node
                 try:
-                    granted = await self.owners.claim(request, part, its_ids, hold=is_tentative)
+                    granted = await self.owners.claim(
+                        request, part, its_ids, hold=is_tentative, skips_suspect=skips_suspect
+                    )
                     del self._silent[part.node.node_id]
                 except TryAgain as error:
                     granted = error.message
+                    if isinstance(error, Suspected):
+                        self._skipped.append(part)
                 if isinstance(granted, str):
                     self.refusals[part.node.node_id] = Refusal(part.node, granted)
                     return ()
