@@ -24,15 +24,38 @@ from .frames import decode
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from typing import Any
 
 # The version of the form, in the field `compact` of a request. An agent that does not know it sends plain rows.
 VERSION = 2
-# Limit of decoded maps in each cache, to bound the memory of a client. Answers with more rows are decoded each time.
-_CACHE_SIZE = 512
-# Two caches, so that the constantly changing vitals do not evict the labels.
-_fields = functools.lru_cache(_CACHE_SIZE)(decode)
-_labels = functools.lru_cache(_CACHE_SIZE)(decode)
+# Limits of decoded maps in each cache, to bound the memory of a client. Between them, the size follows the cluster's.
+_MIN_CACHED, _MAX_CACHED = 512, 32_768
+
+
+class _Caches:
+    """The decoded maps. There are two caches, so that the constantly changing vitals do not evict the labels."""
+
+    def __init__(self) -> None:
+        self.resize(_MIN_CACHED)
+
+    def resize(self, size: int) -> None:
+        self.size = size
+        self.fields = functools.lru_cache(size)(decode)
+        self.labels = functools.lru_cache(size)(decode)
+
+
+_caches = _Caches()
+
+
+def fit_caches(page: Mapping[str, Any]) -> None:
+    """Grows the caches for the cluster that a page describes. Otherwise each long answer would evict its own rows."""
+    match page.get("view"):
+        # A quarter more leaves room for outdated rows. Resizing empties the caches, so it takes a larger step.
+        case {"known": int(nodes)} if _caches.size < min(1.25 * nodes, _MAX_CACHED):
+            _caches.resize(min(int(1.5 * nodes), _MAX_CACHED))
+        case _:
+            pass
 
 
 def expand(compact: Any) -> list[dict[str, Any]]:
@@ -45,20 +68,26 @@ def expand(compact: Any) -> list[dict[str, Any]]:
         now, here, fields, labels = compact
         rows: list[dict[str, Any]] = []
         for packed in fields:
-            row = _fields(packed).copy()
+            row = _caches.fields(packed).copy()
             row["vitals"] = row["vitals"] and row["vitals"].copy()
             row["gpus_taken"] = row["gpus_taken"].copy()
-            row["runtimes"] = decode(packed)["runtimes"] if row["runtimes"] else []  # faster than a deep copy
+            row["runtimes"] = list(map(_copy_of_runtime, row["runtimes"]))
             rows.append(as_seen(row, now, here))
         if labels is not None:
             for row, packed in zip(rows, labels, strict=True):
-                known = _labels(packed)
+                known = _caches.labels(packed)
                 row["labels"] = None if known["labels"] is None else known["labels"].copy()
                 if "devices" in known:
                     row["devices"] = known["devices"] and [group.copy() for group in known["devices"]]
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         raise BadFrame(f"this client cannot read the compact rows of the answer: {error!r}") from error
     return rows
+
+
+def _copy_of_runtime(runtime: dict[str, Any]) -> dict[str, Any]:
+    copy = runtime.copy()
+    copy["roles"], copy["actors"], copy["labels"] = copy["roles"].copy(), copy["actors"].copy(), copy["labels"].copy()
+    return copy
 
 
 def as_seen(row: dict[str, Any], now: float, here: str) -> dict[str, Any]:

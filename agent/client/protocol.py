@@ -97,6 +97,7 @@ class PageJoiner:
         check(reply)
         page = field(reply, "ok", dict)
         if "compact" in reply:
+            compact_rows.fit_caches(page)
             page["nodes"] = compact_rows.expand(reply["compact"])
         for key, before in self.answer.items():
             if isinstance(before, list) and isinstance(page.get(key), list):

@@ -27,6 +27,7 @@ SMALL = {
     "claim_gossip.py": ["4", "4"],
     "cluster.py": [*SMALL_CLUSTER, "--profile", "local"],
     "detect.py": ["1"],
+    "find_cost.py": None,  # it needs root
     "fleet.py": None,
     "freshness.py": ["simulated", "5", "--seconds", "2"],
     "gossip.py": ["--nodes", "4", "--rounds", "40"],

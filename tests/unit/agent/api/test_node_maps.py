@@ -3,8 +3,10 @@ import msgpack
 import pytest
 from shoal.agent.api import node_maps
 from shoal.agent.api.node_maps import NodeMaps, node_to_map
+from shoal.agent.client import compact_rows
 from shoal.agent.client.compact_rows import expand
 from shoal.agent.client.frames import pack_fields
+from shoal.agent.client.protocol import PageJoiner
 from shoal.agent.errors import BadFrame
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import NodeRecord, NodeVitals, ScheduleNote
@@ -63,6 +65,29 @@ ROW = NodeMaps(labels=False, now=0, here="").compact([NODE])[2]
 def test_junk_in_place_of_compact_rows_is_a_bad_frame(junk):
     with pytest.raises(BadFrame):
         expand(junk)
+
+
+def test_a_client_decodes_only_the_changed_rows_of_a_long_answer(monkeypatch):
+    decoded = []
+    monkeypatch.setattr(compact_rows, "decode", lambda packed: decoded.append(packed) or msgpack.unpackb(packed))
+    monkeypatch.setattr(compact_rows, "_caches", compact_rows._Caches())
+    writer = NodeMaps(labels=True, now=11.0, here="")
+    records = [attrs.evolve(NODE, name=f"n{at}", capabilities=NodeCapabilities({"rack": at})) for at in range(600)]
+    for expected in (1200, 1, 1):
+        decoded.clear()
+        pages = PageJoiner()
+        pages.add({"ok": {"view": {"known": 600}}, "compact": writer.compact(records[:300]), "more": True})
+        pages.add({"ok": {}, "compact": writer.compact(records[300:])})
+        assert (len(decoded), pages.answer["nodes"]) == (expected, list(map(writer.as_map, records)))
+        records[0] = attrs.evolve(records[0], vitals_at=records[0].vitals_at - 1)
+
+
+@pytest.mark.parametrize("view", [None, [], {"known": "many"}, {"known": -1}, {"known": 2**64 - 1}])
+def test_junk_in_place_of_the_size_of_the_cluster_does_no_harm(view, monkeypatch):
+    monkeypatch.setattr(compact_rows, "_caches", compact_rows._Caches())
+    pages = PageJoiner()
+    pages.add({"ok": {"view": view}, "compact": [0, "", ROW, None]})
+    assert pages.answer["nodes"][0]["name"] == "alpha"
 
 
 def test_a_changed_record_is_packed_anew():
