@@ -12,7 +12,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent / "system")]
 
-from releases import facts_of, python  # noqa: E402
+from releases import RELEASES, facts_of, python  # noqa: E402
 
 from tests.system.conftest import PATIENCE, environment, wait_for_cluster, wait_until  # noqa: E402
 
@@ -68,6 +68,11 @@ def has_proxy(release):
 def has_grace(release):
     """Returns True from 0.8.0 on, which also stores groups, idle limits, and that a job left processes behind."""
     return "argument claim graceful" in facts_of(release, "surface.txt")
+
+
+def has_turns(release):
+    """Returns True from 0.9.0 on, which stores that a model takes turns on its GPU, and a job's memory warning."""
+    return RELEASES.index(release) >= RELEASES.index("5c0da870")
 
 
 def commands_of(release):
@@ -148,5 +153,5 @@ STORED_TERMS = {
     "graceful": {"graceful": True, "grace_s": 900, "worker": "actor"},
     "stopping": {"graceful": True, "grace_s": 900},
     "pair.0": {"group": "pair"},
-    "on-demand": {"worker": "model", "idle_limit_s": 1800},
+    "on-demand": {"worker": "model", "idle_limit_s": 1800, "takes_turns": True},
 }

@@ -22,12 +22,14 @@ from tests.system.conftest import PATIENCE, wait_until
 _PREFIX = "shoal-jobs-"
 _UNTIL = 'echo "$SHOAL_JOB" >>ran; echo begun; while [ ! -e {} ]; do sleep 0.1; done'
 _LEAVE = "sleep 600 & "
+_OVERRUN = "held=$(seq 2000000); "
 _RUN = 'echo "$SHOAL_JOB.$SHOAL_TASK.$MINE" >>ran'
 # The arguments of `submit` for jobs 1 to 8, and the state of each when the queue is killed.
 JOBS = (
     (("--name", "first", "--array", "0-1", "--", "echo", "task {}"), "done"),
     (("--", "sh", "-c", _LEAVE + "exit 7"), "failed"),
-    (("--gpus", "1", "--", "sh", "-c", _LEAVE + _UNTIL.format("go")), "running"),  # it ends while no queue runs
+    # This job ends while no queue runs.
+    (("--gpus", "1", "--memory", "1MiB", "--", "sh", "-c", _LEAVE + _OVERRUN + _UNTIL.format("go")), "running"),
     (("--gpus", "1", "--time", "1h", "--", "sh", "-c", _UNTIL.format("never")), "running"),  # its machine loses power
     (("--gpus", "1", "--array", "3-5", "--max-running", "1", "--retries", "1", "--", "sh", "-c", _RUN), "waiting"),
     (("--after", "5", "--log", "after-{job}.log", "--", "sh", "-c", _RUN + "; echo after"), "waiting"),
@@ -44,6 +46,16 @@ WORKERS = (
 PORT = 20900
 _TERMS = ("--port", str(PORT), "--health", "/", "--health-time", "40s", "--drain-time", "2s")
 FIXED = ((("--publish", "fixed", *_TERMS, "--after", "6", *SERVE), "waiting"),)
+# Job 12, of a release that has turns: a waiting on-demand worker, as its supervisor submits it after a failed load.
+_TAKE_TURNS = """
+import sys
+from shoal.agent.jobs.agent_client import JobClient
+from shoal.agent.jobs.options import JobOptions
+from shoal.agent.supervision.command import WorkerCommand
+
+options = JobOptions(command=("sh", "-c", "touch turn", "{port}"), gpus=1, publish="model")
+WorkerCommand(JobClient(sys.argv[1]), options, (), print, idle_seconds=60).start(None, "", {"shoal.alone": True})
+"""
 
 
 @contextlib.contextmanager
@@ -55,10 +67,15 @@ def new_home():
 
 
 def shoal(release, agent, home, *words):
-    """Runs a job command with few variables, since a job stores them all. Returns its output."""
+    """Runs a job command, and returns its output."""
+    return _python(release, home, "-m", "shoal.agent.cli", "--socket", agent.socket, *words)
+
+
+def _python(release, home, *words):
+    """Runs Python with few variables, since a job stores them all."""
     site = {} if release == TODAY else {"PYTHONPATH": str(home / "site")}
     done = subprocess.run(
-        [sys.executable, "-m", "shoal.agent.cli", "--socket", agent.socket, *words],
+        [sys.executable, *words],
         env={"PATH": os.defpath, "XDG_STATE_HOME": str(home), "MINE": "mine", **site},
         cwd=home,
         capture_output=True,
@@ -106,6 +123,8 @@ def record(release, agent):
                 return {task["state"] for name, task in found if name.partition("_")[0] == str(number)} == {state}
 
             wait_until(has_state, f"job {number} to be {state}")
+        if scene.has_turns(release):
+            _python(release, home, "-c", _TAKE_TURNS, agent.socket)
         for queue in _processes_of(home):
             if "shoal-queue-watcher" in queue.info["cmdline"]:
                 queue.suspend()

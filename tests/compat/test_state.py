@@ -132,4 +132,5 @@ def test_claims_keep_their_grace_periods_groups_and_idle_limits(agents, director
         assert shoal.cancel("graceful") == pytest.approx(900, abs=PATIENCE)
     agent.stop()
     stored = json.loads((agent.state / "claims.json").read_text())["value"]["claims"]
-    assert [each["idle_limit_s"] for each in stored if each["claim_id"] == "on-demand"] == [1800]
+    (model,) = (each for each in stored if each["claim_id"] == "on-demand")
+    assert (model["idle_limit_s"], model.get("takes_turns", False)) == (1800, scene.has_turns(release))

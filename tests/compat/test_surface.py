@@ -31,6 +31,7 @@ EXCEPTED = {
     "2a01ce46": (),
     "3e5c7697": (),
     "8e36826c": (),
+    "5c0da870": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

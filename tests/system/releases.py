@@ -18,7 +18,18 @@ import pytest
 ROOT = Path(__file__).parents[2]
 _RECORDS = ROOT / "tests" / "compat"
 # The commits of the releases, oldest first.
-RELEASES = ("d138bc4", "1004c0c", "78ccd073", "9aaedb20", "5eba27e6", "15f608c0", "2a01ce46", "3e5c7697", "8e36826c")
+RELEASES = (
+    "d138bc4",
+    "1004c0c",
+    "78ccd073",
+    "9aaedb20",
+    "5eba27e6",
+    "15f608c0",
+    "2a01ce46",
+    "3e5c7697",
+    "8e36826c",
+    "5c0da870",
+)
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
 

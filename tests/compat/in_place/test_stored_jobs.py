@@ -31,6 +31,11 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
         }
         if scene.has_grace(release):
             assert {name for name, task in tasks.items() if "`wait`" in (task["reason"] or "")} == {"2", "3"}
+        submitted = len(stored_jobs.jobs_of(release))
+        if scene.has_turns(release):
+            assert "but had claimed 1MiB" in tasks["3"]["reason"]
+            eventually((home / "turn").exists, "the on-demand worker")
+            submitted += 1
         ran = (home / "ran").read_text().splitlines()
         assert sorted(ran) == ["5.3.mine", "5.4.mine", "5.5.mine", "6..mine", "7.a b.mine", "7.c.mine"]
         assert ran.index("6..mine") > ran.index("5.5.mine")
@@ -49,5 +54,5 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
                     eventually(lambda: not agent.call("claims")["claims"], "the end of the drain")
             eventually(lambda: not agent.call("claims")["claims"], "the end of the workers")
         next_id = stored_jobs.shoal(TODAY, agent, home, "submit", "--", "true")
-        assert int(next_id) == len(stored_jobs.jobs_of(release)) + 1
+        assert int(next_id) == submitted + 1
         assert not list(home.rglob("*damaged*"))

@@ -47,3 +47,11 @@ def test_every_typo_and_every_cut_is_refused_without_showing_the_token(token):
 def test_other_text_is_named_for_what_it_is(text, says):
     with pytest.raises(UsageError, match=says):
         read_token(text, "here")
+
+
+def test_an_expiring_token_of_0_9_0_is_read():
+    token = (
+        "shoal2_btdzqadgmztgmztgmztgmztgmztgmztgmztgmztgmztgmztgmztgmztgmzzxg43tonzxg43tonzxg43tonz"
+        "wyylcbiytalrqfyyc4mj2g44tgmiklntgimbqhi5dcxj2gefgcltfpbqw24dmmu5dfwd7a7pq"
+    )
+    assert read_token(token, "here") == EXPIRING
