@@ -22,14 +22,14 @@ from tests.system.conftest import PATIENCE, wait_until
 _PREFIX = "shoal-jobs-"
 _UNTIL = 'echo "$SHOAL_JOB" >>ran; echo begun; while [ ! -e {} ]; do sleep 0.1; done'
 _LEAVE = "sleep 600 & "
-_OVERRUN = "held=$(seq 2000000); "
+_OVERRUN = f"held=$(seq 2000000); {_UNTIL.format('go')}; exit 9"
 _RUN = 'echo "$SHOAL_JOB.$SHOAL_TASK.$MINE" >>ran'
 # The arguments of `submit` for jobs 1 to 8, and the state of each when the queue is killed.
 JOBS = (
     (("--name", "first", "--array", "0-1", "--", "echo", "task {}"), "done"),
     (("--", "sh", "-c", _LEAVE + "exit 7"), "failed"),
-    # This job ends while no queue runs.
-    (("--gpus", "1", "--memory", "1MiB", "--", "sh", "-c", _LEAVE + _OVERRUN + _UNTIL.format("go")), "running"),
+    # This job ends while no queue runs. In the records before 0.9.0, it claims no memory, and succeeds.
+    (("--gpus", "1", "--memory", "1MiB", "--", "sh", "-c", _LEAVE + _OVERRUN), "running"),
     (("--gpus", "1", "--time", "1h", "--", "sh", "-c", _UNTIL.format("never")), "running"),  # its machine loses power
     (("--gpus", "1", "--array", "3-5", "--max-running", "1", "--retries", "1", "--", "sh", "-c", _RUN), "waiting"),
     (("--after", "5", "--log", "after-{job}.log", "--", "sh", "-c", _RUN + "; echo after"), "waiting"),

@@ -24,8 +24,9 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
 
         tasks = eventually(ended, "the end of all jobs", 90)
         assert {name: (task["state"], task["exit_code"]) for name, task in tasks.items()} == {
-            **dict.fromkeys(("1_0", "1_1", "3", "5_3", "5_4", "5_5", "6", "7_0", "7_1"), ("done", 0)),
+            **dict.fromkeys(("1_0", "1_1", "5_3", "5_4", "5_5", "6", "7_0", "7_1"), ("done", 0)),
             "2": ("failed", 7),
+            "3": ("failed", 9) if scene.has_turns(release) else ("done", 0),
             "4": ("lost", None),
             "8": ("cancelled", None),
         }
