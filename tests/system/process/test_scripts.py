@@ -206,6 +206,20 @@ def test_the_second_command_of_the_readme_runs_the_quick_stages(tmp_path):
     assert sorted(stages) == ["== lint", "== types", "== unit"]
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+def test_an_environment_is_replaced_only_if_its_python_is_too_old(tmp_path, is_new):
+    """The Pythons are stand-ins, which pass or fail the check of their version."""
+    programs, python = tmp_path / ".venv/bin", tmp_path / "python"
+    programs.mkdir(parents=True)
+    for name in ("python", "pip"):
+        (programs / name).symlink_to(shutil.which("true" if is_new else "false"))
+    (programs / "earlier").touch()
+    python.write_text('#!/bin/sh\n[ "$2" != venv ] || { mkdir -p "$3/bin"; cp "$0" "$3/bin/pip"; }\n')
+    python.chmod(0o755)
+    output(TREE / "deploy/venv", ".", cwd=tmp_path, PYTHON=str(python))
+    assert (programs / "earlier").exists() == is_new
+
+
 @pytest.mark.big
 def test_the_lock_script_writes_the_lock_files(clone):
     files = list(clone.glob("deploy/requirements*.txt"))
