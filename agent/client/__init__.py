@@ -1,6 +1,9 @@
-"""The blocking client of the local socket. Uses only the standard library and msgpack.
+"""The blocking client of the local socket, and the rules that it shares with agents, proxies and supervisors.
 
-The client is imported at first use, because the agent needs only the frames and the shapes of answers from here.
+The shared rules include the frames, the shapes of answers, the terms of a claim, the labels of workers, which
+supervisor acts, and the status of a service. The package uses only the standard library and msgpack.
+
+The client is imported at first use, because the agent needs only the shared rules.
 """
 
 from ...capabilities.values.lazy_names import lazy_names
