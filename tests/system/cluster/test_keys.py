@@ -222,7 +222,7 @@ def test_a_node_that_was_down_during_a_rotation_joins_while_its_old_key_is_insta
     sleeper.kill()
     eventually(lambda: one.states()["sleeper"] == "dead", "two to show the stopped node as dead")
     load = Load(agents[:4])
-    stopped = shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "3s", agent=one)
+    stopped = shoal("keys", "rotate", key_file("new.key", NEW), agent=one)
     assert stopped.returncode == 4, stopped.stderr
     assert f"remove {ID[OLD]}: waiting for dead or left nodes that lack key {ID[NEW]}: sleeper" in stopped.stderr
     assert "dead or left nodes lack the new key: sleeper" in stopped.stderr
@@ -261,7 +261,7 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     eventually((three.state / "peers.json").exists, "the addresses of the others on disk")
     assert three.stop() == 0
     eventually(lambda: two.states()["three"] == "left", "three to be shown as left")
-    stopped = shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "2s", agent=one)
+    stopped = shoal("keys", "rotate", key_file("new.key", NEW), agent=one)
     assert stopped.returncode == 4, stopped.stderr
     assert f"key {ID[NEW]} is in use on all 2 living nodes" in stopped.stderr
     assert "three" in stopped.stderr
@@ -280,7 +280,7 @@ def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal,
     eventually((three.state / "peers.json").exists, "the addresses of the others on disk")
     three.kill()
     eventually(lambda: one.states()["three"] == "dead", "three to be shown as dead")
-    assert shoal("keys", "rotate", key_file("new.key", NEW), "--timeout", "1s", agent=one).returncode == 4
+    assert shoal("keys", "rotate", key_file("new.key", NEW), agent=one).returncode == 4
     removed = shoal("keys", "remove", ID[OLD], "--force", "--now", agent=one)
     assert removed.returncode == 4
     assert "other nodes do so once they learn of the removal" in removed.stdout

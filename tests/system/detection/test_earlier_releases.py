@@ -21,9 +21,10 @@ def test_a_busy_and_a_lost_gpu_are_seen_and_not_granted(agents, directory, event
         return [each["foreign_mb"] for node in asker.call("capacity")["nodes"] for each in node["gpus"]]
 
     lost = [0] if RELEASES.index(release) >= RELEASES.index("5eba27e6") else []  # listed since 0.4.0
+    eventually(lambda: [row["state"] for row in asker.call("gpus")["gpus"]] == ["busy", "free", "faulty"], "the fault")
+    eventually(lambda: asker.rows()["owner"]["labels"]["gpu_count"] == 2, "the gossip of the fault")
     eventually(lambda: gossiped() == [3000, 0, *lost], "the GPUs that are left")
     rows = asker.call("gpus")["gpus"]
-    assert [row["state"] for row in rows] == ["busy", "free", "faulty"]
     assert (rows[2]["model"], rows[2]["fault"]) == ("NVIDIA GeForce RTX 3090", "has fallen off the bus")
     granted = [asker.call("claim", {"claim_id": name, "node": "owner", "gpus": 1})["gpus"] for name in "ab"]
     assert granted == [[1], None]
