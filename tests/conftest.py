@@ -11,6 +11,7 @@ default handler is set again.
 import gc
 import os
 import signal
+import tempfile
 
 import pytest
 from hypothesis import settings
@@ -31,6 +32,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 for name in list(os.environ):
     if name.startswith("SHOAL_") and not name.startswith(("SHOAL_FUZZ_", "SHOAL_SOAK_", "SHOAL_TEST_")):
         del os.environ[name]
+
+# The path of a Unix socket has at most 103 bytes, and macOS's own temporary folder takes half of them.
+if len(tempfile.gettempdir()) > len("/var/tmp"):
+    os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
 # Simulations and property tests make many objects that reference counting frees soon. With Python's default threshold,
 # the collector would read them first.

@@ -364,7 +364,7 @@ def test_a_closed_pipe_ends_quietly():
 
 def run_in_shell(command):
     code = "import sys; from shoal.agent.cli import main; sys.exit(main())"
-    script = f"{sys.executable} -c '{code}' {command}"
+    script = f"{shlex.quote(sys.executable)} -c '{code}' {command}"
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     return subprocess.run(["sh", "-c", script], env=environ, capture_output=True, text=True, check=False)
 

@@ -46,8 +46,10 @@ def run(tmp_path, monkeypatch):
     return run
 
 
-def test_a_program_imports_the_module_beside_it(run):
-    assert run(sys.executable, "import beside, sys; print(sys.argv)") == ["found", "['project/job', 'a b']"]
+def test_a_program_imports_the_module_beside_it(run, tmp_path):
+    python = tmp_path / "python"  # the path in a #! line ends at its first space
+    python.symlink_to(sys.executable)
+    assert run(str(python), "import beside, sys; print(sys.argv)") == ["found", "['project/job', 'a b']"]
 
 
 @pytest.mark.parametrize("shell", SHELLS)
