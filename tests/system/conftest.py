@@ -1,6 +1,7 @@
 """Fixtures that run real agents as processes on loopback. Helpers wait for a condition with a deadline."""
 
 import contextlib
+import fcntl
 import itertools
 import json
 import os
@@ -33,7 +34,7 @@ PRELOADED = (
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
 # The folders whose tests are about what agents do with each other, and not about the process (see `forked_agent`).
-FORKING = ("cluster", "hostile", "jobs", "network", "proxy")
+FORKING = ("cluster", "embedding", "hostile", "jobs", "network", "proxy", "runtimes")
 # Fixtures that take up to a minute.
 SHARED = ("debian_package", "debian_tree", "wheel")  # the package first: two builds at once would collide in build/
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
@@ -355,11 +356,18 @@ def debian_tree(tmp_path_factory):
 
     if why := debian_container.why_not():
         pytest.skip(why)
-    tree = tmp_path_factory.mktemp("debian") / "tree"
-    if why := debian_container.make_tree(tree):
-        pytest.skip(why)
+    cache = os.environ.get("SHOAL_TEST_CACHE")  # a folder that all stages of a run share
+    tree = Path(cache or tmp_path_factory.mktemp("debian"), debian_container.RELEASE)
+    with tree.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not tree.exists():
+            draft = Path(tempfile.mkdtemp(dir=tree.parent), "tree")
+            if why := debian_container.make_tree(draft):
+                pytest.skip(why)
+            draft.rename(tree)
     yield tree
-    shutil.rmtree(tree)
+    if not cache:
+        shutil.rmtree(tree)
 
 
 @pytest.fixture(scope="session")

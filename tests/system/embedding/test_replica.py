@@ -60,7 +60,9 @@ def test_it_goes_on_while_the_agent_is_away_and_in_a_forked_child(cluster, event
 
 
 def test_an_old_copy_is_updated_or_called_cut_off_in_a_child_and_in_a_new_loop(agents, monkeypatch):
-    one = agents("one").start().ready()
+    one = agents("one")
+    one.may_fork = False  # the test calls `waitpid`, and a forked agent is a child of the fork server
+    one.start().ready()
     monkeypatch.setattr("shoal.agent.embedding.replica._CATCH_UP_SECONDS", 30, raising=False)
     with one.client() as client, client.replica() as near:
         other = aio.Client(client.socket_path).replica()
