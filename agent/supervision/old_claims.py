@@ -50,6 +50,8 @@ class OldClaims:
         self._followed: dict[WorkerClaim, MachineWatch] = {}
         self._survival: dict[WorkerClaim, float] = {}
         """The seconds for which each worker can run without its agent."""
+        self._addresses: dict[str, str] = {}
+        """The agents' addresses, by node id."""
         self.needs_survey: bool = True
         """True if a worker may have begun to stop while this supervisor did not look."""
 
@@ -73,6 +75,8 @@ class OldClaims:
             self._in_thread(partial(self._ask_for_lease, claim))
         for claim in set(self._survival) - known:
             del self._survival[claim]
+        for node_id in set(self._addresses) - {claim.node_id for claim in known}:
+            del self._addresses[node_id]
 
         # 3. Follow the claims that are not listed. Those of one node share their dials.
         watches = {claim.node_id: watch for claim, watch in followed.items()}
@@ -88,6 +92,7 @@ class OldClaims:
         while self._cares() and claim in self._survival:
             with contextlib.suppress(ShoalError):
                 node = self._shoal.call("show", {"node": claim.node_id})["node"]
+                self._addresses[claim.node_id] = node["addr"]
                 if claim.claim_id in node.get("ends_with_agent", ()):
                     self._survival[claim] = 0.0
                     return
@@ -129,11 +134,11 @@ class OldClaims:
         """Returns the address of a node whose agent is away. Raises NoMatch if the node was forgotten."""
         try:
             node = self._shoal.show(node_id)
-        except NoMatch:
-            for peer in self._shoal.status().get("missed", ()):  # the supervisor's own agent has restarted
-                if peer.get("node_id") == node_id:
-                    return peer["address"]
-            raise
+        except NoMatch:  # an agent that has restarted does not know the absent nodes either
+            address = self._addresses.get(node_id)
+            if address is None or node_id in self._shoal.status().get("forgotten", ()):
+                raise
+            return address
         return node.addr if node.state in ("dead", "left") or self._is_cut_off(node_id) else None
 
 

@@ -14,8 +14,10 @@ import trio
 from ....capabilities.requirement.requirement import PlacementRequirement
 from ....capabilities.values.checks import integer
 from ....placement.find import find_suitable_nodes, nodes_that_satisfy
+from ....placement.index.workers import workers_of
 from ....placement.nodes.node_record import NodeRecord, NodeState, Schedulable
 from ....placement.resources.demand import Demand
+from ...client.worker_labels import STOP_FIRST
 from ...errors import TryAgain, UnknownNode
 from ..agent_handle import AgentHandle
 from ..answer_forms import Answer
@@ -30,6 +32,9 @@ from ..task_arguments import REQUIREMENT, parse
 _POLL_SECONDS = 0.5
 # Seconds in which gossip brings a drain to the programs beside a service, and their answer back.
 _NEWS_SECONDS = 2.0
+# Seconds in which a `stop_first` supervisor learns from a drained node that a claim has ended. If the node's agent were
+# stopped before that, the successor would wait for the whole lease.
+_SUPERVISOR_SECONDS = 1.0
 
 
 @command(
@@ -88,7 +93,7 @@ async def _until_followers_drained(request: Request, service: str) -> None:
 
 async def _until_drained(request: Request, node_id: str) -> None:
     """Asks the node itself, because a view may lack its latest claims. One that does not answer may be restarting."""
-    agent = request.agent
+    agent, has_waited = request.agent, False
     while True:
         with contextlib.suppress(TryAgain):
             node = find_node(agent.view, node_id)
@@ -98,5 +103,8 @@ async def _until_drained(request: Request, node_id: str) -> None:
                 if is_here
                 else (await agent.ask_node(node, "claims", {}, request.caller))["claims"]
             ):
-                return
+                break
         await trio.sleep(_POLL_SECONDS)
+        has_waited = True
+    if has_waited and any(STOP_FIRST in each.labels for each in workers_of(agent.view, None, agent.now()).supervisors):
+        await trio.sleep(_SUPERVISOR_SECONDS)

@@ -1,22 +1,32 @@
 """A supervisor's `start` that is withdrawn, or whose actor fails or stops slowly, with a real agent."""
 
 import asyncio
+import threading
 import time
 
 import pytest
 import trio
 from shoal.agent import AgentThread, Client, Config, NotReserved, aio, open_local_agent
+from shoal.agent.api.calls import wait
+from shoal.agent.client.worker_labels import STOP_FIRST
+from shoal.agent.errors import DeadlinePassed
 
 from tests.deadlines import PATIENCE
 
 
 @pytest.fixture
-def shoal(tmp_path, monkeypatch):
-    """A client of a node with two GPUs."""
+def embedded(tmp_path, monkeypatch):
+    """A node with two GPUs."""
     monkeypatch.setenv("SHOAL_API_SOCKET", path := str(tmp_path / "s"))
     labels = {"ram_mb": 65536, "cpu_count": 8, "gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24576}
     settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": path, "group": "no-such-group"}}
-    with AgentThread(Config.of(settings | {"detect": {"enabled": False}, "labels": labels})), Client() as client:
+    with AgentThread(Config.of(settings | {"detect": {"enabled": False}, "labels": labels})) as agent:
+        yield agent
+
+
+@pytest.fixture
+def shoal(embedded):
+    with Client() as client:
         yield client
 
 
@@ -125,3 +135,26 @@ def test_with_stop_first_a_new_supervisor_waits_for_the_last_save(shoal):
             assert not starts
             shoal.release(claim.claim_id)
             until(lambda: starts)
+
+
+def test_show_names_only_the_workers_that_end_with_their_agent(embedded, shoal):
+    with shoal.hold("outside", gpus=1), shoal.published("echo", "outside", "-", claim_id="outside"):
+        assert "ends_with_agent" not in shoal.call("show")["node"]
+        with shoal.hold("inside", gpus=1), embedded.published("echo", "inside", "-", claim_id="inside"):
+            until(lambda: shoal.call("show")["node"].get("ends_with_agent") == ["inside"])
+
+
+def test_the_wait_for_a_drain_gives_a_stop_first_supervisor_time_to_see_its_end(shoal, monkeypatch):
+    def release_after_first_look(view, node_id):
+        looks.append(node_id)
+        if len(looks) == 2:  # the first only resolves the argument
+            threading.Thread(target=shoal.release, args=["old"]).start()
+        return find_node(view, node_id)
+
+    looks, find_node, drained = [], wait.find_node, {"drained": shoal.show().node_id}
+    monkeypatch.setattr(wait, "_SUPERVISOR_SECONDS", 3600)
+    with shoal.published("echo", "supervisor", "-", state="supervising", labels={STOP_FIRST: True}):
+        shoal.call("wait", drained, PATIENCE)  # an empty node is drained at once
+        monkeypatch.setattr(wait, "find_node", release_after_first_look)
+        with shoal.hold("old", gpus=1), pytest.raises(DeadlinePassed):
+            shoal.call("wait", drained, 1.5)  # it must pass, so load cannot fail the test

@@ -141,8 +141,7 @@ def test_one_lost_dial_does_not_end_the_wait(orphaned, clock):
 
 def test_forget_ends_the_wait_but_a_restart_of_the_own_agent_does_not(orphaned):
     del orphaned.nodes["b"]
-    orphaned.status_of_agent["missed"] = [{"node_id": "id-b", "address": "127.0.0.1:7931"}]
-    orphaned.after(30, orphaned.status_of_agent.clear)
+    orphaned.after(30, lambda: orphaned.status_of_agent.update(forgotten=["id-b"]))
     assert_start_after(30, orphaned)
 
 
