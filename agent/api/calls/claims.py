@@ -50,7 +50,7 @@ from ..claim_arguments import (
 )
 from ..claims.coordinator import CALL_SECONDS
 from ..claims.own_stops import WantedCapacity
-from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, Suspected, insist
+from ..claims.owners import MAX_BATCH, WITHDRAW_SECONDS, insist, is_alive
 from ..demand_arguments import check_counters
 from ..node_maps import OPTIONAL_NODE, node_to_map
 from ..registry import Answer, Reach, Request, command
@@ -95,6 +95,9 @@ async def claim(request: Request) -> Answer:
     is renewed. `attached`: the caller renews it while its work runs, so `ends_s` is its time limit, and not the end of
     its lease.
     """
+    if request.caller.skips_suspect and (node_id := target(request).node_id) != request.agent.node_id:
+        with request.api.coordinator.owners.until_suspected(node_id):
+            return await _claim_once(request)
     if request.caller.node or request.caller.is_placed:
         return await _claim_once(request)
     answer, _ = await claim_after_own_stops(request)
@@ -228,13 +231,11 @@ async def _forward_claim(request: Request, node: NodeRecord, demand: Demand) -> 
 
     owners = request.api.coordinator.owners
     try:
-        with owners.until_suspected(node.node_id) if caller.skips_suspect else contextlib.nullcontext():
-            answer = await attrs.evolve(request, caller=caller, given=given).forward(node, "claim")
-        return completed(request.agent, answer)
-    except Suspected:
-        owners.later(lambda: insist(withdraw))
-        raise
+        return completed(request.agent, await attrs.evolve(request, caller=caller, given=given).forward(node, "claim"))
     except (trio.Cancelled, TryAgain, BadFrame, Internal):
+        if caller.skips_suspect and not is_alive(request.agent.record_of(node.node_id)):
+            owners.later(lambda: insist(withdraw))
+            raise
         with trio.move_on_after(WITHDRAW_SECONDS, shield=True) as patience, contextlib.suppress(ShoalError):
             await withdraw()
         if patience.cancelled_caught:

@@ -5,7 +5,9 @@ import contextlib
 import attrs
 import pytest
 import trio
+from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.claims import owners
+from shoal.agent.api.claims.releases import Grant
 from shoal.agent.errors import StateUnusable
 from shoal.placement import NodeState
 
@@ -72,6 +74,15 @@ async def test_a_claim_leaves_a_preferred_suspect_and_is_withdrawn_there_later(o
         gap.ends.set()
         with trio.fail_after(30):  # half of the lease, whose expiry must not pass for a withdrawal
             await lab.until(lambda: lab.held() == {"b": ["x"]})
+
+
+async def test_a_release_that_a_suspect_is_owed_does_not_delay_the_next_claim_with_that_id(open_gap):
+    async with open_gap() as (lab, gap, _):
+        of_desk, caller = lab["desk"]._agent.api.coordinator.owners, Caller(0, frozenset(), Level.WRITE)
+        of_desk.releases.begin([Grant.of({"node_id": lab["a"].token[0], "claim_id": "x", "fence": 1}, caller)], caller)
+        gap.asked.append("a")
+        assert (await lab.call("desk", "reserve", claim_id="x", gpus=1, options=PREFER_A))["ok"]
+        assert lab.held() == {"b": ["x"]}
 
 
 async def test_a_skipped_node_is_asked_again_and_its_grant_outlasts_the_withdrawal(open_gap, monkeypatch):
