@@ -47,7 +47,7 @@ class StartAdvice:
         suspected = ""
         if loopback:
             suspected = LOOPBACK
-        elif status in _PATH_REFUSED:
+        elif status in _PATH_REFUSED or self._other_port:  # a sound server may do either while it loads
             suspected = REFUSED_PATH
         if suspected != self._suspected:
             self._suspected, self._suspected_at, self.mistake = suspected, waited, ""

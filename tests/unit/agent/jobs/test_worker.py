@@ -169,6 +169,20 @@ def test_a_wrong_health_path_is_told_at_once_but_not_a_server_that_loads(status,
     assert ("--health needs a path" in found.text) == is_told
 
 
+def test_a_forgotten_port_counts_like_a_refused_path_until_the_right_port_opens(monkeypatch):
+    found, ports = advice.StartAdvice(1, "id", knows_port=False), {9001}
+    monkeypatch.setattr(advice.sockets, "listening_ports", lambda _: ports)
+    monkeypatch.setattr(advice, "accepts", lambda *_: False)
+
+    def mistake(waited):
+        found.look("127.0.0.1", "a problem", waited)
+        return found.mistake
+
+    assert [mistake(waited) for waited in (2, 31, 32)] == ["", "", "path"]
+    ports.add(1)
+    assert mistake(40) == ""
+
+
 def test_a_mistake_must_last_for_30_s_and_slowness_is_none(monkeypatch):
     found = advice.StartAdvice(1, "id", knows_port=True)
 
