@@ -4,7 +4,7 @@ It does no I/O and reads no clock, so that `loop` and the simulator run the same
 Each works from its own node's view, and all choose a surplus by one rule, so an overlap corrects itself.
 
 Loading a model takes minutes, so a worker that may still serve is worth more than a tidy count. At each look, the
-workers are first sorted into sets (`sets`), and then each set gets its treatment:
+workers are first followed (`following`) and sorted into sets (`sets`), and then each set gets its treatment:
 
     set       has                                          counts  ends
     ending    been told to end                             no      is told again, unless it is needed by then
@@ -30,10 +30,11 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ...capabilities.values.phrases import counted
-from ..client.worker_labels import MISTAKE, OUTDATED, OVERDUE, REVISION, WHY_ON_CPU
+from ...capabilities.values.phrases import and_more, counted, exact_time
+from ..client.worker_labels import OUTDATED, OVERDUE, WHY_ON_CPU
 from .events import OrderBook, SupervisorEvent, SupervisorOrder, named, setback, warning
-from .failures import FailureMemory
+from .failures import FORGET_SECONDS, FailureMemory
+from .following import Follower
 from .moves import Mover
 from .placing import Starter
 from .roles import Role
@@ -68,6 +69,7 @@ LOOK_SECONDS = 0.25
 _WATCHED_NODES = 16
 _UNWELL = Cause.LATE, Cause.OVERDUE, Cause.UNHEALTHY
 _BLIND = "is paused"
+_FAILED_THERE = f"which counts for {exact_time(FORGET_SECONDS)}, or until this supervisor restarts"
 
 
 class Supervision:
@@ -85,9 +87,9 @@ class Supervision:
         self._starter = Starter(self._failures, self._book)
         self._rollout = Rollout(self.role, self._book)
         self._mover = Mover(self.role, self._book)
-        self._waker = Waker(service.idle_seconds, self._count_against_update)
+        self._waker = Waker(service.idle_seconds, self._failures, self._rollout.failed)
         self._stop_first = StopFirst(self.role, self._book)
-        self._seen: dict[tuple[str, str], SeenWorker] = {}
+        self._follower = Follower(self.role, self._book, self._failures, self._starter, self._rollout, self._waker)
         self._sight: tuple[str | None, float] | None = None
         """The view's `isolated_on`, and since when it has been so. None while blind."""
         self._has_seen_cluster = False
@@ -130,7 +132,7 @@ class Supervision:
     def gone(self, workers: Sequence[Worker]) -> list[Worker]:
         """Returns the workers of the last view that are not among these."""
         listed = {(worker.node_id, worker.instance) for worker in workers}
-        return [seen.worker for key, seen in self._seen.items() if key not in listed]
+        return [seen.worker for key, seen in self._follower.seen.items() if key not in listed]
 
     def nodes_in_doubt(self, workers: Sequence[Worker]) -> set[str]:
         """Returns the ids of the nodes that have an open start, or that have lost a worker."""
@@ -147,38 +149,15 @@ class Supervision:
         self.search, self._is_settled = None, False
         if (view := self._trusted(whole, now)) is None:
             return self._book.take()
-        if users := " and ".join(view.other_users):
-            text = f"this name is also used by {users}; their workers are not counted, but clients can find them"
-            self._book.once("users", warning(text))
-        self._failures.forget_old(now)
-        self.role.choose(view)
-        if view.stopping < self._stopping:  # its capacity has just become free
-            self._starter.forget_room()
-        self._stopping = view.stopping
-        self._starter.follow(view.handovers, now)
-        self._follow_workers(view, now)
-        self._follow_starts(view, now)
-        self._take_back_ends(now)
-
-        sets = self._sets(now)
         has_suspects = any(worker.state == "suspect" for worker in view.workers)
         is_sure = not has_suspects and len(view.workers) == len(whole.workers)
-        self._stop_first.follow(view, may_end=is_sure)
-        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, now), may_end=is_sure)
+        self._follow(view, now, is_sure=is_sure)
         if self.role.is_given_up:
-            self._retreat(sets, now)
+            self._retreat(self._sets(now), now)
             return self._book.take()
-        self._waker.follow(view, self.role, sets, now, is_updating=self.is_updating(now))
-        ends = self._steady(self._needless(sets, view) if is_sure else {}, now)
-        if not has_suspects:
-            ends |= self._failed(sets, now)
-        acts = self._acts(sets, now, has_surplus=bool(ends))
-        missing = self._missing(sets) if acts else 0
-        for seen, cause in ends.items() if acts else ():
-            self._end(seen, cause, now)
+        missing = self._end_workers(view, now, is_sure=is_sure, has_suspects=has_suspects)
         sets = self._sets(now)
-        has_starts = bool(self._starter.placed) or (self.role.stops_first and missing > 0)
-        self._mover.follow(sets, now, has_starts=has_starts, may_end=is_sure and not view.old_claims)
+        self._plan_move(missing, sets, now, may_end=is_sure and not view.old_claims)
         self._plan_starts(missing, sets, view, now)
         orders = self._book.take()
         self._seeks_capacity = missing > 0
@@ -193,8 +172,14 @@ class Supervision:
             if (node_id := self._mover.choose(free, sets, now)) is not None:
                 self._move_to(node_id, free.names[node_id], sets, now)
             return self._book.take()
+        failed_nodes, must_stop_first = self._failures.failed_nodes(), self._must_stop_first(sets)
+        free = self._rollout.without_fallback(free, failed_nodes, now)
+        if must_stop_first and any(
+            seen.retires_for is Cause.DRAIN for seen in self._stop_first.first_of(sets.retiring)
+        ):
+            free = _without_failed(free, failed_nodes)
         lasted = starter.searched(free, now)
-        if self.role.stops_first and not self._startable(sets):
+        if must_stop_first:
             self._stop_predecessor(sets, free, lasted, now)
         elif self._waker.is_on_demand:
             self._wake(sets, free, lasted, now)
@@ -207,26 +192,44 @@ class Supervision:
         return self._book.take()
 
     def start_failed(self, number: int, failure: StartFailure, now: float) -> list[SupervisorOrder]:
-        if (start := self._starter.pop(number)) is None:  # its worker's end has counted, but only the start knows why
-            if self._waker.is_on_demand and not failure.is_refusal:
-                listed = self._seen.values() if number == self._starter.last_number else ()
-                if self._waker.job_failed(failure, listed, now):
-                    self._starter.withdraw(*self._starter.in_line)  # its nodes were chosen before this failure
-            return (
-                [] if failure.is_refusal else [SupervisorEvent(failure.text, failure=failure.reason, job=failure.job)]
-            )
-        if failure.is_refusal:
-            self._failures.refused(start.node_id, now)
-        elif self._waker.is_on_demand:
-            self._waker.exited(failure, self.role.revision, now)
+        self._follower.start_failed(number, failure, now)
+        return self._book.take()
+
+    def _follow(self, view: WorkersView, now: float, *, is_sure: bool) -> None:
+        """Brings each part up to date with the view."""
+        if users := " and ".join(view.other_users):
+            text = f"this name is also used by {users}; their workers are not counted, but clients can find them"
+            self._book.once("users", warning(text))
+        self._failures.forget_old(now)
+        self.role.choose(view)
+        if view.stopping < self._stopping:  # its capacity has just become free
             self._starter.forget_room()
-        else:
-            self._note_failure(start.node_id, self.role.revision, now)
-        text = f"{start.title} has failed: {failure.text}"
-        return [SupervisorEvent(text, is_warning=True, failure=failure.reason, job=failure.job)]
+        self._stopping = view.stopping
+        self._starter.follow(view.handovers, now)
+        self._follower.follow_workers(view, now)
+        self._follower.follow_starts(view, self._service.start_seconds, now)
+        self._take_back_ends(now)
+        sets = self._sets(now)
+        self._stop_first.follow(view, may_end=is_sure)
+        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, now), may_end=is_sure)
+        if not self.role.is_given_up:
+            self._waker.follow(view, self.role, sets, now, is_updating=self.is_updating(now))
+
+    def _end_workers(self, view: WorkersView, now: float, *, is_sure: bool, has_suspects: bool) -> int:
+        """Ends the needless and the failed workers. Returns how many this supervisor should start."""
+        sets = self._sets(now)
+        ends = self._steady(self._needless(sets, view) if is_sure else {}, now)
+        if not has_suspects:
+            ends |= self._failed(sets, now)
+        if not self._acts(sets, now, has_surplus=bool(ends)):
+            return 0
+        missing = self._missing(sets)
+        for seen, cause in ends.items():
+            self._end(seen, cause, now)
+        return missing
 
     def _sets(self, now: float) -> WorkerSets:
-        return WorkerSets.of(self._seen.values(), self.role, self._service.start_seconds, now)
+        return WorkerSets.of(self._follower.seen.values(), self.role, self._service.start_seconds, now)
 
     def _has_unlisted_claims(self, view: WorkersView, now: float) -> bool:
         """Returns True while a worker stops, or loads before it has published anything."""
@@ -241,8 +244,9 @@ class Supervision:
         # A suspect one is left out of the view after some time, without an event.
         has_suspects = any(each.state == "suspect" for each in (*view.workers, *view.supervisors))
         is_changing = self._starter.placed or view.vacating or self.is_updating(now) or self._waker.is_paused(now)
-        is_unsteady = steady < len(self._seen) or steady > self.role.count
-        return bool(is_changing or view.old_claims) or has_suspects or is_unsteady
+        is_unsteady = steady < len(self._follower.seen) or steady > self.role.count
+        may_earn_move = view.is_used and any(seen.is_on_cpu and not seen.is_used_again for seen in sets.current)
+        return bool(is_changing or view.old_claims) or may_earn_move or has_suspects or is_unsteady
 
     def _needless(self, sets: WorkerSets, view: WorkersView) -> dict[SeenWorker, Cause]:
         needless = sets.needless(self.role)
@@ -259,9 +263,12 @@ class Supervision:
     def _startable(self, sets: WorkerSets) -> int:
         return self._stop_first.startable(self._missing(sets), sets)
 
+    def _must_stop_first(self, sets: WorkerSets) -> bool:
+        return self.role.stops_first and not self._startable(sets)
+
     def _acts(self, sets: WorkerSets, now: float, *, has_surplus: bool) -> bool:
         missing = self._missing(sets)
-        is_in_order = not (missing or sets.loading) and len(self._seen) <= self.role.count
+        is_in_order = not (missing or sets.loading) and len(self._follower.seen) <= self.role.count
         if self._stop_first.is_waiting(sets) and not (has_surplus or self._startable(sets)):
             is_in_order = True  # or a standby would step in, and both would start a successor
         is_short = missing > 0 and not (sets.loading or sets.outdated)
@@ -293,91 +300,15 @@ class Supervision:
         return view._replace(
             workers=[each for each in view.workers if each.node_id == here],
             supervisors=[each for each in view.supervisors if each.node_id == here],
-            closed={**view.closed, **{node: NodeClosure.OUT_OF_REACH for node, _ in self._seen if node != here}},
+            closed={
+                **view.closed,
+                **{node: NodeClosure.OUT_OF_REACH for node, _ in self._follower.seen if node != here},
+            },
         )
-
-    def _follow_workers(self, view: WorkersView, now: float) -> None:
-        listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
-        for key in [key for key in self._seen if key not in listed]:
-            self._note_end(self._seen.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
-        for key, worker in listed.items():
-            if (seen := self._seen.get(key)) is None:
-                number = view.start_of_claim.get(worker.claim_id or "")
-                # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
-                is_own = self._starter.settle(worker, number, now) and REVISION not in worker.labels
-                seen = self._seen[key] = SeenWorker(worker, self.role.revision if is_own else Revision.of(worker), now)
-                seen.is_handed_over = number in view.handovers
-            was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
-            had_served = seen.has_served
-            self._book.add(*seen.follow(worker, now, is_outdated=self.role.replaces(seen.revision)))
-            if seen.has_served and not had_served:
-                self._waker.loaded(worker)
-            if seen.retires_for is Cause.UNHEALTHY and not was_unhealthy:
-                self._failures.blamed(worker.node_id, now)
-            if seen.is_proven and not was_proven:
-                self._failures.succeeded(worker.node_id, now)
-                self._failures.resume_all()
-                self._waker.succeeded()
-                if self.role.is_like_own(seen.revision):
-                    self._rollout.proven()
-
-    def _note_end(self, seen: SeenWorker, closure: NodeClosure | None, stop: str, now: float) -> None:
-        worker = seen.worker
-        self._starter.forget_room()
-        if seen.ended_at is not None:
-            return
-        if closure or seen.is_proven:
-            self._failures.resume_all()  # failures of other starts must not delay this replacement
-        if closure:
-            text = f"{named(worker)} is gone: its node {closure.value}"
-            is_drained = closure is NodeClosure.DRAINING or (closure is NodeClosure.LEFT and worker.draining)
-            self._book.add(SupervisorEvent(text) if is_drained else setback(text))
-            return
-        if self._waker.is_on_demand and MISTAKE in worker.labels and not self.role.replaces(seen.revision):
-            self._book.add(setback(f"{named(worker)} {seen.advice}"))
-            self._note_failure(worker.node_id, seen.revision, now)
-            return
-        if stop:
-            self._book.tell(f"{named(worker)} {stop}")
-            self._waker.stopped(seen, stop)
-            return
-        when = "" if seen.is_proven else f" {'soon after' if seen.has_served else 'before'} it was ready"
-        self._book.tell(f"{named(worker)} has ended{when}")
-        is_expected = seen.needless_since is not None or (seen.serves and seen.retires_for is Cause.TIME_LIMIT)
-        is_of_other_revision = self.role.is_newer(seen.revision) or self.role.replaces(seen.revision)
-        if is_expected or is_of_other_revision:
-            return
-        if seen.is_proven:
-            self._failures.blamed(worker.node_id, now, is_crash=not seen.health)
-        elif self._waker.is_on_demand:
-            self._waker.doubt(seen, now)
-        else:
-            self._note_failure(worker.node_id, seen.revision, now, has_served=seen.has_served)
-            if seen.is_handed_over and not seen.has_served:
-                self._book.add(setback(f"an actor did not finish loading on {worker.node}; see its log there"))
-
-    def _note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
-        if self._waker.is_on_demand:
-            self._waker.failed(node_id, revision, now)
-        else:
-            self._failures.failed(node_id, now, has_served=has_served)
-            self._count_against_update(revision)
-
-    def _count_against_update(self, revision: Revision) -> None:
-        if self.role.is_like_own(revision):
-            self._rollout.failed()
-
-    def _follow_starts(self, view: WorkersView, now: float) -> None:
-        for start in self._starter.placed:
-            if closure := view.closed.get(start.node_id or ""):
-                self._starter.withdraw(start, closure=closure)
-            elif self._starter.age(start, now) >= self._service.start_seconds:
-                self._starter.withdraw(start, is_late=True)
-                self._note_failure(start.node_id, self.role.revision, now)
 
     def _take_back_ends(self, now: float) -> None:
         """Judges a worker anew if the order to end has not reached it, and too few others serve by now."""
-        for seen in self._seen.values():
+        for seen in self._follower.seen.values():
             is_unheeded = seen.ended_at is not None and now >= seen.ended_at + _REPEAT_SECONDS
             serves = seen.serves and seen.worker.state != "suspect"
             if is_unheeded and serves and len(self._sets(now).serving) < self.role.count:
@@ -386,7 +317,7 @@ class Supervision:
     def _steady(self, needless: dict[SeenWorker, Cause], now: float) -> dict[SeenWorker, Cause]:
         """Returns those that have been needless for long enough."""
         steady: dict[SeenWorker, Cause] = {}
-        for seen in self._seen.values():
+        for seen in self._follower.seen.values():
             if seen not in needless:
                 seen.needless_since = None
             elif seen.needless_since is None:
@@ -412,7 +343,7 @@ class Supervision:
 
     def _end(self, seen: SeenWorker, cause: Cause, now: float) -> None:
         if cause in _UNWELL and not seen.is_proven:
-            self._note_failure(seen.worker.node_id, seen.revision, now)
+            self._follower.note_failure(seen.worker.node_id, seen.revision, now)
         if cause is Cause.OVERDUE:
             self._next_overdue_end = now + self._service.start_seconds
         seen.ended_at = now
@@ -427,6 +358,10 @@ class Supervision:
         for seen in sets.late + sets.retiring + sets.current:
             if seen.revision.rank == self.role.revision.rank and not seen.is_proven:
                 self._end(seen, Cause.GIVEN_UP, now)
+
+    def _plan_move(self, missing: int, sets: WorkerSets, now: float, *, may_end: bool) -> None:
+        has_starts = bool(self._starter.placed) or (self.role.stops_first and missing > 0)
+        self._mover.follow(sets, now, has_starts=has_starts, may_end=may_end, is_on_demand=self._waker.is_on_demand)
 
     def _plan_starts(self, missing: int, sets: WorkerSets, view: WorkersView, now: float) -> None:
         """Withdraws the starts that are not needed, and sets `search` if more are."""
@@ -448,7 +383,7 @@ class Supervision:
                 starter.withdraw(*starter.in_line)
             starter.forget_room()
             self._book.forget("room")
-            if self._mover.wants_search and not self._waker.is_on_demand:
+            if self._mover.wants_search:
                 self.search = RoomSearch(_WATCHED_NODES, tuple(sorted(taken)), view.isolated_on, is_for_move=True)
         elif missing > len(starter.placed) and starter.may_search(now):
             is_vacating = bool(view.vacating or view.stopping or view.old_claims or sets.ending)
@@ -461,8 +396,9 @@ class Supervision:
                 avoid=tuple(sorted({*failures.paused_nodes(now), *taken})),
                 only=view.isolated_on,
                 clearable=tuple(sorted({seen.worker.node_id for seen in sets.outdated})) if may_clear else (),
+                wants_speed=self._rollout.must_keep_gpu and not self._waker.is_on_demand,
             )
-            if self._waker.is_on_demand:
+            if self._waker.is_on_demand and not self._must_stop_first(sets):
                 self.search = self._waker.narrowed(self.search)
 
     def _move_to(self, node_id: str, node: str, sets: WorkerSets, now: float) -> None:
@@ -509,7 +445,8 @@ class Supervision:
         # For a moment, the view lacks the room of a worker that has just ended.
         has_lasted = lasted >= STEADY_SECONDS
         if has_lasted and not paused and not self._starter.placed:
-            self._book.once("room", self._lack(sets, free.why_none), (len(sets.counted), len(sets.retiring)))
+            state = len(sets.counted), len(sets.retiring), free.why_none.endswith(_FAILED_THERE)
+            self._book.once("room", self._lack(sets, free.why_none), state)
         # Others' jobs would take each GPU that becomes free. But an unhealthy worker may recover, and gets no turn.
         unhealthy = sum(seen.retires_for is Cause.UNHEALTHY for seen in sets.retiring)
         # The successor of a stopping actor will get its capacity. Not every `start` can wait for a node.
@@ -531,3 +468,12 @@ class Supervision:
         placed, count = len(sets.counted), self.role.count
         why = f"{placed} of {count} running" if placed < count else "for the update"
         self._book.tell(f"{does} ({why})")
+
+
+def _without_failed(free: FreeNodes, failed_nodes: frozenset[str]) -> FreeNodes:
+    """A drained node takes no worker back, so a `stop_first` successor that fails would leave the service down."""
+    names = {node_id: name for node_id, name in free.names.items() if node_id not in failed_nodes}
+    if names or not free.names:
+        return free._replace(names=names)
+    nodes = and_more(list(free.names.values())[:3], len(free.names))
+    return FreeNodes({}, f"the latest start has failed on {nodes}, {_FAILED_THERE}")

@@ -9,15 +9,19 @@ from typing import NamedTuple
 _LONGEST_PAUSE = 60
 # Seconds after a node's last failure from which its failures count no more. It spans two lives of a worker that takes
 # minutes to load and to die.
-_FORGET_SECONDS = 1800.0
+FORGET_SECONDS = 1800
 
 
 class _NodeFailures(NamedTuple):
-    """`streak`: failures since a worker proved itself here. `blame` outlasts that proof."""
+    """`streak`: failures since a worker proved itself here. `blame` outlasts that proof.
+
+    `loads`: failed loads since one succeeded here. They pause nothing, because `waking` has its own backoff.
+    """
 
     streak: int = 0
     until: float = -math.inf
     blame: float = 0
+    loads: int = 0
 
 
 def _pause(failures: int) -> int:
@@ -45,6 +49,10 @@ class FailureMemory:
     def blamed_nodes(self) -> list[str]:
         return [key for key in self._nodes if key is not None and self.blame(key)]
 
+    def failed_nodes(self, times: int = 1) -> frozenset[str]:
+        """Returns the nodes whose latest loads have failed, at least so many `times`."""
+        return frozenset(key for key, each in self._nodes.items() if key is not None and each.loads >= times)
+
     def is_paused(self, node_id: str | None, now: float) -> bool:
         return now < self._of(node_id).until
 
@@ -56,14 +64,18 @@ class FailureMemory:
 
     def refused(self, node_id: str | None, now: float) -> None:
         """Notes a start that got no claim. Another job may have been faster, so the node gets no blame."""
-        streak, _, blame = self._of(node_id)
-        self._nodes[node_id] = _NodeFailures(streak + 1, now + _pause(streak + 1), blame)
+        streak = self.streak(node_id) + 1
+        self._nodes[node_id] = self._of(node_id)._replace(streak=streak, until=now + _pause(streak))
+
+    def load_failed(self, node_id: str | None, now: float) -> None:
+        known = self._of(node_id)
+        self._nodes[node_id] = known._replace(until=max(known.until, now), loads=known.loads + 1)
 
     def failed(self, node_id: str | None, now: float, *, has_served: bool = False) -> None:
         """Notes a worker that never proved itself. The first that has served is replaced without a pause."""
-        streak, _, blame = self._of(node_id)
+        streak, _, blame, loads = self._of(node_id)
         pause = _pause(streak if has_served else streak + 1)
-        self._nodes[node_id] = _NodeFailures(streak + 1, now + pause, blame)
+        self._nodes[node_id] = _NodeFailures(streak + 1, now + pause, blame, loads + 1)
         self.blamed(node_id, now, is_crash=has_served)
         if not streak:  # beyond `count` failed nodes all starts pause, or a bad command would race over the cluster
             failed = self._overall.streak
@@ -71,8 +83,8 @@ class FailureMemory:
 
     def blamed(self, node_id: str | None, now: float, *, is_crash: bool = False) -> None:
         """Ranks a node lower. A crash counts half: one may be a cancel, and a lost spread does not mend itself."""
-        streak, until, blame = self._of(node_id)
-        self._nodes[node_id] = _NodeFailures(streak, max(until, now), blame + (0.5 if is_crash else 1))
+        streak, until, blame, loads = self._of(node_id)
+        self._nodes[node_id] = _NodeFailures(streak, max(until, now), blame + (0.5 if is_crash else 1), loads)
 
     def succeeded(self, node_id: str | None, now: float) -> None:
         if node_id in self._nodes:
@@ -82,7 +94,7 @@ class FailureMemory:
         self._overall = _NodeFailures()
 
     def forget_old(self, now: float) -> None:
-        self._nodes = {key: each for key, each in self._nodes.items() if now < each.until + _FORGET_SECONDS}
+        self._nodes = {key: each for key, each in self._nodes.items() if now < each.until + FORGET_SECONDS}
 
     def _of(self, node_id: str | None) -> _NodeFailures:
         return self._nodes.get(node_id, _NodeFailures())

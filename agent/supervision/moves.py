@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ...capabilities.values.phrases import exact_time
 from .events import OrderBook
+from .failures import FORGET_SECONDS
 from .roles import Role
 from .sets import WorkerSets
 from .values import FreeNodes
@@ -51,7 +52,7 @@ class Mover:
     def next_search(self) -> float:
         return self._next_search if self._seeks_gpu else math.inf
 
-    def follow(self, sets: WorkerSets, now: float, *, has_starts: bool, may_end: bool) -> None:
+    def follow(self, sets: WorkerSets, now: float, *, has_starts: bool, may_end: bool, is_on_demand: bool) -> None:
         role = self._role
         is_settled = not has_starts and all(seen.is_proven or seen.is_on_cpu for seen in sets.current)
         if is_settled and (move := self._move):
@@ -62,6 +63,8 @@ class Mover:
                 self._failures[move.node_id] += 1
                 self._free_since.pop(move.node_id, None)
         on_cpu = [seen for seen in sets.current if seen.is_on_cpu]
+        if is_on_demand:  # its next wake tries a GPU anyway, so a move is not worth downtime, or a load for nobody
+            on_cpu = [seen for seen in on_cpu if seen.is_used_again and not role.stops_first]
         # Without --update, this supervisor's command must not replace another one.
         is_own = bool(on_cpu) and all(role.is_like_own(seen.revision) for seen in on_cpu)
         is_in_charge = is_own and role.is_first and not (role.is_outdated or role.revision.is_trial or sets.outdated)
@@ -84,6 +87,8 @@ class Mover:
             self._explain(free.why_none)
             return None
         waits = {node: _FREE_SECONDS << self._failures[node] for node in free.names}
+        if not self._role.stops_first:  # otherwise each failed move means downtime
+            waits = {node: min(seconds, FORGET_SECONDS) for node, seconds in waits.items()}
         due = [node for node in free.names if now >= self._free_since[node] + waits[node]]
         best = min(due or free.names, key=lambda node: (waits[node], _on_gpus_of(node, sets)))
         name = free.names[best]

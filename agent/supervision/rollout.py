@@ -10,10 +10,11 @@ import enum
 from collections.abc import Collection
 
 from ...capabilities.values.phrases import counted
+from ..client.worker_labels import ON_CPU
 from .events import OrderBook, SupervisorEvent, warning
 from .roles import Role
 from .sets import SeenWorker, WorkerSets, first_to_end
-from .values import STEADY_SECONDS, GiveUp
+from .values import CPU_SPEED, STEADY_SECONDS, FreeNodes, GiveUp, Revision
 
 _MOST_FAILURES = 2
 # Seconds in which a new worker must take the room of one that ended first. It may need more than that one had.
@@ -21,6 +22,7 @@ _REFILL_SECONDS = 60.0
 # Seconds without room after which a worker ends first although others are missing. Another supervisor may just have
 # ended one, whose room is free only after its drain and its grace.
 _SHORTFALL_SECONDS = 180.0
+_NO_FALLBACK = "the new command has failed on a GPU; to run it on a node without one, choose that node with --on"
 
 
 class _UpdateState(enum.Enum):
@@ -40,15 +42,36 @@ class Rollout:
         """Set from the end of a worker to the proof of its replacement: since when nothing has used that room."""
         self._served_on: dict[str, str] = {}
         """The names by id of the nodes on which outdated workers have served."""
+        self._ran_on_gpu: set[str] = set()
+        """Those on which an outdated worker had not fallen back to the CPU."""
+        self._fits_gpu = self._has_refused_cpu = False
         self.wants_worker: bool = False
 
     @property
     def is_under_way(self) -> bool:
         return self._state is _UpdateState.REPLACING and self._role.is_first and not self._role.is_outdated
 
-    def failed(self) -> None:
-        """Notes that a worker of this revision has failed before its proof."""
-        if self._role.is_first:  # a standby cannot tell a failure from an ordered end
+    @property
+    def must_keep_gpu(self) -> bool:
+        return self._role.revision.is_trial and bool(self._ran_on_gpu)
+
+    def without_fallback(self, free: FreeNodes, failed_nodes: Collection[str], now: float) -> FreeNodes:
+        """Keeps a trial that has failed on a GPU off the nodes without one, where it would pass for healthy."""
+        self._fits_gpu |= free.speed not in (None, CPU_SPEED)
+        if not (self.must_keep_gpu and self._fits_gpu and failed_nodes) or self._ran_on_gpu.issubset(free.cpu_only):
+            return free
+        if free.speed != CPU_SPEED or not (free.names or free.is_busy):
+            names = {node_id: name for node_id, name in free.names.items() if node_id not in free.cpu_only}
+            return free._replace(names=names)
+        self._has_refused_cpu = True
+        self._gap_since = self._gap_since or now  # no GPU may be left for the second failure
+        return free._replace(names={}, why_none=_NO_FALLBACK, is_busy=False, clearable=())
+
+    def failed(self, revision: Revision) -> None:
+        """Notes that a worker has failed before its proof."""
+        if (
+            self._role.is_like_own(revision) and self._role.is_first
+        ):  # a standby cannot tell a failure from an ordered end
             self._failures += 1
 
     def proven(self) -> None:
@@ -69,12 +92,14 @@ class Rollout:
             self._give_up("could not be started in place of an old worker" if lacks_room else "failed twice")
             return
         self.wants_worker = bool(sets.outdated) and may_step
-        is_over = not (sets.outdated or is_proving) and self._gap_since is None
+        is_over = not (sets.outdated or is_proving or role.revision.is_trial) and self._gap_since is None
         if sets.outdated and role.is_first:
             self._state = _UpdateState.REPLACING
             progress = f"rolling update to revision {number}: {counted(len(sets.outdated), 'worker')} left to replace"
             self._book.once("update", SupervisorEvent(progress))
-            self._served_on |= {seen.worker.node_id: seen.worker.node for seen in sets.outdated if seen.serves}
+            serving = [seen.worker for seen in sets.outdated if seen.serves]
+            self._served_on |= {worker.node_id: worker.node for worker in serving}
+            self._ran_on_gpu |= {worker.node_id for worker in serving if worker.labels.get(ON_CPU) != "cpu"}
         elif is_over and self._state is _UpdateState.REPLACING:
             self._state = _UpdateState.IDLE
             self._book.forget("update")
@@ -85,6 +110,8 @@ class Rollout:
         self._role.give_up()
         if self._state is not _UpdateState.GIVEN_UP:
             self._state, number = _UpdateState.GIVEN_UP, self._role.revision.number
+            if self._has_refused_cpu:
+                why += f": {_NO_FALLBACK}"
             self._book.add(warning(f"revision {number} has failed: its first worker {why}"), GiveUp(number))
 
     def is_held_by(self, failing: Collection[str]) -> bool:

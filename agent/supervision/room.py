@@ -76,6 +76,8 @@ class RoomFinder:
             free = self._free_nodes(search)
             if not free.names:
                 free = free._replace(clearable=list(filter(self._would_suit, search.clearable)))
+            if search.wants_speed:
+                free = free._replace(speed=self.waking_speed(search))
         except ShoalError as error:
             self._last = None, free
             return FreeNodes({}, error.message)
@@ -166,7 +168,9 @@ class RoomFinder:
         request, rows = self._request, fast or usable
         needs_gpus = request.get("gpus") or request.get("gpu_memory") or request.get("task", {}).get("model")
         names = {row["node_id"]: row["name"] for row in (rows if needs_gpus else _least_crowded_first(rows))}
-        return FreeNodes(names, graphics=frozenset(row["node_id"] for row in rows if row.get("is_last_resort")))
+        graphics = frozenset(row["node_id"] for row in rows if row.get("is_last_resort"))
+        cpu_only = tuple(row["node_id"] for row in rows if row.get("has_gpus") is False)
+        return FreeNodes(names, graphics=graphics, cpu_only=cpu_only)
 
     def _limit_reached(self, row: Mapping[str, Any]) -> str:
         """Returns the limit for which a node would refuse another worker, or "". An agent before 0.7 does not tell."""

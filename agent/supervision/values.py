@@ -148,6 +148,8 @@ class RoomSearch(NamedTuple):
     is_for_move: bool = False
     alone: bool = False
     """See `tries.Try`."""
+    wants_speed: bool = False
+    """Asks for `FreeNodes.speed`, which an on-demand service always gets."""
 
 
 class FreeNodes(NamedTuple):
@@ -163,13 +165,15 @@ class FreeNodes(NamedTuple):
     clearable: Collection[str] = ()
     swap: str = ""
     speed: int | None = None
-    """The speed that an on-demand model would get on the best of these nodes; None if its size is not estimated."""
+    """The speed that the model would get on the best of these nodes; None if its size is not estimated."""
     neighbours: Mapping[str, frozenset[str]] = {}
     """For an on-demand service, the claim ids of other on-demand workers, by node id."""
     behind: str = ""
     """The jobs for which an on-demand worker's start waits, in words."""
     graphics: frozenset[str] = frozenset()
     """The ids in `names` of the nodes that would give integrated graphics to a worker that prefers a real GPU."""
+    cpu_only: Collection[str] = ()
+    """The ids in `names` of the nodes without a GPU."""
 
 
 class StartFailure(NamedTuple):

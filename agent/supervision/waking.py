@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from ...capabilities.values.phrases import exact_time
 from ..client.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
 from ..client.worker_labels import COUNT, IDLE, MISTAKE
+from .failures import FailureMemory
 from .roles import Role
 from .sets import SeenWorker, WorkerSets
 from .tries import Tries, Try
@@ -36,23 +37,24 @@ _BLOCKED_SECONDS = 10.0
 class Waker:
     """The demand for one service. `round_failed` is called with the revision whenever a backoff begins."""
 
-    def __init__(self, idle_seconds: int, round_failed: Callable[[Revision], None]) -> None:
-        self._idle_seconds, self._round_failed = idle_seconds, round_failed
+    def __init__(self, idle_seconds: int, failures: FailureMemory, round_failed: Callable[[Revision], None]) -> None:
+        self._idle_seconds, self._failures, self._round_failed = idle_seconds, failures, round_failed
         self.is_on_demand: bool = False
         """True if this supervisor or the acting one has an idle time. It is False until the first view."""
         self.wants_worker: bool = False
-        self._tries, self._try = Tries(), Try()
+        self._tries, self._try = Tries(failures), Try()
         self._failing: Revision | None = None
         """The revision whose load has exited, while its round goes on."""
         self._vanished: SeenWorker | None = None
         """The last worker, if it has vanished before its proof."""
         self._pause, self._paused_until, self._doubt_until = 0, -math.inf, -math.inf
-        self._progress_at = -math.inf
+        self._progress_at, self._has_proven_worker = -math.inf, False
         self._waits_for = self._last_stop = ""
 
     def follow(self, view: WorkersView, role: Role, sets: WorkerSets, now: float, *, is_updating: bool) -> None:
         acting = demand_state(view.supervisors)
         self.is_on_demand = self._idle_seconds > 0 or acting is not None
+        self._has_proven_worker = any(seen.is_proven and seen.serves for seen in sets.current)
         if role.is_first:
             # An update loads its command once, to try it. A worker in use is replaced before its node drains.
             is_needed = view.is_awaited or is_updating or (view.is_used and bool(sets.retiring))
@@ -79,9 +81,7 @@ class Waker:
         """Takes the answer to that search. Returns False if another try is better, or if the round is over."""
         tries = self._tries
         self._note_progress(free, now)
-        tries.searched(self._try, free.speed, free.neighbours)
-        if not (free.names or free.is_busy) or (self.is_blocked(now) and not self._try.is_patient):
-            tries.skip(self._try)
+        tries.searched(self._try, free, is_blocked=self.is_blocked(now))
         if tries.best == self._try:
             return True
         self._progress_at, self._waits_for = now, ""
@@ -105,35 +105,33 @@ class Waker:
     def is_paused(self, now: float) -> bool:
         return now < max(self._paused_until, self._doubt_until)
 
-    def job_failed(self, failure: StartFailure, listed: Iterable[SeenWorker], now: float) -> bool:
-        """Takes the failure of a job whose worker is `listed` or has vanished. Returns True if that was a load."""
+    def job_failed(self, number: int, failure: StartFailure, listed: Iterable[SeenWorker], now: float) -> bool:
+        """Takes the failure of a start whose worker is `listed` or has vanished. Returns True if that was a load."""
         for seen in (*listed, self._vanished):
             if seen is None or seen.is_proven or seen.ended_at is not None:
                 continue
-            if failure.node_id not in (None, seen.worker.node_id):
+            if seen.latest_start != number or failure.node_id not in (None, seen.worker.node_id):
                 continue
             seen.ended_at = now
-            if seen.has_served or MISTAKE in seen.worker.labels:
-                self.failed(seen.worker.node_id, seen.revision, now)
-            else:
-                self.exited(failure._replace(node_id=seen.worker.node_id), seen.revision, now)
+            may_go_on = not (seen.has_served or MISTAKE in seen.worker.labels)
+            self.failed(seen.worker.node_id, seen.revision, now, failure if may_go_on else None)
             return True
         return False
 
-    def exited(self, failure: StartFailure, revision: Revision, now: float) -> None:
-        """Notes a load that has exited. Only the first round goes on after that."""
-        if failure.node_id is not None:
-            self._tries.failed(failure.node_id, failure.neighbours)
-        if failure.node_id is None or self._pause:
+    def failed(self, node_id: str | None, revision: Revision, now: float, exited: StartFailure | None = None) -> None:
+        """Notes a failed load. Only the first round goes on, and only after a load that has `exited`.
+
+        A load that hangs, or a crash soon after the load, would cost too much on each further node.
+        """
+        self._failures.load_failed(node_id, now)
+        if self._has_proven_worker:  # only a move has failed, and no request with it
+            return
+        if node_id is not None:
+            self._tries.failed(node_id, exited.neighbours if exited else frozenset())
+        if node_id is None or exited is None or self._pause:
             self._back_off(revision, now)
         else:
             self._failing, self._vanished, self._doubt_until, self._progress_at = revision, None, -math.inf, now
-
-    def failed(self, node_id: str | None, revision: Revision, now: float) -> None:
-        """Notes a load that hangs, or a crash soon after the load. Either would cost too much on each further node."""
-        if node_id is not None:
-            self._tries.failed(node_id, frozenset())
-        self._back_off(revision, now)
 
     def _back_off(self, revision: Revision, now: float) -> None:
         self._failing = None
@@ -147,7 +145,7 @@ class Waker:
 
     def loaded(self, worker: Worker) -> None:
         """Notes a worker that has become ready. The backoff is reset only when it has `succeeded`."""
-        self._tries.loaded(worker.node_id, is_alone=ALONE in worker.labels)
+        self._tries.loaded(worker.node_id, worker.instance, is_alone=ALONE in worker.labels)
         self._failing = self._vanished = None
 
     def succeeded(self) -> None:
@@ -156,8 +154,6 @@ class Waker:
     def stopped(self, seen: SeenWorker, why: str) -> None:
         """Notes a worker that its node has stopped, as for an eviction. That is no failure."""
         self._last_stop = f"its worker on {seen.worker.node} {why}"
-        if seen.has_served:
-            self.succeeded()
 
     def labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
         """A standby of an earlier release goes by the count. So the count is 1 only while there is a worker."""

@@ -24,8 +24,9 @@ class Lab(Scene):
     def found(self, search, _free):
         nodes = self._fastest(search)
         speed = GPU_SPEED if set(nodes) - set(self.cpus) else CPU_SPEED
+        names = {node: node for node in nodes if node not in self.full + self.jobs}
         neighbours = dict.fromkeys(self.full + self.shared, frozenset(["other"]))
-        return FreeNodes({}, "busy", bool(nodes), speed=speed if self.is_estimated else None, neighbours=neighbours)
+        return FreeNodes(names, "busy", bool(nodes), speed=speed if self.is_estimated else None, neighbours=neighbours)
 
     def request(self, loads_on=""):
         """Returns the nodes tried, in capitals where alone, and a final ! for a backoff, or ? for an endless wait."""
@@ -44,8 +45,8 @@ class Lab(Scene):
             alone = {"alone": True} if start.within.alone else {}
             tried += node.upper() if alone else node
             if tried[-1] in loads_on:
-                self.show(worker(f"{node}1", **alone))
-                self.demand = {"stops": {f"{node}1": "was evicted"}}
+                self.show(worker(f"{node}{start.number}", **alone))
+                self.demand = {"stops": {f"{node}{start.number}": "was evicted"}}
                 self.show()
                 return tried
             stays = node in self.shared and not alone
@@ -75,11 +76,44 @@ def test_two_tries_evict_and_later_rounds_make_one_try_on_untried_nodes_first():
     assert [lab.request() for _ in range(5)] == ["abe!", "c!", "d!", "a!", "b!"]
 
 
-def test_a_gpu_of_its_own_comes_before_the_cpu_and_is_remembered_if_it_helped():
+def test_a_gpu_of_its_own_comes_before_the_cpu_and_is_remembered_if_it_helped_twice():
     lab = Lab("cab", shared="a", cpus="c")
-    assert [lab.request("Ac"), lab.request("Ac")] == ["abA", "A"]
+    assert [lab.request("Ac") for _ in range(3)] == ["abA", "abA", "A"]
     lab = Lab("cab", shared="a", cpus="c")
     assert [lab.request("c"), lab.request("ac")] == ["abAc", "a"]
+
+
+def test_one_chance_failure_does_not_part_a_model_from_its_neighbour():
+    lab = Lab("a", shared="a")
+    assert [lab.request(loads_on) for loads_on in ("A", "aA", "A", "aA")] == ["aA", "a", "aA", "a"]
+
+
+def failed_twice_on_the_gpu():
+    lab = Lab("ac", full="a", cpus="c")
+    assert [lab.request("c") for _ in range(3)] == ["ac", "ac", "c"]
+    return lab
+
+
+def test_a_model_that_loads_elsewhere_evicts_nothing_for_30_minutes_where_it_has_failed_twice():
+    lab = failed_twice_on_the_gpu()
+    lab.now += 29 * 60
+    assert lab.request("ac") == "c"
+    lab.now += 60
+    assert lab.request("ac") == "a"
+
+
+@pytest.mark.parametrize("shared", ["", "a"])
+def test_it_still_tries_free_capacity_there(shared):
+    lab = failed_twice_on_the_gpu()
+    lab.full, lab.shared = "", shared
+    assert [lab.request("Ac"), lab.request("ac")] == ["ac", "a"]
+
+
+@pytest.mark.parametrize(("nodes", "tried"), [("a", "a"), ("ac", "ca")])
+def test_it_evicts_there_again_if_the_other_node_is_gone_or_fails(nodes, tried):
+    lab = failed_twice_on_the_gpu()
+    lab.nodes = nodes
+    assert lab.request("a") == tried
 
 
 def test_a_round_has_one_try_alone_and_none_for_stated_amounts():
