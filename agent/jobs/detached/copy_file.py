@@ -24,7 +24,7 @@ from ..surroundings import file_fault
 from .bounded_log import BoundedLog
 from .logout import is_in_login_scope
 from .orders import CopyNews
-from .places import sync_directory, try_lock
+from .places import KEEP_MARK, jobs_directory, sync_directory, try_lock
 from .truncation import TruncationWatch
 
 TYPE_CHECKING = False
@@ -98,10 +98,19 @@ class CopyFile(KeeperSite):
     def _open_log(self, path: bytes, access: int = os.O_WRONLY) -> int:
         try:
             os.makedirs(os.path.dirname(path), exist_ok=True)
+            self._protect_log(path)
             return os.open(path, access | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
         except OSError as error:
             what = f"the log {os.fsdecode(path)} cannot be written on {self._order.launch.node}: {error.strerror}"
             raise file_fault(what, error) from None
+
+    def _protect_log(self, path: bytes) -> None:
+        """Keeps `old_logs` from an old default log that a retry continues, and from a `--log` among default logs."""
+        with contextlib.suppress(OSError):
+            if path not in (self._order.log, self._order.error_log):
+                os.utime(path)
+            elif (real := os.fsdecode(os.path.realpath(path))).startswith(os.path.realpath(jobs_directory()) + os.sep):
+                os.close(os.open(real + KEEP_MARK, os.O_WRONLY | os.O_CREAT, 0o600))
 
     def log_span(self) -> LogSpan | None:
         self._flush_log()

@@ -104,6 +104,17 @@ class ForgetCopy(JobMessage, kind="forget"):
     key: str
 
 
+class RemoveOldLogs(JobMessage, kind="remove-old-logs"):
+    """The tasks of all jobs below `first_kept_job` ended long ago, except `kept_tasks`. Runners obey it since 0.10.
+
+    `served_nodes`: the ids of the other nodes that have a runner, and so clean their own folders.
+    """
+
+    first_kept_job: int
+    kept_tasks: Sequence[str]
+    served_nodes: Sequence[str] = ()
+
+
 class CopyNews(JobMessage, kind="news"):
     """All that is known of a copy. It is also the content of the copy's file, where `pid` is the keeper's."""
 

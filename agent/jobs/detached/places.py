@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 
@@ -9,6 +10,8 @@ from ...errors import StateUnusable
 
 # Seconds for which finished jobs and their default logs are kept.
 KEPT_SECONDS = 30 * 86400
+# The suffix of an empty file beside a `--log` that its user has put among the default logs.
+KEEP_MARK = ".keep"
 
 
 def jobs_directory() -> str:
@@ -18,6 +21,12 @@ def jobs_directory() -> str:
 
 def node_directory(node_id: str) -> str:
     return os.path.join(jobs_directory(), node_id)
+
+
+def names_in(directory: str) -> list[str]:
+    with contextlib.suppress(OSError):
+        return sorted(os.listdir(directory))
+    return []
 
 
 def make_private(path: str) -> None:

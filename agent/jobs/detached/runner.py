@@ -41,6 +41,7 @@ from ..messages import (
 from ..ssh import GREETING, own_command
 from . import logout, places
 from .copy_file import SUFFIXES, CopyFile, DeletedCopy, read_copy, remove_copy
+from .old_logs import remove_old_logs, runner_folders
 from .orders import (
     CopyNews,
     EndKeeper,
@@ -50,6 +51,7 @@ from .orders import (
     OpenRunner,
     PrepareCopy,
     ReadLog,
+    RemoveOldLogs,
     RunnerOpened,
     StartKeeper,
     WarningOver,
@@ -129,7 +131,6 @@ def _take_folder(order: OpenRunner) -> str:
     if not _is_of_this_machine(folder):
         with contextlib.suppress(OSError), open(os.path.join(folder, _MACHINE), "wb") as mark:
             mark.write(_machine())
-    _remove_old(folder)
     return folder
 
 
@@ -148,9 +149,7 @@ def _is_of_this_machine(folder: str) -> bool:
 
 def _keys_in(folder: str) -> list[str]:
     """Returns the keys of all copies that have a file."""
-    with contextlib.suppress(OSError):
-        return [key for key, suffix in map(os.path.splitext, os.listdir(folder)) if suffix in SUFFIXES]
-    return []
+    return [key for key, suffix in map(os.path.splitext, places.names_in(folder)) if suffix in SUFFIXES]
 
 
 def _left_behind(own: str) -> dict[str, str]:
@@ -168,20 +167,6 @@ def _left_behind(own: str) -> dict[str, str]:
                     if places.try_lock(lock.fileno()):  # otherwise it is that of a second agent here, and in use
                         found |= {key: folder for key in _keys_in(folder) if read_copy(folder, key).ended is not None}
     return found
-
-
-def _remove_old(folder: str) -> None:
-    """Removes old logs and scripts. A silent job keeps them. Only the queue knows when a start may be forgotten."""
-    oldest = time.time() - places.KEPT_SECONDS
-    with contextlib.suppress(OSError):
-        entries = list(os.scandir(folder))
-        keys = [entry.name.removesuffix(SUFFIXES[0]) for entry in entries if entry.name.endswith(SUFFIXES[0])]
-        running = [news for key in keys if (news := read_copy(folder, key)).ended is None]
-        used = {os.fsdecode(news.log) for news in running}
-        used |= {os.path.join(folder, news.key + suffix) for news in running for suffix in SUFFIXES}
-        for entry in entries:
-            if entry.name.endswith((".log", ".script")) and entry.path not in used and entry.stat().st_mtime < oldest:
-                os.unlink(entry.path)
 
 
 def _file_name(text: str) -> str:
@@ -208,6 +193,7 @@ class _RunnerLoop:
         self._deleted: dict[str, DeletedCopy] = {}
         self._to_cancel: set[str] = set()
         self._unremoved: list[tuple[str, str]] = []
+        self._cleaner_pid = 0
         processes.adopt_orphans()
 
     def run(self) -> None:
@@ -241,6 +227,9 @@ class _RunnerLoop:
                 events.send(1, WarningOver() if self._escape.attempt() else LinkAlive())
                 again, self._unremoved = self._unremoved, []
                 self._remove(again)
+                self._reap_cleaner()
+            case RemoveOldLogs():
+                self._start_cleaner(order)
             case PrepareCopy():
                 self._prepare(order)
             case StartKeeper(key=key) if key in self._children:
@@ -262,6 +251,24 @@ class _RunnerLoop:
                 events.send(1, log_part(order))
             case _:
                 pass
+
+    def _start_cleaner(self, order: RemoveOldLogs) -> None:
+        """Forks a process for the order, because deleting many or large files would hold up the jobs."""
+        self._reap_cleaner()
+        with contextlib.suppress(OSError):  # no process is left; the order comes again tomorrow
+            self._cleaner_pid = self._cleaner_pid or os.fork()
+            if not self._cleaner_pid:
+                try:
+                    os.closerange(0, 3)  # the link must end with the runner
+                    remove_old_logs(runner_folders(order.served_nodes)[os.path.basename(self._folder)], order)
+                finally:
+                    os._exit(0)
+
+    def _reap_cleaner(self) -> None:
+        with contextlib.suppress(ChildProcessError):  # `kill_orphans` has reaped it
+            if self._cleaner_pid and not os.waitpid(self._cleaner_pid, os.WNOHANG)[0]:
+                return
+        self._cleaner_pid = 0
 
     def _follow_earlier(self, order: FollowEarlier) -> None:
         folder = os.path.join(places.node_directory(_file_name(order.node_id)), os.path.basename(self._folder))

@@ -70,6 +70,10 @@ class OpenRequest:
 def listing(request: JobMessage, store: JobStore, reports: JobReports, waited: float) -> dict[str, Any] | None:
     """Answers a request that changes nothing. Returns None if it is to wait longer."""
     match request:
+        case ListJobs(after=int(after)):
+            ids = store.ids(after, _PAGE_TASKS)
+            following = ids[-1] if len(ids) == _PAGE_TASKS else None
+            return {"jobs": [reports.summary(JobId(job=job)) for job in ids], "next": following}
         case ListJobs():
             rows, total = store.jobs(request.limit)
             return {"jobs": [reports.summary(JobId(job=row["id"])) for row in rows], "total": total}

@@ -109,9 +109,14 @@ class OpenLinks(JobMessage, kind="open-links"):
 
 
 class ListJobs(JobMessage, kind="jobs"):
-    """Answer: `jobs`, with at most `limit` finished and as many unfinished ones; the `total` of all."""
+    """Answer: `jobs`, with at most `limit` finished and as many unfinished ones; the `total` of all.
+
+    With `after`, the answer is a page of the `jobs` with higher ids, and `next` as for `ListTasks`. A queue before
+    release 0.10 ignores `after`.
+    """
 
     limit: int
+    after: int | None = None
 
 
 class AwaitJob(JobMessage, kind="await"):

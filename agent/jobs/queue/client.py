@@ -182,7 +182,7 @@ def is_own(row: Mapping[str, Any]) -> bool:
 
 def _has_asked_for(queue: HomeQueue, claim_id: str) -> bool:
     with contextlib.suppress(ShoalError):
-        return claim_id.partition(".")[0].endswith(queue.stored.store.queue_id)
+        return claim_id.partition(".")[0].endswith(queue.queue_id)
     return False
 
 

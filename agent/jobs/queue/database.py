@@ -190,6 +190,9 @@ class Database:
 class _ForeignDatabase(Database):
     """The store of another queue. It is never opened again, because only the holder of its lock may do that."""
 
+    def __del__(self) -> None:
+        self.close()  # a connection is in a reference cycle, and would keep its descriptors until a collection
+
     def execute(self, statement: str, values: Values = ()) -> StoredRows:
         try:
             return StoredRows(self._connection.execute(statement, values))

@@ -11,6 +11,7 @@ import struct
 import sys
 
 from ...client.socket_path import LONGEST_PATH_BYTES
+from ..detached.places import names_in
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -129,9 +130,3 @@ def damaged_stores(directory: str) -> Iterator[str]:
     for name in names_in(directory):
         if name.startswith(DAMAGED) and not name.endswith("-wal"):
             yield f"a damaged store of jobs was set aside as {directory}/{name}; its jobs are neither shown nor started"
-
-
-def names_in(directory: str) -> list[str]:
-    with contextlib.suppress(OSError):
-        return sorted(os.listdir(directory))
-    return []

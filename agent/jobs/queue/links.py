@@ -205,6 +205,9 @@ class RunnerLinks:
     def is_up(self, node_id: str) -> bool:
         return node_id in self._nodes and not self._nodes[node_id].is_down
 
+    def served_nodes(self) -> list[str]:
+        return list(filter(self.is_up, self._nodes))
+
     def is_opening(self, node_id: str | None = None) -> bool:
         """Returns True during a login at this node, or at any."""
         return any(node.opening for each, node in self._nodes.items() if node_id in (None, each))

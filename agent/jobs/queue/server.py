@@ -10,7 +10,7 @@ import time
 from queue import Empty, SimpleQueue
 
 from ... import __version__
-from ...errors import BadFrame, ShoalError, StateInUse, StateUnusable, TryAgain
+from ...errors import BadFrame, Refused, ShoalError, StateInUse, StateUnusable, TryAgain
 from .. import events
 from ..agent_client import JobClient
 from ..detached import logout
@@ -25,6 +25,7 @@ from .database import Database, StoreChanged, StoreUnwritable, open_database
 from .dispatch import Dispatcher
 from .everywhere.ids import JobNumbers
 from .everywhere.needs import NeedsElsewhere, NeedsSeen
+from .everywhere.stored import clean_home
 from .everywhere.stores import StoreOrigin, home_store, write_origin
 from .files import mark_machine, open_log
 from .links import KEYS_VARIABLE, LinkEnded, RunnerLinks, RunnerSession, keys_since
@@ -209,6 +210,7 @@ class _QueueLoop:
             self._prune_at = now + _PRUNE_SECONDS
             with contextlib.suppress(StoreUnwritable):
                 self._store.remove_old(time.time())
+            self._remove_old_logs(self._links.served_nodes(), in_home=True)
         attempts = self._dispatcher.attempts.values()
         self._links.tick(None if self._dispatcher.is_asking else {node for each in attempts for node in each.node_ids})
         self._dispatcher.tick()
@@ -217,6 +219,15 @@ class _QueueLoop:
         if self.has_work or self._open:
             self._busy_at = now
         return now < self._busy_at + _IDLE_SECONDS
+
+    def _remove_old_logs(self, node_ids: list[str], *, in_home: bool = False) -> None:
+        """Lets the runners on these nodes remove old default logs. `in_home`: a thread does the same in this home."""
+        with contextlib.suppress(ShoalError):
+            order, served = self._store.old_logs(time.time()), set(self._links.served_nodes())
+            for node_id in node_ids if order.first_kept_job > 1 else ():
+                self._links.send(node_id, order.but(served_nodes=[*served - {node_id}]))
+            if in_home:
+                in_thread(lambda: clean_home(self._directory, self._store.queue_id, order))
 
     def _handle(self, source: object, message: JobMessage) -> bool:
         """Returns True if the tasks that may start, or the nodes for them, may have changed."""
@@ -250,6 +261,7 @@ class _QueueLoop:
     def _hear(self, node_id: str, message: JobMessage) -> bool:
         if isinstance(message, RunnerOpened):
             self._dispatcher.link_opened(node_id)
+            self._remove_old_logs([node_id])
         elif isinstance(message, LinkEnded):
             self._dispatcher.link_ended(node_id, message.absence)
         elif isinstance(message, CopyNews):
@@ -285,9 +297,15 @@ class _QueueLoop:
         return True
 
     def _converse(self, connection: socket.socket) -> None:
-        with connection, contextlib.suppress(ShoalError):
-            if isinstance(message := next(events.messages(connection.fileno()), None), QueueCall):
-                events.send(connection.fileno(), self._answer_to(message).but(release=__version__))
+        with connection:
+            try:
+                if isinstance(message := next(events.messages(connection.fileno()), None), QueueCall):
+                    events.send(connection.fileno(), self._answer_to(message).but(release=__version__))
+            except ShoalError as error:  # without an answer, the client would take this queue for crashed
+                refusal = Refused(f"your queue cannot answer: {error.message}")
+                with contextlib.suppress(OSError):
+                    events.write(2, f"{time.strftime('%F %T')} {refusal.message}\n".encode(errors="replace"))
+                events.send(connection.fileno(), QueueAnswer(error=refusal.to_wire(), release=__version__))
 
     def _answer_to(self, message: QueueCall) -> JobMessage:
         """Hands a request to the loop. While the store is away, it is refused, unless it may be stored already."""

@@ -8,6 +8,7 @@ import os
 
 from ...client.frames import decode, pack_fields
 from ...errors import BadArgument, BadFrame, NoMatch, Refused
+from ..detached.orders import RemoveOldLogs
 from ..detached.places import KEPT_SECONDS
 from ..job import JobSpec
 from ..messages import CANCELLED
@@ -90,6 +91,9 @@ class JobStore:
         rows = self._run(f"SELECT * FROM jobs WHERE {UNFINISHED} > 0 ORDER BY id LIMIT ?", (limit,)).fetchall()
         rows += self._run(f"SELECT * FROM jobs WHERE {UNFINISHED} = 0 ORDER BY id DESC LIMIT ?", (limit,)).fetchall()
         return sorted(rows, key=lambda row: row["id"]), self._run("SELECT count(*) FROM jobs").fetchone()[0]
+
+    def ids(self, after: int = 0, limit: int = -1) -> list[int]:
+        return [row[0] for row in self._run("SELECT id FROM jobs WHERE id > ? ORDER BY id LIMIT ?", (after, limit))]
 
     def unfinished(self, name: str | None = None) -> list[int]:
         """Returns the unfinished jobs, or those that are shown with this name."""
@@ -350,6 +354,21 @@ class JobStore:
             query = f"DELETE FROM needs WHERE job = ? AND needed = job AND {BINDS}"
             self._database.executemany(query, ((job,) for job in met))
             self._settle([job for job, needed in failed.items() if self._cancel_without(job, needed, now)], now)
+
+    def old_logs(self, now: float) -> RemoveOldLogs:
+        """Returns the order that spares each task that is unfinished, ended within `KEPT_SECONDS`, or is yet to come.
+
+        Ids only rise, so one number covers all recent jobs. The listed tasks were unfinished `KEPT_SECONDS` ago.
+        """
+        oldest = now - KEPT_SECONDS
+        recent = self._run("SELECT min(id) FROM jobs WHERE submitted_at BETWEEN ? AND ?", (oldest, now)).fetchone()[0]
+        first = recent or self.highest_id() + 1
+        rows = self._run(
+            """SELECT CASE WHEN is_array THEN job || '_' || number ELSE job END FROM tasks JOIN jobs ON id = job
+            WHERE job < ? AND (tasks.ended_at IS NULL OR tasks.ended_at >= ?)""",
+            (first, oldest),
+        )
+        return RemoveOldLogs(first_kept_job=first, kept_tasks=[str(row[0]) for row in rows])
 
     def remove_old(self, now: float) -> None:
         """Removes the jobs that ended more than `KEPT_SECONDS` ago."""

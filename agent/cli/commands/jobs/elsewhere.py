@@ -20,6 +20,8 @@ from ...command import TIMEOUT_S
 T = TypeVar("T")
 # Limit in seconds for the queues of other nodes to answer. A queue that has just started takes up to 5 s.
 _ANSWER_SECONDS = 12.0
+# Limit of the queues that are read at once. Each needs descriptors for a store, the agent or ssh.
+_READERS = 64
 # Limit of the ids that a message names.
 _NAMED = 8
 
@@ -71,8 +73,14 @@ def from_each(queues: Sequence[AnyQueue], read: Callable[[AnyQueue], T]) -> list
         except ShoalError as error:
             outcomes[queue] = error
 
+    def work_through() -> None:
+        while time.monotonic() < until and (queue := next(unread, None)):
+            work(queue)
+
+    # Queues without a store in the home go first, because nothing can answer for them after the deadline.
+    unread = iter(sorted(queues, key=lambda queue: isinstance(queue, HomeQueue)))
     until = time.monotonic() + _ANSWER_SECONDS
-    for thread in [in_thread(functools.partial(work, queue)) for queue in queues]:
+    for thread in [in_thread(work_through) for _ in queues[:_READERS]]:
         thread.join(max(0.0, until - time.monotonic()))
     found: list[tuple[AnyQueue, T]] = []
     for asked in queues:

@@ -136,13 +136,18 @@ def job_ids(words: Sequence[str]) -> list[JobId]:
 def _of_queues(queues: JobQueues, node: str, options: argparse.Namespace) -> list[Answer]:
     """Returns the tasks for JSON, and otherwise a summary of each job. Programs get other nodes' only if they ask."""
     has_tasks, is_table = options.output in ("json", "jsonl"), options.output in ("table", "wide")
-    limit = MAX_TASKS if options.all or not is_table else _SHOWN_JOBS
+    shows_all = options.all or not is_table
+    request = ListJobs(limit=MAX_TASKS, after=0) if shows_all else ListJobs(limit=_SHOWN_JOBS)
 
     def read(queue: AnyQueue) -> tuple[list[Answer], int]:
         if has_tasks:
             return list(queue.tasks(None)), 0
-        answer = queue.ask(ListJobs(limit=limit))
-        return answer["jobs"], answer["total"] - len(answer["jobs"])
+        page = queue.ask(request)
+        summaries = list(page["jobs"])
+        while page.get("next") is not None:
+            page = queue.ask(request.but(after=page["next"]))
+            summaries += page["jobs"]
+        return summaries, page.get("total", len(summaries)) - len(summaries)
 
     first, *others = queues.all_at(node) if node else [queues.own]
     if not node and (is_table or options.everywhere):
@@ -158,8 +163,9 @@ def _of_queues(queues: JobQueues, node: str, options: argparse.Namespace) -> lis
     hidden = sum(count for _, (_, count) in found)
     if len(found) > 1 and not has_tasks:
         rows.sort(key=lambda row: row["shown"]["submitted_at"])
+    if len(found) > 1 and not shows_all:
         finished, unfinished = ([row["id"] for row in rows if row["is_over"] is is_over] for is_over in (True, False))
-        dropped = {*finished[:-limit], *unfinished[limit:]}
+        dropped = {*finished[:-_SHOWN_JOBS], *unfinished[_SHOWN_JOBS:]}
         rows, hidden = [row for row in rows if row["id"] not in dropped], hidden + len(dropped)
     if hidden:
         output.warn(f"{hidden} more jobs are not shown; add --all")

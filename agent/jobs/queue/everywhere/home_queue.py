@@ -7,6 +7,7 @@ import copy
 import functools
 import math
 import time
+import weakref
 
 from ....errors import ShoalError, UnknownNode, Unreachable
 from ...agent_client import JobClient
@@ -31,6 +32,9 @@ _RETRY_SECONDS = 60.0
 _AGENT_SECONDS = 10.0
 # Least number of digits that stand for the id of a node that the agent no longer knows.
 ID_DIGITS = 8
+# Limit of the stores that stay open. A home has one for each node that its user has ever submitted on.
+_OPEN_STORES = 64
+_with_open_store: list[weakref.ref[HomeQueue]] = []
 
 
 def node_row(agent: Client, node: str) -> Mapping[str, Any] | None:
@@ -65,10 +69,20 @@ class HomeQueue(AnyQueue):
     def stored(self) -> StoredJobs:
         from .stored import StoredJobs  # sqlite3 is slow to import
 
-        return StoredJobs(self.store.directory)
+        stored = StoredJobs(self.store.directory)
+        _note_open_store(self)
+        return stored
+
+    @functools.cached_property
+    def queue_id(self) -> str:
+        return self.stored.store.queue_id
+
+    @functools.cached_property
+    def _job_ids(self) -> set[int]:
+        return set(self.stored.store.ids())
 
     def has(self, job: int) -> bool:
-        return self.stored.has(job)
+        return job in self._job_ids
 
     def has_unfinished(self) -> bool:
         return self.stored.store.has_unfinished()
@@ -80,6 +94,7 @@ class HomeQueue(AnyQueue):
     def as_stored(self, problem: str) -> HomeQueue:
         """Returns this queue for a listing that logs in nowhere."""
         twin = copy.copy(self)
+        _note_open_store(twin)
         twin.problem, twin._failed_at = Unreachable(problem), math.inf  # noqa: SLF001
         return twin
 
@@ -103,6 +118,7 @@ class HomeQueue(AnyQueue):
             self.problem, self._live = Unreachable(error.message, hint=hint), None
             self._failed_at = time.monotonic()
             vars(self).pop("stored", None)
+            vars(self).pop("_job_ids", None)
             if (answer := self._from_store(request, error.message)) is None:
                 raise self.problem from None
             return answer
@@ -132,6 +148,13 @@ class HomeQueue(AnyQueue):
                     (queue := FarQueue(agent, heir["node_id"], store.key, self._caller)).ask(ListJobs(limit=0))
                     return queue
             raise unreachable(agent, store, self.name, host)
+
+
+def _note_open_store(queue: HomeQueue) -> None:
+    """Drops the oldest open store if there are too many. It closes with its last reader, and opens again on demand."""
+    _with_open_store.append(weakref.ref(queue))
+    if len(_with_open_store) > _OPEN_STORES and (oldest := _with_open_store.pop(0)()) is not None:
+        vars(oldest).pop("stored", None)
 
 
 def unreachable(agent: JobClient, store: HomeStore, name: str, host: Mapping[str, Any] | None) -> Unreachable:

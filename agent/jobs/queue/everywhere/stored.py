@@ -5,21 +5,25 @@ It is all that is left of a dead node's jobs, and spares a login at a node whose
 
 from __future__ import annotations
 
+import contextlib
+import os
 import time
 from typing import cast
 
-from ....errors import NoMatch
+from ....errors import ShoalError
+from ...detached.old_logs import remove_old_logs, runner_folders
 from ..answers import listing
-from ..batch import JobId
 from ..calls import AwaitJob, ListJobs, ListTasks
 from ..database import read_database
 from ..reports import JobReports
 from ..store import JobStore
+from .stores import home_stores
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from ...detached.orders import RemoveOldLogs
     from ...values import JobMessage
     from ..dispatch import Dispatcher
 
@@ -49,16 +53,19 @@ class StoredJobs:
     def __init__(self, directory: str) -> None:
         self.store: JobStore = JobStore(directory, read_database(directory))
 
-    def has(self, job: int) -> bool:
-        try:
-            self.store.job(JobId(job=job))
-        except NoMatch:
-            return False
-        return True
-
     def answer(self, request: JobMessage, problem: str) -> dict[str, Any] | None:
         """Returns None if only the queue can answer. `problem` becomes the reason of each unfinished task."""
         if not isinstance(request, ListJobs | ListTasks | AwaitJob):
             return None
         reports = JobReports(self.store, cast("Dispatcher", _NoDispatcher(self.store, problem)), time.time())
         return listing(request, self.store, reports, waited=0.0)
+
+
+def clean_home(directory: str, queue_id: str, order: RemoveOldLogs) -> None:
+    """Removes the old logs of the queue in `directory`, and of the home's other queues, which may never run again."""
+    folders = runner_folders()
+    remove_old_logs(folders.pop(queue_id, []), order)
+    for other in home_stores(os.path.dirname(directory)):
+        if other.directory != directory:
+            with contextlib.suppress(ShoalError), contextlib.closing(StoredJobs(other.directory).store) as store:
+                remove_old_logs(folders.get(store.queue_id, []), store.old_logs(time.time()))

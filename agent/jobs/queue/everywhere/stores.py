@@ -12,8 +12,9 @@ import os
 
 from ....client.frames import decode, pack_fields
 from ....errors import BadFrame
+from ...detached.places import names_in
 from ...values import Plain
-from ..files import STORE, TAKEN_OVER, machine_of, names_in
+from ..files import STORE, TAKEN_OVER, machine_of
 
 _ORIGIN = "origin"
 

@@ -11,7 +11,7 @@ import os
 
 from ....errors import Refused, StateInUse, StateUnusable, TryAgain
 from ...detached import places
-from ..files import TAKEN_OVER, is_listening, names_in, unmark_machine
+from ..files import TAKEN_OVER, is_listening, unmark_machine
 from ..process.lock import QueueLock
 from .home_queue import absence, is_living, node_row
 from .ids import JobNumbers
@@ -55,7 +55,7 @@ def take_over(agent: JobClient, own_id: str, queue: HomeQueue) -> None:
 
 def _leave_runners_folders(moved: str, original: str) -> None:
     """Puts back the folders of jobs that ran on the old node. Stores of all nodes have the paths of the logs there."""
-    for name in names_in(moved):
+    for name in places.names_in(moved):
         if os.path.isdir(folder := os.path.join(moved, name)):
             with contextlib.suppress(OSError):
                 os.makedirs(original, 0o700, exist_ok=True)

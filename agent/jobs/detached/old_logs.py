@@ -1,0 +1,70 @@
+"""Removes the default logs of tasks that ended over `KEPT_SECONDS` ago. Runners and queues call it in the background.
+
+A log's time is that of its last output, which may be months before the task's end. Only the queue's store has the end,
+also for the tasks of earlier releases. So a log goes only if the store, the file's time and the copy files all agree.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+import time
+
+from . import places
+from .copy_file import SUFFIXES, read_copy
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from .orders import RemoveOldLogs
+
+# The name of a default log in every release: the task's id, and the rank if the task has several copies.
+_DEFAULT_LOG = r"(?P<task>(?P<job>[0-9]+)(_[0-9]+)?)(\.[0-9]+)?\.log"
+
+
+def runner_folders(skipped_nodes: Container[str] = ()) -> dict[str, list[str]]:
+    """Returns the runners' folders in this home by the id of their queue, also those of nodes that have departed."""
+    found: dict[str, list[str]] = {}
+    for node_id in places.names_in(places.jobs_directory()):
+        if node_id not in skipped_nodes:
+            for name in places.names_in(directory := places.node_directory(node_id)):
+                found.setdefault(name, []).append(os.path.join(directory, name))
+    return found
+
+
+def remove_old_logs(folders: list[str], order: RemoveOldLogs) -> None:
+    """Cleans the folders of one queue. A folder with a copy file that cannot be read is left for the next time."""
+    kept = set(order.kept_tasks)
+    for folder in folders:
+        with contextlib.suppress(OSError):
+            names = set(os.listdir(folder))
+            for name in names - _in_use(folder, names):
+                if log := re.fullmatch(_DEFAULT_LOG, name):
+                    is_over = int(log["job"]) < order.first_kept_job and log["task"] not in kept
+                else:  # a script goes with its copy file, unless a crash has left the script behind
+                    key, suffix = os.path.splitext(name)
+                    is_over = suffix == SUFFIXES[1] and key + SUFFIXES[0] not in names
+                if is_over and name + places.KEEP_MARK not in names and _is_old(path := os.path.join(folder, name)):
+                    with contextlib.suppress(OSError):  # in a shared home, several processes clean
+                        os.unlink(path)
+
+
+def _in_use(folder: str, names: set[str]) -> set[str]:
+    """Returns the logs of old copies that still run, which the queue may have given up as lost. Raises OSError."""
+    used: set[str] = set()
+    for key, suffix in map(os.path.splitext, names):
+        # Reading takes a copy's lock for a moment, which a new copy must not lose.
+        is_old_copy = suffix == SUFFIXES[0] and _is_old(os.path.join(folder, key + suffix))
+        if is_old_copy and (news := read_copy(folder, key)).ended is None:
+            used.add(os.path.basename(os.fsdecode(news.log)))
+    return used
+
+
+def _is_old(path: str) -> bool:
+    with contextlib.suppress(FileNotFoundError):
+        status = os.lstat(path)
+        return stat.S_ISREG(status.st_mode) and status.st_mtime < time.time() - places.KEPT_SECONDS
+    return False
