@@ -50,6 +50,11 @@ def unmark_this_process() -> None:
         resource.setrlimit(_RLIMIT_LOCKS, (hard, hard))
 
 
+def may_be_in_job() -> bool:
+    """Returns True if this process has a mark, or if a hard limit keeps jobs from getting one."""
+    return sys.platform == "linux" and resource.getrlimit(_RLIMIT_LOCKS)[0] != resource.RLIM_INFINITY
+
+
 def under_claim(claim_id: str, uid: int) -> Iterator[int]:
     """Yields the pids of this user's living processes that have the claim's mark."""
     wanted = _of_claim(claim_id)

@@ -19,6 +19,8 @@ from ..values import Plain
 _PLENTIFUL, _MARGIN, _NOISE = 0.25, 0.02, 0.002
 # Seconds without growth after which a job may keep its memory. Some nodes never have plenty.
 _HELD_SECONDS = 600.0
+# The least part of its age for which a job must not grow. Otherwise a leak in each epoch would earn every step.
+_HELD_PART = 0.25
 _HIGHEST_SCORE = 1000
 # The least seconds between two regular measurements. The kernel's own peak covers only the largest single process.
 MEASURE_SECONDS = 2.0
@@ -66,14 +68,15 @@ class Allowance:
 
     def __init__(self, claimed_mb: int) -> None:
         self._claimed_mb, self._earned_mb = claimed_mb, 0.0
-        self._level_mb, self._level_since = 0, math.inf
+        self._level_mb, self._level_since, self._began = 0, math.inf, math.inf
 
     def note(self, job: JobMemory, node: NodeMemory, now: float) -> None:
+        self._began = min(self._began, now)
         # Memory may have become scarce between two measurements. The job took all but the shortage before that.
         self._earned_mb = max(self._earned_mb, job.used_mb - node.shortage_mb)
         if job.used_mb > self._level_mb + _NOISE * node.total_mb:
             self._level_mb, self._level_since = job.used_mb, now
-        elif now >= self._level_since + _HELD_SECONDS:
+        elif now >= self._level_since + max(_HELD_SECONDS, _HELD_PART * (now - self._began)):
             self._earned_mb = max(self._earned_mb, job.used_mb)
             self._level_mb, self._level_since = job.used_mb, now
 

@@ -6,11 +6,13 @@ It limits and kills nothing. Elsewhere than on Linux, it does nothing.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import signal
 import time
 
+from ...client.methods import claim_marks
 from .. import processes
 from ..messages import SIGNALLED
 from .allowance import MEASURE_SECONDS, Allowance, JobMemory, MeasuringSchedule, NodeMemory
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
 _USUAL_SCORES = (0, 100, 200)
 # Seconds for which an OOM kill may explain a failure. A launcher first gives its other processes time to stop.
 _RECENT_SECONDS = 40.0
+_CGROUPS = "/sys/fs/cgroup"
+# Words in the path of a container's cgroup, if the container has no cgroup namespace.
+_CONTAINER_WORDS = ("/docker/", "/docker-", "/libpod", "/kubepods")
 
 
 class MemoryWatch:
@@ -115,8 +120,11 @@ class OomScores:
 
 
 def reset_oom_score() -> None:
-    """Undoes a raised score that this process has inherited from a job, as far as the kernel allows."""
-    if _oom_score(os.getpid()) > max(_USUAL_SCORES):
+    """Undoes a raised score that this process has inherited from a job, as far as the kernel allows.
+
+    Outside a job, the score is the user's own choice, as with `choom`.
+    """
+    if claim_marks.may_be_in_job() and _oom_score(os.getpid()) > max(_USUAL_SCORES):
         any(_set_oom_score(os.getpid(), score) for score in _USUAL_SCORES)
 
 
@@ -147,17 +155,53 @@ def _resident_pages(pids: Iterable[int]) -> int:
 
 
 def node_memory() -> NodeMemory:
-    """Returns zeros if the memory is unknown. Importing the agent's probe instead would slow down every `exec`."""
+    """Returns the memory of the machine, or of the container if that has less; zeros if the memory is unknown.
+
+    The agent's probe reads the same files. Importing it, with attrs and h11, would slow down every `exec`.
+    """
     sizes, zfs = processes.proc_file(".", "meminfo"), processes.proc_file("spl", "kstat/zfs/arcstats")
+    total, available, swap = (_number(sizes, name) << 10 for name in (b"MemTotal:", b"MemAvailable:", b"SwapTotal:"))
     # ZFS frees its cache on demand, down to a minimum, but MemAvailable omits that cache.
-    cache_bytes = max(0, _number(zfs, b"size ", column=1) - _number(zfs, b"c_min ", column=1))
-    if cache_bytes and b" /proc/meminfo " in processes.proc_file("self", "mountinfo"):
-        cache_bytes = 0  # LXC mounts the container's own figures there, but the cache is the host's
-    return NodeMemory(
-        total_mb=_number(sizes, b"MemTotal:") >> 10,
-        available_mb=(_number(sizes, b"MemAvailable:") >> 10) + (cache_bytes >> 20),
-        swap_mb=_number(sizes, b"SwapTotal:") >> 10,
-    )
+    # LXC mounts the container's own figures on /proc/meminfo, but the cache is the host's.
+    if zfs and b" /proc/meminfo " not in processes.proc_file("self", "mountinfo"):
+        available += max(0, _number(zfs, b"size ", column=1) - _number(zfs, b"c_min ", column=1))
+    # At a container's limit, the kernel ranks processes by their part of that limit and of the container's swap.
+    for group, is_v1 in _container_groups():
+        if (limit := _size(group, "limit_in_bytes" if is_v1 else "max", total + 1)) <= total:
+            stat, prefix = _memory_file(group, "stat"), b"total_" if is_v1 else b""
+            cache = _number(stat, prefix + b"active_file ") + _number(stat, prefix + b"inactive_file ")
+            used = _size(group, "usage_in_bytes" if is_v1 else "current", 0) - cache
+            total, available = limit, min(available, max(0, limit - used))
+            swap = min(swap, _size(group, "swap.max", swap), _size(group, "memsw.limit_in_bytes", limit + swap) - limit)
+    return NodeMemory(total_mb=total >> 20, available_mb=available >> 20, swap_mb=swap >> 20)
+
+
+@functools.cache
+def _container_groups() -> list[tuple[str, bool]]:
+    """Returns the cgroups that may limit this container, outermost first, each with True for version 1.
+
+    The limit of a login or a unit does not count, because the node's other jobs do not share it.
+    """
+    paths = {""}
+    for line in os.fsdecode(processes.proc_file("self", "cgroup")).splitlines():
+        path = line.split(":", 2)[-1]
+        while any(word in path for word in _CONTAINER_WORDS):
+            paths.add(path)
+            path = os.path.dirname(path)
+    found = [(_CGROUPS + path, False) for path in sorted(paths) if _memory_file(_CGROUPS + path, "max")]
+    of_v1 = (f"{_CGROUPS}/memory{path}" for path in sorted(paths))
+    return found or [(group, True) for group in of_v1 if _memory_file(group, "limit_in_bytes")]
+
+
+def _size(group: str, name: str, default: int) -> int:
+    text = _memory_file(group, name).strip()
+    return int(text) if text.isdigit() else default
+
+
+def _memory_file(group: str, name: str) -> bytes:
+    with contextlib.suppress(OSError), open(f"{group}/memory.{name}", "rb") as file:
+        return file.read()
+    return b""
 
 
 def _oom_kills() -> int:
