@@ -79,7 +79,7 @@ class JobQueues:
     def earlier_at(self, node: str) -> list[HomeQueue]:
         """Returns the queues whose ids end with this node too: those of its earlier ids, and those taken over."""
         present = self.id_of(node)
-        return [queue for queue in self.in_home if queue.store.key != present and queue.is_named(node)]
+        return [queue for queue in self.in_home if queue.is_named(node) and queue.store.key != present]
 
     def all_at(self, node: str) -> list[AnyQueue]:
         """Returns the queues that `@NODE` means. Raises ShoalError."""

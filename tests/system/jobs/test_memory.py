@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from shoal.agent.client.methods import claim_marks
 from shoal.agent.jobs.lifecycle.memory import OomScores
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has oom_score_adj")
@@ -88,6 +89,22 @@ def test_a_queue_that_such_a_job_starts_does_not_pass_the_score_on(lab, tmp_path
     if adjustment(os.getpid()) > 200:
         pytest.skip("the kernel may not allow a lower score")
     variables = {"XDG_STATE_HOME": str(tmp_path)}
-    raised = {"variables": variables, "preexec_fn": lambda: Path("/proc/self/oom_score_adj").write_text(score)}
-    job = lab.run("--on", "home", "--", "cat", "/proc/self/oom_score_adj", command="submit", **raised)[1].strip()
+    submit = f"{sys.executable} -m shoal.agent.cli submit --on home -- cat /proc/self/oom_score_adj"
+    script = f"echo {score} >/proc/self/oom_score_adj; {submit}"
+    job = lab.run("--on", "home", "--", "sh", "-c", script, variables=variables)[1].strip()
     assert int(lab.run("--follow", job, command="logs", variables=variables)[1]) <= 200
+
+
+def test_a_queue_keeps_the_score_that_its_user_has_chosen(lab, tmp_path):
+    if claim_marks.may_be_in_job():
+        pytest.skip("the tests themselves run in a job")
+    variables = {"XDG_STATE_HOME": str(tmp_path)}
+    chosen = {"variables": variables, "preexec_fn": lambda: Path("/proc/self/oom_score_adj").write_text("1000")}
+    job = lab.run("--on", "home", "--", "cat", "/proc/self/oom_score_adj", command="submit", **chosen)[1].strip()
+    assert lab.run("--follow", job, command="logs", variables=variables)[1] == b"1000\n"
+
+
+def test_a_keeper_reads_the_memory_without_heavy_imports():
+    program = "import sys, shoal.agent.jobs.detached.runner, shoal.agent.jobs.lifecycle.memory as m; m.node_memory()"
+    loaded = subprocess.check_output([sys.executable, "-c", f"{program}; print(*sys.modules)"], text=True).split()
+    assert not {"psutil", "attrs", "sqlite3"} & set(loaded)

@@ -5,7 +5,7 @@ import socket
 import threading
 
 import pytest
-from shoal.agent.errors import TryAgain
+from shoal.agent.errors import TryAgain, from_wire
 from shoal.agent.jobs import events
 from shoal.agent.jobs.queue import server
 from shoal.agent.jobs.queue.calls import ListJobs, QueueAnswer, QueueCall
@@ -51,3 +51,11 @@ def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
         answer_within(client, 0.2)
     loop._open[0].reply(QueueAnswer(result={"id": 1}))
     assert answer_within(client, 30).result == {"id": 1}
+
+
+def test_an_answer_that_cannot_be_sent_is_explained_to_the_client_and_in_the_log(loop, client, capfd):
+    loop._handle(*loop._inbox.take())
+    loop._open[0].reply(QueueAnswer(result={"jobs": bytes(events.REPLY_BYTES)}))
+    message = from_wire(answer_within(client, 30).error).message
+    assert message.startswith("your queue cannot answer: ")
+    assert message in capfd.readouterr().err

@@ -1,5 +1,7 @@
 """Keepers on a simulated node of 100 000 MiB: whom the kernel would kill, when they measure, and what they report."""
 
+import functools
+
 import pytest
 from shoal.agent.jobs import processes
 from shoal.agent.jobs.lifecycle import memory
@@ -15,18 +17,21 @@ class Node:
     mounts = ""
 
     def __init__(self):
-        self.now, self.outside, self.zfs, self.kills = 0, 0, 0, 0
+        self.now, self.outside, self.zfs, self.kills, self.swap_kb = 0, 0, 0, 0, 0
         self.sizes, self.scores, self.watches, self.polling = {}, {}, {}, None
+        self.cgroup, self.lxcfs_at = "/", "/var/lib/lxcfs"
 
     def proc_file(self, pid, name):
         kb = int(self.sizes.get(pid, 0) * 1000) << 10
         available = int((100 - self.outside - self.zfs - sum(self.sizes.values())) * 1000)
         return {
-            "meminfo": f"MemTotal: {100_000 << 10} kB\nMemAvailable:{available << 10} kB\n",
+            "meminfo": f"MemTotal: {100_000 << 10} kB\nMemAvailable:{available << 10} kB\nSwapTotal: {self.swap_kb}",
             "kstat/zfs/arcstats": f"name type data\nl2_size 4 7\nc_min 4 4096\nsize   4   {self.zfs * 1000 << 20}\n",
             "smaps_rollup": f"Pss: {kb + 9_000_000} kB\nPss_File: 9000000 kB\nAnonymous: {kb} kB\n",
             "mountinfo": self.mounts,
             "statm": f"9 {kb // 4} 0\n",
+            "cgroup": f"0::{self.cgroup}\n",
+            "mounts": f"lxcfs {self.lxcfs_at} fuse.lxcfs rw 0 0\n",
             "vmstat": f"oom_kill {self.kills}\n",
             "oom_score_adj": f"{self.score(pid)}\n",
         }[name].encode()
@@ -56,8 +61,11 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch):
+def node(monkeypatch, tmp_path):
     node = Node()
+    monkeypatch.setattr(memory, "_CGROUPS", str(tmp_path))
+    for cached in ("_container_groups", "_is_in_lxc"):
+        monkeypatch.setattr(memory, cached, functools.cache(getattr(memory, cached).__wrapped__))
     monkeypatch.setattr(processes, "proc_file", node.proc_file)
     monkeypatch.setattr(processes, "descendants", lambda: [node.polling])
     monkeypatch.setattr(memory, "_set_oom_score", node.scores.__setitem__)
@@ -117,6 +125,49 @@ def test_the_cache_of_zfs_is_available(node):
     node.zfs = 80
     node.start("job", 15)
     assert node.score("job") == USUAL
+
+
+def test_in_lxc_the_cache_of_zfs_belongs_to_the_host(node):
+    node.zfs, node.lxcfs_at = 80, "/proc/meminfo"
+    assert memory.node_memory().available_mb == 20_000
+
+
+V2 = {"max": 1000 << 20, "current": 900 << 20, "swap.max": 50 << 20, "stat": f"inactive_file {200 << 20}"}
+V1 = {
+    "limit_in_bytes": 1000 << 20,
+    "usage_in_bytes": 900 << 20,
+    "memsw.limit_in_bytes": 1050 << 20,
+    "stat": f"active_file 0\ntotal_active_file {200 << 20}",
+}
+CONTAINER = NodeMemory(total_mb=1000, available_mb=300, swap_mb=50)
+HOST = NodeMemory(total_mb=100_000, available_mb=100_000, swap_mb=8000)
+
+
+@pytest.mark.parametrize(
+    ("own", "limited", "files", "expected"),
+    [
+        ("/", "", V2, CONTAINER),
+        ("/docker/1f", "memory", V1, CONTAINER),
+        ("/kubepods/pod/1f", "kubepods/pod", V2, CONTAINER),
+        ("/", "", V2 | {"swap.max": "max"}, CONTAINER.but(swap_mb=8000)),
+        ("/", "", V2 | {"max": "max"}, HOST),
+        ("/", "memory", V1 | {"limit_in_bytes": 1 << 63}, HOST),
+        ("/user.slice", "user.slice", V2, HOST),
+    ],
+)
+def test_the_limit_of_a_container_is_the_memory_of_the_node(node, tmp_path, own, limited, files, expected):
+    node.cgroup, node.swap_kb = own, HOST.swap_mb << 10
+    (tmp_path / limited).mkdir(parents=True, exist_ok=True)
+    for name, value in files.items():
+        (tmp_path / limited / f"memory.{name}").write_text(f"{value}\n")
+    assert memory.node_memory() == expected
+
+
+def test_a_leak_in_each_epoch_is_not_forgiven(node):
+    node.sizes["honest"] = 70
+    node.start("training")
+    node.resize("training", *range(5, 29, 2), seconds=900)
+    assert node.victim() == "training"
 
 
 def test_each_process_gets_its_own_score_back(node):

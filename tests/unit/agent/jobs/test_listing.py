@@ -1,0 +1,21 @@
+"""`shoal jobs --all` with more jobs than one answer holds."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli.commands.jobs.listing import _of_queues
+from shoal.agent.jobs.queue import answers
+from shoal.agent.jobs.queue.everywhere.stored import StoredJobs
+
+
+@pytest.mark.parametrize(("has_pages", "sizes"), [(True, [3, 3, 1]), (True, [3, 0]), (False, [7])])
+def test_all_jobs_come_in_pages_or_from_an_older_queue_at_once(queue, monkeypatch, has_pages, sizes):
+    def ask(request):
+        pages.append(StoredJobs(queue.directory).answer(request if has_pages else request.but(after=None), ""))
+        return pages[-1]
+
+    monkeypatch.setattr(answers, "_PAGE_TASKS", 3)
+    pages, jobs = [], [str(queue.submit()) for _ in range(sum(sizes))]
+    queues = SimpleNamespace(own=SimpleNamespace(ask=ask, exists=True), suffix_of=lambda *_: "")
+    rows = _of_queues(queues, "", SimpleNamespace(output="name", all=True, everywhere=False))
+    assert ([row["id"] for row in rows], [len(page["jobs"]) for page in pages]) == (jobs, sizes)

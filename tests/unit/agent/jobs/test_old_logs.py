@@ -1,0 +1,98 @@
+"""Which files in a runner's folder are deleted, and when."""
+
+import contextlib
+import os
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+from shoal.agent.jobs.detached import old_logs
+from shoal.agent.jobs.detached.copy_file import CopyFile
+from shoal.agent.jobs.detached.orders import PrepareCopy, RemoveOldLogs
+from shoal.agent.jobs.queue.batch import JobId
+from shoal.agent.jobs.queue.everywhere.stored import StoredJobs, clean_home
+
+DAY = 86400
+ALL_OVER = RemoveOldLogs(first_kept_job=100, kept_tasks=[])
+RELEASED = sorted(path.parent for path in Path(__file__).parents[3].glob("compat/*/jobs/jobs.sqlite"))
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "runner").mkdir()
+    return tmp_path / "runner"
+
+
+def left(folder, order, *old_files):
+    for name in old_files:
+        (folder / name).touch()
+        os.utime(folder / name, (0, 0))
+    old_logs.remove_old_logs([str(folder)], order)
+    return {path.name for path in folder.iterdir()}
+
+
+def test_each_task_counts_from_its_end_and_not_from_its_last_output(queue, folder):
+    queue.submit(4)
+    early, late, _, retried = (queue.start() for _ in range(4))
+    queue.end(early, 0)
+    queue.end(retried, 1)
+    queue.store.retry(JobId(job=1, task=3))
+    attempt = queue.dispatcher.attempts[late.partition(".")[0]]
+    queue.store.cancel(JobId(job=1, task=1), [], [attempt], queue.now + 45 * DAY)
+    running, waiting, not_yet_submitted = "1_2.log", "1_3.log", "2.log"
+    kept, of_late = {running, waiting, not_yet_submitted}, {"1_1.0.log", "1_1.1.log"}
+    for days, expected in ((29, {"1_0.log", *of_late}), (31, of_late), (74, of_late), (76, set())):
+        assert left(folder, queue.store.old_logs(queue.now + days * DAY), *kept, *expected) == kept | expected
+
+
+def test_a_job_from_a_wrong_clock_keeps_only_its_own_log(queue, folder):
+    for queue.now in (900 * DAY, DAY):
+        queue.store.give_up(JobId(job=queue.submit()), "cancelled", "", queue.now)
+    assert left(folder, queue.store.old_logs(40 * DAY), "1.log", "2.log") == {"1.log"}
+
+
+def test_other_files_stay(folder):
+    others = {"train.log", "1.log.gz", "2.log", "2.log.keep", "machine", "runner.lock", "a.0.copy", "a.0.script"}
+    (folder / "3.log").symlink_to("train.log")
+    (folder / "4.log").write_text("just written")
+    assert left(folder, ALL_OVER, "1.log", "b.0.script", *others) == {"3.log", "4.log", *others}
+
+
+def test_a_task_that_was_given_up_keeps_its_log_while_it_runs(folder):
+    with contextlib.closing(CopyFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))):
+        assert "1.log" in left(folder, ALL_OVER, "1.log", "a.0.copy")
+    assert left(folder, ALL_OVER) == {"a.0.copy"}
+
+
+def test_a_retry_that_begins_after_the_order_keeps_its_log(folder):
+    left(folder, ALL_OVER.but(kept_tasks=["1"]), "1.log")
+    with contextlib.closing(CopyFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))) as file:
+        os.close(file._open_log(file.news.log))
+        assert "1.log" in left(folder, ALL_OVER)
+
+
+def test_nothing_goes_while_a_copy_file_cannot_be_read(folder, monkeypatch):
+    monkeypatch.setattr(old_logs, "read_copy", lambda *_: os.read(-1, 1))
+    assert "1.log" in left(folder, ALL_OVER, "1.log", "a.0.copy")
+
+
+@pytest.mark.parametrize("released", RELEASED, ids=lambda path: path.parent.name)
+def test_a_departed_node_of_an_earlier_release_loses_only_the_logs_of_old_tasks(released, tmp_path, monkeypatch):
+    def files_after(days):
+        monkeypatch.setattr(time, "time", lambda: last_end + days * DAY)
+        clean_home(str(node.with_name("here")), "own", ALL_OVER)
+        return {path: path.read_bytes() for path in node.rglob("*") if path.is_file()}
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    node = shutil.copytree(released, tmp_path / "shoal/jobs/departed")
+    store = StoredJobs(str(node)).store
+    shutil.copytree(node / store.queue_id, node / "of_another_home")
+    last_end, unfinished = store.last_end(), set(map(str, store.unfinished()))
+    before = {path: path.read_bytes() for path in node.rglob("*") if path.is_file()}
+    for path in before:
+        os.utime(path, (0, 0))
+    over = {path for path in (node / store.queue_id).glob("*.log") if path.stem not in unfinished}
+    assert over
+    assert files_after(29) == before
+    assert files_after(31) == {path: data for path, data in before.items() if path not in over}
