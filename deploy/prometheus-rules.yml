@@ -17,12 +17,13 @@ groups:
           summary: "{{ $value }} members of the cluster are dead"
           todo: "shoal members; bring them back, or shoal forget NODE"
       # After a power cut of all machines, one that stays off is in no member table, not even as dead.
+      # Nor is a node that has been dead for a day.
       - alert: ShoalMembersMissed
         expr: max(shoal_members_missed) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} nodes have not been seen since the others restarted"
+          summary: "{{ $value }} nodes have been dead for over a day, or not seen since the others restarted"
           todo: "shoal members names them; bring them back, or shoal forget NODE"
       - alert: ShoalIsolated
         expr: shoal_isolated == 1

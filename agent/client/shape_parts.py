@@ -93,7 +93,7 @@ MOMENT = NUMBER.where(lambda value: 0 <= value < 1 << 36, "a Unix time")
 
 # The origin of a label: its source, the uid of the user who set it, and the detected value that it replaces.
 SOURCE = Fields({"source": TEXT, "uid": nullable(INT), "detected": nullable(SCALAR)})
-PEER = Fields({"address": TEXT}, {"name": TEXT, "node_id": TEXT})
+PEER = Fields({"address": TEXT}, {"name": TEXT, "node_id": TEXT, "died_at": INT})
 NAMED = Fields({"node_id": TEXT, "name": TEXT, "addr": nullable(TEXT), "state": nullable(TEXT)})
 NODE = Fields(
     {

@@ -131,10 +131,9 @@ def _membership(facts: DoctorFacts) -> Problems:
         todo = "restart these nodes; run shoal forget NODE for a node that will not come back"
         yield WARNING, f"{len(facts.dead)} of {known} nodes dead: {names}", todo
     if facts.missed and (why_alone or not facts.is_starting):
-        what = (
-            f"{counted(len(facts.missed), 'node')} from the last run not seen since the start: {listed(facts.missed)}"
-        )
-        yield WARNING, what, "start these nodes; run shoal forget NAME or ADDRESS for a node that will not come back"
+        what = f"{counted(len(facts.missed), 'node')} dead for over a day, or not seen since the start"
+        todo = "start these nodes; run shoal forget NAME or ADDRESS for a node that will not come back"
+        yield WARNING, f"{what}: {listed(facts.missed)}", todo
     if facts.health >= LATE_HEALTH:
         what = (
             f"this node responds too slowly (local health {facts.health} of 8, 0 is good): CPU overload or packet loss"

@@ -107,7 +107,7 @@ class DoctorFacts:
     listening: tuple[str, ...] = ()
     """Addresses of `missed` nodes that accept a TCP connection. Without a live peer, the seeds are tried too."""
     missed: tuple[str, ...] = ()
-    """Nodes that answered in the agent's previous run, but have not been seen since the restart."""
+    """Nodes that have been dead for over a day, or have not been seen since the agent's restart."""
     is_starting: bool = False
     """True in the first minute after the agent's start: the missed nodes may be starting too."""
     refusals: tuple[RefusedPacket, ...] = ()

@@ -36,32 +36,45 @@ class KeyHolder:
 
 
 class KeyHolders:
-    """The key ids of the nodes that earlier runs of this agent knew.
+    """The key ids of the nodes that this agent or its earlier runs knew.
 
     `keys`: a callback that returns the key ids of each current member, by node id in hex.
     """
 
     def __init__(
-        self, stored: Iterable[object], view: Callable[[], View], forgotten: Callable[[], Container[str]] = tuple
+        self,
+        stored: Iterable[object],
+        view: Callable[[], View],
+        forgotten: Callable[[], Container[str]] = tuple,
+        deaths: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        """`forgotten`: returns the ids on which `forget` was called at any node."""
+        """`forgotten`: returns the ids on which `forget` was called at any node.
+
+        `deaths`: returns the Unix time of death of each node that has been dead for over a day.
+        """
         self._view = view
         self._forgotten = forgotten
+        self._deaths = deaths
+        self._members: dict[str, KeyHolder] = {}
         now = int(time.time())
         self._before = {
             node_id: attrs.evolve(holder, gone_at=min(holder.gone_at or now, now))
             for node_id, holder in _holders(stored)
-            if now - holder.gone_at < ABSENT_SECONDS or not holder.gone_at
         }
         self.keys: Callable[[], Mapping[str, tuple[str, ...]]] = dict
 
     def absent(self) -> Mapping[str, KeyHolder]:
-        """Returns the nodes that an earlier run of this agent knew, and that have not been seen since the restart."""
-        view, forgotten = self._view(), self._forgotten()
+        """Returns the nodes that have been dead for over a day, or have not been seen since this agent's restart."""
+        view, forgotten, deaths, now = self._view(), self._forgotten(), self._deaths(), time.time()
+        for node_id, died_at in deaths.items():
+            if (holder := self._members.pop(node_id, self._before.get(node_id))) and holder.gone_at != died_at:
+                self._before[node_id] = attrs.evolve(holder, gone_at=died_at)
         self._before = {
             node_id: holder
             for node_id, holder in self._before.items()
-            if node_id not in view and node_id not in forgotten
+            if (node_id in deaths or node_id not in view)
+            and node_id not in forgotten
+            and now - holder.gone_at < ABSENT_SECONDS
         }
         return self._before
 
@@ -82,6 +95,7 @@ class KeyHolders:
             if keys and node_id != view.here and (record := view.get(node_id)) is not None
         }
         holders = sorted({**self.absent(), **known}.items())[:MAX_HOLDERS]
+        self._members = known
         return [{_TABLE: {node_id: [h.name, h.gone_at, *h.keys] for node_id, h in holders}}] if holders else []
 
 

@@ -150,7 +150,7 @@ def _refused_keys(agent: AgentParts) -> tuple[str, ...]:
 
 
 def _missed(agent: AgentParts) -> tuple[str, ...]:
-    """Returns "NAME at ADDRESS" for each node that answered in the agent's previous run and has not been seen since."""
+    """Returns "NAME at ADDRESS" for each missed node."""
     if agent.peers is None:
         return ()
     return tuple(f"{peer.name} at {peer.address}" if peer.name else peer.address for peer in agent.peers.missed())

@@ -181,7 +181,7 @@ class RunningAgent:
             "address_why": parts.addresses.why or None,
             "seeds": [seed_text(seed) for seed in gossip.seeds],
             "unreachable": parts.unreachable or None,
-            "missed": [] if parts.peers is None else [attrs.asdict(peer) for peer in parts.peers.missed()],
+            "missed": [] if parts.peers is None else [peer.to_map() for peer in parts.peers.missed()],
             "forgotten": sorted(node_id.hex() for node_id in parts.node.forgotten()),
             "schedulable": parts.schedule.current.schedulable.value,
             "weight": parts.schedule.current.weight,

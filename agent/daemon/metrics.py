@@ -165,7 +165,7 @@ METRICS: tuple[Metric[AgentParts], ...] = (
     metric("shoal_members", "Known nodes, including this node, by state.", _members, "state"),
     metric(
         "shoal_members_missed",
-        "Nodes that this agent knew before its start, and has not seen since.",
+        "Nodes that died between a day and a week ago, or that this agent has not seen since its restart.",
         lambda p: one(0 if p.peers is None else len(p.peers.missed())),
     ),
     metric("shoal_member_changes_total", "Member changes that this node saw, by kind.", _changes, "change"),

@@ -65,7 +65,9 @@ def not_avoiding(request: Mapping[str, Any], nodes: Container[str]) -> dict[str,
 
 def missed_text(names: Sequence[str]) -> str:
     listed = ", ".join(names[:_NAMED]) + ", ..." * (len(names) > _NAMED)
-    return f"{listed} {'has' if len(names) == 1 else 'have'} not been seen since this node's agent started"
+    return (
+        f"{listed} {'has' if len(names) == 1 else 'have'} not been seen for a day, or since this node's agent started"
+    )
 
 
 def waiting(seconds: float, waited: float = 0.0) -> dict[str, Any]:
@@ -171,9 +173,10 @@ class JobClient(CheckedClient):
             return ""
         return "" if node["state"] in ("dead", "left") else node["node_id"]
 
-    def missed_nodes(self) -> list[str]:
-        """Returns the names of the nodes that have been down since the agent started. It knows nothing else of them."""
-        return [peer.get("name") or peer["address"] for peer in self.call("status").get("missed", ())]
+    def missed_nodes(self, *, long_dead: bool = True) -> list[str]:
+        """Returns the names of the absent nodes whose hardware is unknown. `long_dead`: also those dead for a day."""
+        peers = self.call("status").get("missed", ())
+        return [peer.get("name") or peer["address"] for peer in peers if long_dead or "died_at" not in peer]
 
     def maintain(self, holding: Holding) -> None:
         """Takes claims or a publication up, and holds them until they are lost or given up."""

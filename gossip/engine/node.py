@@ -187,6 +187,12 @@ class Node:
         table = self._core.table
         return {entry.node_id for entry in table.entries(table.gone) if entry.is_tombstone and not entry.reaped}
 
+    def long_dead(self) -> dict[bytes, float]:
+        """Returns the time of death of each lasting node that is no longer shown as dead, and is not forgotten."""
+        table = self._core.table
+        gone = table.entries(table.gone.difference(table.gone_transients))
+        return {entry.node_id: entry.ended_at for entry in gone if entry.shown is State.DEAD and entry.reaped}
+
     def forgotten(self) -> set[bytes]:
         """Returns the ids of the nodes on which `forget` was called, here or at any other node.
 

@@ -25,6 +25,7 @@ _POLL_S = 0.05
 _SILENT_S = 0.25
 # Characters that only a requirement can contain, not the name of a node.
 _REQUIREMENT_CHARACTERS = frozenset("=<>!()[],|& ")
+_MISSED = "dead for over a day, or not seen since this agent started"
 # Limit of missed nodes that `members` names, so that the line stays readable. `status` names all.
 _MISSED_SHOWN = 8
 _FIRST_FACTS = ("name", "node_id", "addr", "cluster", "generation", "version")
@@ -81,7 +82,7 @@ def _warn_of_missed(missed: list[Answer]) -> None:
     if missed:
         nodes = and_more([_peers([peer]) for peer in missed[:_MISSED_SHOWN]], len(missed))
         sys.stdout.flush()
-        output.warn(f"not seen since this agent started: {nodes}; run shoal forget NODE if it will not come back")
+        output.warn(f"{_MISSED}: {nodes}; run shoal forget NODE if it will not come back")
 
 
 def _names_and_requirement(options: argparse.Namespace) -> tuple[list[str], str]:
@@ -217,7 +218,7 @@ def _facts(answer: Answer, *, wide: bool) -> Iterator[tuple[str, object]]:
         yield "isolated", "yes: this node hears no other node; its data about other nodes may be out of date"
     yield "unreachable", answer.get("unreachable")
     if answer.get("missed"):
-        yield "missed", f"{_peers(answer['missed'])}: not seen since this agent started"
+        yield "missed", f"{_peers(answer['missed'])}: {_MISSED}"
     shown = (*_FIRST_FACTS, "members", "joined", "seeds", "isolated", "unreachable", "missed", "warnings")
     rest = {key: value for key, value in answer.items() if key not in (*shown, "forgotten")}
     for key, value in rest.items():

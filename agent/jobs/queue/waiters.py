@@ -75,8 +75,10 @@ class QueueWaiter:
     def _judged(self, refusal: NotReserved, args: Mapping[str, Any]) -> ClaimsRefused:
         """After a power failure, the only node that fits may be the last to boot."""
         refused = ClaimsRefused(verdict=refusal.verdict, reason=refusal.message.partition("\n")[0])
+        if refused.verdict != "infeasible" or "node" in args:
+            return refused
         try:
-            missed = self._agent.missed_nodes() if refused.verdict == "infeasible" and "node" not in args else ()
+            missed = self._agent.missed_nodes(long_dead=False)  # a job without its files must not wait a week to fail
         except ShoalError:
             return refused.but(verdict="")
         return ClaimsRefused(verdict="gone", reason=f"{refused.reason}; {missed_text(missed)}") if missed else refused

@@ -28,7 +28,7 @@ class Reports:
         self._limit = _SPARE
         self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
-        """Returns the key ids of nodes that an earlier run of this agent knew, and that have not been seen since."""
+        """Returns the key ids of nodes that are no longer members, but may return."""
         self.seeds: Callable[[], Collection[Address]] = tuple
         """Returns the seed addresses that an operator gave this node."""
         self.answered: Callable[[], Collection[Address]] = tuple

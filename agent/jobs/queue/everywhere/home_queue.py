@@ -181,4 +181,4 @@ def absence(agent: JobClient, store: HomeStore, name: str, host: Mapping[str, An
     if known is None:
         is_forgotten = store.host_id in status.get("forgotten", ())  # an agent knows that only for some time
         return f"{name} {'was forgotten' if is_forgotten else 'is not in the cluster'}", True
-    return f"{name} {'has left' if known.get('state') == 'left' else 'is down'}", False
+    return f"{name} {'has left' if known.get('state') == 'left' else 'is down'}", "died_at" in known  # over a day ago

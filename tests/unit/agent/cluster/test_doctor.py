@@ -90,7 +90,7 @@ def test_without_an_address_no_peer_is_reported_to_have_another_key():
         ({"seeds": (), "peers": ()}, "membership", WARNING, "alone and has no seeds"),
         ({"joined": False, "peers": ()}, "membership", PROBLEM, "no seed answered: a:1"),
         ({"health": 6}, "membership", WARNING, "local health 6 of 8"),
-        ({"missed": ("n3 at 10.0.0.3:7931",)}, "membership", WARNING, "1 node from the last run not seen since"),
+        ({"missed": ("n3 at 10.0.0.3:7931",)}, "membership", WARNING, "1 node dead for over a day, or not seen"),
         ({"peers": (), "listening": ("10.0.0.3:7931",)}, "cluster key", PROBLEM, "is at 10.0.0.3:7931"),
         ({"unresolved": {"a:1": "no such name"}}, "seeds", PROBLEM, "the seed a:1 does not resolve: no such name"),
         ({"peers": (peer("a", udp=False, tcp=True), peer("b"))}, "udp", PROBLEM, "(udp-broken): a at"),
@@ -209,7 +209,7 @@ def test_a_node_of_the_last_run_is_awaited_for_a_minute_and_told_at_once():
 @pytest.mark.parametrize("seeds", [(), ("a:1",)])
 def test_a_node_that_came_back_alone_names_the_others_at_once(seeds):
     _, found = wrong(missed=("n3 at 10.0.0.3:7931",), is_starting=True, seeds=seeds, peers=(), joined=False)
-    assert found.endswith("1 node from the last run not seen since the start: n3 at 10.0.0.3:7931")
+    assert found.endswith("1 node dead for over a day, or not seen since the start: n3 at 10.0.0.3:7931")
 
 
 def test_a_dead_member_is_told_with_its_time():

@@ -1,3 +1,7 @@
+import time
+from types import SimpleNamespace
+
+import attrs
 import pytest
 import trio
 from shoal.agent.cluster.known_peers import FIRST_SAVE_SECONDS, SAVE_SECONDS, KnownPeer, PeerMemory, remembered
@@ -26,6 +30,10 @@ class Gossip:
 
     def __init__(self, live):
         self.live, self.silent, self.gone, self.tombstones = live, [], set(), set()
+        self.dead = {}
+
+    def long_dead(self):
+        return self.dead
 
     def snapshot(self):
         return (*self.live, *self.silent)
@@ -40,7 +48,7 @@ class Gossip:
         return self.tombstones
 
     def forget_address(self, address):
-        self.silent.remove(address)
+        self.silent = [each for each in self.silent if each != address]
 
 
 @pytest.fixture
@@ -242,3 +250,65 @@ def test_a_damaged_id_is_not_taken_for_a_node(state, gossip):
     state.save("peers", ["10.0.0.3:7931", {"10.0.0.3:7931": ["z" * 32, "n3"]}])
     gossip.silent.append(THREE)
     assert PeerMemory(state, HERE, gossip, lambda: View.of([])).missed() == (KnownPeer("10.0.0.3:7931"),)
+
+
+# Nodes that have been dead for over a day
+
+DAY = 86400
+DEAD = KnownPeer(N3.addr, N3.node_id, "n3", died_at=100 * DAY)
+
+
+@pytest.fixture
+def days(memory, live, gossip, view, monkeypatch):
+    """The days since n3 died and n4 left, in a list so that tests can change them. Neither is in the view any more."""
+    days = [0]
+    monkeypatch.setattr(time, "time", lambda: DEAD.died_at + days[0] * DAY)
+    monkeypatch.setattr("shoal.agent.cluster.known_peers.trio", SimpleNamespace(current_time=lambda: days[0] * DAY))
+    live.append(THREE)
+    view[0] = View.of([N3, NodeRecord(node_id="4" * 32, name="n4", addr="10.0.0.4:7931")])
+    memory.holders.keys = lambda: {record.node_id: ("old",) for record in view[0].records}
+    memory.save()
+    days[0], view[0], gossip.dead = 3, View.of([]), {bytes.fromhex(N3.node_id): 0.0}
+    return days
+
+
+def counted(memory):
+    return [*memory.holders.absent()], memory.missed()
+
+
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_a_dead_node_is_missed_and_blocks_a_rotation_for_a_week(days, memory, state, gossip, view, restarts):
+    for _ in range(restarts):
+        memory.save()
+        gossip.dead, gossip.silent = {}, [THREE]
+        memory = PeerMemory(state, HERE, gossip, lambda: view[0])
+    days[0] = 6.9
+    assert counted(memory) == ([N3.node_id], (DEAD,))
+    days[0] = 7.1
+    assert counted(memory) == counted(memory) == ([], ())
+
+
+@pytest.mark.usefixtures("days")
+@pytest.mark.parametrize("end", ["forgotten here", "forgotten elsewhere", "returned"])
+def test_a_dead_node_counts_no_more(memory, gossip, view, end):
+    memory.save()
+    if end == "forgotten here":
+        assert memory.forget("n3") == DEAD
+    elif end == "forgotten elsewhere":
+        gossip.tombstones, gossip.dead = set(gossip.dead), {}
+    else:
+        view[0], gossip.dead = View.of([N3]), {}
+    assert counted(memory) == ([], ())
+
+
+@pytest.mark.usefixtures("days")
+@pytest.mark.parametrize(("name", "missed"), [("n3", ()), ("other", (DEAD,))])
+def test_a_dead_node_is_replaced_by_a_node_with_its_name_but_not_with_its_address(memory, view, name, missed):
+    view[0] = View.of([attrs.evolve(N3, node_id="5" * 32, name=name)])
+    assert memory.missed() == missed
+
+
+@pytest.mark.parametrize("junk", [7, {"3": ["", "n3", 1 << 40]}, {"3" * 32: ["", "n3", None]}, {"3" * 32: "abc"}])
+def test_a_damaged_table_of_dead_nodes_is_passed_over(state, gossip, junk):
+    state.save("peers", [{"dead": junk}])
+    assert PeerMemory(state, HERE, gossip, lambda: View.of([])).missed() == ()

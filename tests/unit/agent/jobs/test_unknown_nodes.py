@@ -8,6 +8,8 @@ from shoal.agent.errors import BadFrame, UnknownNode
 from shoal.agent.jobs.agent_client import JobClient
 from shoal.agent.jobs.events import Events
 from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.everywhere.home_queue import absence
+from shoal.agent.jobs.queue.everywhere.stores import home_store
 from shoal.agent.jobs.queue.waiters import ClaimsGranted, ClaimsRefused, QueueWaiter
 from shoal.agent.jobs.submitting import check_request
 
@@ -17,10 +19,12 @@ class Agent:
 
     def __init__(self):
         self.known, self.missed, self.joining, self.asked = {"a"}, ["b"], set(), []
+        self.death = {}
 
     def call(self, name, args=None, _timeout=None):
         if name == "status":
-            return {"missed": [{"name": each, "node_id": each * 4, "address": "10.0.0.2:1"} for each in self.missed]}
+            peer = {"address": "10.0.0.2:1", **self.death}
+            return {"missed": [peer | {"name": each, "node_id": each * 4} for each in self.missed]}
         if args["node"] not in self.known:
             raise UnknownNode(f"no node is called {args['node']!r}")
         return {}
@@ -91,3 +95,11 @@ def test_an_answer_of_another_program_is_named(monkeypatch, answer):
     monkeypatch.setattr(JobClient, "_granted", granted)
     with pytest.raises(BadFrame, match="is not an agent of this version"):
         JobClient("/nowhere").wait_in_line({})
+
+
+def test_a_node_that_has_been_dead_for_a_day_delays_no_refusal_and_no_takeover(agent, tmp_path):
+    client, store = JobClient("/nowhere"), home_store(str(tmp_path / "bbbb"))
+    assert absence(client, store, "b", None) == ("b is down", False)
+    agent.death = {"died_at": 1}
+    assert absence(client, store, "b", None) == ("b is down", True)
+    assert outcome(gpus=2).verdict == "infeasible"

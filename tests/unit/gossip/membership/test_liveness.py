@@ -172,6 +172,14 @@ def test_a_week_that_passes_at_once_is_told_as_a_day_is(kit, told, node):
     assert node._core.table.get(kit.id(2)) is None
 
 
+def test_only_a_node_that_died_over_a_day_ago_is_long_dead_until_it_is_forgotten(kit, told, node):
+    for number, rank, age in ((6, Rank.DEAD, 60), (7, Rank.DEAD, DAY), (8, Rank.LEFT, DAY)):
+        told(node, kit.row(number, rank), now=DAY + 5, age=int(age))
+    assert node.long_dead() == {kit.id(7): 5}
+    node.forget_absent(kit.id(7), None, DAY + 6)
+    assert node.long_dead() == {}
+
+
 def test_ages_merge_by_maximum(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=10)
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=50)
