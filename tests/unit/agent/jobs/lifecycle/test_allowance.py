@@ -1,7 +1,5 @@
 """Keepers on a simulated node of 100 000 MiB: whom the kernel would kill, when they measure, and what they report."""
 
-import functools
-
 import pytest
 from shoal.agent.jobs import processes
 from shoal.agent.jobs.lifecycle import memory
@@ -19,7 +17,7 @@ class Node:
     def __init__(self):
         self.now, self.outside, self.zfs, self.kills, self.swap_kb = 0, 0, 0, 0, 0
         self.sizes, self.scores, self.watches, self.polling = {}, {}, {}, None
-        self.cgroup, self.lxcfs_at = "/", "/var/lib/lxcfs"
+        self.cgroup = "/"
 
     def proc_file(self, pid, name):
         kb = int(self.sizes.get(pid, 0) * 1000) << 10
@@ -31,7 +29,6 @@ class Node:
             "mountinfo": self.mounts,
             "statm": f"9 {kb // 4} 0\n",
             "cgroup": f"0::{self.cgroup}\n",
-            "mounts": f"lxcfs {self.lxcfs_at} fuse.lxcfs rw 0 0\n",
             "vmstat": f"oom_kill {self.kills}\n",
             "oom_score_adj": f"{self.score(pid)}\n",
         }[name].encode()
@@ -64,8 +61,7 @@ class Node:
 def node(monkeypatch, tmp_path):
     node = Node()
     monkeypatch.setattr(memory, "_CGROUPS", str(tmp_path))
-    for cached in ("_container_groups", "_is_in_lxc"):
-        monkeypatch.setattr(memory, cached, functools.cache(getattr(memory, cached).__wrapped__))
+    monkeypatch.setattr(memory, "_container_groups", memory._container_groups.__wrapped__)
     monkeypatch.setattr(processes, "proc_file", node.proc_file)
     monkeypatch.setattr(processes, "descendants", lambda: [node.polling])
     monkeypatch.setattr(memory, "_set_oom_score", node.scores.__setitem__)
@@ -125,11 +121,6 @@ def test_the_cache_of_zfs_is_available(node):
     node.zfs = 80
     node.start("job", 15)
     assert node.score("job") == USUAL
-
-
-def test_in_lxc_the_cache_of_zfs_belongs_to_the_host(node):
-    node.zfs, node.lxcfs_at = 80, "/proc/meminfo"
-    assert memory.node_memory().available_mb == 20_000
 
 
 V2 = {"max": 1000 << 20, "current": 900 << 20, "swap.max": 50 << 20, "stat": f"inactive_file {200 << 20}"}
