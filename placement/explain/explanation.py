@@ -30,7 +30,7 @@ from ..resources.demand import Demand
 from ..rules.demand_keys import is_overloaded
 from ..rules.filter import Filtered, Reason, filter_candidates, reasons_against
 from ..rules.headroom import headroom
-from ..rules.real_gpus import gets_graphics, takes_graphics_last
+from ..rules.real_gpus import gets_graphics, is_display_only, takes_graphics_last
 from ..rules.select import Decision
 from ..rules.situation import Situation, typed_value
 from .feasibility import (
@@ -244,6 +244,8 @@ def _eligible(
     prefers_real = takes_graphics_last(situation) and bool(with_real_gpus(view.index))
     for at, node in enumerate(nodes):
         way = None if situation.sized_load is None else situation.way_on(node)
+        # A supervisor's start names its node, and so would turn this way on the CPU into one on graphics.
+        runs_if_named = bool(situation.task.avoids_graphics) and is_display_only(node)
         yield Eligible(
             node=node,
             fit_score=scores[at] if scores else None,
@@ -251,7 +253,7 @@ def _eligible(
             tier=node.tier(situation.now),
             way=None if way is None else way.kind,
             is_overloaded=is_overloaded(situation, node),
-            is_last_resort=prefers_real and gets_graphics(situation, node),
+            is_last_resort=prefers_real and (gets_graphics(situation, node) or runs_if_named),
         )
 
 

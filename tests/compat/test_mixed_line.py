@@ -48,3 +48,14 @@ def test_waiters_of_both_releases_are_served_on_nodes_of_both(agents, directory,
         for node in (old, new):
             node.call("release", {"claim_id": f"on-{node.name}"})
         assert [group.result() for group in groups] == [["new", "old"]] * 4
+
+
+def test_a_waiter_that_spares_graphics_is_served_by_a_node_of_0_9(agents, directory, eventually):
+    ryzen = {**scene.GPU_BOX, "gpu_display_only": True}
+    old, new = scene.start(agents, directory, old=("5c0da870", scene.GPU_BOX), new=(TODAY, ryzen))
+    assert old.call("claim", {"claim_id": "first", "gpus": 2, "ttl_s": 600})["granted"]
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(new.call, "reserve", {"claim_id": "job", "wait_s": 60, "gpus": 1}, 70)
+        eventually(lambda: old.call("claims", {"waiters": True})["waiters"], "the ticket")
+        old.call("release", {"claim_id": "first"})
+        assert [claim["name"] for claim in waiter.result()["claims"]] == ["old"]

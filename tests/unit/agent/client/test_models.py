@@ -328,10 +328,14 @@ class Hub(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         url, root = urllib.parse.urlsplit(self.path).path, self.server.root
         name = url.removeprefix("/api/models/")
+        name, tree, _ = name.partition("/tree/abc")
         if (root / name.lstrip("/")).is_dir():
             files = (file for file in (root / name).rglob("*") if file.is_file())
             listed = [{"rfilename": str(file.relative_to(root / name)), "size": file.stat().st_size} for file in files]
-            self.answer(200, json.dumps({"id": name, "sha": "abc", "siblings": listed}).encode())
+            entries = [{"type": "file", "oid": "0", "path": each["rfilename"], "size": each["size"]} for each in listed]
+            if "mirrored" in name:
+                listed = [{"rfilename": each["rfilename"]} for each in listed]
+            self.answer(200, json.dumps(entries if tree else {"id": name, "sha": "abc", "siblings": listed}).encode())
         elif "/resolve/abc/" in url and "gated" not in url:
             self.answer(302, Location="/store" + url.replace("/resolve/abc", ""))
         elif url.startswith("/store/"):
@@ -374,6 +378,11 @@ def hub(tmp_path, monkeypatch):
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield server
         server.shutdown()
+
+
+def test_a_mirror_may_give_the_sizes_only_in_its_tree(hub, cache):
+    make(hub.root / "me/mirrored", {**CONFIG, "model.safetensors": 30})
+    assert model_task("hf:me/mirrored")["model"]["weights_mb"] == 30
 
 
 def test_the_hub_gives_what_the_files_would_without_sending_the_weights(hub, cache):

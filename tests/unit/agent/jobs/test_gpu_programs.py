@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.jobs.cards import is_of_type
 from shoal.agent.jobs.compose import compose
+from shoal.agent.jobs.gpu_programs import requirement_hints
 from shoal.agent.jobs.options import JobOptions
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
@@ -107,3 +108,22 @@ def test_the_cards_are_narrowed_unless_the_user_has_chosen(job, text, options, r
 )
 def test_a_type_of_slurm_matches_whole_words(model, types, others):
     assert [each for each in f"{types} {others}".split() if is_of_type(model, each)] == types.split()
+
+
+@pytest.mark.parametrize(
+    ("require", "options", "hint"),
+    [
+        *((text, {}, "add --gpus 1") for text in ("gpu_nvidia", "gpu[mig]", "cuda>=12", "gpu_nvidia | gpu_amd_count")),
+        *((text, {}, "") for text in ("!gpu_nvidia", "gpu_count=0", "gpu_nvidia | big", "gpu_room=a", "gpu[")),
+        *(("gpu_nvidia", given, "") for given in ({"gpus": 0}, {"gpu_memory": "1GiB"}, {"model": "qwen3:8b"})),
+        ("cuda>=130", {"gpus": 1}, "did you mean cuda>=13.0?"),
+        ("cuda<130", {"gpus": 1}, "did you mean cuda<=12.9?"),
+        ("gpu_compute_capability in (8.9, 120)", {"gpus": 1}, "12.0?"),
+        ("gpu[not compute>=100]", {"gpus": 1}, "10.0?"),
+        ("cuda>=13.0, cpu_count>=128, gpu[compute>=809]", {"gpus": 1}, ""),
+    ],
+)
+def test_hints_on_a_requirement_are_not_among_the_warnings_of_python(require, options, hint):
+    made = compose(Cluster(), JobOptions(command=["true"], require=require, **options))
+    assert [hint in text for text in requirement_hints(made.batch.spec.request)] == ([True] if hint else [])
+    assert not made.warnings

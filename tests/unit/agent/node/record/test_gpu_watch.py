@@ -186,4 +186,5 @@ async def test_a_label_gives_a_size_only_to_a_card_whose_driver_tells_none(machi
     assert [gpu.group.memory_mb for gpu in record.gpus] == [1000, None]
     record.set_labels({"gpu_vram_mb": 12_288})
     assert [gpu.group.memory_mb for gpu in record.gpus] == [1000, 12_288]
+    assert record.record.get("gpu_memory_mb") == 12_288  # the other card is minor
     assert {gpu.group for gpu in record.gpus} == {*record.record.devices}

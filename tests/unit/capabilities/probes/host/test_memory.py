@@ -148,3 +148,19 @@ def test_the_cache_of_zfs_above_its_minimum_is_available(detected, cache_gib, av
         "/proc/spl/kstat/zfs/arcstats": f"name type data\nc_min 4 {2 << 30}\nsize 4 {cache_gib << 30}\nl2_size 4 7\n",
     }
     assert detected(given)["ram_available_mb"] == available_gib << 10
+
+
+@pytest.mark.parametrize(
+    ("container", "available_gib"),
+    [
+        ({"/run/systemd/container": "lxc\n"}, 1),
+        ({"/.dockerenv": "", "/proc/self/mountinfo": "9 8 0:4 / /proc/meminfo rw - fuse.lxcfs lxcfs rw\n"}, 1),
+        ({"/.dockerenv": ""}, 8),
+    ],
+)
+def test_the_hosts_cache_of_zfs_is_not_added_to_the_memory_of_lxc(detected, container, available_gib):
+    given = {
+        "/proc/meminfo": f"MemTotal: {8 << 20} kB\nMemAvailable: {1 << 20} kB\n",
+        "/proc/spl/kstat/zfs/arcstats": f"name type data\nc_min 4 0\nsize 4 {48 << 30}\n",
+    }
+    assert detected(given | container)["ram_available_mb"] == available_gib << 10

@@ -1,0 +1,293 @@
+"""Clusters of unlike machines, each with the record that the probes detect. All ways of asking must agree."""
+
+import contextlib
+import functools
+import importlib.util
+import random
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import trio
+from shoal.agent.client.models.engine_jobs import job_notes
+from shoal.agent.jobs.agent_client import JobClient
+from shoal.agent.jobs.options import job_options
+from shoal.agent.node.record import layers
+from shoal.agent.node.record.gpu_inventory import GpuInventory
+from shoal.agent.supervision.command import WorkerCommand
+from shoal.agent.supervision.events import OrderBook
+from shoal.agent.supervision.failures import FailureMemory
+from shoal.agent.supervision.placing import Starter
+from shoal.agent.supervision.room import RoomFinder
+from shoal.agent.supervision.values import STEADY_SECONDS, RoomSearch
+from shoal.capabilities.probes.access.deadline import JobOutcome
+from shoal.capabilities.probes.access.probe import ProbeRun
+from shoal.capabilities.survey import PROBES, joined
+
+_spec = importlib.util.spec_from_file_location("siblings", Path(__file__).parents[2] / "vectors" / "test_siblings.py")
+FILES = importlib.util.module_from_spec(_spec)
+_spec.loader.exec_module(FILES)
+
+
+def amd(device, vram_gib, gtt_gib):
+    sizes = {"vram_total": vram_gib, "vram_used": 0, "gtt_total": gtt_gib, "gtt_used": 0}
+    files = {f"mem_info_{name}": f"{int(gib * 2**30)}\n" for name, gib in sizes.items()}
+    return FILES.pci("0000:c5:00.0", "0x030000", "0x1002", device, "amdgpu", **files)
+
+
+def nvidia(*cards):
+    return FILES.nvml(*((*card, {"nvmlDeviceGetCudaComputeCapability(#)": [8, 6]}) for card in cards))
+
+
+# The GiB of main memory, and the files and driver answers of the GPUs.
+REAL = {
+    "rtx3060": (8, nvidia(("RTX 3060", 12))),
+    "rtx3090": (64, nvidia(("RTX 3090", 24)) | amd("0x164e", 0.5, 32)),
+    "pair": (128, nvidia(("RTX 4090", 24), ("RTX 4090", 24))),
+    "station": (256, nvidia(("A100", 80), ("DGX Display", 4))),
+    "rx7900": (64, amd("0x744c", 24, 32)),
+    "arc": (64, FILES.pci("0000:03:00.0", "0x030000", "0x8086", "0xe223", "xe")),
+    "spark": (121, nvidia(("NVIDIA GB10", {"nvml_error": 3}))),
+    "halo": (31, amd("0x1586", 96, 105)),
+    "radeon780m": (62, amd("0x15bf", 2, 30)),
+    "mac": (36, {"uname": {"sysname": "Darwin"}, "call:psutil": {"apple_silicon": True, "ram_mb": 36 << 10}}),
+}
+RYZENS = {
+    "raphael": (124, amd("0x164e", 0.5, 62)),
+    "granite": (62, amd("0x13c0", 2, 31)),
+    "mendocino": (15, amd("0x1506", 0.5, 7)),
+}
+GRAPHICS = RYZENS | {
+    "desk": (32, FILES.pci("0000:00:02.0", "0x030000", "0x8086", "0xa780", "i915")),
+    "pi": (8, {"/sys/class/drm/renderD128/device/uevent": "DRIVER=v3d\n"}),
+}
+MACHINES = REAL | GRAPHICS | {"server": (256, {})}
+
+SMALL, LARGE = ({"task": {"model": name}} for name in ("qwen3:8b", "llama3.3:70b"))
+VLLM = ["vllm", "serve", "Qwen/Qwen3-1.7B", "--max-model-len", "4096", "--gpu-memory-utilization"]
+REQUESTS = [
+    *({"gpus": count} for count in (0.3, 0.6, 1, 2)),
+    *({"gpu_memory": f"{gib}GiB"} for gib in (3, 20, 60, 140)),
+    *({"memory": f"{gib}GiB"} for gib in (20, 80)),
+    {"gpus": 1, "memory": "24GiB"},
+    *(model | gpus for model in (SMALL, LARGE) for gpus in ({}, {"gpus": 1})),
+    *({"task": {"command": [*VLLM, part]}} for part in ("0.4", "0.8")),
+]
+
+
+@functools.cache
+def detected(kind):
+    gib, given = MACHINES[kind]
+    machine = FILES.PRETEND({"/proc/meminfo": f"MemTotal: {gib << 20} kB\n", **given})
+    runs = {name: ProbeRun(name, machine.reader, machine.facades).run(probe) for name, probe in PROBES.items()}
+    return joined({name: JobOutcome(run, None, 0.0) for name, run in runs.items()})
+
+
+def gpus_of(kind):
+    return GpuInventory().after(detected(kind).gpu_look, 0.0).devices
+
+
+class Cluster:
+    """A lab whose nodes are named by their kind, and are asked through the first."""
+
+    def __init__(self, lab, kinds):
+        self.lab, self.kinds, self.agent, self._claims = lab, kinds, lab[kinds[0]], 0
+        self.call = functools.partial(lab.call, kinds[0])
+
+    async def reserve(self, request, **more):
+        self._claims += 1
+        return (await self.call("reserve", claim_id=f"c{self._claims}", ttl_s=300, **request, **more))["claims"]
+
+    async def settle(self):
+        """Brings the asking node's view up to date, sooner than gossip would."""
+
+        def usage(asked, kind):
+            return self.lab[asked].view.named(kind).usage
+
+        owners, view = self.agent._agent.api.coordinator.owners, self.agent.view
+        while stale := [view.named(kind) for kind in self.kinds if usage(self.kinds[0], kind) != usage(kind, kind)]:
+            await owners.refresh(stale, None)
+            await trio.sleep(0.005)
+
+    async def release(self, claims):
+        for claim in claims:
+            await self.call("release", claim_id=claim["claim_id"], node=claim["name"])
+        await self.settle()
+
+    async def tried(self, request, **more):
+        """Returns the node of each claim, or `cpu` for a claim without a GPU, and releases the claims."""
+        await self.release(claims := await self.reserve(request, **more))
+        return sorted(claim["name"] if claim["gpus"] else "cpu" for claim in claims)
+
+    def placed(self, request):
+        answer = self.agent.call("place", {"task": {}, **request})
+        is_on_cpu = answer["need"]["way"] == "cpu" if answer["need"] else not {"gpus", "gpu_memory"} & {*request}
+        return ["cpu" if is_on_cpu else node["name"] for node in answer["nodes"]]
+
+    def supervised(self, request, count=1, failed=(), after=STEADY_SECONDS):
+        """Returns the nodes of a supervisor's first starts."""
+        free, failures = RoomFinder(self.agent, request).find(RoomSearch(9)), FailureMemory(count)
+        for kind in failed:
+            failures.blamed(self.agent.show(kind).node_id, 0.0)
+        starter = Starter(failures, OrderBook())
+        starter.searched(free, 0.0)
+        return starter.spread(free, [], count, after) if free.names else []
+
+    def on(self, kinds, request):
+        """Returns the answers of `placed` if the request names each of these nodes, as a supervisor's start does."""
+        named = ({**request.get("task", {}), "requirement": f"node.name={kind}"} for kind in kinds)
+        return [name for task in named for name in self.placed(request | {"task": task})]
+
+    async def of_command(self, request):
+        """Returns the request as the supervisor of a command makes it."""
+        given = {**request, **request.get("task", {}), "publish": "web"}
+        given.pop("task", None)
+        options = job_options(given.pop("command", ["true"]), **given)
+        with JobClient(str(self.lab.folder / f"{self.kinds[0]}.sock"), 60) as client:
+            return (await trio.to_thread.run_sync(WorkerCommand, client, options, [], print)).request
+
+    def real_room(self, request):
+        """Returns the real GPUs that would take the request if it named them."""
+        return set(self.on(REAL.keys() & self.kinds, request)) - {"cpu"}
+
+
+@pytest.fixture
+def open_cluster(open_lab, monkeypatch):
+    monkeypatch.setattr(layers, "simulated_gpus", lambda labels: detected(labels["kind"]).record.devices)
+    monkeypatch.setattr(layers.Layers, "gpus", property(lambda self: gpus_of(self.configured["kind"])))
+
+    @contextlib.asynccontextmanager
+    async def open_cluster(*kinds):
+        async with open_lab() as lab:
+            for kind in kinds:
+                labels = {key: it for key, it in detected(kind).record.labels.items() if key.startswith(("gpu", "ram"))}
+                await lab.add(kind, labels={**labels, "cpu_count": 16, "kind": kind}, known=kind == kinds[-1])
+            await (cluster := Cluster(lab, kinds)).settle()
+            yield cluster
+
+    return open_cluster
+
+
+def check_memory(held):
+    """Adds up what the programs would use, which for vLLM is its fraction, whatever was claimed."""
+    main, on_gpu = Counter(), Counter()
+    for request, claim in held:
+        main[claim["name"]] += int(request.get("memory", "0").removesuffix("GiB")) << 10
+        part = float(request.get("task", {}).get("command", [0])[-1])
+        for gpu in (gpus_of(claim["name"])[number] for number in claim["gpus"]):
+            # A whole GPU shows all its memory, but of unified memory it takes only what was asked for.
+            stated_mb = 0 if gpu.group.unified and "gpus" in request else claim["gpu_memory_mb"]
+            on_gpu[claim["name"], gpu] += max(stated_mb, int(part * (gpu.group.memory_mb or 0)))
+    for (kind, gpu), mb in on_gpu.items():
+        assert mb <= (gpu.group.memory_mb or 0), held
+        main[kind] += max(0, mb - gpu.own_mb) if gpu.group.unified else 0
+    for kind, mb in main.items():
+        claimed_mb = sum(claim["memory_mb"] for _, claim in held if claim["name"] == kind)
+        assert max(mb, claimed_mb) <= MACHINES[kind][0] << 10, held
+
+
+def drawn(seed):
+    """The first five seeds together have all kinds of machine."""
+    chance, turn = random.Random(seed), seed % 5
+    kinds = [*list(MACHINES)[turn::5], chance.choice(list(MACHINES))] if seed < 5 else chance.sample(list(MACHINES), 4)
+    return chance, chance.sample(sorted(set(kinds)), len(set(kinds)))
+
+
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.big) for seed in range(5, 30))])
+async def test_all_ways_of_asking_agree(open_cluster, seed):
+    chance, kinds = drawn(seed)
+    async with open_cluster(*kinds) as cluster:
+        for request in chance.sample(REQUESTS, 8):
+            answers = {
+                "place": cluster.placed(request),
+                "reserve": await cluster.tried(request),
+                "wait queue": await cluster.tried(request, wait_s=True),
+                "on demand": await cluster.tried(request, wait_s=True, idle_limit_s=60),
+                "actors": cluster.on(cluster.supervised(request, 2), request),
+                "command": cluster.on(cluster.supervised(await cluster.of_command(request), 2), request),
+            }
+            assert len(set(map(bool, answers.values()))) == 1, (kinds, request, answers)
+            if cluster.real_room(request):
+                assert all(GRAPHICS.keys().isdisjoint(names) for names in answers.values()), (kinds, request, answers)
+        held = []
+        for request in chance.choices(REQUESTS, k=20):
+            real, placed = cluster.real_room(request), cluster.placed(request)
+            supervised = cluster.on(cluster.supervised(request), request)
+            claims = await cluster.reserve(request)
+            granted = [claim["name"] for claim in claims if claim["gpus"]]
+            assert bool(placed) == bool(claims), (kinds, request, held)
+            if real:
+                assert GRAPHICS.keys().isdisjoint([*placed, *supervised, *granted]), (kinds, request, held)
+            elif "task" not in request and not claims:
+                for kind in GRAPHICS.keys() & kinds:
+                    assert not await cluster.reserve(request, node=kind), (kinds, request, held)
+            held += [(request, claim) for claim in claims]
+            check_memory(held)
+            await cluster.release([held.pop(chance.randrange(len(held)))[1]] if held and chance.random() < 0.3 else [])
+
+
+def test_only_a_lone_ryzen_is_marked_and_an_apu_has_no_more_than_its_memory():
+    assert {kind for kind in MACHINES if "gpu_display_only" in detected(kind).record.labels} == set(RYZENS)
+    assert [kind for kind in MACHINES if not gpus_of(kind)] == ["server"]
+    assert detected("halo").record.labels["gpu_memory_mb"] == (96 + 31) << 10
+
+
+async def test_a_ryzen_runs_a_model_only_if_it_is_chosen_or_no_real_gpu_ever_could(open_cluster):
+    async with open_cluster("rtx3060", "raphael", "desk") as cluster:
+        await cluster.reserve({"gpus": 1})
+        assert await cluster.tried(SMALL) == ["cpu"]
+        assert await cluster.tried(SMALL, gpus=1) == await cluster.tried(SMALL, gpus=1, node="desk") == []
+        for choice in ({"node": "raphael"}, {"requirement": "gpu_count>=1"}, {"options": {"avoid": ["rtx3060"]}}):
+            assert await cluster.tried(SMALL, **choice) == ["raphael"], choice
+        assert await cluster.tried(LARGE) == await cluster.tried(LARGE, wait_s=True) == ["raphael"]
+
+
+async def test_a_waiting_model_follows_the_cordon_of_the_last_real_gpu(open_cluster):
+    async with open_cluster("rtx3090", "raphael") as cluster, trio.open_nursery() as waiters:
+        await cluster.call("cordon")
+        assert [claim["name"] for claim in await cluster.reserve(LARGE, gpus=1)] == ["raphael"]
+        waiters.start_soon(functools.partial(cluster.reserve, LARGE, wait_s=True))
+        await cluster.lab.until(cluster.lab.waiting)
+        await cluster.call("uncordon")
+        await cluster.lab.until(lambda: "rtx3090" in cluster.lab.held())  # with offload
+
+
+async def test_groups_and_random_picks_take_only_the_graphics_that_they_need(open_cluster):
+    async with open_cluster("station", "raphael", "desk") as cluster:
+        for wait_s in (0, True):
+            group = functools.partial(cluster.tried, {"gpus": 1}, strategy="spread", wait_s=wait_s)
+            assert await group(copies=2) == ["station"] * 2
+            assert (await group(copies=3)).count("station") == 2
+        await cluster.reserve({"gpus": 1})  # a minor card is left
+        for seed in range(12):
+            for options in ({"pick": "two_choices"}, {"pick": "spread"}):
+                assert cluster.placed({"gpus": 1, "options": {"seed": seed, **options}}) == ["station"]
+        assert cluster.placed({"gpus": 1, "options": {"prefer": [{"requirement": "kind=desk"}]}}) == ["desk"]
+
+
+async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_finds_no_real_gpu(open_cluster):
+    async with open_cluster("pair", "desk") as cluster:
+        assert cluster.supervised({"gpus": 1}, 2) == ["pair"]
+        assert list(RoomFinder(cluster.agent, {"gpus": 1}).spare_nodes(RoomSearch(9)).values()) == ["pair"]
+        for requirement in ("gpu_count>=1", "node.name=pair or node.name=desk"):
+            assert cluster.supervised({"gpus": 1, "requirement": requirement}, 2) == ["pair", "desk"]
+        assert cluster.supervised({"gpus": 1}, failed=["pair"]) == ["desk"]
+        await cluster.reserve({"gpus": 2})
+        assert (cluster.supervised({"gpus": 1}, after=0), cluster.supervised({"gpus": 1})) == ([], ["desk"])
+
+
+async def test_the_fraction_of_vllm_counts_against_unified_memory_and_a_plain_gpu_does_not(open_cluster):
+    async with open_cluster("spark") as cluster:
+        assert await cluster.tried(vllm := {"task": {"command": [*VLLM, "0.8"]}}) == ["spark"]
+        await cluster.reserve({"memory": "80GiB"})
+        assert (await cluster.tried(vllm), await cluster.tried({"gpus": 1})) == ([], ["spark"])
+
+
+async def test_hints_name_the_label_that_helps(open_cluster):
+    async with open_cluster("arc", "mac", "raphael") as cluster:
+        for gib, is_told in ((16, True), (50, False)):  # only graphics have 50 GiB
+            why = RoomFinder(cluster.agent, {"requirement": f"gpu_vram_mb>={gib}GiB"}).find(RoomSearch()).why_none
+            assert ("--gpu-memory, or require gpu_memory_mb" in why) is is_told, why
+        assert "warnings" not in cluster.agent.call("place", SMALL)["need"]
+        answer = await cluster.call("reserve", claim_id="c", node="arc", wait_s=True, **SMALL)
+        assert job_notes(answer)[-1].endswith("set that node's label gpu_vram_mb")
