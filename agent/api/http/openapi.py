@@ -19,6 +19,7 @@ from ..registry import Call, Command, Stream
 from ..socket import requests
 from .bodies import EVENT_STREAM, JSON, JSON_LINES
 from .faults import PROBLEM
+from .generator_schemas import for_generators
 from .routes import GET, POST, Route
 
 _REFERENCE = "#/components/schemas/"
@@ -26,7 +27,7 @@ _ABOUT = (
     "All calls of the agent, over HTTP. On the Unix socket, the caller's user decides which calls are allowed"
     " (`x-shoal-level`). The TCP port is on loopback and allows only `read` calls. Errors are problem"
     " details (RFC 9457): `kind` names the error, `hint` says what to try next. Later versions may add fields to"
-    " any answer."
+    " any answer. A value without a type has its possible types in `x-shoal-any-of`."
 )
 _PROBLEM: dict[str, Any] = {
     "type": "object",
@@ -97,7 +98,7 @@ def document(routes: Sequence[Route]) -> dict[str, Any]:
         paths[path] = {"get": _document_operation(path, media_type, about)}
     schemas = {name: shape.schema for name, shape in NAMED_SHAPES.items()}
     names = {repr(schema): name for name, schema in schemas.items()}
-    inner = {name: _values_with_references(schema, names) for name, schema in schemas.items()}
+    inner = {name: for_generators(_values_with_references(schema, names)) for name, schema in schemas.items()}
     return {
         "openapi": "3.1.0",
         "info": {
@@ -108,7 +109,7 @@ def document(routes: Sequence[Route]) -> dict[str, Any]:
         },
         "servers": [{"url": "/"}],
         "paths": {path: _with_references(item, names) for path, item in paths.items()},
-        "components": {"schemas": {**inner, "Problem": _PROBLEM}},
+        "components": {"schemas": {**inner, "Problem": for_generators(_PROBLEM)}},
     }
 
 
@@ -222,4 +223,7 @@ def _with_references(schema: Any, names: Mapping[str, str]) -> Any:
 
 
 def _values_with_references(schema: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
-    return {key: _with_references(value, names) for key, value in schema.items()}
+    values = {key: _with_references(value, names) for key, value in schema.items()}
+    if "schema" in values:  # of a parameter, a body or an answer
+        values["schema"] = for_generators(values["schema"])
+    return values

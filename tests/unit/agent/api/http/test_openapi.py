@@ -2,6 +2,7 @@ import json
 
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from shoal.agent.api.calls.table import api_for
+from shoal.agent.api.http.generator_schemas import for_generators
 from shoal.agent.api.http.openapi import document
 from shoal.agent.api.http.routes import Routes
 
@@ -33,14 +34,20 @@ def test_required_arguments_are_required():
 
 def test_nodes_are_described_once():
     text = json.dumps(document(ROUTES))
-    assert text.count('"incarnation": {"type": "integer"}') == 2, "a node in a list and a complete node"
+    assert text.count('"incarnation": {"type": "integer"') == 2, "a node in a list and a complete node"
 
 
 def test_the_deadline_has_the_bounds_of_its_check():
     given = [
         each for each in document(ROUTES)["paths"]["/v1/reload"]["post"]["parameters"] if each["name"] == "deadline_ms"
     ]
-    assert given[0]["schema"] == {"type": "integer", "minimum": 1, "maximum": 86_400_000, "default": 600_000}
+    assert given[0]["schema"] == {
+        "type": "integer",
+        "format": "int64",
+        "minimum": 1,
+        "maximum": 86_400_000,
+        "default": 600_000,
+    }
 
 
 def test_arguments_of_shoals_own_processes_are_accepted_but_not_described():
@@ -56,4 +63,34 @@ def test_those_that_a_release_described_are_marked_as_deprecated():
     assert {name for name, each in body["properties"].items() if each.get("deprecated")} == {
         "attempt",
         "unless_adopted",
+    }
+
+
+def maps_in(value):
+    if isinstance(value, dict):
+        yield value
+        value = [item for key, item in value.items() if not key.startswith("x-")]
+    if isinstance(value, list):
+        for item in value:
+            yield from maps_in(item)
+
+
+def test_numbers_have_a_width_and_the_only_unions_are_with_null():
+    for schema in maps_in(document(ROUTES)):
+        assert not isinstance(schema.get("type"), list), schema
+        if schema.get("type") in ("integer", "number"):
+            assert schema["format"] in ("int64", "double")
+        if "anyOf" in schema:
+            assert [choice == {"type": "null"} for choice in schema["anyOf"]] == [True, False]
+
+
+def test_a_union_of_objects_requires_only_their_common_fields():
+    text, null = {"type": "string"}, {"type": "null"}
+    granted = {"type": "object", "properties": {"id": text, "why": null}, "required": ["id", "why"]}
+    refused = {"type": "object", "properties": {"why": text}, "required": ["why"]}
+    assert for_generators({"anyOf": [granted, refused]}) == {
+        "type": "object",
+        "properties": {"id": text, "why": {"anyOf": [null, text]}},
+        "required": ["why"],
+        "additionalProperties": True,
     }
