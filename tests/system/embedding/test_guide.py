@@ -16,7 +16,8 @@ from fake_nvidia import FakeDriver, gpu
 from shoal.agent.net.udp import bind_pair
 
 PATIENCE = 90
-STORE, RUNTIME = pages.left_to(__file__, "docs/guides/own-runtime.md")
+STORE, RUNTIME, SMALL, CHANGES = pages.left_to(__file__, "docs/guides/own-runtime.md")
+GPUS = {"ram_mb": 65536, "cpu_count": 8, "gpu_nvidia": True, "gpu_count": 8, "gpu_vram_mb": 24576}
 SETTINGS = """
 api = "none"
 node = {{ name = "{name}" }}
@@ -59,9 +60,9 @@ def run(tmp_path, monkeypatch):
         yield run
 
 
-def count(driver):
+def count(driver, word="word"):
     """Types a word. Returns its count, and the node of the actor."""
-    print("word", file=driver.stdin, flush=True)
+    print(word, file=driver.stdin, flush=True)
     assert select.select([driver.stdout], [], [], PATIENCE)[0], "no answer"
     _, number, node = driver.stdout.readline().split()
     return int(number), node
@@ -70,7 +71,7 @@ def count(driver):
 def opened_store(path):
     module = {}
     exec(STORE.text, module)
-    return module["Store"](path, "counter"), module["Replaced"]
+    return module["Store"](module["connect"](path), "counter"), module["Replaced"]
 
 
 def test_the_store_refuses_every_write_of_a_replaced_actor(tmp_path):
@@ -130,3 +131,76 @@ def test_an_actor_waits_for_the_gpu_of_another_agent_and_keeps_it_while_it_stops
                 assert caller.recv(9) == b"2"
         assert guest.wait(PATIENCE) == 0
         assert not shoal.claims()
+
+
+@pytest.fixture
+def beside(tmp_path, clean_environment):
+    """Starts one process of the runtime beside a service."""
+    (tmp_path / "store.py").write_text(STORE.text)
+    (tmp_path / "small.py").write_text(SMALL.text)
+
+    def beside(agent, role, text=RUNTIME.text):
+        command, pipe = [*agent.within, sys.executable, "-c", text, role], subprocess.PIPE
+        environment = clean_environment(SHOAL_API_SOCKET=str(agent.socket))
+        process = subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=pipe, stdout=pipe, text=True)
+        stack.callback(stack.enter_context(process).kill)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        yield beside
+
+
+@pytest.mark.big
+def test_the_actor_answers_again_when_its_node_has_a_new_address(network, on_host, beside):
+    box = on_host("box", gossip={"bind": "eth0"}, labels=GPUS).start().ready()
+    driver = beside(box, "drive")
+    assert count(driver) == (1, "box")
+    network.move(network.hosts["box"])
+    assert count(driver) == (2, "box")
+
+
+def with_small_actors(workers=4, version='"1"'):
+    text, lines = f"from small import Counters\n{RUNTIME.text}", [line[1:] for line in CHANGES.text.splitlines()]
+    lines += ["count=1,", f"count={workers},", 'version="1"', f"version={version}"]
+    for old, new in zip(lines[::2], lines[1::2], strict=True):
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    return text
+
+
+@pytest.mark.big
+def test_small_actors_lose_no_write_and_no_worker_while_the_workers_change(agents, joined, beside, tmp_path):
+    box = agents("box", labels=GPUS, gossip={"profile": "wan"}).start().ready()
+    desk = agents("desk", gossip={"seeds": [box.address], "profile": "wan"}).start()
+    joined([box, desk])
+    beside(box, "host", with_small_actors())
+    acknowledged = {f"key{number}": 0 for number in range(1000)}
+
+    def write_all(driver):
+        for key, before in acknowledged.items():
+            acknowledged[key], _ = count(driver, key)
+            assert acknowledged[key] > before, key
+
+    def change(workers, version='"1"', after=0):
+        """Writes during the change, and once more after it. Returns the fences, which number the workers."""
+        driver, is_settled = beside(desk, "drive", with_small_actors(workers, version)), False
+        until = time.monotonic() + 10 * PATIENCE
+        while not is_settled:
+            assert time.monotonic() < until
+            fences = {claim["fence"] for claim in box.call("claims")["claims"]}
+            states = [worker["state"] for worker in desk.call("workers", {"name": "counter"})["workers"]]
+            is_settled = states == ["ready"] * workers and len(fences) == workers and min(fences) > after
+            write_all(driver)
+        assert {claim["fence"] for claim in box.call("claims")["claims"]} == fences
+        driver.kill()  # Ctrl-D would stop the workers
+        return fences
+
+    with contextlib.closing(sqlite3.connect(tmp_path / "actors.db")) as db:
+        db.execute("PRAGMA journal_mode = WAL")  # fewer syncs for each write
+        assert change(4) == {1, 2, 3, 4}
+        assert change(5) == {1, 2, 3, 4, 5}
+        assert change(4) < {1, 2, 3, 4, 5}
+        assert change(4, '"2", update=True', after=5) == {6, 7, 8, 9}
+        stored = {name: json.loads(state)["count"] for name, state in db.execute("SELECT name, state FROM actors")}
+    assert len(stored) == len(acknowledged)
+    assert all(stored[f"counter/{key}"] >= number for key, number in acknowledged.items())

@@ -14,7 +14,7 @@ import sys
 import time
 
 from shoal.agent import ShoalError, aio
-from store import Replaced, Store
+from store import Replaced, Store, connect
 
 NODE, CHANCE = sys.argv[1], random.Random(" ".join(sys.argv[1:]))
 JOURNAL = os.open("journal", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -29,7 +29,7 @@ class Counter:
     """Counts messages, one at a time. Only one actor at a time should use the state with this `name`."""
 
     def __init__(self, claim_id, name):
-        self.store, self.turn = Store("actors.db", name), asyncio.Lock()
+        self.store, self.turn = Store(connect("actors.db"), name), asyncio.Lock()
         self.store.db.execute("PRAGMA synchronous = OFF")  # so that a freeze seldom finds the database locked
         self.who = {"actor": claim_id, "state": name, "epoch": self.store.epoch}
         note("opened", **self.who)
