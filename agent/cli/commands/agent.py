@@ -81,8 +81,7 @@ def _run_settings(parser: Parser) -> None:
 
 @command(
     _run_settings,
-    # For the demo's agents: stop when standard input closes, as when the parent dies. After any input, keep running.
-    flag("--until-eof", argparse.SUPPRESS),
+    flag("--until-eof", "stop when standard input closes without any input, as when the parent process dies"),
     prints_text=True,
     asks_agent=False,
 )
