@@ -26,7 +26,7 @@ from ..errors import BadConfiguration
 from . import values as kinds
 from .addresses import NoAddress, is_elsewhere
 from .key_file import CREDENTIAL, CREDENTIALS_VARIABLE, credential
-from .own_address import host_of, ip_version, is_outward
+from .own_address import bind_setting, host_of, ip_version, is_outward, with_fallback
 from .settings import (
     COUNTERS,
     FREE_TABLES,
@@ -313,6 +313,8 @@ def _checked(item: Given) -> tuple[str, object]:
         raise BadConfiguration(f"{path}: unknown key{_did_you_mean(item.key, SETTINGS[item.section])}")
     try:
         value = setting.from_text(item.value) if item.is_text and isinstance(item.value, str) else item.value
+        if item.fallback:
+            return item.key, with_fallback(bind_setting(value), item.fallback)
         return item.key, setting.check(value)
     except ValueRefused as error:
         hint = error.hint or _quoting_hint(item, setting)

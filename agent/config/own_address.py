@@ -57,7 +57,24 @@ class OwnAddress:
         return address_text((where, self.port))
 
 
+class PinnedAddress(tuple[str, int]):  # noqa: SLOT001 - a tuple cannot have slots
+    """An address that `shoal init` has chosen. While this machine lacks it, the rule `fallback` selects another."""
+
+    fallback: OwnAddress
+
+
 AddressSetting = Address | OwnAddress
+
+
+def with_fallback(setting: AddressSetting, fallback: str) -> AddressSetting:
+    """Gives a fixed address the interface or network `fallback`. Loopback gets none, because it needs no key."""
+    if isinstance(setting, OwnAddress) or not is_outward(setting):
+        return setting
+    if (rule := _rule(fallback, lowest_port=1)) is None:
+        raise NoAddress(f"expected a network or an interface as its fallback, got {fallback!r}")
+    pinned = PinnedAddress(setting)
+    pinned.fallback = rule
+    return pinned
 
 
 def bind_setting(value: object) -> AddressSetting:

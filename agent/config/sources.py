@@ -39,6 +39,9 @@ _OTHER_VARIABLE = re.compile(
     r"|MODEL_URL|MODEL_NAME|IN_SCOPE|IN_PLACE|SUBMITIT_QUEUE|PORT|TMPDIR|TASK_NUMBER|SLURM|SCRIPT_PID|STEP"
     r"|QUEUE_[A-Z]+)"
 )
+# The beginning of the line with the fallback of a pinned address. It is a comment, because release 0.9 refuses unknown
+# keys. It repeats the address, so that it does not apply to one that the user types later.
+FALLBACK_LINE = "# fallback for {} is "
 _SECTION = re.compile(r"\s*+\[([^\[\]]++)\]\s*+(#.*)?")
 _KEY = re.compile(r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*=""")
 _PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
@@ -57,6 +60,8 @@ class Given:
     """The exact location: a file and line such as `/etc/shoal/shoal.toml:3`, a variable, or a flag."""
     is_text: bool = False
     """True for values from environment and flags, which are always text."""
+    fallback: str = ""
+    """For `gossip.bind`: the network or interface in the file's `FALLBACK_LINE` for this value."""
 
 
 def configuration_files(path: str | None) -> list[Path]:
@@ -126,7 +131,14 @@ def from_file(path: Path, sections: Container[str]) -> Iterator[Given]:
             yield Given(section, None, table, "file", _where(path, lines.of((section,))))
             continue
         for keys, value in _leaves(table, depth=KEY_PARTS if section in FREE_TABLES else 1):
-            yield Given(section, ".".join(keys), value, "file", _where(path, lines.of((section, *keys))))
+            where = _where(path, lines.of((section, *keys)))
+            fallback = _fallback(content, value) if (section, *keys) == ("gossip", "bind") else ""
+            yield Given(section, ".".join(keys), value, "file", where, fallback=fallback)
+
+
+def _fallback(content: str, bind: object) -> str:
+    found = re.search(rf"^[ \t]*{re.escape(FALLBACK_LINE.format(bind))}(\S+)", content, re.MULTILINE)
+    return found[1] if found else ""
 
 
 def _read(path: Path) -> str:

@@ -192,7 +192,7 @@ def list_from_text(given: str) -> object:
 
 def plain_value(value: Any, path: str = "") -> object:
     """Converts the value of the setting `path` to JSON types. Addresses and address rules become text."""
-    if type(value).__name__ != "tuple":
+    if type(value).__name__ not in ("tuple", "PinnedAddress"):
         return value if value is None or isinstance(value, (str, int, float)) else str(value)
     if len(value) == 2 and type(value[1]) is int and path != "reserve.gpus":  # two GPUs look like host and port
         return address_text(value)

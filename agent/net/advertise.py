@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from ...gossip.values.member import Address
 from ..config.addresses import GOSSIP_PORT, is_elsewhere, is_wildcard
-from ..config.own_address import AddressSetting, OwnAddress
+from ..config.own_address import AddressSetting, OwnAddress, PinnedAddress
 from ..config.seed_sources import Seed
 from ..errors import AddressUnusable, BadConfiguration, NoRoute
 from .choice import choose, with_port
@@ -84,10 +84,7 @@ def broadcast_fault(host: str) -> str | None:
 
 
 def own_addresses(*, v6: bool) -> list[str]:
-    """Returns the addresses of this machine, except loopback and link-local addresses. `v6`: include IPv6.
-
-    Works on Linux only. On other systems the default route decides.
-    """
+    """Returns the addresses of this machine, except loopback and link-local addresses. `v6`: include IPv6."""
     known = (address.host for address in local_addresses() if v6 or address.host.version == 4)
     usable = (host for host in known if not (host.is_loopback or host.is_link_local))
     return [str(host) for host in dict.fromkeys(usable) if not (host.is_multicast or host.is_unspecified)]
@@ -111,6 +108,6 @@ def bind_in_place_of(bind: AddressSetting, peers: Iterable[Address]) -> str | No
 
 def can_change(configured: AddressSetting | None, bound: AddressSetting) -> bool:
     """Returns True if a rule or the routing table chooses the address, so that it can change."""
-    if isinstance(configured, OwnAddress) or isinstance(bound, OwnAddress):
+    if isinstance(configured, OwnAddress) or isinstance(bound, OwnAddress | PinnedAddress):
         return True
     return configured is None and is_wildcard(bound[0])

@@ -5,6 +5,7 @@ Used by `endpoint`, `advertise` and `shoal config check`.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from collections.abc import Iterable
 
@@ -13,7 +14,7 @@ import attrs
 from ...capabilities.values.errors import nearest
 from ...capabilities.values.phrases import and_more
 from ...gossip.values.member import Address
-from ..config.own_address import AddressSetting, OwnAddress
+from ..config.own_address import AddressSetting, OwnAddress, PinnedAddress, ip_version
 from ..errors import AddressUnusable
 from .interfaces import LocalAddress, local_addresses
 
@@ -38,9 +39,11 @@ def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = N
     Raises:
         AddressUnusable: no address matches now. One may appear with DHCP, a VPN or a device.
     """
-    if not isinstance(setting, OwnAddress):
+    if not isinstance(setting, OwnAddress | PinnedAddress):
         return Choice(setting[0])
     known = list(local_addresses() if addresses is None else addresses)
+    if isinstance(setting, PinnedAddress):
+        return _pinned_or_fallback(setting, known)
     matching = sorted((address for address in known if _matches(setting, address)), key=_rank)
     if not matching:
         raise AddressUnusable(str(setting), _why_none(setting, known), errno.EADDRNOTAVAIL)
@@ -50,6 +53,17 @@ def choose(setting: AddressSetting, addresses: Iterable[LocalAddress] | None = N
     more = f", the first of {equals}" if equals > 1 else ""
     what = f"network {setting.network}" if setting.network is not None else f"interface {setting.interface}"
     return Choice(_text(best), f"the address{of} for {what}{more}")
+
+
+def _pinned_or_fallback(pinned: PinnedAddress, known: list[LocalAddress]) -> Choice:
+    if pinned[0] not in map(_text, known):
+        # A VPN that is down may keep a link-local or IPv6 address, at which the other nodes do not reach this one.
+        alike = (each for each in known if each.host.version == ip_version(pinned))
+        usable = [each for each in alike if not (each.host.is_link_local or each.host.is_loopback)]
+        with contextlib.suppress(AddressUnusable):
+            other = choose(pinned.fallback, usable)
+            return Choice(other.host, f"{other.why}, while {pinned[0]} is gone")
+    return Choice(pinned[0])
 
 
 def with_port(choice: Choice, setting: AddressSetting, port: int) -> Address:

@@ -80,7 +80,7 @@ def init(options: argparse.Namespace) -> None:
     if plan.writes and not options.no_start:
         make_way(plan, places)
     try:
-        for line in files.write(plan.changes, key, plan.state):
+        for line in files.write(plan.changes, key, plan.state, plan.fallback):
             _say(options, line)
     except PermissionError as error:
         raise NoPermission(f"{error.filename}: {error.strerror}", hint="use sudo, or another --config") from error

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
 from ...config.addresses import GOSSIP_PORT, is_elsewhere, is_wildcard
-from ...config.own_address import OwnAddress
+from ...config.own_address import OwnAddress, bind_setting, host_of
 from ...config.settings import GossipConfig
 from ...errors import AddressUnusable, NoRoute, UsageError
 from ...net.advertise import advertised, own_addresses
@@ -44,6 +44,13 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
         if str(address.host) == host and address.network is not None and choose(rule).host == host:
             return str(rule)
     return address_text((host, port or GOSSIP_PORT))
+
+
+def fallback_for(bind: str) -> str:
+    """Returns the network of an address that `chosen_bind` has pinned, or for a VPN's /32 its interface; else ""."""
+    host = host_of(bind_setting(bind))
+    own = (each for each in local_addresses() if str(each.host) == host and not each.host.is_loopback)
+    return next((str(each.network or each.interface) for each in own), "")
 
 
 def _stable(host: str) -> str:

@@ -21,7 +21,7 @@ from ....gossip.wire.keyring import key_id, key_text, parse_key
 from ...cluster.known_peers import PEERS
 from ...config.key_file import CREDENTIAL, read_lines
 from ...config.settings import FREE_TABLES, SETTINGS
-from ...config.sources import MAIN_FILE, Given, configuration_files, from_file
+from ...config.sources import FALLBACK_LINE, MAIN_FILE, Given, configuration_files, from_file
 from ...errors import BadConfiguration, NoPermission
 from ...node.keys.source import KEYS
 from ...node.keys.store import StoredKeys
@@ -119,7 +119,7 @@ class NodeFiles:
             except OSError as error:
                 raise NoPermission(f"{directory}: {error.strerror}", hint="use sudo, or another --config") from error
 
-    def write(self, settings: Mapping[str, object], key: bytes | None, state: Path) -> Iterator[str]:
+    def write(self, settings: Mapping[str, object], key: bytes | None, state: Path, fallback: str) -> Iterator[str]:
         """Writes the changed settings, and the key unless it is None. Yields a line for each file."""
         owner = service_account() if self.places.is_service else None
         target = self.target
@@ -137,7 +137,9 @@ class NodeFiles:
             yield from _write(self.key_file, f"{key_text(key)}\n", 0o600, reader)
         if settings:
             kept = {_name(item): item.value for item in self.by_file.get(target, ())}
-            yield from _write(target, _toml({**kept, **settings}), 0o644)
+            if "gossip.bind" not in settings and self.has_written("gossip.bind"):
+                fallback = self.given["gossip.bind"].fallback
+            yield from _write(target, _toml({**kept, **settings}, fallback), 0o644)
 
 
 def give_key_to_service(places: Places) -> None:
@@ -160,7 +162,7 @@ def _stored_keys(state: Path) -> StoredKeys:
     return StoredKeys()
 
 
-def _toml(settings: Mapping[str, object]) -> str:
+def _toml(settings: Mapping[str, object], fallback: str) -> str:
     tables: dict[str, str] = {}
     for name in dict.fromkeys((*_WRITTEN, *settings)):
         if name in settings:
@@ -168,6 +170,8 @@ def _toml(settings: Mapping[str, object]) -> str:
             # For these values JSON is TOML, unless it escapes a character as a surrogate pair.
             value = json.dumps(settings[name], ensure_ascii=False)
             tables[section] = tables.get(section, f"\n[{section}]\n") + f"{key} = {value}\n"
+            if name == "gossip.bind" and fallback:
+                tables[section] += f"{FALLBACK_LINE.format(settings[name])}{fallback}\n"
     return _HEAD + "".join(tables.values())
 
 

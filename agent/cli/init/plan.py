@@ -16,7 +16,7 @@ from ...config.settings import flag_of
 from ...config.sources import Given
 from ...errors import BadConfiguration, Refused, UsageError
 from ...net.voucher import Voucher
-from .address import bind_on_route, chosen_bind
+from .address import bind_on_route, chosen_bind, fallback_for
 from .checks import check_seeds_reachable, check_state_directory
 from .files import NodeFiles
 from .token import Invitation
@@ -32,6 +32,8 @@ class Plan:
     changes: Mapping[str, object]
     key: bytes | Voucher = attrs.field(repr=False)
     is_new_key: bool
+    fallback: str
+    """The fallback of `gossip.bind`, if that is among the changes."""
 
     @property
     def state(self) -> Path:
@@ -64,6 +66,12 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
         if (bind := bind_on_route(gossip, invitation.seeds)) is not None:
             wanted |= {"gossip.bind": bind, "gossip.seeds": [*map(address_text, invitation.seeds)]}
     changes = {name: value for name, value in wanted.items() if name not in given or given[name].value != value}
+    fallback = ""
+    if "gossip.bind" in flags:
+        if force and "gossip.bind" in given and given["gossip.bind"].fallback:  # a typed address has no fallback
+            changes["gossip.bind"] = flags["gossip.bind"]
+    elif "gossip.bind" in changes:
+        fallback = fallback_for(str(changes["gossip.bind"]))
     for name in changes:
         if (later := files.overriding(name)) is not None:
             raise Refused(f"{later.where} sets {name}, and would override shoal init", hint="remove that line")
@@ -71,7 +79,7 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
             raise Refused(f"{given[name].where} already sets {name} to another value", hint=_FORCE)
     if changes and not force and files.target in files.by_file:
         raise Refused(f"{files.target} exists already, and lacks {', '.join(changes)}", hint=_FORCE)
-    return Plan(config=_checked(files, changes), changes=changes, key=key, is_new_key=is_new_key)
+    return Plan(config=_checked(files, changes), changes=changes, key=key, is_new_key=is_new_key, fallback=fallback)
 
 
 def _has_key(files: NodeFiles, key: bytes | Voucher, *, force: bool) -> bool:

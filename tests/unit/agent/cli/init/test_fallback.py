@@ -1,0 +1,110 @@
+"""An address that `init` pins has a fallback, from the written file to the agent's choice."""
+
+import ipaddress
+import pickle
+import tomllib
+
+import pytest
+from shoal.agent.cli.init import address
+from shoal.agent.cli.init.files import NodeFiles
+from shoal.agent.cli.init.places import Places
+from shoal.agent.cli.init.plan import plan_for
+from shoal.agent.config.config import load
+from shoal.agent.config.values import plain_value
+from shoal.agent.errors import BadConfiguration
+from shoal.agent.net import advertise, choice
+from shoal.agent.net.interfaces import LocalAddress
+
+WIFI, DOCK = "wlan0 192.168.1.31/24", "dock0 192.168.1.30/24"
+
+
+class Laptop:
+    """The route leads over the last of its `links`."""
+
+    def __init__(self, directory):
+        self.places, self.file = Places(config=directory, state=directory / "state"), directory / "shoal.toml"
+        self.links = WIFI, DOCK
+
+    def addresses(self):
+        pairs = [(name, ipaddress.ip_interface(text)) for name, text in map(str.split, self.links)]
+        return [
+            LocalAddress(host=own.ip, interface=name, network=own.network if own.network.num_addresses > 1 else None)
+            for name, own in pairs
+        ]
+
+    def init(self, flags=None):
+        files = NodeFiles.read(self.places)
+        plan = plan_for(files, None, flags or {}, force=True)
+        list(files.write(plan.changes, plan.key, plan.state, plan.fallback))
+
+    def edit(self, old, new):
+        self.file.write_text(self.file.read_text().replace(old, new))
+
+    def bind(self, **how):
+        return load(str(self.places.config), environ={}, **how).gossip.bind
+
+    def host_with(self, *links, **how):
+        self.links = links
+        return choice.choose(self.bind(**how)).host
+
+
+@pytest.fixture
+def laptop(tmp_path, monkeypatch):
+    laptop = Laptop(tmp_path)
+    for module in (address, advertise, choice):
+        monkeypatch.setattr(module, "local_addresses", laptop.addresses)
+    monkeypatch.setattr(advertise, "source_towards", lambda _: str(laptop.addresses()[-1].host))
+    return laptop
+
+
+def test_the_network_is_used_only_while_the_address_is_gone(laptop):
+    laptop.init()
+    assert advertise.can_change(None, laptop.bind())
+    assert laptop.host_with(WIFI) == "192.168.1.31"
+    assert advertise.bind_in_place_of(laptop.bind(), []) is None
+    assert laptop.host_with(WIFI, DOCK) == laptop.host_with("wlan0 10.9.0.5/24") == "192.168.1.30"
+
+
+def test_a_vpn_falls_back_to_a_like_address_of_its_interface(laptop):
+    laptop.links = WIFI, "wg0 100.64.0.1/32"
+    laptop.init()
+    assert laptop.host_with(WIFI, "wg0 100.64.0.9/32") == "100.64.0.9"
+    assert laptop.host_with(WIFI, "wg0 fd00::1/128", "wg0 169.254.0.3/16") == "100.64.0.1"
+
+
+def test_programs_and_older_releases_see_a_plain_address(laptop):
+    laptop.init()
+    gossip = tomllib.loads(laptop.file.read_text())["gossip"]
+    assert gossip.keys() == {"bind", "key_file"}
+    assert gossip["bind"] == plain_value(laptop.bind()) == "192.168.1.30:7931"
+    copy = pickle.loads(pickle.dumps(laptop.bind()))
+    assert (copy, str(copy.fallback)) == (("192.168.1.30", 7931), "192.168.1.0/24")
+
+
+def test_another_init_and_windows_line_ends_keep_the_fallback(laptop):
+    laptop.init()
+    laptop.init({"node.name": "renamed"})
+    laptop.edit("\n", "\r\n")
+    assert laptop.host_with(WIFI) == "192.168.1.31"
+
+
+def test_a_typed_address_has_no_fallback(laptop):
+    typed = {"gossip.bind": "192.168.1.30:7931"}
+    laptop.init()
+    assert laptop.host_with(WIFI, flags=typed) == "192.168.1.30"
+    laptop.init(typed)
+    assert laptop.host_with(WIFI) == "192.168.1.30"
+
+
+def test_an_edited_address_has_no_fallback(laptop):
+    laptop.init()
+    laptop.edit('"192.168.1.30', '"192.168.1.40')
+    assert laptop.host_with(WIFI) == "192.168.1.40"
+
+
+@pytest.mark.parametrize("wrong", ["192.168.1.0/99", "192.168.1.31"])
+def test_a_wrong_fallback_is_named(laptop, wrong):
+    laptop.init()
+    laptop.edit("192.168.1.0/24", wrong)
+    with pytest.raises(BadConfiguration, match=rf"shoal.toml:\d+: gossip.bind: expected a network.*{wrong}"):
+        laptop.bind()
