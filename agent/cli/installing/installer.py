@@ -125,13 +125,13 @@ def uninstall(command: str, names: Sequence[str]) -> int:
 
 def dropped_options(command: str, earlier: Sequence[str], later: Sequence[str]) -> list[str]:
     """Takes the words of two lines. Returns the options that only the earlier line has."""
-    return sorted(_options_in(command, earlier) - _options_in(command, later) - _ONE_TIME_OPTIONS)
+    return sorted(options_in(command, earlier).keys() - options_in(command, later).keys() - _ONE_TIME_OPTIONS)
 
 
-def _options_in(command: str, words: Sequence[str]) -> set[str]:
-    """Returns the long names of shoal's own options. Those of a supervised command do not count."""
+def options_in(command: str, words: Sequence[str]) -> dict[str, str]:
+    """Returns the values of shoal's own options by their long names. Those of a supervised command do not count."""
     actions = command_of(command).parser(command).options_by_word()
-    found, rest, has_name = set[str](), iter(words[1:]), False
+    found, rest, has_name = dict[str, str](), iter(words[1:]), False
     for word in rest:
         if word == "--" or (command == "supervise" and has_name and not word.startswith("-")):
             break
@@ -139,9 +139,10 @@ def _options_in(command: str, words: Sequence[str]) -> set[str]:
         if (action := actions.get(name)) is None:
             has_name = True
             continue
-        found.add(next((each for each in action.option_strings if each.startswith("--")), name))
+        value = word.removeprefix(name).removeprefix("=")
         if word == name and action.nargs != 0:
-            next(rest, None)
+            value = next(rest, "")
+        found[next((each for each in action.option_strings if each.startswith("--")), name)] = value
     return found
 
 

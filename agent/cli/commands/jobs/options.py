@@ -29,6 +29,7 @@ _SLURM_FLAGS = {
     **dict.fromkeys(("--nodelist", "-w"), "--on NODE"),
     **dict.fromkeys(("--exclude", "-x"), "--avoid NODE"),
     **dict.fromkeys(("--job-name", "-J"), "--name NAME"),
+    **dict.fromkeys(("--chdir", "-D"), "--cwd DIR"),
     "-t": "--time TIME, such as 90m or 1:30:00",
     "-a": "--array RANGE",
     "--requeue": "--retries N",
@@ -38,7 +39,6 @@ _SLURM_FLAGS = {
 _SLURM_ONLY = {
     **dict.fromkeys(("--account", "-A", "--qos", "-q"), "leave it out; shoal has no accounts or priorities"),
     **dict.fromkeys(("--mail-type", "--mail-user"), "leave it out; a job with --after-any JOB can send the mail"),
-    **dict.fromkeys(("--chdir", "-D"), "cd there first; the job runs in your directory"),
     "--export": "write NAME=VALUE before shoal; the job gets all your variables",
     "--signal": "write it as an #SBATCH line in the script",
     **dict.fromkeys(("--parsable", "--pty"), "leave it out; shoal needs no flag for that"),
@@ -52,6 +52,7 @@ _FOR_SEVERAL = {
 _ALIKE = (
     "command", "name", "model", "context", "require", "copies", "strategy", "distributed", "time", "grace", "ttl",
     "publish", "health", "port", "health_time", "drain_time", "array", "max_running", "retries", "log", "error_log",
+    "cwd",
 )  # fmt: skip
 
 
@@ -80,6 +81,7 @@ JOB_OPTIONS = (
     option("--require REQ", "requirement that the node and its GPUs must satisfy, such as 'gpu_vram_mb>=20GiB'"),
     ON,
     option("--avoid NODE", "leave out these nodes; repeatable, or with commas", action="append"),
+    option("--cwd DIR", "working directory of the command on its node [default: the current directory]"),
     *GROUP_AND_MODEL,
     flag("--distributed", "give the copies the variables of PyTorch's env:// and of torchrun"),
     option("--time TIME", "time limit, such as 90m or 1:30:00; a job with a limit can be backfilled", type=_time_limit),

@@ -11,6 +11,7 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NoReturn
 
 from ....client.client import Client
@@ -31,7 +32,7 @@ from ....supervision.workers import end_workers, next_revision
 from ... import output
 from ...command import Subcommand
 from ...installing import INSTALL_OPTIONS, await_agent, install, serves, uninstall
-from ...installing.installer import unit_of
+from ...installing.installer import options_in, unit_of
 from ...installing.line import LineRevision, LineStack
 from ...installing.logins import agent_only_logins
 from ...installing.running import UnitRun
@@ -191,7 +192,7 @@ def _supervise(options: argparse.Namespace) -> int:
             if unit is not None:
                 RoomFinder(shoal, workers.request).check()
                 revision = _revision_to_install(shoal, service, stack := unit.read(), options)
-                output.warn(*_untried_directory(stack, revision))
+                output.warn(*_untried_directory(stack, revision, options.cwd))
                 output.warn(*agent_only_logins(agent, workers.request.get("requirement", "")))
                 return install("supervise", [name], options, revision)
             output.warn(*workers.warnings)
@@ -233,11 +234,14 @@ def _revision_to_install(
     return LineRevision(number=number, digest=digest, count=service.count, restart=restart, needs_proof=is_trial)
 
 
-def _untried_directory(stack: LineStack, revision: LineRevision) -> list[str]:
+def _untried_directory(stack: LineStack, revision: LineRevision, cwd: str | None) -> list[str]:
     """Returns a warning if the line moves, and no worker shows now that it works there."""
-    if revision.needs_proof or stack.current is None or stack.current.directory == os.fsdecode(working_directory()):
+    if revision.needs_proof or stack.current is None:
         return []
-    return [f"later workers start in this directory, and not in {stack.current.directory}; add --restart to try it now"]
+    before = Path(stack.current.directory, options_in("supervise", stack.current.words).get("--cwd", ""))
+    if before == Path(os.fsdecode(working_directory()), cwd or ""):
+        return []
+    return [f"later workers start in {cwd or 'this directory'}, and not in {before}; add --restart to try it now"]
 
 
 def _stays_installed(name: str, service: Service) -> list[str]:
