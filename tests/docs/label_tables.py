@@ -45,23 +45,28 @@ def _written() -> set[str]:
 
     Every quoted name counts as written, except in `get("name")` and `"name" in ...`.
     """
+    from shoal.capabilities.probes.software.tools import PRESENT, TOOLS
+    from shoal.capabilities.values.labels import tool_label
+
+    tools = map(tool_label, (*PRESENT, *(tool.name for tool in TOOLS)))
     texts = [path.read_text(encoding="utf-8") for path in (TREE / "capabilities/probes").rglob("*.py")]
-    return {*_COMPUTED, *(re.sub(r"\{.*\}", "*", name) for text in texts for name in _WRITTEN.findall(text))}
+    return {*_COMPUTED, *tools, *(re.sub(r"\{.*\}", "*", name) for text in texts for name in _WRITTEN.findall(text))}
 
 
 _WRITTEN = re.compile(r'(?<!get\()"([a-z][a-z0-9_]+(?:\{[\w.]+\}[a-z_]*)?)"(?! in )')
 # Labels whose names begin with a computed part.
-_COMPUTED = ("tool_*", "tpu_count", "npu_count")
+_COMPUTED = ("tool_*_version", "tpu_count", "npu_count")
 
 # Families of labels with the same meaning, as (start, member, end).
 _FAMILY = re.compile(r"(cpu_feature_|tool_|accelerator_)(\w+?)((?:_version)?)")
 
 
 def without_probe() -> list[str]:
-    """Returns the well-known labels and vitals that no probe writes."""
+    """Returns the well-known labels and vitals that no probe writes, unless the manual says to set them by hand."""
     from shoal.capabilities.values.labels import ENGINES, LABELS, VITALS
 
-    written = _written()
+    page = (TREE / "docs/reference/labels.md").read_text(encoding="utf-8")
+    written = _written() | set(re.findall(r"Set `(\w+)` by hand", page))
     rows = (*LABELS.values(), *VITALS.values(), *ENGINES.values())
     return [row.name for row in rows if not any(fnmatch(row.name, name) for name in written)]
 

@@ -33,10 +33,11 @@ PRESENT = (
     "containerd", "gcc", "clang", "cmake", "make", "node", "npm", "cargo", "rustc", "java", "ffmpeg", "kubectl",
     "nerdctl", "apptainer", "singularity", "nvcc", "nvidia-smi", "rocm-smi", "uv", "conda", "bazel", "curl", "rsync",
     "tmux", "ssh", "bash", "perl", "ruby", "php", "dotnet", "terraform", "ansible", "qemu", "llama-cli", "vllm",
-    "systemctl", "tar", "zig", "psql", "redis-server", "helm",
+    "systemctl", "tar", "zig", "psql", "redis-server", "helm", "mlx_lm",
 )  # fmt: skip
 # Program -> its commands, best first, where they differ from its name.
 COMMANDS: dict[str, tuple[str, ...]] = {
+    "mlx_lm": ("mlx_lm.server", "mlx_lm"),
     "node": ("node", "nodejs"),
     "python": ("python3", "python"),
     "qemu": ("qemu-system-x86_64", "qemu-system-aarch64", "qemu-kvm"),
