@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import signal
 import sys
@@ -31,6 +32,8 @@ _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _FOR_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 # getrusage(2) counts bytes on macOS, and KiB elsewhere.
 _RSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
+# Seconds between two looks for orphans outside Linux. They are no children there, so no signal tells their end.
+_ORPHAN_SECONDS = 0.2
 
 
 class RunningCommand:
@@ -54,6 +57,8 @@ class RunningCommand:
         self.wall_ms: int = 0
         self._caller, self._wants_terminal = terminal_use
         self._has_children = self._has_group = True
+        self._claim_id: str = launch.claim["claim_id"]
+        self._seen: dict[int, processes.ProcessEntry] = {}
         self._sparing = family.Sparing((), {})
         self._activity: CpuActivity | None = None
         self._ignores_hangup = expects_hangup and terms.warning_signal != "SIGHUP"
@@ -92,6 +97,15 @@ class RunningCommand:
         finally:
             os._exit(code)
 
+    def _processes(self) -> dict[int, processes.ProcessEntry]:
+        self._seen = processes.family_of(self._claim_id, self._seen)
+        return self._seen
+
+    @property
+    def poll_seconds(self) -> float:
+        """The longest time for which the keeper may sleep before it asks `is_gone` again."""
+        return math.inf if sys.platform == "linux" or self.code is None else _ORPHAN_SECONDS
+
     def signal(self, number: int) -> None:
         """Sends a signal to the command's process group, as a terminal does."""
         if number == signal.SIGCONT and self._wants_terminal:
@@ -101,14 +115,14 @@ class RunningCommand:
 
     def signal_all(self, number: int) -> None:
         """Sends a signal to the process group, and to each descendant that has left it."""
-        others = [pid for pid, process in processes.descendants().items() if process.group != self._pid]
+        others = [pid for pid, process in self._processes().items() if process.group != self._pid]
         self.signal(number)
         for pid in others:
             processes.kill(pid, number)
 
     def terminate(self) -> None:
         """Sends SIGTERM to all processes but the helpers (see `family`)."""
-        found = processes.descendants()
+        found = self._processes()
         self._sparing = family.Sparing(found, family.helpers(found))
         if not self.has_spared:
             self.signal_all(signal.SIGTERM)
@@ -123,7 +137,7 @@ class RunningCommand:
 
     def terminate_spared(self, *, needed_too: bool) -> None:
         """Sends SIGTERM to the spared helpers that are no longer needed, or to all."""
-        found = processes.descendants()
+        found = self._processes()
         joining, handling = set(filter(processes.is_joining, found)), set(filter(family.can_save, self._sparing.spared))
         due = self._sparing.take_due(time.monotonic(), found, joining, handling)
         for pid in [*due, *self._sparing.spared] if needed_too else due:
@@ -131,18 +145,18 @@ class RunningCommand:
 
     def idle_seconds(self) -> float:
         """Returns for how long no process has computed, as far as the calls of this method have seen."""
-        now, cpu_s = time.monotonic(), sum(process.cpu_s for process in processes.descendants().values())
+        now, cpu_s = time.monotonic(), sum(process.cpu_s for process in self._processes().values())
         self._activity = self._activity or CpuActivity(now, cpu_s)
         return self._activity.note(now, cpu_s)
 
     def warn(self, number: int, *, shell_only: bool) -> None:
         """Sends a signal as Slurm's `--signal` does: to the first process alone, or to the commands of `srun`."""
-        for pid in [self._pid] if shell_only else family.steps(processes.descendants()):
+        for pid in [self._pid] if shell_only else family.steps(self._processes()):
             processes.kill(pid, number)
 
     def terminate_others(self, passed: int) -> None:
         """Sends SIGTERM to the processes that the signal `passed` has missed. A second one could end a checkpoint."""
-        for pid, process in processes.descendants().items():
+        for pid, process in self._processes().items():
             if process.group != self._pid or processes.ignores(pid, passed):
                 processes.kill(pid, signal.SIGTERM)
 
@@ -180,7 +194,8 @@ class RunningCommand:
 
     def is_gone(self) -> bool:
         """Returns True if no process of the command is left."""
-        if self.code is None or (self._has_children and processes.descendants()):
+        may_have_orphans = self._has_children or sys.platform != "linux"
+        if self.code is None or (may_have_orphans and self._processes()):
             return False
         self.signal(0)
         return not self._has_group

@@ -261,7 +261,10 @@ class _CommandKeeper:
 
     def _turn(self) -> bool:
         """Handles one event, and all that is due. Returns True at the end."""
-        source, message = self._inbox.take(min(self._deadlines.next_at(), self._memory.poll_at) - time.monotonic())
+        seconds = min(self._deadlines.next_at(), self._memory.poll_at) - time.monotonic()
+        if self._command is not None:
+            seconds = min(seconds, self._command.poll_seconds)
+        source, message = self._inbox.take(seconds)
         if self._worker is not None:  # before a cancel, whose drain depends on it
             self._deadlines.checked(may_serve=self._worker.may_serve)
             if self._worker.is_unused:

@@ -1,4 +1,4 @@
-"""Finds and ends all processes of a command. Elsewhere than on Linux, only its process group is known."""
+"""Finds and ends all processes of a command. Outside Linux, `other_systems` stands in for /proc."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ import sys
 from ..client.methods import claim_marks
 from . import QUEUE_FLAG, RUNNER_FLAG
 
+if sys.platform != "linux":
+    from . import other_systems
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
+    from collections.abc import Container, Iterator, Mapping
 
 _PR_SET_CHILD_SUBREAPER = 36
 # Among the flags in /proc/PID/stat: the process was forked, and has executed no program since (linux/sched.h).
@@ -39,7 +42,9 @@ def _entry(pid: int) -> ProcessEntry | None:
 
 
 def _all_pids() -> list[int]:
-    return [int(name) for name in os.listdir("/proc") if name.isdigit()] if sys.platform == "linux" else []
+    if sys.platform != "linux":
+        return other_systems.all_pids()
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
 def all_processes() -> dict[int, ProcessEntry]:
@@ -71,13 +76,34 @@ def descendants(without: Container[int] = ()) -> dict[int, ProcessEntry]:
 
     A queue is left out too. A job that submits the next one may have started it, and it must outlive that job.
     """
-    children: dict[int, list[tuple[int, ProcessEntry]]] = {}
-    for pid, entry in all_processes().items():
-        children.setdefault(entry.parent, []).append((pid, entry))
-    found = [child for child in children.pop(os.getpid(), ()) if child[0] not in without and not _is_queue(child[0])]
-    for pid, _ in found:
+    everyone, own = all_processes(), os.getpid()
+    children = (pid for pid, entry in everyone.items() if entry.parent == own and pid not in without)
+    return _trees([pid for pid in children if not _is_queue(pid)], everyone)
+
+
+def _trees(roots: list[int], everyone: Mapping[int, ProcessEntry]) -> dict[int, ProcessEntry]:
+    children: dict[int, list[int]] = {}
+    for pid, entry in everyone.items():
+        children.setdefault(entry.parent, []).append(pid)
+    found = [*roots]
+    for pid in found:
         found.extend(children.pop(pid, ()))  # a breadth-first walk
-    return dict(found)
+    return {pid: everyone[pid] for pid in found}
+
+
+def family_of(claim_id: str, earlier: Mapping[int, ProcessEntry]) -> dict[int, ProcessEntry]:
+    """Returns the processes of this keeper's command, parents first. `earlier`: the result of the last call.
+
+    Only Linux gives orphans to the keeper. Elsewhere they are known by the claim's variable, or from the last call.
+    """
+    if sys.platform == "linux":
+        return descendants()
+    known, everyone = set(under_claim(claim_id)), all_processes()
+    known |= {pid for pid, entry in everyone.items() if entry.parent == os.getpid()}
+    known |= {pid for pid, entry in everyone.items() if pid in earlier and earlier[pid].born == entry.born}
+    found = _trees([pid for pid in everyone if pid in known and everyone[pid].parent not in known], everyone)
+    of_queues = _trees([*filter(_is_queue, everyone)], everyone)  # a queue's ssh has the variables of a job
+    return {pid: entry for pid, entry in found.items() if pid not in of_queues and not entry.is_zombie}
 
 
 def _is_queue(pid: int) -> bool:
@@ -148,6 +174,8 @@ def open_deleted(name: str) -> int | None:
 
 def proc_file(pid: int | str, name: str) -> bytes:
     """Returns a file of /proc/PID; nothing if the process has ended, or is another user's."""
+    if sys.platform != "linux":
+        return other_systems.proc_file(pid, name)
     try:
         descriptor = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)  # `open` would double the system calls of a scan
         try:

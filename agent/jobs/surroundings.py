@@ -12,6 +12,9 @@ import zlib
 from ..errors import Refused, ShoalError, TryAgain
 from .job import JobTerms
 
+if sys.platform != "linux":
+    from . import other_systems
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,10 +26,12 @@ _LIMITS = tuple(
 )
 # Stands for no limit on the link; RLIM_INFINITY differs between systems.
 _UNLIMITED = -1
+# The soft limit of open files that launchd gives every program.
+_MACOS_OPEN_FILES = 256
 _SCRIPTS = (b".py", b".sh", b".bash", b".R", b".r", b".jl", b".pl", b".rb", b".js", b".lua", b".m")
 # Limit of the bytes of a script that are compared, because each start reads them.
 _SCRIPT_BYTES = 1 << 20
-_HINT = "start in a directory that the node has too, or choose nodes with --on"
+_HINT = "start in a directory that the node has too, name one with --cwd, or choose nodes with --on"
 _VENV_HINT = "put it on a file system that the nodes share, or choose nodes with --on"
 
 
@@ -46,6 +51,10 @@ def callers_terms(program: bytes, directory: bytes, variables: Variables) -> Job
     """Returns the terms under which this process would run the program itself."""
     soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _LIMITS}
     limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft.items()}
+    if sys.platform == "darwin":
+        del limits["RLIMIT_NPROC"]  # Linux would count each thread against it
+        if limits["RLIMIT_NOFILE"] == _MACOS_OPEN_FILES:  # not the user's choice, and too few for a data loader
+            del limits["RLIMIT_NOFILE"]
     active = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
     places = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
     paths = (os.path.normpath(os.path.join(directory, place, program)) for place in places)
@@ -159,7 +168,7 @@ def network_variables(launch: Launch, inherited: Variables, port: int, master_po
 def _interface_of(host: str) -> bytes:
     """Returns the name of the interface with this address, or b"". It asks getifaddrs(3), as gloo and NCCL do."""
     if sys.platform != "linux":
-        return b""
+        return other_systems.interface_of(host)
     # An IPv4 address lies at byte 4 of its sockaddr, and an IPv6 address at byte 8.
     family, offset = (socket.AF_INET6, 8) if ":" in host else (socket.AF_INET, 4)
     try:

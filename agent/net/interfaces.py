@@ -1,7 +1,7 @@
 """Asks the kernel about this machine's network: its addresses, types of interfaces, the source address of a route.
 
 Addresses come from rtnetlink(7). The ioctls of netdevice(7) return only one IPv4 address of each interface, and do not
-mark deprecated or unchecked ones. Outside Linux, only `source_towards` gives a result.
+mark deprecated or unchecked ones. Outside Linux, psutil lists the addresses, without those marks.
 
 Used by `advertise`, `choice`, `links` and the command line.
 """
@@ -52,13 +52,29 @@ class LocalAddress:
 
 
 def local_addresses() -> list[LocalAddress]:
-    """Returns this machine's usable addresses in the kernel's order; empty outside Linux, or if netlink fails."""
-    if sys.platform != "linux":
-        return []
+    """Returns this machine's usable addresses in the kernel's order; empty if the kernel does not tell."""
     with contextlib.suppress(OSError):
+        if sys.platform != "linux":
+            return list(_from_psutil())
         names = dict(socket.if_nameindex())
         return list(dict.fromkeys(filter(None, (_parsed(message, names) for message in _dump()))))
     return []
+
+
+def _from_psutil() -> Iterator[LocalAddress]:  # pyright: ignore[reportUnusedFunction] - it checks for Linux
+    import psutil
+
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in (each for each in entries if each.family in (socket.AF_INET, socket.AF_INET6)):
+            host = ipaddress.ip_address(entry.address.partition("%")[0])
+            prefix = int(ipaddress.ip_address(entry.netmask)).bit_count() if entry.netmask else host.max_prefixlen
+            # getifaddrs(3) may repeat the host where an interface has no broadcast address.
+            broadcast = ipaddress.ip_address(entry.broadcast) if entry.broadcast not in (None, entry.address) else None
+            yield LocalAddress(host=host, interface=name, broadcast=broadcast, network=_network(host, prefix))
+
+
+def _network(host: IpAddress, prefix: int) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+    return ipaddress.ip_network(f"{host}/{prefix}", strict=False) if prefix < host.max_prefixlen else None
 
 
 def _dump() -> Iterator[bytes]:
@@ -97,7 +113,7 @@ def _parsed(message: bytes, names: dict[int, str]) -> LocalAddress | None:
     if host is None or flags & _UNUSABLE or index not in names:
         return None
     broadcast = _address(attributes.get(_IFA_BROADCAST, b""))
-    network = ipaddress.ip_network(f"{host}/{prefix}", strict=False) if prefix < host.max_prefixlen else None
+    network = _network(host, prefix)
     return LocalAddress(
         host=host, interface=names[index], is_secondary=bool(flags & _SECONDARY), broadcast=broadcast, network=network
     )

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, cast
@@ -32,8 +33,8 @@ _STEP_SECONDS = 1.0
 
 
 def elapsed() -> float:
-    """Returns monotonic seconds. They include the time in suspend if the system has CLOCK_BOOTTIME."""
-    boottime = getattr(time, "CLOCK_BOOTTIME", None)
+    """Returns monotonic seconds. They include the time in suspend on Linux and macOS."""
+    boottime = getattr(time, "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
     if boottime is not None:
         with contextlib.suppress(OSError):
             return time.clock_gettime(boottime)

@@ -33,6 +33,8 @@ _SSH = 'while [ $# -gt 1 ]; do shift; done; exec sh -c "$1"\n'
 _UNTIL_EOF = ("sh", "-c", "trap 'kill $!; wait' EXIT; trap exit TERM; \"$@\" & read -r _", "sh")
 # The folder for submitted jobs, so that the user's own are not touched.
 _JOBS = "user-state"
+# Limit of the name of a socket. On macOS, the demo's directory already takes 69 of the 103 bytes of an address.
+_SOCKET_NAME_BYTES = 16
 
 
 class DemoFailed(Exception):
@@ -202,7 +204,8 @@ class DemoCluster:
         return tuple(process.pid for process in self._processes.values())
 
     def socket(self, name: str) -> str:
-        return str(self.directory / f"{name}.sock")
+        short = name.encode()[:_SOCKET_NAME_BYTES].decode(errors="ignore")
+        return str(self.directory / f"{short}.sock")
 
     def client(self, name: str) -> Client:
         """Returns a client of one agent, which is kept for further calls."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 
 from ...errors import TryAgain
 from .. import events, processes, terminal
@@ -52,7 +53,7 @@ class LocalCopy:
     """Posts the keeper's messages to `inbox`, with itself as the source."""
 
     def __init__(self, launch: Launch, terms: JobTerms, inherited: Variables, inbox: Events, site: KeeperSite) -> None:
-        self._node, self._was_killed = launch.node, False
+        self._node, self._claim_id, self._was_killed = launch.node, launch.claim["claim_id"], False
         self._keeper = KeeperProcess(launch, terms, inherited, site)
         in_thread(lambda: self._read(inbox))
 
@@ -74,3 +75,5 @@ class LocalCopy:
         self._keeper.close()
         if self._was_killed:
             processes.kill_orphans()
+            if sys.platform != "linux":  # the orphans have gone to process 1
+                processes.kill_under_claim(self._claim_id)

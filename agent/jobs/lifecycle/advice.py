@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
-
-from ...client.methods import claim_marks
 from ...client.worker_labels import LOOPBACK, MISTAKE_SECONDS, REFUSED_PATH
+from .. import processes
 from . import sockets
 from .check import accepts, address_of, host_to_check, only_on_loopback
 
@@ -81,7 +79,7 @@ class StartAdvice:
 
         Silence proves nothing, because the command may read SHOAL_PORT once its model is loaded.
         """
-        ports = sockets.listening_ports(claim_marks.under_claim(self._claim_id, os.getuid()))
+        ports = sockets.listening_ports(processes.under_claim(self._claim_id))
         # A container's port is opened by its daemon.
         if self._port in ports or accepts(host_to_check(host, self._port), self._port):
             return None

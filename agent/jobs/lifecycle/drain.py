@@ -16,10 +16,14 @@ if TYPE_CHECKING:
 PAUSE_SECONDS = 15.0
 # Seconds without computing after which a server counts as idle.
 _IDLE_SECONDS = 1.5
+# The same where a busy connection looks like an idle one. A server that waits for its GPU uses little CPU.
+_OPAQUE_IDLE_SECONDS = 60.0
 
 
 def is_in_flight(connection: CallerConnection, idle_s: float) -> bool:
     """`idle_s`: the seconds since the server last computed."""
+    if connection.is_opaque:
+        return idle_s < _OPAQUE_IDLE_SECONDS
     if connection.queued_bytes or connection.is_unanswered or connection.received_s < connection.sent_s:
         return True
     return connection.sent_s < PAUSE_SECONDS or idle_s < _IDLE_SECONDS

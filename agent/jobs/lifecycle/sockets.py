@@ -1,4 +1,4 @@
-"""Asks Linux about the TCP sockets of a server: where it listens, and what its connections do. Elsewhere: nothing."""
+"""Asks the system about the TCP sockets of a server: where it listens, and what its connections do."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ import sys
 
 from .. import processes
 from ..values import Plain
+
+if sys.platform != "linux":
+    from .. import other_systems
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,11 +32,13 @@ class CallerConnection(Plain):
     """The server's end of a connection. `sent_s` and `received_s`: the seconds since data last went either way.
 
     `is_unanswered`: the caller has sent data, and the server never has.
+    `is_opaque`: the system tells only that the connection is open.
     """
 
     peer_port: int
     queued_bytes: int = 0
     is_unanswered: bool = False
+    is_opaque: bool = False
     sent_s: float = 0.0
     received_s: float = 0.0
 
@@ -43,6 +48,11 @@ def connections(port: int) -> list[CallerConnection]:
 
     A half-open connection looks as if it had just been used, and so does every one on a kernel without sock_diag.
     """
+    if sys.platform != "linux":
+        found = other_systems.tcp_sockets(other_systems.ESTABLISHED)
+        return [
+            CallerConnection(peer_port=each.raddr.port, is_opaque=True) for each in found if each.laddr.port == port
+        ]
     try:
         return [*_diagnosed(socket.AF_INET, port), *_diagnosed(socket.AF_INET6, port)]
     except OSError:
@@ -51,8 +61,6 @@ def connections(port: int) -> list[CallerConnection]:
 
 
 def _diagnosed(family: int, port: int) -> Iterator[CallerConnection]:
-    if sys.platform != "linux":
-        return
     states = 1 << _ESTABLISHED | 1 << _HALF_OPEN
     wanted = family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), states, port.to_bytes(2)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
@@ -89,10 +97,14 @@ def _records(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
 
 
 def listening_hosts(port: int) -> list[str]:
+    if sys.platform != "linux":
+        return [each.laddr.ip for each in other_systems.tcp_sockets(other_systems.LISTENS) if each.laddr.port == port]
     return [_host(local) for local, _, _ in _table(_LISTENS) if _port(local) == port]
 
 
 def listening_ports(pids: Iterable[int]) -> set[int]:
+    if sys.platform != "linux":
+        return {each.laddr.port for each in other_systems.tcp_sockets(other_systems.LISTENS, pids)}
     opened = {name for pid in pids for name in processes.open_files(pid)}
     return {_port(local) for local, _, inode in _table(_LISTENS) if f"socket:[{inode.decode()}]" in opened}
 

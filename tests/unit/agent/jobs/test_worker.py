@@ -117,7 +117,7 @@ def test_a_worker_without_a_name_is_listed_under_what_it_publishes():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_server_on_another_port_is_told_so_but_not_one_that_still_loads(monkeypatch):
-    monkeypatch.setattr(advice.claim_marks, "under_claim", lambda *_: [os.getpid()])
+    monkeypatch.setattr(advice.processes, "under_claim", lambda *_: [os.getpid()])
     with socket.socket() as given, socket.create_server(("127.0.0.1", 0)) as own:
         given.bind(("127.0.0.1", 0))
         port, other = given.getsockname()[1], own.getsockname()[1]

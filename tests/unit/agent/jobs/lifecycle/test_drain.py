@@ -20,6 +20,8 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
         pytest.param({"sent_s": 90, "received_s": 90}, 0, True, id="headers, and then a long prompt"),
         pytest.param({"sent_s": 60, "received_s": 90, "queued_bytes": 1}, 90, True, id="a slow reader"),
         pytest.param({"sent_s": 20, "received_s": 20}, 2, False, id="kept alive"),
+        pytest.param({"is_opaque": True}, 59, True, id="on a Mac, in a pause"),
+        pytest.param({"is_opaque": True}, 60, False, id="on a Mac, kept alive"),
     ],
 )
 def test_only_an_idle_connection_has_no_request(facts, idle_s, counts):

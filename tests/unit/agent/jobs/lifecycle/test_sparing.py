@@ -80,7 +80,6 @@ def test_each_process_gets_sigterm_once_and_at_its_time(job, wanted, monkeypatch
         assert pid not in got
         got[pid] = now
 
-    monkeypatch.setattr(processes, "descendants", living)
     monkeypatch.setattr(processes, "kill", kill)
     monkeypatch.setattr(processes, "handles", lambda pid, _: job[pid].has_handler)
     monkeypatch.setattr(processes, "is_joining", lambda pid: job[pid].joins)
@@ -89,6 +88,7 @@ def test_each_process_gets_sigterm_once_and_at_its_time(job, wanted, monkeypatch
     monkeypatch.setattr(family, "_executable", lambda pid: job[pid].exe)
     monkeypatch.setattr(command, "time", SimpleNamespace(monotonic=lambda: now))
     running = command.RunningCommand.__new__(command.RunningCommand)
+    running._processes = living
     running.signal_all = lambda number: [kill(pid, number) for pid in living()]
 
     deadlines = Deadlines(JobTerms(grace_s=GRACE), now, is_detached=False)
