@@ -40,10 +40,10 @@ class RunningCommand:
     """A started command with all its descendants. `code`: the exit code of its first process, once that has ended.
 
     `terminal_use`: the process group that has the terminal when the command does not, and whether to take it at once.
-    `expects_hangup`: as for `KeeperSite`.
+    `expects_hangup`: as for `KeeperSite`. `foreign`: the result of `programs.why_foreign`.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - two are keywords
         self,
         launch: Launch,
         terms: JobTerms,
@@ -51,6 +51,7 @@ class RunningCommand:
         terminal_use: tuple[int, bool],
         *,
         expects_hangup: bool,
+        foreign: str,
     ) -> None:
         self.code: int | None = None
         self.peak_mb: int = 0
@@ -62,6 +63,7 @@ class RunningCommand:
         self._sparing = family.Sparing((), {})
         self._activity: CpuActivity | None = None
         self._ignores_hangup = expects_hangup and terms.warning_signal != "SIGHUP"
+        self._foreign = foreign
         self._started = time.monotonic()
         switch = processes.DeadMansSwitch()
         self._pid = os.fork()
@@ -85,7 +87,7 @@ class RunningCommand:
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
             surroundings.set_limits(terms)
             claim_marks.mark_this_process(launch.socket, launch.claim["claim_id"])
-            _execute(launch.arguments, environment)
+            _execute(launch.arguments, environment, self._foreign)
         except (OSError, ValueError) as error:
             if isinstance(error, FileNotFoundError | ValueError):  # ValueError: an empty name
                 code, why = _NOT_FOUND, "command not found"
@@ -201,11 +203,16 @@ class RunningCommand:
         return not self._has_group
 
 
-def _execute(arguments: Sequence[bytes], environment: Variables) -> None:
+def _execute(arguments: Sequence[bytes], environment: Variables, foreign: str) -> None:
+    refusal = OSError(errno.ENOEXEC, f"{os.strerror(errno.ENOEXEC)}: {foreign}")
+    if foreign and b"/" in arguments[0]:  # for a bare name, a later directory of PATH may have a program that runs
+        raise refusal
     try:
         os.execvpe(arguments[0], list(arguments), environment)  # noqa: S606 - the user's own command
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
+        if foreign:
+            raise refusal from None
         # A script without `#!`, which shells and execvp(3) give to sh.
         os.execve("/bin/sh", [b"sh", b"-c", b'"$@"', b"sh", *arguments], environment)  # noqa: S606

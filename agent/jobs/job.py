@@ -61,6 +61,7 @@ class JobTerms(Plain):
     `health_time_s`: for how long it may fail its check. `drain_time_s`: for how long SIGTERM waits for its requests.
     `script`: the file of the user's code, as the command names it. `script_sum`: its checksum at `submit`.
     `follows_home`: the directory is the caller's home, and stands for the home of the login on each node.
+    `skips_foreign`: the keeper refuses a foreign program (see `programs`), because its caller can try another node.
     """
 
     time_s: float | None = None
@@ -82,6 +83,7 @@ class JobTerms(Plain):
     script: bytes = b""
     script_sum: int | None = None
     follows_home: bool = False
+    skips_foreign: bool = False
 
     @property
     def ending_s(self) -> float:

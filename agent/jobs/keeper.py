@@ -37,7 +37,7 @@ from ..client.environment import JOB_PORTS
 from ..client.late_imports import load_code_soon
 from ..client.methods.holding import Lease
 from ..errors import Internal, Refused, ShoalError, TryAgain, Unreachable
-from . import events, processes, surroundings
+from . import events, processes, programs, surroundings
 from .agent_client import JobClient
 from .command import RunningCommand
 from .events import Events, in_thread
@@ -205,11 +205,15 @@ class _CommandKeeper:
             return
         if self._terms.publish:
             self._ports.hold(self._terms.port)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         with self._unless_files_hang():
             self._warning = surroundings.enter(self._launch, self._terms)
+            self._foreign = programs.why_foreign(self._launch, self._inherited)
+            if self._foreign and self._terms.skips_foreign:
+                events.send(self._reports, failed(Refused(self._foreign)).but(is_foreign=True))
+                return
             self._terminal = self._site.arrange()
         processes.adopt_orphans()
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         with self._inbox.signals((*events.ENDING, "SIGCHLD")):
             in_thread(lambda: self._read(orders))
             in_thread(lambda: self._agent.maintain(self._lease))
@@ -361,7 +365,12 @@ class _CommandKeeper:
             self._site.record(started)
             launch = self._site.completed(launch)
             self._command = RunningCommand(
-                launch, self._terms, environment, self._terminal, expects_hangup=self._site.expects_hangup
+                launch,
+                self._terms,
+                environment,
+                self._terminal,
+                expects_hangup=self._site.expects_hangup,
+                foreign=self._foreign,
             )
         except OSError as error:
             self._deadlines.end(time.monotonic(), LOST, f"{error.strerror}")

@@ -99,6 +99,8 @@ class CopyEnded(JobMessage, kind="ended"):
     reason: str = ""
     skip: bool = False
     is_elsewhere: bool = False
+    is_foreign: bool = False
+    """The program is built for another processor. That also counts as `lacks_files`."""
     wall_ms: int | None = None
     peak_mb: int = 0
     peak_gpu_mb: int | None = None

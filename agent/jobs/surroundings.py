@@ -11,6 +11,7 @@ import zlib
 
 from ..errors import Refused, ShoalError, TryAgain
 from .job import JobTerms
+from .programs import path_of
 
 if sys.platform != "linux":
     from . import other_systems
@@ -56,9 +57,7 @@ def callers_terms(program: bytes, directory: bytes, variables: Variables) -> Job
         if limits["RLIMIT_NOFILE"] == _MACOS_OPEN_FILES:  # not the user's choice, and too few for a data loader
             del limits["RLIMIT_NOFILE"]
     active = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
-    places = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
-    paths = (os.path.normpath(os.path.join(directory, place, program)) for place in places)
-    root = os.path.dirname(os.path.dirname(next((path for path in paths if os.access(path, os.X_OK)), b"")))
+    root = os.path.dirname(os.path.dirname(path_of(program, directory, variables)))
     is_venv = bool(root) and (root == active.rstrip(b"/") or os.path.exists(root + b"/pyvenv.cfg"))
     return JobTerms(umask=_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
 

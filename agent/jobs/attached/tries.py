@@ -27,6 +27,8 @@ _TOO_OLD = "the agent of {} cannot run jobs until it is upgraded"
 # Seconds for which claims are held for a job that does not take them over, if its lease is shorter and a user may have
 # to type a password. So a waiter that is stopped when its turn comes keeps nobody out.
 _TYPING_SECONDS = 120.0
+# Seconds that a job may wait for the release of its own earlier claims.
+_RELEASE_SECONDS = 5.0
 
 
 class JobObserver:
@@ -56,7 +58,8 @@ class JobTries:
         self._began = time.monotonic()
         self._until = self._began + wait
         self._left_out = LeftOut(for_ever=not wait)
-        self._is_first = True
+        self._is_first, self._was_foreign = True, False
+        self._skips_foreign = "node" not in spec.request
 
     def run(self, make_copy: MakeCopy) -> JobRun:
         """Returns the try that has started, or that a signal has ended.
@@ -98,6 +101,7 @@ class JobTries:
             if not ends:
                 self._observer.granted(answer)
                 spec = spec.but(variables={**spec.variables, **as_bytes(job_variables(answer))})
+                spec = spec.but(terms=spec.terms.but(skips_foreign=self._skips_foreign))
                 run = JobRun(spec, claims, request["handover"], make_copy)
                 run.run(warn=self._observer.warn, started=stream.close)
                 ends = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}
@@ -109,6 +113,7 @@ class JobTries:
 
     def _leave_out(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
         is_news = self._left_out.add(claim["node_id"], claim["name"], end, time.monotonic())
+        self._was_foreign |= end.is_foreign
         is_last_word = end.lacks_files and "node" in self._spec.request
         if is_news and not is_last_word:
             self._observer.skipped(end.text)
@@ -121,6 +126,11 @@ class JobTries:
         names_node = "node" in self._spec.request
         lacking = [*self._left_out.all_lack_files([*faults], asked_at, names_node=names_node).values()]
         if refusal.verdict == "infeasible" and lacking:
+            if self._was_foreign:  # no node can run the program, so it starts all the same, and fails as in a shell
+                self._skips_foreign = self._was_foreign = False
+                self._left_out.forget_files()
+                self._until = max(self._until, now + _RELEASE_SECONDS)
+                return
             raise Refused("\n".join(fault.reason for fault in lacking), hint=lacking[-1].hint)
         if now >= self._until:
             raise NoMatch(

@@ -156,6 +156,8 @@ class Dispatcher:
             return
         claims, target = answer["claims"], JobId(job=grant.job, task=grant.task)
         batch, (task,) = self._store.batch(grant.job), self._store.tasks(target, 1)
+        terms = batch.spec.terms.but(skips_foreign=self._requests.skips_foreign(grant))
+        batch = batch.but(spec=batch.spec.but(terms=terms))
         attempt = TaskAttempt(
             claim_id=grant.args["claim_id"],
             job=grant.job,

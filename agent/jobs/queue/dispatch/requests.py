@@ -8,10 +8,11 @@ Turns: jobs that have not started a task go first, oldest first. Then comes the 
 Between two requests the nodes decide, by age. So a request for a job that has not started takes over the age of the
 arrays' requests, and these go behind it. Other users notice nothing of that.
 
-A node is avoided for one of four reasons:
+A node is avoided for one of five reasons:
 
     its link is down                        by all jobs, until a login succeeds     `RunnerLinks.problems`
     a copy could not start there            by the kind, for up to a minute         `LeftOut`
+    it cannot run the program               by the job, if another node fits        `_JobRecord.foreign`
     tasks fail there at once                by the job, for minutes or more         `FailingNodes`
     the task has failed there               by its retry, if another node fits      `TaskAttempt.failed_on`
 
@@ -121,10 +122,14 @@ class _JobRecord:
     def __init__(self) -> None:
         self.turn = self.false_starts = 0
         self.has_failed = False
-        """Without a failed task, the job avoids no node of its own."""
+        """Without a failed task, all tasks of the job avoid the same nodes."""
         self.failing = FailingNodes()
         self.anywhere: set[int] = set()
         """The tasks whose retry no other node fits."""
+        self.foreign: dict[str, str] = {}
+        """The nodes whose processor cannot run the program, with the reasons."""
+        self.skips_foreign = True
+        self.started_on: set[str] = set()
 
 
 class _Wish:
@@ -200,10 +205,10 @@ class QueueRequests:
         wishes: dict[RequestKey, _Wish] = {}
         for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_of):
             has_failed = row["id"] in self._jobs and self._jobs[row["id"]].has_failed
-            if not has_failed and (plain := wishes.get((row["kind"], frozenset()))) is not None:
+            rest, left_out = row["tasks"], frozenset(self._failing(row["id"], now))
+            if not has_failed and (plain := wishes.get((row["kind"], left_out))) is not None:
                 plain.tasks += row["tasks"]
                 continue
-            rest, left_out = row["tasks"], frozenset(self._failing(row["id"], now))
             for task, spared in self._next_tasks(row["id"]):
                 key = (row["kind"], left_out | spared)
                 if key not in wishes and len(wishes) < _MAX_REQUESTS:
@@ -236,7 +241,7 @@ class QueueRequests:
         if job not in self._jobs:
             return {}
         busy = (node_id for each in self._attempts.values() if each.job == job for node_id in each.node_ids)
-        return self._jobs[job].failing.left_out(now, busy)
+        return self._jobs[job].failing.left_out(now, busy) | self._jobs[job].foreign
 
     def _put_new_jobs_first(self, wishes: Mapping[RequestKey, _Wish], now: float) -> None:
         """Sets the ages so that the nodes serve the requests in turn. No request becomes older than the oldest."""
@@ -323,7 +328,8 @@ class QueueRequests:
         if kind in self._kinds:
             self._kinds[kind].left_out.forget_files()
         if job in self._jobs:
-            self._jobs[job].failing = FailingNodes()
+            record = self._jobs[job]
+            record.failing, record.foreign, record.skips_foreign = FailingNodes(), {}, True
 
     def _request_of(self, waiter: QueueWaiter) -> _OwnRequest | None:
         return next((request for request in self._requests.values() if request.waiter is waiter), None)
@@ -339,12 +345,31 @@ class QueueRequests:
             self.give_up(JobId(job=asked.job), CANCELLED, "its request in line was cancelled")
         elif not refusal.verdict:  # the agent may have forgotten a node that is avoided
             kind.left_out = LeftOut()
+            if asked.job in self._jobs:
+                self._jobs[asked.job].foreign.clear()
         elif asked.spares_retry:
             self._go_anywhere(asked)
         elif refusal.verdict == "infeasible" and asked.heeds_peaks:
             kind.peaks_until = -math.inf
+        elif refusal.verdict == "infeasible" and asked.job in self._jobs and self._jobs[asked.job].foreign:
+            self._stop_skipping(request, kind, self._jobs[asked.job])
         elif refusal.verdict == "infeasible":
             self._fail_without_files(request, kind)
+
+    def _stop_skipping(self, request: _OwnRequest, kind: _KindRecord, record: _JobRecord) -> None:
+        """If no node can run a program, its tasks start all the same, and fail with a log and a shell's exit code.
+
+        A node that is avoided for a passing fault may run it. So may one that has done so, and is away for a reboot.
+        """
+        unfit = {
+            *record.foreign,
+            *(each for each, fault in kind.left_out.at(request.asked_at).items() if fault.lacks_files),
+        }
+        if unfit >= {*request.asked.avoid, *record.started_on}:
+            record.foreign, record.skips_foreign = {}, False
+
+    def skips_foreign(self, grant: QueueGrant) -> bool:
+        return "node" not in grant.args and (grant.job not in self._jobs or self._jobs[grant.job].skips_foreign)
 
     def _fail_without_files(self, request: _OwnRequest, kind: _KindRecord) -> None:
         """Each job finds out for itself, because the fault may lie with another job of the kind, such as its log."""
@@ -384,6 +409,7 @@ class QueueRequests:
         grant = self._grants.pop(attempt.claim_id)
         if attempt.job in self._jobs:
             self._jobs[attempt.job].false_starts = 0
+            self._jobs[attempt.job].started_on.update(attempt.node_ids)
         self._kinds[grant.key[0]].left_out.started_on(attempt.node_ids)
         grant.waiter.close()
 
@@ -402,6 +428,9 @@ class QueueRequests:
     def could_not_start(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
         """Leaves a node out. Files that are missing for a job that was just submitted are most likely a mistake."""
         job, node_id = self._store.job(JobId(job=attempt.job)), attempt.node_ids[rank]
+        if end.is_foreign:  # other jobs of the kind have other programs
+            self._jobs.setdefault(attempt.job, _JobRecord()).foreign[node_id] = end.text
+            return
         has_run = self._store.has_run(attempt.job)
         patience = _AWAY_SECONDS if has_run or self._clock() > job["submitted_at"] + _AWAY_SECONDS else 0.0
         kind = self._kinds.setdefault(job["kind"], _KindRecord())

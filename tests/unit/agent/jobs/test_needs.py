@@ -123,7 +123,8 @@ def test_each_field_that_an_earlier_queue_would_drop_is_refused_or_warned_of(spe
     only_with_those = {"warning_s", "warns_shell", "health", "labels", "port", "health_time_s", "drain_time_s"}
     only_with_those.add("follows_home")
     only_for_a_remark = {"script", "script_sum"}
-    assert JobTerms._types.keys() - of_0_3 - only_with_those - only_for_a_remark == {*refused_terms, "has_tmpdir"}
+    submitted = JobTerms._types.keys() - {"skips_foreign"}  # the queue sets that itself
+    assert submitted - of_0_3 - only_with_those - only_for_a_remark == {*refused_terms, "has_tmpdir"}
 
     batches = [Batch(spec=spec, **{name: value}) for name, value in refused.items()]
     batches += [Batch(spec=spec.but(terms=JobTerms(**{name: value}))) for name, value in refused_terms.items()]

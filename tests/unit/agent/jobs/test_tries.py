@@ -9,6 +9,7 @@ from shoal.agent.jobs.attached import tries
 from shoal.agent.jobs.messages import CopyEnded, CopyReady, EndCopy, StartCopy, failed
 
 NO_LOGIN, NO_DIRECTORY = failed(Unreachable("no login"), skip=True), failed(Refused("no directory"))
+FOREIGN = failed(Refused("not built for it")).but(is_foreign=True)
 
 
 class Cluster(tries.JobObserver):
@@ -47,6 +48,8 @@ class Cluster(tries.JobObserver):
                 pass
 
         faults = self._faults[claim["name"]]
+        if FOREIGN in faults and not spec.terms.skips_foreign:
+            faults = []
         inbox.post(copy := Copy(), faults.pop(0) if faults else CopyReady())
         return copy
 
@@ -63,7 +66,7 @@ def run(spec, grant, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize("fault", [NO_LOGIN, NO_DIRECTORY])
+@pytest.mark.parametrize("fault", [NO_LOGIN, NO_DIRECTORY, FOREIGN])
 def test_the_next_node_gets_the_job(run, fault):
     cluster = run(0, a=[fault], b=[])
     assert (cluster.started, cluster.told) == (["b"], [fault.text])
@@ -89,3 +92,9 @@ def test_a_job_fails_only_if_every_node_lacks_its_directory(run):
 
 def test_no_copy_starts_in_a_try_in_which_another_cannot(run):
     assert run(0, copies=2, a=[], b=[NO_LOGIN], c=[]).started == ["a", "c"]
+
+
+@pytest.mark.parametrize("wait", [0, 3600])
+def test_a_program_that_no_node_can_run_starts_at_once_for_its_exit_code(run, wait):
+    cluster = run(wait, a=[NO_DIRECTORY] * 9, b=[FOREIGN] * 9)
+    assert (cluster.started, cluster.now) == (["b"], 0)

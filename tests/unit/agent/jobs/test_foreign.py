@@ -1,0 +1,92 @@
+"""Programs for another processor: what the kernel says of them, and where the queue sends their jobs."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from shoal.agent.errors import Refused
+from shoal.agent.jobs import programs
+from shoal.agent.jobs.detached.orders import PrepareCopy
+from shoal.agent.jobs.messages import failed
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs ELF programs")
+FOREIGN = failed(Refused("train is not built for board")).but(is_foreign=True)
+
+
+@on_linux
+@pytest.mark.parametrize(
+    ("command", "line", "is_foreign"),
+    [
+        ("./vax", "", True),
+        ("vax", "", True),
+        ("/usr/bin/env vax", "", True),
+        ("./script", "#!./vax -u", True),
+        ("./script", "#!/usr/bin/env vax", True),
+        ("./script", "#!/usr/bin/env -S vax -u", True),
+        ("./script", "#!/usr/bin/env -S PATH=/elsewhere vax", False),
+        ("./script", "#!/bin/sh\nvax", False),
+        ("./script", "#!", False),
+        ("./script", "#!/bin/\0", False),
+        ("./script", "vax", False),
+        ("./typo", "", False),
+        ("/usr/bin/env", "", False),
+    ],
+)
+def test_a_program_or_its_interpreter_is_foreign(spec, grant, tmp_path, command, line, is_foreign):
+    native = Path("/bin/sh").read_bytes()
+    for name, content in {"vax": native[:18] + bytes([75, 0]) + native[20:], "script": line.encode()}.items():
+        (tmp_path / name).write_bytes(content)
+        (tmp_path / name).chmod(0o755)
+    job = spec.but(arguments=command.encode().split(), directory=bytes(tmp_path))
+    why = programs.why_foreign(job.launch(grant("a")["claims"], 0, ""), {b"PATH": bytes(tmp_path)})
+    assert why.partition(" (")[0] == (f"{tmp_path}/vax is not built for a" if is_foreign else "")
+
+
+@on_linux
+def test_a_program_that_the_kernel_accepts_is_not_run_by_the_check(capfd):
+    assert not programs._is_refused(shutil.which("uname").encode())
+    assert capfd.readouterr().out == ""
+
+
+def refuse_on(queue, node):
+    key = queue.prepare(node)
+    assert queue.links.last(PrepareCopy).terms.skips_foreign
+    queue.hear(key, node, ended=FOREIGN)
+
+
+def test_only_the_job_with_the_foreign_program_avoids_the_node(queue):
+    queue.submit()
+    queue.submit()
+    refuse_on(queue, "board")
+    queue.wait(3600)
+    assert queue.avoided() == {"1": ["board"], "2": []}
+    assert queue.tasks("state", "attempt", "reason")[0] == ("waiting", 0, f"waiting; {FOREIGN.text}")
+
+
+@pytest.mark.parametrize("other", [FOREIGN, failed(Refused("no directory"))])
+def test_a_program_that_no_node_can_run_starts_for_its_exit_code(queue, other):
+    queue.submit()
+    refuse_on(queue, "board")
+    queue.hear(queue.prepare("box"), "box", ended=other)
+    queue.refuse("1")
+    queue.prepare("board")
+    assert not queue.links.last(PrepareCopy).terms.skips_foreign
+
+
+def test_a_job_waits_for_an_untried_node_whose_link_is_down(queue):
+    queue.links.down["box"] = "no login"
+    queue.submit()
+    refuse_on(queue, "board")
+    queue.refuse("1")
+    queue.wait(5)
+    assert queue.avoided() == {"1": ["board", "box"]}
+
+
+def test_a_sweep_waits_while_the_node_that_has_run_it_is_away(queue):
+    queue.submit(tasks=2)
+    queue.end(queue.start("a"), 0)
+    refuse_on(queue, "board")
+    queue.refuse("1_1")
+    queue.wait(5)
+    assert queue.avoided() == {"1_1": ["board"]}
