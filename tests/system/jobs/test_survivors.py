@@ -9,7 +9,7 @@ import psutil
 import pytest
 from shoal.agent import submit
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere only the process group is known")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the marks of claims")
 
 
 def test_a_worker_that_outlives_its_keeper_keeps_the_claim_past_its_lease_and_a_restart(make_lab, eventually):

@@ -75,3 +75,13 @@ def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(m
     prefix, warning = logout.way_to_outlive()
     assert ("--property=OOMPolicy=continue" in prefix) == has_own_scope
     assert "enable-linger" in warning
+
+
+@pytest.mark.parametrize(
+    ("platform", "soft", "passed_on"),
+    [("darwin", 256, set()), ("darwin", 4096, {"RLIMIT_NOFILE"}), ("linux", 256, {"RLIMIT_NOFILE", "RLIMIT_NPROC"})],
+)
+def test_the_default_limits_of_a_mac_do_not_follow_a_job(monkeypatch, platform, soft, passed_on):
+    monkeypatch.setattr(surroundings, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr(surroundings.resource, "getrlimit", lambda _: (soft, soft))
+    assert surroundings.callers_terms(b"true", b"/", {}).limits.keys() & {"RLIMIT_NOFILE", "RLIMIT_NPROC"} == passed_on

@@ -1,6 +1,8 @@
+import time
+
 import msgpack
 import pytest
-from shoal.agent.node.clock import Clock, ClockReading, ahead_of_peers, apart, shift
+from shoal.agent.node.clock import Clock, ClockReading, ahead_of_peers, apart, elapsed, shift
 from shoal.agent.node.sections import RecordPayload
 from shoal.capabilities import NodeCapabilities
 from shoal.gossip import Member, State
@@ -90,3 +92,10 @@ def test_the_median_of_the_peers_decides_how_wrong_the_clock_is():
     assert [apart(seconds) for seconds in (0.0, 60.0, -61.0, 200.0, 9000.0, -YEARS)] == [
         "", "", "61 s behind", "3 min ahead", "2 h ahead", "3650 days behind",
     ]  # fmt: skip
+
+
+def test_a_mac_reads_the_clock_that_runs_during_sleep(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.platform", "darwin")
+        patch.setattr("time.clock_gettime", {time.CLOCK_MONOTONIC_RAW: 3600.0}.get)
+        assert elapsed() == 3600

@@ -53,3 +53,7 @@ def test_a_program_that_others_may_change_is_not_run(detected, uid, mode):
     facts = detected(given)
     assert facts["tool_git"] is True
     assert "tool_git_version" not in facts
+
+
+def test_mlx_lm_is_found_by_its_server(detected):
+    assert detected({"/opt/homebrew/bin/mlx_lm.server": ""})["tool_mlx_lm"] is True

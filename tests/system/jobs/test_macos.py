@@ -1,0 +1,98 @@
+"""The demo and jobs under the imitation of macOS in `tests/system/darwin`. The node `home` is the Mac."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+from shoal.agent.jobs.job import WITHDRAW_SECONDS
+from shoal.agent.net.interfaces import local_addresses
+
+from tests.deadlines import PATIENCE
+
+pytestmark = [pytest.mark.big, pytest.mark.skipif(sys.platform != "linux", reason="the imitation runs on Linux")]
+AS_MAC = {"PYTHONPATH": str(Path(__file__).parents[1] / "darwin")}
+ECHO = """
+import socketserver, sys
+class Echo(socketserver.StreamRequestHandler):
+    def handle(self):
+        for line in self.rfile:
+            self.wfile.write(line)
+socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Echo).serve_forever()
+"""
+TRAINER = "trap 'sleep 2; touch saved; exit' TERM; touch training; for _ in $(seq 300); do sleep 1; done"
+
+
+@pytest.fixture
+def mac(make_lab):
+    with make_lab() as lab:
+        lab.home.kill()
+        lab.home.start(**AS_MAC).ready()
+        lab.variables |= AS_MAC
+        yield lab
+
+
+def test_the_demo_runs_with_a_long_host_name_and_the_usual_tmpdir(clean_environment):
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="t" * 35) as folder:
+        variables = clean_environment(TMPDIR=f"{folder}/", **AS_MAC)
+        demo = [sys.executable, "-m", "shoal.agent.cli", "demo"]
+        done = subprocess.run(demo, env=variables, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "Laboratory-MacBook-Pro" in done.stdout
+
+
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        pytest.param('(setsid sh -c "$0" &); sleep 300', id="an orphan"),
+        pytest.param('env -i setsid sh -c "$0" & wait', id="without variables"),
+    ],
+)
+def test_a_cancel_frees_the_gpu_when_a_trainer_in_another_session_has_saved(mac, eventually, launcher):
+    mac.run("--on", "home", "--gpus", "1", "--grace", "1h", "--", "sh", "-c", launcher, TRAINER, command="submit")
+    eventually((mac.directory / "training").exists, "the trainer")
+    assert mac.run("1", command="cancel")[0] == 0
+    eventually(lambda: mac.claims() == [], "the release")
+    assert (mac.directory / "saved").exists()
+
+
+def test_a_job_does_not_outlive_its_killed_keeper(mac, eventually):
+    family = mac.family("--on", "home", stubborn=True)
+    family.keeper.kill()
+    eventually(lambda: family.alive() == [], "the end of all processes")
+
+
+def test_a_job_leaves_the_queue_that_it_has_started(mac):
+    submit = sys.executable, "-m", "shoal.agent.cli", "submit", "--on", "away", "--", "sleep", "3"
+    code, _, err = mac.run("--on", "home", "--", *submit)
+    assert (code, b"left behind" in err) == (0, False)
+    assert mac.run("--job", "1", command="wait")[0] == 0
+
+
+def test_a_drain_lasts_while_a_connection_is_open(mac, eventually):
+    def handles():
+        return [each["handle"] for each in mac.home.call("workers")["workers"] if each["state"] == "ready"]
+
+    mac.run("--on", "home", "--publish", "chat", "--", sys.executable, "-Sc", ECHO, "{port}", command="submit")
+    (handle,) = eventually(handles, "the worker")
+    with socket.create_connection(tuple(handle.split(":")), PATIENCE) as client:
+        mac.start("1", command="cancel")
+        eventually(lambda: not handles(), "the withdrawal")
+        time.sleep(2 * WITHDRAW_SECONDS)
+        client.sendall(b"token\n")
+        assert client.recv(9) == b"token\n"
+    eventually(lambda: mac.claims() == [], "the stop")
+
+
+def test_psutil_finds_the_addresses_that_netlink_finds():
+    code = (
+        "import json; from shoal.agent.net.interfaces import local_addresses;"
+        " print(json.dumps([f'{each.host} {each.network}' for each in local_addresses()]))"
+    )
+    found = json.loads(subprocess.check_output([sys.executable, "-c", code], env=os.environ | AS_MAC))
+    assert set(found) >= {"127.0.0.1 127.0.0.0/8", *(f"{each.host} {each.network}" for each in local_addresses())}

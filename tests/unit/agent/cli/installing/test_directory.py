@@ -1,0 +1,27 @@
+"""`supervise --cwd` replaces no worker by itself, so installing another directory gives a warning."""
+
+import pytest
+from shoal.agent.cli.commands.jobs.supervise import _untried_directory
+from shoal.agent.cli.installing.line import InstalledLine, LineRevision, LineStack
+from shoal.agent.jobs.options import JobOptions
+from shoal.agent.supervision.command import command_digest
+
+
+def test_the_directory_stays_out_of_the_digest():
+    job = JobOptions(command=["serve"])
+    assert command_digest(job.but(cwd="/srv"), []) == command_digest(job, [])
+
+
+@pytest.mark.parametrize(
+    ("installed", "cwd", "warns"),
+    [
+        ("--cwd /a x", "/a", False),
+        ("--cwd=a x", "/old/a", False),
+        ("--cwd /a x", "/b", True),
+        ("x --cwd /a", "/a", True),
+    ],
+)
+def test_another_directory_is_warned_of(installed, cwd, warns):
+    line = InstalledLine(token="", words=["supervise", "web", *installed.split()], directory="/old", variables={})
+    revision = LineRevision(number=1, digest="", count=1)
+    assert bool(_untried_directory(LineStack(lines=[line]), revision, cwd)) == warns
