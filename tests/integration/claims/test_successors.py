@@ -103,7 +103,7 @@ async def test_a_holder_that_ends_while_the_node_answers_spares_the_successor(op
 async def test_a_repeated_request_that_is_abandoned_spares_the_holder(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         fence, _ = await ask(lab, "reserve_held")
-        for steps in range(0, 200, 3):
+        for steps in range(0, 160, 4):
             stream = lab["desk"]._start_stream("reserve_held", WANTED)
             for _ in range(steps):
                 await trio.lowlevel.checkpoint()

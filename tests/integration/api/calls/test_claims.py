@@ -19,6 +19,7 @@ from shoal.placement import NodeState, View
 from structlog.testing import capture_logs
 
 N1, N2, N3 = (f"{number:032x}" for number in (1, 2, 3))
+GRANTED = {"granted": True, "node_id": N2, "claim_id": "a", "fence": 1, "limit_s": None}
 
 
 @pytest.fixture
@@ -87,8 +88,8 @@ async def test_memory_that_is_claimed_is_not_there_for_others(answer, gpus):
 
 
 async def test_a_claim_of_another_node_is_asked_of_its_agent(answer, backend):
-    backend.other_answers = {"granted": True}
-    completed = {"granted": True, "time_s": None, "worker": None, "stopping": None, "group": None}
+    backend.other_answers = dict(GRANTED)
+    completed = {**GRANTED, "time_s": None, "worker": None, "stopping": None, "group": None}
     assert await answer("claim", node="n2", claim_id="a", gpus=[1], hold=True) == completed
     ((name, call, arguments, _uid),) = backend.asked_nodes
     assert (name, call, arguments) == ("n2", "claim", {"claim_id": "a", "gpus": [1], "hold": True})
@@ -125,7 +126,7 @@ async def test_what_a_node_may_have_granted_in_a_lost_answer_is_given_back(answe
         asked.append((node.name, call, arguments["claim_id"]))
         if len(asked) == 1:
             raise TryAgain("no answer")
-        return {"granted": True, "released": True}
+        return {**GRANTED, "released": True}
 
     monkeypatch.setattr(backend, "ask_node", ask)
     placed = await answer("place_claim", task={"requirement": "arch"}, claim_id="a")
@@ -515,7 +516,7 @@ async def test_watchers_hear_of_a_held_claim_that_another_node_lost(backend, nur
     async def refuse(*_question):
         raise Refused("this node has no claim 'a'")
 
-    api, backend.other_answers = api_in(nursery, backend), {"granted": True, "node_id": N2, "expires_s": 60}
+    api, backend.other_answers = api_in(nursery, backend), {**GRANTED, "expires_s": 60}
     request = api.request(api.call("claim_held"), {"node": "n2", "claim_id": "a"}, Caller(0, frozenset(), Level.ADMIN))
     with backend.subscriptions.subscribe() as changes:
         nursery.start_soon(api.call("claim_held").run, request, send)
@@ -559,7 +560,7 @@ async def test_a_claim_on_a_silent_node_is_lost_when_its_lease_ends(backend, aut
             raise TryAgain("no answer")
         ends.append(trio.current_time() + left)
         await trio.sleep(delay)
-        return {"granted": True, "node_id": N2, "expires_s": left}
+        return {**GRANTED, "expires_s": left}
 
     backend.ask_node = ask
     with backend.subscriptions.subscribe() as changes:
@@ -576,7 +577,7 @@ async def place_on(run_as, node, claim_id="a"):
 
 async def test_simultaneous_placements_of_one_claim_ask_one_node(backend, run_as):
     row = {"claim_id": "a", "holder": N1, "uid": 0}
-    backend.other_answers = {"granted": True, "claims": [row]}
+    backend.other_answers = {**GRANTED, "claims": [row]}
     async with trio.open_nursery() as nursery:
         for node in (N2, N3):
             nursery.start_soon(place_on, run_as, node)
@@ -588,7 +589,7 @@ async def test_a_placed_claim_stays_on_its_silent_node_until_that_is_dead_or_for
         raise TryAgain("no answer")
 
     monkeypatch.setattr("shoal.agent.api.claims.coordinator._MAX_GRANTS", 2)
-    backend.other_answers = {"granted": True}
+    backend.other_answers = dict(GRANTED)
     for claim_id in "abc":
         await place_on(run_as, N2, claim_id)
     backend.ask_node = fail
