@@ -113,6 +113,7 @@ class World:
     """
 
     health_seconds = SILENCE_ENDS
+    first_result_seconds = 5
 
     def __init__(
         self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5), drain_seconds=1.5, limit=math.inf,
@@ -332,12 +333,15 @@ class World:
         vacating = [node.name for node, process in machine.vacating if process in node.processes]
         return WorkersView(workers, supervisors, closed, vacating, machine.name if is_isolated else None)
 
-    def _free(self, machine, search):
-        usable = {
+    def _usable(self, machine, search):
+        return {
             name: rumour
             for name, rumour in machine.knows.items()
             if rumour.state(self.now) == "alive" and not rumour.draining and _allows(search, name)
         }
+
+    def _free(self, machine, search):
+        usable = self._usable(machine, search)
         names = {name: name for name, rumour in usable.items() if rumour.free > 0}
         fast = {name: name for name in names if self._by_name[name].has_gpu}
         if search.is_for_move:
@@ -365,21 +369,13 @@ class World:
 
     def _try(self, machine, start):
         """A start in line waits for ever, and one with a node for 3 s."""
-        wanted = [
-            each for each in self.machines if start.node in (None, each.name) and _allows(start.within, each.name)
-        ]
-        for node in [each for each in wanted if each.has_gpu and self._reaches(machine, each)] or wanted:
+        for node in self._candidates(machine, start):
             if self._reaches(machine, node) and not node.draining and node.free:
-                ready_at = self.now + self.chance.uniform(*self._load_seconds)
-                labels = machine.supervision.role.revision.worker_labels | ({} if node.has_gpu else {ON_CPU: "cpu"})
-                process = Process(
-                    f"w{next(self._numbers)}", self._stamp(node), ready_at, labels, self.now + self._limit
-                )
-                if node.is_broken or labels[DIGEST].startswith("broken"):
-                    process.ready_at, process.ends_at = float("inf"), self.now + 1
+                process = self._new_process(machine, node)
                 self._launch(node, process)
                 del machine.starts[start.number]
-                self.after(5, partial(self._hear_of_end, machine, machine.supervision, start, node, process))
+                hear = partial(self._hear_of_end, machine, machine.supervision, start, node, process)
+                self.after(self.first_result_seconds, hear)
                 return
         if start.node is not None and self.now > machine.starts[start.number][1] + 3:
             del machine.starts[start.number]
@@ -388,6 +384,25 @@ class World:
                 machine,
                 machine.supervision.start_failed(start.number, StartFailure("no claim", is_refusal=True), self.now),
             )
+
+    def _candidates(self, machine, start):
+        wanted = [
+            each for each in self.machines if start.node in (None, each.name) and _allows(start.within, each.name)
+        ]
+        return [
+            each for each in wanted if each.has_gpu and self._reaches(machine, each) and not each.draining
+        ] or wanted
+
+    def _new_process(self, machine, node):
+        ready_at = self.now + self.chance.uniform(*self._load_seconds)
+        labels = machine.supervision.role.revision.worker_labels | ({} if node.has_gpu else {ON_CPU: "cpu"})
+        process = Process(f"w{next(self._numbers)}", self._stamp(node), ready_at, labels, self.now + self._limit)
+        if node.is_broken or labels[DIGEST].startswith("broken"):
+            process.ready_at, process.ends_at = float("inf"), self.now + 1
+        return process
+
+    def _result(self, _machine, _node, _process):
+        return StartFailure("its job has ended")
 
     def _launch(self, node, process):
         node.processes.append(process)
@@ -400,7 +415,7 @@ class World:
             self.after(1, lambda: self._hear_of_end(machine, core, start, node, process))
         else:
             machine.sleep = None, None, 0
-            self._obey(machine, core.start_failed(start.number, StartFailure("its job has ended"), self.now))
+            self._obey(machine, core.start_failed(start.number, self._result(machine, node, process), self.now))
 
     def _end(self, machine, worker, cause):
         node = self._by_name[worker.node]

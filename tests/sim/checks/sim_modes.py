@@ -1,0 +1,290 @@
+"""The simulated cluster with all modes of a service together, and with loads that fail in several ways.
+
+The seed draws the modes and the cluster. To `sim_supervision` this adds a client behind a proxy, idle stops, other
+on-demand models (*neighbours*), leases, and the old claims of `stop_first`. `sim_demand` has the real wait queue.
+"""
+
+import dataclasses
+import math
+from collections import defaultdict
+from functools import partial
+from random import Random
+
+from shoal.agent import __version__
+from shoal.agent.client.worker_labels import DIGEST, ON_CPU, VERSION
+from shoal.agent.supervision.events import RevisionProven, SupervisorEvent
+from shoal.agent.supervision.stop_first import MachineWatch
+from shoal.agent.supervision.values import CPU_SPEED, GPU_SPEED, FreeNodes, StartFailure, WorkerClaim
+from sim_supervision import NEWS, World
+
+IDLE_SECONDS = 90
+# Seconds for which a worker outlives its agent: its lease and its grace period.
+SURVIVAL_SECONDS = 120
+# Seconds for which a request counts as use, and from then to the client's next request.
+USE_SECONDS, THINK_SECONDS = 3, 15
+
+
+@dataclasses.dataclass
+class Witness:
+    """What one supervisor has seen. The instance of a worker is also the id of its claim."""
+
+    claims: set = dataclasses.field(default_factory=set)
+    watches: dict = dataclasses.field(default_factory=dict)
+    instances: set = dataclasses.field(default_factory=set)
+    replaces_gpu_worker: bool = False
+    has_failed_on_gpu: bool = False
+
+
+class ModesWorld(World):
+    """`violations` lists the broken promises. A digest that begins with "cpu" fails on every GPU."""
+
+    first_result_seconds = 0.5  # so that a result comes before or after gossip has dropped its worker
+
+    def __init__(self, seed):
+        draw = Random(f"modes {seed}")
+        self.is_on_demand, self.stop_first = draw.random() < 0.6, draw.random() < 0.4
+        self.has_partitions = draw.random() < 0.4
+        has_gpu = [True] * draw.randint(1, 3) + [False] * draw.choice((0, 1, 1))
+        has_gpu += [False] * (len(has_gpu) == 1)
+        draw.shuffle(has_gpu)
+        self.violations, self.is_requested = [], True
+        self._used_until = self._split_at = -math.inf
+        self._doomed_loads, self._crashes_after, self._neighbours, self._stops = 0, {}, set(), {}
+        self._witnesses, self._agent_seen_at = defaultdict(Witness), {}
+        super().__init__(
+            seed,
+            slots=[draw.choice((1, 1, 2)) for _ in has_gpu],
+            count=1 if self.is_on_demand else draw.randint(1, min(2, sum(has_gpu))),
+            supervisors=draw.randint(1, 2),
+            without_gpu=[at for at, each in enumerate(has_gpu) if not each],
+            drain_seconds=draw.choice((1.5, 20)),
+        )
+        self.gpu_machines = [machine for machine in self.machines if machine.has_gpu]
+
+    # The faults. Each takes a machine, and the seconds after which it is undone.
+
+    def run_faults(self, number):
+        """Returns when the last fault is over."""
+        faults = [self._fail_once, self._fail_on_node, self._fail_on_gpus, self._fail_after_serving]
+        faults += [self._update, self._update, self._drain, self._stop_agent, self._cut_power, self._stop_supervisor]
+        faults += [self._pause_client, self._wake_neighbour] if self.is_on_demand else []
+        faults += [self._partition] if self.has_partitions else []
+        over_at = self.now
+        for fault in self.chance.choices(faults, k=number):
+            in_use = [machine for machine in self.machines if machine.processes]
+            machine = self.chance.choice(self.machines + 2 * in_use)
+            seconds = self.chance.choice((5, 20, 60, 200)) * self.chance.uniform(0.5, 1.5)
+            self.log.append(f"{self.now:7.2f} FAULT {fault.__name__} {machine.name} for {seconds:.1f} s")
+            fault(machine, seconds)
+            over_at = max(over_at, self.now + seconds)
+            self.run(self.chance.choice((3, 30, 120)) * self.chance.random())
+        self.run(over_at - self.now)
+        self._doomed_loads = 0
+
+    def _fail_once(self, machine, _seconds):
+        self._doomed_loads += 1
+        self.crash_worker(machine)
+
+    def _fail_on_node(self, machine, seconds):
+        machine.is_broken = True
+        self.crash_worker(machine)
+        self.after(seconds, partial(setattr, machine, "is_broken", False))
+
+    def _fail_on_gpus(self, _machine, seconds):
+        for machine in self.gpu_machines:
+            self._fail_on_node(machine, seconds)
+
+    def _fail_after_serving(self, machine, seconds):
+        self._crashes_after[machine.name] = self.chance.choice((3, 15))  # before or after the worker's proof
+        self.crash_worker(machine)
+        self.after(seconds, partial(self._crashes_after.pop, machine.name, None))
+
+    def _update(self, _machine, _seconds):
+        if able := [each for each in self.machines if each.supervision and each.has_agent]:
+            self.install(self.chance.choice(able), self.chance.choice(("good", "broken", "cpu")) + str(len(self.log)))
+
+    def _drain(self, machine, seconds):
+        self.drain(machine)
+        self.after(seconds, partial(setattr, machine, "draining", False))
+
+    def _stop_agent(self, machine, seconds):
+        self.restart_agent(machine, seconds)
+
+    def _cut_power(self, machine, seconds):
+        self.power_off(machine)
+        self.after(seconds, partial(self.power_on, machine))
+
+    def _stop_supervisor(self, machine, seconds):
+        self.end_supervisor(machine)
+        self.after(seconds, partial(self.start_supervisor, machine))
+
+    def _pause_client(self, _machine, seconds):
+        self.is_requested = False
+        self.after(seconds, partial(setattr, self, "is_requested", True))
+
+    def _wake_neighbour(self, machine, seconds):
+        if machine.name in self._neighbours:
+            return
+        if not machine.free:
+            self._stop_by_node(machine.processes[0], "was evicted")
+        self._neighbours.add(machine.name)
+        self.after(seconds, partial(self._neighbours.discard, machine.name))
+
+    def _partition(self, machine, seconds):
+        self.split({machine.name, self.chance.choice(self.machines).name})
+        self.after(seconds, partial(self.split, ()))
+
+    # The client, the nodes and the keepers.
+
+    def _has_request(self):
+        return self.is_requested and self.now >= self._used_until + THINK_SECONDS
+
+    def _keep(self, machine):
+        if machine.side:
+            self._split_at = self.now
+        if machine.has_agent:
+            self._agent_seen_at[machine.name] = self.now
+        for process in machine.processes:
+            if self.now >= self._agent_seen_at[machine.name] + SURVIVAL_SECONDS:
+                process.ends_at = self.now
+            if not machine.has_agent or process.is_withdrawn or self.now < process.ready_at:
+                continue
+            if self._has_request():
+                self._used_until = self.now + USE_SECONDS
+            if self.is_on_demand and self.now >= max(self._used_until, process.ready_at) + IDLE_SECONDS:
+                self._stop_by_node(process, "was stopped without a request")
+        super()._keep(machine)
+
+    def _stop_by_node(self, process, why):
+        if process in self.serving():
+            self._stops[process.instance] = why
+            process.is_withdrawn, process.ends_at = True, self.now + self._drain_seconds
+
+    def _new_process(self, machine, node):
+        process, witness = super()._new_process(machine, node), self._witnesses[machine.supervision]
+        lacks_gpu_memory = node.has_gpu and process.labels[DIGEST].startswith("cpu")
+        if self._doomed_loads or lacks_gpu_memory or process.ready_at == math.inf:
+            self._doomed_loads = max(0, self._doomed_loads - 1)
+            process.ready_at, process.ends_at = math.inf, self.now + self.chance.choice((0.1, 1, 4))
+        else:
+            process.ends_at = process.ready_at + self._crashes_after.get(node.name, math.inf)
+        if node.free == 1:
+            self._neighbours.discard(node.name)
+        self._check_writers(witness)
+        if machine.supervision.role.revision.is_trial and witness.has_failed_on_gpu and not node.has_gpu:
+            self._violate("an update that fails on a GPU falls back to a CPU")
+        return process
+
+    def _candidates(self, machine, start):
+        return sorted(super()._candidates(machine, start), key=lambda node: node.name in self._neighbours)
+
+    # The supervisor's loop.
+
+    def _service(self, digest):
+        idle_seconds = IDLE_SECONDS if self.is_on_demand else 0
+        return dataclasses.replace(super()._service(digest), stop_first=self.stop_first, idle_seconds=idle_seconds)
+
+    def _view(self, machine):
+        view, witness = super()._view(machine), self._witnesses[machine.supervision]
+        witness.instances.update(each.instance for each in view.workers)
+        is_held = self.is_on_demand and self._has_request()
+        return view._replace(
+            supervisors=[each._replace(labels={**each.labels, VERSION: __version__}) for each in view.supervisors],
+            is_awaited=is_held,
+            is_used=is_held or (self.is_on_demand and self.now < self._used_until),
+            stops=self._stops,
+            old_claims=self._old_claims(machine, view, witness) if self.stop_first else (),
+        )
+
+    def _old_claims(self, machine, view, witness):
+        """Does what `OldClaims` does, around the real `MachineWatch`."""
+        in_reach = [each for each in view.workers if view.isolated_on in (None, each.node)]
+        listed = {WorkerClaim(each.instance, each.node, each.node) for each in in_reach}
+        witness.claims |= {
+            WorkerClaim(each.instance, each.node, each.node) for each in view.workers if each.state != "suspect"
+        } | listed
+        witness.watches = {
+            claim: witness.watches.get(claim) or MachineWatch(self.now) for claim in sorted(witness.claims - listed)
+        }
+        for claim, watch in witness.watches.items():
+            node, rumour = self._by_name[claim.node], machine.knows.get(claim.node)
+            if rumour and rumour.state(self.now) != "dead" and view.isolated_on in (None, node.name):
+                watch.saw_agent(self.now)
+            elif watch.begin_dial(self.now):
+                watch.dialled(self.now, is_up=node.has_power and node.side == machine.side)
+            has_ended = self._reaches(machine, node) and all(each.instance != claim.claim_id for each in node.processes)
+            if has_ended or not watch.may_still_run(SURVIVAL_SECONDS, self.now):
+                witness.claims.remove(claim)
+        return sorted(witness.claims - listed)
+
+    def _is_awake(self, machine, view):
+        seen = machine.sleep[1]
+        return super()._is_awake(machine, view) or (view.is_used, view.is_awaited) != (seen.is_used, seen.is_awaited)
+
+    def _free(self, machine, search):
+        free = super()._free(machine, search)
+        names = {name: name for name in free.names if machine.knows[name].free > (name in self._neighbours)}
+        usable = [self._by_name[name] for name in self._usable(machine, search)]
+        if search.is_for_move or not usable:
+            return FreeNodes(names, "no node")
+        return free._replace(
+            names=names,
+            clearable=() if names else free.clearable,
+            speed=GPU_SPEED if any(node.has_gpu for node in usable) else CPU_SPEED,
+            neighbours=dict.fromkeys(self._neighbours, frozenset(["neighbour"])),
+            cpu_only=[name for name in names if not self._by_name[name].has_gpu],
+        )
+
+    def _result(self, machine, node, process):
+        if process.is_withdrawn:
+            return StartFailure("its job was cancelled", is_refusal=True)
+        witness = self._witnesses[machine.supervision]
+        is_prompt = self.now <= process.ends_at + 1 < process.ready_at
+        witness.has_failed_on_gpu |= witness.replaces_gpu_worker and node.has_gpu and is_prompt
+        neighbours = frozenset(["neighbour"] if node.name in self._neighbours else [])
+        return StartFailure(f"exit code 1 on {node.name}", node_id=node.name, neighbours=neighbours)
+
+    # The promises.
+
+    def _violate(self, text):
+        self.violations.append(text)
+        self.log.append(f"{self.now:7.2f} VIOLATION {text}")
+
+    def _check_writers(self, witness):
+        """Call it before a launch. A supervisor cannot await a worker that it has never seen."""
+        writers = [
+            each for machine in self.machines for each in machine.processes if each.instance in witness.instances
+        ]
+        was_split = self.now < self._split_at + SURVIVAL_SECONDS + NEWS
+        if self.stop_first and not was_split and len(writers) >= self.count:
+            self._violate("a writer too many")
+
+    def _obey(self, machine, orders):
+        super()._obey(machine, orders)
+        revision = machine.supervision.role.revision
+        for event in (each for each in orders if isinstance(each, SupervisorEvent)):
+            if event.text.startswith("rolling update"):
+                old = [each for each in self._view(machine).workers if each.labels[DIGEST] != revision.digest]
+                on_gpu = any(each.state == "ready" and ON_CPU not in each.labels for each in old)
+                self._witnesses[machine.supervision].replaces_gpu_worker |= on_gpu
+            is_praised = event.text.endswith("is done") or isinstance(event, RevisionProven)
+            if is_praised and (revision.is_trial or revision.digest.startswith("broken")):
+                self._violate("a failed update is called done")
+
+    def what_is_amiss(self):
+        """Returns why the service is not yet as it should be without faults; "" if it is."""
+        roles = [each.supervision.role for each in self.machines if each.supervision]
+        if any(role.revision.is_trial for role in roles if role.is_first):
+            return "a trial goes on"
+        digest = next((role.revision.digest for role in roles if role.is_first), "")
+        if digest.startswith("cpu"):  # accepted because it replaced no worker on a GPU; too few CPUs may be free for it
+            return "" if self.serving() or self.count > 1 else "no worker serves"
+        if len(self.serving()) != self.count:
+            return f"{len(self.serving())} of {self.count} workers serve"
+        if (
+            self.on_cpu()
+            and not self.stop_first
+            and any(each.free and not each.is_broken for each in self.gpu_machines)
+        ):
+            return "a worker is on a CPU beside a free GPU"
+        return ""
