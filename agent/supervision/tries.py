@@ -79,7 +79,7 @@ class Tries:
             yield Try(only=self._loaded_on, alone=alone)
         if blamed := frozenset(self._failures.blamed_nodes()):  # their crashes may have been mere cancels
             yield from (Try(blamed | others, alone=alone, needs_free_node=True) for others in (failed, self._tried))
-        if failed != self._tried:
+        if failed - self._tried:
             yield Try(failed, alone=alone)
         yield Try(frozenset(self._tried), alone=alone, is_patient=not self._tried)
         if not self._has_tried_alone:
