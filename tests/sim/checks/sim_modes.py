@@ -200,9 +200,7 @@ class ModesWorld(World):
         """Does what `OldClaims` does, around the real `MachineWatch`."""
         in_reach = [each for each in view.workers if view.isolated_on in (None, each.node)]
         listed = {WorkerClaim(each.instance, each.node, each.node) for each in in_reach}
-        witness.claims |= {
-            WorkerClaim(each.instance, each.node, each.node) for each in view.workers if each.state != "suspect"
-        } | listed
+        witness.claims |= listed
         witness.watches = {
             claim: witness.watches.get(claim) or MachineWatch(self.now) for claim in sorted(witness.claims - listed)
         }
