@@ -55,4 +55,10 @@ def _united(choices: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         united = {"type": kinds.pop()}
     else:
         return {"x-shoal-any-of": list(choices)}
-    return {"anyOf": [_NULL, for_generators(united)]} if _NULL in choices else for_generators(united)
+    schema = for_generators(united)
+    if _NULL not in choices:
+        return schema
+    if "type" not in schema or "enum" in schema:
+        return {"anyOf": [_NULL, schema]}
+    # With `anyOf` here, OpenAPI Generator would also make other fields of this type nullable.
+    return schema | {"type": [schema["type"], "null"]}

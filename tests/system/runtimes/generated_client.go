@@ -26,7 +26,7 @@ func main() {
 	api, ctx := shoal.NewAPIClient(config).DefaultAPI, context.Background()
 
 	node := must(api.Find(ctx).FindRequest(shoal.FindRequest{Gpus: 1}).Execute()).Nodes[0]
-	fmt.Println(node.Name, node.GetGeneration(), node.Labels["gpu_nvidia"])
+	fmt.Println(node.Name, node.Generation, *node.Labels["gpu_nvidia"])
 	fmt.Println(len(must(api.FindByQuery(ctx).Gpus(1).GpuMemory("8GiB").Execute()).Nodes))
 	for _, id := range []string{"go", "refused"} {
 		reserved := must(api.Reserve(ctx).ReserveRequest(shoal.ReserveRequest{ClaimId: id, Gpus: 1}).Execute())

@@ -17,6 +17,7 @@ CRATES = pages.TREE / ".venv/heavy/crates"
 # Only the models are built, because Debian has an older reqwest than the generated calls ask for.
 MANIFEST = """
 package = { name = "models", version = "0.0.0", edition = "2021" }
+profile.dev = { debug = false, incremental = false }
 [dependencies]
 serde = { version = "1", features = ["derive"] }
 serde_json = "1"

@@ -77,8 +77,9 @@ def maps_in(value):
 
 def test_numbers_have_a_width_and_the_only_unions_are_with_null():
     for schema in maps_in(document(ROUTES)):
-        assert not isinstance(schema.get("type"), list), schema
-        if schema.get("type") in ("integer", "number"):
+        kind, *others = schema["type"] if isinstance(schema.get("type"), list) else [schema.get("type")]
+        assert others in ([], ["null"])
+        if kind in ("integer", "number"):
             assert schema["format"] in ("int64", "double")
         if "anyOf" in schema:
             assert [choice == {"type": "null"} for choice in schema["anyOf"]] == [True, False]
@@ -90,7 +91,7 @@ def test_a_union_of_objects_requires_only_their_common_fields():
     refused = {"type": "object", "properties": {"why": text}, "required": ["why"]}
     assert for_generators({"anyOf": [granted, refused]}) == {
         "type": "object",
-        "properties": {"id": text, "why": {"anyOf": [null, text]}},
+        "properties": {"id": text, "why": {"type": ["string", "null"]}},
         "required": ["why"],
         "additionalProperties": True,
     }
