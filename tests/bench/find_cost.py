@@ -4,7 +4,7 @@
 
 The other members are those of `intake.py`. All of them match, and two change before each call. The floor is the time
 that msgpack needs to unpack the same response as plain maps. A replica's figure leaves out the thread that updates it.
-To measure another release, run the script with that release's interpreter.
+To measure another release, put its installed package on PYTHONPATH.
 """
 
 import argparse
