@@ -99,6 +99,7 @@ def family_of(claim_id: str, earlier: Mapping[int, ProcessEntry]) -> dict[int, P
     if sys.platform == "linux":
         return descendants()
     known, everyone = set(under_claim(claim_id)), all_processes()
+    everyone.pop(os.getpid(), None)  # so the command does not count as a descendant of the keeper's own queue
     known |= {pid for pid, entry in everyone.items() if entry.parent == os.getpid()}
     known |= {pid for pid, entry in everyone.items() if pid in earlier and earlier[pid].born == entry.born}
     found = _trees([pid for pid in everyone if pid in known and everyone[pid].parent not in known], everyone)

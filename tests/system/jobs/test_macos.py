@@ -1,12 +1,14 @@
-"""The demo and jobs under the imitation of macOS in `tests/system/darwin`. The node `home` is the Mac."""
+"""The demo and jobs under the imitation of macOS in `imitated_macos.py`. The node `home` is the Mac."""
 
 import json
-import os
+import shutil
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
+import venv
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,6 @@ from shoal.agent.net.interfaces import local_addresses
 from tests.deadlines import PATIENCE
 
 pytestmark = [pytest.mark.big, pytest.mark.skipif(sys.platform != "linux", reason="the imitation runs on Linux")]
-AS_MAC = {"PYTHONPATH": str(Path(__file__).parents[1] / "darwin")}
 ECHO = """
 import socketserver, sys
 class Echo(socketserver.StreamRequestHandler):
@@ -28,19 +29,32 @@ socketserver.ThreadingTCPServer(("127.0.0.1", int(sys.argv[1])), Echo).serve_for
 TRAINER = "trap 'sleep 2; touch saved; exit' TERM; touch training; for _ in $(seq 300); do sleep 1; done"
 
 
+@pytest.fixture(scope="module")
+def mac_python(tmp_path_factory):
+    """Returns an interpreter with the imitation. PYTHONPATH would not reach the job queue and its keepers."""
+    venv.create(folder := tmp_path_factory.mktemp("mac"), symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    shutil.copy(Path(__file__).parents[1] / "imitated_macos.py", packages)
+    (packages / "mac.pth").write_text(
+        f"import imitated_macos, site; site.addsitedir({sysconfig.get_path('purelib')!r})"
+    )
+    return str(folder / "bin/python")
+
+
 @pytest.fixture
-def mac(make_lab):
+def mac(make_lab, mac_python, monkeypatch):
     with make_lab() as lab:
         lab.home.kill()
-        lab.home.start(**AS_MAC).ready()
-        lab.variables |= AS_MAC
+        lab.home.command = mac_python, *lab.home.command[1:]
+        lab.home.start().ready()
+        monkeypatch.setattr(sys, "executable", mac_python)
         yield lab
 
 
-def test_the_demo_runs_with_a_long_host_name_and_the_usual_tmpdir(clean_environment):
+def test_the_demo_runs_with_a_long_host_name_and_the_usual_tmpdir(clean_environment, mac_python):
     with tempfile.TemporaryDirectory(dir="/tmp", prefix="t" * 35) as folder:
-        variables = clean_environment(TMPDIR=f"{folder}/", **AS_MAC)
-        demo = [sys.executable, "-m", "shoal.agent.cli", "demo"]
+        variables = clean_environment(TMPDIR=f"{folder}/")
+        demo = [mac_python, "-m", "shoal.agent.cli", "demo"]
         done = subprocess.run(demo, env=variables, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert "Laboratory-MacBook-Pro" in done.stdout
@@ -54,6 +68,7 @@ def test_the_demo_runs_with_a_long_host_name_and_the_usual_tmpdir(clean_environm
     ],
 )
 def test_a_cancel_frees_the_gpu_when_a_trainer_in_another_session_has_saved(mac, eventually, launcher):
+    launcher = f"grep -q psutil /proc/$PPID/maps || exit; {launcher}"  # the keeper must see a Mac too
     mac.run("--on", "home", "--gpus", "1", "--grace", "1h", "--", "sh", "-c", launcher, TRAINER, command="submit")
     eventually((mac.directory / "training").exists, "the trainer")
     assert mac.run("1", command="cancel")[0] == 0
@@ -89,10 +104,10 @@ def test_a_drain_lasts_while_a_connection_is_open(mac, eventually):
     eventually(lambda: mac.claims() == [], "the stop")
 
 
-def test_psutil_finds_the_addresses_that_netlink_finds():
+def test_psutil_finds_the_addresses_that_netlink_finds(mac_python):
     code = (
         "import json; from shoal.agent.net.interfaces import local_addresses;"
         " print(json.dumps([f'{each.host} {each.network}' for each in local_addresses()]))"
     )
-    found = json.loads(subprocess.check_output([sys.executable, "-c", code], env=os.environ | AS_MAC))
+    found = json.loads(subprocess.check_output([mac_python, "-c", code]))
     assert set(found) >= {"127.0.0.1 127.0.0.0/8", *(f"{each.host} {each.network}" for each in local_addresses())}

@@ -1,4 +1,4 @@
-"""Imitates macOS for each Python process that has this folder on its PYTHONPATH. It needs no root, and is no Mac.
+"""Imitates macOS in the Python process that imports this module at its start. It needs no root, and is no Mac.
 
 Only shoal's own code sees another platform, and misses /proc and the calls of Linux. trio and psutil go on using them.
 """
