@@ -68,7 +68,7 @@ class Eligible:
     """The way in which the node would run the task's model; None without a model."""
     is_overloaded: bool = False
     """True if the node's load leaves too few CPUs idle for the task."""
-    is_last_resort: bool = attrs.field(default=False, repr=False)
+    is_last_resort: bool = attrs.field(default=False, eq=False, repr=False)
     """True if the task would get integrated graphics here, and prefers the cluster's real GPUs."""
 
 
