@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 import attrs
 
-from ...values.devices import DISPLAY_ONLY, DeviceGroup, minor_cards
+from ...values.devices import DeviceGroup, minor_cards
 from ...values.phrases import short_amount
 from ...values.values import STR_BYTES
 from ..access.findings import DetectedGpu, Findings
@@ -38,7 +38,7 @@ def summarise(findings: Findings, gpus: Sequence[DetectedGpu], *, hidden: bool =
         _models(findings, groups, source)
         findings.label("gpu_compute_capability", min(_known(gpu.compute for gpu in main), default=None), source)
         findings.label("gpu_cards", _unequal_cards(counted), source)
-        findings.label(DISPLAY_ONLY, all(gpu.is_display_only for gpu in counted) or None, source)
+        findings.label("gpu_display_only", all(gpu.is_display_only for gpu in counted) or None, source)
         _memory(findings, counted, main, source)
 
 
