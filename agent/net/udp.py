@@ -32,8 +32,9 @@ RECEIVE_BUFFER = 1 << 20
 SEND_BUFFER = 1 << 20
 # Limit of datagrams to discard at once, more than the buffer can hold. Without it, a flood would block the loop.
 MAX_DISCARDED = 1 << 14
-# Connections that can wait to be accepted. It must be enough when many nodes join at once.
-BACKLOG = 128
+# Connections that can wait to be accepted. It must be enough when many nodes join at once. While the agent hangs,
+# it must also hold 90 dials of each `stop_first` supervisor, which takes a full backlog for a machine that is down.
+BACKLOG = 1024
 # Number of attempts to find a port that is free for both UDP and TCP, if port 0 is requested.
 PAIR_TRIES = 16
 # Limit in bytes of a TCP segment's data, so that no packet is larger than the largest datagram: the header of TCP has
