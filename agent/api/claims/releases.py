@@ -3,7 +3,8 @@
 A node takes a request with a known id for a repetition, and answers with the same claim and the same fence. So a fence
 does not protect a restarted actor from its predecessor's release. Three rules do:
 
-1. A claim is released only when no stream holds it any more.
+1. A claim is released only when its last holder ends. Each stream that requests the claim is a new holder. A `keep`
+   joins the latest holder, because programs end a `reserve` block to stop the actor that keeps its claim.
 2. A request first completes the releases of its id that are under way. Abandoning them would not do, because a try
    that has timed out can still arrive.
 3. A request is repeated if its answer has a claim whose release has begun meanwhile (see `Owners.ask_until_safe`).
@@ -11,7 +12,7 @@ does not protect a restarted actor from its predecessor's release. Three rules d
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
@@ -46,26 +47,32 @@ class Releases:
     def __init__(self, agent: AgentHandle, ask: _Ask) -> None:
         self._agent = agent
         self._ask = ask
-        self._streams: Counter[Grant] = Counter()
+        self._streams: dict[Grant, list[object]] = {}
+        """The holder of each open stream, oldest first."""
         self._owed: dict[Grant, Caller] = {}
         self._recent: deque[Grant] = deque(maxlen=_RECENT)
         self.begun: int = 0
 
-    def add_stream(self, grants: Iterable[Grant]) -> None:
-        self._streams.update(grants)
+    def latest_holder(self, grant: Grant) -> object | None:
+        return self._streams.get(grant, [None])[-1]
 
-    def remove_stream(self, grants: Iterable[Grant]) -> None:
-        for grant in grants:
-            self._streams[grant] -= 1
+    def add_stream(self, holders: Mapping[Grant, object]) -> None:
+        for grant, holder in holders.items():
+            self._streams.setdefault(grant, []).append(holder)
+
+    def remove_stream(self, holders: Mapping[Grant, object]) -> None:
+        for grant, holder in holders.items():
+            self._streams[grant].remove(holder)
             if not self._streams[grant]:
                 del self._streams[grant]
 
-    def begin(self, grants: Iterable[Grant], caller: Caller) -> list[Grant]:
+    def begin(self, grants: Iterable[Grant], caller: Caller, ending: Iterable[object] = ()) -> list[Grant]:
         """Returns the grants to release, which are owed until `send` succeeds or `give_up` is called.
 
-        An adopted claim ends with any of its adopter's streams.
+        The streams of the `ending` holders do not keep a claim.
         """
-        unheld = [grant for grant in grants if grant.is_adopted or grant not in self._streams]
+        ended = set(ending)
+        unheld = [grant for grant in grants if ended.issuperset(self._streams.get(grant, ()))]
         self._owed |= dict.fromkeys(unheld, caller)
         self._recent += unheld
         self.begun += len(unheld)

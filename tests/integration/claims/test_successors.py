@@ -50,12 +50,31 @@ async def test_a_claim_ends_with_the_last_of_its_streams(open_lab):
     async with open_lab(desk=0, box=1) as lab:
         fence, first = await ask(lab, "reserve_held")
         _, second = await ask(lab, "claim_held")
-        third = keep(lab, fence)
-        await third.receive(None)
+        _, third = await ask(lab, "reserve_held")
         for stream in (second, first, third):
             assert fences(lab) == [fence]
             await stream.close()
         await lab.until_empty()
+
+
+@pytest.mark.parametrize("ending", ["owner", "actor"])
+async def test_a_claim_that_is_kept_without_a_handover_ends_with_either_stream(open_lab, ending):
+    async with open_lab(desk=0, box=1) as lab:
+        fence, owner = await ask(lab, "reserve_held")
+        streams = {"owner": owner, "actor": keep(lab, fence)}
+        await streams["actor"].receive(None)
+        await streams[ending].close()
+        await lab.until_empty()
+
+
+async def test_the_end_of_an_earlier_keep_spares_the_successor(open_lab):
+    async with open_lab(desk=0, box=1) as lab:
+        fence, _ = await ask(lab, "claim")
+        earlier = keep(lab, fence)
+        await earlier.receive(None)
+        await ask(lab, "claim_held")
+        await earlier.close()
+        assert fences(lab) == [fence]
 
 
 @pytest.mark.parametrize("call", ["claim", "claim_held", "reserve", "reserve_held"])
