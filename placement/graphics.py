@@ -24,9 +24,8 @@ from .rules.select import Decision
 
 
 def may_get_graphics(view: View, task: Task) -> bool:
-    """Returns True if the task takes any GPU, and a node has only graphics. `rules/real_gpus` judges a sized model."""
-    model = task.as_read().model
-    if not (task.demand and task.demand.gpu_count) or (model is not None and model.has_size):
+    """Returns True if the task takes any GPU, and a node has only graphics."""
+    if not (task.demand and task.demand.gpu_count):
         return False
     if task.requirement is not None and has_gpu_requirement(task.requirement):
         return False

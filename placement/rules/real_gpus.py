@@ -1,8 +1,8 @@
 """Keeps GPU work on real GPUs, and off integrated graphics (see `GpuClass`).
 
-Work that claims a GPU takes graphics last. A model of known size has the CPU to fall back on, so it uses graphics only
-if no real GPU could ever run it. Used by `select`, `placing`, `claiming` and explanations; `graphics` has the rule for
-requests that wait.
+Work that asks for a GPU takes graphics last. A model that asks for none has the CPU to fall back on, so it uses
+graphics only if no real GPU could ever run it. Used by `select`, `placing`, `claiming` and explanations; `graphics` has
+the rule for requests that wait.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def is_display_only(node: NodeRecord | NodeFacts) -> bool:
 def sparing_graphics(situation: Situation, nodes: Iterable[NodeFacts]) -> Situation:
     """Returns the situation with `Task.avoids_graphics` decided, by those of the nodes that take work now."""
     task, load = situation.task, situation.sized_load
-    if load is None or task.avoids_graphics is not None or not is_plain(task):
+    if load is None or load.own.gpu_count or task.avoids_graphics is not None or not is_plain(task):
         return situation
     on_gpus = attrs.evolve(situation, task=attrs.evolve(task, least_speed=Speed.OFFLOAD, waking=None))
     load = attrs.evolve(load, least_speed=Speed.OFFLOAD)

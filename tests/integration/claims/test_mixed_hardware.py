@@ -236,10 +236,21 @@ async def test_a_ryzen_runs_a_model_only_if_it_is_chosen_or_no_real_gpu_ever_cou
     async with open_cluster("rtx3060", "raphael", "desk") as cluster:
         await cluster.reserve({"gpus": 1})
         assert await cluster.tried(SMALL) == ["cpu"]
-        assert await cluster.tried(SMALL, gpus=1) == await cluster.tried(SMALL, gpus=1, node="desk") == []
+        assert await cluster.tried(SMALL, gpus=1, node="desk") == []
         for choice in ({"node": "raphael"}, {"requirement": "gpu_count>=1"}, {"options": {"avoid": ["rtx3060"]}}):
             assert await cluster.tried(SMALL, **choice) == ["raphael"], choice
         assert await cluster.tried(LARGE) == await cluster.tried(LARGE, wait_s=True) == ["raphael"]
+
+
+async def test_a_model_that_asks_for_a_gpu_takes_a_ryzen_last(open_cluster):
+    request = {**SMALL, "gpus": 1}
+    async with open_cluster("rtx3060", "raphael", "desk") as cluster:
+        assert cluster.placed(request | {"options": {"count": 2}}) == ["rtx3060", "raphael"]
+        for wait_s in (0, True):
+            assert await cluster.tried(request, copies=2, wait_s=wait_s) == ["raphael", "rtx3060"]
+        assert [claim["name"] for claim in await cluster.reserve(request)] == ["rtx3060"]
+        assert await cluster.tried(request) == cluster.supervised(request) == ["raphael"]
+        assert await cluster.tried(request, wait_s=0.1) == []
 
 
 async def test_a_waiting_model_follows_the_cordon_of_the_last_real_gpu(open_cluster):
