@@ -204,8 +204,9 @@ class DemoCluster:
         return tuple(process.pid for process in self._processes.values())
 
     def socket(self, name: str) -> str:
-        short = name.encode()[:_SOCKET_NAME_BYTES].decode(errors="ignore")
-        return str(self.directory / f"{short}.sock")
+        if sys.platform == "darwin":
+            name = name.encode()[:_SOCKET_NAME_BYTES].decode(errors="ignore")
+        return str(self.directory / f"{name}.sock")
 
     def client(self, name: str) -> Client:
         """Returns a client of one agent, which is kept for further calls."""
