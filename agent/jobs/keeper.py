@@ -209,7 +209,9 @@ class _CommandKeeper:
         with self._unless_files_hang():
             self._warning = surroundings.enter(self._launch, self._terms)
             self._foreign = programs.why_foreign(self._launch, self._inherited)
-            if self._foreign and self._terms.skips_foreign:
+            may_skip = self._foreign and self._terms.skips_foreign
+            # The node's own Python cannot stand in for that of a virtual environment.
+            if may_skip and (self._terms.needs_venv or not programs.has_other_on_path(self._launch, self._inherited)):
                 events.send(self._reports, failed(Refused(self._foreign)).but(is_foreign=True))
                 return
             self._terminal = self._site.arrange()

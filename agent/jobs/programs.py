@@ -37,6 +37,13 @@ def why_foreign(launch: Launch, variables: Variables) -> str:
     return ""
 
 
+def has_other_on_path(launch: Launch, variables: Variables) -> bool:
+    """Returns True if PATH has a program of the same name that is not foreign. The start goes on to that one."""
+    name, *rest = launch.arguments
+    paths = {path_of(name, launch.directory, {b"PATH": place}) for place in variables.get(b"PATH", b"").split(b":")}
+    return any(not why_foreign(launch.but(arguments=[path, *rest]), variables) for path in paths if path)
+
+
 def _binary(launch: Launch, variables: Variables) -> bytes:
     """Follows a `#!` line, and then `env PROGRAM`. With other arguments, env might search another PATH."""
     words = launch.arguments

@@ -39,8 +39,15 @@ def test_a_program_or_its_interpreter_is_foreign(spec, grant, tmp_path, command,
         (tmp_path / name).write_bytes(content)
         (tmp_path / name).chmod(0o755)
     job = spec.but(arguments=command.encode().split(), directory=bytes(tmp_path))
-    why = programs.why_foreign(job.launch(grant("a")["claims"], 0, ""), {b"PATH": bytes(tmp_path)})
+    launch = job.launch(grant("a")["claims"], 0, "")
+    why = programs.why_foreign(launch, {b"PATH": bytes(tmp_path)})
     assert why.partition(" (")[0] == (f"{tmp_path}/vax is not built for a" if is_foreign else "")
+    if is_foreign:
+        variables = {b"PATH": bytes(tmp_path) + b":later"}
+        assert not programs.has_other_on_path(launch, variables)
+        (tmp_path / "later").mkdir()
+        (tmp_path / "later/vax").symlink_to("/bin/sh")
+        assert programs.has_other_on_path(launch, variables) == (command == "vax")
 
 
 @on_linux
