@@ -69,10 +69,12 @@ class KeyHolders:
         for node_id, died_at in deaths.items():
             if (holder := self._members.pop(node_id, self._before.get(node_id))) and holder.gone_at != died_at:
                 self._before[node_id] = attrs.evolve(holder, gone_at=died_at)
+        # A reinstalled machine has its name with a new id, and its old id does not return.
+        names = {record.name for record in view.records if record.node_id not in deaths} if deaths else ()
         self._before = {
             node_id: holder
             for node_id, holder in self._before.items()
-            if (node_id in deaths or node_id not in view)
+            if (holder.name not in names if node_id in deaths else node_id not in view)
             and node_id not in forgotten
             and now - holder.gone_at < ABSENT_SECONDS
         }

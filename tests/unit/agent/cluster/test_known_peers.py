@@ -305,7 +305,7 @@ def test_a_dead_node_counts_no_more(memory, gossip, view, end):
 @pytest.mark.parametrize(("name", "missed"), [("n3", ()), ("other", (DEAD,))])
 def test_a_dead_node_is_replaced_by_a_node_with_its_name_but_not_with_its_address(memory, view, name, missed):
     view[0] = View.of([attrs.evolve(N3, node_id="5" * 32, name=name)])
-    assert memory.missed() == missed
+    assert counted(memory) == ([peer.node_id for peer in missed], missed)
 
 
 @pytest.mark.parametrize("junk", [7, {"3": ["", "n3", 1 << 40]}, {"3" * 32: ["", "n3", None]}, {"3" * 32: "abc"}])
