@@ -201,7 +201,7 @@ _ANSWERS: dict[str, Check] = {
             "disk_free_mb": by_name(nullable(INT)),
             "job_ports": many(INT),
             "program_pid": nullable(INT),
-            "missed": many(PEER),
+            **dict.fromkeys(("missed", "long_dead"), many(PEER)),
             "uptime_s": NUMBER,
         },
     ),

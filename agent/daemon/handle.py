@@ -171,6 +171,7 @@ class RunningAgent:
 
     def status(self) -> dict[str, Any]:
         parts, gossip = self._parts, self.config.gossip
+        missed = () if parts.peers is None else parts.peers.missed()
         return {
             "name": parts.name,
             "addr": parts.addr,
@@ -181,7 +182,9 @@ class RunningAgent:
             "address_why": parts.addresses.why or None,
             "seeds": [seed_text(seed) for seed in gossip.seeds],
             "unreachable": parts.unreachable or None,
-            "missed": [] if parts.peers is None else [peer.to_map() for peer in parts.peers.missed()],
+            "missed": [peer.to_map() for peer in missed if peer.died_at is None],
+            # A list of its own, because clients before 0.10 wait for the nodes in `missed`, and refuse a takeover.
+            "long_dead": [peer.to_map() for peer in missed if peer.died_at is not None],
             "forgotten": sorted(node_id.hex() for node_id in parts.node.forgotten()),
             "schedulable": parts.schedule.current.schedulable.value,
             "weight": parts.schedule.current.weight,

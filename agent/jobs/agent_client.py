@@ -63,6 +63,10 @@ def not_avoiding(request: Mapping[str, Any], nodes: Container[str]) -> dict[str,
     return {**request, "options": {**request["options"], "avoid": rest}} if avoided(request) else {**request}
 
 
+def missed_peers(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return [*status.get("missed", ()), *status.get("long_dead", ())]
+
+
 def missed_text(names: Sequence[str]) -> str:
     listed = ", ".join(names[:_NAMED]) + ", ..." * (len(names) > _NAMED)
     return (
@@ -175,7 +179,7 @@ class JobClient(CheckedClient):
 
     def missed_nodes(self, *, long_dead: bool = True) -> list[str]:
         """Returns the names of the absent nodes whose hardware is unknown. `long_dead`: also those dead for a day."""
-        peers = self.call("status").get("missed", ())
+        peers = missed_peers(self.call("status"))
         return [peer.get("name") or peer["address"] for peer in peers if long_dead or "died_at" not in peer]
 
     def maintain(self, holding: Holding) -> None:

@@ -15,7 +15,7 @@ from ..client.claim_terms import known_to
 from ..client.on_demand import ALONE, CLOSES_QUIET_STREAMS
 from ..client.worker_labels import IDLE
 from ..errors import BadArgument, Refused, UnknownNode
-from ..jobs.agent_client import JobClient, avoided
+from ..jobs.agent_client import JobClient, avoided, missed_peers
 from ..jobs.compose import compose
 from ..jobs.job import SUPERVISED_TTL_SECONDS
 from ..jobs.options import JobOptions
@@ -147,7 +147,7 @@ def _terms(shoal: AnyClient, typed: str, *, was_checked: bool) -> dict[str, str]
     try:
         node = shoal.show(typed)
     except UnknownNode:
-        if any(peer.get("name") == typed for peer in shoal.call("status").get("missed", ())):
+        if any(peer.get("name") == typed for peer in missed_peers(shoal.call("status"))):
             return by_name
         if not was_checked:
             raise

@@ -106,8 +106,8 @@ async def leave(request: Request) -> Answer:
 async def forget(request: Request) -> Answer:
     """Removes a dead or left node that will not return from the member lists of all nodes.
 
-    A name means all such nodes that have it. `node` can also be a node that `status` lists as missed. All agents
-    then stop missing that node.
+    A name means all such nodes that have it. `node` can also be a node that `status` lists in `missed` or
+    `long_dead`. All agents then stop missing that node.
     """
     agent, wanted = request.agent, request.arguments["node"]
     gone = [record for record in agent.view.records if record.name == wanted and record.state.is_gone]

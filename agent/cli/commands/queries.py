@@ -71,10 +71,14 @@ def members(options: argparse.Namespace) -> int:
         if not listing.quiet:
             output.warn_of(answer, isolated=answer["isolated"])
         if listing.form in ("table", "wide") and not (options.no_headers or options.state or names or requirement):
-            _warn_of_missed(shoal.status().get("missed", []))
+            _warn_of_missed(_missed(shoal.status()))
         return 0
 
     return repeat(options, once)
+
+
+def _missed(status: Answer) -> list[Answer]:
+    return [*status.get("missed", ()), *status.get("long_dead", ())]
 
 
 def _warn_of_missed(missed: list[Answer]) -> None:
@@ -217,10 +221,10 @@ def _facts(answer: Answer, *, wide: bool) -> Iterator[tuple[str, object]]:
     if answer.get("isolated"):
         yield "isolated", "yes: this node hears no other node; its data about other nodes may be out of date"
     yield "unreachable", answer.get("unreachable")
-    if answer.get("missed"):
-        yield "missed", f"{_peers(answer['missed'])}: {_MISSED}"
+    if missed := _missed(answer):
+        yield "missed", f"{_peers(missed)}: {_MISSED}"
     shown = (*_FIRST_FACTS, "members", "joined", "seeds", "isolated", "unreachable", "missed", "warnings")
-    rest = {key: value for key, value in answer.items() if key not in (*shown, "forgotten")}
+    rest = {key: value for key, value in answer.items() if key not in (*shown, "long_dead", "forgotten")}
     for key, value in rest.items():
         if hasattr(value, "items"):
             yield from ((f"{key}.{inner}", number) for inner, number in sorted(value.items()) if wide)

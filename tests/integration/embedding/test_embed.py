@@ -10,7 +10,7 @@ import attrs
 import pytest
 import trio
 from shoal.agent.client.client import Client
-from shoal.agent.cluster.known_peers import remembered
+from shoal.agent.cluster.known_peers import KnownPeer, remembered
 from shoal.agent.config.config import Config, doubts
 from shoal.agent.daemon import agent as daemon
 from shoal.agent.daemon import handle as backend
@@ -626,3 +626,11 @@ async def test_writes_of_the_host_program_are_audited(config, monkeypatch):
         with agent.published("ray", "main", "here"), pytest.raises(Refused):
             await agent.renew("none")
     assert lines == [("cordon", "ok"), ("publish_runtime", "ok"), ("renew", "refused")]
+
+
+async def test_status_lists_a_long_dead_node_where_older_clients_do_not_wait_for_it(config, monkeypatch):
+    peers = KnownPeer("127.0.0.1:2", "2" * 32, "late"), KnownPeer("127.0.0.1:3", "3" * 32, "dead", died_at=1)
+    async with open_agent(config()) as one:
+        monkeypatch.setattr(one._agent.parts.peers, "missed", lambda: peers)
+        status = one.status()
+    assert [[peer["name"] for peer in status[field]] for field in ("missed", "long_dead")] == [["late"], ["dead"]]

@@ -10,7 +10,7 @@ import time
 import weakref
 
 from ....errors import ShoalError, UnknownNode, Unreachable
-from ...agent_client import JobClient
+from ...agent_client import JobClient, missed_peers
 from ...detached.places import KEPT_SECONDS
 from ...values import read_message
 from ..calls import FetchLog, ListJobs, QueueAnswer
@@ -170,7 +170,7 @@ def unreachable(agent: JobClient, store: HomeStore, name: str, host: Mapping[str
 def absence(agent: JobClient, store: HomeStore, name: str, host: Mapping[str, Any] | None) -> tuple[str, bool]:
     """Says what became of a store's host that is not living, and whether that allows a takeover."""
     status = agent.call("status")
-    missed = next((peer for peer in status.get("missed", ()) if peer.get("node_id") == store.host_id), None)
+    missed = next((peer for peer in missed_peers(status) if peer.get("node_id") == store.host_id), None)
     known = host or missed
     if known is not None and known.get("name"):
         name = known["name"]

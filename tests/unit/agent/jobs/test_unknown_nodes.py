@@ -24,7 +24,8 @@ class Agent:
     def call(self, name, args=None, _timeout=None):
         if name == "status":
             peer = {"address": "10.0.0.2:1", **self.death}
-            return {"missed": [peer | {"name": each, "node_id": each * 4} for each in self.missed]}
+            field = "long_dead" if self.death else "missed"
+            return {field: [peer | {"name": each, "node_id": each * 4} for each in self.missed]}
         if args["node"] not in self.known:
             raise UnknownNode(f"no node is called {args['node']!r}")
         return {}
@@ -103,3 +104,4 @@ def test_a_node_that_has_been_dead_for_a_day_delays_no_refusal_and_no_takeover(a
     agent.death = {"died_at": 1}
     assert absence(client, store, "b", None) == ("b is down", True)
     assert outcome(gpus=2).verdict == "infeasible"
+    assert client.missed_nodes() == ["b"]
