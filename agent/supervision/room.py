@@ -94,7 +94,7 @@ class RoomFinder:
         return {}
 
     def waking_speed(self, search: RoomSearch) -> int | None:
-        """Returns the value for `FreeNodes.speed`. An agent before release 0.9 does not tell it."""
+        """Returns the value for `FreeNodes.speed`. Agents tell it from release 0.10, or 0.9 if on demand."""
         if "task" not in self._request:
             return None
         asked = {name: value for name, value in self._request.items() if name != "options"}

@@ -116,7 +116,7 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None, 
         return {**answer, "verdict": Verdict.FITS.value, "reason": None, "explanation": None}
     if outcome.is_cancelled:
         return {**answer, "verdict": "cancelled", "reason": outcome.reason, "explanation": None}
-    if arguments.get("check") and asked.task.waking is not None:  # its supervisor tries the fastest nodes first
+    if arguments.get("check"):  # a supervisor must tell a GPU from a CPU
         answer["speed"] = await search.decide(lambda decision, _: int(speed_of(decision.situation)))
     snapshot = Snapshot.of(request.agent)
 
