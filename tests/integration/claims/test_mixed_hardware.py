@@ -19,7 +19,7 @@ from shoal.agent.supervision.events import OrderBook
 from shoal.agent.supervision.failures import FailureMemory
 from shoal.agent.supervision.placing import Starter
 from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import STEADY_SECONDS, RoomSearch
+from shoal.agent.supervision.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, RoomSearch
 from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.survey import PROBES, joined
@@ -302,3 +302,14 @@ async def test_hints_name_the_label_that_helps(open_cluster):
         assert "warnings" not in cluster.agent.call("place", SMALL)["need"]
         answer = await cluster.call("reserve", claim_id="c", node="arc", wait_s=True, **SMALL)
         assert job_notes(answer)[-1].endswith("set that node's label gpu_vram_mb")
+
+
+async def test_the_trial_of_a_fixed_service_learns_when_only_a_cpu_is_left(open_cluster):
+    async with open_cluster("rtx3090", "server") as cluster:
+        request = await cluster.of_command(SMALL)
+        gpu, cpu = (cluster.agent.show(kind).node_id for kind in cluster.kinds)
+        with JobClient(str(cluster.lab.folder / "rtx3090.sock"), 60) as client:
+            for avoid, speed, cpu_only in (((), GPU_SPEED, ()), ((gpu,), CPU_SPEED, (cpu,))):
+                search = RoomSearch(avoid=avoid, wants_speed=True)
+                free = await trio.to_thread.run_sync(RoomFinder(client, request).find, search)
+                assert (free.speed, free.cpu_only) == (speed, cpu_only)
