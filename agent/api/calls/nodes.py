@@ -82,8 +82,8 @@ def show(request: Request) -> Answer:
     sources = sources_map(request.agent.label_sources(record.node_id))
     warnings = list(request.agent.warnings) if row["here"] else None
     node = {**row, "label_sources": sources, "warnings": warnings, "max_time_s": record.max_time_s or None}
-    if hosted := [it.claim_id for it in (*record.runtimes, *record.starting) if it.ends_with_agent and it.claim_id]:
-        node["ends_with_agent"] = hosted
+    workers = (*record.runtimes, *record.starting)
+    node["ends_with_agent"] = [each.claim_id for each in workers if each.ends_with_agent and each.claim_id]
     return {"node": node, "view": view_map(view, now, token)}
 
 

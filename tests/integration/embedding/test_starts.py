@@ -139,7 +139,7 @@ def test_with_stop_first_a_new_supervisor_waits_for_the_last_save(shoal):
 
 def test_show_names_only_the_workers_that_end_with_their_agent(embedded, shoal):
     with shoal.hold("outside", gpus=1), shoal.published("echo", "outside", "-", claim_id="outside"):
-        assert "ends_with_agent" not in shoal.call("show")["node"]
+        assert shoal.call("show")["node"]["ends_with_agent"] == []
         with shoal.hold("inside", gpus=1), embedded.published("echo", "inside", "-", claim_id="inside"):
             until(lambda: shoal.call("show")["node"].get("ends_with_agent") == ["inside"])
 
