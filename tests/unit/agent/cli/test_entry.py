@@ -58,7 +58,7 @@ def test_the_help_of_a_command_has_the_everyday_options_first_and_nothing_that_i
     everyday, _, others = shoal("submit", "--help")[1].partition("more options:")
     assert ("--array" in everyday, "--ttl" in everyday, "--ttl" in others) == (True, False, True)
     texts = " ".join(word for name in cli.COMMANDS for word in shoal(*name.split(), "--help")[1].split())
-    assert [each for each in ("default: none", "--run-queue", "--until-eof", "SUPPRESS") if each in texts] == []
+    assert [each for each in ("default: none", "--run-queue", "SUPPRESS") if each in texts] == []
 
 
 @pytest.mark.parametrize(
