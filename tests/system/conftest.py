@@ -356,7 +356,7 @@ def debian_tree(tmp_path_factory):
 
     if why := debian_container.why_not():
         pytest.skip(why)
-    cache = os.environ.get("SHOAL_TEST_CACHE")  # a folder that all stages of a run share
+    cache = os.environ.get("TEST_CACHE_DIR")  # a folder that all stages of a run share
     tree = Path(cache or tmp_path_factory.mktemp("debian"), debian_container.RELEASE)
     with tree.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
