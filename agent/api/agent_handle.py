@@ -53,6 +53,11 @@ class AgentHandle(Protocol):
     """True while the agent ends its running calls, because it stops."""
 
     @property
+    def program_pid(self) -> int | None:
+        """The process that embeds this agent, if any."""
+        ...
+
+    @property
     def claims(self) -> Claims:
         """The claims on this node."""
         ...

@@ -92,6 +92,7 @@ class FakeBackend:
 
     is_stopping = False
     socket_path = ""
+    program_pid = None
 
     def now(self):
         return self.time

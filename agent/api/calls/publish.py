@@ -6,6 +6,7 @@ The registry loads this call through `table`. `embedding` uses the same function
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -52,7 +53,9 @@ async def publish_runtime(request: Request, send: Send) -> None:
     A `checked` worker calls `report_health`. It is listed as starting while its reports fail or are missing, and its
     claim is cancelled after `health_time_s`.
     """
-    with _published(request):
+    # An `AgentProcess` leaves when its program dies, and then nobody could confirm the end of that program's workers.
+    is_parent = request.caller.pid == request.agent.program_pid == os.getppid()
+    with _published(request, ends_with_agent=is_parent):
         await send(published_answer(request.agent, request.caller))
         await process_ended(request)
     raise Cancelled(PROCESS_ENDED)

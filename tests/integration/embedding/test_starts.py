@@ -6,7 +6,7 @@ import time
 
 import pytest
 import trio
-from shoal.agent import AgentThread, Client, Config, NotReserved, aio, open_local_agent
+from shoal.agent import AgentProcess, AgentThread, Client, Config, NotReserved, aio, open_local_agent
 from shoal.agent.api.calls import wait
 from shoal.agent.client.worker_labels import STOP_FIRST
 from shoal.agent.errors import DeadlinePassed
@@ -142,6 +142,14 @@ def test_show_names_only_the_workers_that_end_with_their_agent(embedded, shoal):
         assert shoal.call("show")["node"]["ends_with_agent"] == []
         with shoal.hold("inside", gpus=1), embedded.published("echo", "inside", "-", claim_id="inside"):
             until(lambda: shoal.call("show")["node"].get("ends_with_agent") == ["inside"])
+
+
+def test_the_workers_of_a_program_end_with_its_agent_process():
+    config = Config.of(
+        {"gossip": {"bind": "127.0.0.1:0"}, "api": "none", "detect": {"enabled": False}, "labels": {"cpu_count": 2}}
+    )
+    with AgentProcess(config) as agent, agent.hold("own", cpus=1), agent.published("echo", "own", "-", claim_id="own"):
+        until(lambda: agent.call("show")["node"]["ends_with_agent"] == ["own"])
 
 
 def test_the_wait_for_a_drain_gives_a_stop_first_supervisor_time_to_see_its_end(shoal, monkeypatch):
