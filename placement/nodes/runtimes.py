@@ -40,7 +40,7 @@ class Runtime:
     is_unconfirmed: bool = False
     """True if an earlier run of the node's agent published it, and its process has not been heard since."""
     ends_with_agent: bool = False
-    """True if the process of the node's agent published it."""
+    """True if the program that embeds the node's agent published it."""
 
 
 def matching_runtimes(runtimes: Iterable[Runtime], key: str) -> tuple[Runtime, ...]:
