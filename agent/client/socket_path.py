@@ -20,6 +20,8 @@ SYSTEM_SOCKET = "/var/run/shoal/api.sock" if sys.platform == "darwin" else "/run
 SYSTEM_CONFIGURATION = "/etc/shoal/shoal.toml"
 # sun_path has 108 bytes on Linux and 104 on macOS, including the final zero.
 LONGEST_PATH_BYTES = 103
+# Limit in bytes for an agent's socket, which is first bound with the pid in its name, and then renamed.
+LONGEST_AGENT_PATH: int = LONGEST_PATH_BYTES - len(".4194304")
 
 
 def serving_path(environ: Mapping[str, str], uid: int) -> str:

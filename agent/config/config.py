@@ -21,7 +21,7 @@ import attrs
 from ...capabilities.values.errors import ValueRefused, nearest
 from ...capabilities.values.typed_labels import NoLabelText, label_from_text, label_warning
 from ...capabilities.values.values import KEY_CHARACTERS, CapValue
-from ..client.socket_path import LONGEST_PATH_BYTES, from_anywhere, http_beside, serving_path
+from ..client.socket_path import LONGEST_AGENT_PATH, from_anywhere, http_beside, serving_path
 from ..errors import BadConfiguration
 from . import values as kinds
 from .addresses import NoAddress, is_elsewhere
@@ -45,8 +45,6 @@ from .settings import (
 )
 from .sources import Given, configuration_files, from_environment, from_file, misnamed_files, open_to_all
 
-# Limit of a socket's path in bytes. A socket is first bound with the pid in its name, then renamed.
-_LONGEST_PATH = LONGEST_PATH_BYTES - len(".4194304")
 # Limit of problems in one message. Finding the nearest name for each key of a wrong file would take long.
 _PROBLEMS = 50
 # Limit of characters of one problem, which may quote a huge key or value.
@@ -220,7 +218,7 @@ def _complete_sockets(api: dict[str, Any], environ: Mapping[str, str]) -> None:
     elif not api.get("http_socket"):
         # If the default path for HTTP would be too long, this socket is not opened.
         beside = http_beside(api["socket"])
-        api["http_socket"] = beside if len(os.fsencode(beside)) <= _LONGEST_PATH else NO_SOCKET
+        api["http_socket"] = beside if len(os.fsencode(beside)) <= LONGEST_AGENT_PATH else NO_SOCKET
     if api["http_socket"] == NO_SOCKET:
         api["http_socket"] = ""
 
@@ -272,8 +270,8 @@ def _contradictions(config: Config) -> Iterator[tuple[str, str]]:
         last = list(config.resources)[-1]
         yield f"resources.{last}", f"expected at most {COUNTERS} counters, got {len(config.resources)}"
     for name, path in (("socket", config.api.socket), ("http_socket", config.api.http_socket)):
-        if len(os.fsencode(path)) > _LONGEST_PATH:
-            yield f"api.{name}", f"expected a path of at most {_LONGEST_PATH} bytes, got {path!r}"
+        if len(os.fsencode(path)) > LONGEST_AGENT_PATH:
+            yield f"api.{name}", f"expected a path of at most {LONGEST_AGENT_PATH} bytes, got {path!r}"
     if config.api.http_socket == config.api.socket != "":
         yield "api.http_socket", "api.socket already uses this path; the two sockets need different paths"
     bound = config.gossip.bind

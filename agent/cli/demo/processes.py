@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ...client.client import Client
+from ...client.socket_path import LONGEST_AGENT_PATH
 from ...errors import ShoalError
 from ...jobs.detached.copy_file import SUFFIXES, read_copy
 from ...jobs.detached.places import try_lock
@@ -33,7 +34,7 @@ _SSH = 'while [ $# -gt 1 ]; do shift; done; exec sh -c "$1"\n'
 _UNTIL_EOF = ("sh", "-c", "trap 'kill $!; wait' EXIT; trap exit TERM; \"$@\" & read -r _", "sh")
 # The folder for submitted jobs, so that the user's own are not touched.
 _JOBS = "user-state"
-# Limit of the name of a socket. On macOS, the demo's directory already takes 69 of the 103 bytes of an address.
+# Length of a socket's name if the whole name does not fit. On macOS, the demo's directory already takes 69 bytes.
 _SOCKET_NAME_BYTES = 16
 
 
@@ -204,7 +205,7 @@ class DemoCluster:
         return tuple(process.pid for process in self._processes.values())
 
     def socket(self, name: str) -> str:
-        if sys.platform == "darwin":
+        if len(bytes(self.directory / f"{name}.sock")) > LONGEST_AGENT_PATH:
             name = name.encode()[:_SOCKET_NAME_BYTES].decode(errors="ignore")
         return str(self.directory / f"{name}.sock")
 

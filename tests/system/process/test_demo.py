@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import urllib.request
+from pathlib import Path
 
 import psutil
 import pytest
@@ -213,3 +214,9 @@ def test_a_signal_inside_popen_does_not_block_the_cleanup(directory, monkeypatch
         step(cluster, "a")
     assert not lock.locked()
     cluster.stop()
+
+
+@pytest.mark.parametrize(("length", "name"), [(20, "Laboratory-MacBook-Pro.sock"), (68, "Laboratory-MacBo.sock")])
+def test_the_name_of_a_socket_is_cut_only_if_its_path_is_too_long(length, name):
+    folder = Path("/".ljust(length, "t"))
+    assert DemoCluster(folder).socket("Laboratory-MacBook-Pro") == str(folder / name)
