@@ -21,7 +21,7 @@ import attrs
 from ...capabilities.values.errors import ValueRefused, nearest
 from ...capabilities.values.typed_labels import NoLabelText, label_from_text, label_warning
 from ...capabilities.values.values import KEY_CHARACTERS, CapValue
-from ..client.socket_path import LONGEST_AGENT_PATH, from_anywhere, http_beside, serving_path
+from ..client.socket_path import LONGEST_AGENT_PATH, LONGEST_PATH_BYTES, from_anywhere, http_beside, serving_path
 from ..errors import BadConfiguration
 from . import values as kinds
 from .addresses import NoAddress, is_elsewhere
