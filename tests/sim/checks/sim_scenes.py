@@ -145,6 +145,9 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
     queue = cluster.machines[7].node._parts.broadcast
     queue.clear()
+    # As after a busy time. Without a backoff, a lasting difference alone would start the sync just as soon.
+    sync = cluster.machines[7].node._parts.stream_sync
+    sync._backoff = sync._core.settings.sync_interval
     cluster.network = Network()
     demand(not equal_tables(cluster), "the scenario makes the tables differ")
     filled = cluster.run_until(lambda: equal_tables(cluster), within)
