@@ -41,8 +41,9 @@ DISPLAY_DEVICES = frozenset({0x164E, 0x13C0, 0x1506})
 ONE_MEMORY = frozenset({0x74A0})
 # Values of `current_compute_partition` for a divided card. A container may see only one of the partitions.
 DIVIDED = frozenset({"DPX", "TPX", "QPX", "CPX"})
-# Heap types of the KFD that are the device's own memory.
+# Heap types of the KFD that are the device's own memory, and main memory.
 OWN_HEAPS = frozenset({1, 2})
+SYSTEM_HEAPS = frozenset({0})
 # From this many MiB that no listed process has, the load and the screens are read. Less makes no GPU busy.
 _UNLISTED_MB = 1024
 
@@ -220,8 +221,15 @@ def _shared_mb(probe: ProbeRun, device: int | None, carved: int | None, borrowed
     machine = machine_memory_mb(probe)
     if device in ONE_MEMORY:
         return machine or carved
-    reachable = min(filter(None, (borrowed, machine)), default=None)  # the driver accepts a limit above the memory
+    reachable = machine
+    if borrowed:  # the driver accepts a limit above the memory
+        reachable = min(borrowed, _host_memory_mb(probe) or machine or borrowed)
     return reachable + (carved or 0) if reachable is not None else None
+
+
+def _host_memory_mb(probe: ProbeRun) -> int:
+    """Returns the KFD's main memory, or 0. In LXC, /proc/meminfo shows a limit that does not bind the GPU."""
+    return sum(_memory_mb(probe, name, SYSTEM_HEAPS) or 0 for name in probe.listing(NODES) or ())
 
 
 def _is_apu(device: PciDevice, nodes: Sequence[KfdNode], total: int | None) -> bool:
@@ -253,7 +261,7 @@ def _nodes(probe: ProbeRun) -> list[KfdNode]:
         bus, slot, function = location >> 8, location >> 3 & 0x1F, location & 0x7
         address = f"{properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}.{function}"
         is_apu = properties.get("gfx_target_version") in APU_VERSIONS or bool(properties.get("cpu_cores_count"))
-        memory_mb = _own_memory_mb(probe, f"{NODES}/{name}/mem_banks")
+        memory_mb = _memory_mb(probe, name, OWN_HEAPS)
         uuid = f"GPU-{properties['unique_id']:016x}" if properties.get("unique_id") else None
         kfd_id = probe.integer(f"{NODES}/{name}/gpu_id", quiet=ANY_ERROR)
         nodes.append(KfdNode(address, len(nodes), uuid, kfd_id, properties.get("device_id", 0), is_apu, memory_mb))
@@ -262,10 +270,11 @@ def _nodes(probe: ProbeRun) -> list[KfdNode]:
     return [node if counts[node.uuid] == 1 else attrs.evolve(node, uuid=None) for node in nodes]
 
 
-def _own_memory_mb(probe: ProbeRun, directory: str) -> int | None:
+def _memory_mb(probe: ProbeRun, node: str, heaps: frozenset[int]) -> int | None:
+    directory = f"{NODES}/{node}/mem_banks"
     paths = (f"{directory}/{bank}/properties" for bank in probe.listing(directory) or ())
     banks = (_properties(probe.text(path, quiet=(errno.EPERM,)) or "") for path in paths)
-    return sum(bank.get("size_in_bytes", 0) for bank in banks if bank.get("heap_type") in OWN_HEAPS) // MIB or None
+    return sum(bank.get("size_in_bytes", 0) for bank in banks if bank.get("heap_type") in heaps) // MIB or None
 
 
 def _properties(text: str) -> Mapping[str, int]:

@@ -131,6 +131,17 @@ def test_a_card_beside_processor_graphics_of_the_same_maker(detected):
     assert (facts["gpu_count"], facts["gpu_amd_count"], facts["gpu_vram_mb"]) == (1, 2, 24576)
 
 
+@pytest.mark.parametrize(("host_gib", "gib"), [(124, 100), (60, 64), (None, 12)])
+def test_an_apu_in_a_small_container_borrows_from_the_host(detected, host_gib, gib):
+    sizes = {"mem_info_vram_total": str(4 * GIB), "mem_info_gtt_total": str(96 * GIB)}
+    given = pci("0000:05:00.0", "0x1002", "0x030000", "amdgpu", device="0x1586", **sizes) | node(1, 0x0500)
+    given["/proc/meminfo"] = f"MemTotal: {8 << 20} kB\n"
+    given[f"{NODES}/1/mem_banks/0/properties"] = f"heap_type 1\nsize_in_bytes {96 * GIB}\n"
+    if host_gib:
+        given[f"{NODES}/0/mem_banks/0/properties"] = f"heap_type 0\nsize_in_bytes {host_gib * GIB}\n"
+    assert detected(given)["gpu_memory_mb"] == gib << 10
+
+
 def test_partitions_of_a_card_are_its_devices(pretend):
     given = pci("0000:05:00.0", "0x1002", "0x120000", "amdgpu", device="0x74a1", mem_info_vram_total=str(192 * GIB))
     for number in range(1, 9):
