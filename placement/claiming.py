@@ -96,6 +96,8 @@ class CandidateNode(NamedTuple):
 
     part: Part
     room: int
+    is_last_resort: bool = False
+    """True for graphics that a group takes only for the copies that find no real GPU."""
 
 
 def avoiding(options: Options, node_ids: Collection[str]) -> Options:
@@ -162,10 +164,14 @@ def room_now(decision: Decision, copies: int, limits: Mapping[str, int]) -> list
 def with_fewest_minor(decision: Decision, room: list[Part], copies: int, strategy: Strategy) -> list[Part]:
     """Returns the room of `room_now` with only as many graphics, and then minor cards, as the copies need."""
     if takes_graphics_last(decision.situation):
-        real = [part._replace(copies=0) if part.gets_graphics else part for part in room]
-        room = _topped_up(real, room, copies, strategy)
+        room = with_fewest_graphics(room, copies, strategy)
     spared = [_with_room(decision, part.sparing_minor(), part.copies) if part.may_get_minor else part for part in room]
     return _topped_up(spared, room, copies, strategy)
+
+
+def with_fewest_graphics(room: list[Part], copies: int, strategy: Strategy) -> list[Part]:
+    real = [part._replace(copies=0) if part.gets_graphics else part for part in room]
+    return _topped_up(real, room, copies, strategy)
 
 
 def _topped_up(spared: list[Part], room: list[Part], copies: int, strategy: Strategy) -> list[Part]:
@@ -185,7 +191,9 @@ def sparing_candidates(
     decision: Decision, candidates: list[CandidateNode], copies: int, strategy: Strategy, limits: Mapping[str, int]
 ) -> list[CandidateNode]:
     """Applies `with_fewest_minor` to the nodes at which to wait. `limits`: the room that nodes have told, by id."""
-    room = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free in candidates]
+    if takes_graphics_last(decision.situation):
+        candidates = [each._replace(is_last_resort=each.part.gets_graphics) for each in candidates]
+    room = [part._replace(copies=min(free, limits.get(part.node.node_id, free))) for part, free, _ in candidates]
     return [
         CandidateNode(old.part.sparing_minor(), new.copies) if new.spares_minor else old
         for old, new in zip(candidates, with_fewest_minor(decision, room, copies, strategy), strict=True)

@@ -178,6 +178,9 @@ class Search:
         """Returns True if a node that looks free should be refreshed first. Each dead one would cost seconds."""
         return refusals >= _STALE_AFTER or (bool(self._silent) and choices > 1) or self._unread is not None
 
+    def _chooses_graphics(self, part: Part) -> bool:
+        return part.gets_graphics and not self.request.named_node
+
     async def _one(self) -> Outcome:
         asked, spared, gave_up = list[str](), list[Part](), False
         while True:
@@ -187,7 +190,7 @@ class Search:
             part, are_too_many = parts[0], len(parts) > TRIES - len(asked)
             is_confirmed = decision.ok and part.node.node_id in self._current.difference(self.owners.in_flight)
             # Before a minor card or graphics are taken, the view may lack the release of a better GPU.
-            has_doubt = are_too_many or part.may_get_minor or (part.gets_graphics and not self.request.named_node)
+            has_doubt = are_too_many or part.may_get_minor or self._chooses_graphics(part)
             has_doubt |= decision.ok and self._doubts_view(len(asked), len(decision.ranking.candidates))
             if has_doubt and not is_confirmed and await self._refresh():
                 continue
@@ -227,7 +230,8 @@ class Search:
                 if (most := most_copies(idle, request.strategy)) < request.copies:
                     return await self._too_few(most) if most else Outcome()
                 await self._awaited_drivers(idle[:REFRESHED])
-            if not confirmed and (not parts or self._doubts_view(tries, len(room))) and await self._refresh():
+            has_doubt = not parts or self._doubts_view(tries, len(room)) or any(map(self._chooses_graphics, parts))
+            if has_doubt and not confirmed and await self._refresh():
                 continue
             if not (parts := parts or self._lay_out(room)):  # a silent node may only be slow
                 return self._no_room_for_group(most_copies(room, request.strategy))

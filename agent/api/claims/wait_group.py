@@ -41,7 +41,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ....placement.claiming import CandidateNode, Part, Strategy, lay_out
+from ....placement.claiming import CandidateNode, Part, Strategy, lay_out, with_fewest_graphics
 from ...node.claims.fairness import ClusterShare
 from ...node.claims.tickets import TICKET_SECONDS, Blocker, Standing, Start, WaitGroupSummary
 from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
@@ -51,8 +51,8 @@ from .waiters import Waiter, Waiters
 
 # Seconds for which a wait group waits for the answer of one node, before it goes on with others.
 _ANSWER_SECONDS = 0.05
-# The same before it chooses where to evict. A reservation in the wrong place is cheap to move, but an eviction is not.
-_SWAP_ANSWER_SECONDS = 0.5
+# The same before it evicts, or takes graphics. A reservation in the wrong place is cheap to move, but these are not.
+_LONG_ANSWER_SECONDS = 0.5
 # A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
 _OLD_START_PART = 0.25
 
@@ -260,7 +260,7 @@ class WaitGroup:
         if not self._must_judge:
             return
         lines = list(self._lines.values())
-        seconds = _SWAP_ANSWER_SECONDS if any(line.standing.is_swap for line in lines) else _ANSWER_SECONDS
+        seconds = _LONG_ANSWER_SECONDS if any(line.standing.is_swap for line in lines) else _ANSWER_SECONDS
         if any(self._awaits(line, now, seconds) for line in lines):
             return
         self._must_judge = False
@@ -322,12 +322,21 @@ class WaitGroup:
 
     def _room_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
         room = [line.part._replace(copies=line.room(now)) for line in self._lines.values() if line.room(now)]
+        if any(line.candidate.is_last_resort for line in self._lines.values()):
+            if self._awaits_real_gpu(now):
+                return None, []
+            room = with_fewest_graphics(room, self._size, self._strategy)
         parts = lay_out(room, self._size, self._strategy, now)
         if not parts or any(line.outlook is None and self._awaits(line, now) for line in self._lines.values()):
             return None, []
         lines = [self._lines[part.node.node_id] for part in parts]
         within, refusals = min(line.within(now) for line in lines), max(line.refusals for line in lines)
         return self.waiters.oldest(within, (), max(0, refusals - 1)), parts
+
+    def _awaits_real_gpu(self, now: float) -> bool:
+        """Returns True if a real GPU that looks free is about to answer. Until then, its line offers no room."""
+        free = (line for line in self._lines.values() if line.candidate.room or line.standing.room)
+        return any(self._awaits(line, now, _LONG_ANSWER_SECONDS) for line in free if not line.part.gets_graphics)
 
     def _wanted(self, line: NodeLine, reserves: int, share: ClusterShare, now: float) -> Wanted:
         tasks = 0 if now < line.paused_until and not line.is_old else self.waiters.tasks

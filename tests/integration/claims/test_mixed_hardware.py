@@ -276,6 +276,20 @@ async def test_groups_and_random_picks_take_only_the_graphics_that_they_need(ope
         assert cluster.placed({"gpus": 1, "options": {"prefer": [{"requirement": "kind=desk"}]}}) == ["desk"]
 
 
+@pytest.mark.parametrize(("requirement", "on_cards"), [("", 2), ("gpu_count>=1", 1)])
+async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(open_cluster, requirement, on_cards):
+    async with open_cluster("raphael", "desk", "pair") as cluster, trio.open_nursery() as waiters:
+
+        async def wait():
+            nodes = await cluster.tried({"gpus": 1}, requirement=requirement, copies=3, strategy="spread", wait_s=True)
+            assert (len(nodes), nodes.count("pair")) == (3, on_cards)
+
+        held = await cluster.reserve({"gpus": 2})
+        waiters.start_soon(wait)
+        await cluster.lab.until(cluster.lab.waiting)
+        await cluster.release(held)
+
+
 async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_finds_no_real_gpu(open_cluster):
     async with open_cluster("pair", "desk") as cluster:
         assert cluster.supervised({"gpus": 1}, 2) == ["pair"]
