@@ -90,11 +90,13 @@ class Model:
     """True if llama.cpp is told to take the model's own context, and so does not lower it."""
     pins_layers: bool = False
     """True if llama.cpp is told to put all layers on GPUs, and so does not offload."""
+    is_count_guessed: bool = False
+    """True if `parameters` was estimated from files of an unknown type."""
 
     @property
     def has_count(self) -> bool:
         """False if the number of parameters is a guess. Without a quantisation, the files' size does not tell it."""
-        return bool(self.parameters or self.quantisation or not self.weights_mb)
+        return not self.is_count_guessed and bool(self.parameters or self.quantisation or not self.weights_mb)
 
     @property
     def has_size(self) -> bool:
@@ -106,6 +108,7 @@ class Model:
         shaped = attrs.evolve(
             self,
             parameters=stored.parameters or self.parameters,
+            is_count_guessed=self.is_count_guessed and not stored.parameters,
             attention=attention_of(*dimensions),
             shape=stored.shape,
             max_context=stored.context or 0,

@@ -186,7 +186,7 @@ def assumptions(model: Model, origin: str = "") -> str:
     if model.tuning is not None:
         return ", ".join(filter(None, (size, _TUNING_NAMES[model.tuning])))
     quantisation = model.quantisation or ("" if model.weights_mb else USUAL_QUANTISATION)
-    parts = [f"{size} at {quantisation}" if quantisation else size]
+    parts = [" at ".join(filter(None, (size, quantisation)))]
     if has_cache(model):
         copies = f"{model.parallel} x " if model.engine is Engine.OLLAMA and model.parallel > 1 else ""
         parts.append(f"{copies}{tokens_text(context_of(model))} context{origin}")

@@ -127,7 +127,9 @@ class Use(NamedTuple):
             return model
         ratio = BITS[converted] / BITS[model.quantisation or "BF16"]
         model = attrs.evolve(model, bits=BITS[converted], weights_mb=math.ceil(model.weights_mb * ratio))
-        return attrs.evolve(model, quantisation=converted, bits=0) if model.has_count else model
+        if model.has_count or model.quantisation:
+            return attrs.evolve(model, quantisation=converted, bits=0)
+        return model
 
     def unread_for(self, model: Model | None) -> tuple[str, ...]:
         """Returns `unread`, and a number of layers that leaves a part of this model in main memory."""

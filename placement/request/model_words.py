@@ -98,9 +98,8 @@ def quantised_as_in(model: Model, sentence: str) -> Model:
     if not quantisation or (model.weights_mb and _describes(quantisation, model.quantisation.upper())):
         return model
     name = model.name if quantisation == USUAL_QUANTISATION else f"{model.name}-{quantisation.lower()}"
-    return attrs.evolve(
-        model, name=name, quantisation=quantisation, parameters=parameters_of(model), weights_mb=0, bits=0
-    )
+    model = attrs.evolve(model, parameters=parameters_of(model), is_count_guessed=not model.has_count)
+    return attrs.evolve(model, name=name, quantisation=quantisation, weights_mb=0, bits=0)
 
 
 def _describes(said: str, of_files: str) -> bool:

@@ -2,6 +2,7 @@
 
 import pytest
 from shoal.placement.models.need import assumptions
+from shoal.placement.request.model_words import quantised_as_in
 from shoal.placement.wire.model_fields import model_from_plain
 
 
@@ -17,3 +18,9 @@ from shoal.placement.wire.model_fields import model_from_plain
 def test_files_without_a_type_give_no_count(more, start):
     model = model_from_plain({"name": "openai-community/gpt2", "weights_mb": 523, **more}, "model")
     assert assumptions(model).startswith(start)
+
+
+@pytest.mark.parametrize(("more", "start"), [({}, "Q8_0, 4k context"), ({"quantisation": "F32"}, "137M at Q8_0")])
+def test_another_quantisation_does_not_make_the_count_known(more, start):
+    model = model_from_plain({"name": "openai-community/gpt2", "weights_mb": 523, **more}, "model")
+    assert assumptions(quantised_as_in(model, "serve it in q8_0")).startswith(start)
