@@ -73,8 +73,11 @@ def checked_for_gpus(agent: Client, options: JobOptions, spec: JobSpec) -> tuple
 
 def requirement_hints(request: Mapping[str, Any]) -> list[str]:
     """Returns the hints on a job's requirement. They are only for a command's standard error, never for Python."""
-    text = request.get("requirement", "")
     has_no_gpu = {"gpus", "gpu_memory"}.isdisjoint(request) and {"model", "command"}.isdisjoint(request.get("task", ()))
+    return hints_on_text(request.get("requirement", ""), has_no_gpu=has_no_gpu)
+
+
+def hints_on_text(text: str, *, has_no_gpu: bool = False) -> list[str]:
     if not re.search("gpu|cuda" if has_no_gpu else "cuda|compute", text):
         return []
     from .cards import hints_on  # slow to import

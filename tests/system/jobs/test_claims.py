@@ -118,6 +118,20 @@ def test_a_guessed_option_for_the_node_gets_the_real_form(shoal, capsys, line, h
     assert hint in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("command", ["claim --id v", "claim --id w --anywhere", "find"])
+def test_a_version_without_its_point_is_told_once_whether_or_not_a_node_matches(shoal, command):
+    flag = "" if command == "find" else "--require"
+    for requirement, matches in (("cuda>=130", False), ("cuda>=130|cpu_count>=1", True)):
+        code, out, err = shoal(f"{command} --gpus 1 {flag} {requirement}")
+        assert (code == 0, (out + err).count("did you mean cuda>=13.0?")) == (matches, 1)
+    for claim_id in "vw":
+        shoal(f"release {claim_id}")
+
+
+def test_a_refused_job_is_told_once_of_a_version_without_its_point(shoal):
+    assert shoal("exec --gpus 1 --require cuda>=130 true")[2].count("did you mean cuda>=13.0?") == 1
+
+
 def test_a_long_claim_on_another_node_blames_the_missing_key(shoal):
     code, _, err = shoal("claim away --gpus 1 --ttl 8h")
     assert (code, "needs a cluster with a key" in err, "admin" in err) == (77, True, False)

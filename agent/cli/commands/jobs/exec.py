@@ -71,11 +71,12 @@ def _exec(options: argparse.Namespace) -> int:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     wanted = options_of(options)
     spec, of_gpus = checked_for_gpus(agent, wanted, job_spec(agent, wanted))
-    output.warn(*of_gpus, *requirement_hints(spec.request), *unread_directives(spec), *unreplaced_port(spec))
+    hints = requirement_hints(spec.request)
+    output.warn(*of_gpus, *hints, *unread_directives(spec), *unreplaced_port(spec))
     try:
         run = _started(agent, spec, options)
     except NotReserved as refusal:
-        return report_refusal(refusal.answer, options)
+        return report_refusal(refusal.answer, options, hints)
     for rank, end in run.ends.items():
         if end.problem is not None:
             raise from_wire(end.problem)

@@ -65,13 +65,14 @@ def _submit(options: argparse.Namespace) -> int:
     lines_from = "standard input" if options.each_line == "-" else f"{options.each_line}"
     submission = compose(agent, wanted, lines_from, in_place=False)
     batch, tasks = submission.batch, submission.tasks
-    output.warn(*submission.warnings, *requirement_hints(batch.spec.request))
+    hints = requirement_hints(batch.spec.request)
+    output.warn(*submission.warnings, *hints)
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):
             job = enqueue(agent, queues, batch, tasks, output.warn)
     except NotReserved as refusal:
-        return report_refusal(refusal.answer, options)
+        return report_refusal(refusal.answer, options, hints)
     output.write_outcome(options.output, {"id": str(job), "tasks": len(tasks or [0])}, str(job))
     sys.stdout.flush()
     output.warn(*ended_at_once(queues.own, batch, job), *log_in(agent, queues.own, batch.spec.request))

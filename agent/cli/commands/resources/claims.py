@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from .....capabilities.values.phrases import short_id
 from ....client.claim import new_id
 from ....errors import Refused, ShoalError, UsageError
+from ....jobs.gpu_programs import hints_on_text
 from ... import claim_texts, output
 from ...command import FORMATS, client, command, present
 from ...demand import DEMAND, demand_arguments, flags_of, knows_limits, memory_as_released, require_support
@@ -80,6 +81,7 @@ def claim(options: argparse.Namespace) -> int:
     wanted = present(memory_mb=memory, gpus=options.gpu or whole, requirement=options.require, note=options.note)
     about = present(claim_id=options.id or new_id(), node=options.node, ttl_s=math.ceil(options.ttl), hold=options.hold)
     answer = shoal.call("claim", about | wanted | demand | _time_limit(shoal, options))
+    output.warn(*hints_on_text(options.require or ""))
     if answer["granted"]:
         output.write_outcome(options.output, answer, _granted(answer))
         return 0
@@ -98,6 +100,8 @@ def _claim_anywhere(options: argparse.Namespace) -> int:
     shoal = client(options)
     require_support(shoal, "--anywhere")
     request |= _time_limit(shoal, options)
+    hints = hints_on_text(options.require or "")
+    output.warn(*hints)
     try:
         answer, stream = reserve(shoal, request, time.monotonic() + options.wait)
         stream.close()
@@ -108,7 +112,7 @@ def _claim_anywhere(options: argparse.Namespace) -> int:
                 shoal.call("release", {"claim_id": request["claim_id"]}, 2.0)
         raise
     if not answer["ok"]:
-        return report_refusal(answer, options)
+        return report_refusal(answer, options, hints)
     output.warn_of(answer)
     output.write_outcome(options.output, answer, *map(_granted, answer["claims"]))
     return 0

@@ -23,7 +23,7 @@ from ...parser import option, positive
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Collection, Generator
 
     from ....client import Client
     from ....client.hints import Answers
@@ -140,8 +140,11 @@ def _foreground_width() -> int | None:
     return os.get_terminal_size(sys.stderr.fileno()).columns or 80
 
 
-def report_refusal(answer: Answer, options: argparse.Namespace) -> int:
-    """Explains why nothing was reserved, and returns the exit code. With `-o json`, the answer is the explanation."""
+def report_refusal(answer: Answer, options: argparse.Namespace, warned: Collection[str] = ()) -> int:
+    """Explains why nothing was reserved, and returns the exit code. With `-o json`, the answer is the explanation.
+
+    `warned`: the hints that the command has printed already.
+    """
     from ...explanation import reason_lines
 
     report: Answer = answer["explanation"] or {}
@@ -154,7 +157,7 @@ def report_refusal(answer: Answer, options: argparse.Namespace) -> int:
         advice = "" if options.wait else "add --wait to wait in line; "
         lines.append(f"  hint: {advice}shoal claims --all shows who holds what")
     elif report and options.output != "json":
-        lines += (f"hint: {hint}" for hint in report["hints"])
+        lines += (f"hint: {hint}" for hint in report["hints"] if hint not in warned)
         if not getattr(options, "on", None):  # the first line has the named node's reason, and no other node matters
             lines += reason_lines(answer, whole=False)
     print(*(output.escaped(part) for line in lines for part in line.split("\n")), sep="\n", file=sys.stderr)
