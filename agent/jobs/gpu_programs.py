@@ -14,9 +14,6 @@ from .values import Plain
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
     from ..client.client import Client
     from .job import JobSpec
     from .options import JobOptions
@@ -69,20 +66,6 @@ def checked_for_gpus(agent: Client, options: JobOptions, spec: JobSpec) -> tuple
         elif narrowed.require:
             spec = spec.but(request={**spec.request, "requirement": narrowed.require})
     return spec, warnings
-
-
-def requirement_hints(request: Mapping[str, Any]) -> list[str]:
-    """Returns the hints on a job's requirement. They are only for a command's standard error, never for Python."""
-    has_no_gpu = {"gpus", "gpu_memory"}.isdisjoint(request) and {"model", "command"}.isdisjoint(request.get("task", ()))
-    return hints_on_text(request.get("requirement", ""), has_no_gpu=has_no_gpu)
-
-
-def hints_on_text(text: str, *, has_no_gpu: bool = False) -> list[str]:
-    if not re.search("gpu|cuda" if has_no_gpu else "cuda|compute", text):
-        return []
-    from .cards import hints_on  # slow to import
-
-    return hints_on(text, has_no_gpu=has_no_gpu)
 
 
 def _program_in(text: str) -> _Program | None:

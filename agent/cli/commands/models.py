@@ -11,6 +11,7 @@ from .. import output
 from ..command import client, command
 from ..output import TableRow
 from ..parser import option, positional
+from ..requirement_hints import requirement_hints
 
 _TO_OPEN = {"ollama": "OLLAMA_HOST=0.0.0.0", "llama-server": "--host 0.0.0.0", "vllm": "--host 0.0.0.0"}
 _NONE_HINT = "agents look every 30 s, and believe only engines of root, of their own user and of detect.engine_users"
@@ -29,6 +30,7 @@ def models(options: argparse.Namespace) -> int:
         answer = shoal.call("models", {"name": options.name, "requirement": options.require or ""})
     except BadRequirement as error:
         raise output.with_caret(error, options.require) from None
+    output.warn(*requirement_hints(options.require))
     rows: list[TableRow] = answer["models"]
     if rows or options.output in output.FOR_PROGRAMS:
         output.write_rows(answer, rows, options.output, _WIDE if options.output == "wide" else _COLUMNS)

@@ -18,6 +18,7 @@ from ..demand import DEMAND, demand_arguments, demand_text, flags_of, require_su
 from ..listing import LIST_FORMATS, LISTING, Listing, repeat
 from ..output import Answer, escaped, with_caret
 from ..parser import duration, option, positional, positive
+from ..requirement_hints import requirement_hints
 
 # Seconds between two tries while `wait` waits for an agent to start.
 _POLL_S = 0.05
@@ -148,9 +149,10 @@ def _wait_for_nodes(options: argparse.Namespace) -> None:
 
     Also waits for the local agent, which a script may have just started.
     """
-    until = time.monotonic() + options.timeout
     demand = demand_arguments(options)
     args = _awaited(options, demand)
+    output.warn(*requirement_hints(options.matching))
+    until = time.monotonic() + options.timeout
     announced = False
     while True:
         left = until - time.monotonic()

@@ -118,14 +118,23 @@ def test_a_guessed_option_for_the_node_gets_the_real_form(shoal, capsys, line, h
     assert hint in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("command", ["claim --id v", "claim --id w --anywhere", "find"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "claim --id v --gpus 1 --require",
+        "claim --id w --gpus 1 --anywhere --require",
+        "find",
+        "gpus",
+        "models --require",
+        "wait --timeout 0.1 --require",
+    ],
+)
 def test_a_version_without_its_point_is_told_once_whether_or_not_a_node_matches(shoal, command):
-    flag = "" if command == "find" else "--require"
-    for requirement, matches in (("cuda>=130", False), ("cuda>=130|cpu_count>=1", True)):
-        code, out, err = shoal(f"{command} --gpus 1 {flag} {requirement}")
-        assert (code == 0, (out + err).count("did you mean cuda>=13.0?")) == (matches, 1)
-    for claim_id in "vw":
-        shoal(f"release {claim_id}")
+    for requirement in ("cuda>=130", "cuda>=130|cpu_count>=1"):
+        code, out, err = shoal(f"{command} {requirement}")
+        assert (out + err).count("did you mean cuda>=13.0?") == 1
+    if command.startswith("claim"):
+        assert (code, shoal(f"release {command.split()[2]}")[0]) == (0, 0)
 
 
 def test_a_refused_job_is_told_once_of_a_version_without_its_point(shoal):

@@ -17,13 +17,14 @@ from ....jobs.agent_client import JobClient
 from ....jobs.attached.local import STANDARD
 from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
-from ....jobs.gpu_programs import checked_for_gpus, requirement_hints
+from ....jobs.gpu_programs import checked_for_gpus
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
 from ....jobs.specify import job_spec, may_run_unread, unread_directives, unreplaced_port
 from ... import output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import TableRow
+from ...requirement_hints import job_hints
 from ..resources import texts
 from ..resources.reserving import WAIT, WaitNotice, explained, report_refusal
 from .options import JOB_OPTIONS, options_of, parse_job
@@ -71,7 +72,7 @@ def _exec(options: argparse.Namespace) -> int:
     agent = JobClient(options.socket or None, TIMEOUT_S)
     wanted = options_of(options)
     spec, of_gpus = checked_for_gpus(agent, wanted, job_spec(agent, wanted))
-    hints = requirement_hints(spec.request)
+    hints = job_hints(spec.request)
     output.warn(*of_gpus, *hints, *unread_directives(spec), *unreplaced_port(spec))
     try:
         run = _started(agent, spec, options)

@@ -11,13 +11,13 @@ from ....client.claim import NotReserved
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.compose import compose, script_in
-from ....jobs.gpu_programs import requirement_hints
 from ....jobs.queue.batch import LINES_BYTES
 from ....jobs.queue.client import JobQueues
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in
 from ... import output
 from ...command import Subcommand, read_input, text_of
 from ...parser import between, flag, option, positive
+from ...requirement_hints import job_hints
 from ..resources.reserving import explained, report_refusal
 from .options import JOB_OPTIONS, options_of, parse_job
 
@@ -65,7 +65,7 @@ def _submit(options: argparse.Namespace) -> int:
     lines_from = "standard input" if options.each_line == "-" else f"{options.each_line}"
     submission = compose(agent, wanted, lines_from, in_place=False)
     batch, tasks = submission.batch, submission.tasks
-    hints = requirement_hints(batch.spec.request)
+    hints = job_hints(batch.spec.request)
     output.warn(*submission.warnings, *hints)
     queues = JobQueues(agent)
     try:

@@ -18,7 +18,6 @@ from ....client.client import Client
 from ....errors import NoMatch, ShoalError, UpdateFailed
 from ....jobs.agent_client import JobClient
 from ....jobs.events import in_thread
-from ....jobs.gpu_programs import requirement_hints
 from ....jobs.job import SUPERVISED_TTL_SECONDS
 from ....jobs.submitting import AGENT_SECONDS
 from ....jobs.surroundings import working_directory
@@ -37,6 +36,7 @@ from ...installing.line import LineRevision, LineStack
 from ...installing.logins import agent_only_logins
 from ...installing.running import UnitRun
 from ...parser import Parser, between, duration, flag, option, positional
+from ...requirement_hints import job_hints
 from ..resources.reserving import explained
 from .options import JOB_OPTIONS, ON, TTL, comma_parts, options_of, parse_job, split_command
 from .submit import LOG_OPTIONS
@@ -185,7 +185,7 @@ def _supervise(options: argparse.Namespace) -> int:
             agent, job, on, report, was_checked=run is not None, insists=is_typed, idle_seconds=idle
         )
         if run is None:  # the standard error of an installed command is a log
-            output.warn(*requirement_hints(workers.request))
+            output.warn(*job_hints(workers.request))
         digest = command_digest(job, on, idle_seconds=idle)
         service = Service(name, options.count, digest, options.start_time, bool(job.port), idle, options.stop_first)
         with explained(agent, workers.request, "shoal supervise"):

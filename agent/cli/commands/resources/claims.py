@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from .....capabilities.values.phrases import short_id
 from ....client.claim import new_id
 from ....errors import Refused, ShoalError, UsageError
-from ....jobs.gpu_programs import hints_on_text
 from ... import claim_texts, output
 from ...command import FORMATS, client, command, present
 from ...demand import DEMAND, demand_arguments, flags_of, knows_limits, memory_as_released, require_support
 from ...output import Answer, TableRow
 from ...parser import duration, flag, option, positional
+from ...requirement_hints import requirement_hints
 from . import texts
 from .reserving import ANYWHERE, report_refusal, request_of, reserve
 
@@ -81,7 +81,7 @@ def claim(options: argparse.Namespace) -> int:
     wanted = present(memory_mb=memory, gpus=options.gpu or whole, requirement=options.require, note=options.note)
     about = present(claim_id=options.id or new_id(), node=options.node, ttl_s=math.ceil(options.ttl), hold=options.hold)
     answer = shoal.call("claim", about | wanted | demand | _time_limit(shoal, options))
-    output.warn(*hints_on_text(options.require or ""))
+    output.warn(*requirement_hints(options.require))
     if answer["granted"]:
         output.write_outcome(options.output, answer, _granted(answer))
         return 0
@@ -100,7 +100,7 @@ def _claim_anywhere(options: argparse.Namespace) -> int:
     shoal = client(options)
     require_support(shoal, "--anywhere")
     request |= _time_limit(shoal, options)
-    hints = hints_on_text(options.require or "")
+    hints = requirement_hints(options.require)
     output.warn(*hints)
     try:
         answer, stream = reserve(shoal, request, time.monotonic() + options.wait)

@@ -13,6 +13,7 @@ from ...command import client, command
 from ...demand import require_support
 from ...output import Answer, TableRow
 from ...parser import positional
+from ...requirement_hints import requirement_hints
 from . import texts
 
 TYPE_CHECKING = False
@@ -38,6 +39,8 @@ def gpus(options: argparse.Namespace) -> int:
         raise output.with_caret(error, options.requirement) from None
     if options.requirement and not (answer["gpus"] or answer["unanswered"]):
         answer = _as_meant(shoal, options.requirement, answer)
+    else:
+        output.warn(*requirement_hints(options.requirement))
     output.warn_of(answer)
     if answer["gpus"] or options.output in output.FOR_PROGRAMS:
         nodes = () if options.output in output.FOR_PROGRAMS else shoal.call("members", {"labels": False})["nodes"]

@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 import pytest
+from shoal.agent.cli.requirement_hints import job_hints
 from shoal.agent.jobs.cards import is_of_type
 from shoal.agent.jobs.compose import compose
-from shoal.agent.jobs.gpu_programs import requirement_hints
 from shoal.agent.jobs.options import JobOptions
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
@@ -125,5 +125,5 @@ def test_a_type_of_slurm_matches_whole_words(model, types, others):
 )
 def test_hints_on_a_requirement_are_not_among_the_warnings_of_python(require, options, hint):
     made = compose(Cluster(), JobOptions(command=["true"], require=require, **options))
-    assert [hint in text for text in requirement_hints(made.batch.spec.request)] == ([True] if hint else [])
+    assert [hint in text for text in job_hints(made.batch.spec.request)] == ([True] if hint else [])
     assert not made.warnings
