@@ -125,7 +125,10 @@ class Use(NamedTuple):
         converted = self.values.get("quantisation") or self.values.get("dtype")
         if not converted or (model.quantisation or "BF16") not in _UNQUANTISED:
             return model
-        ratio = BITS[converted] / BITS[model.quantisation or "BF16"]
+        bits = BITS.get(model.quantisation) or model.bits or BITS["BF16"]
+        if bits < BITS["BF16"]:  # quantised, to a type without a name
+            return model
+        ratio = BITS[converted] / bits
         model = attrs.evolve(model, bits=BITS[converted], weights_mb=math.ceil(model.weights_mb * ratio))
         if model.has_count or model.quantisation:
             return attrs.evolve(model, quantisation=converted, bits=0)
