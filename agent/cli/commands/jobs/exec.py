@@ -11,9 +11,9 @@ from importlib import import_module
 
 from ....client.claim import NotReserved
 from ....client.models.engine_jobs import job_notes
-from ....errors import ShoalError, from_wire
+from ....errors import ShoalError, UnknownNode, from_wire
 from ....jobs import BRIDGE_FLAG, RELAY_FLAG, RUNNER_FLAG, terminal
-from ....jobs.agent_client import JobClient
+from ....jobs.agent_client import JobClient, avoided, missed_text
 from ....jobs.attached.local import STANDARD
 from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
@@ -98,6 +98,11 @@ def _started(agent: JobClient, spec: JobSpec, options: argparse.Namespace, *note
     try:
         with explained(agent, spec.request, "shoal exec") as notice:
             return JobTries(agent, spec, options.wait, _Teller(notice, notes)).run(real_copies(STANDARD))
+    except UnknownNode as error:
+        named = {spec.request.get("node"), *avoided(spec.request)}
+        if missed := [name for name in agent.missed_nodes() if name in named]:
+            error.hint = f"{missed_text(missed)}; only shoal submit accepts the name of such a node"
+        raise
     except NotReserved as refusal:
         # Release 0.2.0 did not read commands. An estimate that nobody asked for must not stop its scripts.
         has_model = options.model is not None

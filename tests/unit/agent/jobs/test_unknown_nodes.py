@@ -1,8 +1,10 @@
 """An agent that has restarted knows no node that is down. A job must outlast that, and a node that is forgotten."""
 
+import argparse
 import contextlib
 
 import pytest
+from shoal.agent.cli.commands.jobs.exec import _started
 from shoal.agent.client.claim import NotReserved
 from shoal.agent.errors import BadFrame, UnknownNode
 from shoal.agent.jobs.agent_client import JobClient
@@ -84,6 +86,15 @@ def test_submit_takes_the_name_of_a_missed_node_and_offers_it_in_a_refusal(agent
         check(node="typo")
     with pytest.raises(NotReserved, match=r"b has not been seen .* --on"):
         check(gpus=2)
+
+
+@pytest.mark.parametrize(
+    ("asked", "is_told"), [({"node": "b"}, True), ({"options": {"avoid": ["b"]}}, True), ({"node": "typo"}, False)]
+)
+def test_exec_tells_a_missed_node_from_a_mistake(agent, spec, asked, is_told):
+    with pytest.raises(UnknownNode) as raised:
+        _started(JobClient("/nowhere"), spec.but(request=asked), argparse.Namespace(wait=0))
+    assert ("b has not been seen" in (raised.value.hint or "")) is is_told
 
 
 @pytest.mark.parametrize("answer", [{"ok": True, "claims": [{}]}, {"ok": False}])
