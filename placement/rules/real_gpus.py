@@ -8,6 +8,7 @@ the rule for requests that wait.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 
 import attrs
 
@@ -65,9 +66,13 @@ def sparing_graphics(situation: Situation, nodes: Iterable[NodeFacts]) -> Situat
         return situation
     on_gpus = attrs.evolve(situation, task=attrs.evolve(task, least_speed=Speed.OFFLOAD, waking=None))
     load = attrs.evolve(load, least_speed=Speed.OFFLOAD)
-    could_run = any(
-        all(can_pass(node, reason) for reason in reasons_against(node, on_gpus))
+    capable = (
+        node
         for node in nodes
         if node.record is not None and node.record.has_real_gpu and way_when_idle(node, on_gpus.task, load)
+        if all(can_pass(node, reason) for reason in reasons_against(node, on_gpus))
     )
+    # Work that cannot fall back on a CPU needs a GPU on each of its nodes.
+    needed = 1 if load.may_use_cpu else situation.options.count
+    could_run = len(list(islice(capable, needed))) == needed
     return attrs.evolve(situation, task=attrs.evolve(task, avoids_graphics=could_run))

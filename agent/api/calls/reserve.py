@@ -39,7 +39,7 @@ from ..caller import Level
 from ..claim_arguments import CLAIM_ID, NAMING_DEMAND, check_ttl, naming_demand, term_arguments
 from ..claims.coordinator import Patience, verdict
 from ..claims.fastest import at_best_speed, speed_of
-from ..claims.real_gpus import for_waiting
+from ..claims.real_gpus import for_all_copies, for_waiting
 from ..claims.request import Outcome, ReserveRequest
 from ..claims.search import Search
 from ..claims.waitlist import Progress
@@ -159,10 +159,9 @@ async def _outcome(
         await coordinator.settle(lambda: request.agent.view.matching(arguments["node"]), arguments["wait_s"])
     seconds, waited = arguments["wait_s"], min(arguments["waited_s"], _LONGEST_WAIT)
     while True:
-        began, asked = (
-            trio.current_time(),
-            await at_best_speed(coordinator.owners, _asked(request), waits=bool(seconds)),
-        )
+        began = trio.current_time()
+        asked = await for_all_copies(coordinator.owners, _asked(request))
+        asked = await at_best_speed(coordinator.owners, asked, waits=bool(seconds))
         if seconds:
             asked = await for_waiting(coordinator.owners, asked, coordinator.settle)
         if asked.task.demand and not (seconds and coordinator.is_starting):

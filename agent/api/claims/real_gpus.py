@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import attrs
 
+from ....placement.claiming import most_copies, room_if_idle
 from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
@@ -17,6 +18,17 @@ from .request import ReserveRequest
 from .search import REFRESHED, Search
 
 _HELD = "the GPUs of workers"
+
+
+async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequest:
+    """Lets a group of models take graphics last, if it could never run without them."""
+    copies = request.copies
+    if copies == 1 or not request.task.avoids_graphics:
+        return request
+    idle = await Search(owners, request).decide(lambda decision, view: room_if_idle(decision, view, copies))
+    if most_copies(idle, request.strategy) >= copies:
+        return request
+    return attrs.evolve(request, task=attrs.evolve(request.task, avoids_graphics=False))
 
 
 async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
@@ -35,7 +47,8 @@ def _narrowed(request: ReserveRequest) -> ReserveRequest:
 async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bool:
     """A wait group asks this at each look, because a node may be cordoned, or a worker may take the last real GPU."""
     task = with_graphics_decided(owners.agent.view, request.task, request.policy, request.options, owners.agent.now())
-    if task != request.task and not request.ignores_graphics:
+    anew = await for_all_copies(owners, attrs.evolve(request, task=task))
+    if anew.task != request.task and not request.ignores_graphics:
         return True
     return await _should_ignore_graphics(owners, request) != request.ignores_graphics
 

@@ -253,6 +253,23 @@ async def test_a_model_that_asks_for_a_gpu_takes_a_ryzen_last(open_cluster):
         assert await cluster.tried(request, wait_s=0.1) == []
 
 
+@pytest.mark.parametrize("task", [{"model": {"name": "llama3.2:3b", "tuning": "qlora"}}, {"command": [*VLLM, "0.8"]}])
+async def test_a_group_that_needs_gpus_takes_a_ryzen_only_if_it_could_never_run_without(open_cluster, task):
+    request = {"task": task}
+    async with open_cluster("rtx3060", "rtx3090", "raphael") as cluster:
+        everywhere = ["raphael", "rtx3060", "rtx3090"]
+        assert sorted(cluster.placed(request | {"options": {"count": 3}})) == everywhere
+        for wait_s in (0, True):
+            assert await cluster.tried(request, copies=3, wait_s=wait_s) == everywhere
+        held = await cluster.reserve({"gpus": 1})
+        assert cluster.placed(request | {"options": {"count": 2}}) == await cluster.tried(request, copies=2) == []
+        async with trio.open_nursery() as waiters:
+            waiters.start_soon(functools.partial(cluster.reserve, request, copies=3, wait_s=True))
+            await cluster.lab.until(cluster.lab.waiting)
+            await cluster.release(held)
+        assert sorted(cluster.lab.held()) == everywhere
+
+
 async def test_a_waiting_model_follows_the_cordon_of_the_last_real_gpu(open_cluster):
     async with open_cluster("rtx3090", "raphael") as cluster, trio.open_nursery() as waiters:
         await cluster.call("cordon")
