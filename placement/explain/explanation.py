@@ -48,7 +48,7 @@ from .feasibility import (
     would_fit,
 )
 from .report import Line, decision_lines
-from .warnings import has_mistyped_key, hidden_cards, likely_mistakes, task_warnings
+from .warnings import has_mistyped_key, hidden_cards, hidden_unified_memory, likely_mistakes, task_warnings
 
 # Limit of entries in each list, for readability and for the size of a reply.
 DEFAULT_CAP = 20
@@ -219,7 +219,7 @@ def _explanation(answer: _Answer, view: View, node: str | None, cap: int) -> Exp
         relax=relax_hints(misses)[:cap],
         hints=answer.warnings
         + likely_mistakes(view, situation.task.requirement, situation.options, of_task=not situation.query)
-        + tuple(() if answer.chosen else hidden_cards(living)),
+        + (() if answer.chosen else (*hidden_cards(living), *hidden_unified_memory(living))),
         mistyped=not answer.filtered.eligible and has_mistyped_key(view, situation.task.requirement),
         ages=ages_of(view, situation.now),
         seed=situation.options.seed,

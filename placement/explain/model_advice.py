@@ -32,6 +32,7 @@ from ..nodes.facts import NodeFacts
 from ..request.task import Task
 from ..resources.demand import WHOLE, Demand, gib, units
 from ..rules.filter import can_pass, reasons_against
+from ..rules.real_gpus import is_display_only
 from ..rules.running import Readiness, load_of, readiness, ready_key, way_on, way_when_idle
 from ..rules.select import Decision
 from .wording import SIZE_ADVICE
@@ -109,10 +110,12 @@ def advice(decision: Decision, granted: ChosenWay | None = None) -> str:
     return "; ".join(filter(None, parts))
 
 
-def unsized_cards(decision: Decision, way: Way | None) -> str:
-    """Returns a warning if the model runs on the CPU, perhaps only because the size of a card is unknown."""
+def unsized_cards(decision: Decision, chosen: ChosenWay | None) -> str:
+    """Returns a warning if the model gets a CPU or graphics, perhaps only because the size of a card is unknown."""
     load = decision.situation.sized_load
-    if load is None or not load.may_use_gpus or way is None or way.kind is not WayKind.CPU:
+    if load is None or not load.may_use_gpus or chosen is None:
+        return ""
+    if chosen.way.kind is not WayKind.CPU and not is_display_only(chosen.node):
         return ""
     for node in decision.examples():
         groups = () if node.capabilities is None else node.capabilities.devices

@@ -14,7 +14,7 @@ from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.cards import too_old_text
 from ...capabilities.requirement.format import write_term
 from ...capabilities.requirement.model_keys import read_model_key
-from ...capabilities.requirement.requirement import PlacementRequirement
+from ...capabilities.requirement.requirement import PlacementRequirement, all_terms
 from ...capabilities.requirement.review import RequirementWarning, WarningKind, review
 from ...capabilities.requirement.terms import Constraint, Devices, MinInt
 from ...capabilities.values.devices import GpuClass
@@ -109,12 +109,26 @@ def hidden_cards(excluded: Iterable[Excluded]) -> Iterator[str]:
                 is_gib = field.endswith("_mb") and term.bound % 1024 == 0
                 better = f"gpu[{field}>={term.bound // 1024}GiB]" if is_gib else write_term(one_card)
                 yield f"{term.key} is the least of a node's GPUs, and {node.name} has a better one; write {better}"
-            elif field == "vram_mb" and have is not None and _unified_mb(have) >= term.bound > 0:
-                seen.add(term)
+
+
+def hidden_unified_memory(excluded: Iterable[Excluded]) -> Iterator[str]:
+    """Yields a hint if a term on VRAM excludes a node that has enough unified memory."""
+    for node, reasons in excluded:
+        for term in _vram_terms(failing.constraint for reason in reasons for failing in reason.terms):
+            if node.capabilities is not None and _unified_mb(node.capabilities) >= term.bound > 0:
                 yield (
                     f"{term.key} leaves out unified memory, of which {node.name} has enough; ask with --gpu-memory,"
                     " or require gpu_memory_mb, which also matches integrated graphics"
                 )
+                return
+
+
+def _vram_terms(terms: Iterable[Constraint]) -> Iterator[MinInt]:
+    for term in all_terms(terms):
+        if isinstance(term, Devices) and (term.kind, term.count) == ("gpu", 1):
+            yield from (each for each in all_terms(term.where) if isinstance(each, MinInt) and each.key == "vram_mb")
+        elif isinstance(term, MinInt) and term.key == "gpu_vram_mb":
+            yield term
 
 
 def _unified_mb(have: NodeCapabilities) -> int:

@@ -66,7 +66,7 @@ def need_map(decision: Decision, granted: ChosenWay | None = None) -> Plain | No
         "may_use_gpus": load.may_use_gpus,
         "demand": None if way is None else demand_map(way.demand),
         "text": need_text(decision, chosen),
-        **({"warnings": [warning]} if (warning := unsized_cards(decision, way)) else {}),
+        **({"warnings": [warning]} if (warning := unsized_cards(decision, chosen)) else {}),
     }
 
 

@@ -116,9 +116,11 @@ def job_notes(answer: Mapping[str, Any]) -> list[str]:
     has_no_gpu = bool(claims) and not any(claim["gpus"] for claim in claims)
     is_slow = need is not None and need["way"] in SLOW_WAYS
     if need is not None and is_slow:
-        notes += f"the model {need['text']}", *need.get("warnings", ())
+        notes.append(f"the model {need['text']}")
     elif need is not None and need.get("advice"):
         notes.append(need["advice"])
+    if need is not None:
+        notes += need.get("warnings", ())
     if served is not None and served["loaded"]:
         notes.append(f"the model runs already: {served_text(served)}")
         if has_no_gpu and not is_slow:
