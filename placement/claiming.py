@@ -35,6 +35,7 @@ from .rules.demand_keys import gets_minor_card
 from .rules.filter import can_pass, reasons_against
 from .rules.hashing import mix, node_hash
 from .rules.real_gpus import takes_graphics_last
+from .rules.running import own_demand_on
 from .rules.select import Decision
 
 # Limit of nodes to ask for one claim. Each refusal takes a round trip, and shows that the view is out of date.
@@ -119,7 +120,8 @@ def after_refusals(options: Options, refused: Collection[str]) -> Options:
 def part_on(decision: Decision, node: NodeFacts) -> Part:
     assert node.record is not None  # noqa: S101 - the facts of a view are made of its records
     way = decision.situation.way_to_claim(node)
-    return Part(node.record, (decision.situation.task.demand or Demand()) if way is None else way.demand, way=way)
+    demand = own_demand_on(node, decision.situation.task) if way is None else way.demand
+    return Part(node.record, demand or Demand(), way=way)
 
 
 def whom_to_ask(decision: Decision, view: View) -> Iterator[Part]:

@@ -24,6 +24,7 @@ from .index.suited import Suited, devices_in, one_of_each_kind, stored_in
 from .index.view import View
 from .models.ways import WayKind
 from .nodes.facts import NodeFacts
+from .nodes.node_record import NodeRecord
 from .request.gpu_names import with_named_gpus
 from .request.options import NO_OPTIONS, Options
 from .request.policy import FilterPolicy, Policy, ScorePolicy
@@ -35,6 +36,7 @@ from .rules.hashing import mix
 from .rules.merit import NeedScorer
 from .rules.rank import Ranking
 from .rules.real_gpus import is_display_only, sparing_graphics
+from .rules.running import unsized_part
 from .rules.score import Scorer
 from .rules.select import Decision, decide
 from .rules.situation import Situation
@@ -120,6 +122,10 @@ def _display_only(view: View) -> int:
     return view.index.where(view.index.present, "display_only", is_display_only)
 
 
+def _has_unified_memory(node: NodeRecord) -> bool:
+    return node.capabilities is not None and any(group.unified for group in node.capabilities.devices)
+
+
 def _on_usable_cards(view: View, situation: Situation) -> Situation:
     return on_usable_cards(situation, partial(devices_in, view.index), lambda: view)
 
@@ -185,6 +191,8 @@ class EligibleNodes(Sequence[NodeFacts]):
         mask, exact = preselected(index, asked.task.requirement)
         mask &= index.facets.everyone
         if asked.task.waking is not None:  # the index knows nothing of evictions
+            return mask, False
+        if unsized_part(asked.task) and index.where(mask, "unified", _has_unified_memory):
             return mask, False
         if asked.task.is_apple or asked.labels_needed or asked.policy.filter != FilterPolicy.default:
             return mask, False

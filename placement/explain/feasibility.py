@@ -20,7 +20,7 @@ from ..nodes.node_record import Tier
 from ..nodes.served import offers_model
 from ..rules.apple_turboquant import REFUSALS
 from ..rules.filter import Reason, ReasonKind, exceeds_capacity, shortage_reasons
-from ..rules.running import served_key, way_when_idle
+from ..rules.running import own_demand_on, served_key, way_when_idle
 from ..rules.situation import Situation
 from ..rules.spread import take
 from .wording import reason_text, term_text, undetected_tools_advice
@@ -150,7 +150,8 @@ def _has_amounts(node: NodeFacts, situation: Situation) -> bool:
     task, load = situation.task, situation.sized_load
     if situation.lacks_size:  # only the node's engines could tell it
         return node.record is not None and offers_model(node.record, served_key(task.model), loaded=False)
-    short = shortage_reasons(node.record, task.demand, task.requirement) if task.demand else ()
+    own = own_demand_on(node, task)
+    short = shortage_reasons(node.record, own, task.requirement) if own else ()
     is_too_small = any(exceeds_capacity(node, reason) for reason in short)
     return not is_too_small and (load is None or way_when_idle(node, task, load) is not None)
 

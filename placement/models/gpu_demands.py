@@ -61,8 +61,7 @@ def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: b
         if size >= need.total_mb and is_share:
             yield demand_with(own, math.ceil(round(part * WHOLE, 3)), int(part * size)), False
         elif size >= need.total_mb:
-            # Unified memory is never all free, because the system lives in it too.
-            unified_mb = max(load.total_mb, int((VLLM_FRACTION if part == 1 else part) * size))
+            unified_mb = max(load.total_mb, unified_part_mb(part, size))
             each_mb = unified_mb if unified else load.total_mb if own.is_share else need.total_mb
             yield demand_with(own, own.gpu_milli or WHOLE, each_mb), False
     if own.gpu_count:
@@ -77,6 +76,11 @@ def _part_demands(load: Load, stock: Stock, gpus: Sequence[GpuPool], *, whole: b
     count = next((count for count in range(2, len(free) + 1) if free[count - 1] >= _each_mb(need, count)), 0)
     if count:
         yield demand_with(own, WHOLE * count, _each_mb(need, count)), False
+
+
+def unified_part_mb(part: float, size_mb: int) -> int:
+    """Returns what an engine takes of unified memory. That is never all free, because the system lives in it too."""
+    return int((VLLM_FRACTION if part == 1 else part) * size_mb)
 
 
 def _each_mb(need: Need, count: int) -> int:

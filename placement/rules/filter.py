@@ -28,7 +28,7 @@ from ..resources.usage import may_claim
 from ..resources.wording import amounts_short
 from . import apple_turboquant
 from .headroom import min_free_ram_for_node
-from .running import NoRoom, no_room, way_when_idle
+from .running import NoRoom, no_room, own_demand_on, way_when_idle
 from .situation import Situation, as_situation
 
 if TYPE_CHECKING:
@@ -204,7 +204,8 @@ def terms_against(node: NodeRecord, time_s: float | None, features: Iterable[str
 def _amount_reasons(node: NodeFacts, situation: Situation) -> list[Reason]:
     """Returns the reasons against the task's demand, or else against its model. A passing one hides no lasting one."""
     task, load = situation.task, situation.sized_load
-    if task.demand and (reasons := shortage_reasons(node.record, task.demand, task.requirement)):
+    own = own_demand_on(node, task)
+    if own and (reasons := shortage_reasons(node.record, own, task.requirement)):
         if load is None or way_when_idle(node, task, load) is not None:
             return reasons
         if any(reason.shortage is not None and reason.shortage.is_lasting for reason in reasons):

@@ -14,6 +14,7 @@ import attrs
 
 from ...capabilities.values.engines import LLAMA_SERVER, ResidentModel, StoredModel
 from ..models.defaults import VLLM_DEFAULT_FRACTION, depends_on_node
+from ..models.gpu_demands import demand_with, unified_part_mb
 from ..models.gpu_state import GpuState, state_of
 from ..models.load import Load, Speed
 from ..models.model import CACHE_BITS, Engine, Model, model_key
@@ -142,7 +143,7 @@ def load_of(task: Task) -> Load | None:
             trains=trains,
             may_use_gpus=may_use_gpus,
             least_speed=task.least_speed,
-            gpu_part=(model.gpu_fraction or VLLM_DEFAULT_FRACTION) if engine is Engine.VLLM else 0,
+            gpu_part=_gpu_part(model),
             replicas=model.replicas,
             may_split=model.may_split,
             model=model if engine is Engine.OLLAMA or depends_on_node(model) else None,
@@ -154,6 +155,31 @@ def load_of(task: Task) -> Load | None:
     if implied or task.wants_gpu or (task.wants_gpu is None and (model is not None or preferred_vendors(task))):
         return Load(need=None, own=Demand(gpu_milli=WHOLE * max(1, implied)))
     return None
+
+
+def _gpu_part(model: Model) -> float:
+    if model.engine is not Engine.VLLM or model.tuning is not None:
+        return 0
+    return model.gpu_fraction or VLLM_DEFAULT_FRACTION
+
+
+def unsized_part(task: Task) -> float:
+    """Returns the part of one GPU that vLLM takes for a model of unknown size; 0 for other work."""
+    model, own = task.model, task.demand
+    if model is None or model.has_size or own is None or own.gpu_count != 1 or own.gpu_memory_mb:
+        return 0
+    return _gpu_part(model)
+
+
+def own_demand_on(node: NodeFacts, task: Task) -> Demand | None:
+    """Returns the task's demand. In unified memory, it includes the `unsized_part`, which is main memory too."""
+    part, own = unsized_part(task), task.demand
+    if not part or own is None or node.record is None:
+        return own
+    gpus = stock_of(node.record).gpus
+    if not gpus or not all(gpu.group.unified for gpu in gpus):
+        return own
+    return demand_with(own, own.gpu_milli, unified_part_mb(part, gpus[0].memory_mb))
 
 
 def as_configured(load: Load, stored: StoredModel | None, context: int | None = None) -> Load:

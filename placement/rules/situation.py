@@ -28,7 +28,7 @@ from ..request.policy import Policy
 from ..request.task import Task
 from ..resources.demand import Demand
 from ..resources.packing import NO_WORKLOAD, Packer
-from .running import StoredLookup, load_of, way_of_waking, way_on, way_when_idle, with_stored_figures
+from .running import StoredLookup, load_of, own_demand_on, way_of_waking, way_on, way_when_idle, with_stored_figures
 
 if TYPE_CHECKING:
     from ...capabilities.requirement.requirement import PlacementRequirement
@@ -174,7 +174,7 @@ class Situation:
     def demand_on(self, node: NodeFacts) -> Demand | None:
         """Returns the amounts that the task takes on this node: for a model, those of `way_to_claim`."""
         way = self.way_to_claim(node)
-        return self.task.demand if way is None else way.demand
+        return own_demand_on(node, self.task) if way is None else way.demand
 
     def observation(self, node: NodeFacts) -> Observation | None:
         """Returns the fresh observation of this task on the node."""

@@ -72,6 +72,7 @@ REQUESTS = [
     {"gpus": 1, "memory": "24GiB"},
     *(model | gpus for model in (SMALL, LARGE) for gpus in ({}, {"gpus": 1})),
     *({"task": {"command": [*VLLM, part]}} for part in ("0.4", "0.8")),
+    {"task": {"command": ["vllm", "serve", "/models/mine", "--gpu-memory-utilization", "0.7"]}},
 ]
 
 
@@ -325,11 +326,36 @@ async def test_the_fraction_of_vllm_counts_against_unified_memory_and_a_plain_gp
         assert (await cluster.tried(vllm), await cluster.tried({"gpus": 1})) == ([], ["spark"])
 
 
+@pytest.mark.parametrize("flags", [[], ["--gpu-memory-utilization", "0.8"]])
+async def test_the_fraction_of_vllm_also_counts_for_a_model_of_unknown_size(open_cluster, flags):
+    vllm = {"task": {"command": ["vllm", "serve", "/models/mine", *flags]}}
+    async with open_cluster("spark", "rtx3060") as cluster, trio.open_nursery() as waiters:
+        held = await cluster.reserve({"memory": "80GiB"})
+        await cluster.settle()
+        assert await cluster.tried(vllm) == cluster.supervised(vllm, 2) == ["rtx3060"]
+        await cluster.reserve({"gpus": 1}, node="rtx3060")
+        await cluster.settle()
+        assert await cluster.tried(vllm) == cluster.placed(vllm) == cluster.supervised(vllm) == []
+        waiters.start_soon(functools.partial(cluster.reserve, vllm, wait_s=True))
+        await cluster.lab.until(cluster.lab.waiting)
+        await cluster.release(held)
+        await cluster.lab.until(lambda: "spark" in cluster.lab.held())
+        assert await cluster.tried({"memory": "80GiB"}) == []
+
+
+async def test_a_model_that_gets_graphics_names_a_card_of_unknown_size(open_cluster):
+    async with open_cluster("arc", "raphael") as cluster:
+        answer = await cluster.call("reserve", claim_id="c", **SMALL)
+        assert answer["claims"][0]["name"] == "raphael"
+        assert job_notes(answer)[-1].endswith("set that node's label gpu_vram_mb")
+
+
 async def test_hints_name_the_label_that_helps(open_cluster):
     async with open_cluster("arc", "mac", "raphael") as cluster:
         for gib, is_told in ((16, True), (50, False)):  # only graphics have 50 GiB
-            why = RoomFinder(cluster.agent, {"requirement": f"gpu_vram_mb>={gib}GiB"}).find(RoomSearch()).why_none
-            assert ("--gpu-memory, or require gpu_memory_mb" in why) is is_told, why
+            for form in ("gpu_vram_mb>={}GiB", "gpu[vram_mb>={}GiB]", "gpu_vram_mb>={}GiB or kind=other"):
+                why = RoomFinder(cluster.agent, {"requirement": form.format(gib)}).find(RoomSearch()).why_none
+                assert ("--gpu-memory, or require gpu_memory_mb" in why) is is_told, why
         assert "warnings" not in cluster.agent.call("place", SMALL)["need"]
         answer = await cluster.call("reserve", claim_id="c", node="arc", wait_s=True, **SMALL)
         assert job_notes(answer)[-1].endswith("set that node's label gpu_vram_mb")
