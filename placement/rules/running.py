@@ -27,6 +27,7 @@ from ..nodes.stocks import fits_on, stock_of
 from ..request.task import Task
 from ..resources.binding import Binding, binding_of, gpus_implied
 from ..resources.demand import WHOLE, Demand
+from ..resources.fit import free_mb_for
 from ..resources.stock import Stock
 from ..resources.usage import NO_USAGE
 from . import apple_turboquant
@@ -179,7 +180,10 @@ def own_demand_on(node: NodeFacts, task: Task) -> Demand | None:
     gpus = stock_of(node.record).gpus
     if not gpus or not all(gpu.group.unified for gpu in gpus):
         return own
-    return demand_with(own, own.gpu_milli, unified_part_mb(part, gpus[0].memory_mb))
+    # The caller's memory includes the model. A part that even the idle node lacks takes all that there is.
+    idle, _ = _idle(node.record)
+    part_mb = max(0, unified_part_mb(part, gpus[0].memory_mb) - own.memory_mb)
+    return demand_with(own, own.gpu_milli, min(part_mb, free_mb_for(idle, own, idle.gpus[0])))
 
 
 def as_configured(load: Load, stored: StoredModel | None, context: int | None = None) -> Load:

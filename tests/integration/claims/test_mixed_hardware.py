@@ -343,6 +343,14 @@ async def test_the_fraction_of_vllm_also_counts_for_a_model_of_unknown_size(open
         assert await cluster.tried({"memory": "80GiB"}) == []
 
 
+@pytest.mark.parametrize("kind", ["spark", "halo"])
+async def test_an_idle_node_runs_vllm_with_a_model_of_unknown_size_whatever_its_part(open_cluster, kind):
+    async with open_cluster(kind) as cluster:
+        for part, more in (("0.999", {}), ("0.9", {"memory": "24GiB"}), ("0.1", {"memory": "24GiB"})):
+            command = ["vllm", "serve", "/models/mine", "--gpu-memory-utilization", part]
+            assert await cluster.tried({"task": {"command": command}}, **more) == [kind], part
+
+
 async def test_a_model_that_gets_graphics_names_a_card_of_unknown_size(open_cluster):
     async with open_cluster("arc", "raphael") as cluster:
         answer = await cluster.call("reserve", claim_id="c", **SMALL)
