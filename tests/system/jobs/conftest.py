@@ -93,6 +93,9 @@ class Lab:
     def claims(self):
         return [claim for agent in (self.home, self.away) for claim in agent.call("claims")["claims"]]
 
+    def keeps_gpus(self):
+        return any(gpu["state"] == "kept" for gpu in self.home.call("gpus")["gpus"])
+
     def clean(self):
         for process in self._started:
             with process:
@@ -141,10 +144,11 @@ def shared_lab(make_lab):
 
 @pytest.fixture
 def lab(shared_lab, eventually):
-    """One cluster serves all tests, and each must leave it without claims."""
+    """One cluster serves all tests, and each must leave it with all GPUs free."""
     yield shared_lab
     shared_lab.clean()
     eventually(lambda: shared_lab.claims() == [], "the release of all claims")
+    eventually(lambda: not shared_lab.keeps_gpus(), "the end of the hold for a worker's replacement")
 
 
 @pytest.fixture(params=["home", "away"])
