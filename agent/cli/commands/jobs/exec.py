@@ -101,7 +101,7 @@ def _started(agent: JobClient, spec: JobSpec, options: argparse.Namespace, *note
     except UnknownNode as error:
         named = {spec.request.get("node"), *avoided(spec.request)}
         if missed := [name for name in agent.missed_nodes() if name in named]:
-            error.hint = f"{missed_text(missed)}; only shoal submit accepts the name of such a node"
+            error.hint = f"{missed_text(missed)}; shoal submit accepts the name of such a node"
         raise
     except NotReserved as refusal:
         # Release 0.2.0 did not read commands. An estimate that nobody asked for must not stop its scripts.
