@@ -1,7 +1,4 @@
-"""Unwraps a single exception from the groups that nurseries create.
-
-Used by `agent`, `process` and `embedding`, so that callers can catch the error itself.
-"""
+"""Unwraps a single exception from the groups that nurseries create, so that callers can catch the error itself."""
 
 from typing import NoReturn, cast
 

@@ -1,7 +1,7 @@
 """A deterministic cluster in virtual time, with a network that loses, delays and duplicates packets.
 
 The same seed always gives the same run. The simulator executes the protocol's effects as the agent does, so that its
-results are valid there. Used by tests and by `shoal simulate`. Methods name machines by their index.
+results are valid there. Methods name machines by their index.
 
     network          loss, delay, duplicates, reordering, partitions
     machine          clocks that drift, processes that stop, machines that sleep

@@ -2,7 +2,7 @@
 
 All nodes compute the same numbers from the same seed, on any machine and Python version.
 
-Used by `pick`, `rank_keys` and `index/orders`. The agent gets the seed of each request here.
+The agent gets the seed of each request here.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 In a container, /proc/loadavg is the host's, unless lxcfs runs with `--enable-loadavg`. Other nodes divide the load by
 the container's CPUs, so an idle container on a large host would look overloaded.
-
-Used by `sampler`, in its thread.
 """
 
 import math
