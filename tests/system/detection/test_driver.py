@@ -1,6 +1,7 @@
 """A real agent with the real nvidia-ml-py: what it reads of a driver, and which GPUs it then grants."""
 
 import os
+import pwd
 import subprocess
 import sys
 import urllib.request
@@ -202,6 +203,16 @@ def test_a_slow_driver_delays_a_grant_and_does_not_falsify_it(machine):
     driver.set(gpu(0, used=60_000), gpu(1), open_ms=1500)
     assert [each["gpus"] for each in agent.call("reserve", {"claim_id": "a", "gpus": 1})["claims"]] == [[1]]
     assert "nvidia-smi -pm 1" in str(agent.call("doctor"))
+
+
+def test_a_slow_driver_hides_neither_load_nor_users(machine, free_port, eventually):
+    working, port = gpu(0, used=9000, utilisation=87, processes=[[os.getpid(), 9000]]), free_port()
+    agent, _ = machine(working, open_ms=1500, api={"metrics": f"127.0.0.1:{port}"})
+    assert rows(agent)[0]["utilisation"] == 87
+    user = pwd.getpwuid(os.getuid()).pw_name
+    eventually(lambda: [each["user"] for each in rows(agent)[0]["processes"]] == [user], "the user's name")
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as metrics:
+        assert b'shoal_gpu_utilisation_ratio{gpu="0"} 0.87\n' in metrics.read()
 
 
 def test_memory_that_no_process_explains_is_the_desktops_if_the_card_drives_a_display(machine):

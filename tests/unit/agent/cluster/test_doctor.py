@@ -55,6 +55,13 @@ def test_an_older_member_that_slows_the_updates_is_named_in_a_remark():
     assert large.todo.startswith("upgrade these nodes to 0.9.0")
 
 
+@pytest.mark.parametrize("problem", ["no answer within 35 s", "skipped, because an earlier attempt still hangs"])
+def test_a_hung_library_needs_a_restart_of_the_agent(problem):
+    facts = attrs.evolve(WELL, detect_warnings=(DetectWarning("nvidia", "NVML", problem),))
+    (finding,) = (each for each in diagnose(facts) if each.check == "gpus")
+    assert "restart the agent" in finding.todo
+
+
 def test_a_full_member_table_is_a_problem():
     assert wrong(is_full=True) == (
         [("membership", PROBLEM)],
