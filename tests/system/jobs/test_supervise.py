@@ -16,6 +16,8 @@ from shoal.agent.errors import AgentClosed, BadArgument, BadRequirement, Deadlin
 from shoal.agent.integrations.adoption import reserved
 from shoal.agent.supervision import loop
 
+from tests.deadlines import PATIENCE
+
 SERVER = [sys.executable, "-Sm", "http.server", "--bind", "127.0.0.1", "{port}"]
 
 
@@ -322,3 +324,24 @@ def test_with_stop_first_the_successor_of_a_command_loads_its_last_save(lab, cli
     process.terminate()
     assert "waits for the claim" in process.communicate()[0]
     assert journal.read_text().split() == ["load", "save", "load"]
+
+
+def stderr_of_start(lab, line, *command):
+    process = started(lab, line, *command)
+    read_until(process.stdout, "keeps 1 worker")
+    process.terminate()
+    return process.communicate(timeout=PATIENCE)[1]
+
+
+def test_an_update_that_replaces_nothing_names_restart(lab, client):
+    with supervise("web", count=1, command=SERVER) as supervisor:
+        supervisor.wait(PATIENCE)
+    assert "use --restart" in stderr_of_start(lab, "web --count 1 --update --cwd /", *SERVER)
+    assert "use --restart" not in stderr_of_start(lab, "web --count 1 --update --health /", *SERVER)
+
+
+def test_a_server_without_a_model_in_its_command_is_told_that_it_gets_no_gpu(lab, client):
+    router = "./llama-server", "--models-dir", "models"
+    assert "llama-server gets no GPU" in stderr_of_start(lab, "a --count 1", *router)
+    assert "transformers serve gets no GPU" in stderr_of_start(lab, "b --count 1", "./transformers", "serve")
+    assert "no GPU" not in stderr_of_start(lab, "c --count 1 --gpus 0", *router)
