@@ -648,7 +648,7 @@ def test_a_broken_worker_of_a_web_site_is_ejected_although_no_page_is_asked_for_
         (401, True, "refuses the proxy's worker key (status 401)"),
         (403, True, "refuses the proxy's worker key (status 403)"),
         *((status, False, None) for status in (401, 403)),
-        *((status, True, None) for status in (400, 404, 429, 503)),
+        *((status, True, None) for status in (400, 404, 429, 501, 503)),
     ],
 )
 @pytest.mark.parametrize("traits", [PAGE, posted(said("Hi"))])
@@ -685,3 +685,24 @@ def test_several_workers_are_reported_if_all_refuse_the_worker_key():
     lab.status = {"a": 401, "b": 401}
     lab.asks(30, unrelated()._replace(has_worker_key=True))
     assert sorted(lab.avoided) == ["a", "b"]
+
+
+@pytest.mark.parametrize("status", [0, 200])  # a stream gets its headers at once
+def test_a_worker_is_silent_from_the_tenth_client_that_gives_up_until_its_engine_answers(status):
+    lab = Lab(a=5)
+    lab.asks(9, status=status, is_complete=False)
+    assert not lab.balancer.silent()
+    lab.ask(status=status, is_complete=False)
+    lab.ask(PAGE)
+    lab.ask(posted(said("Hi"), "/tokenize"))
+    lab.ask(status=400)
+    assert (len(lab.balancer.silent()), lab.avoided, lab.balancer.serves("chat")) == (1, {}, True)
+    lab.ask(is_complete=False, answer_bytes=1)
+    assert not lab.balancer.silent()
+
+
+@pytest.mark.parametrize(("seconds", "traits"), [(4.9, None), (60, PAGE)])
+def test_impatient_clients_and_long_polls_make_no_worker_silent(seconds, traits):
+    lab = Lab(a=seconds)
+    lab.asks(20, traits, status=0, is_complete=False)
+    assert not lab.balancer.silent()
