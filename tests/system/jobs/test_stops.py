@@ -1,0 +1,190 @@
+"""A stopped job saves and is gone, under stand-ins for the usual launchers and container engines."""
+
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+import stop_stand_ins
+from shoal.agent.jobs.lifecycle.containers import JobContainers
+from shoal.agent.jobs.lifecycle.drain import PAUSE_SECONDS
+
+from tests.deadlines import PATIENCE
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere shoal cannot see who handles a signal")
+
+TEE = "sh -c 'echo $$ >reader; exec tee log'"
+
+
+def noted(name="notes"):
+    return Path(name).read_text().split() if Path(name).exists() else []
+
+
+def trainers():
+    return [pid for pid in map(int, noted("pids")) if Path(f"/proc/{pid}/cwd").exists()]
+
+
+@pytest.fixture
+def variables(tmp_path, monkeypatch):
+    """Enters a directory with the stand-ins, and returns the variables that lead to them."""
+    monkeypatch.chdir(tmp_path)
+    Path("python").symlink_to(os.path.realpath(sys.executable))  # a `#!` line cannot have a path with spaces
+    for name in stop_stand_ins.PROGRAMS:
+        Path(name).write_text(f"#!./python -IS\n{Path(stop_stand_ins.__file__).read_text()}")
+        Path(name).chmod(0o755)
+    return {"PATH": f"{tmp_path}:{os.defpath}", "DOCKER_HOST": "unix://daemon"}
+
+
+@pytest.fixture
+def daemon(variables):
+    with subprocess.Popen(["./dockerd"], env=variables, stdout=subprocess.PIPE, start_new_session=True) as process:
+        process.stdout.readline()
+        yield process
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def start(lab, variables, eventually):
+    """Starts a job, and waits for its trainer. The default grace is longer than any test waits."""
+
+    def start(line, *flags, grace="10m"):
+        before = noted("pids")
+        words = "--on", "home", "--grace", grace, *flags, "--", *shlex.split(line)
+        job = lab.start(*words, variables=variables, cwd=".")
+        eventually(lambda: noted("pids") != before, "the trainer's start")
+        return job
+
+    return start
+
+
+@pytest.fixture
+def cancel(lab):
+    def cancel(job, call="cancel"):
+        (claim,) = lab.claims()
+        lab.home.call(call, {"claim_id": claim["claim_id"]})
+        return job
+
+    return cancel
+
+
+def errors_of(job):
+    return job.communicate(timeout=PATIENCE)[1].decode()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "torchrun train",
+        "timeout 1h train",
+        "mpirun train",
+        "accelerate launch train",
+        "micromamba run train",
+        "conda run train",
+        "uv run train",
+        "pixi run train",
+        "podman run image train",
+        "sh -c 'uv run torchrun train 2>&1 | tee log'",
+        "torchrun --max-restarts train",
+    ],
+)
+def test_under_a_launcher_the_trainer_gets_one_sigterm_saves_and_is_gone(start, cancel, line):
+    errors_of(cancel(start(line)))
+    assert (noted(), trainers(), noted("calls")) == (["SIGTERM", "saved"], [], [])
+
+
+@pytest.mark.parametrize(("redirection", "lines_of_data"), [("", 0), ("2>&1", 20_000)])
+def test_after_its_reader_a_pipe_goes_to_the_log_only_if_it_has_errors(start, cancel, redirection, lines_of_data):
+    errors = errors_of(cancel(start(f'sh -c "train tee {redirection} | {TEE}"')))
+    assert (noted(), errors.count("saving"), errors.count("data\n")) == (["SIGTERM", "saved"], 1, lines_of_data)
+
+
+def test_a_reader_never_takes_cut_input_for_the_whole(start, cancel):
+    errors_of(cancel(start("sh -c 'train | wc -l >count'")))
+    assert (noted(), noted("count")) == (["SIGTERM", "saved"], [])
+
+
+def test_a_reader_that_outlives_sigterm_gets_every_line(start, cancel):
+    errors_of(cancel(start("""sh -c 'trap "" TERM; train | wc -l >count'""")))
+    assert noted("count") == ["20000"]
+
+
+def test_a_launcher_does_not_wait_for_a_program_without_a_handler(start, cancel):
+    errors_of(cancel(start("torchrun --max-restarts train plain")))
+    assert (len(noted("pids")), trainers()) == (1, [])
+
+
+@pytest.mark.usefixtures("daemon")
+@pytest.mark.parametrize("line", ["timeout --foreground 1h train", "docker run image train"])
+def test_ctrl_c_brings_no_other_signal(start, line):
+    job = start(line)
+    job.send_signal(signal.SIGINT)
+    errors_of(job)
+    assert (job.returncode, set(noted()), trainers()) == (0, {"SIGINT", "saved"}, [])
+
+
+@pytest.mark.usefixtures("daemon")
+@pytest.mark.parametrize("line", ["torchrun train hangs", "docker run image train hangs"])
+def test_the_end_of_the_claim_cuts_the_grace_short(start, cancel, line):
+    assert "was lost" in errors_of(cancel(start(line), "release"))
+    assert trainers() == []
+
+
+@pytest.mark.usefixtures("daemon")
+def test_a_container_gets_one_sigterm_and_its_grace(start, cancel):
+    assert "warning" not in errors_of(cancel(start("docker run image train")))
+    assert (noted(), trainers()) == (["SIGTERM", "saved"], [])
+
+
+@pytest.mark.usefixtures("daemon")
+@pytest.mark.parametrize(
+    "line",
+    ["docker run image train hangs", "sh -c 'docker run --init image train hangs; :'", "podman run image train hangs"],
+)
+def test_a_hung_container_is_removed_after_the_grace_and_a_detached_one_stays(start, cancel, line):
+    errors_of(start("docker run -d image train"))
+    (service,) = trainers()
+    assert "warning" not in errors_of(cancel(start(line, grace="1s")))
+    assert (trainers(), Path("name").exists()) == ([service], False)
+
+
+@pytest.mark.usefixtures("daemon")
+def test_a_container_whose_client_has_died_is_stopped_like_a_leftover_process(start):
+    job = start("docker run image train")
+    os.kill(int(*noted("client")), signal.SIGKILL)
+    errors_of(job)
+    assert (noted(), trainers()) == (["SIGTERM", "saved"], [])
+
+
+def test_with_a_hung_daemon_the_job_ends_with_a_warning(start, cancel, daemon):
+    job = start("docker run image train", grace="1s")
+    daemon.send_signal(signal.SIGSTOP)
+    assert "container may still run on home" in errors_of(cancel(job))
+    assert not psutil.pid_exists(int(*noted("client")))
+
+
+@pytest.mark.usefixtures("daemon")
+def test_the_cpu_time_of_a_container_is_measured_with_one_inspection(variables, eventually):
+    containers = JobContainers("id", b"docker run image train computes".split(), variables)
+    subprocess.run([*containers.arguments, "-d"], env=variables, check=True)
+    first = eventually(containers.cpu_seconds, "a measurement")
+    eventually(lambda: containers.cpu_seconds() > first, "more CPU time")
+    os.waitpid(*containers.calls, 0)
+    assert noted("calls") == ["run", "ps", "inspect"]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("daemon")
+def test_a_drain_waits_for_a_container_that_computes_its_response(start, cancel):
+    job = start("docker run image serve {port}", "--publish", "chat")
+    ready = next(line for line in job.stderr if b"is ready at" in line)
+    with socket.create_connection(("127.0.0.1", int(ready.rpartition(b":")[2])), PATIENCE) as client:
+        client.sendall(b"%d" % (PAUSE_SECONDS + 3))
+        assert client.recv(5) == b"first"
+        cancel(job)
+        assert client.recv(5) == b"rest"
+    errors_of(job)

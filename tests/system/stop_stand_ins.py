@@ -1,0 +1,192 @@
+"""A trainer, and stand-ins for the launchers and container engines around it. The file's name chooses the program.
+
+Each launcher does at SIGTERM what the real one does, but kills at once where the real one waits some seconds.
+The programs note what happens in the file `notes` of the working directory.
+"""
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import socketserver
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+
+def note(text, name="notes"):
+    with Path(name).open("a") as file:
+        file.write(f"{text}\n")
+
+
+def rename(name):
+    Path("/proc/self/comm").write_text(name)
+
+
+def exit_code(process):
+    code = process.wait()
+    return code if code >= 0 else 128 - code
+
+
+def train(*modes):
+    """Saves at SIGTERM or SIGINT, for which it needs its data loader and both output streams."""
+    got = []
+    if "plain" not in modes:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda number, _: (note(signal.Signals(number).name), got.append(number)))
+    trainer, (ready, readying) = os.getpid(), os.pipe()
+    if (loader := os.fork()) == 0:
+        rename("pt_data_worker")
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        os.write(readying, b".")
+        while os.getppid() == trainer:
+            time.sleep(0.05)
+        os._exit(0)
+    os.read(ready, 1)
+    note(trainer, "pids")
+    while not got or "hangs" in modes:
+        time.sleep(0 if "computes" in modes else 0.02)
+    time.sleep(0.5)  # lets a wrong signal arrive
+    while "tee" in modes and Path(f"/proc/{int(Path('reader').read_text())}/fd/0").exists():
+        time.sleep(0.02)
+    sys.stdout.write("data\n" * 20_000)  # more than a pipe holds
+    sys.stdout.flush()
+    sys.stderr.write("saving\n")
+    if os.waitpid(loader, os.WNOHANG)[0] == 0:
+        note("saved")
+
+
+def serve(port):
+    """Sends the first part of each response at once, and the rest after computing for the requested seconds."""
+    with socket.create_server(("127.0.0.1", int(port))) as server:
+        note(os.getpid(), "pids")
+        while True:
+            with server.accept()[0] as client, contextlib.suppress(OSError, ValueError):
+                end = float(client.recv(100)) + time.monotonic()
+                client.sendall(b"first")
+                while time.monotonic() < end:
+                    pass
+                client.sendall(b"rest")
+
+
+def launch(command, at_sigterm, **how):
+    child = subprocess.Popen(command, **how)
+    signal.signal(signal.SIGTERM, lambda *_: at_sigterm(child))
+    return exit_code(child)
+
+
+def signals_group(*command):
+    return launch(command, lambda child: os.killpg(child.pid, signal.SIGTERM), start_new_session=True)
+
+
+def repeats(_verb, *command):
+    return launch(command, lambda child: (time.sleep(0.1), child.terminate()))
+
+
+def kills(_verb, *command):
+    return launch(command, subprocess.Popen.kill)
+
+
+def torchrun(*command):
+    rename("pt_elastic")
+    if command[0] != "--max-restarts":
+        return signals_group(*command)
+    while True:
+        subprocess.run(command[1:], start_new_session=True, check=False)
+
+
+def conda(_verb, *command):
+    done = subprocess.run(["sh", "-c", '"$@"; exit $?', "sh", *command], capture_output=True, check=False)
+    sys.stderr.buffer.write(done.stderr)
+    return done.returncode
+
+
+def conmon(*command):
+    if os.fork() == 0:
+        os.setsid()
+        child = subprocess.Popen(command, start_new_session=True, stdout=subprocess.DEVNULL)
+        signal.signal(signal.SIGTERM, lambda *_: child.terminate())
+        os.write(1, b"%d\n" % child.pid)
+        child.wait()
+
+
+def podman(_verb, _image, *command):
+    """Holds the file `name` until the container has exited."""
+    Path("name").touch()
+    monitor = subprocess.Popen(["conmon", *command], stdout=subprocess.PIPE)
+    container = int(monitor.stdout.readline())
+    signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.1), os.kill(container, signal.SIGTERM)))
+    monitor.communicate()
+    Path("name").unlink()
+
+
+def docker(verb, *words):
+    """Passes signals on to its container, which its own death does not touch."""
+
+    def ask(*request):
+        with socket.socket(socket.AF_UNIX) as daemon:
+            daemon.connect(os.environ["DOCKER_HOST"].removeprefix("unix://"))
+            daemon.sendall(json.dumps(request).encode() + b"\n")
+            return daemon.makefile().read()
+
+    note(verb, "calls")
+    if verb != "run" or "-d" in words:
+        sys.stdout.write(ask(verb, *words))
+        return 0
+    note(os.getpid(), "client")
+    passed = signal.SIGINT, signal.SIGTERM, signal.SIGSTKFLT
+    for number in passed:
+        signal.signal(number, lambda number, _: ask("kill", f"--signal={signal.Signals(number).name[3:]}", container))
+    signal.pthread_sigmask(signal.SIG_BLOCK, passed)
+    container = ask(verb, *words)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, passed)
+    return int(ask("wait", container))
+
+
+class DockerRequest(socketserver.StreamRequestHandler):
+    """A container's id is its pid."""
+
+    def handle(self):
+        with contextlib.suppress(BrokenPipeError):
+            self.wfile.write(str(self.answer(self.server.containers, *json.loads(self.rfile.readline()))).encode())
+
+    def answer(self, containers, verb, *words):
+        if verb == "run":
+            at = words.index("image")
+            process = subprocess.Popen(words[at + 1 :], stdout=subprocess.DEVNULL)
+            containers[str(process.pid)] = process, words[:at]
+            return process.pid
+        if verb == "ps":
+            label = words[-1].replace("--filter=", "--")
+            return "\n".join(pid for pid, (each, flags) in containers.items() if label in flags and each.poll() is None)
+        process, flags = containers[words[-1]]
+        if verb == "wait":
+            return exit_code(process)
+        if verb == "kill":
+            name = words[0].partition("--signal=")[2] or "KILL"
+            if name != "STKFLT" or "--init" in flags:  # process 1 ignores a signal that it does not handle
+                process.send_signal(signal.Signals[f"SIG{name}"])
+        return process.pid
+
+
+def dockerd():
+    server = socketserver.ThreadingUnixStreamServer("daemon", DockerRequest)
+    server.containers = {}
+    os.write(1, b"ready\n")
+    server.serve_forever()
+
+
+PROGRAMS = {
+    **{program.__name__: program for program in (train, serve, torchrun, conda, conmon, podman, docker, dockerd)},
+    "mpirun": signals_group,
+    "accelerate": kills,
+    "micromamba": kills,
+    "uv": repeats,
+    "pixi": repeats,
+}
+
+if __name__ == "__main__":
+    sys.exit(PROGRAMS[Path(sys.argv[0]).name](*sys.argv[1:]))
