@@ -1,4 +1,4 @@
-"""Generates the tables of calls, errors, settings, metrics and timings."""
+"""Generates the tables of calls, errors, launchers, settings, metrics and timings."""
 
 import inspect
 import json
@@ -13,6 +13,13 @@ _DEMAND = {"cpus", "memory", "gpus", "gpu_memory", "resources"}
 def _first_line(thing: object) -> str:
     """Returns the first sentence of a docstring as one line."""
     return " ".join((inspect.getdoc(thing) or "").split("\n\n")[0].split())
+
+
+def launchers() -> str:
+    from shoal.agent.jobs.lifecycle.launchers import LAUNCHERS
+
+    rows = [(origin, ", ".join(f"`{name}`" for name in names)) for origin, names in LAUNCHERS.items()]
+    return table(("from", "names"), rows)
 
 
 def calls() -> str:

@@ -31,6 +31,7 @@ TABLES: dict[str, Callable[[], str]] = {
     "python-libraries": python_reference.library_reference,
     "commands": command_reference.reference,
     "errors": agent_tables.errors,
+    "launchers": agent_tables.launchers,
     "log-events": log_table.log_events,
     "metrics": agent_tables.metrics,
     "settings": agent_tables.settings,
