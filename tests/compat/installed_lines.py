@@ -32,13 +32,14 @@ case $2 in
 esac
 """
 _MOUNTS = 'for path in /run /etc/passwd /etc/machine-id; do mount --bind "${path##*/}" $path || exit; done; exec "$@"'
-_WORKER = """echo "$MINE $(umask)" >>ran; until [ -e "$1" ]; do sleep 0.1; done
+_WORKER = """cd ../work/.. || exit; echo "$MINE $(umask)" >>ran; until [ -e "$1" ]; do sleep 0.1; done
 exec ./python -Sm http.server -b 127.0.0.1 "$0"
 """
 
 
 def _supervise(script, *arguments):
-    return "supervise", "web", "--install", "--count", "1", "--gpus", "1", "--", "sh", "-c", script, *arguments
+    options = "--install", "--count", "1", "--gpus", "1", "--cwd", "work"  # records before 0.10.0 have no --cwd
+    return "supervise", "web", *options, "--", "sh", "-c", script, *arguments
 
 
 @contextlib.contextmanager
@@ -47,7 +48,7 @@ def new_home(agent):
         (home / "agent.sock").symlink_to(agent.socket)
         (home / "machine-id").write_text(f"{MACHINE}\n")
         (home / "passwd").write_text(f"root:x:0:0::{home}:/bin/sh\n")
-        for folder in ("bin", "run/systemd/system", "run/user/0", UNITS / "default.target.wants"):
+        for folder in ("bin", "work", "run/systemd/system", "run/user/0", UNITS / "default.target.wants"):
             (home / folder).mkdir(parents=True)
         for name, text in (("systemctl", _SYSTEMCTL), ("loginctl", "#!/bin/sh\n")):
             (home / "bin" / name).write_text(text)

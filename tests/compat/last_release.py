@@ -49,14 +49,6 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.xfail(reason=result, strict=True))
 
 
-@pytest.fixture(autouse=True)
-def _without_kept_gpus(request):
-    """0.9.0's tests share a cluster, in which a worker of the test before may have left a GPU for its replacement."""
-    if "shared_lab" in request.fixturenames:
-        home, eventually = request.getfixturevalue("shared_lab").home, request.getfixturevalue("eventually")
-        eventually(lambda: all(gpu["state"] != "kept" for gpu in home.call("gpus")["gpus"]), "the end of that hold")
-
-
 def _function_of(test):
     return test.partition("[")[0].partition("@")[0]  # xdist adds the group after an @
 

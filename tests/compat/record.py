@@ -19,6 +19,16 @@ from releases import facts_of, python, store_facts
 
 from tests.system.conftest import AgentProcess, environment, wait_until
 
+# An agent for which a node has been dead "for a day" after a few seconds.
+_HASTY_AGENT = """
+import functools, sys
+from shoal.agent.cli import main
+from shoal.agent.daemon import parts
+
+parts.settings_of = functools.partial(parts.settings_of, reap_after=5)
+main(sys.argv[1:])
+"""
+
 
 def record(release, agents, directory):
     folder = scene.HERE / release
@@ -56,6 +66,9 @@ def record(release, agents, directory):
         assert not any(outcome["code"] for outcome in outcomes), outcomes
     shutil.rmtree(folder / "state", ignore_errors=True)
     shutil.copytree(agent.state, folder / "state", ignore=shutil.ignore_patterns("lock"))
+    if scene.has_dead_peers(release):
+        outlive_a_peer(release, agent, scene.make(agents, directory, "lost", release, scene.PLAIN, seed=other))
+        shutil.copy(agent.state / "peers.json", folder / "state")
     if "command submit" in facts_of(release, "surface.txt"):
         stored_jobs.record(release, agents("worker", labels=scene.GPU_BOX).of_release(release).start().ready())
     if scene.has_proxy(release):
@@ -72,6 +85,16 @@ def serve_for_a_moment(release, agent):
             supervisor.terminate()
         subprocess.run([*line, "0"], check=True, **where)
         wait_until(lambda: not agent.call("claims")["claims"], "the end of the worker")
+
+
+def outlive_a_peer(release, agent, lost):
+    agent.command = (*python(release), "-c", _HASTY_AGENT)
+    lost.start().ready()
+    agent.start().ready()
+    wait_until(lambda: lost.address in (agent.state / "peers.json").read_text(), "the stored peer")
+    lost.kill()
+    wait_until(lambda: agent.status().get("long_dead"), "the dead peer", 180)
+    agent.stop()
 
 
 def claim_with_terms(agent):

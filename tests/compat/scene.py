@@ -75,6 +75,11 @@ def has_turns(release):
     return RELEASES.index(release) >= RELEASES.index("5c0da870")
 
 
+def has_dead_peers(release):
+    """Returns True from 0.10.0 on, which also stores `--cwd`, the mark of a user's log, and foreign programs."""
+    return "flag submit --cwd=" in facts_of(release, "surface.txt")
+
+
 def commands_of(release):
     """Returns the exit code and the text of each command of a release."""
     lines = [line for line in (HERE / release / "commands.txt").read_text().splitlines() if not line.startswith("#")]

@@ -125,6 +125,8 @@ def record(release, agent):
             wait_until(has_state, f"job {number} to be {state}")
         if scene.has_turns(release):
             _python(release, home, "-c", _TAKE_TURNS, agent.socket)
+        if scene.has_dead_peers(release):
+            _fail_as_foreign(release, agent, home)
         for queue in _processes_of(home):
             if "shoal-queue-watcher" in queue.info["cmdline"]:
                 queue.suspend()
@@ -143,6 +145,17 @@ def record(release, agent):
         shutil.copytree(written, folder, ignore=shutil.ignore_patterns("queue.*", "machine", "*.lock"))
         origin = {"home": str(home), "node_id": agent.node_id, "at": int(time.time())}
         folder.with_suffix(".json").write_text(json.dumps(origin) + "\n")
+
+
+def _fail_as_foreign(release, agent, home):
+    """Runs job 13: a program for an Itanium, whose `--log` is named like a default log and lies among them."""
+    program = Path(shutil.copy("/bin/true", home / "foreign"))
+    with program.open("r+b") as file:
+        file.seek(18)  # e_machine in elf(5)
+        file.write(b"\x32\0")
+    log = next(home.glob("shoal/jobs/*/*/1_0.log")).with_name("99.log")
+    shoal(release, agent, home, "submit", "--log", log, "--", program)
+    wait_until(lambda: tasks(release, agent, home)["13"]["state"] == "failed", "the end of the foreign program")
 
 
 def install(release, agent, home):

@@ -74,6 +74,8 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
     if scene.has_proxy(release):
         (far,) = agent.call("workers", {"name": "embed"})["workers"]
         assert (far["node"], far["handle"], far["state"]) == ("plain", "10.0.0.8:9000", "suspect")
+    if scene.has_dead_peers(release):
+        assert [peer["name"] for peer in agent.status()["long_dead"]] == ["lost"]
     row = agent.rows()["gpu-box"]
     assert (row["node_id"], row["schedulable"]) == (identity["node_id"], "cordoned")
     assert row["generation"] > identity["generation"]
@@ -92,7 +94,7 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
         assert all(agent.call("release", {"claim_id": each})["released"] for each in scene.STORED_TERMS)
     first = 2
     if release != "1004c0c":
-        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16}.get(release, 18)
+        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16, "9e1f6757": 19}.get(release, 18)
         share = agent.call("claims")["claims"][-1]
         assert (share["claim_id"], share["cpus"], share["gpus"], share["gpu_share"]) == ("share", 2, [0], 0.25)
         assert agent.call("release", {"claim_id": "share"})["released"]

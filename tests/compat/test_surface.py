@@ -32,6 +32,7 @@ EXCEPTED = {
     "3e5c7697": (),
     "8e36826c": (),
     "5c0da870": (),
+    "9e1f6757": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

@@ -29,6 +29,7 @@ RELEASES = (
     "3e5c7697",
     "8e36826c",
     "5c0da870",
+    "9e1f6757",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")

@@ -1,11 +1,15 @@
 """The store of jobs that each release wrote (see `stored_jobs.py`) opens whole, and its waiting jobs run."""
 
+import os
+import shutil
 import socket
 
 import pytest
 import scene
 import stored_jobs
 from releases import RELEASES, TODAY
+from shoal.agent.jobs.detached.old_logs import remove_old_logs
+from shoal.agent.jobs.detached.orders import RemoveOldLogs
 
 
 def ready(agent, name):
@@ -37,6 +41,9 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
             assert "but had claimed 1MiB" in tasks["3"]["reason"]
             eventually((home / "turn").exists, "the on-demand worker")
             submitted += 1
+        if scene.has_dead_peers(release):
+            assert stored_jobs.tasks(TODAY, agent, home)["13"]["exit_code"] == 126
+            submitted += 1
         ran = (home / "ran").read_text().splitlines()
         assert sorted(ran) == ["5.3.mine", "5.4.mine", "5.5.mine", "6..mine", "7.a b.mine", "7.c.mine"]
         assert ran.index("6..mine") > ran.index("5.5.mine")
@@ -57,3 +64,12 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
         next_id = stored_jobs.shoal(TODAY, agent, home, "submit", "--", "true")
         assert int(next_id) == submitted + 1
         assert not list(home.rglob("*damaged*"))
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if scene.has_dead_peers(each)])
+def test_a_log_that_a_release_marked_as_the_users_outlives_the_default_logs(tmp_path, release):
+    folder = shutil.copytree(next((scene.HERE / release).glob("jobs/*/99.log")).parent, tmp_path / "logs")
+    for log in folder.glob("*.log"):
+        os.utime(log, (0, 0))
+    remove_old_logs([str(folder)], RemoveOldLogs(first_kept_job=100, kept_tasks=[]))
+    assert [log.name for log in folder.glob("*.log")] == ["99.log"]

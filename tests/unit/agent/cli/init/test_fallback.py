@@ -88,6 +88,13 @@ def test_another_init_and_windows_line_ends_keep_the_fallback(laptop):
     assert laptop.host_with(WIFI) == "192.168.1.31"
 
 
+def test_the_fallback_that_release_0_10_wrote_is_read(laptop):
+    laptop.init()
+    written = '[gossip]\nbind = "192.168.1.30:7931"\n# fallback for 192.168.1.30:7931 is 192.168.1.0/24\n'
+    laptop.file.write_text(f'{written}key_file = "{laptop.file.parent}/gossip.key"\n')
+    assert laptop.host_with(WIFI) == "192.168.1.31"
+
+
 def test_a_typed_address_has_no_fallback(laptop):
     typed = {"gossip.bind": "192.168.1.30:7931"}
     laptop.init()
