@@ -4,10 +4,18 @@ from types import SimpleNamespace
 import attrs
 import pytest
 import trio
-from shoal.agent.cluster.known_peers import FIRST_SAVE_SECONDS, SAVE_SECONDS, KnownPeer, PeerMemory, remembered
+from shoal.agent.cluster.known_peers import (
+    ABSENT_SECONDS,
+    FIRST_SAVE_SECONDS,
+    SAVE_SECONDS,
+    KnownPeer,
+    PeerMemory,
+    remembered,
+)
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.state.directory import StateDirectory
-from shoal.placement import NodeRecord, View
+from shoal.gossip.values.effects import Changed, ChangeKind
+from shoal.placement import NodeRecord, NodeState, View
 
 HERE = ("10.0.0.1", 7931)
 
@@ -85,9 +93,9 @@ def test_the_keys_of_a_member_that_did_not_answer_yet_are_stored(state, gossip, 
     """An agent that is stopped a moment after it joined has no proven address."""
     other = NodeRecord(node_id="2" * 32, name="two")
     view[0] = View.of([other])
-    memory.holders.keys = lambda: {other.node_id: ("old",)}
+    memory.keys = lambda: {other.node_id: ("old",)}
     memory.save()
-    assert [*PeerMemory(state, HERE, gossip, lambda: View.of([])).holders.absent()] == [other.node_id]
+    assert [*PeerMemory(state, HERE, gossip, lambda: View.of([])).key_holders()] == [other.node_id]
 
 
 def test_what_did_not_change_is_not_written_again(state, live, memory, monkeypatch):
@@ -160,6 +168,26 @@ async def test_it_is_saved_soon_after_the_start_and_then_when_it_changed(live, m
     live.append(("10.0.0.4", 7931))
     await trio.sleep(SAVE_SECONDS)
     assert len(saved) == 3
+
+
+@pytest.mark.usefixtures("disk")
+@pytest.mark.parametrize("answers_after", [0, 3])
+async def test_a_late_burst_of_joins_is_saved_once_within_seconds(live, memory, nursery, autojump_clock, answers_after):
+    saved = []
+    memory._state.save = lambda _name, value: saved.append(len(value) - 1)
+    nursery.start_soon(memory.run)
+    await trio.sleep(5 * SAVE_SECONDS + 10)
+
+    async def join(number):
+        memory.changed(Changed(bytes([number]), ChangeKind.JOINED), SimpleNamespace(is_transient=False))
+        await trio.sleep(answers_after)
+        live.append((f"10.0.1.{number}", 7931))
+
+    for number in range(1, 10):
+        nursery.start_soon(join, number)
+        await trio.sleep(0.1)
+    await trio.sleep(answers_after + FIRST_SAVE_SECONDS)
+    assert saved == [9]
 
 
 async def test_it_is_not_saved_twice_at_once(live, memory, disk, nursery, autojump_clock):
@@ -240,10 +268,10 @@ def test_a_forget_at_another_node_ends_it_for_good(state, later, gossip):
 
 def test_a_forget_at_another_node_lets_a_key_rotation_go_on(state, gossip):
     state.save("peers", [{"holders": {N3.node_id: ["n3", 0, "old"]}}])
-    holders = PeerMemory(state, HERE, gossip, lambda: View.of([])).holders
-    assert [*holders.absent()] == [N3.node_id]
+    holders = PeerMemory(state, HERE, gossip, lambda: View.of([])).key_holders
+    assert [*holders()] == [N3.node_id]
     gossip.tombstones.add(bytes.fromhex(N3.node_id))
-    assert not holders.absent()
+    assert not holders()
 
 
 def test_a_damaged_id_is_not_taken_for_a_node(state, gossip):
@@ -263,17 +291,18 @@ def days(memory, live, gossip, view, monkeypatch):
     """The days since n3 died and n4 left, in a list so that tests can change them. Neither is in the view any more."""
     days = [0]
     monkeypatch.setattr(time, "time", lambda: DEAD.died_at + days[0] * DAY)
-    monkeypatch.setattr("shoal.agent.cluster.known_peers.trio", SimpleNamespace(current_time=lambda: days[0] * DAY))
+    fake_trio = SimpleNamespace(current_time=lambda: days[0] * DAY, Event=trio.Event)
+    monkeypatch.setattr("shoal.agent.cluster.known_peers.trio", fake_trio)
     live.append(THREE)
     view[0] = View.of([N3, NodeRecord(node_id="4" * 32, name="n4", addr="10.0.0.4:7931")])
-    memory.holders.keys = lambda: {record.node_id: ("old",) for record in view[0].records}
+    memory.keys = lambda: {record.node_id: ("old",) for record in view[0].records}
     memory.save()
     days[0], view[0], gossip.dead = 3, View.of([]), {bytes.fromhex(N3.node_id): 0.0}
     return days
 
 
 def counted(memory):
-    return [*memory.holders.absent()], memory.missed()
+    return [*memory.key_holders()], memory.missed()
 
 
 @pytest.mark.parametrize("restarts", [0, 2])
@@ -312,3 +341,51 @@ def test_a_dead_node_is_replaced_by_a_node_with_its_name_but_not_with_its_addres
 def test_a_damaged_table_of_dead_nodes_is_passed_over(state, gossip, junk):
     state.save("peers", [{"dead": junk}])
     assert PeerMemory(state, HERE, gossip, lambda: View.of([])).missed() == ()
+
+
+# The keys of nodes that are down after a restart of all other agents
+
+N2 = NodeRecord(node_id="2" * 32, name="n2")
+
+
+@pytest.fixture
+def restart(state, gossip, memory, view):
+    """Stores a run in which n3 had left. Returns a function that starts the next run with some members."""
+    view[0] = View.of([N2, attrs.evolve(N3, state=NodeState.LEFT)])
+    memory.keys = lambda: {N2.node_id: ("new", "old"), N3.node_id: ("old",), "4" * 32: ("old",)}
+    memory.save()
+    return lambda *records: PeerMemory(state, HERE, gossip, lambda: View.of(records))
+
+
+def test_an_absent_node_is_listed_with_its_keys_until_it_returns(restart):
+    assert {node.name: node.keys for node in restart().key_holders().values()} == {"n2": ("new", "old"), "n3": ("old",)}
+    again = restart(N2)
+    assert [*again.key_holders()] == [N3.node_id]
+    assert [again.name_of_absent(each.node_id) for each in (N2, N3)] == [None, "n3"]
+    again.save()
+    assert [*restart().key_holders()] == [N3.node_id], "also after one more restart"
+
+
+@pytest.mark.parametrize("wanted", ["n3", "3333"])
+def test_a_key_holder_can_be_forgotten(restart, state, wanted):
+    run = restart(N2)
+    assert run.forget("n4") is run.forget("") is None
+    assert run.forget(wanted).node_id == N3.node_id
+    assert state.load("peers") == []
+
+
+def test_a_key_holder_is_forgotten_after_a_week(restart, monkeypatch):
+    restart(N2).save()
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now + ABSENT_SECONDS - 60)
+    assert [*restart().key_holders()] == [N3.node_id]
+    monkeypatch.setattr(time, "time", lambda: now + ABSENT_SECONDS + 60)
+    assert restart().key_holders() == {}
+
+
+@pytest.mark.parametrize(
+    "junk", [7, [], {"x": 1}, {"3" * 32: ["n3"]}, {"3" * 32: ["a b", 0, "k"]}, {"3": ["n3", 0, "k"]}]
+)
+def test_what_is_no_holder_is_passed_over(restart, state, junk):
+    state.save("peers", [{"holders": junk}, None, "10.0.0.1:7931"])
+    assert restart().key_holders() == {}
