@@ -32,7 +32,9 @@ func main() {
 		reserved := must(api.Reserve(ctx).ReserveRequest(shoal.ReserveRequest{ClaimId: id, Gpus: 1}).Execute())
 		fmt.Println(reserved.Verdict, len(reserved.Claims))
 	}
+	fmt.Println(must(api.Claim(ctx).ClaimRequest(shoal.ClaimRequest{ClaimId: "refused", Gpus: 1}).Execute()).Granted)
 	fmt.Println(must(api.Renew(ctx).RenewRequest(shoal.RenewRequest{ClaimId: "go"}).Execute()).Gpus)
 	fmt.Println(must(api.Release(ctx).ReleaseRequest(shoal.ReleaseRequest{ClaimId: "go"}).Execute()).Released)
 	fmt.Println(must(api.Workers(ctx).WorkersRequest(shoal.WorkersRequest{}).Execute()).Workers[0].Handle)
+	fmt.Println(must(api.Healthz(ctx).Execute()) != "", must(api.Metrics(ctx).Execute())[:1])
 }

@@ -52,7 +52,8 @@ def test_the_client_in_go_finds_reserves_renews_releases_and_lists(box, director
     (main := directory / "shoal-go/main").mkdir()
     shutil.copy(Path(__file__).with_name("generated_client.go"), main)
     lines = run(f"go run . {directory}/box.http.sock", main).splitlines()
-    assert lines == [f"box {box.status()['generation']} true", "1", "fits 1", "busy 0", "[0]", "true", "here"]
+    assert lines[0] == f"box {box.status()['generation']} true"
+    assert lines[1:] == ["1", "fits 1", "busy 0", "false", "[0]", "true", "here", "true #"]
 
 
 def is_part(part, whole):
