@@ -65,6 +65,14 @@ def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(q
     assert queues.of(JobId(job=1)) is earlier
 
 
+def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tmp_path):
+    shown = {"node": {"node_id": "new-id", "name": "alpha"}}
+    queues = JobQueues(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: shown))
+    names = {"old-id": "alpha", "new-id": "alpha", "other-id": "beta"}
+    queues.in_home = [HomeQueue("s", "here", home_store(str(tmp_path / key)), name) for key, name in names.items()]
+    assert [queue.store.key for queue in queues.all_at("alpha")] == ["new-id", "old-id"]
+
+
 def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
     queue.submit()
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: {"claims": []})
