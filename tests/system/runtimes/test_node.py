@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pages
 import pytest
+from fake_nvidia import FakeDriver, gpu
 
 from tests.deadlines import PATIENCE
 
@@ -115,10 +116,13 @@ def rival_gets_gpu(box):
     return box.call("claim", {"claim_id": "rival", "gpus": 1})["granted"]
 
 
-def test_the_example_finds_claims_publishes_and_stops(box, start, eventually):
+def test_the_example_finds_claims_publishes_and_stops(agents, directory, start, eventually):
+    box = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
+    box.start(**FakeDriver(directory / "driver", card := gpu(0)).environment).ready()
+    eventually(lambda: box.call("find", {"gpus": 1})["nodes"], "the GPU")
     assert len((LIBRARY.text + MAIN.text).splitlines()) < 50
     main = start("node main.mjs")
-    assert [main.says(), main.says()] == ["free: box", "GPU: 0"]
+    assert [main.says(), main.says()] == ["free: box", f"GPU: {card['uuid']}"]
     eventually(lambda: ready(box), "the worker")
     box.call("cancel", {"claim_id": "embed-1"})
     assert main.wait(PATIENCE) == 0
