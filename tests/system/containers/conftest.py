@@ -1,0 +1,81 @@
+"""A machine in private namespaces, with real Docker, rootless Podman, and an agent with two simulated GPUs."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pages
+import pytest
+from fake_nvidia import FakeDriver, gpu
+
+HERE = Path(__file__).parent
+DEBIAN = pages.TREE / ".venv/heavy/containers"
+# Nothing of the caller's environment is passed on, because DOCKER_HOST could lead to another engine.
+ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "PODMAN_IGNORE_CGROUPSV1_WARNING": "1"}
+SHOAL = "#!/usr/bin/python3\nimport sys\nfrom shoal.agent.cli import main\nsys.exit(main())\n"
+
+
+class Machine:
+    """Runs shell lines as the user `ann`. `folder` is the working directory, which is /srv inside."""
+
+    def __init__(self, leader, folder):
+        self._enter = ["nsenter", "-t", leader, "-a", "as-ann"]
+        self.folder = folder
+
+    def run(self, line, *, check=True):
+        done = subprocess.run(
+            [*self._enter, "sh", "-c", line],
+            env=ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=180,
+        )
+        assert not check or done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        return done.stdout.strip()
+
+    def events(self, card):
+        """Returns what `gpu_program.py` has done on this GPU."""
+        path = self.folder / f"gpu-{card}.events"
+        return path.read_text().split() if path.exists() else []
+
+
+def install_shoal(root):
+    (packages,) = root.glob("usr/local/lib/python3*/dist-packages")
+    for package in ("agent", "capabilities", "gossip", "placement"):
+        shutil.copytree(pages.TREE / package, packages / "shoal" / package, ignore=shutil.ignore_patterns("*.pyc"))
+    subprocess.run(["chown", "-R", "1000", packages], check=True)  # so that Python can store its bytecode
+    (root / "usr/bin/shoal").write_text(SHOAL)
+    (root / "usr/bin/shoal").chmod(0o755)
+
+
+@pytest.fixture(scope="module")
+def booted(tmp_path_factory):
+    if not DEBIAN.is_dir():
+        pytest.skip("needs the container engines of deploy/heavy")
+    folder = tmp_path_factory.mktemp("containers")
+    FakeDriver(folder / "driver", gpu(0), gpu(1))
+    shutil.copy(HERE / "gpu_program.py", folder)
+    command = ["unshare", "-mnpuiC", "--fork", "--kill-child", "bash", HERE / "machine.sh", DEBIAN, folder]
+    log, pipe = folder / "machine.log", subprocess.PIPE
+    with (
+        log.open("w") as errors,
+        subprocess.Popen(command, env=ENVIRONMENT, stdin=pipe, stdout=pipe, stderr=errors, umask=0o022) as process,
+    ):
+        if process.stdout.readline() != b"ready\n":
+            pytest.skip(f"Docker and Podman cannot run here: {log.read_text().strip()[-300:]} (see {log})")
+        leader = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().strip()
+        install_shoal(Path(f"/proc/{leader}/root"))
+        machine = Machine(leader, folder)
+        driver = "LD_LIBRARY_PATH=/srv/driver FAKE_NVIDIA=/srv/driver/machine"
+        machine.run(f"{driver} shoal run --bind 127.0.0.1:7931 >agent.log 2>&1 &")
+        machine.run("until shoal gpus; do sleep 1; done")
+        yield machine
+
+
+@pytest.fixture
+def box(booted):
+    """The machine. Jobs and containers that a failed test leaves behind are removed."""
+    yield booted
+    booted.run("shoal cancel --all; docker ps -aq | xargs -r docker rm -f; podman rm -af -t 0; rm -f gpu-*")
