@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 _MASK = (1 << 64) - 1
 
@@ -37,10 +37,24 @@ def request_seed(here: str, counter: int) -> int:
     return text_hash(f"{here}:{counter}")
 
 
-def rendezvous(key: int, node_id: str, weight: int) -> float:
+def rendezvous(key: int, node_id: str, weight: float) -> float:
     """Returns the node's rendezvous-hash score for the key. The node with the highest score gets the key.
 
     A node with twice the weight gets twice as many keys.
     """
     share = (mix(key, node_hash(node_id)) + 0.5) / (1 << 64)
     return weight / -math.log(share) if weight > 0 else 0.0
+
+
+def rendezvous_of_all(key: int, nodes: Iterable[tuple[int, int]]) -> list[float]:
+    """Returns `rendezvous` for each pair of a `node_hash` and a positive weight.
+
+    `mix` is written out, because each `find` with `spread` scores all matching nodes.
+    """
+    start, scores = key * 0x9E3779B97F4A7C15 & _MASK, list[float]()
+    for id_hash, weight in nodes:
+        x = (start + id_hash) & _MASK
+        x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
+        x = ((x ^ (x >> 27)) * 0x94D049BB133111EB) & _MASK
+        scores.append(weight / -math.log(((x ^ (x >> 31)) + 0.5) / 2.0**64))
+    return scores

@@ -2,6 +2,7 @@
 
     python tests/bench/placement.py [nodes ...]
     python tests/bench/placement.py --release [nodes] [calls]
+    python tests/bench/placement.py --find [nodes] [calls]
 
 Times are in microseconds, as the median of repeated runs. Requirements, tasks and updates differ in each call, so that
 no answer comes from a cache. The `repeated` figures ask the same again. Each `need_*` figure is the time of the order
@@ -9,6 +10,9 @@ by need as a ratio to that of `banded`, for the same tasks in the same run.
 
 With `--release`, `place` of a model is compared with release 0.2.0. Each has a process with the same cluster, and they
 take turns. `median` and `sum` are ratios of CPU times; the sum includes the first call for each model.
+
+With `--find`, `find_suitable_nodes` is compared with release 0.10.0 in the same way. One node changes before each call,
+and `update` is the time of that change. The vitals are all `fresh`, or `aged` by a median of 3 minutes.
 """
 
 import gc
@@ -64,6 +68,7 @@ WORDS = {
 }
 SIZES = (3, 8, 14, 27, 32, 70, 235, 405)
 TURN = 10
+FINDS = ("plain first", "plain all", "spread first", "spread all", "update one")
 
 
 def capabilities(chance, number):
@@ -361,14 +366,50 @@ def serve(count):
         print(json.dumps([timed(state, WORDS[kind].format(size)) for size in sizes]), flush=True)
 
 
-def against_release(count=10_000, calls=200):
+def serve_find(count):
+    """Answers each line `AGE ORDER LIMIT` with the times of one turn."""
+    chance = random.Random(count)
+    records, oldest = cluster(chance, count), {"fresh": 60, "aged": 360}
+
+    def measured(record, age):
+        load = attrs.evolve(vitals(chance), cpu_busy_permille=chance.randrange(1001))
+        return attrs.evolve(record, vitals=load, vitals_at=NOW - chance.random() * oldest[age])
+
+    views = {age: View.of(measured(record, age) for record in records) for age in oldest}
+    wanted = PlacementRequirement().min_int("ram_mb", 4096)
+
+    def timed(age, order, limit):
+        changed, start = measured(chance.choice(records), age), time.thread_time()
+        views[age] = views[age].replace(changed)
+        if order != "update":
+            more = {"options": Options(pick=Pick.SPREAD, seed=chance.getrandbits(63))} if order == "spread" else {}
+            start = time.thread_time()
+            find_suitable_nodes(views[age], wanted, 1 if limit == "first" else None, now=NOW, **more)
+        return time.thread_time() - start
+
+    gc.freeze()
+    for line in sys.stdin:
+        print(json.dumps([timed(*line.split()) for _ in range(TURN)]), flush=True)
+
+
+def compare_place(count=10_000, calls=200):
+    cases = [f"{state} {kind}" for state in ("idle", "busy") for kind in WORDS]
+    against_release("78ccd073", ["--serve", str(count)], cases, calls)
+
+
+def compare_find(count=1000, calls=400):
+    cases = [f"{age} {kind}" for age in ("fresh", "aged") for kind in FINDS]
+    against_release("9e1f6757", ["--serve-find", str(count)], cases, calls)
+
+
+def against_release(release, arguments, cases, calls):
     sys.path.insert(0, str(Path(__file__).parents[1] / "system"))
     import releases
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    commands = ([*releases.python(each), __file__, "--serve", str(count)] for each in (releases.TODAY, "78ccd073"))
+    commands = ([*releases.python(each), __file__, *arguments] for each in (releases.TODAY, release))
     with subprocess.Popen(next(commands), **pipes) as today, subprocess.Popen(next(commands), **pipes) as released:
-        for case in (f"{state} {kind}" for state in ("idle", "busy") for kind in WORDS):
+        for case in cases:
             new, old = [], []
             for process, times in [(today, new), (released, old)] * (calls // TURN):
                 print(case, file=process.stdin, flush=True)
@@ -398,6 +439,10 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["--serve"]:
         serve(int(sys.argv[2]))
     elif sys.argv[1:2] == ["--release"]:
-        against_release(*map(int, sys.argv[2:]))
+        compare_place(*map(int, sys.argv[2:]))
+    elif sys.argv[1:2] == ["--serve-find"]:
+        serve_find(int(sys.argv[2]))
+    elif sys.argv[1:2] == ["--find"]:
+        compare_find(*map(int, sys.argv[2:]))
     else:
         main([int(given) for given in sys.argv[1:]] or [1000, 10_000])
