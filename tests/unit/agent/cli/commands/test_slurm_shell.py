@@ -130,3 +130,27 @@ def test_an_error_has_the_number_of_its_line(run):
 def test_the_restart_count_is_set_only_after_a_restart(run):
     body = """echo ${SLURM_RESTART_COUNT-unset}; SHOAL_ATTEMPT=3 bash -c 'echo $SLURM_RESTART_COUNT'"""
     assert run("--requeue", body)[:2] == (0, ["unset", "2"])
+
+
+@pytest.mark.parametrize(
+    ("tasks", "line"),
+    [
+        (None, "scontrol requeue $SLURM_JOB_ID || :; exit 0"),
+        (None, "scontrol requeue JobId=$SLURM_JOBID | cat"),
+        (None, "bash -c 'scontrol requeue 4,$SLURM_JOB_ID' || :"),
+        ([0, 8], "scontrol requeue $SLURM_JOB_ID"),
+        ([0, 8], "scontrol requeue $SLURM_ARRAY_JOB_ID"),
+        ([0, 8], "scontrol requeue ${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"),
+    ],
+)
+def test_a_trap_that_requeues_its_own_job_fails_the_attempt_and_cleans_up(run, tasks, line):
+    body = f"""set +e; requeue() {{ {line}; }}
+        trap requeue USR1; trap 'env true; echo cleaned' EXIT
+        kill -s USR1 $$; env true; echo finished"""
+    code, lines, err = run("-c 1", body, tasks)
+    assert (code, lines, "--retries" in err) == (2, ["cleaned"], True)
+
+
+@pytest.mark.parametrize("other", ["1", "170", "117", "17_8", "17000008", "4_17", ""])
+def test_a_requeue_of_another_job_or_task_fails_without_ending_the_script(run, other):
+    assert run("-c 1", f"scontrol requeue {other} || echo $?", [0, 8])[:2] == (0, ["127"])
