@@ -14,7 +14,8 @@ pytestmark = pytest.mark.big
 SLEEP, COUNTED = "time.sleep(0.1)", "print('a step'); time.sleep(0.1)"
 
 
-def test_training_goes_on_at_the_step_where_the_time_limit_ended_it(lab, tmp_path):
+@pytest.mark.parametrize("is_for_slurm", [False, True], ids=["command", "script with --signal"])
+def test_training_goes_on_at_the_step_where_the_time_limit_ended_it(lab, tmp_path, is_for_slurm):
     pytest.importorskip("lightning", reason="lightning is not installed")
     program, example = pages.left_to(__file__, "docs/guides/checkpoints.md")
     (tmp_path / "train.py").write_text(program.text.replace(SLEEP, COUNTED))
@@ -22,6 +23,9 @@ def test_training_goes_on_at_the_step_where_the_time_limit_ended_it(lab, tmp_pat
     (shown_job,), _, shown_steps = example.outputs
     command, *words = shlex.split(submit.removeprefix("shoal "))
     words[words.index("python")] = sys.executable
+    if is_for_slurm:
+        (tmp_path / "job.sh").write_text('#!/bin/bash\n#SBATCH --signal=SIGUSR1@2\nsrun "$@"\n')
+        words.insert(words.index(sys.executable), "job.sh")
     job = lab.run(*words, command=command, cwd=tmp_path)[1].decode().strip()
     command, *words = shlex.split(wait.removeprefix("shoal ").replace(shown_job, job))
     waiting = lab.start(*words, command=command)

@@ -20,6 +20,22 @@ srun python -S listener.py &
 wait
 wait
 """
+# Like Lightning outside Slurm, it handles only SIGTERM, and then exits with 0.
+SAVER = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (print("saved"), sys.exit()))
+open("started", "w").close()
+time.sleep(300)
+"""
+REQUEUED = """#!/bin/bash
+#SBATCH --output=job.out
+[ -z "$SLURM_RESTART_COUNT" ] || exec echo resumed
+trap 'scontrol requeue $SLURM_JOB_ID' USR1
+srun python -S saver.py &
+{ until [ -e started ]; do sleep 0.1; done; kill -s USR1 $$; } &
+wait
+echo finished
+"""
 
 
 def printed_behind_srun(user, program):
@@ -39,6 +55,33 @@ def test_the_signal_the_excluded_node_and_the_temporary_directory(user, eventual
     assert (err, shell[::2], step[::2], len(shell + step)) == ("", ["away", "shell"], ["away", "step"], 6)
     assert shell[1] != step[1]
     eventually(lambda: not Path(shell[1]).exists() and not Path(step[1]).exists(), "the removal of both directories")
+
+
+def test_the_signal_skips_a_program_that_saves_only_at_sigterm(user):
+    user.write("saver.py", SAVER)
+    user.write("uv", '#!/bin/sh\n"$@" &\ntrap "kill -s USR1 $!" USR1\nwait\n')  # the real uv passes the signal on too
+    (user.directory / "uv").chmod(0o755)
+    scripts = [
+        ("USR1", "srun python -S saver.py", "timeout", "saved"),
+        ("USR1", "srun ./uv python -S saver.py", "timeout", "saved"),
+        ("B:USR1", "exec python -S saver.py", "timeout", "saved"),
+        ("USR1", "srun timeout 300 sleep 300; echo copied", "done", "copied"),
+    ]
+    jobs = []
+    for name, line, *_ in scripts:
+        user.write("job.sh", f"#!/bin/bash\n#SBATCH --time=0:10 --signal={name}@5 --output=%j.out\n{line}\n")
+        jobs.append(user.run("shoal submit job.sh")[0].strip())
+    for job, (_, line, state, said) in zip(jobs, scripts, strict=True):
+        user.run(f"shoal wait --job {job}", fails=state != "done")
+        assert (user.tasks(job)[0]["state"], said in user.read(f"{job}.out")[0]) == (state, True), line
+
+
+def test_a_script_that_requeues_itself_saves_and_runs_again(user):
+    user.write("saver.py", SAVER)
+    user.write("job.sh", REQUEUED)
+    user.run("shoal wait --job $(shoal submit --retries 1 job.sh)")
+    lines = user.read("job.out")[0].splitlines()
+    assert [line for line in lines if not line.startswith("shoal:")] == ["saved", "resumed"]
 
 
 def test_submitit_does_not_take_a_script_for_slurm(user):
