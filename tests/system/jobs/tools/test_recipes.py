@@ -6,6 +6,7 @@ import signal
 import sys
 from importlib.util import find_spec
 
+import pages
 import pytest
 
 TRAIN = """
@@ -124,3 +125,13 @@ def test_the_recipe_for_gnu_parallel(user):
     assert printed == [f"away 1 --lr {rate} --seed {seed}" for rate in ("0.01", "0.1") for seed in "12"]
     assert "the loss is NaN" in user.run(line.replace("0.1 0.01", "fail"), fails=True)[1]
     interrupt(user, line.replace("0.1 0.01", "stay"))
+
+
+def test_hydra_gives_each_task_of_an_array_its_own_folder(user):
+    pytest.importorskip("hydra", reason="hydra is not installed")
+    user.write("config.yaml", "seed: 9")
+    user.write("train.py", "import hydra\n@hydra.main('.', 'config', None)\ndef main(config): pass\nmain()")
+    (example,) = pages.left_to(__file__, "docs/guides/sweeps.md")
+    job = user.run(example.text)[0].strip()
+    user.run(f"shoal wait --job {job}")
+    assert user.read(f"outputs/{job}/*/.hydra/config.yaml") == ["seed: 0\n", "seed: 1\n", "seed: 2\n"]
