@@ -61,8 +61,10 @@ def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
     guides = [TREE / "README.md", *(path for path in TREE.glob("docs/guides/*.md") if path.name != "tools.md")]
     pages = "".join(path.read_text() for path in guides)
     programs = re.findall(r"^```python\n(.*?)^```$", pages, re.MULTILINE | re.DOTALL)
-    # An excerpt has no imports, and Lightning is installed only for the heavy tests.
-    programs = [program for program in programs if "import " in program and "lightning" not in program]
+    # An excerpt has no imports, and Lightning and transformers are installed only for the heavy tests.
+    programs = [
+        program for program in programs if "import " in program and not re.search("lightning|transformers", program)
+    ]
     for number, program in enumerate(programs):
         named = re.match(r"# (store\.py)\n", program)  # the next program imports it
         (tmp_path / (named[1] if named else f"program{number}.py")).write_text(program)

@@ -1,0 +1,102 @@
+"""Stops a trainer with PyTorch's data loaders under each real launcher. It gets one SIGTERM, saves, and is gone."""
+
+import contextlib
+import importlib.util
+import platform
+import shlex
+import shutil
+from pathlib import Path
+
+import machines
+import psutil
+import pytest
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.big,
+    pytest.mark.xdist_group("queue_launchers"),
+    pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="needs torch"),
+]
+
+# Its save takes the given seconds, and needs the data loaders and both streams. The checkpoint lists the signals.
+TRAINER = """
+import os, pathlib, signal, sys, time, torch
+
+def step():
+    next(batches)
+    print("a step", flush=True)
+    print("a progress bar", file=sys.stderr, flush=True)
+    time.sleep(0.1)
+
+signals = []
+for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    signal.signal(number, lambda number, _: signals.append(signal.Signals(number).name))
+batches = iter(torch.utils.data.DataLoader(range(10**6), num_workers=2, multiprocessing_context="fork"))
+step(), step()  # one batch from each data loader
+pathlib.Path(f"started-{os.getpid()}").touch()
+while not signals:
+    step()
+saved_at = time.monotonic() + float(sys.argv[1])
+while time.monotonic() < saved_at:
+    step()
+pathlib.Path(f"checkpoint-{os.getpid()}").write_text(" ".join(signals))
+"""
+# Each program's command and ranks. A save outlasts the time after which the launcher would kill the trainer:
+# 30 s for torchrun, 5 s for accelerate and 3 s for micromamba.
+LAUNCHERS = {
+    "torchrun": ("torchrun --standalone --nproc-per-node 2 train.py 33", 2),
+    "timeout": ("timeout 1h python train.py 3", 1),
+    "mpirun": ("mpirun --oversubscribe -n 2 python train.py 3", 2),
+    "accelerate": ("accelerate launch train.py 7", 1),
+    "micromamba": ("micromamba run -p ~/env python train.py 5", 1),
+    "tee": ("sh -c 'python train.py 3 2>&1 | tee train.log'", 1),
+    "conda": ("conda run -p ~/env python train.py 3", 1),
+    "uv": ("uv run --offline python train.py 3", 1),
+    "pixi": ("pixi run python train.py 3", 1),
+}
+PIXI_PLATFORM = f"linux-{platform.machine().removeprefix('x86_')}"
+
+
+def submit(site, program, flags=""):
+    """Submits the trainer under a launcher. The environments of conda and pixi are empty, so nothing is downloaded."""
+    (site.home() / "train.py").write_text(TRAINER)
+    (site.home() / "pixi.toml").write_text(f'[workspace]\nchannels = []\nplatforms = ["{PIXI_PLATFORM}"]\n')
+    site.alpha.run("mkdir -p env/conda-meta; touch env/conda-meta/history")
+    folder = shlex.quote(str(Path(shutil.which(program)).parent))
+    words = f"--on beta --gpus 1 --grace 5m {flags} -- {LAUNCHERS[program][0]}"
+    return site.alpha.run(f"PATH=$PATH:{folder} shoal submit {words}").stdout.strip()
+
+
+def processes_of_job(site):
+    found = []
+    for process in site.beta.processes():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if "SHOAL_CLAIM" in process.environ():
+                found.append(process)
+    return found
+
+
+def outcome(site, job):
+    """Waits for the job, and returns its state, its checkpoints and the processes that it has left."""
+    (task,) = site.alpha.wait(job)
+    left = processes_of_job(site)
+    return task["state"], [path.read_text() for path in site.home().glob("checkpoint-*")], left
+
+
+def log_of(site, job):
+    return site.alpha.run(f"shoal logs {job} --tail 40").stdout
+
+
+@pytest.mark.parametrize("program", [pytest.param(name, marks=pytest.mark.needs(name)) for name in LAUNCHERS])
+def test_a_cancelled_trainer_saves(site, program):
+    job, ranks = submit(site, program), LAUNCHERS[program][1]
+    site.wait_until(lambda: len(list(site.home().glob("started-*"))) == ranks, "the first steps", machines.PATIENCE)
+    assert len(processes_of_job(site)) > 3 * ranks
+    site.alpha.run(f"shoal cancel {job}")
+    assert outcome(site, job) == ("cancelled", ["SIGTERM"] * ranks, []), log_of(site, job)
+
+
+@pytest.mark.needs("micromamba")
+def test_a_trainer_saves_at_its_time_limit(site):
+    job = submit(site, "micromamba", "--time 45s")  # enough to import torch on a loaded machine
+    assert outcome(site, job) == ("timeout", ["SIGTERM"], []), log_of(site, job)
