@@ -1,7 +1,6 @@
 """The proxy with real agents: power-offs and restarts under traffic, real engines, and the manual's HAProxy."""
 
 import contextlib
-import os
 import re
 import shlex
 import signal
@@ -22,31 +21,6 @@ from shoal.capabilities.probes.access.http import get as probing_get
 from tests.prerequisites import program
 
 ENDS = (sys.executable, "-u", Path(__file__).with_name("ends.py"))
-
-
-@pytest.fixture
-def start(directory, clean_environment):
-    """Starts a program beside an agent. Its `said()` returns its output so far."""
-    started = []
-
-    def start(agent, *line, **variables):
-        log = directory / f"{len(started)}.out"
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        environment = clean_environment(SHOAL_API_SOCKET=str(agent.socket), PATH=path, no_proxy="*", **variables)
-        with log.open("ab") as out:
-            streams = {"stdin": subprocess.PIPE, "stdout": out, "stderr": out}
-            process = subprocess.Popen(
-                [*agent.within, *line], cwd=directory, env=environment, process_group=0, **streams
-            )
-        process.said = log.read_text
-        started.append(process)
-        return process
-
-    yield start
-    for process in started:
-        with process, contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        print(f"--- {process.args}\n{process.said()[-2000:]}")
 
 
 @pytest.fixture

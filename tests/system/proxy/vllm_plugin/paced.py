@@ -1,0 +1,5 @@
+"""The entry point that vLLM finds when this folder is on PYTHONPATH."""
+
+
+def register():
+    return "paced_platform.PacedPlatform"
