@@ -1,0 +1,38 @@
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.jobs import other_systems, processes
+from shoal.agent.jobs.process_entry import ProcessEntry
+
+
+@pytest.mark.parametrize(("system", "family"), [("linux", {-1, -2, -3}), ("darwin", {-1, -2, -4, -5})])
+def test_orphans_are_searched_for_only_where_the_keeper_does_not_adopt_them(monkeypatch, system, family):
+    orphan = ProcessEntry(parent=0, group=0, born=7, cpu_s=0, is_zombie=False)
+    everyone = {
+        -1: orphan._replace(parent=os.getpid()),
+        -2: orphan._replace(parent=-1),
+        -3: orphan._replace(parent=-1, is_zombie=True),
+        -4: orphan,  # has the claim's variable
+        -5: orphan,  # was seen earlier
+        -6: orphan._replace(born=8),  # has only the pid of a process that was seen earlier
+    }
+    monkeypatch.setattr(processes, "sys", SimpleNamespace(platform=system))
+    monkeypatch.setattr(processes, "all_processes", everyone.copy)
+    monkeypatch.setattr(processes, "under_claim", lambda _: [-4])
+    monkeypatch.setattr(processes, "proc_file", lambda *_: b"")
+    assert processes.family_of("claim", {-5: orphan, -6: orphan}).keys() == family
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("entry", [other_systems.entry, processes._entry], ids=["psutil", "proc"])
+def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as child:
+        alive = entry(child.pid)
+        assert (alive.parent, alive.group, alive.is_zombie) == (os.getpid(), child.pid, False)
+        child.kill()
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        assert (entry(child.pid).born, entry(child.pid).is_zombie) == (alive.born, True)
+    assert entry(child.pid) is None
