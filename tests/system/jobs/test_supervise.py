@@ -343,5 +343,6 @@ def test_an_update_that_replaces_nothing_names_restart(lab, client):
 def test_a_server_without_a_model_in_its_command_is_told_that_it_gets_no_gpu(lab, client):
     router = "./llama-server", "--models-dir", "models"
     assert "llama-server gets no GPU" in stderr_of_start(lab, "a --count 1", *router)
-    assert "transformers serve gets no GPU" in stderr_of_start(lab, "b --count 1", "./transformers", "serve")
+    (lab.directory / "speech.sh").write_text("echo no llama-server here\n./transformers serve\n")
+    assert "transformers serve gets no GPU" in stderr_of_start(lab, "b --count 1", "sh", "speech.sh")
     assert "no GPU" not in stderr_of_start(lab, "c --count 1 --gpus 0", *router)
