@@ -42,11 +42,11 @@ def mac_python(tmp_path_factory):
 
 
 @pytest.fixture
-def mac(make_lab, mac_python, monkeypatch):
+def mac(make_lab, mac_python, monkeypatch, joined):
     with make_lab() as lab:
         lab.home.kill()
         lab.home.command = mac_python, *lab.home.command[1:]
-        lab.home.start().ready()
+        joined([lab.home.start(), lab.away])
         monkeypatch.setattr(sys, "executable", mac_python)
         yield lab
 
