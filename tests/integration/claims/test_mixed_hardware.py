@@ -29,10 +29,12 @@ FILES = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(FILES)
 
 
-def amd(device, vram_gib, gtt_gib):
+def amd(device, vram_gib, gtt_gib, units):
     sizes = {"vram_total": vram_gib, "vram_used": 0, "gtt_total": gtt_gib, "gtt_used": 0}
     files = {f"mem_info_{name}": f"{int(gib * 2**30)}\n" for name, gib in sizes.items()}
-    return FILES.pci("0000:c5:00.0", "0x030000", "0x1002", device, "amdgpu", **files)
+    properties = f"simd_count {2 * units}\nsimd_per_cu 2\nlocation_id {0xC500}\n"
+    card = FILES.pci("0000:c5:00.0", "0x030000", "0x1002", device, "amdgpu", **files)
+    return card | {"/sys/class/kfd/kfd/topology/nodes/1/properties": properties}
 
 
 def nvidia(*cards):
@@ -42,20 +44,22 @@ def nvidia(*cards):
 # The GiB of main memory, and the files and driver answers of the GPUs.
 REAL = {
     "rtx3060": (8, nvidia(("RTX 3060", 12))),
-    "rtx3090": (64, nvidia(("RTX 3090", 24)) | amd("0x164e", 0.5, 32)),
+    "rtx3090": (64, nvidia(("RTX 3090", 24)) | amd("0x164e", 0.5, 32, 2)),
     "pair": (128, nvidia(("RTX 4090", 24), ("RTX 4090", 24))),
     "station": (256, nvidia(("A100", 80), ("DGX Display", 4))),
-    "rx7900": (64, amd("0x744c", 24, 32)),
+    "rx7900": (64, amd("0x744c", 24, 32, 96)),
     "arc": (64, FILES.pci("0000:03:00.0", "0x030000", "0x8086", "0xe223", "xe")),
     "spark": (121, nvidia(("NVIDIA GB10", {"nvml_error": 3}))),
-    "halo": (31, amd("0x1586", 96, 105)),
-    "radeon780m": (62, amd("0x15bf", 2, 30)),
+    "halo": (31, amd("0x1586", 96, 105, 40)),
+    "radeon780m": (62, amd("0x15bf", 2, 30, 12)),
+    "ryzen5600g": (62, amd("0x1638", 0.5, 31, 7)),
     "mac": (36, {"uname": {"sysname": "Darwin"}, "call:psutil": {"apple_silicon": True, "ram_mb": 36 << 10}}),
 }
+SMALL_APUS = {"radeon780m", "ryzen5600g"}
 RYZENS = {
-    "raphael": (124, amd("0x164e", 0.5, 62)),
-    "granite": (62, amd("0x13c0", 2, 31)),
-    "mendocino": (15, amd("0x1506", 0.5, 7)),
+    "raphael": (124, amd("0x164e", 0.5, 62, 2)),
+    "granite": (62, amd("0x13c0", 2, 31, 2)),
+    "mendocino": (15, amd("0x1506", 0.5, 7, 2)),
 }
 GRAPHICS = RYZENS | {
     "desk": (32, FILES.pci("0000:00:02.0", "0x030000", "0x8086", "0xa780", "i915")),
@@ -74,6 +78,14 @@ REQUESTS = [
     *({"task": {"command": [*VLLM, part]}} for part in ("0.4", "0.8")),
     {"task": {"command": ["vllm", "serve", "/models/mine", "--gpu-memory-utilization", "0.7"]}},
 ]
+MEDIUM = {"task": {"model": "qwen3:32b"}}
+PLAIN_VLLM = [{"task": {"command": ["vllm", "serve", model]}} for model in ("Qwen/Qwen3-1.7B", "/models/mine")]
+ENGINES = [
+    *PLAIN_VLLM,
+    {"task": {"command": ["ollama", "run", "qwen3:32b"]}},
+    {"task": {"command": ["llama-server", "-m", "Qwen3-32B-Q4_K_M.gguf", "-c", "4096"]}},
+]
+SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.big) for seed in range(5, 30))]
 
 
 @functools.cache
@@ -86,6 +98,9 @@ def detected(kind):
 
 def gpus_of(kind):
     return GpuInventory().after(detected(kind).gpu_look, 0.0).devices
+
+
+NO_ROOM, CPU, OFFLOAD, SLOW, FAST = range(5)
 
 
 class Cluster:
@@ -147,6 +162,18 @@ class Cluster:
         with JobClient(str(self.lab.folder / f"{self.kinds[0]}.sock"), 60) as client:
             return (await trio.to_thread.run_sync(WorkerCommand, client, options, [], print)).request
 
+    def speed(self, kind, request):
+        """Returns the class of speed that one more copy would get on this node."""
+        rows = RoomFinder(self.agent, request)._explain(RoomSearch(9))["eligible"]
+        ways = [row["way"] for row in rows if row["name"] == kind]
+        if not ways:
+            return NO_ROOM
+        if ways[0] == "cpu" or request.keys() == {"memory"}:
+            return CPU
+        if ways[0] == "offload":
+            return OFFLOAD
+        return SLOW if kind in SMALL_APUS or kind in GRAPHICS else FAST
+
     def real_room(self, request):
         """Returns the real GPUs that would take the request if it named them."""
         return set(self.on(REAL.keys() & self.kinds, request)) - {"cpu"}
@@ -194,11 +221,11 @@ def drawn(seed):
     return chance, chance.sample(sorted(set(kinds)), len(set(kinds)))
 
 
-@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.big) for seed in range(5, 30))])
+@pytest.mark.parametrize("seed", SEEDS)
 async def test_all_ways_of_asking_agree(open_cluster, seed):
     chance, kinds = drawn(seed)
     async with open_cluster(*kinds) as cluster:
-        for request in chance.sample(REQUESTS, 8):
+        for request in (*chance.sample(REQUESTS, 7), chance.choice(ENGINES)):
             answers = {
                 "place": cluster.placed(request),
                 "reserve": await cluster.tried(request),
@@ -210,6 +237,9 @@ async def test_all_ways_of_asking_agree(open_cluster, seed):
             assert len(set(map(bool, answers.values()))) == 1, (kinds, request, answers)
             if cluster.real_room(request):
                 assert all(GRAPHICS.keys().isdisjoint(names) for names in answers.values()), (kinds, request, answers)
+            if any(cluster.speed(kind, request) == FAST for kind in kinds):  # a supervisor's second start may spread
+                firsts = [names[0] for names in answers.values()]
+                assert SMALL_APUS.isdisjoint(firsts), (kinds, request, answers)
         held = []
         for request in chance.choices(REQUESTS, k=20):
             real, placed = cluster.real_room(request), cluster.placed(request)
@@ -225,6 +255,84 @@ async def test_all_ways_of_asking_agree(open_cluster, seed):
             held += [(request, claim) for claim in claims]
             check_memory(held)
             await cluster.release([held.pop(chance.randrange(len(held)))[1]] if held and chance.random() < 0.3 else [])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_groups_follow_their_strategy_and_pack_leaves_no_faster_room(open_cluster, seed):
+    chance, kinds = drawn(seed)
+    kinds = list(dict.fromkeys([*kinds, chance.choice(sorted(SMALL_APUS))]))
+    async with open_cluster(*kinds) as cluster:
+        for request in (MEDIUM, *chance.sample(REQUESTS, 4), *chance.sample(ENGINES, 2)):
+            speeds = {kind: cluster.speed(kind, request) for kind in kinds}
+            for strategy in ("pack", chance.choice(("spread", "strict_pack", "strict_spread"))):
+                copies, wait_s = chance.randint(2, 4), chance.choice((0, True))
+                claims = await cluster.reserve(request, copies=copies, strategy=strategy, wait_s=wait_s)
+                await cluster.settle()
+                taken = Counter(claim["name"] for claim in claims)
+                scene = kinds, request, strategy, wait_s, taken
+                assert len(claims) in (0, copies), scene
+                if not claims:
+                    assert strategy == "strict_pack" or sum(map(bool, speeds.values())) < copies, scene
+                elif strategy == "strict_pack":
+                    assert len(taken) == 1, scene
+                elif strategy == "strict_spread":
+                    assert len(taken) == copies, scene
+                elif strategy == "spread":
+                    assert len(taken) >= min(copies, list(speeds.values()).count(FAST)), scene
+                else:
+                    check_no_faster_room(cluster, request, speeds, claims)
+                await cluster.release(claims)
+
+
+def check_no_faster_room(cluster, request, speeds, claims):
+    """`speeds`: those of the idle nodes. All copies on a node run in one way, so only room for that way counts."""
+    slowest = min(speeds[claim["name"]] for claim in claims)
+    vendors = {gpu.group.vendor for claim in claims for gpu in gpus_of(claim["name"])}
+    keeps_vendor = len(vendors) == 1 and (request.get("gpus", 0) >= 1 or request in PLAIN_VLLM)
+    for kind, speed in speeds.items():
+        if speed > slowest and cluster.speed(kind, request) == speed:
+            has_only_minor_card = kind == "station" and any(claim["name"] == kind for claim in claims)
+            is_other_vendor = keeps_vendor and gpus_of(kind)[0].group.vendor not in vendors
+            assert has_only_minor_card or is_other_vendor, (kind, request, speeds, [it["name"] for it in claims])
+
+
+@pytest.mark.parametrize("other", ["server", "raphael", "radeon780m"])
+async def test_pack_takes_an_idle_card_although_a_slower_node_holds_all_copies(open_cluster, other):
+    request, slow = ({"gpu_memory": "14GiB"}, other) if other in SMALL_APUS else (MEDIUM, "cpu")
+    async with open_cluster("rtx3090", other) as cluster:
+        for wait_s in (0, True):
+            group = functools.partial(cluster.tried, request, copies=2, wait_s=wait_s)
+            assert await group() == [slow, "rtx3090"]
+            assert await group(strategy="strict_pack") == [slow] * 2
+            assert await group(options={"prefer": [{"requirement": f"node.name={other}"}]}) == [slow] * 2
+
+
+async def test_a_spread_group_spreads_over_graphics(open_cluster):
+    async with open_cluster("desk", "raphael") as cluster:
+        for wait_s in (0, True):
+            names = await cluster.tried({"gpus": 0.25}, copies=4, strategy="spread", wait_s=wait_s)
+            assert Counter(names) == {"desk": 2, "raphael": 2}
+
+
+@pytest.mark.parametrize("vllm", PLAIN_VLLM)
+async def test_plain_vllm_takes_graphics_only_if_no_real_gpu_ever_could_run_it(open_cluster, vllm):
+    async with open_cluster("rtx3090", "raphael") as cluster:
+        assert await cluster.tried(vllm, copies=2) == ["raphael", "rtx3090"]
+        held = await cluster.reserve({"gpus": 1})
+        assert cluster.placed(vllm) == await cluster.tried(vllm) == await cluster.tried(vllm, wait_s=0.1) == []
+        assert await cluster.tried(vllm, gpus=1) == await cluster.tried(vllm, node="raphael") == ["raphael"]
+        async with trio.open_nursery() as waiters:
+            waiters.start_soon(functools.partial(cluster.reserve, vllm, wait_s=True))
+            await cluster.lab.until(cluster.lab.waiting)
+            await cluster.release(held)
+        assert list(cluster.lab.held()) == ["rtx3090"]
+        await cluster.call("cordon")
+        assert await cluster.tried(vllm) == await cluster.tried(vllm, wait_s=True) == ["raphael"]
+
+
+def test_only_an_apu_without_a_card_beside_it_tells_its_compute_units():
+    units = {kind: detected(kind).record.get("gpu_compute_units") for kind in REAL}
+    assert units == dict.fromkeys(REAL) | {"halo": 40, "radeon780m": 12, "ryzen5600g": 7}
 
 
 def test_only_a_lone_ryzen_is_marked_and_an_apu_has_no_more_than_its_memory():
