@@ -30,8 +30,9 @@ time.sleep(300)
 REQUEUED = """#!/bin/bash
 #SBATCH --output=job.out
 [ -z "$SLURM_RESTART_COUNT" ] || exec echo resumed
-trap 'scontrol requeue $SLURM_JOB_ID' USR1
+trap 'scontrol requeue $SLURM_JOB_ID; kill $step; wait $step' USR1
 srun python -S saver.py &
+step=$!
 { until [ -e started ]; do sleep 0.1; done; kill -s USR1 $$; } &
 wait
 echo finished
@@ -81,7 +82,17 @@ def test_a_script_that_requeues_itself_saves_and_runs_again(user):
     user.write("job.sh", REQUEUED)
     user.run("shoal wait --job $(shoal submit --retries 1 job.sh)")
     lines = user.read("job.out")[0].splitlines()
-    assert [line for line in lines if not line.startswith("shoal:")] == ["saved", "resumed"]
+    assert [line for line in lines if not line.startswith("shoal:")] == ["saved", "finished", "resumed"]
+
+
+def test_a_cancelled_loop_of_steps_in_a_pipeline_starts_no_further_run(user):
+    user.write("saver.py", SAVER)
+    user.write(
+        "job.sh", "#!/bin/bash\n#SBATCH -c 1\nfor run in 1 2; do srun -o $run.out python -S saver.py; done | cat"
+    )
+    job = user.run("shoal submit job.sh")[0].strip()
+    user.run(f"until [ -e started ]; do sleep 0.1; done; shoal cancel {job}; shoal wait --job {job}", fails=True)
+    assert user.read("?.out") == ["saved\n"]
 
 
 def test_submitit_does_not_take_a_script_for_slurm(user):

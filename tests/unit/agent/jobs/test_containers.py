@@ -96,3 +96,5 @@ def test_a_batch_job_may_start_a_service_but_not_on_its_gpu(composed):
 def test_python_warns_only_of_all_gpus(composed):
     made = composed("docker run --gpus all image\ndocker run --gpus 1 -d -p 80:80 image\n", publish="chat")
     assert (len(made.warnings), made.python_warnings) == (5, made.warnings[:1])
+    made = composed("docker run --init -u $(id | cut -c5-8) --gpus all image\n")
+    assert (len(made.warnings), made.python_warnings) == (1, []), "0.10.0 did not warn of this line"

@@ -1,10 +1,12 @@
 import os
+import signal
 import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
 from shoal.agent.jobs import other_systems, processes
+from shoal.agent.jobs.lifecycle.launchers import find_launchers
 from shoal.agent.jobs.process_entry import ProcessEntry
 
 
@@ -36,3 +38,24 @@ def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
         assert (entry(child.pid).born, entry(child.pid).is_zombie) == (alive.born, True)
     assert entry(child.pid) is None
+
+
+@pytest.mark.parametrize(
+    ("files", "is_expected"),
+    [
+        ({"status": b"SigCgt:\t1"}, True),
+        ({"status": b"SigBlk:\t1"}, True),
+        ({"wchan": b"do_sigtimedwait.isra.0"}, True),
+        ({"status": b"SigBlk:\t2\nSigCgt:\t2", "wchan": b"do_wait"}, False),
+    ],
+)
+def test_a_signal_is_expected_by_a_handler_or_by_sigwait(monkeypatch, files, is_expected):
+    monkeypatch.setattr(processes, "proc_file", lambda _, name: files.get(name, b""))
+    assert processes.expects(7, signal.SIGHUP) == is_expected
+
+
+@pytest.mark.parametrize(("line", "launchers"), [(b"python /opt/bin/mamba run train", [7]), (b"python -m mamba", [])])
+def test_a_model_called_mamba_is_no_launcher(monkeypatch, line, launchers):
+    files = {"comm": b"python", "cmdline": line.replace(b" ", b"\0")}
+    monkeypatch.setattr(processes, "proc_file", lambda _, name: files.get(name, b""))
+    assert [*find_launchers({7: ProcessEntry(parent=1, group=7, born=0, cpu_s=0, is_zombie=False)})] == launchers

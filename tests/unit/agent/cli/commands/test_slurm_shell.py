@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
-from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.job import REQUEUE_MARK, JobSpec
 from shoal.agent.jobs.queue.batch import Batch
 from shoal.agent.jobs.slurm.script import script_of
 
@@ -135,7 +135,7 @@ def test_the_restart_count_is_set_only_after_a_restart(run):
 @pytest.mark.parametrize(
     ("tasks", "line"),
     [
-        (None, "scontrol requeue $SLURM_JOB_ID || :; exit 0"),
+        (None, "scontrol requeue $SLURM_JOB_ID || :"),
         (None, "scontrol requeue JobId=$SLURM_JOBID | cat"),
         (None, "bash -c 'scontrol requeue 4,$SLURM_JOB_ID' || :"),
         ([0, 8], "scontrol requeue $SLURM_JOB_ID"),
@@ -143,14 +143,21 @@ def test_the_restart_count_is_set_only_after_a_restart(run):
         ([0, 8], "scontrol requeue ${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"),
     ],
 )
-def test_a_trap_that_requeues_its_own_job_fails_the_attempt_and_cleans_up(run, tasks, line):
+def test_a_trap_that_requeues_its_own_job_marks_the_attempt_and_goes_on(run, tmp_path, tasks, line):
     body = f"""set +e; requeue() {{ {line}; }}
         trap requeue USR1; trap 'env true; echo cleaned' EXIT
         kill -s USR1 $$; env true; echo finished"""
     code, lines, err = run("-c 1", body, tasks)
-    assert (code, lines, "--retries" in err) == (2, ["cleaned"], True)
+    assert (code, lines, "--retries" in err) == (0, ["finished", "cleaned"], True)
+    assert any(tmp_path.rglob(REQUEUE_MARK))
 
 
 @pytest.mark.parametrize("other", ["1", "170", "117", "17_8", "17000008", "4_17", ""])
-def test_a_requeue_of_another_job_or_task_fails_without_ending_the_script(run, other):
+def test_a_requeue_of_another_job_or_task_fails_without_ending_the_script(run, tmp_path, other):
     assert run("-c 1", f"scontrol requeue {other} || echo $?", [0, 8])[:2] == (0, ["127"])
+    assert not any(tmp_path.rglob(REQUEUE_MARK))
+
+
+def test_a_subshell_that_is_told_of_a_stop_finishes_its_step_and_starts_no_other(run):
+    body = """for each in 1 2; do srun sh -c 'kill -s URG $PPID; sleep 0.1; echo saved'; echo copied; done | cat"""
+    assert run("-c 1", body)[1] == ["saved", "copied"]
