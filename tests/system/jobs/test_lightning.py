@@ -4,24 +4,29 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 
 import pages
 import pytest
 
 pytestmark = pytest.mark.big
 
-# Each step leaves a line, so that one that is run twice, or never, shows.
-SLEEP, COUNTED = "time.sleep(0.1)", "print('a step'); time.sleep(0.1)"
+# Each step leaves a line, so that one that is run twice, or never, shows. Only a resumed run can finish in time.
+SLEEP, COUNTED = "time.sleep(0.1)", "print('a step'); time.sleep(0 if self.trainer.ckpt_path else {limit} / 400)"
 
 
 @pytest.mark.parametrize("is_for_slurm", [False, True], ids=["command", "script with --signal"])
 def test_training_goes_on_at_the_step_where_the_time_limit_ended_it(lab, tmp_path, is_for_slurm):
     pytest.importorskip("lightning", reason="lightning is not installed")
     program, example = pages.left_to(__file__, "docs/guides/checkpoints.md")
-    (tmp_path / "train.py").write_text(program.text.replace(SLEEP, COUNTED))
+    # The import alone can outlast the guide's time limit on a loaded machine.
+    began = time.monotonic()
+    subprocess.run([sys.executable, "-c", "import lightning"], check=True)
+    limit = 15 + round(2 * (time.monotonic() - began))
+    (tmp_path / "train.py").write_text(program.text.replace(SLEEP, COUNTED.format(limit=limit)))
     submit, wait, grep = example.commands
     (shown_job,), _, shown_steps = example.outputs
-    command, *words = shlex.split(submit.removeprefix("shoal "))
+    command, *words = shlex.split(submit.removeprefix("shoal ").replace("--time 30s", f"--time {limit}s"))
     words[words.index("python")] = sys.executable
     if is_for_slurm:
         (tmp_path / "job.sh").write_text('#!/bin/bash\n#SBATCH --signal=SIGUSR1@2\nsrun "$@"\n')
