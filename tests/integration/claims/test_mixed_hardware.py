@@ -321,6 +321,7 @@ async def test_plain_vllm_takes_graphics_only_if_no_real_gpu_ever_could_run_it(o
         held = await cluster.reserve({"gpus": 1})
         assert cluster.placed(vllm) == await cluster.tried(vllm) == await cluster.tried(vllm, wait_s=0.1) == []
         assert await cluster.tried(vllm, gpus=1) == await cluster.tried(vllm, node="raphael") == ["raphael"]
+        assert cluster.supervised(await cluster.of_command(vllm)) == ["raphael"]
         async with trio.open_nursery() as waiters:
             waiters.start_soon(functools.partial(cluster.reserve, vllm, wait_s=True))
             await cluster.lab.until(cluster.lab.waiting)
