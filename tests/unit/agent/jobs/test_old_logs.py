@@ -93,6 +93,7 @@ def test_a_departed_node_of_an_earlier_release_loses_only_the_logs_of_old_tasks(
     for path in before:
         os.utime(path, (0, 0))
     over = {path for path in (node / store.queue_id).glob("*.log") if path.stem not in unfinished}
+    over -= {mark.with_suffix("") for mark in node.rglob("*.keep")}
     assert over
     assert files_after(29) == before
     assert files_after(31) == {path: data for path, data in before.items() if path not in over}
