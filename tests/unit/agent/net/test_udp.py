@@ -66,24 +66,23 @@ def test_udp_and_tcp_have_one_port(pairs):
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-def test_a_port_that_another_has_is_in_use(kind):
-    with socket.socket(socket.AF_INET, kind) as other:
-        other.bind(("127.0.0.1", 0))
-        if kind == socket.SOCK_STREAM:
-            other.listen()
-        port = other.getsockname()[1]
-        with pytest.raises(AddressInUse, match=rf"127\.0\.0\.1:{port}") as caught:
-            bind_pair("127.0.0.1", port)
-        assert caught.value.exit_code == 75
-    for sock in bind_pair("127.0.0.1", port):
-        getattr(sock, "sock", sock).close()
+def test_a_port_that_another_has_is_in_use(kind, pairs):
+    udp, tcp = pairs()  # a port that the kernel chose for only one protocol may be in use for the other
+    port = udp.address[1]
+    held, freed = (udp.sock, tcp) if kind == socket.SOCK_DGRAM else (tcp, udp.sock)
+    freed.close()
+    with pytest.raises(AddressInUse, match=rf"127\.0\.0\.1:{port}") as caught:
+        bind_pair("127.0.0.1", port)
+    assert caught.value.exit_code == 75
+    held.close()
+    pairs(port=port)
 
 
 def test_a_free_port_is_free_for_both(monkeypatch, pairs):
     """The first port that is free for UDP is in use for TCP. So another one is tried, and the first is released."""
-    with socket.socket() as other:
-        other.bind(("127.0.0.1", 0))
-        other.listen()
+    freed, other = pairs()
+    freed.sock.close()
+    with other:
         taken = other.getsockname()[1]
         real, asked = socket.socket.bind, []
 
