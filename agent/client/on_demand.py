@@ -25,6 +25,9 @@ CLOSES_QUIET_STREAMS = "shoal.closes_quiet"
 # Of a worker that shares its GPU with no other on-demand worker. A standby supervisor learns the need from it.
 ALONE = "shoal.alone"
 
+# How a node's reason for a stop begins, if other work needed the worker's resources.
+EVICTED = "was evicted"
+
 # Of a proxy's note.
 _FOR_USER = "shoal.for"
 _IS_HELD = "shoal.held"
