@@ -30,6 +30,7 @@ _OF_RELEASE = (
     "tests/deadlines.py",
     "tests/prerequisites.py",
     "tests/docs/pages.py",
+    "tests/vectors",  # the test of mixed hardware builds its machines with these
     "docs",
     "README.md",
 )
@@ -69,7 +70,7 @@ def prepare(tree):
         (tree / name).symlink_to(ROOT / name)
     for plugin in (HERE / "last_release.py", HERE / release / "corrected.toml"):
         shutil.copy(plugin, tree)
-    return reasons
+    return {test: reason for test, reason in reasons.items() if test.startswith(FOLDERS)}
 
 
 def main(arguments):
