@@ -196,6 +196,14 @@ def restart(troupe, node=None):
     troupe.until(lambda: all(len(each.living()) == len(troupe.agents) for each in troupe.agents.values()))
 
 
+def harmless_restart(troupe):
+    """An agent stores its workers in the background. A kill before that write would cost a needless start."""
+    actor = troupe.serving("infer")
+    stored = troupe.agents[actor.node].state / "runtimes.json"
+    troupe.until(lambda: stored.exists() and actor.instance in stored.read_text())
+    restart(troupe)
+
+
 def restart_during_a_stop(troupe):
     restart(troupe, cancel(troupe).node)
 
@@ -269,7 +277,10 @@ def long_message(troupe):
     ("seed", "most_load_s", "more_faults"),
     [
         pytest.param(0, 2, [], marks=pytest.mark.long),
-        *(pytest.param(seed, 20, [long_message, restart], marks=pytest.mark.big) for seed in range(FIRST, LAST + 1)),
+        *(
+            pytest.param(seed, 20, [long_message, harmless_restart], marks=pytest.mark.big)
+            for seed in range(FIRST, LAST + 1)
+        ),
     ],
 )
 def test_a_service_recovers_from_failed_loads_and_spares_a_busy_actor(start, troupe, most_load_s, more_faults):
