@@ -7,6 +7,7 @@ import random
 from collections import Counter
 
 import pytest
+from shoal.capabilities import NodeCapabilities
 from sim_demand import DemandLab
 from sim_line import FOR_EVER, Job
 
@@ -200,11 +201,14 @@ class Watchdog:
                 return False
             return self.lab.now > max(model.used_at, claim.ready_at) + (5 if job.worker else 305)
 
+        def is_allowed(node):  # after a failed load, a supervisor names a node or avoids some
+            return job.task is None or job.task.requirement.satisfied_by(NodeCapabilities({"node.id": node.node_id}))
+
         # Those ahead may hold back what is free, and a restarted agent has forgotten the times of use.
         ahead = (other for other in self.lab.waiting() if other.submitted < job.submitted or not job.worker)
         if any(other is not job and (other.worker or not job.worker) for other in ahead):
             return False
-        for node in self.lab.nodes:
+        for node in filter(is_allowed, self.lab.nodes):
             if job.worker or self.lab.now > getattr(node, "restarted_at", 0) + 305:
                 taken = Counter()
                 for claim in node.ledger:
