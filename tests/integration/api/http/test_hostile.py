@@ -166,17 +166,17 @@ async def test_connections_over_the_limit_get_an_error(http_client, monkeypatch)
 
 
 class Steps(trio.abc.Instrument):
-    """Measures the steps of all tasks, in seconds of processor time. During a step, all other tasks wait."""
+    """Measures the longest step of any task, in seconds of processor time. During a step, all other tasks wait."""
 
     def __init__(self):
-        self.seconds = []
+        self.longest = 0.0
         self.began = time.thread_time()
 
     def before_task_step(self, task):
         self.began = time.thread_time()
 
     def after_task_step(self, task):
-        self.seconds.append(time.thread_time() - self.began)
+        self.longest = max(self.longest, time.thread_time() - self.began)
 
 
 @pytest.mark.big
@@ -222,8 +222,7 @@ async def test_two_hundred_slow_clients_on_each_socket_delay_nobody(http_client,
         trio.lowlevel.remove_instrument(steps)
         gc.unfreeze()
         nursery.cancel_scope.cancel()
-    # A stall of a virtual machine counts as processor time of some step. A slow step of the server would recur.
-    assert sorted(steps.seconds)[-2] < 0.02
+    assert steps.longest < 0.02
 
 
 async def test_half_a_request_is_free_at_the_end_also_after_a_failed_command(http_client, monkeypatch, eventually):
