@@ -80,6 +80,10 @@ def has_dead_peers(release):
     return "flag submit --cwd=" in facts_of(release, "surface.txt")
 
 
+def has_requeue_mark(release):
+    return RELEASES.index(release) >= RELEASES.index("abebb9cd")
+
+
 def commands_of(release):
     """Returns the exit code and the text of each command of a release."""
     lines = [line for line in (HERE / release / "commands.txt").read_text().splitlines() if not line.startswith("#")]

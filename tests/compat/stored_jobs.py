@@ -56,6 +56,8 @@ from shoal.agent.supervision.command import WorkerCommand
 options = JobOptions(command=("sh", "-c", "touch turn", "{port}"), gpus=1, publish="model")
 WorkerCommand(JobClient(sys.argv[1]), options, (), print, idle_seconds=60).start(None, "", {"shoal.alone": True})
 """
+# Job 14, which waits: the `scontrol` that is stored with it leaves a mark for the keeper of a later release.
+_REQUEUE = '#!/bin/bash\n#SBATCH --job-name=again\nscontrol requeue "$SLURM_JOB_ID"\nexit 0\n'
 
 
 @contextlib.contextmanager
@@ -127,6 +129,9 @@ def record(release, agent):
             _python(release, home, "-c", _TAKE_TURNS, agent.socket)
         if scene.has_dead_peers(release):
             _fail_as_foreign(release, agent, home)
+        if scene.has_requeue_mark(release):
+            (home / "requeue.sh").write_text(_REQUEUE)
+            shoal(release, agent, home, "submit", "--after", "6", "requeue.sh")
         for queue in _processes_of(home):
             if "shoal-queue-watcher" in queue.info["cmdline"]:
                 queue.suspend()

@@ -33,6 +33,7 @@ EXCEPTED = {
     "8e36826c": (),
     "5c0da870": (),
     "9e1f6757": (),
+    "abebb9cd": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

@@ -30,6 +30,7 @@ RELEASES = (
     "8e36826c",
     "5c0da870",
     "9e1f6757",
+    "abebb9cd",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")

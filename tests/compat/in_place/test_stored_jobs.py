@@ -44,6 +44,9 @@ def test_the_jobs_of_a_release_go_on(agents, directory, eventually, release):
         if scene.has_dead_peers(release):
             assert stored_jobs.tasks(TODAY, agent, home)["13"]["exit_code"] == 126
             submitted += 1
+        if scene.has_requeue_mark(release):
+            eventually(lambda: stored_jobs.tasks(TODAY, agent, home)["14"]["exit_code"] == 1, "the requeued script")
+            submitted += 1
         ran = (home / "ran").read_text().splitlines()
         assert sorted(ran) == ["5.3.mine", "5.4.mine", "5.5.mine", "6..mine", "7.a b.mine", "7.c.mine"]
         assert ran.index("6..mine") > ran.index("5.5.mine")
