@@ -27,7 +27,7 @@ _TASK_FILES = {
     "sticky.toml": 'workload_class = "go-build"\n[options]\npick = "sticky:k"\n',
 }
 # Commands that have no `-o` in the first release.
-_WITHOUT_FORMAT = ("labels set", "labels unset", "keys install")
+_WITHOUT_FORMAT = ("labels set", "labels unset", "keys install", "keys rotate")
 # Maps whose keys are data, not fields.
 _BY_NAME = frozenset({"calls", "labels", "label_sources", "sources", "places", "disk_free_mb"})
 
