@@ -190,6 +190,17 @@ def test_finished_jobs_are_kept_for_30_days_and_their_ids_for_ever(queue):
     assert queue.submit() == 2
 
 
+def test_fresh_jobs_are_kept_although_the_clock_was_years_behind_at_their_end(queue):
+    for submitted, ended in ((9000, 900), (1000, 1), (1, 1)):
+        queue.now = submitted * DAY
+        queue.submit()
+        queue.now = ended * DAY
+        queue.end(queue.start(), 0)
+    for days, expected in ((1001, ["done", "done"]), (1031, [])):
+        queue.store.remove_old(days * DAY)
+        assert queue.states() == expected
+
+
 @pytest.mark.parametrize(
     "damage", [lambda _: b"", lambda data: data[:5000], lambda data: data[:4096] + data[4096:][::-1]]
 )
