@@ -87,6 +87,7 @@ class MemoryLimit:
             return self.size
         text, prefix = probe.text(f"{level}/memory.stat"), "" if self.version == 2 else "total_"
         inactive, active = (_statistic(text, prefix + key) or 0 for key in ("inactive_file", "active_file"))
+        active += _statistic(text, "slab_reclaimable") or 0  # cached file names and inodes; only version 2 has it
         used = max(0, usage - inactive - max(0, active - int(self.size * NEEDED_CACHE)))
         return max(0, self.size - used)
 

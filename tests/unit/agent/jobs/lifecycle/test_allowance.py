@@ -138,6 +138,7 @@ HOST = NodeMemory(total_mb=100_000, available_mb=100_000, swap_mb=8000)
     ("own", "limited", "files", "expected"),
     [
         ("/", "", V2, CONTAINER),
+        ("/", "", V2 | {"stat": f"slab_reclaimable {200 << 20}\nslab_unreclaimable {99 << 20}"}, CONTAINER),
         ("/docker/1f", "memory", V1, CONTAINER),
         ("/kubepods/pod/1f", "kubepods/pod", V2, CONTAINER),
         ("/", "", V2 | {"swap.max": "max"}, CONTAINER.but(swap_mb=8000)),

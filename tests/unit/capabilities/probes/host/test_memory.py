@@ -59,6 +59,12 @@ def test_active_page_cache_is_available_but_for_a_reserve(detected, groups, fold
     assert detected(given)["ram_available_mb"] == 3072 - 128
 
 
+def test_cached_file_names_count_as_cache_but_other_kernel_memory_does_not(detected):
+    given = limits("0::/\n") | {f"/sys/fs/cgroup/memory.{name}": f"{4 * GIB}\n" for name in ("max", "current")}
+    given["/sys/fs/cgroup/memory.stat"] = f"slab_reclaimable {3 * GIB}\nslab_unreclaimable {GIB}\nslab {4 * GIB}\n"
+    assert detected(given)["ram_available_mb"] == 3072 - 128
+
+
 def test_limit_of_an_ancestor_counts(detected):
     base = "/sys/fs/cgroup/system.slice"
     given = limits("0::/system.slice/shoal.service\n") | {
