@@ -223,6 +223,12 @@ def test_a_stream_joins_partial_snapshots_and_refills_credit(agent):
         ({"TMPDIR": "/var/tmp/"}, 7, ["/var/tmp/shoal-7/api.sock"], "/var/tmp/shoal-7/api.sock"),
         ({}, 7, [], SYSTEM_SOCKET),
         ({"XDG_RUNTIME_DIR": "/run/user/0"}, 0, ["/run/user/0/shoal/api.sock"], SYSTEM_SOCKET),
+        # Cron and logins find each other's agent, but not beside the service, or from a private directory.
+        ({}, 7, ["/run/user/7/shoal/api.sock"], "/run/user/7/shoal/api.sock"),
+        ({"XDG_RUNTIME_DIR": "/run/user/7", "TMPDIR": "/t"}, 7, ["/tmp/shoal-7/api.sock"], "/tmp/shoal-7/api.sock"),
+        ({"XDG_RUNTIME_DIR": "/run/user/7/", "TMPDIR": "/t"}, 7, ["/t/shoal-7/api.sock"], "/t/shoal-7/api.sock"),
+        ({}, 7, ["/run/user/7/shoal/api.sock", "/etc/shoal"], SYSTEM_SOCKET),
+        ({"XDG_RUNTIME_DIR": "/private"}, 7, ["/tmp/shoal-7/api.sock", "/run/user/7/shoal/api.sock"], SYSTEM_SOCKET),
     ],
 )
 def test_clients_look_for_the_users_agent_and_then_the_systems(environ, uid, existing, path):
@@ -233,6 +239,8 @@ def test_clients_look_for_the_users_agent_and_then_the_systems(environ, uid, exi
 def test_in_a_shared_directory_only_the_users_own_subdirectory_is_trusted(owner):
     found = asking_path({}, 7, exists=lambda _: True, owner={"/tmp/shoal-7": owner}.__getitem__)
     assert found == SYSTEM_SOCKET
+    login = {"XDG_RUNTIME_DIR": "/run/user/7"}
+    assert asking_path(login, 7, exists=lambda path: path.startswith("/tmp"), owner=lambda _: owner) == SYSTEM_SOCKET
 
 
 def test_a_link_belongs_to_who_made_it(tmp_path):
