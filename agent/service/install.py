@@ -92,6 +92,9 @@ class Installer:
             self._report(f"removed    {path}")
             if not self._dry:
                 path.unlink()
+                if path.parent.name.endswith((".scope.d", ".service.d")):
+                    with contextlib.suppress(OSError):  # the folder has other drop-ins
+                        path.parent.rmdir()
         self._run_all(_AFTER_REMOVAL)
         for name in ("etc/shoal", "var/lib/shoal"):
             if (self._root / name).exists():

@@ -148,6 +148,8 @@ async def _claim_once(request: Request) -> Answer:
         asked = claim_request(request)
     await request.api.coordinator.owners.releases.complete(node.node_id, asked.claim_id, *arguments["more_ids"])
     if node.node_id != agent.node_id:
+        if agent.claims.shutdown.has_begun:  # the other node may shut down next, and a task or retry would be wasted
+            return _denied(agent, node, reason_to_deny(agent, None, None))
         requests = request.api.coordinator.owners.requests_of(request.caller, node.node_id)
         async with contextlib.nullcontext() if request.caller.is_placed else requests.turn():
             return await _forward_claim(request, node, asked.demand)
@@ -254,6 +256,8 @@ def reason_to_deny(agent: AgentHandle, requirement: PlacementRequirement | None,
         return "this node is not in its own member list yet"
     if here.state.is_gone:
         return "the node is leaving the cluster"
+    if agent.claims.shutdown.has_begun:
+        return f"{here.name} is shutting down"
     if (paused := agent.claims.paused_until - agent.claims.now()) > 0:
         return f"its agent has lost stored claims, whose jobs may still run; it grants again in {math.ceil(paused)} s"
     if agent.claims.has_unknown_jobs(agent.socket_path):

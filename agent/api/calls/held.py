@@ -35,6 +35,8 @@ from .reserve import RESERVE_ARGUMENTS, answer_to_reserve
 PROCESS_ENDED = "the process that opened this connection has ended"
 # The library of 0.8.0 sends `graceful`, but not its timeout. It always waits at least 2 s for the first answer.
 _UNSTATED_PATIENCE_SECONDS = 1.5
+# Limit in seconds for a keeper to store its job's end after the release, and seconds for that report to pass ssh.
+_STORE_SECONDS, _REPORT_SECONDS = 10.0, 1.0
 _KEPT = fields({"claim_id": ANY_ID.check, "node": NODE.check, "fence": FENCE}, "claim_id", "node", "fence")
 
 
@@ -96,7 +98,13 @@ async def reserve_held(request: Request, send: Send) -> None:
     await _hold(request, send, renewer, answer)
 
 
-@stream(Argument("claims", list_of(_KEPT, min_items=1, max_items=MAX_COUNT)), HANDOVER, GRACEFUL, level=Level.WRITE)
+@stream(
+    Argument("claims", list_of(_KEPT, min_items=1, max_items=MAX_COUNT)),
+    HANDOVER,
+    GRACEFUL,
+    Argument("shutdown", flag, default=False),
+    level=Level.WRITE,
+)
 async def keep(request: Request, send: Send) -> None:
     """Holds existing claims: renews them while the caller is connected, and releases them at the end.
 
@@ -109,6 +117,8 @@ async def keep(request: Request, send: Send) -> None:
     then last until the caller disconnects, or for `limit_s` more seconds. That needs a claim with `grace_s`, or that of
     a published worker, which gets 30 s after a cancellation by default. `monotonic_s` is the machine's monotonic clock
     at that answer, for a caller that reads it late.
+
+    With `shutdown`, the call `shutting_down` waits for the caller, whose answers then have `shutdown`: stop or kill.
     """
 
     def unknown() -> list[str]:
@@ -120,11 +130,27 @@ async def keep(request: Request, send: Send) -> None:
     view = request.agent.view
     claims = [{**kept, "node_id": find_node(view, kept["node"]).node_id} for kept in request.arguments["claims"]]
     renewer = _renewer(request, claims, request.arguments["handover"])
-    if (loss := await renewer.take_up()) is None:
-        await _hold(request, send, renewer, None)
-    else:
+    if (loss := await renewer.take_up()) is not None:
         await renewer.release()
         await send({"lost": loss.reason, "claim_id": loss.claim_id})
+    elif request.arguments["shutdown"]:
+        await _hold_delaying_shutdown(request, send, renewer)
+    else:
+        await _hold(request, send, renewer, None)
+
+
+async def _hold_delaying_shutdown(request: Request, send: Send, renewer: Renewer) -> None:
+    """Keeps logins open until a keeper has reported. Otherwise another node's queue would retry only after the boot."""
+    shutdown = request.agent.claims.shutdown
+    shutdown.keepers += 1
+    try:
+        await _hold(request, lambda answer: send({**answer, **shutdown.order()}), renewer, None)
+    finally:
+        if shutdown.has_begun and not request.agent.is_stopping:
+            with trio.move_on_after(_STORE_SECONDS, shield=True):
+                await process_ended(request)
+                await trio.sleep(_REPORT_SECONDS)
+        shutdown.keepers -= 1
 
 
 async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]) -> Answer:
@@ -174,6 +200,8 @@ async def _hold(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_with_process, request, nursery.cancel_scope)
                 nursery.start_soon(news.run)
+                if request.arguments.get("shutdown"):
+                    nursery.start_soon(request.agent.claims.shutdown.follow, renewed)
                 renewed()
                 loss = await renewer.run(renewed)
                 nursery.cancel_scope.cancel()

@@ -45,7 +45,9 @@ async def ticket(request: Request) -> Answer:
     `place`, and gets the answer that it knows.
     """
     node, claims = target(request), request.agent.claims
-    if node.node_id != request.agent.node_id:
+    # At a shutdown, this agent denies a ticket itself. The other node would hold capacity back for it in vain.
+    is_denied_here = claims.shutdown.has_begun and (request.arguments["place"] or request.arguments["copies"])
+    if node.node_id != request.agent.node_id and not is_denied_here:
         return await request.forward(node, "ticket")
     asked = claim_request(request)
     answer: Answer = {"node_id": node.node_id}

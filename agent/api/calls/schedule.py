@@ -1,4 +1,4 @@
-"""Calls that set how much new work a node takes: cordon, uncordon, drain, weight.
+"""Calls that set how much new work a node takes: cordon, uncordon, drain, weight, shutting_down.
 
 Only a node's own agent can change its schedule. A call about another node is forwarded to its agent, which checks,
 stores and logs the change. Without encryption, forwarding is refused, because anybody could forge the call.
@@ -8,7 +8,9 @@ The registry loads these calls through `table`.
 
 from __future__ import annotations
 
-from ....capabilities.values.checks import checked, integer, whole_time
+import trio
+
+from ....capabilities.values.checks import checked, flag, integer, whole_time
 from ....capabilities.values.errors import shown
 from ....placement.nodes.node_record import USUAL_WEIGHT, NodeRecord, Schedulable
 from ...errors import NoPermission, Refused
@@ -20,6 +22,8 @@ from ..registry import Answer, Reach, Request, command
 
 # The longest `deadline_s` of a cordon or drain: 31 days.
 _MAX_DEADLINE_S = 31 * 86400
+# Limit in seconds for an answer of `shutting_down`, so that its caller can tell slow jobs from a hung agent.
+_SHUTDOWN_ANSWER_SECONDS = 2.0
 
 
 @checked({"type": "string", "maxLength": REASON_CHARACTERS})
@@ -56,6 +60,20 @@ async def drain(request: Request) -> Answer:
 async def weight(request: Request) -> Answer:
     """Sets a node's share of new work, from 0 (none) to 100 (the usual share)."""
     return await _change(request, "weight", None)
+
+
+@command(Argument("kill", flag, default=False))
+async def shutting_down(request: Request) -> Answer:
+    """Stops this machine's jobs, for `shoal-shutdown.service`. Returns within 2 s how many `jobs` are left.
+
+    `kill` ends their grace periods. Once it has stopped a job, the agent makes no claim until it restarts.
+    """
+    shutdown = request.agent.claims.shutdown
+    shutdown.stop_jobs(kill=request.arguments["kill"])
+    with trio.move_on_after(_SHUTDOWN_ANSWER_SECONDS):
+        while shutdown.keepers:  # noqa: ASYNC110 - only at a shutdown
+            await trio.sleep(0.1)
+    return {"jobs": shutdown.keepers}
 
 
 async def _change(request: Request, call: str, to: Schedulable | None) -> Answer:

@@ -21,7 +21,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "watch": ("watch",),
     "replicate": ("replicate",),
     "labels": ("labels_list", "labels_set", "labels_unset", "reload"),
-    "schedule": ("cordon", "uncordon", "drain", "weight"),
+    "schedule": ("cordon", "uncordon", "drain", "weight", "shutting_down"),
     "claims": ("claim",),
     "leases": ("renew", "release", "extend"),
     "cancel": ("cancel",),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import shlex
+import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -20,6 +22,8 @@ from ..demand import require_support, wait_option
 from ..output import Answer
 from ..parser import between, duration, flag, label, option, positional
 
+# Timeout of each call at a shutdown. With the start of this process, a hung agent must cost less than 15 s.
+_SHUTDOWN_SECONDS = 8.0
 _LABEL_COLUMNS: Sequence[output.Column] = (
     ("KEY", lambda row: row["name"]),
     ("TYPE", lambda row: output.value_type(row["value"])),
@@ -100,9 +104,16 @@ def cordon(options: argparse.Namespace) -> None:
     _change_schedule(options, "cordon", "is cordoned: it gets no new work")
 
 
-@command(*_NODE_AND_REASON, _DEADLINE, wait_option("wait until the node has no claims"))
+@command(
+    *_NODE_AND_REASON,
+    _DEADLINE,
+    wait_option("wait until the node has no claims"),
+    flag("--for-shutdown", argparse.SUPPRESS),  # for shoal-shutdown.service
+)
 def drain(options: argparse.Namespace) -> int:
     """Drains a node. If the time of `--wait` passes, the node keeps draining, and the exit code is that of TryAgain."""
+    if options.for_shutdown:
+        return _stop_jobs(options)
     with client(options) as shoal:
         require_support(shoal, "drain --wait" if options.wait else "")
     answer = _change_schedule(options, "drain", "is draining: it gets no new work, and running work should end")
@@ -120,6 +131,21 @@ def drain(options: argparse.Namespace) -> int:
     hint = shlex.join(["shoal", "claims", name, *(["--socket", options.socket] if options.socket else [])])
     hint += "; shoal claims --all also has those of the programs on its machine"
     return output.report(TryAgain(f"{name} still has claims after {options.wait:g} s", hint=hint))
+
+
+def _stop_jobs(options: argparse.Namespace) -> int:
+    """Waits while this machine's jobs stop, and has them killed when systemd signals that the unit's time is up."""
+    if options.node is not None:
+        raise UsageError("--for-shutdown acts only on this machine, and takes no node")
+    signals: list[int] = []
+    for ending in (signal.SIGTERM, signal.SIGABRT):  # TimeoutStopFailureMode chooses one
+        signal.signal(ending, lambda number, _frame: signals.append(number))
+    with client(options, _SHUTDOWN_SECONDS) as shoal:
+        while shoal.call("shutting_down")["jobs"]:
+            if signals:
+                shoal.call("shutting_down", {"kill": True})
+                break
+    return 0
 
 
 @command(*_NODE_AND_REASON)
@@ -201,6 +227,9 @@ def labels_set(options: argparse.Namespace) -> None:
     if doubtful := [key for key, value in given.items() if label_warning(key, value)]:
         stored = shoal.call("labels_list")["labels"]  # the agent gives a well-known label its type
         output.warn(*filter(None, (label_warning(key, stored.get(key)) for key in doubtful)))
+    for key, value in given.items():
+        if isinstance(value, str) and re.search(r",\s*[\w./-]+=", value):
+            output.warn(f"{key} is one label with the text {value!r}; to set several labels, separate them by spaces")
     output.write_outcome(options.output, {"set": given})
 
 

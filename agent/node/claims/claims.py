@@ -38,6 +38,7 @@ from .idleness import Idleness
 from .lasting_workers import LastingWorkers
 from .ledger import Ledger
 from .line import PLAN_SECONDS, Key, WaitingLine, key_of
+from .shutdown import Shutdown
 from .store import PAUSE_SECONDS, Store, Stored
 from .tickets import Standing, WaitGroupSummary
 from .trouble import near_limit_at, trouble_of
@@ -110,6 +111,7 @@ class Claims:
         self.ended: deque[str] = deque(stored.ended, maxlen=MAX_CLAIMS)
         """The ids of the latest claims that have ended or were refused."""
         self.paused_until: float = stored.paused_until
+        self.shutdown: Shutdown = Shutdown()
         self._made_at = clock.unix()
         self.idleness: Idleness = Idleness()
         self.gpu_time: GpuTime = GpuTime()

@@ -166,6 +166,9 @@ async def test_labels_are_typed_by_their_look(shoal, backend):
     assert backend.operator_labels == {"zone": "us east", "code": "7"}
     told = "warning: cache_mb=32 means 32 MiB; write cache_mb=32GiB for GiB\n"
     assert await shoal("labels", "set", "cache_mb=32") == (0, "", told), "the value may be intended"
+    told = "warning: a is one label with the text '1,b=2'; to set several labels, separate them by spaces\n"
+    assert await shoal("labels", "set", "a=1,b=2", "teams=red,blue") == (0, "", told)
+    assert backend.operator_labels["a"] == "1,b=2"
 
 
 async def test_what_was_done_is_told_as_json_too(shoal, backend, make_node):

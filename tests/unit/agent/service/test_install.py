@@ -75,6 +75,13 @@ def test_uninstall_takes_its_own_files_and_nothing_else(installer, tmp_path, lin
     installer.uninstall()
 
 
+def test_uninstall_removes_a_drop_in_folder_only_if_it_is_empty(installer, tmp_path):
+    installer.install(files())
+    (tmp_path / UNITS / "user@.service.d/own.conf").touch()
+    installer.uninstall()
+    assert {path.name for path in (tmp_path / UNITS).rglob("*")} == {"user@.service.d", "own.conf"}
+
+
 def test_a_dry_run_tells_the_same_and_does_nothing(tmp_path, lines):
     dry, done = Installer(lines.append, tmp_path, dry=True), []
     dry.install(files())
@@ -158,6 +165,9 @@ def test_a_package_has_its_files_in_other_places_and_is_no_business_of_this_comm
     assert below(tmp_path) == {
         "usr/lib/systemd/system/shoal.service",
         "usr/lib/systemd/system/shoal-online.service",
+        "usr/lib/systemd/system/shoal-shutdown.service",
+        "usr/lib/systemd/system/session-.scope.d/shoal.conf",
+        "usr/lib/systemd/system/user@.service.d/shoal.conf",
         "usr/lib/systemd/system/shoal.socket",
         "usr/lib/systemd/user/shoal-queue.service",
         "usr/lib/sysusers.d/shoal.conf",

@@ -1,0 +1,229 @@
+"""Jobs save when a real systemd shuts their machine down, and the queues lose no task or retry by it."""
+
+import json
+import subprocess
+
+import logins
+import pytest
+import releases
+from logins import log_in
+
+pytestmark = [pytest.mark.root, pytest.mark.big]
+
+WITHOUT_THE_UNIT = "abebb9cd"  # 0.11.0
+CODE = "/opt/shoal/lib/python3/site-packages/shoal"
+# `train NAME [FILE]` notes its life in NAME.notes. Its save needs its data loader and its output, and waits for FILE.
+TRAINER = """#!/usr/bin/python3 -S
+import os, signal, sys, time
+def note(word):
+    with open(f"{sys.argv[1]}.notes", "a") as notes:
+        print(word, file=notes)
+if os.path.exists("finish"):
+    sys.exit()
+if (loader := os.fork()) == 0:
+    signal.pause()
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(note("term")))
+note("start")
+while not signals or not all(map(os.path.exists, sys.argv[2:])):
+    time.sleep(0.1)
+time.sleep(1)
+print("saving", flush=True)
+note("broken" if os.waitpid(loader, os.WNOHANG)[0] else "saved")
+"""
+SAVED = ["start", "term", "saved"]
+SUBMIT = "shoal submit --cpus 0.1 --grace 1h"
+
+
+class Disk:
+    """The files of a machine, which can be read while it is off."""
+
+    def __init__(self, tree, path, host):
+        self._tree, self._path, self._host, self.home = tree, path, host, path / "home/ann"
+        logins.make_disk(tree, path)
+        (self.home / "train").write_text(TRAINER)
+        (self.home / "train").chmod(0o755)
+
+    def booted(self, release=releases.TODAY):
+        older = [] if release == releases.TODAY else [f"--bind={releases.unpacked(release)}/shoal:{CODE}"]
+        return logins.booted(self._tree, self._path, self._host, *older)
+
+    def notes(self):
+        return {path.stem: path.read_text().split() for path in self.home.glob("*.notes")}
+
+    def journal(self, *filters):
+        words = ["journalctl", "-D", self._path / "var/log/journal", "-o", "short-monotonic", *filters]
+        return subprocess.run(words, capture_output=True, text=True, check=True).stdout
+
+
+@pytest.fixture
+def disk(login_tree, network, tmp_path):
+    disk = Disk(login_tree, tmp_path / "alpha", network.host("alpha"))
+    yield disk
+    print(disk.journal("-u", "shoal-shutdown"))
+    assert "ordering cycle" not in disk.journal()
+
+
+def stay_logged_in(machine, *lines):
+    machine.run("systemd-run", "-p", "KillMode=none", "--uid=ann", "ssh", "localhost", "\n".join((*lines, "sleep 1h")))
+
+
+def states(machine, jobs):
+    """Returns the final states of the tasks of these jobs."""
+    log_in(machine, f"shoal wait --job {jobs} || :")
+    listed = log_in(machine, f"shoal jobs {jobs.replace(',', ' ')} -o json 2>/dev/null")
+    return [task["state"] for task in json.loads(listed)["jobs"]]
+
+
+def begin_shutdown(machine):
+    machine.run("systemctl", "poweroff", check=False)
+
+
+def wait_until_off(machine):
+    machine.eventually(lambda: not machine.root.exists(), "the power-off")
+
+
+def shut_down(machine):
+    begin_shutdown(machine)
+    wait_until_off(machine)
+
+
+def override(machine, unit, line):
+    folder = machine.root / f"etc/systemd/system/{unit}.service.d"
+    folder.mkdir()
+    (folder / "override.conf").write_text(f"[Service]\n{line}\n")
+    machine.run("systemctl", "daemon-reload")
+
+
+@pytest.mark.parametrize("linger", ["enable-linger", "disable-linger"])
+def test_trainers_save_and_keep_their_states_and_retries(disk, linger):
+    with disk.booted() as alpha:
+        alpha.run("loginctl", linger, "ann")
+        stay_logged_in(
+            alpha,
+            f"{SUBMIT} -- bash -c './train piped go 2>&1 | tee log'",
+            f"{SUBMIT} --array 1-3 --max-running 1 -- ./train task{{}}",
+            f"{SUBMIT} --retries 1 -- ./train retried",
+            f"{SUBMIT} --after 3 -- true",
+            "shoal exec --cpus 0.1 -- ./train attached 2>exec.log; echo $? >>exec.log",
+            "until shoal jobs 3 | grep -q 'waiting.*alpha is shutting down'; do sleep 0.5; done; touch go",
+        )
+        alpha.eventually(lambda: len(disk.notes()) == 4, "the starts")
+        shut_down(alpha)
+    assert disk.notes() == dict.fromkeys(("piped", "task1", "retried", "attached"), SAVED)
+    assert (disk.home / "exec.log").read_text().endswith("alpha is shutting down\n75\n")
+    (disk.home / "finish").touch()
+    with disk.booted() as alpha:
+        assert states(alpha, "1,2,3,4") == ["lost", "lost", "done", "done", "done", "done"]
+
+
+def test_a_server_and_a_systemd_service_run_on_while_a_job_saves_and_the_server_returns(disk):
+    def serves():
+        return [each["state"] for each in json.loads(alpha.shoal("workers", "-o", "json"))["workers"]] == ["ready"]
+
+    server = "sh -c 'exec python3 -m http.server $SHOAL_PORT'"
+    with disk.booted() as alpha:
+        log_in(alpha, f"shoal supervise web --install --count 1 --cpus 0.1 -- {server}; {SUBMIT} -- ./train job go")
+        log_in(alpha, "systemd-run --user shoal exec --cpus 0.1 -- ./train service")
+        alpha.eventually(lambda: len(disk.notes()) == 2, "the starts")
+        begin_shutdown(alpha)
+        alpha.eventually(lambda: "term" in disk.notes()["job"], "the job's signal")
+        assert serves()
+        assert disk.notes()["service"] == ["start"]
+        (disk.home / "go").touch()
+        wait_until_off(alpha)
+    assert disk.notes()["job"] == SAVED
+    with disk.booted() as alpha:
+        alpha.eventually(serves, "a worker without a login")
+
+
+@pytest.mark.parametrize("release", [releases.TODAY, WITHOUT_THE_UNIT])
+def test_the_other_machines_queue_retries_at_once_and_this_ones_after_the_boot(
+    disk, login_tree, network, tmp_path, release
+):
+    other = Disk(login_tree, tmp_path / "beta", network.host("beta"))
+    (other.home / "finish").touch()
+    with other.booted(release) as beta:
+        with disk.booted() as alpha:
+            for machine in (alpha, beta):
+                machine.shoal("wait", "--members", "2")
+                machine.run("loginctl", "enable-linger", "ann")
+            beta.shoal("cordon")
+            log_in(alpha, f"{SUBMIT} --retries 1 -- sh -c 'echo >>own; exec ./train own'")
+            log_in(beta, f"{SUBMIT} --retries 1 -- ./train first; {SUBMIT} --retries 1 -- ./train last go")
+            alpha.eventually(lambda: len(disk.notes()) == 3, "the starts")
+            beta.shoal("uncordon")
+            begin_shutdown(alpha)
+            assert states(beta, "1") == ["done"]
+            (disk.home / "go").touch()
+            wait_until_off(alpha)
+        assert states(beta, "2") == ["done"], "the last report leaves before the login ends"
+        assert disk.notes() == dict.fromkeys(("own", "first", "last"), SAVED)
+        assert not (other.home / "own").exists()
+        (disk.home / "finish").touch()
+        with disk.booted() as alpha:
+            assert states(alpha, "1") == ["done"]
+
+
+def test_a_keeper_that_has_outlived_the_upgrade_is_left_to_systemd(disk):
+    with disk.booted(WITHOUT_THE_UNIT) as alpha:
+        alpha.run("loginctl", "enable-linger", "ann")
+        log_in(alpha, f"{SUBMIT} --retries 1 -- ./train old")
+        alpha.eventually(disk.notes, "the start")
+        alpha.run("umount", "--lazy", CODE)
+        stay_logged_in(alpha, "shoal exec --cpus 0.1 --grace 1h -- ./train new go")  # still under the old agent
+        alpha.eventually(lambda: len(disk.notes()) == 2, "the start")
+        alpha.run("dpkg", "--install", "/shoal.deb")
+        begin_shutdown(alpha)
+        alpha.eventually(lambda: "term" in disk.notes()["new"], "the signal")
+        assert disk.notes()["old"] == ["start"]
+        (disk.home / "go").touch()
+        wait_until_off(alpha)
+    assert disk.notes()["new"] == SAVED
+    assert "timed out" not in disk.journal("_PID=1")
+    (disk.home / "finish").touch()
+    with disk.booted() as alpha:
+        assert states(alpha, "1") == ["done"]
+
+
+def test_a_job_that_never_ends_is_killed_at_the_limit_of_the_unit(disk):
+    with disk.booted() as alpha:
+        assert alpha.property("TimeoutStopUSec", "shoal-shutdown") == "1min 30s"
+        override(alpha, "shoal-shutdown", "TimeoutStopSec=10")
+        stay_logged_in(alpha, f"{SUBMIT} -- ./train endless never")
+        alpha.eventually(disk.notes, "the start")
+        shut_down(alpha)
+    assert disk.notes() == {"endless": ["start", "term"]}
+    assert disk.journal("_PID=1").count("timed out") == 1
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_without_jobs_no_time_limit_of_systemd_passes(disk, hangs):
+    with disk.booted() as alpha:
+        log_in(alpha, "shoal claim --anywhere --cpus 0.1 --ttl 1h")
+        if hangs:
+            alpha.run("systemctl", "kill", "--signal=STOP", "shoal")
+        shut_down(alpha)
+    assert ("does not answer" in disk.journal("-t", "shoal-shutdown")) is hangs
+    assert "Failed with result" not in disk.journal("-u", "shoal*")
+
+
+def test_a_restart_an_upgrade_and_a_removal_stop_no_job_and_nothing_is_left(disk):
+    with disk.booted() as alpha:
+        stay_logged_in(alpha, f"{SUBMIT} --ttl 1h -- ./train job")
+        alpha.eventually(disk.notes, "the start")
+        for line in ("systemctl restart shoal", "systemctl restart shoal-shutdown", "dpkg --install /shoal.deb"):
+            alpha.typed(line, "shoal exec --cpus 0.1 -- true")
+            alpha.eventually(lambda: alpha.is_active("shoal-shutdown"), "the unit's return")
+        alpha.typed("shoal leave", "apt-get remove -qq shoal")
+        assert alpha.run("systemctl", "list-units", "--no-legend", "shoal*") == ""
+        assert alpha.typed("find /usr/lib/systemd -name 'shoal*' -o -name '*.s*e.d' -empty") == ""
+        assert disk.notes() == {"job": ["start"]}
+
+
+def test_no_login_waits_for_an_agent_that_is_slow_to_start(disk):
+    with disk.booted() as alpha:
+        override(alpha, "shoal", "ExecStartPre=sleep infinity\nTimeoutStartSec=infinity")
+        alpha.typed("systemctl stop shoal", "systemctl start --no-block shoal")
+        assert log_in(alpha, "systemctl --user is-active basic.target") == "active\n"
+        assert "shoal-shutdown" in alpha.run("systemctl", "list-jobs")
