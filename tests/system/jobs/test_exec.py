@@ -275,3 +275,19 @@ def test_vllm_starts_without_a_gpu_only_where_there_is_none(lab, system_helpers)
     finally:
         alone.kill()
     assert (code, out, b"the node has no GPUs" in err) == (0, b"GPUs: \n", True)
+
+
+def test_exec_warns_of_copies_that_would_train_alone(lab):
+    code, _, errors = lab.run("--copies", "2", "--distributed", "--", "sh", "-c", "true || deepspeed train.py")
+    assert (code, errors.count(b"each copy trains alone")) == (0, 1)
+
+
+def test_exec_forks_when_warnings_are_errors_and_the_job_keeps_the_variable(lab, tmp_path):
+    # Only Python 3.15 and later would raise this warning themselves.
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, warnings\n"
+        "text = 'This process (pid=1) is multi-threaded, use of fork() may lead to deadlocks in the child.'\n"
+        "os.fork = lambda fork=os.fork: warnings.warn(text, DeprecationWarning) or fork()\n"
+    )
+    variables = {"PYTHONWARNINGS": "error", "PYTHONPATH": str(tmp_path)}
+    assert lab.run("--on", "home", "--", "printenv", "PYTHONWARNINGS", variables=variables)[:2] == (0, b"error\n")

@@ -17,7 +17,7 @@ from ....jobs.agent_client import JobClient, avoided, missed_text
 from ....jobs.attached.local import STANDARD
 from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
-from ....jobs.gpu_programs import checked_for_gpus, of_containers
+from ....jobs.gpu_programs import checked_for_gpus, of_containers, of_launchers
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
 from ....jobs.specify import job_spec, may_run_unread, unread_directives, unreplaced_port
@@ -73,7 +73,8 @@ def _exec(options: argparse.Namespace) -> int:
     wanted = options_of(options)
     spec, of_gpus = checked_for_gpus(agent, wanted, job_spec(agent, wanted))
     hints = job_hints(spec.request)
-    output.warn(*of_gpus, *of_containers(spec), *hints, *unread_directives(spec), *unreplaced_port(spec))
+    output.warn(*of_gpus, *of_containers(spec), *of_launchers(spec))
+    output.warn(*hints, *unread_directives(spec), *unreplaced_port(spec))
     try:
         run = _started(agent, spec, options)
     except NotReserved as refusal:

@@ -82,6 +82,43 @@ def test_what_works_gives_none(job, text, options):
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        "deepspeed train.py",
+        "A=1 .venv/bin/deepspeed --master_port 1 train.py",
+        "conda run -n lab deepspeed train.py",
+        "#SBATCH -c 1\ncd work && srun deepspeed $FLAGS train.py\n",
+        "torchrun --nproc-per-node 2 \\\n  --standalone train.py\n",
+        "python -m torch.distributed.run --standalone train.py",
+    ],
+)
+def test_distributed_copies_that_would_train_alone_give_a_warning(job, text):
+    assert "each copy trains alone" in job(text, copies=2, distributed=True)[1]
+    assert job(text, copies=2)[1] == job(text, distributed=True)[1] == ""
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "torchrun train.py --standalone",
+        "python train.py --strategy deepspeed --deepspeed zero.py",
+        "conda run -n deepspeed python train.py",
+        "deepspeed -H hosts --no_ssh train.py",
+        "FLAGS=--hostfile=hosts\ndeepspeed $FLAGS train.py\n",
+        "if several; then torchrun train.py; else torchrun --standalone train.py; fi\n",
+        "pip install deepspeed -q\necho deepspeed train.py\npython train.py  # torchrun --standalone\n",
+    ],
+)
+def test_distributed_copies_that_meet_give_none(job, text):
+    assert job(text, copies=2, distributed=True)[1] == ""
+
+
+def test_the_warning_about_lone_copies_is_not_among_the_warnings_of_python():
+    made = compose(Cluster(), JobOptions(command=["env", "deepspeed", "train.py"], copies=2, distributed=True))
+    assert (len(made.warnings), made.python_warnings) == (1, [])
+
+
+@pytest.mark.parametrize(
     ("text", "options", "requirement"),
     [
         (VLLM, {}, "gpu[not compute<=7.4]"),
