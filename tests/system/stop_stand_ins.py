@@ -86,6 +86,14 @@ def repeats(_verb, *command):
     return launch(command, lambda child: (time.sleep(0.1), child.terminate()))
 
 
+def pixi(verb, *command):
+    """Runs a further task if the command succeeds."""
+    code = repeats(verb, *command)
+    if code == 0:
+        note("published", "tasks")
+    return code
+
+
 def kills(_verb, *command):
     return launch(command, subprocess.Popen.kill)
 
@@ -185,7 +193,7 @@ PROGRAMS = {
     "accelerate": kills,
     "micromamba": kills,
     "uv": repeats,
-    "pixi": repeats,
+    "pixi": pixi,
 }
 
 if __name__ == "__main__":

@@ -86,7 +86,6 @@ def errors_of(job):
         "micromamba run train",
         "conda run train",
         "uv run train",
-        "pixi run train",
         "podman run image train",
         "sh -c 'uv run torchrun train 2>&1 | tee log'",
         "torchrun --max-restarts train",
@@ -95,6 +94,18 @@ def errors_of(job):
 def test_under_a_launcher_the_trainer_gets_one_sigterm_saves_and_is_gone(start, cancel, line):
     errors_of(cancel(start(line)))
     assert (noted(), trainers(), noted("calls")) == (["SIGTERM", "saved"], [], [])
+
+
+@pytest.mark.parametrize(("line", "code"), [("pixi run train", 137), ("sh -c 'pixi run train; echo on >tasks'", 143)])
+def test_pixi_runs_no_further_task_after_a_save(start, cancel, line, code):
+    job = cancel(start(line))
+    errors_of(job)
+    assert (noted(), trainers(), noted("tasks"), job.returncode) == (["SIGTERM", "saved"], [], [], code)
+
+
+def test_a_trap_that_waits_for_pixi_finds_the_checkpoint(start, cancel):
+    errors_of(cancel(start("""sh -c 'trap "trap - TERM; wait; cp notes copy" TERM; pixi run train & wait'""")))
+    assert noted("copy") == ["SIGTERM", "saved"]
 
 
 @pytest.mark.parametrize(("redirection", "lines_of_data"), [("", 0), ("2>&1", 20_000)])

@@ -1,4 +1,4 @@
-"""Stops a trainer with PyTorch's data loaders under each real launcher. It gets one SIGTERM, saves, and is gone."""
+"""Stops a trainer under each real launcher, and with real libraries. It gets one SIGTERM, saves, and is gone."""
 
 import contextlib
 import importlib.util
@@ -48,19 +48,72 @@ LAUNCHERS = {
     "timeout": ("timeout 1h python train.py 3", 1),
     "mpirun": ("mpirun --oversubscribe -n 2 python train.py 3", 2),
     "accelerate": ("accelerate launch train.py 7", 1),
+    "accelerate-launch": ("accelerate-launch train.py 7", 1),
     "micromamba": ("micromamba run -p ~/env python train.py 5", 1),
     "tee": ("sh -c 'python train.py 3 2>&1 | tee train.log'", 1),
     "conda": ("conda run -p ~/env python train.py 3", 1),
     "uv": ("uv run --offline python train.py 3", 1),
-    "pixi": ("pixi run python train.py 3", 1),
+    "pixi": ("pixi run publish", 1),
 }
-PIXI_PLATFORM = f"linux-{platform.machine().removeprefix('x86_')}"
+PIXI_TOML = f"""
+[workspace]
+channels = []
+platforms = ["linux-{platform.machine().removeprefix("x86_")}"]
+[tasks]
+train = "python train.py 3 && rm checkpoint-*"
+publish = {{ cmd = "echo model > published", depends-on = ["train"] }}
+"""
+# After SIGTERM, this trainer uses its library for some more steps, and then saves.
+LIBRARY_TRAINER = """
+import pathlib, signal, time
+{}
+step(), step()
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append("SIGTERM"))
+pathlib.Path("started-0").touch()
+while not signals:
+    step()
+for _ in range(10):
+    time.sleep(0.2)
+    step()
+pathlib.Path("checkpoint-0").write_text(" ".join(signals))
+"""
+# Each name begins with the library's package.
+LIBRARIES = {
+    "wandb": """
+import os
+os.environ.update(WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
+import wandb
+run = wandb.init()
+def step(): run.log({"loss": 1}), time.sleep(0.1)
+""",
+    "joblib": """
+import joblib
+results = joblib.Parallel(2, return_as="generator")(joblib.delayed(time.sleep)(0.3) for _ in range(10**6))
+def step(): next(results)
+""",
+    # The data loader that has started the manager of the shared memory exits with the first epoch.
+    "torch-file_system": """
+import torch
+torch.multiprocessing.set_sharing_strategy("file_system")
+def epoch(size): return iter(torch.utils.data.DataLoader(range(size), num_workers=1, multiprocessing_context="fork"))
+list(epoch(2))
+batches = epoch(10**6)
+def step(): next(batches), time.sleep(0.1)
+""",
+    # `torch.compile` would start this pool only for a GPU.
+    "torch-compile": """
+from torch._inductor.compile_worker.subproc_pool import SubprocPool
+pool = SubprocPool(1)
+def step(): pool.submit(time.sleep, 0.1).result(120)
+""",
+}
 
 
 def submit(site, program, flags=""):
     """Submits the trainer under a launcher. The environments of conda and pixi are empty, so nothing is downloaded."""
     (site.home() / "train.py").write_text(TRAINER)
-    (site.home() / "pixi.toml").write_text(f'[workspace]\nchannels = []\nplatforms = ["{PIXI_PLATFORM}"]\n')
+    (site.home() / "pixi.toml").write_text(PIXI_TOML)
     site.alpha.run("mkdir -p env/conda-meta; touch env/conda-meta/history")
     folder = shlex.quote(str(Path(shutil.which(program)).parent))
     words = f"--on beta --gpus 1 --grace 5m {flags} -- {LAUNCHERS[program][0]}"
@@ -94,6 +147,18 @@ def test_a_cancelled_trainer_saves(site, program):
     assert len(processes_of_job(site)) > 3 * ranks
     site.alpha.run(f"shoal cancel {job}")
     assert outcome(site, job) == ("cancelled", ["SIGTERM"] * ranks, []), log_of(site, job)
+    assert not (site.home() / "published").exists()
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_cancelled_trainer_keeps_the_processes_of_its_library(site, library):
+    if importlib.util.find_spec(package := library.partition("-")[0]) is None:
+        pytest.skip(f"needs {package}")
+    (site.home() / "train.py").write_text(LIBRARY_TRAINER.format(LIBRARIES[library]))
+    job = site.alpha.submit("--on beta --gpus 1 --grace 5m -- python train.py")
+    site.wait_until((site.home() / "started-0").exists, "the first steps", machines.PATIENCE)
+    site.alpha.run(f"shoal cancel {job}")
+    assert outcome(site, job) == ("cancelled", ["SIGTERM"], []), log_of(site, job)
 
 
 @pytest.mark.needs("micromamba")

@@ -95,6 +95,16 @@ def test_a_cancelled_loop_of_steps_in_a_pipeline_starts_no_further_run(user):
     assert user.read("?.out") == ["saved\n"]
 
 
+def test_after_a_cancelled_step_in_the_background_its_subshell_has_the_grace(user):
+    user.write("saver.py", SAVER)
+    # The sleep outlasts the 2 s that other launchers get.
+    steps = "srun -o 1.out python -S saver.py; sleep 3; cp 1.out 2.out; srun touch 3.out"
+    user.write("job.sh", f"#!/bin/bash\n#SBATCH -c 1\n{{ {steps}; }} &\nwait")
+    job = user.run("shoal submit job.sh")[0].strip()
+    user.run(f"until [ -e started ]; do sleep 0.1; done; shoal cancel {job}; shoal wait --job {job}", fails=True)
+    assert user.read("?.out") == ["saved\n"] * 2
+
+
 def test_submitit_does_not_take_a_script_for_slurm(user):
     pytest.importorskip("submitit", reason="submitit is not installed")
     program = """
