@@ -50,6 +50,23 @@ class Mutant:
         return any(bare(entry["diff"].strip().splitlines()) == bare(self.changes()) for entry in listed)
 
 
+class _DropCondition:
+    """An operator that the library lacks: `a and b` becomes `a`, or `b`. The same goes for `or`."""
+
+    def mutation_positions(self, node):
+        if node.type in ("and_test", "or_test"):
+            for condition in node.children[::2]:  # the keywords stand between them
+                yield condition.start_pos, condition.end_pos
+
+    def mutate(self, node, index):
+        if index == 0:
+            node.children[2].get_first_leaf().prefix = node.get_first_leaf().prefix
+            del node.children[:2]
+        else:
+            del node.children[2 * index - 1 : 2 * index + 1]
+        return node
+
+
 class _Replacer(Visitor):
     def __init__(self, operator, target, index):
         self._operator, self._target, self._index = operator, target, index
@@ -77,7 +94,8 @@ def _marks_keywords(node):
 
 def _places(source):
     """Returns the possible changes by their span in the source: (operator, number of the node, index)."""
-    operators, places = [OperatorProvider()[name]() for name in OPERATORS], defaultdict(list)
+    operators = [_DropCondition(), *(OperatorProvider()[name]() for name in OPERATORS)]
+    places = defaultdict(list)
     for number, node in enumerate(ast_nodes(get_ast(source))):
         for operator in operators:
             for index, span in enumerate(operator.mutation_positions(node)):

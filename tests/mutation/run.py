@@ -24,6 +24,9 @@ TREE = Path(__file__).resolve().parents[2]
 TOOLS = ("cosmic-ray==8.9.0", "parso==0.8.8")
 # The runs of pytest for each folder, the fastest first. Its default markers apply, so CI runs all of these tests.
 TESTS = {
+    "gossip/membership": ["tests/unit/gossip/membership", "tests/unit/gossip --ignore tests/unit/gossip/membership"],
+    "gossip/detection": ["tests/unit/gossip/detection tests/unit/gossip/membership/test_roll_call.py"],
+    "capabilities/requirement": ["tests/unit/capabilities/requirement", "tests/unit/capabilities/language"],
     "agent/supervision": [
         "tests/unit/agent/supervision tests/unit/agent/test_worker_command.py",
         "tests/sim/properties/test_supervision.py -k 'not seeds0'",
@@ -37,6 +40,9 @@ TESTS = {
 }
 # With --slow, for the mutants that have survived those.
 SLOW_TESTS = {
+    "gossip/membership": ["tests/property/gossip"],
+    "gossip/detection": ["tests/unit/gossip tests/property/gossip"],
+    "capabilities/requirement": ["tests/property/capabilities/test_requirement.py"],
     "agent/supervision": [
         "tests/docs/test_tables.py",
         "tests/integration/embedding/test_workers.py tests/integration/embedding/test_room.py",
@@ -145,7 +151,7 @@ def main():
     parser.add_argument("--seed", type=int, default=0, help="the same seed and code give the same sample [0]")
     parser.add_argument("--number", type=int, default=150, help="the size of the sample [150]")
     parser.add_argument("--jobs", type=int, default=1, help="mutants that are tested at a time [1]")
-    parser.add_argument("--slow", action="store_true", help="try survivors on the long simulations and real agents too")
+    parser.add_argument("--slow", action="store_true", help="try survivors on the slower tests too")
     options = parser.parse_args()
     targets = [target for each in options.targets or map(targets_of, TESTS) for target in each]
     sys.stdout.reconfigure(line_buffering=True)
