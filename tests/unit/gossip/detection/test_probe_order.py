@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Rank
+from shoal.gossip import (
+    Rank,
+)
 from shoal.gossip.detection.probe_order import ProbeOrder
 from shoal.gossip.state.rate_limits import CROWDED_SECONDS
+
+from ..rig import Rig
 
 
 @pytest.fixture
@@ -66,3 +70,14 @@ def test_in_a_crowded_table_every_second_probe_goes_to_nodes_that_were_heard(kit
     node._core.admission.refusal(10**9, kit.id(9), 1.0)
     assert sorted(drawn(order, 6)[::2]) == [7, 8, 9]
     assert drawn(ProbeOrder(node._core), 3, now=1.0 + CROWDED_SECONDS)[::2] == [2, 2]
+
+
+@pytest.mark.parametrize("is_crowded", [False, True])
+def test_a_node_that_was_alone_probes_its_first_peer(kit, is_crowded):
+    rig = Rig(kit, ())
+    if is_crowded:
+        rig.core.admission.refusal(rig.core.settings.max_members, kit.id(9), 0.0)
+    order = ProbeOrder(rig.core)
+    assert [order.next(1.0), order.next(2.0)] == [None, None]
+    rig.hear_from(2, 2.5)
+    assert [order.next(3.0), order.next(4.0)] == [kit.id(2)] * 2

@@ -1,8 +1,12 @@
 """The sweep starts after many failures, is bounded, and ends by itself."""
 
 import pytest
-from shoal.gossip import Rank
+from shoal.gossip import (
+    Rank,
+)
 from shoal.gossip.detection.sweep import FAILURES, MAX_PROBES, SILENT_SECONDS, Sweep
+
+from ..rig import Rig
 
 UNHEARD = range(10, 10 + 2 * MAX_PROBES)
 
@@ -48,3 +52,16 @@ def test_it_ends_when_all_are_suspected(kit, told, node):
 
 def test_one_packet_does_not_protect_a_member_for_ever(kit, node):
     assert kit.id(9) in after(node, 1000).targets(1.0 + SILENT_SECONDS)
+
+
+def test_one_answer_halves_the_count_of_failures(node):
+    sweep = after(node, 2 * (FAILURES + 3))
+    sweep.on_answer()
+    assert len(sweep.targets(1.0)) == 3
+
+
+def test_it_goes_on_while_each_turn_of_the_ring_finds_one_silent_member(kit):
+    rig = Rig(kit, [3, 4, 5])
+    rig.hear_of(2)
+    sweep = after(rig.node, 1000)
+    assert [sweep.targets(1.0) for _ in range(3)] == [[kit.id(2)]] * 3

@@ -3,7 +3,16 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Ask, Changed, ChangeKind, Note, Rank, SectionKind, Settings, Wake
+from shoal.gossip import (
+    Ask,
+    Changed,
+    ChangeKind,
+    Note,
+    Rank,
+    SectionKind,
+    Settings,
+    Wake,
+)
 from shoal.gossip.membership import backlog
 from shoal.gossip.state.rate_limits import (
     NEW_IDS_A_SECOND,
@@ -17,7 +26,13 @@ from shoal.gossip.values.errors import WireError
 from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
-from shoal.gossip.wire.messages import Head, Row
+from shoal.gossip.wire.messages import (
+    Head,
+    Ping,
+    Row,
+)
+
+from ..rig import Rig
 
 
 def rows(count, *, start=0, rank=Rank.ALIVE):
@@ -209,3 +224,23 @@ def test_missing_pings_prove_nothing_while_invented_members_attract_them(kit, to
     for second in range(30):
         node._parts.reachability.check(second)
     assert node.unreachable is unreachable
+
+
+def test_the_last_places_of_a_table_are_for_living_nodes_that_answer_a_ping(kit):
+    rig = Rig(kit, range(2, 20), max_members=20)
+    rig.hear_of(28, Rank.DEAD)
+    rig.add_without_address(29)
+    for number in range(30, 50):
+        rig.hear_of(number)
+    assert (rig.receivers(Ping), rig.node.alive) == (list(range(30, 40)), 19), "ten pings a second"
+    rig.clear()
+    rig.hear_from(30, 0.1)
+    rig.hear_of(50, now=5.0)
+    assert (rig.receivers(Ping), rig.node.alive) == ([], 20)
+
+
+def test_an_id_that_only_the_rate_limit_refuses_is_not_pinged(kit):
+    rig = Rig(kit)
+    for number in range(10, 70):
+        rig.hear_of(number)
+    assert (rig.entry(69), rig.sent()) == (None, [])

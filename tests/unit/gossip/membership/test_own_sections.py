@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Note, Persist, SectionKind, Vitals
+from shoal.gossip import (
+    Note,
+    Persist,
+    SectionKind,
+    Vitals,
+)
 from shoal.gossip.values.member import SECTION_RENEWAL
 from shoal.gossip.values.vitals import COUNTER_RENEWAL
 from shoal.gossip.wire.items import digest_of, pack_section, pack_vitals
-from shoal.gossip.wire.messages import Head
+from shoal.gossip.wire.messages import (
+    Head,
+)
+
+from ..rig import Rig
 
 RECORD, SCHEDULE = SectionKind.RECORD, SectionKind.SCHEDULE
 ENDS = [2, 3, 1000, SECTION_RENEWAL - 1, SECTION_RENEWAL, 0xFFFFFFFE, 0xFFFFFFFF]
@@ -120,3 +129,57 @@ def test_vitals_of_a_generation_that_nobody_claimed_are_refused(kit, told, node)
     lie = pack_vitals(kit.id(2), (1 << 63) - 1, 0.0, Vitals(counter=1, load1_centi=0).pack())
     node.receive(kit.gossip(9, lie), kit.address(9), 5.0)
     assert node.member(kit.id(2)).vitals is None
+
+
+@pytest.fixture
+def rig(kit):
+    rig = Rig(kit)
+    rig.node.publish(SectionKind.RECORD, b"true", 0.0)
+    rig.node.set_vitals(Vitals(), 0.0)
+    return rig
+
+
+def forge_record(rig, version, now=1.0, generation=1000):
+    return rig.parts.refutation.about_my_sections(generation, [Head(SectionKind.RECORD, version, bytes(8))], now)
+
+
+def forge_vitals(rig, counter, generation=1000):
+    rig.parts.refutation.about_my_vitals(generation, Vitals(counter=counter).pack(), 1.0)
+
+
+@pytest.mark.parametrize(("is_leaving", "generation"), [(True, 1000), (False, 999)])
+def test_forgeries_are_left_alone_if_their_run_is_ending_or_over(rig, is_leaving, generation):
+    before, rig.core.leaving = rig.node.me, is_leaving
+    assert not forge_record(rig, 50, generation=generation)
+    forge_vitals(rig, 50, generation)
+    assert rig.node.me == before
+
+
+def test_a_nodes_true_vitals_are_no_forgery(rig):
+    forge_vitals(rig, rig.node.me.vitals.counter)
+    assert rig.emitted(Note) == []
+
+
+def test_four_forged_counters_a_second_move_the_clock_of_the_vitals(rig):
+    for counter in (100, 200, 300, 400, 500):
+        forge_vitals(rig, counter)
+    assert (rig.node.me.vitals.counter, rig.node.clock(1.0)) == (401, pytest.approx(40.1))
+
+
+@pytest.mark.parametrize(("forge", "value"), [(forge_record, SECTION_RENEWAL), (forge_vitals, COUNTER_RENEWAL)])
+def test_a_forgery_at_half_the_range_restarts_all_counts_in_the_next_generation(rig, forge, value):
+    forge(rig, value)
+    me = rig.node.me
+    assert (me.generation, me.sections[SectionKind.RECORD].version, me.vitals.counter) == (1001, 1, 1)
+
+
+def test_a_forgery_is_logged_again_after_a_minute(rig):
+    for now in (100, 159, 160):
+        assert forge_record(rig, 10 * now, now)
+    assert [note.fields["version"] for note in rig.emitted(Note)] == [1000, 1600]
+
+
+def test_a_node_without_vitals_ignores_forged_ones(kit):
+    rig = Rig(kit)
+    forge_vitals(rig, 50)
+    assert rig.node.me.vitals is None

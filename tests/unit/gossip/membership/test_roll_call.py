@@ -5,12 +5,24 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from shoal.gossip import Rank, State, Wake
-from shoal.gossip.membership.roll_call import MAX_CALLED
+from shoal.gossip import (
+    ChangeKind,
+    Rank,
+    State,
+    Wake,
+)
+from shoal.gossip.membership.roll_call import MAX_CALLED, RollCall
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import Gossip, Ping, PingRequest, Summary
+from shoal.gossip.wire.messages import (
+    Gossip,
+    Ping,
+    PingRequest,
+    Summary,
+)
+
+from ..rig import Rig
 
 COUNT = 60
 OTHERS = (51, 52, 53)  # three accusers
@@ -178,3 +190,48 @@ def test_a_nack_that_comes_a_little_late_is_still_a_witness(kit, node, suspect, 
         receive_ack(kit, node, request, 11.2)
     receive_nack(kit, node, request, relay, nack_at)
     assert state(kit, node, 2) is shown
+
+
+def called(roll_call, now):
+    roll_call.begin(now)
+    return [node_id[0] for node_id in roll_call.uncalled]
+
+
+def test_the_pause_grows_with_the_probe_interval_and_the_local_health(kit):
+    rig = Rig(kit, probe_interval=3.0)
+    rig.core.health.worsen()
+    rig.parts.prober.call_roll(10.0)
+    rig.hear_of(2, Rank.SUSPECT, accusers=(9,), now=11.0)
+    assert rig.delays(Purpose.ROLL_CALL) == [11.0]
+
+
+@pytest.mark.parametrize(("refutations", "now", "first_called"), [(2, 13.5, 3), (1, 13.5, 2), (2, 14.0, 2)])
+def test_a_network_is_lossy_if_a_quarter_of_the_suspects_refuted_since_a_recent_call(
+    kit, refutations, now, first_called
+):
+    rig = Rig(kit)
+    roll_call = RollCall(rig.core)
+    rig.core.changes[ChangeKind.REFUTED] = 100
+    roll_call.begin(10.0)
+    for number in range(3, 11):
+        rig.hear_of(number, Rank.SUSPECT)
+    rig.core.changes[ChangeKind.REFUTED] += refutations
+    assert called(roll_call, now)[0] == first_called
+
+
+def test_a_node_calls_nobody_while_it_is_isolated_leaves_or_checks_its_identity(kit):
+    rigs = resumed, isolated, leaving, checking = [Rig(kit) for _ in range(4)]
+    resumed.core.accuse_after = 1.0
+    isolated.core.health.isolated = leaving.core.leaving = checking.core.checking_identity = True
+    for rig in rigs:
+        rig.hear_of(2, Rank.SUSPECT)
+    assert [called(RollCall(rig.core), 1.0) for rig in rigs] == [[2, 3, 4, 5], [], [], []]
+
+
+def test_a_successor_that_is_removed_during_the_call_is_skipped(kit):
+    rig = Rig(kit, range(2, 7))
+    rig.hear_of(2, Rank.SUSPECT)
+    rig.parts.prober.call_roll(1.0)
+    rig.core.table.remove(kit.id(5), 1.1)
+    rig.parts.prober.start_indirect(rig.sent(Ping)[0].request, 1.5)
+    assert rig.receivers(Ping) == [2, 3, 4, 6, 2]

@@ -1,12 +1,29 @@
 """A stream changes nothing until its sender has answered a ping. Each attack here once worked on real agents."""
 
 import pytest
-from shoal.gossip import Ask, Rank, SectionKind, Send, State, Wake
+from shoal.gossip import (
+    Ask,
+    ConnectionRefused,
+    Rank,
+    SectionKind,
+    Send,
+    State,
+    Wake,
+)
 from shoal.gossip.membership.stream_senders import MAX_STREAMS, MAX_STREAMS_OF_ONE, MAX_WAITING, MAX_WAITING_BYTES
-from shoal.gossip.values.effects import ConnectionRefused, Purpose
+from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Ping, Row, SenderClaim, Summary
+from shoal.gossip.wire.messages import (
+    Items,
+    Ping,
+    Push,
+    Row,
+    SenderClaim,
+    Summary,
+)
+
+from ..rig import Rig
 
 NOTHING = Summary(0, bytes(8), 0, 0, 0)
 UNPROVEN = "streams with an unproven address"
@@ -145,3 +162,48 @@ def test_this_nodes_own_answer_at_another_address_proves_nothing(kit, node, say_
     (ask,) = repeated_by_tcp(node, say_left(wire.PUSH, kit.speaker(1), 66))
     node.answered(ask.token, node.serve(ask.payload, node.address, 1.5)[0], 1.6)
     assert node.member(kit.id(2)).state is State.ALIVE
+
+
+def push(rig, sender, claimed, source, size=0, **version):
+    """Offers a request to the check. Returns a list that gets an item when the request is merged."""
+    kit, merged = rig.kit, []
+    message = Push(0, kit.speaker(sender, **version), 0, Items(address=kit.address(claimed)))
+    rig.parts.stream_senders.when_proven(message, kit.address(source), size, merged.append, 1.0)
+    return merged
+
+
+@pytest.mark.parametrize(
+    ("sender", "claimed", "source", "pinged"),
+    [
+        pytest.param(2, 66, 2, [66], id="a member claims another host"),
+        pytest.param(2, 2, 66, [], id="a living member without news comes from another host"),
+        pytest.param(1, 1, 1, [], id="this node's id and address"),
+        pytest.param(66, 1, 1, [], id="a stranger with this node's address"),
+    ],
+)
+def test_a_doubtful_sender_is_pinged_only_if_its_answer_could_bring_news(kit, sender, claimed, source, pinged):
+    rig = Rig(kit)
+    assert (push(rig, sender, claimed, source), rig.receivers(Ping)) == ([], pinged)
+
+
+def test_ten_dead_members_a_second_are_pinged_when_their_streams_come_from_another_host(kit):
+    rig = Rig(kit)
+    for number in range(10, 30):
+        rig.hear_of(number, Rank.DEAD)
+        push(rig, number, number, source=66)
+    assert rig.receivers(Ping) == list(range(10, 20))
+
+
+def test_requests_share_a_ping_only_if_they_claim_the_same_address(kit):
+    rig = Rig(kit)
+    requests = [push(rig, 7, host, host, size=wire.STREAM_BYTES) for host in (66, 7, 7)]
+    assert rig.receivers(Ping) == [66, 7]
+    assert rig.parts.stream_senders.on_ack(rig.ack(7, rig.sent(Ping)[-1].request), 1.5)
+    assert requests == [[], [1.5], [1.5]]
+
+
+def test_the_ping_over_tcp_has_two_intervals_for_its_answer(kit):
+    rig = Rig(kit, probe_interval=3.0)
+    push(rig, 7, 7, 7)
+    rig.parts.stream_senders.on_udp_timeout(rig.emitted(Wake)[-1].token, 1.5)
+    assert [ask.within for ask in rig.emitted(Ask)] == [6.0]

@@ -3,11 +3,29 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import Node, Rank, Send
+from shoal.gossip import (
+    Node,
+    Rank,
+    Send,
+    Vitals,
+)
 from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import ANYONE, Ack, Ping, Row, Summary, SyncPosition
+from shoal.gossip.wire.messages import (
+    ANYONE,
+    Ack,
+    Flag,
+    Gossip,
+    Items,
+    Ping,
+    PingRequest,
+    Row,
+    Summary,
+    SyncPosition,
+)
+
+from ..rig import Rig
 
 VICTIM = ("192.0.2.1", 53)
 NOTHING = Summary(0, bytes(8), 0, 0, 0)
@@ -196,3 +214,40 @@ def test_a_short_page_and_its_proof_together_stay_within_the_request(kit, node, 
     request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(9), body, request=7))
     sent = [effect.data for effect in node.receive(request, VICTIM, 1.0) if isinstance(effect, Send)]
     assert 0 < sum(map(len, sent)) <= len(request)
+
+
+@pytest.mark.parametrize(
+    ("sender", "source", "claimed", "believed"),
+    [
+        pytest.param(7, 60, 61, 50, id="a stranger proves only the pinged address"),
+        pytest.param(7, 50, 61, 61, id="a stranger answers from there, and names its own"),
+        pytest.param(2, 60, 61, 61, id="a member names its own"),
+    ],
+)
+def test_the_address_of_a_node_that_answers_a_ping_to_host_50(kit, sender, source, claimed, believed):
+    rig = Rig(kit)
+    senders = rig.parts.unknown_senders
+    answer = rig.ack(sender, senders.ping(kit.address(50), 1.0), address=kit.address(claimed))
+    assert senders.sender_address(answer, kit.address(source)) == kit.address(believed)
+
+
+def test_ping_requests_and_relayed_acks_do_not_show_where_their_sender_is(kit):
+    rig = Rig(kit)
+    request = PingRequest(1, kit.speaker(2), kit.id(3), 1000, kit.address(3), 400, Items(address=kit.address(3)))
+    for message in (request, rig.ack(2)._replace(flags=Flag.RELAYED)):
+        assert rig.parts.unknown_senders.sender_address(message, kit.address(4)) is None
+
+
+def test_a_message_that_is_no_answer_proves_nothing_even_with_the_right_request_id(kit):
+    senders = Rig(kit).parts.unknown_senders
+    assert not senders.is_trusted(Gossip(senders.ping(kit.address(7), 1.0), kit.speaker(7), 0, Items()))
+
+
+def test_the_ping_for_a_proof_stays_within_its_room_on_a_node_with_vitals_behind_nat(kit):
+    rig = Rig(kit)
+    rig.node.set_vitals(Vitals(), 0.0)
+    rig.core.record_observed(kit.address(66))
+    needed = wire.PING_BYTES + len(rig.core.address_item())
+    for free_bytes in (needed - 1, needed):
+        rig.parts.unknown_senders.ask_for_proof(kit.address(7), free_bytes, 1.0)
+    assert [len(each.data) - kit.frames.overhead for each in rig.emitted(Send)] == [needed]

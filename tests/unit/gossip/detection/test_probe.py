@@ -1,0 +1,61 @@
+"""What one round concludes from its answers, and how long it waits for the direct ack."""
+
+import pytest
+from shoal.gossip import (
+    ConnectionRefused,
+    TimedOut,
+)
+from shoal.gossip.detection.probe import Probe, add_sample, direct_timeout
+
+from ..rig import Rig
+
+RESET = ConnectionRefused(closed=True)
+
+
+def probe(**state):
+    return Probe(request=1, target=b"target", generation=1, sent_at=10.0, was_silent=False, **state)
+
+
+@pytest.mark.parametrize(
+    ("relays", "nacks", "tcp_asked", "tcp", "has_failed"),
+    [
+        ("ab", "ab", True, TimedOut(), True),
+        ("ab", "ab", False, None, True),
+        ("ab", "ab", True, None, False),
+        ("ab", "ab", True, b"ack", False),
+        ("ab", "a", True, RESET, False),
+        ("", "", True, RESET, False),
+    ],
+)
+def test_a_round_fails_early_only_when_all_relays_and_tcp_have_failed(relays, nacks, tcp_asked, tcp, has_failed):
+    assert probe(relays=set(relays), nacks=set(nacks), tcp=tcp).has_failed(tcp_asked=tcp_asked) is has_failed
+
+
+def test_a_reset_is_a_refusal_if_the_ping_was_sent_and_nothing_came_after_it():
+    assert probe(tcp=RESET).is_refused(last_contact=10.0)
+    assert not probe(tcp=RESET).is_refused(last_contact=10.1)
+    assert not probe(tcp=RESET, send_failed=True).is_refused(last_contact=0.0)
+
+
+def test_round_trips_are_smoothed_with_the_weights_of_tcp():
+    assert add_sample(None, 8.0) == (8.0, 4.0)
+    assert add_sample((8.0, 4.0), 24.0) == (10.0, 7.0)
+
+
+@pytest.mark.parametrize(
+    ("own", "of_all", "interval", "seconds"),
+    [
+        pytest.param(None, None, 10.0, 0.5, id="nothing measured"),
+        pytest.param(None, (0.3, 0.1), 10.0, 0.7, id="the round trips of others"),
+        pytest.param((0.2, 0.05), (0.3, 0.1), 10.0, 0.4, id="the member's own"),
+        pytest.param((0.001, 0.0), None, 10.0, 0.1, id="lower bound"),
+        pytest.param((5.0, 0.0), None, 10.0, 2.0, id="upper bound"),
+        pytest.param((5.0, 0.0), None, 2.0, 1.5, id="time is left for relays"),
+    ],
+)
+def test_the_wait_for_a_direct_ack_follows_round_trips_and_local_health(kit, own, of_all, interval, seconds):
+    rig = Rig(kit, probe_interval=interval)
+    rig.entry(2).rtt, rig.core.rtt = own, of_all
+    assert direct_timeout(rig.core, rig.entry(2)) == pytest.approx(seconds)
+    rig.core.health.worsen()
+    assert direct_timeout(rig.core, rig.entry(2)) == pytest.approx(2 * seconds)

@@ -1,0 +1,335 @@
+"""The steps of a probe round, one rule at a time: its relays, the answers that count, and the evidence to accuse."""
+
+import pytest
+from shoal.gossip import (
+    Ask,
+    ChangeKind,
+    Rank,
+    Send,
+    Vitals,
+)
+from shoal.gossip.detection.sweep import FAILURES
+from shoal.gossip.values.effects import Purpose
+from shoal.gossip.wire import codec as wire
+from shoal.gossip.wire.frames import PAYLOAD_BYTES
+from shoal.gossip.wire.messages import (
+    Items,
+    Nack,
+    Ping,
+    PingRequest,
+    Row,
+    VitalsItem,
+)
+
+from ..rig import NO_SUMMARY, Rig
+
+
+class Rounds(Rig):
+    """Runs rounds against chosen targets."""
+
+    @property
+    def prober(self):
+        return self.parts.prober
+
+    def begin(self, target=2, now=1.0):
+        self.prober._begin(self.kit.id(target), now)
+        return self.prober.running(self.sent(Ping)[-1].request)
+
+    def nack(self, probe, relay, now):
+        self.hear_from(relay, now)
+        self.prober.on_nack(Nack(probe.request, self.kit.speaker(relay), 0, Items()), now)
+
+    def fail(self, probe, *, witnesses=1):
+        """Lets both deadlines pass. Only so many relays send a nack."""
+        self.prober.start_indirect(probe.request, probe.sent_at + 0.5)
+        for relay in sorted(probe.relays)[:witnesses]:
+            self.nack(probe, relay[0], probe.sent_at + 0.9)
+        self.prober.end_round(probe.request, probe.sent_at + 1.0)
+
+    def start_sweep(self):
+        for _ in range(FAILURES + 1):
+            self.prober._sweep.on_failure()
+
+    @property
+    def accusations(self):
+        return self.core.counters["accusations"]
+
+
+@pytest.fixture
+def rig(kit):
+    return Rounds(kit)
+
+
+@pytest.mark.parametrize(
+    ("health", "asked_at", "left"), [(0, 1.25, 0.5), (0, 1.75, 0.25), (0, 3.0, 0.0), (1, 1.5, 1.0), (1, 2.5, 0.5)]
+)
+def test_relays_get_four_fifths_of_the_time_that_is_left(rig, health, asked_at, left):
+    rig.core.health.worsen(health)
+    rig.prober.start_indirect(rig.begin().request, asked_at)
+    assert rig.delays(Purpose.ROUND) == [ask.within for ask in rig.emitted(Ask)] == [left]
+    assert [request.wait_ms for request in rig.sent(PingRequest)] == [800 * left] * 3
+
+
+def test_the_time_of_a_relay_is_cut_to_what_the_request_can_hold(kit):
+    rig = Rounds(kit, probe_interval=60.0, probe_timeout=20.0)
+    rig.core.health.worsen(8)
+    rig.prober.start_indirect(rig.begin().request, 2.0)
+    assert rig.sent(PingRequest)[0].wait_ms == 0xFFFF
+
+
+def test_relays_are_alive_and_those_heard_last_come_first(kit):
+    rig = Rounds(kit, range(2, 30))
+    for number, heard_at in {2: 20.0, 9: 20.0, 8: 19.5, 7: 18.5, 6: 10.5, 5: 9.5}.items():
+        rig.hear_from(number, heard_at)
+    rig.hear_of(9, Rank.SUSPECT)
+    rig.prober.start_indirect(rig.begin(now=20.0).request, 20.0)
+    assert rig.receivers(PingRequest) in ([8, 7, 6], [8, 6, 7])
+
+
+def test_members_that_were_never_heard_serve_as_relays_if_there_are_no_others(kit):
+    rig = Rounds(kit, ())
+    for number in (2, 3, 4, 5):
+        rig.hear_of(number)
+    rig.prober.start_indirect(rig.begin().request, 1.5)
+    assert sorted(rig.receivers(PingRequest)) == [3, 4, 5]
+
+
+def test_news_fills_pings_and_requests_up_to_one_datagram(kit, rig):
+    rig.core.record_observed(kit.address(66))
+    rig.node.set_vitals(Vitals(), 0.0)
+    for number in range(10, 60):
+        rig.hear_of(number)
+        rig.parts.vitals.merge(VitalsItem(kit.id(number), 1000, 0.0, Vitals(counter=1).pack()), 0.0)
+    rig.prober.start_indirect(rig.begin().request, 1.5)
+    sizes = [len(each.data) - kit.frames.overhead for each in rig.emitted(Send)]
+    assert PAYLOAD_BYTES - 60 < min(sizes) <= max(sizes) <= PAYLOAD_BYTES
+
+
+def test_a_member_without_an_address_is_not_pinged(kit):
+    rig = Rounds(kit, ())
+    rig.add_without_address(2)
+    rig.prober.tick(1.0)
+    rig.prober.ping_lost(rig.entry(2), 1.0)
+    assert (rig.parts.echoes.send(kit.id(2), 1.0, full=False), rig.sent()) == (None, [])
+
+
+def test_a_round_ends_if_its_target_is_removed(kit, rig):
+    early, late = rig.begin(2), rig.begin(3)
+    rig.prober.start_indirect(late.request, 1.5)
+    for probe in (early, late):
+        rig.core.table.remove(probe.target, 1.5)
+        rig.fail(probe)
+    assert (early.done, late.done, rig.accusations) == (True, True, 0)
+
+
+@pytest.mark.parametrize(
+    ("sender", "generation", "ends"), [(2, 1000, True), (2, 1001, True), (2, 999, False), (3, 1000, False)]
+)
+def test_only_an_ack_of_the_probed_run_or_a_later_one_ends_a_round(kit, rig, sender, generation, ends):
+    probe = rig.begin()
+    rig.prober.on_ack(rig.ack(sender, probe.request, generation=generation), kit.address(2), 1.1)
+    assert probe.done is ends
+
+
+@pytest.mark.parametrize(("sender", "offset", "counts"), [(2, 0, True), (3, 0, False), (2, 1, False)])
+def test_over_tcp_only_the_targets_ack_to_this_ping_counts(kit, rig, sender, offset, counts):
+    request = rig.begin().request
+    reply = kit.frames.wrap(wire.pack_header(wire.ACK, request + offset, kit.speaker(sender), 0, NO_SUMMARY))
+    assert (rig.prober.on_fallback_outcome(request, reply, 1.6) is not None) is counts
+
+
+def test_broken_udp_and_its_repair_are_each_reported_once(kit, rig):
+    for now in (1.0, 2.0):
+        probe = rig.begin(now=now)
+        probe.tcp = b"ack"
+        rig.fail(probe)
+    for now in (3.0, 4.0):
+        rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request), kit.address(2), now)
+    assert rig.changes() == [ChangeKind.UDP_BROKEN, ChangeKind.UDP_WORKS]
+
+
+@pytest.mark.parametrize(("health", "delay", "is_measured"), [(0, 9.5, True), (0, 10.0, False), (1, 19.5, True)])
+def test_a_late_ack_is_measured_for_ten_seconds_or_longer_on_a_slow_node(kit, rig, health, delay, is_measured):
+    rig.core.health.worsen(health)
+    probe = rig.begin()
+    rig.prober.tick(1.0 + delay)
+    rig.prober.on_ack(rig.ack(2, probe.request), kit.address(2), 1.0 + delay)
+    assert rig.entry(2).rtt == ((delay, delay / 2) if is_measured else None)
+
+
+def test_the_nack_of_a_node_that_was_not_asked_is_no_witness(rig):
+    probe = rig.begin()
+    rig.nack(probe, 7, 1.2)
+    rig.fail(probe, witnesses=0)
+    assert rig.accusations == 0
+
+
+@pytest.mark.parametrize("news", [{"rank": Rank.LEFT}, {"generation": 1001}])
+def test_a_target_that_left_or_restarted_during_the_round_is_not_accused(rig, news):
+    probe = rig.begin()
+    rig.hear_of(2, **news)
+    rig.fail(probe)
+    assert rig.accusations == 0
+
+
+@pytest.mark.parametrize(("quiet_until", "accusations"), [(2.0, 1), (2.1, 0)])
+def test_a_node_accuses_nobody_just_after_a_pause(rig, quiet_until, accusations):
+    rig.core.accuse_after = quiet_until
+    rig.fail(rig.begin())
+    assert (rig.accusations, rig.core.counters["accusations of a refusal"]) == (accusations, 0)
+
+
+@pytest.mark.parametrize(("silence", "accusations"), [(7.5, 0), (8.0, 1)])
+def test_an_isolated_node_accuses_only_after_twice_the_shortest_suspicion(kit, silence, accusations):
+    rig = Rounds(kit, [2])
+    rig.core.health.isolated = True
+    rig.fail(rig.begin(now=silence - 1))
+    assert rig.accusations == accusations
+
+
+@pytest.mark.parametrize(("suspects", "accusations"), [((), 0), ((2,), 0), ((3,), 1), ((2, 3), 1)])
+def test_a_witness_is_needed_as_long_as_a_third_node_is_alive(kit, suspects, accusations):
+    rig = Rounds(kit, [2, 3])
+    for number in suspects:
+        rig.hear_of(number, Rank.SUSPECT)
+    rig.fail(rig.begin(), witnesses=0)
+    assert rig.accusations == accusations
+
+
+@pytest.mark.parametrize(
+    ("unconfirmed", "rank", "is_sweeping", "witnesses", "accusations"),
+    [
+        pytest.param(4, Rank.ALIVE, False, 1, 1, id="below the limit"),
+        pytest.param(5, Rank.ALIVE, False, 1, 0, id="at the limit"),
+        pytest.param(5, Rank.SUSPECT, False, 1, 1, id="confirms another accuser"),
+        pytest.param(5, Rank.ALIVE, True, 1, 1, id="a sweep with a witness"),
+        pytest.param(5, Rank.ALIVE, True, 0, 0, id="a sweep without a witness"),
+    ],
+)
+def test_a_node_has_few_suspicions_that_nobody_shares(rig, unconfirmed, rank, is_sweeping, witnesses, accusations):
+    for number in range(10, 10 + unconfirmed):
+        rig.hear_of(number, Rank.SUSPECT, accusers=(1,))
+    rig.hear_of(2, rank)
+    if is_sweeping:
+        rig.start_sweep()
+    rig.fail(rig.begin(now=20.0), witnesses=witnesses)
+    assert rig.accusations == accusations
+
+
+@pytest.mark.parametrize(("is_called", "heard_at", "accusations"), [(True, 1.1, 0), (True, 1.0, 1), (False, 1.1, 1)])
+def test_only_in_a_roll_call_does_any_later_packet_spare_the_target(rig, is_called, heard_at, accusations):
+    probe = rig.begin()
+    probe.is_called = is_called
+    rig.hear_from(2, heard_at)
+    rig.fail(probe)
+    assert rig.accusations == accusations
+
+
+@pytest.mark.parametrize(("is_called", "nack_at", "accusations"), [(True, 6.5, 1), (True, 7.0, 0), (False, 3.0, 0)])
+def test_only_a_roll_call_waits_three_intervals_for_its_witness(kit, is_called, nack_at, accusations):
+    rig = Rounds(kit, probe_interval=2.0)
+    probe = rig.begin()
+    probe.is_called = is_called
+    rig.fail(probe, witnesses=0)
+    for relay in (3, 4):
+        rig.nack(probe, relay, nack_at)
+    assert rig.accusations == accusations
+
+
+@pytest.mark.parametrize(
+    ("is_called", "rank", "calls"), [(True, Rank.SUSPECT, 1), (True, Rank.ALIVE, 0), (False, Rank.SUSPECT, 0)]
+)
+def test_a_roll_call_is_repeated_if_a_suspect_had_no_witness(rig, is_called, rank, calls):
+    rig.hear_of(2, rank)
+    probe = rig.begin()
+    probe.is_called = is_called
+    rig.fail(probe, witnesses=0)
+    assert len(rig.delays(Purpose.ROLL_CALL)) == calls
+
+
+@pytest.mark.parametrize(("witnesses", "heard_at", "change"), [(0, 1.0, 0), (0, 1.1, 3), (1, 1.0, 1), (3, 1.0, -3)])
+def test_missing_nacks_worsen_the_local_health_unless_nothing_was_heard(rig, witnesses, heard_at, change):
+    rig.core.health.worsen(4)
+    probe = rig.begin()
+    rig.core.health.note_contact(heard_at)
+    rig.fail(probe, witnesses=witnesses)
+    assert rig.node.health == 4 + change
+
+
+def test_a_silent_relay_counts_once_until_it_is_heard_again(rig):
+    for now, health in [(1.0, 3), (3.0, 4)]:
+        probe = rig.begin(now=now)
+        rig.hear_from(3, now + 0.1)
+        rig.fail(probe, witnesses=0)
+        assert rig.node.health == health
+
+
+def test_a_relay_that_is_suspected_meanwhile_owes_no_nack(rig):
+    probe = rig.begin()
+    rig.prober.start_indirect(probe.request, 1.5)
+    rig.hear_of(5, Rank.SUSPECT)
+    rig.fail(probe)
+    assert rig.node.health == 0
+
+
+@pytest.mark.parametrize(("now", "witnesses", "is_sweeping"), [(30.5, 1, True), (30.0, 1, False), (30.5, 0, False)])
+def test_nine_witnessed_failures_of_long_silent_members_start_a_sweep(rig, now, witnesses, is_sweeping):
+    for _ in range(9):
+        assert not rig.prober._sweep.is_running
+        rig.fail(rig.begin(now=now), witnesses=witnesses)
+    rig.prober.tick(40.0)
+    assert (rig.core.counters["probes of a sweep"] == 1) is is_sweeping
+
+
+@pytest.mark.parametrize(("now", "goes_on"), [(1.0, True), (40.0, False)])
+def test_only_the_answer_of_a_long_silent_member_slows_a_sweep(kit, rig, now, goes_on):
+    rig.start_sweep()
+    rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request), kit.address(2), now)
+    assert rig.prober._sweep.is_running is goes_on
+
+
+@pytest.mark.parametrize(
+    ("is_sweeping", "now", "rows", "relays"), [(True, 40.0, 0, 1), (True, 1.0, 1, 3), (False, 40.0, 1, 3)]
+)
+def test_a_swept_member_gets_no_news_and_only_one_relay(rig, is_sweeping, now, rows, relays):
+    if is_sweeping:
+        rig.start_sweep()
+    rig.hear_of(7)
+    rig.prober.start_indirect(rig.begin(now=now).request, now + 0.5)
+    assert (len(rig.sent(Ping)[0].items.rows), len(rig.sent(PingRequest))) == (rows, relays)
+
+
+def test_a_nack_for_no_known_round_is_ignored(kit, rig):
+    rig.prober.on_nack(Nack(12345, kit.speaker(3), 0, Items()), 1.0)
+    assert rig.core.take_effects() == []
+
+
+def test_a_node_that_never_got_a_packet_keeps_its_health(kit):
+    rig = Rounds(kit, ())
+    for number in (2, 3):
+        rig.hear_of(number)
+    rig.fail(rig.begin(), witnesses=0)
+    assert rig.node.health == 0
+
+
+def test_a_late_ack_ends_the_wait_for_a_witness(kit, rig):
+    probe = rig.begin()
+    probe.is_called = True
+    rig.fail(probe, witnesses=0)
+    rig.prober.on_ack(rig.ack(2, probe.request), None, 2.1)
+    rig.nack(probe, 3, 2.2)
+    assert rig.accusations == 0
+
+
+def test_a_send_error_excuses_only_that_relay(kit, rig):
+    probe = rig.begin()
+    rig.prober.start_indirect(probe.request, 1.5)
+    rig.prober.on_send_error(kit.address(3))
+    assert probe.relays == {kit.id(4), kit.id(5)}
+
+
+def test_a_round_ends_if_its_target_loses_its_address(kit, rig):
+    probe = rig.begin()
+    rig.parts.liveness.accept(Row(kit.claim(2, incarnation=1)._replace(address=None)), kit.id(3), 1.2)
+    rig.prober.start_indirect(probe.request, 1.5)
+    assert (probe.done, rig.sent(PingRequest)) == (True, [])

@@ -1,0 +1,131 @@
+"""What a node takes from a message, what counts as news, and whom it must correct."""
+
+import pytest
+from shoal.gossip import (
+    Rank,
+    SectionKind,
+    State,
+    Vitals,
+)
+from shoal.gossip.membership.liveness import RowVerdict
+from shoal.gossip.values.effects import Purpose
+from shoal.gossip.wire import codec as wire
+from shoal.gossip.wire import items
+from shoal.gossip.wire.messages import (
+    Advert,
+    Delta,
+    DeltaBatch,
+    Gossip,
+    Head,
+    Items,
+    SectionItem,
+)
+
+from ..rig import NO_SUMMARY, Rig
+
+RECORD = SectionKind.RECORD
+
+
+@pytest.fixture
+def rig(kit):
+    return Rig(kit)
+
+
+def merge(rig, sender=2, **contents):
+    message = Gossip(0, rig.kit.speaker(sender), 0, Items(**contents))
+    return rig.parts.apply.merge_message(message, rig.kit.address(sender), 1.0)
+
+
+def test_a_message_without_items_has_no_news(kit, rig):
+    message = wire.decode(wire.message(wire.GOSSIP, kit.speaker(2)))
+    assert rig.parts.apply.merge_message(message, kit.address(2), 1.0) == (False, ())
+
+
+@pytest.mark.parametrize(
+    ("rows", "sections", "has_news"),
+    [([3], [3], False), ([7, 3], [3], True), ([3], [4, 3], True)],
+    ids=["all known", "a new row", "a new section"],
+)
+def test_one_new_item_among_known_ones_is_news(kit, rig, rows, sections, has_news):
+    def record(number):
+        return SectionItem(kit.id(number), RECORD, kit.section(b"labels"))
+
+    merge(rig, sections=[record(3)])
+    assert merge(rig, rows=list(map(kit.row, rows)), sections=list(map(record, sections))) == (has_news, ())
+
+
+@pytest.mark.parametrize(("is_stale", "corrected"), [(False, [1, 3]), (True, [1])])
+def test_after_a_long_absence_a_node_corrects_only_rows_about_itself(kit, rig, is_stale, corrected):
+    rig.core.stale = is_stale
+    result = merge(rig, rows=[kit.row(1, generation=999), kit.row(3, generation=999), kit.row(4)])
+    assert result.outdated == tuple(map(kit.id, corrected))
+
+
+def test_a_dead_senders_row_about_itself_counts_even_after_an_ignored_row(kit, rig):
+    rig.let_die(2, 0.0)
+    merge(rig, rows=[kit.row(3, Rank.LEFT), kit.row(2, incarnation=1)])
+    assert (rig.entry(2).shown, rig.entry(3).shown) == (State.ALIVE, State.ALIVE)
+
+
+def test_items_count_if_the_table_has_no_entry_for_their_sender(kit, rig):
+    assert rig.parts.apply.merge_items(Items(rows=(kit.row(7),)), kit.id(8), 1.0).has_news
+
+
+def test_items_of_a_later_release_are_counted(rig):
+    merge(rig, unknown=2)
+    assert rig.node.counters["items of unknown type"] == 2
+
+
+def test_the_slices_of_a_long_message_are_merged_later(kit, rig):
+    merge(rig, bulk=(items.pack_row(kit.row(7)),))
+    assert rig.entry(7) is None
+    rig.parts.apply.backlog.next_slice(1.0)
+    assert rig.entry(7).shown is State.ALIVE
+
+
+@pytest.mark.parametrize(("sender", "pulls"), [(2, 1), (4, 0)])
+def test_only_the_advert_of_a_living_member_starts_a_pull(kit, rig, sender, pulls):
+    rig.hear_of(4, Rank.LEFT)
+    merge(rig, sender, adverts=(Advert(kit.id(3), 1000, Head(RECORD, 5, bytes(8))),))
+    assert len(rig.delays(Purpose.PULL)) == pulls
+
+
+def test_a_forged_version_of_an_own_section_is_noticed_in_a_batch(kit, rig):
+    merge(rig, batch=DeltaBatch(1, kit.id(2), (Delta(kit.id(1), 1000, RECORD, 5, bytes(8), b""),)))
+    assert rig.node.me.sections[RECORD].version == 6
+
+
+@pytest.mark.parametrize("version", [{"generation": 1001}, {"incarnation": 1}])
+def test_a_senders_new_version_counts_only_with_an_address(kit, rig, version):
+    sender = kit.speaker(2, **version)
+    assert rig.parts.apply.merge_sender(sender, None, 1.0) is RowVerdict.IGNORED
+    assert rig.parts.apply.merge_sender(sender, kit.address(2), 1.0) is RowVerdict.NEWER
+    assert rig.parts.apply.merge_sender(kit.speaker(2), None, 1.0) is RowVerdict.OUTDATED
+
+
+def test_any_packet_confirms_its_sender_after_a_pause(rig):
+    rig.entry(2).unconfirmed = True
+    merge(rig)
+    assert (rig.entry(2).unconfirmed, rig.entry(2).last_contact) == (False, 1.0)
+
+
+@pytest.mark.parametrize(("claimed", "kept", "is_corrected"), [(7, 7, False), (2, 3, True)])
+def test_of_two_addresses_for_one_version_the_greater_is_kept(kit, rig, claimed, kept, is_corrected):
+    address = kit.address(claimed)
+    result = rig.parts.apply.merge_message(rig.ack(3, address=address), address, 1.0)
+    assert (rig.entry(3).claim.address, bool(result.outdated)) == (kit.address(kept), is_corrected)
+
+
+@pytest.mark.parametrize(
+    ("generation", "version", "is_taken"), [(1000, 6, True), (1000, 5, False), (1000, 4, False), (999, 6, False)]
+)
+def test_an_ack_announces_only_a_newer_record_of_the_current_run(rig, generation, version, is_taken):
+    rig.hear_of(2, heads=(Head(RECORD, 5, b"a" * 8),))
+    summary = NO_SUMMARY._replace(record_version=version, record_digest=b"b" * 8)
+    rig.parts.apply.merge_summary(rig.ack(2, generation=generation)._replace(summary=summary), 1.0)
+    assert (rig.entry(2).head(RECORD).digest == b"b" * 8) is is_taken
+
+
+def test_the_vitals_in_an_ack_count_as_just_measured(kit, rig):
+    rig.parts.apply.merge_summary(rig.ack(2)._replace(vitals=Vitals(counter=1).pack()), 7.0)
+    assert rig.node.member(kit.id(2)).vitals_at == 7.0

@@ -1,0 +1,153 @@
+"""Which claims about itself a node answers, and how it checks whether another process has its id."""
+
+import pytest
+from shoal.gossip import (
+    ChangeKind,
+    Conflict,
+    Note,
+    Persist,
+    Rank,
+)
+from shoal.gossip.values.effects import Purpose
+from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_RENEWAL
+from shoal.gossip.wire.messages import (
+    Ping,
+    ReceiverClaim,
+)
+
+from ..rig import Rig
+
+
+@pytest.fixture
+def rig(kit):
+    return Rig(kit)
+
+
+def version(rig):
+    return rig.node.me.generation, rig.node.me.incarnation
+
+
+def begin_check(rig, rank=Rank.ALIVE, *, at=66, **claim):
+    """Tells the node that its id runs at another address. Returns the request id of its ping."""
+    rig.parts.refutation.about_me(rig.kit.claim(1, rank, **claim)._replace(address=rig.kit.address(at)), 1.0)
+    return rig.sent(Ping)[-1].request
+
+
+@pytest.mark.parametrize(
+    ("claim", "is_answered", "after"),
+    [
+        ({"rank": Rank.DEAD, "generation": 999, "incarnation": 5}, False, (1000, 1)),
+        ({"rank": Rank.DEAD}, False, (1000, 1)),
+        ({"incarnation": 1}, False, (1000, 1)),
+        ({"rank": Rank.DEAD, "incarnation": 1}, True, (1000, 2)),
+        ({"incarnation": 5}, True, (1000, 6)),
+        ({"rank": Rank.LEFT}, True, (1001, 0)),
+        ({"generation": 1005}, True, (1006, 0)),
+    ],
+)
+def test_a_greater_claim_without_an_address_is_superseded_at_once(kit, rig, claim, is_answered, after):
+    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT), 0.0)
+    assert rig.parts.refutation.about_me(kit.claim(1, **claim)._replace(address=None), 1.0) is is_answered
+    assert version(rig) == after
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "generation", "notes"), [(INCARNATION_RENEWAL - 2, 1000, 0), (INCARNATION_RENEWAL - 1, 1001, 1)]
+)
+def test_the_last_incarnation_is_logged_and_ends_the_generation(kit, rig, incarnation, generation, notes):
+    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT, incarnation=incarnation), 1.0)
+    assert (rig.node.me.generation, len(rig.emitted(Note))) == (generation, notes)
+
+
+@pytest.mark.parametrize("forged", [{"rank": Rank.LEFT}, {"rank": Rank.DEAD, "incarnation": INCARNATION_RENEWAL}])
+def test_forged_claims_cost_at_most_four_generations_a_second(rig, forged):
+    answers = [rig.parts.refutation.about_me(rig.core.me.claim._replace(address=None, **forged), 1.0) for _ in range(5)]
+    assert (answers, len(rig.emitted(Persist))) == ([True] * 4 + [False], 4)
+
+
+@pytest.mark.parametrize(
+    ("target", "rank", "is_accused"), [(1, Rank.SUSPECT, True), (1, Rank.ALIVE, False), (3, Rank.SUSPECT, False)]
+)
+def test_a_ping_accuses_only_its_target(rig, target, rank, is_accused):
+    ping = rig.ping(2, target=target, rank=rank)
+    assert rig.parts.refutation.is_accused_by(ping) is is_accused
+    rig.parts.refutation.check_ping(ping, 1.0)
+    assert (rig.changes() == [ChangeKind.REFUTED]) is is_accused
+
+
+@pytest.mark.parametrize(
+    ("generation", "rank", "refused", "incarnation", "health"),
+    [
+        (1000, Rank.SUSPECT, False, 1, 1),
+        (1000, Rank.DEAD, True, 1, 0),
+        (1000, Rank.LEFT, False, 0, 0),
+        (1001, Rank.SUSPECT, False, 0, 0),
+    ],
+)
+def test_an_ack_can_report_a_suspicion_but_not_another_run(rig, generation, rank, refused, incarnation, health):
+    rig.parts.refutation.check_ack(rig.ack(2, receiver_claim=ReceiverClaim(generation, 0, rank, refused)), 1.0)
+    assert (version(rig), rig.node.health) == ((1000, incarnation), health)
+
+
+def test_one_check_runs_at_a_time_and_repeats_its_ping_twice(kit, rig):
+    assert rig.parts.refutation.about_me(kit.claim(1, generation=1001), 1.0)
+    assert not rig.parts.refutation.about_me(kit.claim(1, generation=1002), 1.0)
+    assert (rig.delays(Purpose.IDENTITY_PING), rig.delays(Purpose.IDENTITY_CHECK)) == ([0.25, 0.5], [1.0])
+
+
+def test_timers_and_acks_count_only_for_their_own_check_while_it_runs(rig):
+    refutation = rig.parts.refutation
+
+    def assert_ignored(request):
+        rig.clear()
+        refutation.ping_claimed(request, 2.0)
+        refutation.on_no_answer(request, 2.0)
+        assert not refutation.on_ack(rig.ack(1, request), 2.0)
+        assert rig.core.take_effects() == []
+
+    request = begin_check(rig)
+    assert_ignored(request + 1)
+    refutation.on_no_answer(request, 2.0)
+    assert_ignored(request)
+
+
+@pytest.mark.parametrize(
+    ("sender", "boot_id", "conflicts", "keeps_id"),
+    [
+        pytest.param(1, b"\xff" * 8, 1, False, id="a clone with a greater boot id"),
+        pytest.param(1, bytes(8), 1, True, id="a clone with a lower boot id"),
+        pytest.param(1, b"\x01" * 8, 0, True, id="this process"),
+        pytest.param(1, b"", 0, True, id="no boot id"),
+        pytest.param(2, b"\xff" * 8, 0, True, id="another node"),
+    ],
+)
+def test_any_answer_ends_the_check_but_only_a_clone_is_a_conflict(kit, rig, sender, boot_id, conflicts, keeps_id):
+    assert rig.parts.refutation.on_ack(rig.ack(sender, begin_check(rig), boot_id=boot_id), 1.1)
+    assert (len(rig.emitted(Conflict)), rig.node.me.node_id == kit.id(1)) == (conflicts, keeps_id)
+    assert not rig.core.checking_identity
+
+
+@pytest.mark.parametrize(
+    ("claim", "sends_address"),
+    [({}, True), ({"at": 1, "incarnation": 5}, False), ({"generation": 1001}, False), ({"rank": Rank.LEFT}, False)],
+)
+def test_only_a_wrong_address_for_this_run_makes_a_node_send_its_own_until_it_moves(kit, rig, claim, sends_address):
+    rig.parts.refutation.on_no_answer(begin_check(rig, **claim), 2.0)
+    assert bool(rig.core.address_item()) is sends_address
+    rig.parts.refutation.move(kit.address(77), 3.0)
+    assert not rig.core.address_item()
+
+
+@pytest.mark.parametrize(("refuted", "after"), [(9, (1000, 10)), (INCARNATION_RENEWAL, (1001, 0))])
+def test_a_claim_that_was_overtaken_during_its_check_changes_nothing(kit, rig, refuted, after):
+    request = begin_check(rig, incarnation=5)
+    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT, incarnation=refuted), 1.5)
+    rig.parts.refutation.on_no_answer(request, 2.0)
+    assert version(rig) == after
+
+
+@pytest.mark.parametrize(("before", "after"), [(GENERATION_LIMIT - 2, GENERATION_LIMIT - 2), (GENERATION_LIMIT - 1, 1)])
+def test_a_new_id_keeps_the_generation_unless_no_restart_could_raise_it(rig, before, after):
+    rig.parts.refutation.renew(before, 1.0)
+    rig.parts.refutation.take_new_id(2.0)
+    assert (version(rig), rig.changes()) == ((after, 0), [])

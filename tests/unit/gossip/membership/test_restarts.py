@@ -1,0 +1,82 @@
+"""A restarted member's old sections are awaited until its new row is known to be whole."""
+
+import pytest
+from shoal.gossip import (
+    Changed,
+    ChangeKind,
+    Rank,
+    SectionKind,
+)
+from shoal.gossip.wire.messages import (
+    Head,
+    Items,
+    SectionItem,
+)
+
+from ..rig import NO_SUMMARY, Rig
+
+RECORD, ENGINES = SectionKind.RECORD, SectionKind.ENGINES
+ONLY_RECORD = (Head(RECORD, 1, bytes(8)),)
+
+
+@pytest.fixture
+def rig(kit):
+    """Member 2 had two sections. News of its restart came at time 10, and named only its record."""
+    rig = Rig(kit)
+    for kind in (RECORD, ENGINES):
+        rig.parts.sections.merge(SectionItem(kit.id(2), kind, kit.section(b"old")), 0.0, relay=False)
+    rig.hear_of(2, generation=1001, heads=ONLY_RECORD, now=10.0)
+    rig.clear()
+    return rig
+
+
+def test_after_30_seconds_a_section_that_no_row_names_is_reported_once_as_gone(kit, rig):
+    rig.parts.liveness.confirm_old_restarts(39.9)
+    assert rig.entry(2).awaited() == (RECORD, ENGINES)
+    rig.parts.liveness.confirm_old_restarts(40.0)
+    assert rig.entry(2).awaited() == (RECORD,)
+    rig.parts.liveness.confirm_old_restarts(41.0)
+    assert rig.emitted(Changed) == [Changed(kit.id(2), ChangeKind.SECTION, ENGINES, again=True)]
+
+
+@pytest.mark.parametrize(
+    ("sender", "subject", "generation", "heads", "is_whole"),
+    [
+        pytest.param(2, 2, 1001, ONLY_RECORD, True, id="its own row"),
+        pytest.param(3, 2, 1001, ONLY_RECORD, False, id="from another member"),
+        pytest.param(2, 3, 1001, ONLY_RECORD, False, id="about another member"),
+        pytest.param(2, 2, 1000, ONLY_RECORD, False, id="of the last run"),
+        pytest.param(2, 2, 1001, (), False, id="only the claim"),
+    ],
+)
+def test_a_row_is_whole_on_its_owners_word(kit, rig, sender, subject, generation, heads, is_whole):
+    row = kit.row(subject, generation=generation, heads=heads)
+    rig.parts.apply.merge_items(Items(rows=(row,)), kit.id(sender), 11.0)
+    assert (ENGINES not in rig.entry(2).awaited()) is is_whole
+
+
+@pytest.mark.parametrize(("difference", "awaited"), [(0, (RECORD,)), (1, (RECORD, ENGINES))])
+def test_a_row_is_whole_if_its_owner_has_the_same_table(rig, difference, awaited):
+    summary = NO_SUMMARY._replace(table_hash=rig.core.table.hash + difference)
+    rig.parts.apply.merge_summary(rig.ack(2, generation=1001)._replace(summary=summary), 11.0)
+    assert rig.entry(2).awaited() == awaited
+
+
+def test_nothing_is_reported_of_a_member_that_was_removed_meanwhile(kit, rig):
+    rig.core.table.remove(kit.id(2), 11.0)
+    rig.parts.liveness.confirm_old_restarts(50.0)
+    assert rig.changes() == []
+
+
+def test_broken_udp_is_not_held_against_the_next_run(rig):
+    rig.entry(3).udp_broken = True
+    rig.hear_of(3, generation=1001)
+    assert not rig.entry(3).udp_broken
+
+
+def test_nothing_is_reported_of_a_run_that_was_never_shown(kit, rig):
+    rig.hear_of(7, Rank.LEFT)
+    rig.parts.sections.merge(SectionItem(kit.id(7), ENGINES, kit.section(b"old")), 0.0, relay=False)
+    rig.hear_of(7, Rank.LEFT, generation=1001)
+    rig.parts.liveness.confirm_heads(kit.id(7))
+    assert rig.changes() == []

@@ -1,0 +1,117 @@
+"""When members that have ended become tombstones, and when those are dropped. Transient members go sooner."""
+
+import pytest
+from shoal.gossip import (
+    Changed,
+    ChangeKind,
+    Isolation,
+    Rank,
+    SectionKind,
+)
+from shoal.gossip.membership import transients
+from shoal.gossip.values.member import TRANSIENT_MARK
+from shoal.gossip.wire import items
+from shoal.gossip.wire.messages import (
+    Head,
+)
+
+from ..rig import Rig
+
+DAY = 24 * 3600
+TRANSIENT = (Head(SectionKind.TRANSIENT, 1, items.digest_of(TRANSIENT_MARK)),)
+
+
+@pytest.fixture
+def rig(kit):
+    return Rig(kit)
+
+
+def reap_transients(rig, now):
+    transients.reap(rig.core, rig.parts.broadcast, now)
+
+
+@pytest.mark.parametrize(
+    ("age", "is_shown", "is_kept"),
+    [(DAY - 1, True, True), (DAY, False, True), (7 * DAY - 1, False, True), (7 * DAY, False, False)],
+)
+def test_a_member_that_left_is_shown_for_a_day_and_remembered_for_a_week(kit, rig, age, is_shown, is_kept):
+    rig.hear_of(2, Rank.LEFT, now=100.0)
+    rig.parts.liveness.reap(100.0 + age)
+    assert (rig.node.member(kit.id(2)) is not None, rig.entry(2) is not None) == (is_shown, is_kept)
+
+
+@pytest.mark.parametrize(
+    ("heads", "age", "is_kept"),
+    [((), 7 * DAY, True), ((), 7 * DAY + 1, False), (TRANSIENT, DAY - 1, True), (TRANSIENT, DAY, False)],
+)
+def test_a_tombstone_that_this_node_would_drop_is_not_taken_from_others(rig, heads, age, is_kept):
+    rig.hear_of(7, Rank.LEFT, heads=heads, age=age)
+    assert (rig.entry(7) is not None) is is_kept
+
+
+def test_an_end_without_an_age_has_just_happened(rig):
+    rig.hear_of(7, Rank.LEFT, now=100.0)
+    assert rig.entry(7).ended_at == 100.0
+
+
+@pytest.mark.parametrize("number", [2, 7], ids=["known", "new"])
+def test_an_age_in_the_row_of_a_living_member_is_ignored(rig, number):
+    rig.hear_of(number, age=2 * DAY)
+    assert not rig.entry(number).reaped
+
+
+def test_a_forgotten_member_counts_as_a_day_old_but_not_as_timed_out(kit, rig):
+    rig.parts.liveness.forget(kit.id(2), 100.0)
+    rig.parts.liveness.reap(101.0)
+    assert (rig.entry(2).ended_at, rig.entry(2).has_timed_out) == (100.0 - DAY, False)
+
+
+def test_a_tombstone_that_returns_joins_as_a_whole_member(rig):
+    rig.hear_of(7, Rank.DEAD, age=DAY)
+    rig.hear_of(7, incarnation=1)
+    assert (rig.changes(), rig.entry(7).reaped, rig.entry(7).is_tombstone) == ([ChangeKind.JOINED], False, False)
+
+
+def test_a_transient_member_is_forgotten_five_intervals_after_its_end_and_others_are_told(kit):
+    rig = Rig(kit, probe_interval=2.0)
+    rig.hear_of(2, Rank.LEFT, heads=TRANSIENT, now=100.0)
+    rig.hear_of(3, Rank.LEFT, now=100.0)
+    rig.clear()
+    reap_transients(rig, 109.9)
+    assert rig.changes() == []
+    reap_transients(rig, 110.0)
+    assert rig.emitted(Changed) == [Changed(kit.id(2), ChangeKind.FORGOTTEN)]
+    assert (rig.next_gossip().ages, rig.entry(2).ended_at) == (((kit.id(2), DAY),), 110.0 - DAY)
+
+
+def test_above_the_limit_the_oldest_transients_go_but_one_that_may_be_cut_off_stays(kit, monkeypatch):
+    monkeypatch.setattr(transients, "MAX_TOMBSTONES", 2)
+    rig = Rig(kit, ())
+    rig.let_die(2, 1.0, heads=TRANSIENT)
+    rig.let_die(3, 2.0, heads=TRANSIENT, accusers=(9,), refused=(9,))
+    for number in (4, 5, 6):
+        rig.hear_of(number, Rank.LEFT, heads=TRANSIENT, now=number)
+    reap_transients(rig, 100.0)
+    assert rig.core.table.gone == {kit.id(2), kit.id(6)}
+
+
+@pytest.mark.parametrize("was_isolated", [False, True])
+@pytest.mark.parametrize(
+    ("peers", "is_alone"),
+    [
+        ([(Rank.DEAD, TRANSIENT)], True),
+        ([(Rank.DEAD, TRANSIENT), (Rank.LEFT, ())], True),
+        ([(Rank.DEAD, TRANSIENT), (Rank.DEAD, ())], False),
+        ([(Rank.DEAD, TRANSIENT), (Rank.ALIVE, ())], False),
+        ([(Rank.LEFT, ())], False),
+    ],
+)
+def test_a_node_whose_last_peers_were_transient_expects_no_more_packets(kit, peers, is_alone, was_isolated):
+    rig = Rig(kit, ())
+    for number, (rank, heads) in enumerate(peers, start=2):
+        rig.hear_of(number, rank, heads=heads)
+    rig.core.health.last_contact, rig.core.health.isolated = 0.0, was_isolated
+    transients.end_isolation_if_alone(rig.core)
+    assert (rig.core.health.silence(100.0) == 0) is is_alone
+    assert rig.node.isolated is (was_isolated and not is_alone)
+    assert (Isolation(isolated=False) in rig.emitted(Isolation)) is (was_isolated and is_alone)
