@@ -107,6 +107,8 @@ def test_building_leaves_the_old_requirement_alone():
 
 
 def test_there_are_limits():
+    assert len(PlacementRequirement([IsTrue("a")] * 512).plain) == MAX_WEIGHT
+    assert len(parse_requirement(", ".join(["gpu[]"] * 8)).joint) == MAX_DEVICE_TERMS
     with pytest.raises(RequirementError, match=str(MAX_WEIGHT)):
         PlacementRequirement([IsTrue("a")] * (MAX_WEIGHT + 1))
     with pytest.raises(RequirementError, match="device terms"):
@@ -133,6 +135,7 @@ def test_there_are_limits():
         ("a>=v2.0, a=1.9", ["a>=v2.0", 'a="1.9"']),
         ("a>=1, a>=v1.0", ["a>=1", "a>=v1.0"]),
         ("a>=9223372036854775807, a!=9223372036854775807", ["a>=9223372036854775807", "a!=9223372036854775807"]),
+        ("a<=-9223372036854775808, a!=-9223372036854775808", ["a<=-9223372036854775808", "a!=-9223372036854775808"]),
         ("a>=3, a<=4, a!=3, a!=4", ["a>=3", "a<=4", "a!=3", "a!=4"]),
         ("cuda>=12.4, cuda<=11.8", ["cuda>=12.4", "cuda<=11.8"]),
         ("gpu[vram_mb>=24GB, vram_mb<=8GB]", ["vram_mb>=22888", "vram_mb<=7629"]),
@@ -146,6 +149,10 @@ def test_there_are_limits():
         ("a in (1, 2), a not in (1, 2)", ["a in (1, 2)", "a not in (1, 2)"]),
         ("a>=1, a<=3, a not in (1, 2, 3)", ["a>=1", "a<=3", "a not in (1, 2, 3)"]),
         ("a>=5, not a>=3", ["a>=5", "not a>=3"]),
+        ("a=gpu-*, a=cpu-1", ["a=gpu-*", "a=cpu-1"]),
+        ("a=t0, not a=t*", ["a=t0", "not a=t*"]),
+        ("a=x*, not a!=y", ["a=x*", "not a!=y"]),
+        ("gpu[compute>=8.0, compute<=7.5]", ["compute>=8.0", "compute<=7.5"]),
         ("((c | gpu[mig, !mig]) | d)", ["mig", "!mig"]),
         ("region=us, x, (region=eu | region=fr, y)", ["region=us", "(region=eu | region=fr, y)"]),
     ],
@@ -175,7 +182,11 @@ def test_a_long_contradiction_is_told_in_short():
         "a!=false, !b", "a not in (1, 2), a>=1, a<=3", "a=gpu-*, a!=gpu-1", "not a>=5, a>=3",
         "kernel>5, kernel<5.1",
         "kernel>=6.1-rc1, kernel<6.1", "kernel>=6.1, kernel<=6.1", "not a!=5, a=x*", "a=*, !a",
-        "not kernel>=6, kernel>5",
+        "not kernel>=6, kernel>5", "kernel<6, kernel<5", "kernel>5, not kernel=t*", "a=t*, a!=t0, a!=t1",
+        "a=1, (b | (a=2 | a=3))", "a!=true, has(a)", "a!=5, !a", "a!=6, not a!=5", "a!=0, not a<=99, not a>=101",
+        "a!=0, not a>=-99", "a>=10, a not in (10, 11, 12, 13, 14)", "a<=-10, a not in (-10, -11, -12, -13, -14)",
+        "a>=9223372036854775806, a!=9223372036854775806", "a=x, has(a)", "a!=0, a!=1, a!=2, a!=3",
+        "a!=0, not a>=-9223372036854775807",
     ],
 )  # fmt: skip
 def test_what_some_record_could_satisfy_is_accepted(text):

@@ -1,7 +1,7 @@
 import itertools
 
 import pytest
-from shoal.capabilities import parse_requirement
+from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.requirement.versions import version_key
 
 
@@ -21,6 +21,7 @@ from shoal.capabilities.requirement.versions import version_key
         "2.43.0.rc1 2.43.0 2.43.0.windows.1",
         "535.54.03 535.129.03",
         "3.20.0_alpha20240329 3.20.0",
+        "2.0~git1 2.0.dev1 2.0-alpha 2.0-beta 2.0-pre 2.0-0.rc 2.0 2.0-0 2.0-0.el9 2.0-1.rc1",
     ],
 )
 def test_versions_of_real_programs_are_in_their_order(versions):
@@ -31,3 +32,34 @@ def test_versions_of_real_programs_are_in_their_order(versions):
 def test_the_longest_version_can_be_printed():
     requirement = parse_requirement("kernel<1" + "0" * 255)
     assert parse_requirement(str(requirement)) == requirement
+
+
+@pytest.mark.parametrize(
+    "suffixes",
+    [
+        "-dev -snapshot -nightly -canary",
+        "a -alpha",
+        "b -beta -milestone -M",
+        "-pre -preview -ea",
+        "c -rc -cr -candidate",
+    ],
+)
+def test_names_for_one_stage_of_a_release_are_equal(suffixes):
+    assert len({version_key(f"2.0{suffix}1") for suffix in suffixes.split()}) == 1
+
+
+@pytest.mark.parametrize(
+    ("bound", "version", "signs"),
+    [
+        ("6.1", "6.0.9", "< <="),
+        ("6.1", "6.1.0", "<= >="),
+        ("6.1", "6.1.0-13-amd64", "<= >="),
+        ("6.1", "6.1.1", ">= >"),
+        ("4.18.0-372.9", "4.18.0-372.9.el8", "<= >="),
+        ("4.18.0-372.9", "4.18.0-372.9.1.el8", ">= >"),
+    ],
+)
+def test_a_variant_of_a_version_counts_as_that_version(bound, version, signs):
+    node = NodeCapabilities({"kernel": version})
+    holding = [sign for sign in ("<", "<=", ">=", ">") if node.satisfies(parse_requirement(f"kernel{sign}{bound}"))]
+    assert holding == signs.split()

@@ -1,0 +1,65 @@
+"""What a requirement says about GPUs, and how a condition on the cards is added to it."""
+
+import pytest
+from shoal.capabilities import DeviceGroup, parse_requirement
+from shoal.capabilities.requirement import cards
+from shoal.capabilities.requirement.terms import IsFalse
+
+
+@pytest.mark.parametrize(
+    ("text", "narrowed"),
+    [
+        ("a", "a, gpu[!mig]"),
+        ("gpu", "gpu, gpu[!mig]"),
+        ("npu[]", "npu[], gpu[!mig]"),
+        ("gpu[]*2, npu[], gpu[unified], a, (b | c)", "gpu[!mig]*2, npu[], gpu[unified, !mig], a, (b | c)"),
+        ("(gpu[]*2 | a)", "(gpu[!mig]*2 | a, gpu[!mig])"),
+    ],
+)
+def test_a_condition_goes_into_each_gpu_term_and_asks_for_no_further_card(text, narrowed):
+    assert cards.narrowed(parse_requirement(text), IsFalse("mig")) == parse_requirement(narrowed)
+
+
+@pytest.mark.parametrize(
+    ("text", "computes", "result"),
+    [
+        pytest.param("a", [601, 705], "a, gpu[not compute<=7.4]", id="one card is new enough"),
+        pytest.param("a", [601, None], "a, gpu[not compute<=7.4]", id="one is of another vendor"),
+        pytest.param("a", [None], "a", id="all are of another vendor"),
+        pytest.param("a", [601, 704], None, id="all are too old"),
+        pytest.param("gpu[model=p40]", [601], "gpu[model=p40]", id="the user chose a model"),
+        pytest.param("(a | gpu_name=*P40)", [601], "(a | gpu_name=*P40)", id="the user chose a name"),
+    ],
+)
+def test_cards_that_are_too_old_for_a_program_are_excluded(text, computes, result):
+    groups = [DeviceGroup(kind="gpu", compute=compute) for compute in computes]
+    assert cards.with_compute(parse_requirement(text), groups, 705) == (result and parse_requirement(result))
+
+
+def test_the_refusal_names_the_compute_capability():
+    assert cards.too_old_text("vLLM", 705).startswith("vLLM needs compute capability 7.5,")
+
+
+@pytest.mark.parametrize(
+    ("text", "is_gpu_requirement", "needs_gpu"),
+    [
+        ("gpu[]", True, True),
+        ("gpu_nvidia", True, True),
+        ("gpu_count>=1", True, True),
+        ("(gpu[] | a, gpu_nvidia)", True, True),
+        ("(gpu[] | a)", True, False),
+        ("!gpu_nvidia", True, False),
+        ("gpu_count=0", True, False),
+        ("gpu_amd_count=0", True, False),
+        ("gpu_intel_count=0", True, False),
+        ("cuda>=12.0", False, True),
+        ("gpu[not compute<=7.4]", False, True),  # shoal adds this one to a job of vLLM
+        ("npu[]", False, False),
+        ("arch=arm64", False, False),
+        ("gpu_room=b12", False, False),
+    ],
+)
+def test_a_term_can_be_about_gpus_without_needing_one(text, is_gpu_requirement, needs_gpu):
+    requirement = parse_requirement(text)
+    assert cards.has_gpu_requirement(requirement) is is_gpu_requirement
+    assert cards.needs_gpu(*requirement.constraints) is needs_gpu

@@ -1,0 +1,76 @@
+"""The words of warnings, and terms that come close to a mistake but deserve no warning."""
+
+import pytest
+from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement, review
+from shoal.capabilities.values.labels import ENGINES
+
+NODES = [
+    NodeCapabilities(
+        {"cuda": 1204, "ram_mb": 8000, "rack": 5, "spot": "no", "mixed": 1, "gpu_name": "tesla-t4"},
+        [DeviceGroup(kind="gpu", model="tesla-t4")],
+    ),
+    NodeCapabilities({"rack": 6, "mixed": True}),
+]
+
+
+def warnings(text):
+    return list(map(str, review(parse_requirement(text), NODES)))
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        ("cuda>=130", "cuda>=130 means version 1.30; did you mean cuda>=13.0?"),
+        ("not cuda<=199", "cuda<=199 means version 1.99; did you mean cuda<=19.9?"),
+        ("gpu[compute in (100)]", "compute 100 means version 1.0; did you mean compute 10.0?"),
+        ("ram_mb>=2", "ram_mb>=2 means 2 MiB; write ram_mb>=2GB for GB"),
+        ("node.id=abc", "node.id has 32 digits, and = compares all of them; did you mean node.id=abc*?"),
+        (
+            "node.state in (alive, ded)",
+            "there is no state 'ded': node.state is one of alive, suspect, dead, left; did you mean dead?",
+        ),
+        ("node.name=int(5)", "node.name is Str; node.name=int(5) asks for Int"),
+        ("node.nmae=a", "no known node has node.nmae; did you mean node.name?"),
+        ("node.example.org/zzz", "no known node has node.example.org/zzz"),
+        ('(rack="5" | rack=5), zzz', "no known node has zzz"),
+        ('(rack="5" | cuda)', 'rack is Int on every node that has it; rack="5" asks for Str; write rack=5'),
+        ("(ram_mb>=2 | cuda)", "ram_mb>=2 means 2 MiB; write ram_mb>=2GB for GB"),
+        ('mixed="1"', 'mixed is Bool or Int on every node that has it; mixed="1" asks for Str'),
+        ('cuda="new"', "cuda is Int on every node that has it; cuda=new asks for Str"),
+        ("gpu[vendor=int(5)]", "vendor of a device is Str; vendor=int(5) asks for Int"),
+        (
+            'gpu_name="Tesla-T4"',
+            "gpu_name=Tesla-T4 compares the whole name, such as 'tesla-t4'; did you mean gpu_name=*tesla-t4*?",
+        ),
+    ],
+)
+def test_a_warning_says_what_the_term_means_and_what_to_write(text, warning):
+    assert warnings(text) == [warning]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cuda>=12.4",
+        "rack>=130",
+        "rack!=5",
+        "has(ram_mb)",
+        'spot="no"',
+        'gpu_name=""',
+        "node.name=abc",
+        "node.state=alive",
+        "node.id=" + "a" * 32,
+    ],
+)
+def test_a_sound_term_gets_no_warning(text):
+    assert warnings(text) == []
+
+
+def test_an_unknown_fact_about_nodes_lists_the_known_ones():
+    (warning,) = warnings("node.zzzzzzzzzzzz")
+    assert "the facts about nodes are node." in warning
+
+
+def test_the_state_of_an_engine_is_no_label():
+    for key in ENGINES:
+        assert warnings(key) == [f"{key} is a changing measurement, not a label, so a requirement cannot use it"]

@@ -1,0 +1,102 @@
+"""A requirement as text, as plain lists for the socket, and as a Python value."""
+
+import pytest
+from shoal.capabilities import PlacementRequirement, parse_requirement
+from shoal.capabilities.requirement.format import write_value
+from shoal.capabilities.requirement.model_keys import ModelTerm, read_model_key, with_plain_keys
+from shoal.capabilities.values.errors import RequirementError, ValueRefused
+
+
+@pytest.mark.parametrize(
+    ("text", "listed"),
+    [
+        ("has(a)", ["has", "a"]),
+        ("a>=5", ["min_int", "a", 5]),
+        ("cuda>=0.0", ["min_int", "cuda", 0]),
+        ("cuda>=-1", ["min_int", "cuda", -1]),
+        ("kernel<v6.1", ["below_version", "kernel", "6.1"]),
+        ("a in (x)", ["one_of", "a", ["x"]]),
+        ("not a=x*", ["not", ["glob", "a", "x*"]]),
+        ('a=glob("1..*")', ["glob", "a", "1..*"]),
+        ('ram_mb=glob("1*")', ["glob", "ram_mb", "1*"]),
+        ("(a | !b)", ["any_of", [["is_true", "a"]], [["is_false", "b"]]]),
+        ("gpu[mig, same(model)]*2", ["devices", "gpu", 2, [["is_true", "mig"]], "model"]),
+        ("model(qwen3:8b)", ["is_true", "runtime/-model/qwen3//8b"]),
+        ("model(qwen3:8b, loaded)", ["is_true", "runtime/-loaded/qwen3//8b"]),
+    ],
+)
+def test_text_and_list_describe_the_same_term(text, listed):
+    assert parse_requirement(text).to_wire() == [listed]
+    assert str(PlacementRequirement.from_wire([listed])) == text
+
+
+@pytest.mark.parametrize(
+    ("listed", "error"),
+    [
+        ([], "requirement[0]:"),
+        (["equals"], "expected 2 arguments"),
+        (["min_int", "a", "x"], "requirement[0]."),
+        (["one_of", "a", 5], "requirement[0][2]:"),
+        (["not", ["has", "a"]], "requirement[0]: `not` needs a comparison"),
+        (["any_of", [["has", "a"]], [["?"]]], "requirement[0][2][0]:"),
+        (["devices", "gpu", 1, [], ["model"]], "requirement[0].same:"),
+    ],
+)
+def test_a_wrong_list_is_refused_with_the_place_of_the_mistake(listed, error):
+    with pytest.raises(RequirementError) as refused:
+        PlacementRequirement.from_wire([listed])
+    assert error in str(refused.value)
+
+
+def test_the_deepest_requirement_can_be_sent():
+    deepest = parse_requirement("(a | " * 8 + "gpu[not vram_mb>=100]" + ")" * 8)
+    assert PlacementRequirement.from_wire(deepest.to_wire()) == deepest
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda term: ["not", term], lambda term: ["any_of", [term]], lambda term: ["devices", "gpu", 1, [term], None]],
+    ids=["not", "any_of", "devices"],
+)
+def test_endless_nesting_is_refused_before_the_stack_overflows(wrap):
+    term = ["has", "mig"]
+    for _ in range(2000):
+        term = wrap(term)
+    with pytest.raises(RequirementError, match="nested more than 8 levels"):
+        PlacementRequirement.from_wire([term])
+
+
+def test_the_repr_shows_only_what_was_asked_for():
+    assert repr(parse_requirement("(a=x* | kernel>=6)")) == (
+        "PlacementRequirement(constraints=(AnyOf(alternatives=("
+        "(Glob(key='a', pattern='x*'),), (MinVersion(key='kernel', version='6'),))),))"
+    )
+
+
+def test_a_value_is_written_in_the_form_of_its_label():
+    assert (write_value("cuda", 1204), write_value("cuda", 1204, in_device=True)) == ("12.4", "1204")
+
+
+def test_a_device_term_asks_for_one_device_by_default():
+    assert str(PlacementRequirement().devices("gpu")) == "gpu[]"
+
+
+def test_the_longest_name_of_a_model_still_makes_a_key():
+    assert read_model_key(ModelTerm("m" * 112).key) == ModelTerm("m" * 112, loaded=False)
+
+
+@pytest.mark.parametrize("name", ["m" * 113, "two words", "a//b"])
+def test_a_name_that_no_key_can_hold_is_refused(name):
+    with pytest.raises(ValueRefused, match="at most 112 characters"):
+        _ = ModelTerm(name).key
+
+
+def test_for_older_parsers_only_model_terms_become_plain_keys():
+    requirement = parse_requirement("model(qwen3:8b), runtime(ray)")
+    assert with_plain_keys(str(requirement), requirement.node_keys) == "runtime/-model/qwen3//8b, runtime(ray)"
+
+
+@pytest.mark.parametrize("term", [["equals", "model", "()"], ["glob", "model", "()"]])
+def test_a_card_model_without_letters_or_digits_stays_as_it_was_written(term):
+    listed = [["devices", "gpu", 1, [term], None]]
+    assert PlacementRequirement.from_wire(listed).to_wire() == listed
