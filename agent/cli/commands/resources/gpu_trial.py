@@ -27,6 +27,10 @@ _RELOAD_UVM = (
     "CUDA often fails with error 999 after a suspend. Stop the programs that use CUDA, and run"
     " sudo rmmod nvidia_uvm && sudo modprobe nvidia_uvm. If that does not help, reboot the machine"
 )
+_STILL_GRANTED = (
+    "shoal still grants a GPU that has failed this check. To keep work off the node, run sudo shoal cordon;"
+    " to withhold only that GPU, add it to the setting reserve.gpus"
+)
 _COLUMNS: tuple[output.Column, ...] = (
     ("GPU", lambda row: row["index"]),
     ("MODEL", lambda row: row["model"] or "-"),
@@ -55,6 +59,8 @@ def write_report(answer: Answer) -> None:
     output.write_table(answer["gpus"], _COLUMNS)
     for todo in {row["todo"] for row in answer["gpus"] if "todo" in row}:
         output.write(f"\nwhat to do\n  {todo}")
+    if any(row["level"] == _PROBLEM and row["variables"] for row in answer["gpus"]):  # a faulty GPU got no claim
+        output.write("", _STILL_GRANTED)
 
 
 def _tried(shoal: Client, gpu: TableRow) -> dict[str, Any]:
