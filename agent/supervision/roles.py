@@ -21,8 +21,10 @@ from ..client.acting import (
 )
 from ..client.on_demand import count_of
 from ..client.worker_labels import (
+    AWAITS_FAST_GPU,
     COUNT,
     GIVEN_UP,
+    LEAVES_SMALL_GPUS,
     MOVES,
     RESTART,
     REVISION,
@@ -33,7 +35,7 @@ from ..client.worker_labels import (
     text_label,
 )
 from .events import OrderBook, RevisionProven, SupervisorEvent, warning
-from .values import STANDBY_SECONDS, Revision, Service, WorkersView
+from .values import STANDBY_SECONDS, START_SECONDS, Revision, Service, WorkersView
 
 if TYPE_CHECKING:
     from ..client.values import Label, Worker
@@ -81,6 +83,8 @@ class Role:
         """A higher revision exists, so this supervisor replaces no worker."""
         self.older_release_on: str = ""
         """The node of a supervisor that knows no moves, and would end a move's new worker as a surplus."""
+        self.all_leave_small_gpus: bool = False
+        """All supervisors end a worker on a small GPU for one on a fast GPU. That is not worth downtime."""
         self.all_know_successors: bool = False
         """All supervisors stop a replaced actor first. With two orders, both it and its successor could be stopped."""
         self.all_know_patience: bool = False
@@ -91,6 +95,7 @@ class Role:
         self._latest_rank, self._latest_count = BELOW_ALL, 0
         """Those of the highest proven revision so far. They hold when its supervisor is gone."""
         self._undone_since: float | None = None
+        self._standby_seconds = STANDBY_SECONDS
         self._has_stepped_in = self._was_current = False
         self._old_standbys: Sequence[str] = ()
 
@@ -99,9 +104,13 @@ class Role:
         revision = self.revision
         given_up = " ".join(f"{number}:{digest}" for number, digest in sorted(self._given_up)[-_MOST_GIVEN_UP:])
         rare = {RESTART: revision.restart, TRIAL: revision.is_trial, GIVEN_UP: given_up}
-        rare[STOP_FIRST] = self._service.stop_first
+        rare |= {STOP_FIRST: self._service.stop_first, LEAVES_SMALL_GPUS: self._leaves_small_gpus}
         always = {COUNT: self.count if self.is_first else self._service.count, REVISION: revision.number, MOVES: True}
         return {**always, **revision.worker_labels, **{key: value for key, value in rare.items() if value}}
+
+    @property
+    def _leaves_small_gpus(self) -> bool:
+        return self._service.leaves_small_gpus and not self.stops_first
 
     @property
     def is_given_up(self) -> bool:
@@ -155,6 +164,8 @@ class Role:
         supervisors = sorted(view.supervisors, key=seniority)
         self._remember(supervisors)
         self.older_release_on = next((each.node for each in supervisors if MOVES not in each.labels), "")
+        others_agree = all(LEAVES_SMALL_GPUS in each.labels for each in supervisors)
+        self.all_leave_small_gpus = self._leaves_small_gpus and others_agree
         self.all_know_successors = all(_knows(each, "succession") for each in supervisors)
         self.all_know_patience = all(_knows(each, "patience") for each in supervisors)
         if self.is_given_up:
@@ -206,6 +217,8 @@ class Role:
         if first is not None and first.instance != self._me:
             self.is_first, self.count = False, count_of(first, self._service.count)
             self.stops_first = self._service.stop_first or STOP_FIRST in first.labels
+            # While a predecessor drains on a fast GPU, a standby would fill the gap on a small one.
+            self._standby_seconds = START_SECONDS if AWAITS_FAST_GPU in first.labels else STANDBY_SECONDS
             return first.node
         self.is_first, self._undone_since, self._has_stepped_in = True, None, False
         self.count = self._latest_count if self._latest_rank > self.revision.rank else self._service.count
@@ -233,10 +246,10 @@ class Role:
             self._undone_since = None
         elif self._undone_since is None:
             self._undone_since = now
-        elif now >= self._undone_since + STANDBY_SECONDS and not self._has_stepped_in:
+        elif now >= self._undone_since + self._standby_seconds and not self._has_stepped_in:
             self._has_stepped_in = True
             wrong = "too few" if is_short else "too many"
-            self._book.tell(f"steps in: there have been {wrong} workers for {STANDBY_SECONDS:.0f} s")
+            self._book.tell(f"steps in: there have been {wrong} workers for {self._standby_seconds:.0f} s")
         return self._has_stepped_in
 
     def rest(self) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from ...capabilities.values.phrases import counted
 from ..client.worker_labels import ON_CPU
 from .events import OrderBook, SupervisorEvent, warning
+from .fallback import SuccessorLimit
 from .roles import Role
 from .sets import SeenWorker, WorkerSets, first_to_end
 from .values import CPU_SPEED, STEADY_SECONDS, FreeNodes, GiveUp, Revision
@@ -45,7 +46,14 @@ class Rollout:
         self._ran_on_gpu: set[str] = set()
         """Those on which an outdated worker had not fallen back to the CPU."""
         self._fits_gpu = self._has_refused_cpu = False
+        self._used_at = 0.0
+        """When a worker of this update last had a claim."""
+        self.limit: SuccessorLimit = SuccessorLimit()
         self.wants_worker: bool = False
+
+    @property
+    def has_failed_twice(self) -> bool:
+        return self._role.revision.is_trial and self._failures >= _MOST_FAILURES
 
     @property
     def is_under_way(self) -> bool:
@@ -77,6 +85,7 @@ class Rollout:
     def proven(self) -> None:
         """Notes that a worker of this revision has proven itself."""
         self._gap_since = None
+        self.limit.is_on = self.limit.is_waived = False
         if self._role.revision.is_trial and not self._role.is_given_up:
             self._role.prove()
 
@@ -87,7 +96,11 @@ class Rollout:
         if self._gap_since is not None and (is_vacating or not may_step):
             self._gap_since = now
         lacks_room = self._gap_since is not None and now >= self._gap_since + _REFILL_SECONDS
-        has_failed = role.is_given_up or lacks_room or self._failures >= _MOST_FAILURES
+        if is_vacating or sets.ending or not self.has_failed_twice:
+            self._used_at = now
+        # The earlier command must find the fast GPU free, or the rollback would take a small one.
+        holds_gpu = self.limit.is_on and now < self._used_at + STEADY_SECONDS
+        has_failed = role.is_given_up or lacks_room or (self.has_failed_twice and not holds_gpu)
         if role.revision.is_trial and has_failed:
             self._give_up("could not be started in place of an old worker" if lacks_room else "failed twice")
             return
@@ -105,6 +118,11 @@ class Rollout:
             self._book.forget("update")
             if not role.is_outdated:
                 self._book.tell(f"the update to revision {number} is done")
+        if self.is_under_way:
+            is_failing = role.revision.is_trial and self._failures > 0
+            self.limit.follow(sets, role.count, now, has_failed=is_failing, is_vacating=is_vacating)
+        else:
+            self.limit = SuccessorLimit()
 
     def _give_up(self, why: str) -> None:
         self._role.give_up()

@@ -9,12 +9,14 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...capabilities.values.speeds import NodeGpu, SpeedClass
 from ..client.claim import new_id
 from ..client.models.engine_jobs import SLOW_WAYS
 from ..client.protocol import MAX_RUNTIMES, USER_RUNTIMES
-from ..client.worker_labels import number_label
+from ..client.worker_labels import COUNT, IDLE, number_label
 from ..errors import BadRequirement, ShoalError
 from ..jobs.agent_client import only_with
+from .hardware import Hardware
 from .values import FreeNodes, RoomSearch
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ class RoomFinder:
 
     def __init__(self, shoal: AnyClient, request: Mapping[str, Any]) -> None:
         self._shoal, self._request = shoal, request
+        self.hardware: Hardware = Hardware(shoal, request)
         self.has_changed: bool = False
         self.user: str = ""
         self.learned: str = ""
@@ -65,7 +68,8 @@ class RoomFinder:
         terms = [f'node.id!="{each}"' for each in search.avoid if search.only in (None, each)]
         if search.only is not None:
             terms.append(f'node.id="{search.only}"')
-        return all_of(self._request.get("requirement", ""), ", ".join(terms))
+        own = self.hardware.fast_requirement if search.needs_fast_gpu else self._request.get("requirement", "")
+        return all_of(own, ", ".join(terms))
 
     def find(self, search: RoomSearch) -> FreeNodes:
         began, (last_search, free) = time.monotonic(), self._last
@@ -75,7 +79,9 @@ class RoomFinder:
         try:
             free = self._free_nodes(search)
             if not free.names:
-                free = free._replace(clearable=list(filter(self._would_suit, search.clearable)))
+                free = free._replace(clearable=[node for node in search.clearable if self._would_suit(node, search)])
+            if free.clearable and not search.needs_fast_gpu:
+                free = free._replace(may_get_small_gpu=self.hardware.has_small_gpus())
             if search.wants_speed:
                 free = free._replace(speed=self.waking_speed(search))
         except ShoalError as error:
@@ -134,11 +140,15 @@ class RoomFinder:
         asked |= {"task": task, "limit": min(search.limit, _MOST_NODES)}
         time_s = request.get("options", {}).get("time_s")
         asked |= only_with(self._shoal.status()["version"], request.get("features", ["publish"]), time_s)
-        return self._shoal.call("explain", asked)["explanation"]
+        answer = self._shoal.call("explain", asked)
+        if (need := answer.get("need")) and need.get("may_use_gpus") is False:  # as with llama.cpp's `-ngl 0`
+            self.hardware.fast_requirement = ""
+        return answer["explanation"]
 
-    def _would_suit(self, node_id: str) -> bool:
+    def _would_suit(self, node_id: str, search: RoomSearch) -> bool:
+        there = RoomSearch(only=node_id, needs_fast_gpu=search.needs_fast_gpu)
         try:
-            return self._explain(RoomSearch(only=node_id))["verdict"] in ("fits", "busy")
+            return self._explain(there)["verdict"] in ("fits", "busy")
         except BadRequirement:  # the request excludes this node
             return False
 
@@ -152,6 +162,8 @@ class RoomFinder:
             is_busy = explained["verdict"] == "busy"
             # The short lists may hold only nodes that were not asked for.
             why = _nearest(explained) or _nearest(self._explain(search._replace(limit=_MOST_NODES)))
+            if not (why or is_busy) and (wanted := self._request.get("requirement")):
+                why = f"it requires {wanted}"
             head = "the nodes that fit are busy" if is_busy else "no available node fits"
             hints = () if is_busy else explained.get("hints", ())
             return FreeNodes({}, "; ".join((f"{head} ({why})" if why else head, *hints)), is_busy=is_busy)
@@ -170,7 +182,8 @@ class RoomFinder:
         names = {row["node_id"]: row["name"] for row in (rows if needs_gpus else _least_crowded_first(rows))}
         graphics = frozenset(row["node_id"] for row in rows if row.get("is_last_resort"))
         cpu_only = tuple(row["node_id"] for row in rows if row.get("has_gpus") is False)
-        return FreeNodes(names, graphics=graphics, cpu_only=cpu_only)
+        small = {row["node_id"]: NodeGpu(row["gpu"]) for row in rows if _speed(row) is SpeedClass.SMALL_GPU}
+        return FreeNodes(names, graphics=graphics, cpu_only=cpu_only, small_gpus=small)
 
     def _limit_reached(self, row: Mapping[str, Any]) -> str:
         """Returns the limit for which a node would refuse another worker, or "". An agent before 0.7 does not tell."""
@@ -183,16 +196,26 @@ class RoomFinder:
         return ""
 
     def _free_gpus(self, search: RoomSearch) -> FreeNodes:
-        if "task" not in self._request:
+        if "task" not in self._request and not search.needs_fast_gpu:
             return FreeNodes({}, "only the workers of a command are moved to a GPU")
         eligible = [row for row in self._explain(search)["eligible"] if not self._limit_reached(row)]
-        if not (names := {row["node_id"]: row["name"] for row in eligible if row["way"] not in (None, *SLOW_WAYS)}):
+        if not (names := {row["node_id"]: row["name"] for row in eligible if _speed(row) > SpeedClass.OFFLOAD}):
             return FreeNodes({}, "no suitable GPU has enough free memory")
         # In line, the move would come before the waiters of each user who holds more.
         stocks = self._shoal.call("capacity", {"requirement": " or ".join(f'node.id="{each}"' for each in names)})
         awaited = {row["node_id"] for row in stocks["nodes"] if row["waiters"]}
         free = {node_id: name for node_id, name in names.items() if node_id not in awaited}
-        return FreeNodes(free, "other requests are waiting for the nodes that have a free GPU")
+        sleeper = ""
+        if search.needs_fast_gpu and "idle_limit_s" not in self._request:
+            on_demand = (each for each in self._shoal.workers().supervisors if IDLE in each.labels)
+            sleeper = min((each.name for each in on_demand if not number_label(each.labels, COUNT)), default="")
+        return FreeNodes(free, "other requests are waiting for the nodes that have a free GPU", sleeper=sleeper)
+
+
+def _speed(row: Mapping[str, Any]) -> SpeedClass:
+    """Returns the class of a worker on an eligible node. An agent before release 0.12 tells only the way."""
+    way, gpu = row.get("way"), row.get("gpu")
+    return SpeedClass.of(way, gpu) if way or gpu else SpeedClass.CPU
 
 
 def _least_crowded_first(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

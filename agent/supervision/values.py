@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...capabilities.values.speeds import NodeGpu
 from ..client.acting import revision_rank
 from ..client.worker_labels import DIGEST, RESTART, REVISION, TRIAL, number_label, text_label
 
@@ -30,6 +31,7 @@ class Service:
 
     `idle_seconds`: above 0, the one worker runs on demand, and its node stops it after this time without a request.
     `stop_first`: a successor starts only when its predecessor's claim has ended.
+    `leaves_small_gpus`: it is a command that prefers fast GPUs. An actor would lose its state in a move.
     """
 
     name: str
@@ -39,6 +41,7 @@ class Service:
     one_per_node: bool = False
     idle_seconds: int = 0
     stop_first: bool = False
+    leaves_small_gpus: bool = False
 
 
 class Revision(NamedTuple):
@@ -90,6 +93,7 @@ class Cause(enum.Enum):
     SURPLUS = "there are more workers than the count"
     OUTDATED = "it is outdated, and enough other workers are ready"
     ON_CPU = "it runs on the CPU, and enough other workers are ready"
+    ON_SMALL_GPU = "it has a small GPU, and enough other workers are ready"
     MAKES_ROOM = "it is outdated, and its replacement needs the room"
     BEFORE_UPDATE = "it is outdated, and must stop before its successor starts"
     BEFORE_MOVE = "it runs on the CPU, and must stop before its successor starts on a GPU"
@@ -114,6 +118,7 @@ class WorkersView(NamedTuple):
     `old_claims`: with `stop_first`, the claims of unlisted workers that are not known to have ended.
     `start_of_claim`: by claim id, the number of the open start that has made the claim.
     `handovers`: by the number of an open start, the claim that it has made for an actor to adopt.
+    `gpus`: by node id and instance, the GPU of each worker's node, if the request prefers fast GPUs.
 
     The rest is for on-demand services. `is_used`: a proxy has a request. `is_awaited`: it holds one. `stops`: by
     instance, why its node has stopped each worker that is `gone`; "" if it has exited by itself.
@@ -132,6 +137,7 @@ class WorkersView(NamedTuple):
     old_claims: Sequence[WorkerClaim] = ()
     start_of_claim: Mapping[str, int] = {}
     handovers: Mapping[int, WorkerClaim] = {}
+    gpus: Mapping[tuple[str, str], NodeGpu | None] = {}
 
 
 class RoomSearch(NamedTuple):
@@ -150,6 +156,7 @@ class RoomSearch(NamedTuple):
     """See `tries.Try`."""
     wants_speed: bool = False
     """Asks for `FreeNodes.speed`, which an on-demand service always gets."""
+    needs_fast_gpu: bool = False
 
 
 class FreeNodes(NamedTuple):
@@ -174,6 +181,12 @@ class FreeNodes(NamedTuple):
     """The ids in `names` of the nodes that would give integrated graphics to a worker that prefers a real GPU."""
     cpu_only: Collection[str] = ()
     """The ids in `names` of the nodes without a GPU."""
+    small_gpus: Mapping[str, NodeGpu] = {}
+    """By the ids in `names`, the small GPUs that a worker would get."""
+    may_get_small_gpu: bool = False
+    """True if a worker must make room, and its successor could get a small GPU from the wait queue."""
+    sleeper: str = ""
+    """For a permanent worker's move, a sleeping on-demand service, which could never get the free GPU back."""
 
 
 class StartFailure(NamedTuple):

@@ -12,7 +12,8 @@ from typing import Any
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.values.devices import GpuClass, gpu_class
+from ...capabilities.requirement.cards import gpu_classes, has_small_apu
+from ...capabilities.values.devices import GpuClass
 from ...capabilities.values.engines import Engines
 from ...capabilities.values.values import CapValue
 from ..resources.stock import busy_from_mb
@@ -22,8 +23,6 @@ from .runtimes import Runtime
 # Age in seconds at which vitals are stale. The node then comes after every node with fresh vitals.
 STALE_AFTER_SECONDS = 120.0
 _BUSY_MB = busy_from_mb(0)
-# An APU with fewer compute units is small. Those of laptops and desktops have up to 16, and a Strix Halo 32 or 40.
-_LARGE_APU_UNITS = 24
 
 
 class NodeState(enum.StrEnum):
@@ -243,16 +242,6 @@ class NodeRecord:
         if self.vitals is not None and self.vitals.reserved_mb is not None:
             return self.vitals.reserved_mb
         return 0
-
-
-def gpu_classes(have: NodeCapabilities | None) -> set[GpuClass]:
-    return set() if have is None else {gpu_class(group, have.labels) for group in have.devices if group.kind == "gpu"}
-
-
-def has_small_apu(have: NodeCapabilities | None) -> bool:
-    """Returns True if the node's GPU has so few compute units that it ranks after the other real GPUs."""
-    units = None if have is None else have.get("gpu_compute_units")
-    return type(units) is int and units < _LARGE_APU_UNITS and GpuClass.CARD not in gpu_classes(have)
 
 
 def tier_of(state: NodeState, vitals_at: float | None, now: float) -> Tier:

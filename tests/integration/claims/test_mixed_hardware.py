@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 from shoal.agent.client.models.engine_jobs import job_notes
+from shoal.agent.client.values import Worker
 from shoal.agent.jobs.agent_client import JobClient
 from shoal.agent.jobs.options import job_options
 from shoal.agent.node.record import layers
@@ -426,6 +427,32 @@ async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_find
         assert cluster.supervised({"gpus": 1}, failed=["pair"]) == ["desk"]
         await cluster.reserve({"gpus": 2})
         assert (cluster.supervised({"gpus": 1}, after=0), cluster.supervised({"gpus": 1})) == ([], ["desk"])
+
+
+async def test_a_supervisor_finds_the_same_classes_for_its_workers_its_searches_and_its_queued_starts(open_cluster):
+    gpus = {"rtx3090": "fast", "halo": "fast", "radeon780m": "small_apu", "raphael": "graphics", "server": None}
+    async with open_cluster(*gpus) as cluster:
+        workers = [Worker("w", kind, "-", kind, node_id=cluster.agent.show(kind).node_id) for kind in gpus]
+        for request in ({"gpus": 1}, {"gpu_memory": "3GiB"}, SMALL, *PLAIN_VLLM):
+            room = RoomFinder(cluster.agent, await cluster.of_command(request))
+            assert {kind: gpu for (_, kind), gpu in room.hardware.gpus_of(workers).items()} == gpus
+            free = room.find(RoomSearch(9))
+            small = {free.names[node_id]: gpu for node_id, gpu in free.small_gpus.items()}
+            assert small == {kind: gpus[kind] for kind in free.names.values() if gpus[kind] != "fast"} != {}, request
+            for is_for_move in (False, True):
+                fast = room.find(RoomSearch(9, is_for_move=is_for_move, needs_fast_gpu=True))
+                assert set(fast.names.values()) == {"rtx3090", "halo"}, request
+            assert room.hardware.has_small_gpus()
+        others = "node.name!=raphael, node.name!=radeon780m"
+        avoiding = RoomFinder(cluster.agent, {"gpus": 1, "requirement": others}).hardware
+        assert (len(avoiding.gpus_of(workers)), avoiding.has_small_gpus()) == (len(gpus), False)
+
+        on_cpu = {"task": {"command": ["llama-server", "-m", "Qwen3-8B-Q4_K_M.gguf", "-ngl", "0"]}}
+        chosen = ({"gpus": 1, "requirement": text} for text in ("gpu_count>=1", "node.name=raphael"))
+        for request in ({"cpus": 1}, on_cpu, *chosen):
+            room = RoomFinder(cluster.agent, request)
+            room.check()
+            assert not room.hardware.gpus_of(workers), request
 
 
 async def test_the_fraction_of_vllm_counts_against_unified_memory_and_a_plain_gpu_does_not(open_cluster):

@@ -19,6 +19,7 @@ class ActorWorld(World):
     """
 
     health_seconds = 300
+    is_command = False
 
     def __init__(self, seed, *, stop_first, **how):
         self.stop_first, self.silenced = stop_first, []

@@ -40,7 +40,7 @@ class ModesWorld(World):
 
     first_result_seconds = 0.5  # so that a result comes before or after gossip has dropped its worker
 
-    def __init__(self, seed):
+    def __init__(self, seed, gpus=()):
         draw = Random(f"modes {seed}")
         self.is_on_demand, self.stop_first = draw.random() < 0.6, draw.random() < 0.4
         self.has_partitions = draw.random() < 0.4
@@ -58,6 +58,7 @@ class ModesWorld(World):
             supervisors=draw.randint(1, 2),
             without_gpu=[at for at, each in enumerate(has_gpu) if not each],
             drain_seconds=draw.choice((1.5, 20)),
+            gpus=gpus,
         )
         self.gpu_machines = [machine for machine in self.machines if machine.has_gpu]
 

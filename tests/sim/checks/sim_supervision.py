@@ -28,6 +28,7 @@ from shoal.agent.supervision.values import (
     WithdrawStart,
     WorkersView,
 )
+from shoal.capabilities.values.speeds import NodeGpu
 
 STEP = 0.25
 # Seconds of silence until a node is suspect, and until it is dead. That of a refusing port is in `Rumour.state`.
@@ -79,7 +80,7 @@ class Machine:
     slots: int
     skew: float
     supervises: bool = False
-    has_gpu: bool = True
+    gpu: NodeGpu | None = NodeGpu.FAST
     has_waiters: bool = False
     has_power: bool = True
     has_agent: bool = True
@@ -101,6 +102,14 @@ class Machine:
     """The installed service and revision, after the earlier ones while it is on trial."""
 
     @property
+    def has_gpu(self):
+        return self.gpu is not None
+
+    @property
+    def has_small_gpu(self):
+        return self.gpu in (NodeGpu.SMALL_APU, NodeGpu.GRAPHICS)
+
+    @property
     def free(self):
         return 0 if self.is_taken else self.slots - len(self.processes) - self.others
 
@@ -109,15 +118,16 @@ class World:
     """`slots`: how many workers each node holds. The first `supervisors` nodes run one each.
 
     The workers are a model, which the nodes numbered `without_gpu` run on the CPU. With `is_off`, no node has booted.
-    Supervisors sleep as long as they ask for, unless `sleeps` is false.
+    Supervisors sleep as long as they ask for, unless `sleeps` is false. `gpus`: those of the nodes; by default fast.
     """
 
     health_seconds = SILENCE_ENDS
     first_result_seconds = 5
+    is_command = True
 
     def __init__(
         self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5), drain_seconds=1.5, limit=math.inf,
-        without_gpu=(), is_off=False, sleeps=True,
+        without_gpu=(), is_off=False, sleeps=True, gpus=(),
     ):  # fmt: skip
         self.chance, self.now, self.count, self._load_seconds = Random(seed), 0.0, count, load_seconds
         self._drain_seconds, self._limit, self.start_seconds = drain_seconds, limit, max(60, 2 * load_seconds[1])
@@ -131,14 +141,18 @@ class World:
         self.log, self.starts, self.wrong_ends, self.ended = [], [], [], []
         self._lost, self.moves = [], []
         for at, machine in enumerate(self.machines):
-            machine.has_gpu, machine.has_power = at not in without_gpu, not is_off
+            machine.has_power = not is_off
+            if at in without_gpu:
+                machine.gpu = None
+            elif gpus:
+                machine.gpu = gpus[at]
             self.start_supervisor(machine)
 
     def after(self, seconds, action):
         self._later.append((self.now + seconds, action))
 
     def _service(self, digest):
-        return Service("w", self.count, digest, self.start_seconds)
+        return Service("w", self.count, digest, self.start_seconds, leaves_small_gpus=self.is_command)
 
     def start_supervisor(self, machine):
         if machine.supervises and machine.has_power and machine.supervision is None:
@@ -154,7 +168,10 @@ class World:
         machine.vacating.clear()
 
     def install(self, machine, digest, *, restart=False):
-        """Updates as `--install` does. The workers of a digest that begins with "broken" fail everywhere."""
+        """Updates as `--install` does. The digest begins with the command's fault, if it has one.
+
+        It is "broken" or "hanging" everywhere, or fails "on-fast" or "on-small" GPUs.
+        """
         service, stored = self._service(digest), machine.lines[-1][1]
         revision = revision_after(service, self._view(machine), restart=restart, stored=stored)
         self.log.append(f"{self.now:7.2f} INSTALL {revision} on {machine.name}")
@@ -331,13 +348,14 @@ class World:
                 workers += [each if state == "alive" else each._replace(state="suspect") for each in rumour.workers]
                 supervisors += [rumour.supervisor] if rumour.supervisor else []
         vacating = [node.name for node, process in machine.vacating if process in node.processes]
-        return WorkersView(workers, supervisors, closed, vacating, machine.name if is_isolated else None)
+        gpus = {(each.node, each.instance): self._by_name[each.node].gpu for each in workers}
+        return WorkersView(workers, supervisors, closed, vacating, machine.name if is_isolated else None, gpus=gpus)
 
     def _usable(self, machine, search):
         return {
             name: rumour
             for name, rumour in machine.knows.items()
-            if rumour.state(self.now) == "alive" and not rumour.draining and _allows(search, name)
+            if rumour.state(self.now) == "alive" and not rumour.draining and _allows(search, self._by_name[name])
         }
 
     def _free(self, machine, search):
@@ -348,7 +366,17 @@ class World:
             return FreeNodes({name: name for name in fast if not self._by_name[name].has_waiters}, "no GPU")
         if any(self._by_name[name].has_gpu for name in usable):  # a model waits for a GPU that is in use
             names = fast
-        return FreeNodes(names, "full", any(self._by_name[name].slots for name in usable), search.clearable)
+        small = {name: self._by_name[name].gpu for name in names if self._by_name[name].has_small_gpu}
+        clearable = [name for name in search.clearable if _is_fast_enough(search, self._by_name[name])]
+        return FreeNodes(
+            {name: name for name in sorted(names, key=small.__contains__)},
+            "full",
+            any(self._by_name[name].slots for name in usable),
+            clearable,
+            graphics=frozenset(name for name in small if small[name] is NodeGpu.GRAPHICS),
+            small_gpus=small,
+            may_get_small_gpu=bool(clearable) and not names and any(each.has_small_gpu for each in self.machines),
+        )
 
     def _obey(self, machine, orders):
         for order in orders:
@@ -386,9 +414,8 @@ class World:
             )
 
     def _candidates(self, machine, start):
-        wanted = [
-            each for each in self.machines if start.node in (None, each.name) and _allows(start.within, each.name)
-        ]
+        wanted = [each for each in self.machines if start.node in (None, each.name) and _allows(start.within, each)]
+        wanted.sort(key=lambda each: (each.has_small_gpu, each.gpu is NodeGpu.GRAPHICS))
         return [
             each for each in wanted if each.has_gpu and self._reaches(machine, each) and not each.draining
         ] or wanted
@@ -397,8 +424,10 @@ class World:
         ready_at = self.now + self.chance.uniform(*self._load_seconds)
         labels = machine.supervision.role.revision.worker_labels | ({} if node.has_gpu else {ON_CPU: "cpu"})
         process = Process(f"w{next(self._numbers)}", self._stamp(node), ready_at, labels, self.now + self._limit)
-        if node.is_broken or labels[DIGEST].startswith("broken"):
+        if node.is_broken or labels[DIGEST].startswith(("broken", "on-small" if node.has_small_gpu else "on-fast")):
             process.ready_at, process.ends_at = float("inf"), self.now + 1
+        elif labels[DIGEST].startswith("hanging"):
+            process.ready_at = math.inf
         return process
 
     def _result(self, _machine, _node, _process):
@@ -444,8 +473,12 @@ def _of_service(view):
     return view.workers, view.supervisors, view.isolated_on
 
 
-def _allows(search, name):
-    return name not in search.avoid and search.only in (None, name)
+def _allows(search, node):
+    return node.name not in search.avoid and search.only in (None, node.name) and _is_fast_enough(search, node)
+
+
+def _is_fast_enough(search, node):
+    return node.gpu is NodeGpu.FAST or not search.needs_fast_gpu
 
 
 FAULTS = ("power", "power", "split", "split", "agent", "worker", "supervisor", "drain")

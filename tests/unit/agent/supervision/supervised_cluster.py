@@ -55,7 +55,7 @@ class Cluster:
     def add_node(self, name, slots=2, **more):
         known = {"name": name, "node_id": f"id-{name}", "addr": "127.0.0.1:7931", "generation": 1, "runtimes": ()}
         usual = {"state": "alive", "schedulable": "yes", "gpus_taken": 0, "way": None, "waiters": 0, "slots": slots}
-        self.nodes[name] = SimpleNamespace(**known | usual | {"labels": {}} | more)
+        self.nodes[name] = SimpleNamespace(**known | usual | {"labels": {}, "capabilities": None} | more)
 
     def add_worker(self, node, state="ready", labels=None, **more):
         """Returns its instance, such as `a1`."""

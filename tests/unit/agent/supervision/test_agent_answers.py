@@ -10,7 +10,8 @@ from shoal.agent.errors import BadRequirement, Unreachable
 from shoal.agent.supervision.reach import own_port, why_unreachable
 from shoal.agent.supervision.room import RoomFinder
 from shoal.agent.supervision.sight import Lookout
-from shoal.agent.supervision.values import RoomSearch
+from shoal.agent.supervision.values import RoomSearch, Service
+from shoal.agent.supervision.workers import next_revision
 
 ANNS, BOBS = (Worker("w", user, "-", "a", user=user, claim_id=user) for user in ("ann", "bob"))
 
@@ -170,6 +171,21 @@ def test_a_lack_of_room_names_the_nearest_node_that_was_asked_for(cluster, verdi
     cluster._explain = lambda asked: {"explanation": answer | {"excluded": rows[: asked["limit"]]}}
     free = RoomFinder(cluster, {}).find(RoomSearch(2))
     assert (free.why_none.endswith(why), free.is_busy, free.names) == (True, verdict == "busy", {}), free
+
+
+def test_a_service_whose_node_has_another_name_now_names_its_requirement(cluster):
+    free = RoomFinder(cluster, {"requirement": 'node.name="box"'}).find(RoomSearch())
+    assert free.why_none == 'no available node fits (it requires node.name="box")'
+
+
+@pytest.mark.parametrize(("count", "supervised", "warns"), [(1, 0, True), (2, 0, False), (1, 2, False), (2, 2, True)])
+def test_an_update_with_the_same_command_gets_a_warning_unless_the_count_changes(cluster, count, supervised, warns):
+    labels, hints = {"shoal.digest": "same", "shoal.revision": 0}, []
+    cluster.add_worker("a", labels=labels)
+    if supervised:
+        cluster.add_supervisor("b", labels | {"count": supervised})
+    next_revision(cluster, Service("web", count, "same"), hint=hints.append)
+    assert bool(hints) is warns
 
 
 def test_a_search_asks_for_the_workers_amounts_on_the_nodes_that_are_left(cluster):

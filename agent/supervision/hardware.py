@@ -1,0 +1,47 @@
+"""`Hardware`: tells fast GPUs from small ones, for a request that leaves the choice of its GPUs to shoal."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ...capabilities.values.errors import CapabilityError
+from ...capabilities.values.speeds import NodeGpu
+from ..errors import ShoalError
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+    from ..client.values import Worker
+
+
+class Hardware:
+    """`fast_requirement`: the request's requirement, narrowed to fast GPUs. It is "" if no GPU is preferred."""
+
+    def __init__(self, shoal: AnyClient, request: Mapping[str, Any]) -> None:
+        self._shoal, self._requirement = shoal, request.get("requirement", "")
+        self._gpus: dict[tuple[str, str], NodeGpu | None] = {}
+        self.fast_requirement: str = ""
+        if request.get("gpus") or request.get("gpu_memory") or "task" in request:
+            from ..jobs.cards import cards, parse_requirement  # slow to import
+
+            self._node_gpu = cards.node_gpu
+            with contextlib.suppress(CapabilityError):  # the agent reports it
+                if not cards.chooses_hardware(requirement := parse_requirement(self._requirement)):
+                    self.fast_requirement = str(cards.with_fast_gpu(requirement))
+
+    def gpus_of(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
+        """Returns the value for `WorkersView.gpus`. A worker keeps its GPU, even if its node later gains a card."""
+        known, self._gpus = self._gpus, {}
+        for worker in workers if self.fast_requirement else ():
+            key = worker.node_id, worker.instance
+            with contextlib.suppress(ShoalError, CapabilityError):  # a restarted agent may not know the node yet
+                self._gpus[key] = known.get(key) or self._node_gpu(self._shoal.show(worker.node_id).capabilities)
+        return self._gpus
+
+    def has_small_gpus(self) -> bool:
+        """Returns True if the request prefers fast GPUs, and allows a node with a small one."""
+        if not self.fast_requirement:
+            return False
+        any_gpu = f"({self._requirement}), gpu_count>=1" if self._requirement.strip() else "gpu_count>=1"
+        return len(self._shoal.find(any_gpu, labels=False)) > len(self._shoal.find(self.fast_requirement, labels=False))

@@ -1,0 +1,135 @@
+"""A worker keeps its card, and returns to it. The nodes a and b have cards, c a small APU, and d graphics."""
+
+from itertools import permutations
+
+import pytest
+from shoal.agent.supervision.failures import FORGET_SECONDS
+from shoal.agent.supervision.room import RoomFinder
+from shoal.agent.supervision.values import CPU_SPEED, RoomSearch
+from shoal.capabilities.values.speeds import NodeGpu
+from supervision_scene import NEW, Scene, new, supervisor, worker
+
+SMALL = {"c": NodeGpu.SMALL_APU, "d": NodeGpu.GRAPHICS}
+REMARK = "shoal.on_small_gpu"
+
+
+class Lab(Scene):
+    """`fast`: more fields of the answer to a search for fast GPUs."""
+
+    def __init__(self, count, *workers, fast=None, **how):
+        self.fast = fast or {}
+        super().__init__(count, *workers, **{"leaves_small_gpus": True, "is_busy": True} | how)
+
+    def run(self, *seconds):
+        self.demand["gpus"] = {(it.node, it.instance): SMALL.get(it.node, NodeGpu.FAST) for it in self.workers}
+        return super().run(*seconds)
+
+    def found(self, search, free):
+        if search.needs_fast_gpu:
+            names = {node: node for node in free.names if node not in SMALL}
+            return free._replace(names=names, clearable=set(free.clearable) - SMALL.keys())._replace(**self.fast)
+        small = {node: SMALL[node] for node in free.names if node in SMALL}
+        return free._replace(small_gpus=small, graphics=frozenset("d"), may_get_small_gpu=not free.names)
+
+
+def updating(count, *workers, **how):
+    return Lab(count, *workers, revision=NEW, digest="new", **how)
+
+
+@pytest.mark.parametrize("old", ["c1", "d1"])
+def test_a_command_returns_after_30_s_and_serves_until_its_successor_is_proven(old):
+    lab = Lab(1, worker(old), free="a")
+    assert lab.until("start a") == 30
+    assert lab.show(worker(old), worker("a1", started=2), seconds=12) == ["withdraw 1"]
+    assert lab.run(1) == [f"end {old}"]
+
+
+@pytest.mark.parametrize(("workers", "orders"), [("a1 c1", []), ("a1 c1 c2", ["start a"]), ("a1 d1", ["start a"])])
+def test_only_a_small_apu_is_kept_for_the_spread(workers, orders):
+    lab = Lab(len(workers.split()), *map(worker, workers.split()), free="a")
+    assert (lab.run(40), bool(lab.label(REMARK))) == (orders, bool(orders))
+
+
+def test_a_card_on_which_the_service_has_failed_is_left_alone_for_30_minutes():
+    lab = Lab(1, worker("d1"), free="a")
+    lab.until("start a")
+    lab.fail(1)
+    lab.now += FORGET_SECONDS - 70
+    assert (lab.run(70), lab.label(REMARK)) == ([], None)
+    assert lab.run(70) == ["start a"]
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"leaves_small_gpus": False},
+        {"stop_first": True},
+        {"fast": {"sleeper": "chat"}},
+        {"supervisors": [supervisor("me", 1, 1, moves=True, leaves_small_gpus=True), supervisor("b", 2, moves=True)]},
+    ],
+)
+def test_a_fallback_that_must_stay_names_the_free_node_and_a_restart(how):
+    lab = Lab(1, worker("d1"), free="a", **how)
+    assert lab.run(60) == []
+    assert lab.label(REMARK).startswith("it runs on the small GPU of d: a faster GPU is free on a")
+    assert lab.said("--restart") == 1
+    lab.free = ""
+    assert (lab.run(6), lab.label(REMARK)) == ([], None)
+
+
+@pytest.mark.parametrize(("workers", "own", "sleeper"), [(0, {}, "web"), (1, {}, ""), (0, {"idle_limit_s": 5}, "")])
+def test_only_a_permanent_worker_leaves_the_card_to_a_sleeping_service(cluster, workers, own, sleeper):
+    cluster.add_node("b", way="one_gpu")
+    cluster.add_supervisor("a", {"shoal.idle": 60, "count": workers})
+    assert RoomFinder(cluster, own).find(RoomSearch(9, is_for_move=True, needs_fast_gpu=True)).sleeper == sleeper
+
+
+@pytest.mark.parametrize("how", [{"leaves_small_gpus": False}, {"stop_first": True}])
+@pytest.mark.parametrize(("kept", "lost"), list(permutations(["a1", "c1", "d1"], 2)))
+def test_the_class_never_decides_which_actor_survives_a_partition(how, kept, lost):
+    replaced = worker(lost), worker(kept, started=9, follows=f"{lost[0]}:1")
+    in_minority = worker(lost, follows="minority"), worker(kept, started=9)
+    younger = worker(lost, started=9), worker(kept)
+    for actors in (replaced, in_minority, younger):
+        assert Lab(1, *actors, **how).run(3) == [f"end {lost}"]
+
+
+@pytest.mark.parametrize("free", ["c", "d", ""])
+def test_an_update_replaces_in_place_and_waits_for_the_card_until_10_s_after_the_drain(free):
+    lab = updating(1, worker("a1"), free=free)
+    assert lab.run(4) == ["start None", "end a1"]
+    assert lab.starts[0].within.needs_fast_gpu
+    lab.vacating, lab.free = ("a",), "c"
+    assert lab.show(seconds=100) == []
+    lab.vacating = ()
+    assert lab.run(9) == []
+    assert lab.run(3) == ["withdraw 1", "start c"]
+
+
+@pytest.mark.parametrize("fast", [{"is_busy": False, "clearable": ()}, {"speed": CPU_SPEED}])
+def test_a_successor_that_no_fast_gpu_suits_takes_the_small_one_without_downtime(fast):
+    assert updating(1, worker("a1"), free="c", fast=fast).run(1) == ["start c"]
+
+
+def test_a_higher_count_takes_the_small_gpu_before_the_card_is_cleared():
+    lab = updating(2, worker("a1"), free="d")
+    assert lab.run(5) == ["start d"]
+    assert lab.show(worker("a1"), new("d1"), seconds=15) == ["withdraw 1", "start None", "end a1"]
+
+
+def test_a_standby_blames_no_node_for_the_workers_that_updates_have_stopped():
+    me = supervisor("me", 1, 1)
+    lab = Lab(1, free="ac", supervisors=[me, supervisor("b", 2, 1, revision=1, digest="new", trial=True)])
+    for instance in ("a1", "a2"):
+        lab.show(worker(instance), seconds=15)
+        lab.show()
+    lab.supervisors = [me]
+    assert lab.run(1) == ["start a"]
+
+
+def test_a_standby_waits_longer_while_an_update_awaits_a_fast_gpu():
+    acting = updating(1, worker("a1"), free="c")
+    acting.run(1)
+    waits = supervisor("b", 1, 1, awaits_fast_gpu=acting.label("shoal.awaits_fast_gpu"))
+    assert waits.labels["shoal.awaits_fast_gpu"] is True
+    assert Lab(1, free="c", supervisors=[waits, supervisor("me", 2, 1)]).until("start c", 700) == 600
