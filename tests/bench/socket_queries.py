@@ -2,10 +2,12 @@
 
 Run: `python tests/bench/socket_queries.py [queries] [--serf]`. The view does not change, as between two packets of
 gossip. `--serf` measures something else: 16 live agents of shoal and 16 of serf on loopback, and one of each is asked
-for the member with a label. Both are asked with bare msgpack on a kept connection, and shoal also through `Client`.
+for the member with a label. Both are asked with bare msgpack on a kept connection, and shoal also through `Client`
+and `find_suitable_nodes`, which also fetches all labels. Last comes the memory of the two agents that were asked.
 """
 
 import argparse
+import base64
 import contextlib
 import itertools
 import json
@@ -21,10 +23,11 @@ from functools import partial
 from pathlib import Path
 
 import msgpack
-from fleet import free_ports
+from fleet import free_ports, usage
 
 NODES = 64
 LIVE_NODES = 16
+KEY = base64.b64encode(bytes(range(32))).decode()  # encryption adds to the memory of an agent
 LABELS = 60
 CALLS = {
     "version": {},
@@ -95,18 +98,22 @@ def serve(path):
 def started(stack, command):
     agent = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
     stack.callback(agent.kill)
+    return agent
 
 
 def shoal_queries(stack, directory):
-    """Starts the agents of shoal, and returns two functions that ask for one member by its label."""
+    """Starts the agents of shoal. Returns the first, and functions that ask it for one member by its label."""
     from shoal.agent.client.client import Client
     from shoal.agent.client.frames import REQUEST_BYTES, decode, encode
 
-    ports = free_ports(LIVE_NODES)
+    key_file = Path(directory, "gossip.key")
+    key_file.touch(0o600)
+    key_file.write_text(KEY)
+    agents, ports = [], free_ports(LIVE_NODES)
     for number, port in enumerate(ports):
         flags = [f"--name=n{number}", f"--label=rack=r{number}", f"--bind=127.0.0.1:{port}"]
-        flags += [f"--socket={directory}/{number}.sock", f"--join=127.0.0.1:{ports[0]}"]
-        started(stack, [sys.executable, "-m", "shoal.agent.cli", "run", *flags])
+        flags += [f"--socket={directory}/{number}.sock", f"--join=127.0.0.1:{ports[0]}", f"--key-file={key_file}"]
+        agents.append(started(stack, [sys.executable, "-m", "shoal.agent.cli", "run", *flags]))
     wait = ["wait", f"--socket={directory}/0.sock", f"--members={LIVE_NODES}", "--matching=rack", "--timeout=2m"]
     subprocess.run([sys.executable, "-m", "shoal.agent.cli", *wait], check=True, capture_output=True)
     sock = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -121,18 +128,21 @@ def shoal_queries(stack, directory):
         return reply()["ok"]
 
     reply()  # the greeting
-    by_client = partial(stack.enter_context(Client(f"{directory}/0.sock")).call, "find", arguments)
-    assert len(bare()["nodes"]) == len(by_client()["nodes"]) == 1
-    return {"shoal": bare, "shoal_by_client": by_client}
+    client = stack.enter_context(Client(f"{directory}/0.sock"))
+    client.members()  # an agent loads the code of each kind of query at first use, which adds to its memory
+    client.call("place", CALLS["place_in_words"])
+    by_client, suitable = partial(client.call, "find", arguments), partial(client.find_suitable_nodes, "rack=r7")
+    assert len(bare()["nodes"]) == len(by_client()["nodes"]) == len(suitable()) == 1
+    return agents[0], {"shoal": bare, "shoal_by_client": by_client, "find_suitable_nodes": suitable}
 
 
 def serf_query(stack):
-    """Starts the agents of serf, and returns a function that asks for one member by its tag."""
-    ports = free_ports(2 * LIVE_NODES)
+    """Starts the agents of serf. Returns the first, and a function that asks it for one member by its tag."""
+    agents, ports = [], free_ports(2 * LIVE_NODES)
     for number in range(LIVE_NODES):
         flags = [f"-node=n{number}", f"-tag=rack=r{number}", f"-bind=127.0.0.1:{ports[2 * number]}"]
         flags += [f"-rpc-addr=127.0.0.1:{ports[2 * number + 1]}", f"-retry-join=127.0.0.1:{ports[0]}"]
-        started(stack, ["serf", "agent", "-retry-interval=1s", *flags])
+        agents.append(started(stack, ["serf", "agent", "-retry-interval=1s", f"-encrypt={KEY}", *flags]))
     time.sleep(10)  # until the news of the joins has died down
     sock, replies = stack.enter_context(socket.create_connection(("127.0.0.1", ports[1]))), msgpack.Unpacker(raw=True)
 
@@ -148,7 +158,7 @@ def serf_query(stack):
     assert len(ask("members-filtered", {}, 2)[b"Members"]) == LIVE_NODES
     query = partial(ask, "members-filtered", {"Tags": {"rack": "r7"}}, 2)
     assert len(query()[b"Members"]) == 1
-    return query
+    return agents[0], query
 
 
 def measure(calls, queries):
@@ -175,9 +185,12 @@ def figures(times, floor):
 
 def beside_serf(queries):
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        times = measure({**shoal_queries(stack, directory), "serf": serf_query(stack)}, queries)
+        shoal, shoal_calls = shoal_queries(stack, directory)
+        serf, serf_call = serf_query(stack)
+        times = measure({**shoal_calls, "serf": serf_call}, queries)
+        memory = {"shoal": round(usage(shoal.pid)["rss"], 1), "serf": round(usage(serf.pid)["rss"], 1)}
     found = {name: figures(taken, times["serf"]) for name, taken in times.items()}
-    print(json.dumps({"nodes": LIVE_NODES, "queries": queries, "socket": found}))
+    print(json.dumps({"nodes": LIVE_NODES, "queries": queries, "socket": found, "rss_mib": memory}))
 
 
 def main():
