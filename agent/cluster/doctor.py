@@ -73,6 +73,8 @@ def _is_single(facts: DoctorFacts) -> bool:
 
 
 def _membership_text(facts: DoctorFacts) -> str:
+    if _is_single(facts) and facts.absent:
+        return f"no other node is known to be up; absent: {listed(facts.absent)}"
     if _is_single(facts):
         return f"a single machine without seeds; to add others, run shoal {'init' if facts.loopback else 'invite'}"
     known = f"{counted(len(facts.peers), 'other node')} known" if facts.peers else "no other node is known to be up"
@@ -81,7 +83,7 @@ def _membership_text(facts: DoctorFacts) -> str:
 
 def _why_alone(facts: DoctorFacts) -> Problems:
     rebind = facts.better_bind and (
-        f'in a new network, set bind = "{facts.better_bind}" under [gossip] in shoal.toml, and restart the agent'
+        f'in a new network, set bind = "{facts.better_bind}" {facts.bind_place}, and restart the agent'
     )
     if facts.no_address:
         todo = "connect the network; or correct gossip.bind or gossip.advertise, and reload"
@@ -93,7 +95,7 @@ def _why_alone(facts: DoctorFacts) -> Problems:
         what = f"gossip.bind is the loopback address {facts.bound}, which cannot reach {listed(facts.seeds_elsewhere)}"
         yield PROBLEM, what, "set gossip.bind to a network address of this machine, and restart the agent"
     elif facts.isolated:
-        todo = "check this machine's network and firewall"
+        todo = "check this machine's network and firewall; if the others have new addresses, run shoal join ADDRESS"
         yield PROBLEM, "this node hears no other node, so its data about other nodes is out of date", todo
     elif _is_single(facts):
         return
@@ -112,7 +114,7 @@ def _why_alone(facts: DoctorFacts) -> Problems:
     elif not facts.joined:
         tried = ", ".join(facts.seeds)
         todo = "check that the seeds run agents of this cluster with the same key, and that UDP and TCP reach them"
-        yield PROBLEM, f"no seed answered: {tried}", todo
+        yield PROBLEM, f"no seed answered: {tried}", f"{todo}; if they have new addresses, run shoal join ADDRESS"
 
 
 @check("membership", _membership_text)

@@ -87,6 +87,8 @@ class DoctorFacts:
     """The reason why gossip has no address yet."""
     bind: str = ""
     """The setting `gossip.bind`."""
+    bind_place: str = "under [gossip] in shoal.toml"
+    """The place where a change of `bind` takes effect."""
     better_bind: str | None = None
     """If the machine has no address for `bind`: a value that would work, or "" without a network."""
     health: int = 0
@@ -108,6 +110,8 @@ class DoctorFacts:
     """Addresses of `missed` nodes that accept a TCP connection. Without a live peer, the seeds are tried too."""
     missed: tuple[str, ...] = ()
     """Nodes that have been dead for over a day, or have not been seen since the agent's restart."""
+    absent: tuple[str, ...] = ()
+    """Names of all earlier members that are gone, whether they are missed or not."""
     is_starting: bool = False
     """True in the first minute after the agent's start: the missed nodes may be starting too."""
     refusals: tuple[RefusedPacket, ...] = ()

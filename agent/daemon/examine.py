@@ -106,6 +106,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         loopback=not is_outward(bound),
         no_address=agent.addresses.missing,
         bind=host_of(gossip.bind),
+        bind_place=_bind_place(config),
         better_bind=bind_in_place_of(gossip.bind, node.snapshot()),
         health=node.health,
         isolated=node.isolated,
@@ -117,6 +118,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         shared_addresses=shared_addresses(agent.roster.view, agent.driver.notes),
         seeds=tuple(map(seed_text, gossip.seeds)),
         missed=_missed(agent),
+        absent=() if agent.peers is None else tuple(row.name or row.address for row in agent.peers.absent().values()),
         is_starting=time.monotonic() - agent.started_at < MISSED_SECONDS,
         refusals=tuple(refusals(agent.driver.notes)),
         refused=node.refused + noted_packets(agent.driver.notes),
@@ -138,6 +140,13 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         gpus_of_other_clusters=tuple(agent.offered.shared_with_other_clusters()),
         detect_warnings=agent.own_record.warnings,
     )
+
+
+def _bind_place(config: Config) -> str:
+    origin = config.origin("gossip.bind")
+    if origin.source in {"flag", "environment"}:
+        return f"with {origin.where}"
+    return f"under [gossip] in {origin.where or 'shoal.toml'}"
 
 
 def _refused_keys(agent: AgentParts) -> tuple[str, ...]:

@@ -186,6 +186,11 @@ class Driver:
         """Gives a node of an earlier run a tombstone, which also tells the others to stop missing it."""
         self.execute(self.node.forget_absent(node_id, address, trio.current_time()))
 
+    def seek(self, address: Address) -> None:
+        """Pings an address once, if gossip has started."""
+        if self._nursery is not None:
+            self.execute(self.node.seek(address, trio.current_time()))
+
     def echo(self, node_id: bytes, *, full: bool) -> int | None:
         """Pings a member outside the probe rounds (see `gossip.Node.echo`)."""
         number, effects = self.node.echo(node_id, trio.current_time(), full=full)

@@ -27,7 +27,7 @@ from ..values.address import canonical
 from ..values.effects import ChangeKind, Effect, Outcome, Purpose, Token
 from ..values.errors import UnknownNode
 from ..values.histogram import Histogram
-from ..values.member import Address, Identity, LivenessClaim, Member, Rank, State
+from ..values.member import Address, Identity, LivenessClaim, Member, Rank, State, Tombstone
 from ..values.old_names import old_arguments, old_attributes
 from ..values.settings import Settings
 from ..values.vitals import Vitals
@@ -37,6 +37,10 @@ from ..wire.items import pack_body
 from ..wire.messages import CallReply, Row
 from .dispatch import Dispatch
 from .parts import NodeParts
+
+# The generation of a tombstone that `forget_absent` makes. Every run of a node has a greater one, so the tombstone
+# cannot hide a node that lives or comes back.
+_NO_RUN = 1
 
 
 @old_attributes(moot="is_obsolete")
@@ -202,6 +206,14 @@ class Node:
         gone = table.entries(table.gone.difference(table.gone_transients))
         return {each.node_id for each in gone if each.shown is State.LEFT and each.reaped and not each.has_timed_out}
 
+    def tombstones(self, now: float, node_ids: Iterable[bytes] | None = None) -> Iterator[Tombstone]:
+        """Yields the tombstones of all lasting nodes, or of those with these ids."""
+        table = self._core.table
+        for each in table.entries(table.gone if node_ids is None else node_ids):
+            if each.is_tombstone and not each.is_transient:
+                age, is_forgotten = now - each.ended_at, each.is_forgotten or each.claim.generation == _NO_RUN
+                yield Tombstone(each.node_id, each.claim.address, each.shown, age, each.reaped, is_forgotten)
+
     def forget_address(self, address: Address) -> bool:
         """Stops contacting an address remembered from an earlier run. Returns False if it was not remembered."""
         return self._parts.joiner.forget((canonical(address[0]), address[1]))
@@ -218,6 +230,12 @@ class Node:
     def join(self, _now: float) -> list[Effect]:
         """Starts joining the cluster: asks the seeds for a sync, and retries until a seed answers."""
         self._parts.joiner.join()
+        return self._core.take_effects()
+
+    def seek(self, address: Address, now: float) -> list[Effect]:
+        """Pings an address once. A node of this cluster that answers there becomes a member."""
+        if not self._core.leaving:
+            self._parts.unknown_senders.ping(address, now)
         return self._core.take_effects()
 
     def resolved(self, addresses: Iterable[Address], now: float) -> list[Effect]:
@@ -300,8 +318,7 @@ class Node:
         """Forgets a node of an earlier run on all nodes, although it may be in no table. Leaves a living one alone."""
         entry = self._core.table.get(node_id)
         if entry is None:
-            # Every run of that node has a greater generation, so this cannot hide it if it lives or comes back.
-            left = Row(LivenessClaim(node_id, 1, 0, Rank.LEFT, address))
+            left = Row(LivenessClaim(node_id, _NO_RUN, 0, Rank.LEFT, address))
             self._parts.liveness.accept(left, node_id, now, math.ceil(self.settings.reap_after))
         elif not entry.is_living:
             self._parts.liveness.forget(node_id, now)

@@ -255,6 +255,7 @@ class Liveness:
         shown_state.show(core, entry, State.LEFT, now)
         shown_state.report(core, entry, was)
         entry.ended_at = min(entry.ended_at, now - core.settings.reap_after)
+        entry.is_forgotten = True
         shown_state.reap(core, entry, now)
         self._broadcast.queue_row(node_id, now, first=True)
 

@@ -11,6 +11,8 @@ from ..values.effects import ChangeKind
 from ..values.member import NO_SECTIONS, State
 
 _EVENT = {State.SUSPECT: ChangeKind.SUSPECTED, State.DEAD: ChangeKind.FAILED, State.LEFT: ChangeKind.LEFT}
+# Share of `reap_after` by which the ages that two nodes give one event may differ: 86 s of a day.
+_AGE_TOLERANCE = 0.001
 
 
 def show(core: Core, entry: Entry, state: State, now: float) -> None:
@@ -20,7 +22,7 @@ def show(core: Core, entry: Entry, state: State, now: float) -> None:
     table, node_id = core.table, entry.node_id
     entry.shown = state
     entry.shown_at = now
-    entry.has_timed_out = False
+    entry.has_timed_out = entry.is_forgotten = False
     (table.suspects.add if state is State.SUSPECT else table.suspects.discard)(node_id)
     if entry.is_living:
         table.gone.discard(node_id)
@@ -53,6 +55,11 @@ def keep_age(core: Core, entry: Entry, now: float, age: int | None) -> None:
     Otherwise nodes would keep resetting each other's ages, and the tombstone would never expire.
     """
     if age is not None and not entry.is_living:
+        # Only `forget` makes the age of a current entry jump to just `reap_after`.
+        day, tolerance = core.settings.reap_after, _AGE_TOLERANCE * core.settings.reap_after
+        has_jumped = now - entry.ended_at + tolerance < day <= age <= day + tolerance
+        if has_jumped and entry.shown is State.LEFT and not entry.unconfirmed:
+            entry.is_forgotten = True
         entry.ended_at = min(entry.ended_at, now - age)
         if age >= core.settings.reap_after and not entry.reaped:
             reap(core, entry, now)

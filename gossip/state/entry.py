@@ -77,6 +77,8 @@ class Entry:
     reaped: bool = False
     has_timed_out: bool = False
     """True if this node has reaped the entry by its own clock, and not because it was told to."""
+    is_forgotten: bool = False
+    """True if this node has witnessed a `forget`, here or at another node."""
     unconfirmed: bool = False
     """True from a long pause of this node until a peer confirms the entry. Meanwhile it is not passed on."""
     may_lack_heads: bool = False

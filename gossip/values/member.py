@@ -158,3 +158,17 @@ class Member:
         """True when the node says that others cannot reach it at its address (see `membership.reachability`)."""
         section = self.sections.get(SectionKind.REACHABILITY)
         return section is not None and section.generation == self.generation and bool(section.payload)
+
+
+class Tombstone(NamedTuple):
+    """A node that has ended, and is not shown as a member."""
+
+    node_id: bytes
+    address: Address | None
+    state: State
+    age: float
+    """Seconds since the node died or left."""
+    is_reaped: bool
+    """True if the node ended over `reap_after` ago, or may have been forgotten."""
+    is_forgotten: bool
+    """True only if `forget` was certainly called. On the wire, that call looks like "left `reap_after` ago"."""

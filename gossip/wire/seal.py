@@ -29,6 +29,8 @@ The agent's `node/keys/keyring` builds the `Seal`, which `Node` then uses in pla
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Generator
+from contextlib import contextmanager
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -152,6 +154,15 @@ class Seal:
         self._holders = addresses
         for address in addresses & self._old_key_users.keys():
             del self._old_key_users[address]
+
+    @contextmanager
+    def using(self, wanted: str) -> Generator[None]:
+        """Encrypts with the installed key of this id, for the length of the block."""
+        self._primary = self._keys[self._ring.ids.index(wanted)]
+        try:
+            yield
+        finally:
+            self._primary = self._keys[0]
 
     def wrap(self, payload: bytes, to: Address | None = None, /) -> bytes:
         """Returns the frame of a datagram, with the key that this address uses."""

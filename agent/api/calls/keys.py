@@ -59,7 +59,8 @@ async def keys_rotate(request: Request) -> Answer:
 
     Give a new `key`, which is installed too, or the `id` of an installed one. With neither, the call returns the target
     of the unfinished rotation. The caller finishes the rotation with `keys_use` and then `keys_remove` for each old
-    key. The command `shoal keys rotate` does all three steps.
+    key. The command `shoal keys rotate` does all three steps. `not_awaited` names the absent machines that the
+    rotation will lock out.
     """
     keys, arguments = _keys(request), request.arguments
     target = keys.rotate(arguments["key"], arguments["id"])
@@ -105,12 +106,13 @@ async def keys_invite(request: Request) -> Answer:
 
 def _ring_map(keys: KeyManager, view: View) -> Answer:
     """Returns the key ring as plain values, with nodes by name, or by id if the name is unknown."""
-    facts = keys.facts()
+    facts, not_awaited = keys.facts(), keys.reports.not_awaited()
     ring: Answer = {
         "in_use": facts.in_use,
         "target": facts.target or None,
         "members": facts.members,
         "gone": _names(facts.gone, view, keys),
+        "not_awaited": _first(not_awaited, len(not_awaited)),
         "stored": facts.stored,
         "keys": [
             {
@@ -135,7 +137,11 @@ def _ring_map(keys: KeyManager, view: View) -> Answer:
 def _names(nodes: tuple[str, ...], view: View, keys: KeyManager) -> list[str]:
     records = ((node, view.get(node)) for node in nodes[:_NAMED])
     named = [keys.name_of(node) if record is None or not record.name else record.name for node, record in records]
-    return [*named, f"{len(nodes) - _NAMED} more"] if len(nodes) > _NAMED else named
+    return _first(named, len(nodes))
+
+
+def _first(names: list[str], count: int) -> list[str]:
+    return [*names[:_NAMED], f"{count - _NAMED} more"] if count > _NAMED else names
 
 
 def _keys(request: Request) -> KeyManager:

@@ -25,6 +25,7 @@ _ROTATION_TIMEOUT_S = 300.0
 # Seconds to wait for dead or left nodes to return: enough for a restart of their agent.
 _RESTART_S = 10.0
 _FILE = "file with the key; - is standard input"
+_WAY_BACK = "to bring back a machine that has missed the rotation, put the new key into its gossip.key_file"
 _ID_AND_FORCE = (
     positional("id", "id of the key; shoal keys list shows the ids", metavar="ID", ask=_IDS),
     flag("--force", "proceed even if this cuts nodes off from the cluster"),
@@ -38,8 +39,10 @@ _ID_AND_FORCE = (
 def keys_gen(options: argparse.Namespace) -> None:
     """Makes a key, and writes it to stdout or to a new private file."""
     import secrets
+    from pathlib import Path
 
     from ....gossip.wire.keyring import KEY_BYTES, key_text
+    from ...jobs.detached.places import sync_directory
 
     text = key_text(secrets.token_bytes(KEY_BYTES)) + "\n"
     if options.out is None:
@@ -55,6 +58,10 @@ def keys_gen(options: argparse.Namespace) -> None:
         raise ShoalError(f"{options.out} cannot be created: {error.strerror}") from None
     with os.fdopen(handle, "w", encoding="ascii") as file:
         file.write(text)
+        file.flush()
+        os.fsync(handle)
+    with contextlib.suppress(OSError):  # the user may not be allowed to read the folder
+        sync_directory(str(Path(options.out).parent))
     output.write_outcome(options.output, {"key": None, "file": options.out})
 
 
@@ -123,6 +130,8 @@ def keys_rotate(options: argparse.Namespace) -> None:
         begun = shoal.keys_rotate(None if options.file is None else _one_key(options.file), to=options.to)
     rotation = _Rotation(options, begun["target"])
     _warn_unstored(begun)
+    if absent := begun.get("not_awaited"):
+        output.warn(f"the rotation does not wait for these absent machines, and locks them out: {_names(absent)}")
     try:
         rotation.run()
     except KeyboardInterrupt:
@@ -136,6 +145,7 @@ def keys_rotate(options: argparse.Namespace) -> None:
         "next, put the new key in each node's key file: a node without stored state reads only that file",
         file=sys.stderr,
     )
+    print(_WAY_BACK, file=sys.stderr)
 
 
 class _Rotation:
@@ -216,7 +226,8 @@ class _Rotation:
         raise Partial(
             f"key {self.target} is in use on all {self.members} living nodes; {old_keys} stays"
             f" installed, because these dead or left nodes lack the new key: {_names(gone)}",
-            hint="start these nodes or drop them with shoal forget NODE; then run shoal keys rotate on any node",
+            hint="start these nodes or drop them with shoal forget NODE; then run shoal keys rotate on any node"
+            f"; {_WAY_BACK}",
         )
 
     def _print_progress(self, line: str) -> None:

@@ -154,6 +154,13 @@ def problems_of(config: Config) -> list[Answer]:
     return [each for each in findings if each["level"] == "problem" or (each["check"], each["level"]) == _SAME_NAME]
 
 
+def ask_if_alone(config: Config, addresses: list[str], seconds: float) -> None:
+    """Lets a lone member ask the addresses of a fresh token, because its seeds may have moved."""
+    if count_nodes(config) == 1:
+        with contextlib.suppress(ShoalError), Client(config.api.socket, timeout=seconds) as client:
+            client.call("join", {"addresses": addresses})  # `await_join` explains a failure
+
+
 def await_join(config: Config, seconds: float, hint: str | None) -> int:
     """Waits until the node knows the cluster, and returns the number of its nodes.
 

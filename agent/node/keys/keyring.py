@@ -102,6 +102,15 @@ class KeyManager:
     def _own(self) -> tuple[bytes, ...]:
         return (*self._file.keys, *self._stored.own)
 
+    def keys_to_reach(self, had: Sequence[str]) -> list[str]:
+        """Returns the ids of the keys with which to ping an absent node that `had` these.
+
+        A node that has missed a rotation is pinged with the key in use, which it needs in order to return.
+        """
+        # A key that an operator has replaced in the file still decrypts, but may be another cluster's.
+        current = {*self._stored.document.ids, *self._file.ids}
+        return [key for key in self._wanted.ids if key in had and key in current] or [self._wanted.in_use]
+
     def announce(self) -> None:
         """Publishes this node's key report. Does nothing if it has not changed."""
         document = self._stored.document

@@ -29,6 +29,10 @@ class Reports:
         self._witnesses = Witnesses()
         self.absent: Callable[[], Ids] = dict
         """Returns the key ids of nodes that are no longer members, but may return."""
+        self.not_awaited: Callable[[], list[str]] = list
+        """Returns the names or addresses of the absent nodes for which a rotation does not wait."""
+        self.reinstalled: Callable[[], Collection[str]] = tuple
+        """Returns the ids in hex of dead and left members that have returned with a new id."""
         self.seeds: Callable[[], Collection[Address]] = tuple
         """Returns the seed addresses that an operator gave this node."""
         self.answered: Callable[[], Collection[Address]] = tuple
@@ -112,13 +116,14 @@ class Reports:
         """
         live: dict[bytes, tuple[str, ...]] = {}
         gone: dict[bytes, tuple[str, ...]] = {**self.absent()}
+        reinstalled = self.reinstalled()
         for member in self._members():
             report = self.of(member)
             has = own if member.node_id == here else () if report is None else report.ids
             gone.pop(member.node_id, None)
             if member.state.is_living:
                 live[member.node_id] = has
-            elif not member.is_transient:
+            elif not member.is_transient and member.node_id.hex() not in reinstalled:
                 gone[member.node_id] = has
         return live, gone
 

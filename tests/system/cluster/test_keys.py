@@ -275,6 +275,20 @@ def test_a_node_that_left_for_a_reboot_comes_back_after_a_rotation(sealed, event
     assert f"key {ID[NEW]} is the only key in the cluster (3 nodes)" in done.stdout
 
 
+def test_a_rotation_first_names_whom_it_locks_out_and_ends_with_the_way_back(sealed, eventually, shoal, key_file):
+    one, two, off = sealed("one", "two", "off")
+    address = off.address
+    assert (off.stop(), two.stop()) == (0, 0)
+    (two.state / "peers.json").unlink()
+    two.start().ready()
+    eventually(lambda: two.call("keys_list")["not_awaited"] and one.name in two.states(), "the table of one")
+    done = shoal("keys", "rotate", key_file("new.key", NEW), agent=two)
+    assert done.returncode == 0, done.stderr
+    first, *_, last = done.stderr.splitlines()
+    assert first.endswith(f"locks them out: {address}")
+    assert last.endswith("put the new key into its gossip.key_file")
+
+
 def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal, key_file):
     one, two, three = sealed("one", "two", "three")
     eventually((three.state / "peers.json").exists, "the addresses of the others on disk")

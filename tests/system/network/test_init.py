@@ -328,3 +328,31 @@ def test_a_service_that_is_installed_later_can_read_the_key(machine):
     alpha.shoal("init", "--no-start")
     alpha.shoal("system", "install", "--program", "/bin/sh")
     assert alpha.run("stat", "-c", "%U %a", "/etc/shoal/gossip.key") == "shoal 600\n"
+
+
+def test_a_fresh_token_brings_back_a_lone_member_and_changes_no_file(machine, network):
+    alpha, beta = machine("alpha"), machine("beta")
+    beta.shoal("init", "--join", token_in(alpha.shoal("init")))
+    for each in (alpha, beta):
+        each.typed("shoal leave && flock /var/lib/shoal/lock true")
+        network.move(each.host)
+    alpha.shoal("init", "--join", token := token_in(alpha.shoal("invite")))
+    joined = json.loads(beta.shoal("init", "-o", "json", "--join", token))
+    assert (joined["changed"], joined["nodes"]) == (False, 2)
+
+
+def test_a_machine_that_boots_in_another_subnet_serves_itself_until_it_has_its_address(machine, eventually):
+    alpha = machine("alpha")
+    alpha.shoal("init", "--no-start")
+    alpha.run("sh", "-ec", "ip address flush eth0; ip address add 10.80.0.1/24 dev eth0; ip route add default dev eth0")
+    alpha.typed("shoal run >/dev/null 2>&1 & until shoal status; do sleep 0.2; done")
+    assert 'bind = "10.80.0.0/24" under [gossip] in /etc/shoal/conf.d/cluster.toml' in alpha.typed("shoal doctor; true")
+    alpha.shoal("submit", "--publish", "web", "--", sys.executable, "-m", "http.server", "{port}")
+
+    def ready_at():
+        workers = json.loads(alpha.typed("shoal workers -o json; true"))["workers"]
+        return [each["handle"].partition(":")[0] for each in workers if each["state"] == "ready"]
+
+    eventually(lambda: ready_at() == ["127.0.0.1"], "the worker on loopback")
+    alpha.run("ip", "address", "add", f"{alpha.host.v4}/16", "dev", "eth0")
+    eventually(lambda: ready_at() == [alpha.host.v4], "the worker at the node's address")

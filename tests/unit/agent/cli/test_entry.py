@@ -196,6 +196,13 @@ def test_no_input_for_a_key_is_an_error(shoal, tmp_path, monkeypatch):
     assert err.startswith("shoal: expected one key, got 0\n")
 
 
+def test_a_new_key_and_its_name_are_on_disk_before_a_power_cut(shoal, tmp_path, monkeypatch):
+    file, synced = tmp_path / "gossip.key", []
+    monkeypatch.setattr(os, "fsync", lambda handle: synced.append((os.fstat(handle).st_ino, file.read_text())))
+    shoal("keys", "gen", "--out", str(file))
+    assert synced == [(each.stat().st_ino, file.read_text()) for each in (file, tmp_path)]
+
+
 def test_a_key_goes_into_a_new_file_or_nowhere(shoal, tmp_path):
     file = tmp_path / "gossip.key"
     assert shoal("keys", "gen", "--out", str(file)) == (0, "", "")

@@ -1,0 +1,298 @@
+"""Scenes with whole agents, of which some are switched off. `properties/test_switched_off.py` draws such histories."""
+
+import inspect
+import shutil
+
+import pytest
+import trio
+from shoal.agent.cluster.known_peers import MAX_FORMER, MAX_SOUGHT
+from shoal.gossip.values.errors import FrameRefused
+from shoal.gossip.values.member import LivenessClaim, Rank
+from shoal.gossip.wire.keyring import KeyRing
+from shoal.gossip.wire.messages import Row, SectionItem
+from shoal.gossip.wire.seal import Seal
+from sim_machines import DAY, HOUR, MINUTE, PORT, simulate
+
+NEW_KEY = bytes(range(32))
+
+
+def scene(play):
+    """Makes a test of a coroutine function, whose first argument is the lab."""
+
+    def test(**arguments):
+        simulate(lambda lab: play(lab, **arguments))
+
+    test.__signature__ = inspect.Signature([*inspect.signature(play).parameters.values()][1:])
+    return test
+
+
+async def pinged(lab, seconds):
+    """Returns the host of each datagram that goes to a switched-off machine in this time."""
+    lab.unheard.clear()
+    await trio.sleep(seconds)
+    return [host for host, _ in lab.unheard]
+
+
+# The search
+
+
+@pytest.mark.parametrize("days", [0, 3, 30])
+@scene
+async def test_a_machine_that_has_left_is_sought_only_after_a_move(lab, days):
+    desk, box = await lab.add("desk", "box")
+    await box.shut_down()
+    await lab.skip(days * DAY)
+    await desk.restart()
+    assert await pinged(lab, 2 * MINUTE) == []
+    desk.move("192.0.2.41")
+    await trio.sleep(2 * MINUTE)
+    assert await pinged(lab, 3 * MINUTE) == 3 * [box.host]
+    await box.start()
+    await trio.sleep(MINUTE + 5)
+    assert desk.cluster() == box.cluster() == [desk, box]
+
+
+@scene
+async def test_an_agent_without_a_key_does_not_search(lab):
+    lab.key = None
+    desk, _, box = await lab.add("desk", "other", "box")
+    await box.shut_down()
+    desk.move("192.0.2.41")
+    assert box.host not in await pinged(lab, 2 * MINUTE)
+
+
+@scene
+async def test_an_agent_without_a_key_keeps_the_address_of_its_last_peer(lab):
+    lab.key = None
+    desk, box = await lab.add("desk", "box")
+    await box.shut_down()
+    await desk.restart()
+    assert [*desk.missed().values()] == ["box"]
+    assert box.host in await pinged(lab, MINUTE)
+
+
+@pytest.mark.long
+@scene
+async def test_about_two_members_of_a_larger_cluster_search(lab):
+    *_, box = await lab.add(*"abcdefghij")
+    await box.lose_power()
+    await trio.sleep(MINUTE)
+    await lab.skip(9 * DAY)
+    assert 4 <= len(await pinged(lab, 5 * MINUTE)) <= 22, "all nine would send 45 pings"
+
+
+@pytest.mark.parametrize("is_power_cut", [False, True])
+@scene
+async def test_machines_that_have_all_moved_meet_by_name(lab, is_power_cut):
+    lab.resolves_names = True
+    machines = await lab.add("desk", "box")
+    for number, machine in enumerate(machines, 41):
+        if is_power_cut:
+            await machine.lose_power()
+        machine.move(f"192.0.2.{number}")
+    for machine in machines:
+        if is_power_cut:
+            await machine.start()
+    await trio.sleep(3 * MINUTE)
+    assert machines[0].cluster() == machines
+
+
+@scene
+async def test_names_are_looked_up_only_alone_after_a_move_and_ever_more_rarely(lab):
+    desk, box = await lab.add("desk", "box")
+    await box.lose_power()
+    await trio.sleep(2 * MINUTE)
+    assert lab.lookups == []
+    desk.move("192.0.2.41")
+    await trio.sleep(1)
+    assert lab.lookups == ["box"]
+    await trio.sleep(30 * MINUTE)
+    assert len(lab.lookups) == 6
+    await lab.add("other")
+    desk.move("192.0.2.42")
+    await trio.sleep(MINUTE)
+    assert len(lab.lookups) == 6
+
+
+# Rotations
+
+
+@scene
+async def test_a_rotation_finds_the_machine_for_which_it_waits(lab):
+    desk, box = await lab.add("desk", "box")
+    await box.shut_down()
+    await desk.shut_down()
+    await lab.skip(21 * DAY)  # a holiday does not use up the week
+    await box.start()
+    assert await box.rotate(NEW_KEY) == (["desk"], [])
+    await desk.start()
+    await trio.sleep(MINUTE + 5)
+    assert await box.rotate(NEW_KEY) == ([], [])
+
+
+@scene
+async def test_a_locked_out_machine_is_named_gets_nothing_with_its_old_key_and_returns_with_the_new_one(lab):
+    desk, box = await lab.add("desk", "box")
+    await box.shut_down()
+    await lab.skip(3 * DAY)
+    assert await desk.rotate(NEW_KEY) == ([], ["box"])
+    desk.move("192.0.2.41")
+    assert await pinged(lab, MINUTE)
+    for _, datagram in lab.unheard:
+        with pytest.raises(FrameRefused):
+            Seal(KeyRing.of([box.key]), desk.agent.handle.status()["cluster"], lab.rng).unwrap(datagram)
+    box.key = NEW_KEY
+    await box.start()
+    await trio.sleep(MINUTE + 5)
+    assert desk.cluster() == [desk, box]
+
+
+@scene
+async def test_a_machine_with_another_key_in_its_file_does_not_return_to_its_old_cluster(lab):
+    desk, box = await lab.add("desk", "box")
+    box.key = NEW_KEY
+    await box.restart()
+    await trio.sleep(2 * MINUTE)
+    assert desk.cluster() == [desk]
+
+
+@scene
+async def test_a_rotation_gives_the_address_of_a_machine_that_it_has_never_met(lab):
+    _, box = await lab.add("desk", "box")
+    await box.shut_down()
+    (new,) = await lab.add("new")
+    assert await new.rotate(NEW_KEY) == ([], [f"{box.host}:{PORT}"])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("host", "awaited"), [("192.0.2.2", []), ("192.0.2.42", ["box"])])
+@scene
+async def test_a_new_id_replaces_a_machine_only_at_the_same_address(lab, restarts, host, awaited):
+    desk, box = await lab.add("desk", "box")
+    await box.shut_down()
+    if restarts:
+        await desk.restart()
+    shutil.rmtree(box.state)
+    box.move(host)
+    await box.start()
+    await trio.sleep(10)
+    assert await desk.rotate(NEW_KEY) == (awaited, [])
+
+
+# The rows
+
+
+@scene
+async def test_an_hour_alone_erases_no_dead_machine(lab):
+    desk, other, box = await lab.add("desk", "other", "box")
+    await other.lose_power()
+    await box.lose_power()
+    await trio.sleep(MINUTE)
+    await lab.skip(2 * HOUR)
+    await other.start()
+    await trio.sleep(MINUTE)
+    for field in ("missed", "long_dead"):  # only the second allows others to take over its jobs
+        assert [peer["name"] for peer in desk.agent.handle.status()[field]] == ["box"]
+        assert await desk.rotate(NEW_KEY) == (["box"], [])
+        await lab.skip(DAY)
+
+
+@scene
+async def test_restarts_do_not_renew_the_week(lab):
+    desk, sold = await lab.add("desk", "sold")
+    await sold.lose_power()
+    for missed in (["sold"], ["sold"], []):
+        await desk.restart()
+        assert [*desk.missed().values()] == missed
+        await lab.skip(5 * DAY)
+    assert await desk.rotate(NEW_KEY) == ([], ["sold"])
+
+
+@scene
+async def test_a_power_cut_does_not_undo_the_forget_of_the_only_peer(lab):
+    desk, sold = await lab.add("desk", "sold")
+    await sold.shut_down()
+    await desk.call("forget", node="sold")
+    await desk.lose_power()
+    await desk.start()
+    assert await desk.rotate(NEW_KEY) == ([], [])
+
+
+@pytest.mark.parametrize("state", ["dead", "long dead", "missed by one", "missed by all"])
+@scene
+async def test_a_forget_is_on_all_disks_within_seconds(lab, state):
+    desk, other, sold = await lab.add("desk", "other", "sold")
+    await sold.lose_power()
+    await trio.sleep(MINUTE)
+    if state == "long dead":
+        await lab.skip(3 * DAY)
+    if state.startswith("missed"):
+        await other.shut_down()
+        if state == "missed by all":
+            await desk.restart()
+        await other.start()
+    await trio.sleep(2 * MINUTE + 15)
+    assert "sold" in other.stored()
+    await desk.call("forget", node="sold")
+    await trio.sleep(8)
+    assert "sold" not in desk.stored() + other.stored()
+    assert await pinged(lab, MINUTE) == []
+
+
+@pytest.mark.parametrize("seconds", [DAY + 10, 3 * DAY])
+@scene
+async def test_the_report_of_an_old_shutdown_ends_the_waiting_but_keeps_the_row(lab, seconds):
+    _, laptop, box = await lab.add("desk", "laptop", "box")
+    await laptop.shut_down()
+    await box.shut_down()
+    await lab.skip(seconds)
+    await laptop.start()
+    await trio.sleep(10)
+    assert await laptop.rotate(NEW_KEY) == ([], ["box"])
+
+
+async def come_and_go(desk, sections, numbers, end):
+    """Tells an agent of cloud machines that join, and end some seconds later."""
+    driver = desk.agent.parts.driver
+    for rank in (Rank.ALIVE, end):
+        for number in numbers:
+            node_id, now = number.to_bytes(16), trio.current_time()
+            generation = max(section.generation for section in sections.values())
+            claim = LivenessClaim(node_id, generation, 0, rank, (f"198.18.{number // 250}.{number % 250 + 1}", PORT))
+            driver.node._parts.liveness.accept(Row(claim), node_id, now)
+            for kind, section in sections.items():
+                driver.node._parts.sections.merge(SectionItem(node_id, kind, section), now, relay=False)
+            driver.execute(driver.node._core.take_effects())
+        await trio.sleep(3)
+
+
+@pytest.mark.long
+@scene
+async def test_5000_machines_come_and_go(lab):
+    desk, spot = await lab.add("desk", "spot")
+    sections, writes = spot.agent.parts.node.me.sections, desk.agent.parts.state.writes
+    await spot.shut_down()
+    met = set()
+    for batch in range(20):
+        await come_and_go(desk, sections, range(250 * batch + 1, 250 * batch + 251), (Rank.LEFT, Rank.DEAD)[batch % 2])
+        met |= desk.agent.parts.peers.rows.keys()
+        await lab.skip(HOUR if batch >= 14 else 2 * DAY)
+        assert len(desk.stored()) < 400_000
+    assert len(met) == 5001
+
+    dead, before = [*desk.members("dead")], writes.total()
+    assert len(dead) >= 500
+    for node_id in dead:  # as `forget --all-dead` does
+        await desk.call("forget", node=node_id)
+        await trio.sleep(0.002)
+    await trio.sleep(5)
+    assert writes.total() - before <= 3
+    assert not any(node_id in desk.stored() for node_id in dead)
+
+    await lab.skip(9 * DAY)
+    desk.move("192.0.2.41")
+    await desk.restart()
+    await trio.sleep(2 * MINUTE)
+    assert len(desk.agent.parts.peers.rows) == MAX_FORMER
+    assert len(desk.stored()) < 20_000
+    assert len(await pinged(lab, 3 * MINUTE)) == 3 * MAX_SOUGHT
