@@ -120,7 +120,23 @@ async def keep(request: Request, send: Send) -> None:
 
     With `shutdown`, the call `shutting_down` waits for the caller, whose answers then have `shutdown`: stop or kill.
     """
+    if not request.arguments["shutdown"]:
+        await _keep(request, send)
+        return
+    shutdown = request.agent.claims.shutdown
+    shutdown.keepers += 1
+    try:
+        await _keep(request, lambda answer: send({**answer, **shutdown.order()}))
+    finally:
+        # Logins must last until the keeper has reported. Otherwise another node's queue retries only after the boot.
+        if shutdown.has_begun and not request.agent.is_stopping:
+            with trio.move_on_after(_STORE_SECONDS, shield=True):
+                await process_ended(request)
+                await trio.sleep(_REPORT_SECONDS)
+        shutdown.keepers -= 1
 
+
+async def _keep(request: Request, send: Send) -> None:
     def unknown() -> list[str]:
         return [kept["node"] for kept in request.arguments["claims"] if not request.agent.view.matching(kept["node"])]
 
@@ -130,27 +146,11 @@ async def keep(request: Request, send: Send) -> None:
     view = request.agent.view
     claims = [{**kept, "node_id": find_node(view, kept["node"]).node_id} for kept in request.arguments["claims"]]
     renewer = _renewer(request, claims, request.arguments["handover"])
-    if (loss := await renewer.take_up()) is not None:
+    if (loss := await renewer.take_up()) is None:
+        await _hold(request, send, renewer, None)
+    else:
         await renewer.release()
         await send({"lost": loss.reason, "claim_id": loss.claim_id})
-    elif request.arguments["shutdown"]:
-        await _hold_delaying_shutdown(request, send, renewer)
-    else:
-        await _hold(request, send, renewer, None)
-
-
-async def _hold_delaying_shutdown(request: Request, send: Send, renewer: Renewer) -> None:
-    """Keeps logins open until a keeper has reported. Otherwise another node's queue would retry only after the boot."""
-    shutdown = request.agent.claims.shutdown
-    shutdown.keepers += 1
-    try:
-        await _hold(request, lambda answer: send({**answer, **shutdown.order()}), renewer, None)
-    finally:
-        if shutdown.has_begun and not request.agent.is_stopping:
-            with trio.move_on_after(_STORE_SECONDS, shield=True):
-                await process_ended(request)
-                await trio.sleep(_REPORT_SECONDS)
-        shutdown.keepers -= 1
 
 
 async def _reserve_with_news(request: Request, send: Send, granted: list[Answer]) -> Answer:

@@ -173,7 +173,7 @@ def test_a_keeper_that_has_outlived_the_upgrade_is_left_to_systemd(disk):
         alpha.run("umount", "--lazy", CODE)
         stay_logged_in(alpha, "shoal exec --cpus 0.1 --grace 1h -- ./train new go")  # still under the old agent
         alpha.eventually(lambda: len(disk.notes()) == 2, "the start")
-        alpha.run("dpkg", "--install", "/shoal.deb")
+        alpha.typed("dpkg --install /shoal.deb", "shoal exec --cpus 0.1 -- true")
         begin_shutdown(alpha)
         alpha.eventually(lambda: "term" in disk.notes()["new"], "the signal")
         assert disk.notes()["old"] == ["start"]
