@@ -209,7 +209,7 @@ class Node:
     def tombstones(self, now: float, node_ids: Iterable[bytes] | None = None) -> Iterator[Tombstone]:
         """Yields the tombstones of all lasting nodes, or of those with these ids."""
         table = self._core.table
-        for each in table.entries(table.gone if node_ids is None else node_ids):
+        for each in table.entries(table.gone.copy() if node_ids is None else node_ids):
             if each.is_tombstone and not each.is_transient:
                 age, is_forgotten = now - each.ended_at, each.is_forgotten or each.claim.generation == _NO_RUN
                 yield Tombstone(each.node_id, each.claim.address, each.shown, age, each.reaped, is_forgotten)

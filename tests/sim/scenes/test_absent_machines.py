@@ -2,6 +2,7 @@
 
 import inspect
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
@@ -249,6 +250,18 @@ async def test_the_report_of_an_old_shutdown_ends_the_waiting_but_keeps_the_row(
     await laptop.start()
     await trio.sleep(10)
     assert await laptop.rotate(NEW_KEY) == ([], ["box"])
+
+
+@scene
+async def test_another_thread_can_ask_about_absent_machines_as_with_an_embedded_agent(lab):
+    desk, dead, left = await lab.add("desk", "dead", "left")
+    await dead.lose_power()
+    await left.shut_down()
+    await trio.sleep(MINUTE)
+    await lab.skip(3 * DAY)
+    with ThreadPoolExecutor() as thread:
+        assert thread.submit(desk.missed).result() == {dead.node_id: "dead"}
+        assert thread.submit(desk.agent.parts.keys.reports.not_awaited).result() == ["left"]
 
 
 async def come_and_go(desk, sections, numbers, end):

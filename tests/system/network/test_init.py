@@ -343,7 +343,7 @@ def test_a_fresh_token_brings_back_a_lone_member_and_changes_no_file(machine, ne
 
 def test_a_machine_that_boots_in_another_subnet_serves_itself_until_it_has_its_address(machine, eventually):
     alpha = machine("alpha")
-    alpha.shoal("init", "--no-start")
+    alpha.typed("mkdir /etc/shoal; echo '[labels]' >/etc/shoal/shoal.toml; shoal init --no-start")
     alpha.run("sh", "-ec", "ip address flush eth0; ip address add 10.80.0.1/24 dev eth0; ip route add default dev eth0")
     alpha.typed("shoal run >/dev/null 2>&1 & until shoal status; do sleep 0.2; done")
     assert 'bind = "10.80.0.0/24" under [gossip] in /etc/shoal/conf.d/cluster.toml' in alpha.typed("shoal doctor; true")

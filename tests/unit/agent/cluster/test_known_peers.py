@@ -61,7 +61,7 @@ class Run:
 
 
 @pytest.fixture
-def run(state):
+async def run(state):
     return Run(state)
 
 
@@ -253,9 +253,10 @@ DEAD = attrs.evolve(MISSED, died_at=97 * DAY)
 @pytest.mark.parametrize("restarts", [0, 2])
 async def test_a_dead_node_is_missed_and_blocks_a_rotation_for_a_week(state, later, days, restarts):
     later.bury_n3(State.DEAD, 3 * DAY)
+    later.memory.save()
     for _ in range(restarts):
-        later.memory.save()
         later = Run(state)
+        later.memory.save()
     assert later.awaited() == ([N3.node_id], (DEAD,))
     days[0] += 3.9
     assert later.awaited() == ([N3.node_id], (DEAD,))
@@ -268,7 +269,7 @@ async def test_the_wait_for_a_dead_node_ends_if_another_has_its_name_but_not_its
     later.bury_n3(State.DEAD, 3 * DAY)
     later.members = [attrs.evolve(N3, node_id="5" * 32, **other)]
     assert later.awaited() == ([peer.node_id for peer in missed], missed)
-    assert N3.node_id in later.memory.rows
+    assert N3.node_id in later.memory.absent()
 
 
 # Files of older releases, and damaged ones
@@ -300,6 +301,6 @@ async def test_both_addresses_of_a_moved_node_stay_until_it_returns(state):
         *({N3.node_id: entry} for entry in ("abc", ["n3"], ["", "n3", None], ["a b", 0, "k"])),
     ],
 )
-def test_a_damaged_table_is_passed_over(state, table, junk):
+async def test_a_damaged_table_is_passed_over(state, table, junk):
     state.save("peers", [{table: junk}, None])
     assert Run(state).memory.rows == {}
