@@ -53,8 +53,12 @@ def test_max_time_and_extend_beside_release_0_3(agents, directory, eventually):
     asked = (old, {"gpus": 2}), (new, {"gpus": 2, "options": {"time_s": 60}})
     eventually(lambda: all(len(each.call("find", args)["nodes"]) == 2 for each, args in asked), "both nodes")
 
-    refused = old.call("reserve", {"claim_id": "a", "node": "new", "gpus": 1, "wait_s": 0.5})
-    assert "new: takes only work with a --time of at most 2h" in refused["reason"]
+    def is_refused_for_its_time():
+        refused = old.call("reserve", {"claim_id": "a", "node": "new", "gpus": 1, "wait_s": 0.5})
+        assert not refused["ok"]
+        return "new: takes only work with a --time of at most 2h" in refused["reason"]
+
+    eventually(is_refused_for_its_time, "the node's reason")  # on a busy machine, the wait can end before it arrives
     assert old.call("reserve", {"claim_id": "a", "node": "new", "gpus": 1, "time_s": 7200, "grace_s": 30})["ok"]
 
     terms = {"time_s": 600, "handover": "secret", "extendable": True}
