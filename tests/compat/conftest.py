@@ -24,6 +24,7 @@ def agent_of():
     def agent_of(release):
         def agents(name, **settings):  # noqa: F811
             made.append(AgentProcess(folder, name, settings))
+            made[-1].may_fork = True
             return made[-1]
 
         if release not in asked:

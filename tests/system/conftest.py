@@ -33,8 +33,10 @@ PRELOADED = (
     "-c",
     "import sys, shoal.agent.daemon.process, shoal.agent.cli as cli; print(flush=True); sys.stdin.read(); cli.main()",
 )
-# The folders whose tests are about what agents do with each other, and not about the process (see `forked_agent`).
-FORKING = ("cluster", "embedding", "hostile", "jobs", "network", "proxy", "runtimes")
+# The folders whose tests are about what agents do, and not about how their process starts (see `forked_agent`).
+FORKING = ("cluster", "compat", "embedding", "hostile", "jobs", "network", "process", "proxy", "runtimes")
+# The exceptions in those folders: tests of an agent's start, and of the signal handlers that it sets up.
+NOT_FORKING = ("process/test_refusals.py", "process/test_reload.py", "process/test_service.py")
 # Fixtures that take up to a minute.
 SHARED = ("debian_package", "debian_tree", "wheel")  # the package first: two builds at once would collide in build/
 FOREIGN = ("SHOAL_", "NOTIFY_SOCKET", "WATCHDOG_", "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR")
@@ -103,7 +105,11 @@ class AgentProcess:
         """Makes the next start run this release of shoal (see `releases`)."""
         import releases
 
-        self.command = (*releases.python(release), "-m", "shoal.agent.cli" if release == "1004c0c" else "shoal.agent")
+        if release == releases.TODAY:
+            self.command = COMMAND  # only this command is forked
+        else:
+            module = "shoal.agent.cli" if release == "1004c0c" else "shoal.agent"
+            self.command = (*releases.python(release), "-m", module)
         return self
 
     def start(self, **extra):
@@ -270,7 +276,7 @@ def agents(directory, request):
 
     def make(name, **settings):
         made[name] = AgentProcess(directory, name, settings)
-        made[name].may_fork = request.path.parent.name in FORKING
+        made[name].may_fork = request.path.parent.name in FORKING and not any(map(request.path.match, NOT_FORKING))
         return made[name]
 
     yield make
