@@ -151,3 +151,9 @@ def test_a_new_id_keeps_the_generation_unless_no_restart_could_raise_it(rig, bef
     rig.parts.refutation.renew(before, 1.0)
     rig.parts.refutation.take_new_id(2.0)
     assert (version(rig), rig.changes()) == ((after, 0), [])
+
+
+def test_a_refutation_is_gossiped_before_other_news(kit, rig):
+    rig.hear_of(7)
+    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT), 1.0)
+    assert rig.sent()[0].items.rows == (kit.row(1, incarnation=1), kit.row(7))

@@ -115,3 +115,9 @@ def test_a_node_whose_last_peers_were_transient_expects_no_more_packets(kit, pee
     assert (rig.core.health.silence(100.0) == 0) is is_alone
     assert rig.node.isolated is (was_isolated and not is_alone)
     assert (Isolation(isolated=False) in rig.emitted(Isolation)) is (was_isolated and is_alone)
+
+
+def test_forgetting_a_member_is_gossiped_before_other_news(kit, rig):
+    rig.hear_of(7)
+    rig.parts.liveness.forget(kit.id(2), 1.0)
+    assert rig.next_gossip().rows == (kit.row(2, Rank.LEFT), kit.row(7))
