@@ -1,9 +1,10 @@
 """What a requirement says about GPUs, and how a condition on the cards is added to it."""
 
 import pytest
-from shoal.capabilities import DeviceGroup, parse_requirement
+from shoal.capabilities import DeviceGroup, NodeCapabilities, PlacementRequirement, parse_requirement
 from shoal.capabilities.requirement import cards
 from shoal.capabilities.requirement.terms import IsFalse
+from shoal.capabilities.values.speeds import NodeGpu
 
 
 @pytest.mark.parametrize(
@@ -63,3 +64,26 @@ def test_a_term_can_be_about_gpus_without_needing_one(text, is_gpu_requirement, 
     requirement = parse_requirement(text)
     assert cards.has_gpu_requirement(requirement) is is_gpu_requirement
     assert cards.needs_gpu(*requirement.constraints) is needs_gpu
+
+
+@pytest.mark.parametrize(
+    ("device", "labels", "expected"),
+    [
+        ({"kind": "npu"}, {}, None),
+        ({"vendor": "nvidia"}, {}, NodeGpu.FAST),
+        ({"vendor": "intel", "unified": True}, {}, NodeGpu.GRAPHICS),
+        ({"vendor": "amd", "unified": True}, {"gpu_compute_units": 23}, NodeGpu.SMALL_APU),
+        ({"vendor": "amd", "unified": True}, {"gpu_compute_units": 24}, NodeGpu.FAST),
+    ],
+)
+def test_the_requirement_for_a_fast_gpu_agrees_with_the_class_of_the_node(device, labels, expected):
+    node = NodeCapabilities(labels, [DeviceGroup(**{"kind": "gpu", **device})])
+    assert cards.node_gpu(node) is expected
+    assert node.satisfies(cards.with_fast_gpu(PlacementRequirement())) is (expected is NodeGpu.FAST)
+
+
+@pytest.mark.parametrize(
+    ("text", "chooses"), [("node.name=a*", True), ("gpu_nvidia", True), ("node.name!=a", False), ("rack=a", False)]
+)
+def test_a_user_chooses_the_hardware_by_naming_nodes_or_asking_for_gpus(text, chooses):
+    assert cards.chooses_hardware(parse_requirement(text)) is chooses

@@ -25,7 +25,7 @@ def failures(terms):
         "gpu[]*7, npu[]",
         "gpu[]*5, gpu[model=a100]*2",
         "gpu[same(model)]*4",
-        "gpu[model=l4, same(model)], gpu[model=a100, same(model)]*2",
+        "gpu[same(model)], gpu[model=a100, same(model)]*2",
         "gpu[same(model)]*2, gpu[model=l4]*4",
         "gpu[same(model)]*3, gpu[same(vram_mb)]*2",
         "gpu[same(model)]*2, gpu[same(model)]*2, gpu[same(model)]*2",

@@ -1,10 +1,7 @@
 """What one round concludes from its answers, and how long it waits for the direct ack."""
 
 import pytest
-from shoal.gossip import (
-    ConnectionRefused,
-    TimedOut,
-)
+from shoal.gossip import ConnectionRefused, TimedOut
 from shoal.gossip.detection.probe import Probe, add_sample, direct_timeout
 
 from ..rig import Rig

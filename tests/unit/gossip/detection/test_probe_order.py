@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import (
-    Rank,
-)
+from shoal.gossip import Rank
 from shoal.gossip.detection.probe_order import ProbeOrder
 from shoal.gossip.state.rate_limits import CROWDED_SECONDS
 

@@ -1,22 +1,12 @@
 """What an ack carries, and how a node pings for others."""
 
 import pytest
-from shoal.gossip import (
-    Rank,
-    Vitals,
-)
+from shoal.gossip import Rank, Vitals
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.vitals import PACKED_BYTES as VITALS_BYTES
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PAYLOAD_BYTES
-from shoal.gossip.wire.messages import (
-    Ack,
-    Items,
-    Nack,
-    Ping,
-    PingRequest,
-    VitalsItem,
-)
+from shoal.gossip.wire.messages import Ack, Items, Nack, Ping, PingRequest, VitalsItem
 
 from ..rig import Rig
 

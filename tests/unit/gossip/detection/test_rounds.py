@@ -1,25 +1,12 @@
 """The steps of a probe round, one rule at a time: its relays, the answers that count, and the evidence to accuse."""
 
 import pytest
-from shoal.gossip import (
-    Ask,
-    ChangeKind,
-    Rank,
-    Send,
-    Vitals,
-)
+from shoal.gossip import Ask, ChangeKind, Rank, Send, Vitals
 from shoal.gossip.detection.sweep import FAILURES
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PAYLOAD_BYTES
-from shoal.gossip.wire.messages import (
-    Items,
-    Nack,
-    Ping,
-    PingRequest,
-    Row,
-    VitalsItem,
-)
+from shoal.gossip.wire.messages import Items, Nack, Ping, PingRequest, Row, VitalsItem
 
 from ..rig import NO_SUMMARY, Rig
 

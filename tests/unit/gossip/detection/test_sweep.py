@@ -1,9 +1,7 @@
 """The sweep starts after many failures, is bounded, and ends by itself."""
 
 import pytest
-from shoal.gossip import (
-    Rank,
-)
+from shoal.gossip import Rank
 from shoal.gossip.detection.sweep import FAILURES, MAX_PROBES, SILENT_SECONDS, Sweep
 
 from ..rig import Rig

@@ -1,25 +1,12 @@
 """What a node takes from a message, what counts as news, and whom it must correct."""
 
 import pytest
-from shoal.gossip import (
-    Rank,
-    SectionKind,
-    State,
-    Vitals,
-)
+from shoal.gossip import Rank, SectionKind, State, Vitals
 from shoal.gossip.membership.liveness import RowVerdict
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import (
-    Advert,
-    Delta,
-    DeltaBatch,
-    Gossip,
-    Head,
-    Items,
-    SectionItem,
-)
+from shoal.gossip.wire.messages import Advert, Delta, DeltaBatch, Gossip, Head, Items, SectionItem
 
 from ..rig import NO_SUMMARY, Rig
 

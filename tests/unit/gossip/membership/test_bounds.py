@@ -3,16 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import (
-    Ask,
-    Changed,
-    ChangeKind,
-    Note,
-    Rank,
-    SectionKind,
-    Settings,
-    Wake,
-)
+from shoal.gossip import Ask, Changed, ChangeKind, Note, Rank, SectionKind, Settings, Wake
 from shoal.gossip.membership import backlog
 from shoal.gossip.state.rate_limits import (
     NEW_IDS_A_SECOND,
@@ -26,11 +17,7 @@ from shoal.gossip.values.errors import WireError
 from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
-from shoal.gossip.wire.messages import (
-    Head,
-    Ping,
-    Row,
-)
+from shoal.gossip.wire.messages import Head, Ping, Row
 
 from ..rig import Rig
 

@@ -2,10 +2,7 @@
 
 import attrs
 import pytest
-from shoal.gossip import (
-    ConnectionRefused,
-    TimedOut,
-)
+from shoal.gossip import ConnectionRefused, TimedOut
 from shoal.gossip.membership.clone_check import CloneCheck
 
 from ..rig import Rig

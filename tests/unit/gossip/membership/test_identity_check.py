@@ -1,19 +1,10 @@
 """Which claims about itself a node answers, and how it checks whether another process has its id."""
 
 import pytest
-from shoal.gossip import (
-    ChangeKind,
-    Conflict,
-    Note,
-    Persist,
-    Rank,
-)
+from shoal.gossip import ChangeKind, Conflict, Note, Persist, Rank
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_RENEWAL
-from shoal.gossip.wire.messages import (
-    Ping,
-    ReceiverClaim,
-)
+from shoal.gossip.wire.messages import Ping, ReceiverClaim
 
 from ..rig import Rig
 

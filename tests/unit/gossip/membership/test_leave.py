@@ -3,20 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import (
-    Ask,
-    Changed,
-    ChangeKind,
-    Left,
-    Rank,
-    State,
-    Token,
-    Wake,
-)
+from shoal.gossip import Ask, Changed, ChangeKind, Left, Rank, State, Token, Wake
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.wire.messages import (
-    Gossip,
-)
+from shoal.gossip.wire.messages import Gossip
 
 from ..rig import Rig
 

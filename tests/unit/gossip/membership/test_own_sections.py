@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import (
-    Note,
-    Persist,
-    SectionKind,
-    Vitals,
-)
+from shoal.gossip import Note, Persist, SectionKind, Vitals
 from shoal.gossip.values.member import SECTION_RENEWAL
 from shoal.gossip.values.vitals import COUNTER_RENEWAL
 from shoal.gossip.wire.items import digest_of, pack_section, pack_vitals
-from shoal.gossip.wire.messages import (
-    Head,
-)
+from shoal.gossip.wire.messages import Head
 
 from ..rig import Rig
 

@@ -1,10 +1,7 @@
 """A node finds out that others cannot reach it: they keep suspecting it, or their pings never come."""
 
 import pytest
-from shoal.gossip import (
-    Rank,
-    Reachability,
-)
+from shoal.gossip import Rank, Reachability
 
 from ..rig import Rig
 

@@ -1,17 +1,8 @@
 """A restarted member's old sections are awaited until its new row is known to be whole."""
 
 import pytest
-from shoal.gossip import (
-    Changed,
-    ChangeKind,
-    Rank,
-    SectionKind,
-)
-from shoal.gossip.wire.messages import (
-    Head,
-    Items,
-    SectionItem,
-)
+from shoal.gossip import Changed, ChangeKind, Rank, SectionKind
+from shoal.gossip.wire.messages import Head, Items, SectionItem
 
 from ..rig import NO_SUMMARY, Rig
 

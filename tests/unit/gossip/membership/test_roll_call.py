@@ -5,22 +5,12 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from shoal.gossip import (
-    ChangeKind,
-    Rank,
-    State,
-    Wake,
-)
+from shoal.gossip import ChangeKind, Rank, State, Wake
 from shoal.gossip.membership.roll_call import MAX_CALLED, RollCall
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.timing import timeout
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import (
-    Gossip,
-    Ping,
-    PingRequest,
-    Summary,
-)
+from shoal.gossip.wire.messages import Gossip, Ping, PingRequest, Summary
 
 from ..rig import Rig
 

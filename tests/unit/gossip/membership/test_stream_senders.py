@@ -1,27 +1,12 @@
 """A stream changes nothing until its sender has answered a ping. Each attack here once worked on real agents."""
 
 import pytest
-from shoal.gossip import (
-    Ask,
-    ConnectionRefused,
-    Rank,
-    SectionKind,
-    Send,
-    State,
-    Wake,
-)
+from shoal.gossip import Ask, ConnectionRefused, Rank, SectionKind, Send, State, Wake
 from shoal.gossip.membership.stream_senders import MAX_STREAMS, MAX_STREAMS_OF_ONE, MAX_WAITING, MAX_WAITING_BYTES
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import (
-    Items,
-    Ping,
-    Push,
-    Row,
-    SenderClaim,
-    Summary,
-)
+from shoal.gossip.wire.messages import Items, Ping, Push, Row, SenderClaim, Summary
 
 from ..rig import Rig
 

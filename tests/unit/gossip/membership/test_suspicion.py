@@ -1,17 +1,9 @@
 """The deadline of a suspicion, what holds it back, and who is warned. With five members it lasts 4 to 24 seconds."""
 
 import pytest
-from shoal.gossip import (
-    ChangeKind,
-    Rank,
-    SectionKind,
-    State,
-)
+from shoal.gossip import ChangeKind, Rank, SectionKind, State
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.wire.messages import (
-    Gossip,
-    Head,
-)
+from shoal.gossip.wire.messages import Gossip, Head
 
 from ..rig import Rig
 

@@ -1,19 +1,11 @@
 """When members that have ended become tombstones, and when those are dropped. Transient members go sooner."""
 
 import pytest
-from shoal.gossip import (
-    Changed,
-    ChangeKind,
-    Isolation,
-    Rank,
-    SectionKind,
-)
+from shoal.gossip import Changed, ChangeKind, Isolation, Rank, SectionKind
 from shoal.gossip.membership import transients
 from shoal.gossip.values.member import TRANSIENT_MARK
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import (
-    Head,
-)
+from shoal.gossip.wire.messages import Head
 
 from ..rig import Rig
 
@@ -121,3 +113,23 @@ def test_forgetting_a_member_is_gossiped_before_other_news(kit, rig):
     rig.hear_of(7)
     rig.parts.liveness.forget(kit.id(2), 1.0)
     assert rig.next_gossip().rows == (kit.row(2, Rank.LEFT), kit.row(7))
+
+
+@pytest.mark.parametrize(
+    ("rank", "now", "age", "was_paused", "is_forgotten"),
+    [
+        pytest.param(Rank.LEFT, 100, DAY, False, True, id="jumps to a day"),
+        pytest.param(Rank.LEFT, 100, DAY + 60, False, True, id="a minute later"),
+        pytest.param(Rank.LEFT, 100, DAY - 1, False, False, id="less than a day"),
+        pytest.param(Rank.LEFT, 100, DAY + 600, False, False, id="well over a day"),
+        pytest.param(Rank.LEFT, DAY - 60, DAY, False, False, id="a day has really passed"),
+        pytest.param(Rank.LEFT, 100, DAY, True, False, id="this node was paused"),
+        pytest.param(Rank.DEAD, 100, DAY, False, False, id="the member has not left"),
+    ],
+)
+def test_an_age_that_jumps_to_a_day_shows_that_a_member_was_forgotten(rig, rank, now, age, was_paused, is_forgotten):
+    rig.let_die(2, 0.0)
+    rig.hear_of(2, rank)
+    rig.entry(2).unconfirmed = was_paused
+    rig.hear_of(2, rank, now=now, age=age)
+    assert rig.entry(2).is_forgotten is is_forgotten

@@ -3,27 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from shoal.gossip import (
-    Node,
-    Rank,
-    Send,
-    Vitals,
-)
+from shoal.gossip import Node, Rank, Send, Vitals
 from shoal.gossip.values.member import LivenessClaim
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import (
-    ANYONE,
-    Ack,
-    Flag,
-    Gossip,
-    Items,
-    Ping,
-    PingRequest,
-    Row,
-    Summary,
-    SyncPosition,
-)
+from shoal.gossip.wire.messages import ANYONE, Ack, Flag, Gossip, Items, Ping, PingRequest, Row, Summary, SyncPosition
 
 from ..rig import Rig
 
