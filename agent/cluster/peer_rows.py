@@ -13,7 +13,7 @@ from ...gossip.values.member import State, Tombstone
 ABSENT_SECONDS = 7 * 86400
 
 
-class Presence(enum.StrEnum):
+class PeerState(enum.StrEnum):
     """The last thing that this agent has seen of a machine."""
 
     ALIVE = "alive"
@@ -32,7 +32,7 @@ class PeerRow:
     name: str = ""
     address: str = ""
     keys: tuple[str, ...] = ()
-    presence: Presence = Presence.UNSEEN
+    state: PeerState = PeerState.UNSEEN
     since: int = 0
     """Unix time at which the absence began."""
     wait_s: int = ABSENT_SECONDS
@@ -45,28 +45,28 @@ class PeerRow:
     @property
     def is_missed(self) -> bool:
         """True if the machine has gone without leaving, and is still waited for."""
-        return bool(self.address and self.wait_s) and self.presence not in {Presence.ALIVE, Presence.LEFT}
+        return bool(self.address and self.wait_s) and self.state not in {PeerState.ALIVE, PeerState.LEFT}
 
 
 def aged(row: PeerRow, tombstone: Tombstone | None, now: int, reap_after: float) -> PeerRow:
     """Returns the current row of a machine that is no member. `reap_after`: gossip's setting, a day by default."""
     if not row.wait_s:
         return row
-    presence, since, wait_s = row.presence, row.since, row.wait_s
-    if presence is Presence.ALIVE:
-        presence, since = Presence.UNSEEN, now
+    state, since, wait_s = row.state, row.since, row.wait_s
+    if state is PeerState.ALIVE:
+        state, since = PeerState.UNSEEN, now
     # 1. Gossip says that the machine ended over a day ago.
     if tombstone is not None and tombstone.is_reaped:
         if tombstone.state is State.LEFT:
             wait_s = 0
-        elif presence is not Presence.LONG_DEAD:
-            presence, since, wait_s = Presence.LONG_DEAD, now - int(tombstone.age), ABSENT_SECONDS
+        elif state is not PeerState.LONG_DEAD:
+            state, since, wait_s = PeerState.LONG_DEAD, now - int(tombstone.age), ABSENT_SECONDS
     # 2. After a long pause of this agent, gossip has dropped a living member. The others may have forgotten it.
-    elif row.presence is Presence.ALIVE:
+    elif row.state is PeerState.ALIVE:
         wait_s = 0
     # 3. Gossip has dropped a dead member in the same way, so only the row knows its age.
-    elif presence is Presence.DEAD and now - since >= reap_after:
-        presence = Presence.LONG_DEAD
+    elif state is PeerState.DEAD and now - since >= reap_after:
+        state = PeerState.LONG_DEAD
     if now - since >= wait_s:
         wait_s = 0
-    return attrs.evolve(row, presence=presence, since=since, wait_s=wait_s, is_member=False)
+    return attrs.evolve(row, state=state, since=since, wait_s=wait_s, is_member=False)

@@ -48,6 +48,7 @@ EXCEPTIONS = {
         "submitit or Hydra uses it by name",
     ),
     # Public interface for users.
+    "heard_gone": "a released method of the gossip node",
     "youngest_s": "field of a picture, for users",
     "on_change": "of an agent in a thread, for users",
     "capabilities_of": "of a view, for users",

@@ -6,19 +6,20 @@ Only an agent with a key searches. Without one, a stranger that later gets such 
 from __future__ import annotations
 
 import random
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import trio
 
+from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Changed, ChangeKind
 from ...gossip.values.member import Address, Member
-from ..cluster.known_peers import MAX_SOUGHT, PeerMemory
-from ..cluster.peer_rows import PeerRow, Presence
-from ..cluster.peers_file import addresses_in
 from ..config.addresses import is_elsewhere
-from ..net.driver import Driver
-from ..net.seeds import resolve_each
+from ..config.seed_sources import Seed
+from .known_peers import MAX_SOUGHT, PeerMemory
+from .peer_rows import PeerRow, PeerState
+from .peers_file import addresses_in
 
 if TYPE_CHECKING:
     from ..node.keys.keyring import KeyManager
@@ -30,32 +31,38 @@ _SEARCHERS = 2
 # Limit of the addresses of one name that are pinged.
 _MAX_ADDRESSES = 4
 
+_Resolve = Callable[[Iterable[Seed]], Awaitable[tuple[Mapping[Seed, tuple[Address, ...]], object]]]
+
 
 class PeerSearch:
-    """Searches in rounds, for as long as the agent runs."""
+    """Searches in rounds, for as long as the agent runs. `seek` pings an address, and `resolve` looks up names."""
 
-    def __init__(self, peers: PeerMemory, keys: KeyManager, driver: Driver) -> None:
+    def __init__(
+        self, peers: PeerMemory, keys: KeyManager, node: Node, seek: Callable[[Address], None], resolve: _Resolve
+    ) -> None:
         self._peers = peers
         self._keys = keys
-        self._driver = driver
+        self._node = node
+        self._seek = seek
+        self._resolve = resolve
         self._moved = trio.Event()
 
     def changed(self, change: Changed, _member: Member | None) -> None:
-        if change.what is ChangeKind.ADDRESS and change.node_id == self._driver.node.identity.node_id:
+        if change.what is ChangeKind.ADDRESS and change.node_id == self._node.identity.node_id:
             self._moved.set()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         while True:
             self._moved = trio.Event()
-            if self._driver.node.address[1]:  # without a port, this agent has no address yet
-                await self._search_from(address_text(self._driver.node.address))
+            if self._node.address[1]:  # without a port, this agent has no address yet
+                await self._search_from(address_text(self._node.address))
             await self._moved.wait()
 
     async def _search_from(self, here: str) -> None:
         pause, lone_rounds = _FIRST_SECONDS, 0
         while not self._moved.is_set():
-            living = {row.address for row in self._peers.rows.values() if row.presence is Presence.ALIVE}
+            living = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
             sought = self._sought(here)
             if random.random() * len(living) < _SEARCHERS:
                 for row, address in sought:
@@ -74,7 +81,7 @@ class PeerSearch:
         rows: list[PeerRow] = []
         for row in self._peers.rows.values():
             # A machine that has left searches when it starts, or else wants to be left alone.
-            finds_us = row.presence is Presence.ALIVE or (row.presence is Presence.LEFT and row.met_at == here)
+            finds_us = row.state is PeerState.ALIVE or (row.state is PeerState.LEFT and row.met_at == here)
             if row.address and not finds_us:
                 rows.append(row)
         rows.sort(key=lambda row: -row.since)
@@ -82,7 +89,7 @@ class PeerSearch:
 
     async def _ping_names(self, sought: list[tuple[PeerRow, Address]]) -> None:
         rows = {(row.name, port): row for row, (host, port) in sought if row.name and is_elsewhere(host)}
-        resolved, _ = await resolve_each(rows)
+        resolved, _ = await self._resolve(rows)
         for name, row in rows.items():
             for address in resolved.get(name, ())[:_MAX_ADDRESSES]:
                 self._ping(row, address)
@@ -90,4 +97,4 @@ class PeerSearch:
     def _ping(self, row: PeerRow, address: Address) -> None:
         for key in self._keys.keys_to_reach(row.keys):
             with self._keys.seal.using(key):
-                self._driver.seek(address)
+                self._seek(address)
