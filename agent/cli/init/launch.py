@@ -154,20 +154,19 @@ def problems_of(config: Config) -> list[Answer]:
     return [each for each in findings if each["level"] == "problem" or (each["check"], each["level"]) == _SAME_NAME]
 
 
-def ask_if_alone(config: Config, addresses: list[str], seconds: float) -> None:
-    """Lets a lone member ask the addresses of a fresh token, because its seeds may have moved."""
-    if count_nodes(config) == 1:
-        with contextlib.suppress(ShoalError), Client(config.api.socket, timeout=seconds) as client:
-            client.call("join", {"addresses": addresses})  # `await_join` explains a failure
-
-
-def await_join(config: Config, seconds: float, hint: str | None) -> int:
+def await_join(config: Config, seconds: float, hint: str | None, fresh: list[str]) -> int:
     """Waits until the node knows the cluster, and returns the number of its nodes.
+
+    `fresh`: the token's addresses that are no seeds. A lone member asks them too, because its seeds may have moved.
 
     Raises:
         TryAgain: the node is still alone. The message has the doctor's findings.
     """
-    for _ in _until(seconds):
+    end = time.monotonic() + seconds
+    if fresh and count_nodes(config) == 1:
+        with contextlib.suppress(ShoalError), Client(config.api.socket, timeout=seconds) as client:
+            client.call("join", {"addresses": fresh})
+    for _ in _until(end - time.monotonic()):
         if _call(config, "status")["joined"] and (nodes := count_nodes(config)) > 1:
             return nodes
     reasons = "".join(f"\n  {finding['what']}\n    {finding['todo']}" for finding in problems_of(config))

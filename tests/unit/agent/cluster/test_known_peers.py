@@ -47,6 +47,9 @@ class Run:
     def tombstones(self, _now, _node_ids):
         return self.ended
 
+    def forgotten(self):
+        return {each.node_id for each in self.ended if each.is_forgotten}
+
     def meet(self, *addresses):
         for address in addresses:
             self.answered.append(address)
@@ -236,6 +239,20 @@ async def test_it_is_forgotten_by_name_address_or_id(state, later, wanted):
     assert later.memory.forget("n4") is later.memory.forget("") is None
     assert later.memory.forget(wanted) == MISSED
     assert (later.awaited(), later.not_asked, state.load("peers")) == (([], ()), [THREE], [])
+
+
+@pytest.mark.parametrize("wanted", ["n3", N3.node_id])
+async def test_a_script_can_still_forget_the_old_id_of_a_reinstalled_machine(state, later, wanted):
+    later.members = [attrs.evolve(N3, node_id="5" * 32)]
+    later.memory.save()
+    assert N3.node_id not in Run(state).memory.rows
+    assert [later.memory.forget(wanted) for _ in range(2)] == [MISSED, None]
+
+
+async def test_each_forget_of_a_missed_node_is_on_disk_at_once(state):
+    state.save("peers", addresses := [N3.addr, "10.0.0.4:7931"])
+    assert all(map(Run(state).memory.forget, addresses))
+    assert state.load("peers") == []
 
 
 @pytest.mark.parametrize(("is_certain", "rows"), [(True, []), (False, [N3.node_id])])
