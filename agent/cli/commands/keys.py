@@ -25,7 +25,7 @@ _ROTATION_TIMEOUT_S = 300.0
 # Seconds to wait for dead or left nodes to return: enough for a restart of their agent.
 _RESTART_S = 10.0
 _FILE = "file with the key; - is standard input"
-_WAY_BACK = "to bring back a machine that has missed the rotation, put the new key into its gossip.key_file"
+_WAY_BACK = "to bring back a locked-out machine, put the new key into its gossip.key_file and restart its agent"
 _ID_AND_FORCE = (
     positional("id", "id of the key; shoal keys list shows the ids", metavar="ID", ask=_IDS),
     flag("--force", "proceed even if this cuts nodes off from the cluster"),

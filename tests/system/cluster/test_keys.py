@@ -286,7 +286,7 @@ def test_a_rotation_first_names_whom_it_locks_out_and_ends_with_the_way_back(sea
     assert done.returncode == 0, done.stderr
     first, *_, last = done.stderr.splitlines()
     assert first.endswith(f"locks them out: {address}")
-    assert last.endswith("put the new key into its gossip.key_file")
+    assert "put the new key into its gossip.key_file" in last
 
 
 def test_a_node_that_missed_a_rotation_says_so_itself(sealed, eventually, shoal, key_file):
