@@ -46,7 +46,9 @@ class SuccessorLimit:
     def __init__(self) -> None:
         self._most_fast = self._owed = self._load = Counter[str]()
         self._vacated_at = -math.inf
-        self._is_predecessor_gone = self.is_waived = self.is_on = False
+        self._is_predecessor_gone = False
+        self.is_on: bool = False
+        self.is_waived: bool = False
 
     def follow(self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, is_vacating: bool) -> None:
         established = sets.outdated + [seen for seen in sets.current if seen.is_proven]

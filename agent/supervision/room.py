@@ -80,7 +80,7 @@ class RoomFinder:
             free = self._free_nodes(search)
             if not free.names:
                 free = free._replace(clearable=[node for node in search.clearable if self._would_suit(node, search)])
-            if free.clearable and not search.needs_fast_gpu:
+            if search.is_for_update and not (free.names or search.needs_fast_gpu):
                 free = free._replace(may_get_small_gpu=self.hardware.has_small_gpus())
             if search.wants_speed:
                 free = free._replace(speed=self.waking_speed(search))

@@ -157,6 +157,8 @@ class RoomSearch(NamedTuple):
     wants_speed: bool = False
     """Asks for `FreeNodes.speed`, which an on-demand service always gets."""
     needs_fast_gpu: bool = False
+    is_for_update: bool = False
+    """Asks for `FreeNodes.may_get_small_gpu`."""
 
 
 class FreeNodes(NamedTuple):
@@ -184,7 +186,7 @@ class FreeNodes(NamedTuple):
     small_gpus: Mapping[str, NodeGpu] = {}
     """By the ids in `names`, the small GPUs that a worker would get."""
     may_get_small_gpu: bool = False
-    """True if a worker must make room, and its successor could get a small GPU from the wait queue."""
+    """True if no node is free, and a successor could get a small GPU from the wait queue."""
     sleeper: str = ""
     """For a permanent worker's move, a sleeping on-demand service, which could never get the free GPU back."""
 

@@ -375,7 +375,7 @@ class World:
             clearable,
             graphics=frozenset(name for name in small if small[name] is NodeGpu.GRAPHICS),
             small_gpus=small,
-            may_get_small_gpu=bool(clearable) and not names and any(each.has_small_gpu for each in self.machines),
+            may_get_small_gpu=search.is_for_update and not names and any(it.has_small_gpu for it in self.machines),
         )
 
     def _obey(self, machine, orders):

@@ -97,7 +97,7 @@ def test_when_the_cards_return_each_command_moves_at_most_once_and_none_is_away(
     assert moves > len(seeds) / 10
 
 
-@pytest.mark.parametrize("seeds", SEEDS)
+@pytest.mark.parametrize("seeds", [*SEEDS, pytest.param([134], id="a queued start while a small APU drains")])
 def test_no_update_costs_a_fast_gpu_or_takes_two_workers_away(seeds):
     for seed in seeds:
         world = mixed_world(seed)
