@@ -228,6 +228,7 @@ def test_a_stream_joins_partial_snapshots_and_refills_credit(agent):
         ({"XDG_RUNTIME_DIR": "/run/user/7", "TMPDIR": "/t"}, 7, ["/tmp/shoal-7/api.sock"], "/tmp/shoal-7/api.sock"),
         ({"XDG_RUNTIME_DIR": "/run/user/7/", "TMPDIR": "/t"}, 7, ["/t/shoal-7/api.sock"], "/t/shoal-7/api.sock"),
         ({}, 7, ["/run/user/7/shoal/api.sock", "/etc/shoal"], SYSTEM_SOCKET),
+        ({"TMPDIR": "/private"}, 7, ["/tmp/shoal-7/api.sock", "/run/user/7/shoal/api.sock"], SYSTEM_SOCKET),
         ({"XDG_RUNTIME_DIR": "/private"}, 7, ["/tmp/shoal-7/api.sock", "/run/user/7/shoal/api.sock"], SYSTEM_SOCKET),
     ],
 )
