@@ -11,8 +11,8 @@ from typing import Any
 
 import attrs
 
+from ...capabilities.record.node_gpus import gpu_classes, has_small_apu
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.requirement.cards import gpu_classes, has_small_apu
 from ...capabilities.values.devices import GpuClass
 from ...capabilities.values.engines import Engines
 from ...capabilities.values.values import CapValue

@@ -2,6 +2,7 @@
 
 import pytest
 from shoal.capabilities import DeviceGroup, NodeCapabilities, PlacementRequirement, parse_requirement
+from shoal.capabilities.record.node_gpus import node_gpu
 from shoal.capabilities.requirement import cards
 from shoal.capabilities.requirement.terms import IsFalse
 from shoal.capabilities.values.speeds import NodeGpu
@@ -78,7 +79,7 @@ def test_a_term_can_be_about_gpus_without_needing_one(text, is_gpu_requirement, 
 )
 def test_the_requirement_for_a_fast_gpu_agrees_with_the_class_of_the_node(device, labels, expected):
     node = NodeCapabilities(labels, [DeviceGroup(**{"kind": "gpu", **device})])
-    assert cards.node_gpu(node) is expected
+    assert node_gpu(node) is expected
     assert node.satisfies(cards.with_fast_gpu(PlacementRequirement())) is (expected is NodeGpu.FAST)
 
 
