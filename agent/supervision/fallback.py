@@ -73,6 +73,11 @@ class SuccessorLimit:
             self.is_on, self.is_waived = False, True
         return self.is_on != search.needs_fast_gpu
 
+    def cannot_wait(self) -> None:
+        """Notes that a queued start has failed before it could get a GPU. Not every `start` accepts `node=None`."""
+        if self.is_on and not self._is_predecessor_gone:
+            self.is_on, self.is_waived = False, True
+
     def _risks_fallback(self, free: FreeNodes) -> bool:
         fewest = min(self._load[node] for node in self._owed)
         offered = [_is_fallback(gpu, self._load[node], fewest) for node, gpu in free.small_gpus.items()]

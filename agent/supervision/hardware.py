@@ -22,10 +22,13 @@ class Hardware:
         self._shoal, self._requirement = shoal, request.get("requirement", "")
         self._gpus: dict[tuple[str, str], NodeGpu | None] = {}
         self.fast_requirement: str = ""
-        if request.get("gpus") or request.get("gpu_memory") or "task" in request:
-            from ..jobs.cards import cards, parse_requirement  # slow to import
+        runs_model = not {"model", "command"}.isdisjoint(request.get("task", ()))  # `--name` alone makes a task too
+        if request.get("gpus") or request.get("gpu_memory") or runs_model:
+            from ...capabilities.language.parser import parse_requirement  # slow to import
+            from ...capabilities.record.node_gpus import node_gpu
+            from ...capabilities.requirement import cards
 
-            self._node_gpu = cards.node_gpu
+            self._node_gpu = node_gpu
             with contextlib.suppress(CapabilityError):  # the agent reports it
                 if not cards.chooses_hardware(requirement := parse_requirement(self._requirement)):
                     self.fast_requirement = str(cards.with_fast_gpu(requirement))

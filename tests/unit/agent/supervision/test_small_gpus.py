@@ -111,6 +111,18 @@ def test_a_successor_that_no_fast_gpu_suits_takes_the_small_one_without_downtime
     assert updating(1, worker("a1"), free="c", fast=fast).run(1) == ["start c"]
 
 
+def test_an_actor_whose_start_needs_a_node_takes_the_small_gpu():
+    lab = updating(1, worker("a1"), free="c")
+    assert lab.run(1) == ["start None"]
+    lab.fail(1)
+    assert lab.run(5) == ["start c"]
+
+
+@pytest.mark.parametrize(("task", "prefers"), [({"workload_class": "web"}, False), ({"model": {}}, True)])
+def test_a_name_alone_makes_no_service_prefer_fast_gpus(cluster, task, prefers):
+    assert bool(RoomFinder(cluster, {"task": task}).hardware.fast_requirement) is prefers
+
+
 def test_a_higher_count_takes_the_small_gpu_before_the_card_is_cleared():
     lab = updating(2, worker("a1"), free="d")
     assert lab.run(5) == ["start d"]
