@@ -242,6 +242,7 @@ def test_after_a_suspend_the_doctor_leads_to_the_remedy_for_error_999(agents, di
     agent.start(**driver.environment).ready()
     (finding,) = [each for each in agent.call("doctor")["findings"] if each["check"] == "gpus"]
     assert (finding["level"], "shoal doctor --gpus" in finding["todo"]) == ("ok", True)
-    report = shoal("doctor", "--gpus", agent=agent, **driver.environment).stdout
-    assert all(words in report for words in ("sudo modprobe nvidia_uvm", "still grants", "cordon", "reserve.gpus"))
+    report = shoal("doctor", "--gpus", agent=agent, **driver.environment)
+    assert "sudo modprobe nvidia_uvm" in report.stdout
+    assert all(words in report.stderr for words in ("still grants", "cordon", "reserve.gpus"))
     assert rows(agent)[0]["state"] == "free"

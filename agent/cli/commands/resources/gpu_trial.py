@@ -60,7 +60,7 @@ def write_report(answer: Answer) -> None:
     for todo in {row["todo"] for row in answer["gpus"] if "todo" in row}:
         output.write(f"\nwhat to do\n  {todo}")
     if any(row["level"] == _PROBLEM and row["variables"] for row in answer["gpus"]):  # a faulty GPU got no claim
-        output.write("", _STILL_GRANTED)
+        output.warn(_STILL_GRANTED)
 
 
 def _tried(shoal: Client, gpu: TableRow) -> dict[str, Any]:
