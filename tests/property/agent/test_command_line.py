@@ -1,6 +1,7 @@
 """Any command line ends with a documented exit code and a message, never with a traceback."""
 
 import io
+import os
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -12,6 +13,11 @@ from shoal.agent.cli.command import command_of
 BUSY = {"init", "run", "demo", "simulate", "detect", "wait"}
 NAMES = [name for name in cli.COMMANDS if name not in BUSY]
 CODES = {0, 1, 2, 3, 4, 5, 69, 75, 77, 78}
+
+
+def as_argument(text):
+    """Returns text as a process gets it. Arguments are bytes, so their only surrogates are those of invalid UTF-8."""
+    return os.fsdecode(text.encode(errors="surrogatepass"))
 
 
 def words_of(name):
@@ -54,7 +60,7 @@ VALUES = st.one_of(
             "a\nb",
         ]
     ),
-    st.text(st.characters(blacklist_characters="\0", blacklist_categories=()), max_size=12),
+    st.text(st.characters(blacklist_characters="\0", blacklist_categories=()), max_size=12).map(as_argument),
 )
 
 
