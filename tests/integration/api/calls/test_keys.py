@@ -33,7 +33,7 @@ async def test_keys_are_listed_by_id_with_the_names_of_those_that_lack_them(answ
     }  # fmt: skip
     assert listed == {
         "in_use": key_id(OLD), "target": None, "members": 2, "gone": ["n3"], "stored": False, "keys": [key],
-        "dead": ["n3"],
+        "dead": ["n3"], "not_awaited": [],
     }  # fmt: skip
 
 
