@@ -15,6 +15,7 @@ from pathlib import Path
 
 import scene
 import stored_jobs
+from job_processes import kill_all
 from releases import TODAY, unpacked
 
 from tests.system.conftest import PATIENCE, wait_until
@@ -74,7 +75,7 @@ def record(release, agent):
     The supervisor has a proven line, has given up the next, and has a third on trial, which serves once `go` exists.
     """
     with new_home(agent) as home, contextlib.ExitStack() as stack:
-        stack.callback(stored_jobs.kill_all, home)
+        stack.callback(kill_all, home)
         (home / "site").symlink_to(unpacked(release))
         server = [sys.executable, "-Sm", "http.server", "-b", "127.0.0.1", str(PORTS["publish"])]
         stack.callback(stack.enter_context(subprocess.Popen(server, cwd=home / "empty")).kill)

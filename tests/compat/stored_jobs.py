@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import shutil
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -12,8 +11,8 @@ import tempfile
 import time
 from pathlib import Path
 
-import psutil
 import scene
+from job_processes import kill_all, processes_of
 from releases import TODAY, unpacked
 
 from tests.system.conftest import PATIENCE, wait_until
@@ -97,19 +96,6 @@ def tasks(release, agent, home):
     return {task["id"]: task for task in json.loads(shoal(release, agent, home, "jobs", "-o", "json"))["jobs"]}
 
 
-def _processes_of(home):
-    found = psutil.process_iter(["environ", "cmdline"])
-    return [each for each in found if (each.info["environ"] or {}).get("XDG_STATE_HOME") == str(home)]
-
-
-def kill_all(home):
-    """Ends the processes that were started with this home, as a loss of power does."""
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for process in _processes_of(home):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(number)
-
-
 def record(release, agent):
     """Writes the folder `jobs` of a release. `agent`: one of that release with two free GPUs."""
     with new_home() as home:
@@ -132,10 +118,10 @@ def record(release, agent):
         if scene.has_requeue_mark(release):
             (home / "requeue.sh").write_text(_REQUEUE)
             shoal(release, agent, home, "submit", "--after", "6", "requeue.sh")
-        for queue in _processes_of(home):
+        for queue in processes_of(home):
             if "shoal-queue-watcher" in queue.info["cmdline"]:
                 queue.suspend()
-        for queue in _processes_of(home):
+        for queue in processes_of(home):
             if "--run-queue" in queue.info["cmdline"]:
                 queue.kill()
         running = len(agent.call("claims")["claims"])

@@ -9,7 +9,7 @@ from urllib.request import urlopen
 import installed_lines
 import pytest
 import scene
-import stored_jobs
+from job_processes import kill_all
 from releases import RELEASES, TODAY
 
 from tests.system.conftest import PATIENCE, free_port, wait_for_port  # noqa: F401
@@ -33,7 +33,7 @@ def test_the_lines_of_a_release_serve_and_end_their_trial(agent, eventually, fre
         server = [sys.executable, "-Sm", "http.server", "-b", "127.0.0.1", str(ports["publish"])]
         for line in (server, *starts.values()):
             stack.enter_context(subprocess.Popen(line, env={"PATH": os.defpath, "XDG_STATE_HOME": home}, cwd="/"))
-            stack.callback(stored_jobs.kill_all, home)
+            stack.callback(kill_all, home)
 
         def ready():
             return {row["name"] for row in agent.call("workers")["workers"] if row["state"] == "ready"}

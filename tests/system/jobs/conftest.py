@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from job_processes import kill_all
 
 LABELS = {"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24_564, "cpu_count": 16, "ram_mb": 64_000}
 # A replacement of ssh that runs COMMAND on this machine, after the noise of a login.
@@ -115,6 +116,7 @@ def make_lab(system_helpers, free_port):
         directory, agents = Path(tempfile.mkdtemp(prefix="shoal-test-")), []
         with contextlib.ExitStack() as stack:
             stack.callback(shutil.rmtree, directory)
+            stack.callback(kill_all, directory / "state")
             for name, host in zip(("home", "away"), hosts, strict=True):
                 gossip = (
                     {"bind": host.address, "allow_plaintext": True} if host else {"bind": f"127.0.0.1:{free_port()}"}

@@ -8,9 +8,9 @@ import sys
 import sysconfig
 from pathlib import Path
 
-import psutil
 import pytest
 import shoal.agent
+from job_processes import processes_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 HELD = "until [ -e go ]; do sleep 0.05; done"
@@ -38,11 +38,14 @@ def run(lab, tmp_path):
 
 
 def processes(home, word):
-    def is_meant(each):
-        is_users = (each.info["environ"] or {}).get("XDG_STATE_HOME") == str(home)
-        return is_users and word in (each.info["cmdline"] or ())
+    return [each for each in processes_of(home) if word in (each.info["cmdline"] or ())]
 
-    return list(filter(is_meant, psutil.process_iter(["cmdline", "environ"])))
+
+def test_a_lab_leaves_no_queue_that_could_write_while_its_folder_is_deleted(make_lab):
+    with make_lab() as lab:
+        assert lab.run("--", "true", command="submit")[0] == 0
+        assert processes(lab.directory / "state", "--run-queue")
+    assert processes_of(lab.directory / "state") == []
 
 
 def test_a_killed_queue_comes_back_by_itself_and_sigterm_to_either_process_ends_both(run, tmp_path, eventually):
