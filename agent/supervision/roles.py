@@ -173,7 +173,10 @@ class Role:
         known = [Revision.of(each) for each in (*supervisors, *view.workers)]
         top = max(known, key=self.rank, default=self.revision)
         is_typed_without_update = not self.revision.number and top.digest == self.revision.digest
-        if is_typed_without_update and self.is_newer(top) and not top.is_trial:
+        # In the revision of an update that changes the count, this supervisor would be the oldest, and undo the change.
+        changes_count = top.rank == self._latest_rank and self._latest_count != self._service.count and not top.restart
+        gives_way = self._was_current and changes_count
+        if is_typed_without_update and self.is_newer(top) and not (top.is_trial or gives_way):
             self.revision = top
         highest = max(self.rank(top), self._latest_rank)
         was_first, acting_node = self.is_first, self._find_acting(supervisors)
@@ -205,9 +208,9 @@ class Role:
 
     def _remember(self, supervisors: Sequence[Worker]) -> None:
         self._given_up = given_up_revisions(supervisors, self._given_up)
-        for each in supervisors:
+        for each in reversed(supervisors):  # the oldest of a revision comes last, because its count applies
             revision = Revision.of(each)
-            if not revision.is_trial and revision.rank > self._latest_rank:
+            if not revision.is_trial and revision.rank >= self._latest_rank:
                 self._latest_rank = revision.rank
                 self._latest_count = count_of(each, self._service.count)
 
