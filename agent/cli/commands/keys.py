@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
 import os
 import sys
 import time
@@ -56,10 +57,16 @@ def keys_gen(options: argparse.Namespace) -> None:
         ) from None
     except OSError as error:
         raise ShoalError(f"{options.out} cannot be created: {error.strerror}") from None
-    with os.fdopen(handle, "w", encoding="ascii") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(handle)
+    try:
+        with os.fdopen(handle, "w", encoding="ascii") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(handle)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # these only mean that the file system has no fsync
+            with contextlib.suppress(OSError):
+                Path(options.out).unlink()  # the next try would refuse to overwrite it
+            raise ShoalError(f"{options.out} cannot be written: {error.strerror}") from None
     with contextlib.suppress(OSError):  # the user may not be allowed to read the folder
         sync_directory(str(Path(options.out).parent))
     output.write_outcome(options.output, {"key": None, "file": options.out})
@@ -137,6 +144,7 @@ def keys_rotate(options: argparse.Namespace) -> None:
     except KeyboardInterrupt:
         print(f"interrupted at: {output.printable(rotation.last_line)}", file=sys.stderr)
         print("to resume, run shoal keys rotate on any node", file=sys.stderr)
+        print(_WAY_BACK, file=sys.stderr)
         raise
     outcome = {"id": rotation.target, "members": rotation.members}
     text = f"key {rotation.target} is the only key in the cluster ({counted(rotation.members, 'node')})"
@@ -250,7 +258,8 @@ class _Rotation:
             return
         raise TryAgain(
             f"the rotation to key {self.target} is not done after {self._options.timeout:g} s: {reached}",
-            hint="to resume, run shoal keys rotate on any node; shoal forget NODE drops a node that will not come back",
+            hint="to resume, run shoal keys rotate on any node; shoal forget NODE drops a node that will not come back"
+            f"; {_WAY_BACK}",
         )
 
 

@@ -347,6 +347,7 @@ def test_an_interrupted_rotation_says_how_far_it_came(sealed, shoal, key_file, e
     assert process.returncode == 130
     assert "interrupted at: " in told
     assert "to resume, run shoal keys rotate" in told
+    assert "put the new key into its gossip.key_file" in told
 
 
 def test_a_rotation_drops_no_open_socket_whose_finalizer_could_swallow_ctrl_c(sealed, shoal, key_file):

@@ -203,6 +203,18 @@ def test_a_new_key_and_its_name_are_on_disk_before_a_power_cut(shoal, tmp_path, 
     assert synced == [(each.stat().st_ino, file.read_text()) for each in (file, tmp_path)]
 
 
+@pytest.mark.parametrize(("number", "is_written"), [(errno.ENOSPC, False), (errno.EIO, False), (errno.EINVAL, True)])
+def test_a_failed_sync_leaves_no_key_but_an_unsupported_one_does(shoal, tmp_path, monkeypatch, number, is_written):
+    def fsync(_):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    file = tmp_path / "gossip.key"
+    failure = 1, "", f"shoal: {file} cannot be written: {os.strerror(number)}\n"
+    assert shoal("keys", "gen", "--out", str(file)) == ((0, "", "") if is_written else failure)
+    assert file.exists() == is_written
+
+
 def test_a_key_goes_into_a_new_file_or_nowhere(shoal, tmp_path):
     file = tmp_path / "gossip.key"
     assert shoal("keys", "gen", "--out", str(file)) == (0, "", "")
