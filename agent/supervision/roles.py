@@ -75,6 +75,7 @@ class Role:
     def __init__(self, me: str, service: Service, revision: Revision | None, book: OrderBook) -> None:
         self._me, self._service, self._book = me, service, book
         self.revision: Revision = revision or Revision(0, service.digest)
+        self._own_count = service.count
         self.count: int = service.count
         """The count in force. With two counts, each supervisor would undo the other's work."""
         self.is_first: bool = True
@@ -105,7 +106,7 @@ class Role:
         given_up = " ".join(f"{number}:{digest}" for number, digest in sorted(self._given_up)[-_MOST_GIVEN_UP:])
         rare = {RESTART: revision.restart, TRIAL: revision.is_trial, GIVEN_UP: given_up}
         rare |= {STOP_FIRST: self._service.stop_first, LEAVES_SMALL_GPUS: self._leaves_small_gpus}
-        always = {COUNT: self.count if self.is_first else self._service.count, REVISION: revision.number, MOVES: True}
+        always = {COUNT: self.count if self.is_first else self._own_count, REVISION: revision.number, MOVES: True}
         return {**always, **revision.worker_labels, **{key: value for key, value in rare.items() if value}}
 
     @property
@@ -173,11 +174,11 @@ class Role:
         known = [Revision.of(each) for each in (*supervisors, *view.workers)]
         top = max(known, key=self.rank, default=self.revision)
         is_typed_without_update = not self.revision.number and top.digest == self.revision.digest
-        # In the revision of an update that changes the count, this supervisor would be the oldest, and undo the change.
-        changes_count = top.rank == self._latest_rank and self._latest_count != self._service.count and not top.restart
-        gives_way = self._was_current and changes_count
-        if is_typed_without_update and self.is_newer(top) and not (top.is_trial or gives_way):
+        if is_typed_without_update and self.is_newer(top) and not top.is_trial:
             self.revision = top
+            # This supervisor ran before the update, so it acts again, and would undo a change of the count.
+            if self._was_current and top.rank == self._latest_rank and not top.restart:
+                self._own_count = self._latest_count
         highest = max(self.rank(top), self._latest_rank)
         was_first, acting_node = self.is_first, self._find_acting(supervisors)
         if self._service.stop_first:
@@ -185,7 +186,7 @@ class Role:
 
         # An equal command gets a higher number if it is installed while this supervisor is away, or after a third one.
         # A standby does not take that number, because it would then take over in the middle of an update.
-        is_equal = (highest[1], self.count) == (self.revision.digest, self._service.count)
+        is_equal = (highest[1], self.count) == (self.revision.digest, self._own_count)
         if highest > self.revision.rank and is_equal and self.is_first and highest == self._latest_rank:
             self.revision = self.revision._replace(number=highest[0])
         self.is_outdated = highest > self.revision.rank
@@ -208,23 +209,23 @@ class Role:
 
     def _remember(self, supervisors: Sequence[Worker]) -> None:
         self._given_up = given_up_revisions(supervisors, self._given_up)
-        for each in reversed(supervisors):  # the oldest of a revision comes last, because its count applies
+        for each in supervisors:
             revision = Revision.of(each)
-            if not revision.is_trial and revision.rank >= self._latest_rank:
+            if not revision.is_trial and revision.rank > self._latest_rank:
                 self._latest_rank = revision.rank
-                self._latest_count = count_of(each, self._service.count)
+                self._latest_count = count_of(each, self._own_count)
 
     def _find_acting(self, supervisors: Sequence[Worker]) -> str | None:
         """Sets `is_first` and `count`. Returns the node of the acting supervisor, if that is another one."""
         first = acting_supervisor(supervisors, self._given_up)
         if first is not None and first.instance != self._me:
-            self.is_first, self.count = False, count_of(first, self._service.count)
+            self.is_first, self.count = False, count_of(first, self._own_count)
             self.stops_first = self._service.stop_first or STOP_FIRST in first.labels
             # While a predecessor drains on a fast GPU, a standby would fill the gap on a small one.
             self._standby_seconds = START_SECONDS if AWAITS_FAST_GPU in first.labels else STANDBY_SECONDS
             return first.node
         self.is_first, self._undone_since, self._has_stepped_in = True, None, False
-        self.count = self._latest_count if self._latest_rank > self.revision.rank else self._service.count
+        self.count = self._latest_count if self._latest_rank > self.revision.rank else self._own_count
         return None
 
     def _announcement(self, acting_node: str | None, *, was_first: bool) -> SupervisorEvent:
@@ -234,9 +235,9 @@ class Role:
                 does = f"starts a worker at a request to a proxy, and lets it stop after {exact_time(idle)} without one"
                 return SupervisorEvent(does + why)
             return SupervisorEvent(f"keeps {counted(self.count, 'worker')} running{why}")
-        if self.count == self._service.count:
+        if self.count == self._own_count:
             return SupervisorEvent(_stands_by(acting_node))
-        counts = f"its count of {self.count} applies instead of {self._service.count}; add --update to change the count"
+        counts = f"its count of {self.count} applies instead of {self._own_count}; add --update to change the count"
         return warning(f"stands by: the supervisor on {acting_node} acts, and {counts}")
 
     def acts(self, now: float, *, is_short: bool, has_surplus: bool, is_in_order: bool) -> bool:

@@ -178,26 +178,19 @@ def test_the_current_command_needs_no_update_to_join_its_proven_revision(digest,
     assert (scene.label("shoal.revision"), bool(scene.warnings)) == (number, digest == "old")
 
 
-@pytest.mark.parametrize(("count", "restart", "number"), [(2, 0, 0), (6, 0, 0), (4, 0, 1), (2, 1, 1)])
-def test_a_running_supervisor_joins_no_update_that_changes_only_the_count(count, restart, number):
+@pytest.mark.parametrize(
+    ("count", "restart", "ran_before", "kept"), [(2, 0, True, 2), (6, 0, True, 6), (2, 1, True, 4), (2, 0, False, 4)]
+)
+def test_a_running_supervisor_takes_the_count_of_the_update_that_it_joins(count, restart, ran_before, kept):
     me = supervisor("me", 1, 4, digest="new")
     scene = Scene(4, free="", supervisors=[me], digest="new")
-    scene.run()
+    if ran_before:
+        scene.run()
     scene.supervisors = [me, supervisor("z", 2, count, revision=1, digest="new", restart=restart)]
     scene.run()
-    assert scene.label("shoal.revision") == number
-
-
-def test_the_count_of_each_update_outlasts_its_supervisor_although_no_worker_has_its_revision():
-    me = supervisor("me", 1, 4, digest="new")
-    scene = Scene(4, free="", supervisors=[me], digest="new")
+    scene.supervisors = [me]
     scene.run()
-    for count in (2, 3, 4):
-        scene.supervisors = [me, supervisor("z", 2, count, revision=1, digest="new")]
-        scene.run()
-        scene.supervisors = [me]
-        scene.run()
-        assert scene.label("count") == count
+    assert (scene.label("shoal.revision"), scene.label("count")) == (1, kept)
 
 
 def test_an_outdated_supervisor_that_acts_shows_the_count_of_the_latest_proven_revision():
