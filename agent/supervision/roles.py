@@ -209,9 +209,9 @@ class Role:
 
     def _remember(self, supervisors: Sequence[Worker]) -> None:
         self._given_up = given_up_revisions(supervisors, self._given_up)
-        for each in supervisors:
+        for each in reversed(supervisors):  # the oldest of a revision comes last, because its count applies
             revision = Revision.of(each)
-            if not revision.is_trial and revision.rank > self._latest_rank:
+            if not revision.is_trial and revision.rank >= self._latest_rank:
                 self._latest_rank = revision.rank
                 self._latest_count = count_of(each, self._own_count)
 

@@ -193,6 +193,17 @@ def test_a_running_supervisor_takes_the_count_of_the_update_that_it_joins(count,
     assert (scene.label("shoal.revision"), scene.label("count")) == (1, kept)
 
 
+def test_the_count_of_an_update_outlasts_its_supervisor_even_if_an_earlier_update_had_the_same_revision():
+    me = supervisor("me", 1, 4, revision=1, digest="new")
+    scene = Scene(4, free="", revision=PROVEN, digest="new")
+    for count in (2, 3):  # an update that starts no worker leaves no trace of its number
+        scene.supervisors = [me, supervisor("z", 2, count, revision=2, digest="new")]
+        scene.run()
+        scene.supervisors = [me]
+        scene.run()
+        assert scene.label("count") == count
+
+
 def test_an_outdated_supervisor_that_acts_shows_the_count_of_the_latest_proven_revision():
     others = [
         supervisor("y", 1, 2, revision=1, digest="new"),
