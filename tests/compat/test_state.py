@@ -94,7 +94,8 @@ def test_the_state_of_a_release_opens_whole(agents, directory, release):
         assert all(agent.call("release", {"claim_id": each})["released"] for each in scene.STORED_TERMS)
     first = 2
     if release != "1004c0c":
-        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16, "9e1f6757": 19, "abebb9cd": 19}.get(release, 18)
+        usual = 19 if scene.has_dead_peers(release) else 18
+        first = {"78ccd073": 6, "9aaedb20": 17, "5eba27e6": 16}.get(release, usual)
         share = agent.call("claims")["claims"][-1]
         assert (share["claim_id"], share["cpus"], share["gpus"], share["gpu_share"]) == ("share", 2, [0], 0.25)
         assert agent.call("release", {"claim_id": "share"})["released"]

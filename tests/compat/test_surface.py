@@ -34,6 +34,7 @@ EXCEPTED = {
     "5c0da870": (),
     "9e1f6757": (),
     "abebb9cd": (),
+    "b95652a1": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

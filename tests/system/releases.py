@@ -31,6 +31,7 @@ RELEASES = (
     "5c0da870",
     "9e1f6757",
     "abebb9cd",
+    "b95652a1",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
