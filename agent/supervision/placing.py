@@ -62,7 +62,11 @@ class Starter:
         return now - self._room[1]
 
     def spread(self, free: FreeNodes, counted: Sequence[Worker], number: int, now: float) -> list[str]:
-        """Starts up to `number` workers, by failures, real GPUs and then the spread. Returns their nodes' names."""
+        """Starts up to `number` workers, and returns their nodes' names.
+
+        The best node has the least blame, then a real GPU, and then the fewest workers of this service. A spread limits
+        the damage of one failure, but is not worth integrated graphics.
+        """
         failures, names = self._failures, list[str]()
         load = Counter(each.node_id for each in (*counted, *self.placed))
         # The room of a node that has just got a start may be gone. Another node would spoil the spread.

@@ -1,17 +1,59 @@
-"""`Role`: decides if a supervisor acts or stands by, and which revision and count are in force.
+"""`Role`: decides if a supervisor is active or a standby, and which revision and count are in force.
 
-There is no election. The highest revision acts, and among equals the oldest, so that a further one changes nothing.
+Theory of operation
+-------------------
+
+A service can have several supervisors, on different nodes. There is no election. Each publishes its revision and its
+start time, and all apply one rule to that list: the highest revision is active, and among equals the oldest
+supervisor. So starting a further supervisor changes nothing. The count of the active supervisor applies to all,
+because with two counts each would undo the other's work.
+
+Two things change independently. The first is who starts and stops workers (`_Duty`):
+
+    ACTIVE --another supervisor ranks higher--> STANDBY --too few or too many workers for 30 s--> STEPPED_IN
+      ^                                           |  ^                                              |  |
+      |                                           |  +------------ the service is in order ---------+  |
+      +----- no listed supervisor ranks higher ---+----------------------------------------------------+
+
+A standby that has stepped in works beside the active supervisor, which may be hung. It starts missing workers and
+stops a surplus, but it runs no update. A standby never steps in while it is outdated, or its own revision is on trial.
+
+The second is how the own revision compares with the others. A *revision* is a numbered version of the command. Each
+`--update` takes the next number, and a command that was started without `--update` has the number 0.
+
+    on trial    No worker of the revision has proven itself yet. `prove` or `give_up` ends the trial.
+    current     No higher revision is known. Workers of other commands are replaced, unless the own number is 0.
+    outdated    A higher revision is known. If this supervisor becomes active, it starts missing workers with its own
+                old command, up to the count of the latest proven revision. It replaces no worker.
+    given up    The trial has failed. The revision ranks below all others, so the previous supervisor is active again,
+                and replaces the revision's workers. The supervisor that gave up exits.
+
+A supervisor is not outdated by a revision that has its own command: it takes over that revision's number. See
+`_adopt_revision` and `_adopt_number`.
+
+Example: `a` and then `b` run the same command with the count 2. Later, `c` runs another command with `--update`.
+
+    event                                       a                  b                  c
+    both have started                           ACTIVE             STANDBY
+    a hangs, and a worker is missing for 30 s   ACTIVE             STEPPED_IN
+    the replacement is ready                    ACTIVE             STANDBY
+    c starts revision 1                         STANDBY, outdated  STANDBY, outdated  ACTIVE, on trial
+    either the trial fails                      ACTIVE             STANDBY            given up
+    or it succeeds, and c exits later           ACTIVE, outdated   STANDBY, outdated
+
+No I/O, and no clock.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ...capabilities.record.features import lacks
 from ...capabilities.values.phrases import counted, exact_time
 from ..client.acting import (
     BELOW_ALL,
+    RevisionRank,
     acting_supervisor,
     given_up_revisions,
     old_standbys,
@@ -31,10 +73,9 @@ from ..client.worker_labels import (
     STOP_FIRST,
     TRIAL,
     UNCHECKED,
-    VERSION,
-    text_label,
 )
 from .events import OrderBook, RevisionProven, SupervisorEvent, warning
+from .support import CommonSupport, has_feature
 from .values import STANDBY_SECONDS, START_SECONDS, Revision, Service, WorkersView
 
 if TYPE_CHECKING:
@@ -47,215 +88,345 @@ _MOST_GIVEN_UP = 3
 def revision_after(service: Service, view: WorkersView, *, restart: bool, stored: Revision | None = None) -> Revision:
     """Returns the revision that makes this service the current one. `stored`: that of an installed command."""
     given_up = reported_given_up(view.supervisors)
-    known = [*map(Revision.of, (*view.supervisors, *view.workers)), stored or Revision(0, "")]
+    known = [Revision.of(each) for each in (*view.supervisors, *view.workers)]
+    known.append(stored or Revision(0, ""))
     top = max(each.rank for each in known)
-    for supervisor in () if restart or top in given_up else view.supervisors:
-        revision = Revision.of(supervisor)
-        if revision.rank == top == (revision.number, service.digest) and count_of(supervisor) == service.count:
-            return revision  # the same command on a further machine
-    number = max([top, *given_up])[0] + 1
+
+    # The same command on a further machine joins the revision that is in force.
+    if not restart and top not in given_up:
+        for supervisor in view.supervisors:
+            revision = Revision.of(supervisor)
+            is_same = revision.rank == (revision.number, service.digest) and count_of(supervisor) == service.count
+            if is_same and revision.rank == top:
+                return revision
+
+    highest_number, _ = max([top, *given_up])
+    number = highest_number + 1
+    if restart:
+        return Revision(number, service.digest, restart=number, is_trial=True)
+
+    # A command that serves already needs no trial, as when only the count changes.
     healthy = (each for each in view.workers if each.state == "ready" and UNCHECKED not in each.labels)
     serves = any(Revision.of(each).digest == service.digest for each in healthy)
-    is_proven = serves and not any(each.is_trial and each.digest == service.digest for each in known)
-    return Revision(number, service.digest, number if restart else 0, is_trial=restart or not is_proven)
+    is_on_trial = any(each.is_trial and each.digest == service.digest for each in known)
+    return Revision(number, service.digest, is_trial=is_on_trial or not serves)
 
 
-def _knows(supervisor: Worker, feature: str) -> bool:
-    release = text_label(supervisor.labels, VERSION)
-    return bool(release) and not lacks(release, feature)
+class _RevisionHistory:
+    """The outcomes of trials. They are remembered when the supervisors that have published them are gone."""
+
+    def __init__(self) -> None:
+        self.given_up: set[RevisionRank] = set()
+        """The revisions whose trials have failed, here or under another supervisor."""
+        self.proven_rank: RevisionRank = BELOW_ALL
+        """The highest revision so far that was not on trial."""
+        self.proven_count: int = 0
+        """The latest count of that revision."""
+
+    def follow(self, oldest_first: Sequence[Worker], own_count: int) -> None:
+        self.given_up = given_up_revisions(oldest_first, self.given_up)
+        for supervisor in reversed(oldest_first):  # the oldest of a revision comes last, because its count applies
+            revision = Revision.of(supervisor)
+            if not revision.is_trial and revision.rank >= self.proven_rank:
+                self.proven_rank = revision.rank
+                self.proven_count = count_of(supervisor, own_count)
+
+    @property
+    def label(self) -> str:
+        return " ".join(f"{number}:{digest}" for number, digest in sorted(self.given_up)[-_MOST_GIVEN_UP:])
 
 
-def _stands_by(acting_node: str) -> str:
-    return f"stands by: the supervisor on {acting_node} is active"
+class _Duty(enum.Enum):
+    ACTIVE = "starts and stops the workers"
+    STANDBY = "only watches"
+    STEPPED_IN = "starts and stops workers beside an active supervisor that may be hung"
+
+
+class _Takeover:
+    """The `_Duty` of one supervisor, and the timer after which a standby steps in."""
+
+    def __init__(self, book: OrderBook) -> None:
+        self._book = book
+        self.duty: _Duty = _Duty.ACTIVE
+        self._wrong_since: float | None = None
+        """Since when a standby has seen too few or too many workers."""
+        self._patience_s = STANDBY_SECONDS
+        """For how long a standby leaves that to the active supervisor."""
+
+    def become_active(self) -> None:
+        self.duty = _Duty.ACTIVE
+        self._wrong_since = None
+
+    def defer_to(self, active: Worker) -> None:
+        if self.duty is _Duty.ACTIVE:
+            self.duty = _Duty.STANDBY
+        if AWAITS_FAST_GPU in active.labels:
+            # While an old worker drains on a fast GPU, a standby would fill the gap on a small one. It waits 10 min.
+            self._patience_s = START_SECONDS
+        else:
+            self._patience_s = STANDBY_SECONDS
+
+    def step_back(self) -> None:
+        self.duty = _Duty.STANDBY
+        self._wrong_since = None
+
+    def restart_timer(self) -> None:
+        self._wrong_since = None
+
+    def count_is_wrong(self, how: str, now: float) -> None:
+        """Runs the timer of a standby. `how` is "too few" or "too many"."""
+        if self._wrong_since is None:
+            self._wrong_since = now
+        elif self.duty is _Duty.STANDBY and now >= self._wrong_since + self._patience_s:
+            self.duty = _Duty.STEPPED_IN
+            self._book.tell(f"steps in: there have been {how} workers for {self._patience_s:.0f} s")
 
 
 class Role:
-    """The place of the supervisor `me` among those of its name. Without a `revision`, it asks for no update."""
+    """The place of the supervisor `me` among those of its service. Without a `revision`, it asks for no update."""
 
     def __init__(self, me: str, service: Service, revision: Revision | None, book: OrderBook) -> None:
-        self._me, self._service, self._book = me, service, book
+        self._me = me
+        self._service = service
+        self._book = book
+        self._history = _RevisionHistory()
+        self._takeover = _Takeover(book)
         self.revision: Revision = revision or Revision(0, service.digest)
+        """The revision that this supervisor publishes, and gives to its workers."""
         self._own_count = service.count
+        """The count that this supervisor asks for. Only `_adopt_revision` changes it."""
         self.count: int = service.count
-        """The count in force. With two counts, each supervisor would undo the other's work."""
-        self.is_first: bool = True
-        """It is the acting supervisor, and no standby."""
+        """The count in force."""
         self.is_outdated: bool = False
-        """A higher revision exists, so this supervisor replaces no worker."""
-        self.older_release_on: str = ""
-        """The node of a supervisor that knows no moves, and would end a move's new worker as a surplus."""
-        self.all_leave_small_gpus: bool = False
-        """All supervisors end a worker on a small GPU for one on a fast GPU. That is not worth downtime."""
-        self.all_know_successors: bool = False
-        """All supervisors stop a replaced actor first. With two orders, both it and its successor could be stopped."""
-        self.all_know_patience: bool = False
-        """All supervisors rank a busy actor like one that serves, when they choose a surplus."""
+        """A higher revision is known, so this supervisor replaces no worker."""
+        self._was_current = False
+        """In some earlier view, no other command or count had replaced that of this supervisor."""
         self.stops_first: bool = service.stop_first
-        """A standby also takes this from the acting supervisor, and keeps it after a takeover."""
-        self._given_up: set[tuple[int, str]] = set()
-        self._latest_rank, self._latest_count = BELOW_ALL, 0
-        """Those of the highest proven revision so far. They hold when its supervisor is gone."""
-        self._undone_since: float | None = None
-        self._standby_seconds = STANDBY_SECONDS
-        self._has_stepped_in = self._was_current = False
+        """A standby also takes `--stop-first` from the active supervisor, and keeps it after a takeover."""
+        self.support: CommonSupport = CommonSupport()
+        """The rules that all listed supervisors know."""
         self._old_standbys: Sequence[str] = ()
+        """The nodes of the standbys that this supervisor's update has left with an earlier command."""
 
     @property
-    def labels(self) -> dict[str, Label]:
-        revision = self.revision
-        given_up = " ".join(f"{number}:{digest}" for number, digest in sorted(self._given_up)[-_MOST_GIVEN_UP:])
-        rare = {RESTART: revision.restart, TRIAL: revision.is_trial, GIVEN_UP: given_up}
-        rare |= {STOP_FIRST: self._service.stop_first, LEAVES_SMALL_GPUS: self._leaves_small_gpus}
-        always = {COUNT: self.count if self.is_first else self._own_count, REVISION: revision.number, MOVES: True}
-        return {**always, **revision.worker_labels, **{key: value for key, value in rare.items() if value}}
-
-    @property
-    def _leaves_small_gpus(self) -> bool:
-        return self._service.leaves_small_gpus and not self.stops_first
+    def is_first(self) -> bool:
+        """True for the active supervisor; False for a standby, even one that has stepped in."""
+        return self._takeover.duty is _Duty.ACTIVE
 
     @property
     def is_given_up(self) -> bool:
-        return self.revision.is_trial and self.revision.rank in self._given_up
+        return self.revision.is_trial and self.revision.rank in self._history.given_up
 
-    def give_up(self) -> None:
-        self._given_up.add(self.revision.rank)
+    @property
+    def _leaves_small_gpus(self) -> bool:
+        """A faster GPU is not worth the downtime of `--stop-first`."""
+        return self._service.leaves_small_gpus and not self.stops_first
 
-    def prove(self) -> None:
-        self.revision = self.revision._replace(is_trial=False)
-        self._book.add(RevisionProven(f"revision {self.revision.number} is healthy"))
-        self._warn_of_old_standbys()  # at once, because `--install` may end its display now
+    @property
+    def labels(self) -> dict[str, Label]:
+        """The labels from which the other supervisors work out their roles."""
+        count = self._own_count
+        if self.is_first:
+            count = self.count
+        always = {COUNT: count, REVISION: self.revision.number, MOVES: True, **self.revision.worker_labels}
+        if_set = {
+            RESTART: self.revision.restart,
+            TRIAL: self.revision.is_trial,
+            GIVEN_UP: self._history.label,
+            STOP_FIRST: self._service.stop_first,
+            LEAVES_SMALL_GPUS: self._leaves_small_gpus,
+        }
+        return {**always, **{key: value for key, value in if_set.items() if value}}
 
-    def _warn_of_old_standbys(self) -> None:
-        if not self._old_standbys:
-            self._book.forget("standbys")
-        elif not self.revision.is_trial:
-            advice = "install the newer command there too"
-            self._book.once("standbys", warning(f"{old_standbys_text(self._old_standbys)}; {advice}"))
-
-    def _warn_of_early_starters(self, supervisors: Sequence[Worker]) -> None:
-        acting = acting_supervisor(supervisors, self._given_up)
-        for each in supervisors:
-            if STOP_FIRST in each.labels:
-                continue
-            risk = "may start a successor before the old worker has stopped"
-            if not _knows(each, "stop_first"):
-                text = f"the supervisor on {each.node} has an older release, and {risk}; upgrade and restart it"
-            elif each is acting:
-                text = f"the active supervisor on {each.node} {risk}; give it --stop-first too"
-            else:
-                continue
-            self._book.once(f"stop first {each.instance}", warning(text))
-
-    def rank(self, revision: Revision) -> tuple[int, str]:
-        return BELOW_ALL if revision.rank in self._given_up else revision.rank
+    def rank(self, revision: Revision) -> RevisionRank:
+        if revision.rank in self._history.given_up:
+            return BELOW_ALL
+        return revision.rank
 
     def is_newer(self, revision: Revision) -> bool:
         return self.rank(revision) > self.revision.rank
 
     def is_like_own(self, revision: Revision) -> bool:
+        """Returns True if a worker of this revision runs the own command, and no `--restart` has come since."""
         return revision.digest == self.revision.digest and revision.number >= self.revision.restart
 
     def replaces(self, revision: Revision) -> bool:
         """Returns True if a worker of this revision is outdated."""
         if self.is_outdated or self.is_like_own(revision):
             return False
-        return self.revision.number > 0 or revision.rank in self._given_up
+        # Without --update, a supervisor only cleans up after a failed update.
+        return self.revision.number > 0 or revision.rank in self._history.given_up
+
+    def give_up(self) -> None:
+        self._history.given_up.add(self.revision.rank)
+
+    def prove(self) -> None:
+        self.revision = self.revision._replace(is_trial=False)
+        self._book.add(RevisionProven(f"revision {self.revision.number} is healthy"))
+        self._warn_of_old_standbys()  # at once, because `--install` may end its display now
+
+    def acts(self, now: float, *, is_short: bool, has_surplus: bool, is_in_order: bool) -> bool:
+        """Returns True if this supervisor starts and stops workers now. Call it once for each view, after `choose`.
+
+        While a replacement loads, the service is neither short nor in order. A standby that has stepped in stays then.
+        """
+        takeover = self._takeover
+        if takeover.duty is _Duty.ACTIVE:
+            return True
+        if is_in_order or self.is_outdated or self.revision.is_trial:
+            takeover.step_back()
+        elif is_short:
+            takeover.count_is_wrong("too few", now)
+        elif has_surplus:
+            takeover.count_is_wrong("too many", now)
+        else:
+            takeover.restart_timer()
+        return takeover.duty is _Duty.STEPPED_IN
+
+    def rest(self) -> None:
+        """Notes that the view cannot be trusted, so that this time does not count against the active supervisor."""
+        self._takeover.restart_timer()
 
     def choose(self, view: WorkersView) -> None:
+        """Works out the duty, the revision and the count from a view, and logs what has changed."""
         supervisors = sorted(view.supervisors, key=seniority)
-        self._remember(supervisors)
-        self.older_release_on = next((each.node for each in supervisors if MOVES not in each.labels), "")
-        others_agree = all(LEAVES_SMALL_GPUS in each.labels for each in supervisors)
-        self.all_leave_small_gpus = self._leaves_small_gpus and others_agree
-        self.all_know_successors = all(_knows(each, "succession") for each in supervisors)
-        self.all_know_patience = all(_knows(each, "patience") for each in supervisors)
+        self._history.follow(supervisors, self._own_count)
+        self.support = CommonSupport.of(supervisors, leaves_small_gpus=self._leaves_small_gpus)
         if self.is_given_up:
             return
-        known = [Revision.of(each) for each in (*supervisors, *view.workers)]
-        top = max(known, key=self.rank, default=self.revision)
-        is_typed_without_update = not self.revision.number and top.digest == self.revision.digest
-        if is_typed_without_update and self.is_newer(top) and not top.is_trial:
-            self.revision = top
-            # This supervisor ran before the update, so it acts again, and would undo a change of the count.
-            if self._was_current and top.rank == self._latest_rank and not top.restart:
-                self._own_count = self._latest_count
-        highest = max(self.rank(top), self._latest_rank)
-        was_first, acting_node = self.is_first, self._find_acting(supervisors)
-        if self._service.stop_first:
-            self._warn_of_early_starters(supervisors)
 
-        # An equal command gets a higher number if it is installed while this supervisor is away, or after a third one.
-        # A standby does not take that number, because it would then take over in the middle of an update.
-        is_equal = (highest[1], self.count) == (self.revision.digest, self._own_count)
-        if highest > self.revision.rank and is_equal and self.is_first and highest == self._latest_rank:
-            self.revision = self.revision._replace(number=highest[0])
+        # 1. Find the highest revision. Workers count too, because they outlive their supervisor.
+        listed = [Revision.of(each) for each in (*supervisors, *view.workers)]
+        top = max(listed, key=self.rank, default=self.revision)
+        highest = max(self.rank(top), self._history.proven_rank)
+        self._adopt_revision(top)
+
+        # 2. Find the active supervisor, and with it the count.
+        was_active = self.is_first
+        active = acting_supervisor(supervisors, self._history.given_up)
+        if active is None or active.instance == self._me:
+            active_node = None
+            self._become_active()
+        else:
+            active_node = active.node
+            self._defer_to(active)
+        if self._service.stop_first:
+            self._warn_of_early_starters(supervisors, active)
+
+        # 3. Compare the own revision with the highest.
+        highest_number, highest_digest = highest
+        is_same_request = highest_digest == self.revision.digest and self.count == self._own_count
+        if is_same_request:
+            self._adopt_number(highest)
         self.is_outdated = highest > self.revision.rank
-        has_updated = self.revision.number and self.is_first and not self.is_outdated
-        self._old_standbys = old_standbys(supervisors, self.revision.rank) if has_updated else ()
-        self._warn_of_old_standbys()
-        if self.is_outdated and (self.is_first or not is_equal):
-            does = "only replaces missing workers" if acting_node is None else _stands_by(acting_node)
-            text = f"this command is outdated by revision {highest[0]}, so it {does}; install the newer command here"
-            if not (self.revision.number or self._was_current):  # just typed, so perhaps it is the newer one
-                text += ", or if this is a new command, add --update"
-            self._book.once("role", warning(text))
+
+        # 4. Tell the user.
+        self._follow_old_standbys(supervisors)
+        is_equal_standby = is_same_request and not self.is_first  # it would do the same, so nothing needs a fix
+        if self.is_outdated and not is_equal_standby:
+            self._warn_of_being_outdated(highest_number, active_node)
+        else:
+            self._was_current = True
+            self._announce(active_node, was_active=was_active)
+            self._warn_of_other_commands(listed)
+
+    def _adopt_revision(self, top: Revision) -> None:
+        """Lets a supervisor without `--update` join a proven revision of its own command."""
+        is_own_command = self.revision.number == 0 and top.digest == self.revision.digest
+        if not is_own_command or top.is_trial or not self.is_newer(top):
             return
-        self._was_current = True
-        self._book.once("role", self._announcement(acting_node, was_first=was_first), (acting_node, self.count))
-        other_commands = {each.digest for each in known if not each.number} - {"", self.revision.digest}
-        if other_commands and not self.revision.number:
+        self.revision = top
+        # This supervisor ran before the update. As the oldest it becomes active again, and would undo a new count.
+        if self._was_current and top.rank == self._history.proven_rank and not top.restart:
+            self._own_count = self._history.proven_count
+
+    def _adopt_number(self, highest: RevisionRank) -> None:
+        """Lets the active supervisor take the number of a proven revision that has its own command and count.
+
+        An equal command gets a higher number if it is installed while this supervisor is away, or after a third
+        command. A standby does not take that number, because it would then take over in the middle of an update.
+        """
+        if self.is_first and highest > self.revision.rank and highest == self._history.proven_rank:
+            number, _ = highest
+            self.revision = self.revision._replace(number=number)
+
+    def _become_active(self) -> None:
+        self._takeover.become_active()
+        if self._history.proven_rank > self.revision.rank:  # a later revision's count outlasts its supervisor
+            self.count = self._history.proven_count
+        else:
+            self.count = self._own_count
+
+    def _defer_to(self, active: Worker) -> None:
+        self._takeover.defer_to(active)
+        self.count = count_of(active, self._own_count)
+        self.stops_first = self._service.stop_first or STOP_FIRST in active.labels
+
+    def _announce(self, active_node: str | None, *, was_active: bool) -> None:
+        """Logs the duty and the count, if either has changed."""
+        if active_node is None:
+            text = self._task()
+            if not was_active:
+                text += ": the active supervisor is gone"
+            event = SupervisorEvent(text)
+        elif self.count == self._own_count:
+            event = SupervisorEvent(_stands_by(active_node))
+        else:
+            counts = f"its count of {self.count} applies instead of {self._own_count}"
+            advice = "add --update to change the count"
+            event = warning(f"stands by: the supervisor on {active_node} acts, and {counts}; {advice}")
+        self._book.once("role", event, state=(active_node, self.count))
+
+    def _task(self) -> str:
+        if idle := self._service.idle_seconds:
+            return f"starts a worker at a request to a proxy, and lets it stop after {exact_time(idle)} without one"
+        return f"keeps {counted(self.count, 'worker')} running"
+
+    def _warn_of_being_outdated(self, by_number: int, active_node: str | None) -> None:
+        does = "only replaces missing workers"
+        if active_node is not None:
+            does = _stands_by(active_node)
+        text = f"this command is outdated by revision {by_number}, so it {does}; install the newer command here"
+        if self.revision.number == 0 and not self._was_current:  # just typed, so perhaps it is the newer command
+            text += ", or if this is a new command, add --update"
+        self._book.once("role", warning(text))
+
+    def _warn_of_other_commands(self, listed: Sequence[Revision]) -> None:
+        """Warns if no update was ever made, and yet the commands differ. All those workers count, and stay."""
+        other_commands = {each.digest for each in listed if each.number == 0} - {"", self.revision.digest}
+        if other_commands and self.revision.number == 0:
             text = "already has workers with another command or other options; add --update to replace them"
             self._book.once("digest", warning(text))
 
-    def _remember(self, supervisors: Sequence[Worker]) -> None:
-        self._given_up = given_up_revisions(supervisors, self._given_up)
-        for each in reversed(supervisors):  # the oldest of a revision comes last, because its count applies
-            revision = Revision.of(each)
-            if not revision.is_trial and revision.rank >= self._latest_rank:
-                self._latest_rank = revision.rank
-                self._latest_count = count_of(each, self._own_count)
+    def _follow_old_standbys(self, supervisors: Sequence[Worker]) -> None:
+        has_updated = self.revision.number > 0 and self.is_first and not self.is_outdated
+        if has_updated:
+            self._old_standbys = old_standbys(supervisors, self.revision.rank)
+        else:
+            self._old_standbys = ()
+        self._warn_of_old_standbys()
 
-    def _find_acting(self, supervisors: Sequence[Worker]) -> str | None:
-        """Sets `is_first` and `count`. Returns the node of the acting supervisor, if that is another one."""
-        first = acting_supervisor(supervisors, self._given_up)
-        if first is not None and first.instance != self._me:
-            self.is_first, self.count = False, count_of(first, self._own_count)
-            self.stops_first = self._service.stop_first or STOP_FIRST in first.labels
-            # While a predecessor drains on a fast GPU, a standby would fill the gap on a small one.
-            self._standby_seconds = START_SECONDS if AWAITS_FAST_GPU in first.labels else STANDBY_SECONDS
-            return first.node
-        self.is_first, self._undone_since, self._has_stepped_in = True, None, False
-        self.count = self._latest_count if self._latest_rank > self.revision.rank else self._own_count
-        return None
+    def _warn_of_old_standbys(self) -> None:
+        if not self._old_standbys:
+            self._book.forget("standbys")
+        elif not self.revision.is_trial:  # during a trial, their command is the way back
+            advice = "install the newer command there too"
+            self._book.once("standbys", warning(f"{old_standbys_text(self._old_standbys)}; {advice}"))
 
-    def _announcement(self, acting_node: str | None, *, was_first: bool) -> SupervisorEvent:
-        if acting_node is None:
-            why = "" if was_first else ": the active supervisor is gone"
-            if idle := self._service.idle_seconds:
-                does = f"starts a worker at a request to a proxy, and lets it stop after {exact_time(idle)} without one"
-                return SupervisorEvent(does + why)
-            return SupervisorEvent(f"keeps {counted(self.count, 'worker')} running{why}")
-        if self.count == self._own_count:
-            return SupervisorEvent(_stands_by(acting_node))
-        counts = f"its count of {self.count} applies instead of {self._own_count}; add --update to change the count"
-        return warning(f"stands by: the supervisor on {acting_node} acts, and {counts}")
+    def _warn_of_early_starters(self, supervisors: Sequence[Worker], active: Worker | None) -> None:
+        """Warns of each supervisor that would ignore this one's `--stop-first`."""
+        risk = "may start a successor before the old worker has stopped"
+        for each in supervisors:
+            if STOP_FIRST in each.labels:
+                continue
+            if not has_feature(each, "stop_first"):
+                text = f"the supervisor on {each.node} has an older release, and {risk}; upgrade and restart it"
+            elif each is active:
+                text = f"the active supervisor on {each.node} {risk}; give it --stop-first too"
+            else:
+                continue
+            self._book.once(f"stop first {each.instance}", warning(text))
 
-    def acts(self, now: float, *, is_short: bool, has_surplus: bool, is_in_order: bool) -> bool:
-        """Returns True if this supervisor acts. A standby does when work stays undone, and until all is in order."""
-        if self.is_first:
-            return True
-        if self.is_outdated or self.revision.is_trial or is_in_order:
-            self._undone_since, self._has_stepped_in = None, False
-        elif not (is_short or has_surplus):
-            self._undone_since = None
-        elif self._undone_since is None:
-            self._undone_since = now
-        elif now >= self._undone_since + self._standby_seconds and not self._has_stepped_in:
-            self._has_stepped_in = True
-            wrong = "too few" if is_short else "too many"
-            self._book.tell(f"steps in: there have been {wrong} workers for {self._standby_seconds:.0f} s")
-        return self._has_stepped_in
 
-    def rest(self) -> None:
-        """Notes that the view cannot be trusted, so that this time does not count against the acting supervisor."""
-        self._undone_since = None
+def _stands_by(active_node: str) -> str:
+    return f"stands by: the supervisor on {active_node} is active"

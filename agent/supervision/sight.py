@@ -35,6 +35,7 @@ def changes_of(shoal: WatchingClient, name: str) -> Iterator[bool]:
 
 
 def own_view(found: Workers, user: str) -> WorkersView:
+    """Leaves out the workers without a claim, because a supervisor stops a worker by cancelling its claim."""
     workers = [worker for worker in found if worker.user == user and worker.claim_id]
     return WorkersView(workers, [each for each in found.supervisors if each.user == user])
 

@@ -1,0 +1,112 @@
+"""`ClusterContact`: decides how much of its node's view a supervisor may act on. No I/O, and no clock.
+
+A node that hears no other node cannot tell the death of all others from its own cut cable. In the first case the
+service needs new workers here. In the second, the workers elsewhere still serve, and must be left alone. So an isolated
+supervisor first waits, and then looks after its own node only.
+
+    BLIND --a view with other nodes--> LISTENING --0.5 s--> CONNECTED
+      |                                 |     ^                 |
+      |                  no other node  |     |  another node   |  no other node
+      |                                 v     |                 |
+      +----a view without them--------> CUT_OFF <---------------+
+                                        |
+                                        +--10 s--> ALONE --another node--> LISTENING
+
+A supervisor begins BLIND, and returns there from any state when its agent does not answer. It acts only while it is
+CONNECTED, on the whole view, or ALONE, on the workers and supervisors of its own node. A cluster that has only ever had
+one node is not isolated.
+
+Example: the count is 2, with a worker on each of `a` and `b`. The supervisor runs on `a`, whose cable is cut.
+
+    time    state      the supervisor
+    0 s     CUT_OFF    logs that it is paused, and withdraws its starts on other nodes
+    10 s    ALONE      counts only the worker on a, and starts a second worker there if a has the capacity
+    60 s    LISTENING  sees the three workers, because the cable is back, but does nothing yet
+    60.5 s  CONNECTED  acts on the whole view, and stops one worker as a surplus 2 s later
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+
+from .events import OrderBook, warning
+from .values import LISTEN_SECONDS, NodeClosure, WorkersView
+
+# Seconds of isolation after which a node looks after itself. Most cuts are shorter.
+_ALONE_SECONDS = 10.0
+
+
+class _ContactState(enum.Enum):
+    BLIND = "there is no view"
+    LISTENING = "the view has other nodes, but their supervisors may not be listed yet"
+    CONNECTED = "the view is trusted"
+    CUT_OFF = "no other node is reachable, perhaps only for a moment"
+    ALONE = "no other node has been reachable for 10 s"
+
+
+class ClusterContact:
+    """The contact of one supervisor with its cluster."""
+
+    def __init__(self, book: OrderBook) -> None:
+        self._book = book
+        self._state = _ContactState.BLIND
+        self._isolated_on: str | None = None
+        """The id of the own node while the state is CUT_OFF or ALONE."""
+        self._changed_at = 0.0
+        """When the state last became LISTENING or CUT_OFF."""
+        self._was_connected = False
+        """The state has been CONNECTED before. This only chooses the words of the log."""
+
+    def lose_view(self, reason: str) -> None:
+        self._state = _ContactState.BLIND
+        self._warn(f"is paused: {reason}")
+
+    def is_changed_by(self, view: WorkersView) -> bool:
+        """Returns True for the first view after BLIND, and for a view that begins or ends an isolation."""
+        return self._state is _ContactState.BLIND or view.isolated_on != self._isolated_on
+
+    def follow(self, view: WorkersView, now: float) -> None:
+        if self.is_changed_by(view):
+            self._isolated_on = view.isolated_on
+            self._changed_at = now
+        unchanged_s = now - self._changed_at
+
+        if view.isolated_on is None:
+            if unchanged_s < LISTEN_SECONDS:
+                self._state = _ContactState.LISTENING
+            else:
+                self._connect()
+        elif unchanged_s < _ALONE_SECONDS:
+            self._state = _ContactState.CUT_OFF
+            self._warn("is paused: this node cannot reach any other node")
+        else:
+            self._state = _ContactState.ALONE
+            self._warn("manages only this node's workers until another node is reachable again")
+
+    def trusted_part(self, view: WorkersView, worker_nodes: Iterable[str]) -> WorkersView | None:
+        """Returns the part of the view to act on, if any. `worker_nodes`: the nodes of the workers followed so far."""
+        if self._state is _ContactState.CONNECTED:
+            return view
+        if self._state is not _ContactState.ALONE:
+            return None
+        here = self._isolated_on
+        # A worker on a closed node is merely gone. Otherwise its loss would count as a crash.
+        unreachable = {node: NodeClosure.OUT_OF_REACH for node in worker_nodes if node != here}
+        return view._replace(
+            workers=[each for each in view.workers if each.node_id == here],
+            supervisors=[each for each in view.supervisors if each.node_id == here],
+            closed={**view.closed, **unreachable},
+        )
+
+    def _connect(self) -> None:
+        had_warned = self._book.forget("contact")
+        if had_warned and self._was_connected:
+            self._book.tell("sees the cluster again")
+        elif had_warned:
+            self._book.tell("sees the cluster now")
+        self._state = _ContactState.CONNECTED
+        self._was_connected = True
+
+    def _warn(self, text: str) -> None:
+        self._book.once("contact", warning(text))

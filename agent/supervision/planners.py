@@ -1,0 +1,236 @@
+"""The planners, which turn the answer to a search for free capacity into a start or a stop. No I/O, and no clock.
+
+A supervisor searches when it wants another worker: one that is missing, or the next one of an update. The first planner
+of this table that applies takes the answer. None of them keeps any state.
+
+    planner           applies                                     if some node is free, it
+    StopFirstPlanner  with `--stop-first`, while the old workers  stops one old worker. That leaves a vacancy, which
+                      and their claims fill the count             one of the other planners fills
+    OnDemandPlanner   with `--idle`                               queues a start, and lets the wait queue choose
+    UsualPlanner      otherwise                                   starts workers on the best free nodes
+
+A *queued* start names no node. It waits in the cluster's wait queue, like a job.
+
+If no node is free, all three take the same steps (`_handle_no_capacity`):
+
+1. If an update could free a node by stopping an outdated worker there, `Rollout` may do that after 2 s.
+2. Otherwise, the lack of capacity is logged after 2 s.
+3. If a node would fit once other work has ended, a start is queued, or others' jobs would take each GPU that is freed.
+
+Only the on-demand planner treats such a busy node like a free one, because its queued start may evict an idle model.
+
+Example: the count is 1, and the worker's node begins to drain. Another node is free.
+
+    service        first                                    then
+    usual          a worker starts on the free node         the old worker stops, once the new one serves
+    --stop-first   the old worker stops, after 2 s          a worker starts, once the old claim has ended
+    --idle, used   a start is queued, and gets a free node  the old worker stops, once the new one serves
+
+If no node is free, the old worker keeps running in all three cases.
+"""
+
+from __future__ import annotations
+
+import abc
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ...capabilities.values.phrases import and_more, counted, exact_time
+from .events import OrderBook, SupervisorEvent, named, setback, warning
+from .failures import FORGET_SECONDS, FailureMemory
+from .placing import Starter
+from .roles import Role
+from .rollout import Rollout
+from .sets import WorkerSets
+from .stop_first import StopFirst
+from .stops import Stopper
+from .values import STEADY_SECONDS, Cause, FreeNodes, RoomSearch, Service
+from .waking import Waker
+
+_FAILED_THERE = f"which counts for {exact_time(FORGET_SECONDS)}, or until this supervisor restarts"
+
+
+class SearchOutcome(NamedTuple):
+    """A search with its answer, and the service's state at that moment."""
+
+    search: RoomSearch
+    free: FreeNodes
+    unchanged_s: float
+    """For how long all searches have found a free node, or all have found none."""
+    sets: WorkerSets
+    missing: int
+    """The number of workers that the service wants in addition."""
+    startable: int
+    """Those of the missing workers that `--stop-first` lets start now; all of them without that option."""
+    stopping: int
+    """The number of actors that are no longer listed, but may keep their claims for a grace period."""
+    is_updating: bool
+
+    @property
+    def is_steady(self) -> bool:
+        """False while the answer may be a passing one. For a moment, the view lacks what a stopped worker has freed."""
+        return self.unchanged_s >= STEADY_SECONDS
+
+
+class PlannerParts(NamedTuple):
+    """The parts of a supervisor that its planners consult, and act through."""
+
+    service: Service
+    role: Role
+    book: OrderBook
+    failures: FailureMemory
+    starter: Starter
+    stopper: Stopper
+    rollout: Rollout
+    stop_first: StopFirst
+    waker: Waker
+
+
+@dataclass(frozen=True)
+class Planner(abc.ABC):
+    """The steps that the planners share. `Supervision` calls the public methods in the order in which they stand."""
+
+    _parts: PlannerParts
+
+    def narrowed(self, search: RoomSearch) -> RoomSearch:
+        """Returns the search to make."""
+        return search
+
+    def usable(self, free: FreeNodes, sets: WorkerSets) -> FreeNodes:  # noqa: ARG002 - for the subclasses
+        """Returns the answer without the nodes that this planner rules out."""
+        return free
+
+    @abc.abstractmethod
+    def plan(self, outcome: SearchOutcome, now: float) -> None:
+        """Starts or stops workers, or does nothing until the next search."""
+
+    def _handle_no_capacity(self, outcome: SearchOutcome, now: float) -> None:
+        parts = self._parts
+        paused = parts.failures.paused_nodes(now)
+
+        # 1. An update frees a node itself, unless its new workers fail where old ones have served.
+        failing = [node for node in paused if parts.failures.blame(node)]
+        may_clear = bool(outcome.free.clearable) and not parts.rollout.is_held_by(failing)
+        if may_clear and self._replace_in_place(outcome, now):
+            return
+
+        # 2. Tell the user, unless a node is only paused after a failure, or has a start already.
+        if outcome.is_steady and not paused and not parts.starter.placed:
+            self._report_no_capacity(outcome)
+
+        # 3. Queue a start.
+        if not outcome.free.is_busy or not outcome.startable:
+            return
+        if paused and not outcome.is_steady:  # the pause of a free node may end first
+            return
+        # An unhealthy worker may recover, so its replacement gets no turn. The successor of a stopping actor will get
+        # that actor's capacity, and not every `start` function can wait for a node.
+        unhealthy = sum(seen.retires_for is Cause.UNHEALTHY for seen in outcome.sets.retiring)
+        if outcome.missing > unhealthy + outcome.stopping and parts.starter.wait_in_line(outcome.search, now):
+            self._log_start("waits in line for a node", outcome.sets)
+
+    def _replace_in_place(self, outcome: SearchOutcome, now: float) -> bool:
+        """Stops an outdated worker whose capacity would suit its successor. Returns False if it is too early."""
+        outdated = self._parts.rollout.make_room(outcome.sets, outcome.free.clearable, outcome.unchanged_s, now)
+        if outdated is None:
+            return False
+        self._parts.stopper.stop(outdated, Cause.MAKES_ROOM, now)
+        return True
+
+    def _report_no_capacity(self, outcome: SearchOutcome) -> None:
+        sets = outcome.sets
+        why = outcome.free.why_none
+        # The reason's figures change with each job in the cluster. So only a change of these is logged again.
+        state = len(sets.counted), len(sets.retiring), why.endswith(_FAILED_THERE)
+        self._parts.book.once("capacity", self._shortage(sets, why), state)
+
+    def _shortage(self, sets: WorkerSets, why: str) -> SupervisorEvent:
+        count = self._parts.role.count
+        if self._parts.service.one_per_node and sets.counted:
+            why += "; with a fixed port, each node can run only one worker"
+        if len(sets.counted) >= count:
+            return warning(f"the update is waiting for free capacity: {why}")
+        text = f"has room for only {len(sets.counted)} of {counted(count, 'worker')}: {why}"
+        if sets.retiring:
+            text += f"; so {' and '.join(named(seen.worker) for seen in sets.retiring)} must run on"
+        return setback(text, is_warning=True)
+
+    def _log_start(self, does: str, sets: WorkerSets) -> None:
+        running = len(sets.counted)
+        count = self._parts.role.count
+        if running < count:
+            self._parts.book.tell(f"{does} ({running} of {count} running)")
+        else:
+            self._parts.book.tell(f"{does} (for the update)")
+
+
+class UsualPlanner(Planner):
+    """Starts the missing workers on free nodes."""
+
+    def plan(self, outcome: SearchOutcome, now: float) -> None:
+        starter = self._parts.starter
+        if not outcome.free.names:
+            self._handle_no_capacity(outcome, now)
+            return
+        if starter.in_line and not outcome.is_steady:  # the queued start is about to get the free node
+            return
+        staying = [seen.worker for seen in outcome.sets.current]
+        for node in starter.spread(outcome.free, staying, outcome.startable - len(starter.placed), now):
+            self._log_start(f"starts a worker on {node}", outcome.sets)
+
+
+class StopFirstPlanner(Planner):
+    """Stops the next worker that is to be replaced, once there is a node for its successor.
+
+    A stop without such a node would turn a drain into an outage. The node is not reserved, so a job can still take it.
+    """
+
+    def usable(self, free: FreeNodes, sets: WorkerSets) -> FreeNodes:
+        """A drained node takes no worker back. So its worker is not stopped for a node on which a start has failed."""
+        next_to_stop = self._parts.stop_first.first_of(sets.retiring)
+        if not any(seen.retires_for is Cause.DRAIN for seen in next_to_stop):
+            return free
+        failed_nodes = self._parts.failures.failed_nodes()
+        names = {node_id: name for node_id, name in free.names.items() if node_id not in failed_nodes}
+        if names or not free.names:
+            return free._replace(names=names)
+        nodes = and_more(list(free.names.values())[:3], len(free.names))
+        return FreeNodes({}, f"the latest start has failed on {nodes}, {_FAILED_THERE}")
+
+    def plan(self, outcome: SearchOutcome, now: float) -> None:
+        parts = self._parts
+        sets = outcome.sets
+        if not outcome.free.names:
+            self._handle_no_capacity(outcome, now)
+        elif not sets.retiring:  # so this is a step of an update
+            nodes = [seen.worker.node_id for seen in sets.outdated]
+            outdated = parts.rollout.make_room(sets, nodes, outcome.unchanged_s, now)
+            if outdated is not None:
+                parts.stopper.stop(outdated, Cause.BEFORE_UPDATE, now)
+        elif outcome.is_steady:
+            for seen in parts.stop_first.first_of(sets.retiring):
+                parts.stopper.stop(seen, seen.retires_for or Cause.SURPLUS, now)
+
+
+class OnDemandPlanner(Planner):
+    """Queues the start of an on-demand worker. Only the wait queue keeps services in order that see one free GPU."""
+
+    def narrowed(self, search: RoomSearch) -> RoomSearch:
+        """Limits the search to the nodes that `Waker` wants to try next. After a failed load, those are not all."""
+        return self._parts.waker.narrowed(search)
+
+    def plan(self, outcome: SearchOutcome, now: float) -> None:
+        parts = self._parts
+        free = outcome.free
+        if not parts.waker.accepts(free, now):  # other nodes are a better try, so search again at once
+            parts.starter.withdraw(*parts.starter.in_line)
+            parts.starter.forget_room()
+        elif free.clearable:  # an update takes the place of its own worker before that of another service
+            self._replace_in_place(outcome, now)
+        elif not free.names and not free.is_busy:
+            self._handle_no_capacity(outcome, now)
+        elif parts.starter.wait_in_line(outcome.search, now):
+            if outcome.is_updating:
+                parts.book.tell("starts a worker to try the command")
+            else:
+                parts.book.tell("starts a worker for a request")

@@ -1,0 +1,120 @@
+"""`Stopper`: chooses the workers that must stop, and stops them. No I/O, and no clock.
+
+Loading a model takes minutes, so a worker that may still serve is worth more than a tidy count. Unless an update or a
+move needs its place, a worker is stopped for one of these reasons:
+
+    the worker    which means                                       is stopped
+    is needless   the count is met without it                       when that has been so for 2 s
+    is late       it has not become ready within the start time     at once
+    is overdue    it has failed its health check for too long       at once, if another worker serves
+
+If no worker serves, the cause is probably shared, and stopping all would gain nothing. Then one overdue worker is
+stopped. The next follows after the start time, and only while no replacement is starting.
+
+A stop is a request to the worker's node, and can get lost:
+
+    running --`stop`--> stopping --it leaves the view--> gone
+       ^                 |    ^
+       |                 +----+  it is still listed after 10 s, so it is stopped again
+       +-----------------+       or it is still serving then, and too few others are: the stop is taken back
+
+Example: the count is 1, and a second worker is ready at 0 s. The younger one is needless, and is stopped at 2 s. Its
+node does not get the request, and the older worker dies at 5 s. At 12 s the stop is taken back, so the younger worker
+counts again.
+"""
+
+from __future__ import annotations
+
+import math
+
+from ..client.worker_labels import ADVICE, OVERDUE, SYMPTOM, text_label
+from .events import OrderBook, SupervisorEvent, named
+from .following import Follower
+from .roles import Role
+from .sets import SeenWorker, WorkerSets, first_to_end
+from .values import STEADY_SECONDS, Cause, EndWorker
+
+# Seconds after which a worker that is still listed is stopped again.
+_REPEAT_SECONDS = 10.0
+# A stop for one of these causes counts against the node, unless the worker had proven itself.
+_UNWELL = Cause.LATE, Cause.OVERDUE, Cause.UNHEALTHY
+
+
+class Stopper:
+    """The stops of one supervisor. The timers of each worker are fields of its `SeenWorker`."""
+
+    def __init__(self, role: Role, book: OrderBook, follower: Follower, start_seconds: float) -> None:
+        self._role = role
+        self._book = book
+        self._follower = follower
+        self._start_seconds = start_seconds
+        self._next_overdue_stop = -math.inf
+        """While no worker serves, the earliest time at which another overdue worker may be stopped."""
+
+    def take_back_lost_stops(self, now: float) -> None:
+        """Lets a worker count again if its stop has not reached it, and too few others serve by now."""
+        for seen in self._follower.seen.values():
+            if not _is_stop_lost(seen, now) or not seen.serves or seen.worker.state == "suspect":
+                continue
+            if len(self._follower.sets(now).serving) < self._role.count:
+                seen.ended_at = None
+
+    def restart_timers(self) -> None:
+        """Forgets since when each worker has been needless, because the view was in doubt meanwhile."""
+        for seen in self._follower.seen.values():
+            seen.needless_since = None
+
+    def steadily_needless(self, needless: dict[SeenWorker, Cause], now: float) -> dict[SeenWorker, Cause]:
+        """Takes the workers that are needless now. Returns those that have been needless in each view for 2 s."""
+        steady: dict[SeenWorker, Cause] = {}
+        for seen in self._follower.seen.values():
+            if seen not in needless:
+                seen.needless_since = None
+            elif seen.needless_since is None:
+                seen.needless_since = now
+            elif now >= seen.needless_since + STEADY_SECONDS:
+                steady[seen] = needless[seen]
+        return steady
+
+    def failed(self, sets: WorkerSets, now: float, *, has_starts: bool) -> dict[SeenWorker, Cause]:
+        """Returns the workers to stop whatever the count."""
+        overdue = [seen for seen in sets.retiring if seen.health == OVERDUE]
+        if sets.serving:
+            self._next_overdue_stop = -math.inf
+        elif sets.loading or has_starts or now < self._next_overdue_stop:
+            overdue = []  # first see what becomes of one replacement
+        else:
+            overdue = first_to_end(overdue, self._role, 1)
+        return {
+            **{seen: Cause.STILL_THERE for seen in sets.ending if _is_stop_lost(seen, now)},
+            **dict.fromkeys(sets.late, Cause.LATE),
+            **dict.fromkeys(overdue, Cause.OVERDUE),
+        }
+
+    def stop(self, seen: SeenWorker, cause: Cause, now: float) -> None:
+        if cause in _UNWELL and not seen.is_proven:
+            self._follower.note_failure(seen.worker.node_id, seen.revision, now)
+        if cause is Cause.OVERDUE:
+            self._next_overdue_stop = now + self._start_seconds
+        seen.ended_at = now
+
+        text = f"{named(seen.worker)}: {_reason(seen, cause)}"
+        if cause in _UNWELL or cause is Cause.FAULTY_GPU:  # the cluster sees this as the service's last failure
+            self._book.add(SupervisorEvent(f"stops {text}", failure=text))
+        else:
+            self._book.tell(f"stops {text}")
+        self._book.add(EndWorker(seen.worker, cause))
+
+
+def _is_stop_lost(seen: SeenWorker, now: float) -> bool:
+    return seen.ended_at is not None and now >= seen.ended_at + _REPEAT_SECONDS
+
+
+def _reason(seen: SeenWorker, cause: Cause) -> str:
+    """Returns the cause of a stop in the words of the log."""
+    if cause is Cause.OUTDATED and seen.worker.state == "starting":
+        return "it is outdated and not ready"
+    finding = text_label(seen.worker.labels, ADVICE) or text_label(seen.worker.labels, SYMPTOM)
+    if cause is Cause.LATE and finding:
+        return f"{cause.value}; it {finding}"
+    return cause.value

@@ -1,0 +1,29 @@
+"""The worked examples in the headers of `stops` and `planners`."""
+
+import pytest
+from supervision_scene import Scene, worker
+
+
+def test_a_lost_stop_is_taken_back_when_the_other_worker_dies():
+    older, younger = worker("a1"), worker("b1", started=2)
+    scene = Scene(1, older, free="")
+    scene.run(15)
+    scene.workers = [older, younger]
+    assert scene.until("end b1") == 2
+    scene.run(3)
+    assert scene.show(younger, seconds=6.5) == []
+    assert scene.core.ready(scene.now) == ()
+    assert scene.run(0.5) == []
+    assert scene.core.ready(scene.now) == (younger,)
+
+
+MODES = [({}, "start b"), ({"stop_first": True}, "end a1"), ({"idle_seconds": 60}, "start None")]
+
+
+@pytest.mark.parametrize(("mode", "first"), MODES)
+@pytest.mark.parametrize("free", ["b", ""])
+def test_the_first_step_when_the_node_of_the_only_worker_drains(mode, first, free):
+    scene = Scene(1, worker("a1"), free=free, **mode)
+    scene.demand = {"is_used": True}
+    scene.run(15)
+    assert scene.show(worker("a1", "draining"), seconds=3) == ([first] if free else [])
