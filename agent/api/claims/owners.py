@@ -60,7 +60,12 @@ _Result = TypeVar("_Result")
 
 
 class Suspected(TryAgain):
-    """A call was given up early, because gossip suspects its node."""
+    """A call was given up early, because gossip suspects its node.
+
+    That happens only if another node fits, even one that the caller prefers less. The abandoned request is withdrawn in
+    the background. A suspect may only have paused, so it is asked again before the request is refused. A group, work
+    with a key, and a waiter whose turn has come wait the full `NODE_SECONDS`.
+    """
 
 
 class Owners:

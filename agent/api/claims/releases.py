@@ -4,9 +4,10 @@ A node takes a request with a known id for a repetition, and answers with the sa
 does not protect a restarted actor from its predecessor's release. Three rules do:
 
 1. A claim is released only when its last holder ends. Each stream that requests the claim is a new holder. A `keep`
-   joins the latest holder, because programs end a `reserve` block to stop the actor that keeps its claim.
+   joins the latest holder, because programs end a `reserve` block to stop the actor that keeps its claim. So does
+   an `actor`, and the end of either counts for both. A claim that was handed over ends with its adopter.
 2. A request first completes the releases of its id that are under way. Abandoning them would not do, because a try
-   that has timed out can still arrive.
+   that has timed out can still arrive. If the node does not confirm the release in 3 s, it counts as not answering.
 3. A request is repeated if its answer has a claim whose release has begun meanwhile (see `Owners.ask_until_safe`).
 """
 

@@ -22,7 +22,7 @@ from .pci import NVIDIA, PCI, PciDevice, pci_devices
 from .visibility import selected
 
 # Timeout in seconds of an NVML session with up to `_USUAL_CARDS`, and with any number. Without persistence mode,
-# opening NVML starts each idle card, which takes 1 to 3 s.
+# opening NVML starts each idle card, which takes 1 to 3 s. A hung driver delays the agent's start by this timeout.
 NVML_SECONDS = 35.0
 LONGEST_SECONDS = 2 * NVML_SECONDS
 _USUAL_CARDS = 8
