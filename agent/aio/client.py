@@ -66,21 +66,31 @@ class Client(AsyncSocketCalls, Supervising):
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
     ) -> dict[str, Any]:
         """Returns the answer to one call as a plain map. The pages of a long answer are joined."""
+        return await self._ask_agent(call, args or {}, timeout, keep_compact=False)
+
+    async def _ask(self, question: requests.Question) -> Any:
+        """Reads the nodes of `find` straight from compact rows, unless a replaced `call` needs their plain maps."""
+        call, args, _ = question
+        if call != "find" or requests.is_replaced(self, _OWN_CALL):
+            return await super()._ask(question)
+        return requests.read_compact_find(await self._ask_agent(call, args, None, keep_compact=True))
+
+    async def _ask_agent(
+        self, call: str, args: Mapping[str, Any], timeout: float | None, *, keep_compact: bool
+    ) -> dict[str, Any]:
+        """Makes the call, and repeats a repeatable one after a lost connection."""
         seconds = self.timeout if timeout is None else requests.seconds(timeout)
         async with within(seconds + GRACE_S, self.socket_path):
-            return await self._ask_until(asyncio.get_running_loop().time() + seconds, call, args or {})
-
-    async def _ask_until(self, ends: float, call: str, args: Mapping[str, Any]) -> dict[str, Any]:
-        """Makes the call, and repeats a repeatable one after a lost connection."""
-        loop, repeats = asyncio.get_running_loop(), is_repeatable(call)
-        while True:
-            connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and repeats else 0.0)
-            try:
-                return await connection.ask(call, args, max(0.001, ends - loop.time()))
-            except Gone:
-                if not repeats:
-                    raise
-            await asyncio.sleep(PAUSE_SECONDS)
+            loop, repeats = asyncio.get_running_loop(), is_repeatable(call)
+            ends = loop.time() + seconds
+            while True:
+                connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and repeats else 0.0)
+                try:
+                    return await connection.ask(call, args, max(0.001, ends - loop.time()), keep_compact=keep_compact)
+                except Gone:
+                    if not repeats:
+                        raise
+                await asyncio.sleep(PAUSE_SECONDS)
 
     async def _connected(self, ends: float, retry_seconds: float) -> AsyncConnection:
         """Returns a connection that takes another call. `retry_seconds`: how long to wait for a restarting agent."""
@@ -142,6 +152,10 @@ class Client(AsyncSocketCalls, Supervising):
 
     def _start_background(self, work: Callable[[], Awaitable[None]]) -> _BackgroundTask:
         return _BackgroundTask(work)
+
+
+# The original method, kept here because a mock may replace the attribute of the class.
+_OWN_CALL = Client.call
 
 
 class _BackgroundTask:

@@ -97,7 +97,7 @@ class Runtime(NamedTuple):
         return cls(plain["runtime"], plain["instance"], plain["handle"], *names, labels, plain.get("slots"))
 
 
-class _NodeFields(NamedTuple):
+class NodeFields(NamedTuple):
     """The arguments of `Node`, in their order and with their defaults."""
 
     node_id: str
@@ -124,7 +124,7 @@ class _NodeFields(NamedTuple):
     schedule_deadline_s: int | None = None
 
 
-_all_fields = attrgetter(*_NodeFields._fields)
+_all_fields = attrgetter(*NodeFields._fields)
 _P = ParamSpec("_P")
 
 
@@ -154,9 +154,9 @@ class Node(ReadsAsMap):
     __slots__ = ("_devices", "_source")
     __match_args__ = ("node_id", "name", "addr", "state", "generation")
 
-    @_typed_as(_NodeFields)
+    @_typed_as(NodeFields)
     def __init__(self, *fields: Any, **named: Any) -> None:
-        self._source: Any = _NodeFields(*fields, **named)
+        self._source: Any = NodeFields(*fields, **named)
         # They are no field, because earlier releases could not unpickle the node.
         self._devices: Sequence[Mapping[str, Any]] = ()
 
@@ -258,7 +258,7 @@ class Node(ReadsAsMap):
 
     def _asdict(self) -> dict[str, Any]:
         """Returns the fields by name, like `NamedTuple._asdict`."""
-        return dict(zip(_NodeFields._fields, _all_fields(self), strict=True))
+        return dict(zip(NodeFields._fields, _all_fields(self), strict=True))
 
     def _replace(self, **changes: Any) -> Node:
         """Returns a copy with these fields changed."""
@@ -335,36 +335,49 @@ class Node(ReadsAsMap):
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> Node:
         """Reads a node's map. Raises BadFrame when it has no id."""
-        if type(row.get("node_id")) is not str:
-            raise BadFrame("a node in the answer has no id")
-        vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
         # Positional arguments are faster: Python would pass this many keywords through a dict.
-        node = cls(
-            row["node_id"],
-            row.get("name") or "",
-            row.get("addr") or "",
-            row.get("state") or "",
-            row.get("generation") or 0,
-            row.get("incarnation") or 0,
-            bool(row.get("here", row.get("is_local", False))),
-            row.get("schedulable") or "yes",
-            row.get("weight", 100),
-            bool(row.get("udp_broken")),
-            bool(row.get("unreachable")),
-            row.get("error"),
-            None if since is None else since / 1000,
-            row.get("age_s") if age is None else age / 1000,
-            None if vitals is None else Vitals.of(vitals),
-            MappingProxyType(row.get("labels") or {}),
-            tuple(map(Runtime.of, row.get("runtimes") or ())),
-            tuple(row.get("gpus_taken") or ()),
-            row.get("fit_score"),
-            row.get("tier"),
-            row.get("schedule_reason"),
-            row.get("schedule_deadline_s"),
-        )
+        node = cls(*fields_in(row))
         node._devices = row.get("devices") or ()
         return node
+
+
+def fields_in(row: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Returns the values of `NodeFields` for a node's map. Raises BadFrame when it has no id."""
+    if type(row.get("node_id")) is not str:
+        raise BadFrame("a node in the answer has no id")
+    vitals, since, age = row.get("vitals"), row.get("since_ms"), row.get("vitals_age_ms")
+    return (
+        row["node_id"],
+        row.get("name") or "",
+        row.get("addr") or "",
+        row.get("state") or "",
+        row.get("generation") or 0,
+        row.get("incarnation") or 0,
+        bool(row.get("here", row.get("is_local", False))),
+        row.get("schedulable") or "yes",
+        row.get("weight", 100),
+        bool(row.get("udp_broken")),
+        bool(row.get("unreachable")),
+        row.get("error"),
+        None if since is None else since / 1000,
+        row.get("age_s") if age is None else age / 1000,
+        None if vitals is None else Vitals.of(vitals),
+        MappingProxyType(row.get("labels") or {}),
+        tuple(map(Runtime.of, row.get("runtimes") or ())),
+        tuple(row.get("gpus_taken") or ()),
+        row.get("fit_score"),
+        row.get("tier"),
+        row.get("schedule_reason"),
+        row.get("schedule_deadline_s"),
+    )
+
+
+def node_with(fields: NodeFields, devices: Sequence[Mapping[str, Any]]) -> Node:
+    """Returns a node with these fields. Unlike the constructor, it does not copy them."""
+    node = object.__new__(Node)
+    node._source = fields  # pyright: ignore[reportPrivateUsage]
+    node._devices = devices  # pyright: ignore[reportPrivateUsage]
+    return node
 
 
 def nodes_of(rows: Sequence[Mapping[str, Any]]) -> tuple[Node, ...]:

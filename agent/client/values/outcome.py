@@ -126,15 +126,20 @@ class Found(OfPicture, KeepsOrigin):
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Found:
         """Reads the answer of the `find` call."""
-        picture, explanation = _picture_of(answer), answer.get("explanation")
-        return cls(
-            nodes=nodes_of(answer["nodes"]),
-            matching=answer.get("total", len(answer["nodes"])),
-            fallback=answer.get("fallback"),
-            warnings=tuple(answer.get("warnings") or ()),
-            explanation=None if explanation is None else Explanation.of(explanation, picture),
-            _picture=lambda: picture,
-        ).made_of(answer)
+        return found_with(cls, nodes_of(answer["nodes"]), answer).made_of(answer)
+
+
+def found_with(kind: type[Found], nodes: tuple[Node, ...], answer: Mapping[str, Any]) -> Found:
+    """Reads the answer of the `find` call, except for its nodes, which the caller has read."""
+    picture, explanation = _picture_of(answer), answer.get("explanation")
+    return kind(
+        nodes=nodes,
+        matching=answer.get("total", len(nodes)),
+        fallback=answer.get("fallback"),
+        warnings=tuple(answer.get("warnings") or ()),
+        explanation=None if explanation is None else Explanation.of(explanation, picture),
+        _picture=lambda: picture,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

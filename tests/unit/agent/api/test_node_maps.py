@@ -3,7 +3,7 @@ import msgpack
 import pytest
 from shoal.agent.api import node_maps
 from shoal.agent.api.node_maps import NodeMaps, node_to_map
-from shoal.agent.client import compact_rows
+from shoal.agent.client import compact_rows, shared_nodes
 from shoal.agent.client.compact_rows import expand
 from shoal.agent.client.frames import pack_fields
 from shoal.agent.client.protocol import PageJoiner
@@ -65,6 +65,8 @@ ROW = NodeMaps(labels=False, now=0, here="").compact([NODE])[2]
 def test_junk_in_place_of_compact_rows_is_a_bad_frame(junk):
     with pytest.raises(BadFrame):
         expand(junk)
+    with pytest.raises(BadFrame):
+        shared_nodes.read_found({"compact": [junk]})
 
 
 def test_a_client_decodes_only_the_changed_rows_of_a_long_answer(monkeypatch):
@@ -80,6 +82,17 @@ def test_a_client_decodes_only_the_changed_rows_of_a_long_answer(monkeypatch):
         pages.add({"ok": {}, "compact": writer.compact(records[300:])})
         assert (len(decoded), pages.answer["nodes"]) == (expected, list(map(writer.as_map, records)))
         records[0] = attrs.evolve(records[0], vitals_at=records[0].vitals_at - 1)
+
+
+def test_the_cache_of_shared_nodes_has_the_size_of_the_other_caches(monkeypatch):
+    monkeypatch.setattr(compact_rows, "_caches", compact_rows._Caches())
+    writer = NodeMaps(labels=True, now=11.0, here="")
+    records = [attrs.evolve(NODE, name=f"n{at}") for at in range(1000)]
+    for known, size in ((3, 512), (600, 900)):
+        pages = PageJoiner(keep_compact=True)
+        pages.add({"ok": {"view": {"known": known}}, "compact": writer.compact(records)})
+        assert len(shared_nodes.read_found(pages.answer)) == 1000
+        assert shared_nodes._row_cache(size).cache_info().currsize == size
 
 
 @pytest.mark.parametrize("view", [None, [], {"known": "many"}, {"known": -1}, {"known": 2**64 - 1}])
