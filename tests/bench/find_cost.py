@@ -4,12 +4,14 @@
 
 The other members are those of `intake.py`. All of them match, and two change before each call. The floor is the time
 that msgpack needs to unpack the same response as plain maps. A replica's figure leaves out the thread that updates it.
+The memory is the peak resident size of a new process that asks for all matches nine times.
 To measure another release, put its installed package on PYTHONPATH.
 """
 
 import argparse
 import gc
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -25,6 +27,15 @@ WANTED = "gpu_nvidia, gpu_vram_mb>=8000"
 ROUNDS = 9
 # Seconds for the agent to handle two changes, so that this work does not count for the call.
 SETTLE_SECONDS = 0.2
+CALLER = f"""
+import sys
+from shoal.agent import Client
+
+with Client(sys.argv[1], timeout={joining.JOIN_LIMIT_SECONDS}) as shoal:
+    for _ in range({ROUNDS}):
+        shoal.find_suitable_nodes({WANTED!r})
+print(next(line.split()[1] for line in open("/proc/self/status") if line.startswith("VmHWM")))
+"""
 
 
 def milliseconds(work, crowd, pid):
@@ -41,6 +52,10 @@ def milliseconds(work, crowd, pid):
     return [1000 * statistics.median(column) for column in zip(*samples, strict=True)]
 
 
+def peak_mib(path):
+    return int(subprocess.check_output([sys.executable, "-c", CALLER, path])) / 1024
+
+
 def print_table(path, crowd, pid):
     def row(name, work):
         caller, agent = milliseconds(work, crowd, pid)
@@ -55,6 +70,7 @@ def print_table(path, crowd, pid):
         row("limit=1", lambda: shoal.find_suitable_nodes(WANTED, 1)[0].addr)
         with shoal.replica() as replica:
             row("all matches, from a replica", lambda: replica.find_suitable_nodes(WANTED)[0].addr)
+    print(f"\nmemory of a caller: {peak_mib(path):.1f} MiB")
 
 
 async def measure(crowd, options):

@@ -3,7 +3,9 @@
 Run: `python tests/bench/socket_queries.py [queries] [--serf]`. The view does not change, as between two packets of
 gossip. `--serf` measures something else: 16 live agents of shoal and 16 of serf on loopback, and one of each is asked
 for the member with a label. Both are asked with bare msgpack on a kept connection, and shoal also through `Client`
-and `find_suitable_nodes`, which also fetches all labels. Last comes the memory of the two agents that were asked.
+and `find_suitable_nodes`, which also fetches all labels. Then comes the memory of the two agents that were asked.
+Last, `in_process` has `find_suitable_nodes` of a replica, and of an embedded agent that joins as a 17th member. Each
+answers its queries in a row, as for a runtime that asks often, and so does serf for their ratios.
 """
 
 import argparse
@@ -102,7 +104,7 @@ def started(stack, command):
 
 
 def shoal_queries(stack, directory):
-    """Starts the agents of shoal. Returns the first, and functions that ask it for one member by its label."""
+    """Starts the agents of shoal. Returns the first, its port, and functions that ask it for a member by its label."""
     from shoal.agent.client.client import Client
     from shoal.agent.client.frames import REQUEST_BYTES, decode, encode
 
@@ -133,7 +135,24 @@ def shoal_queries(stack, directory):
     client.call("place", CALLS["place_in_words"])
     by_client, suitable = partial(client.call, "find", arguments), partial(client.find_suitable_nodes, "rack=r7")
     assert len(bare()["nodes"]) == len(by_client()["nodes"]) == len(suitable()) == 1
-    return agents[0], {"shoal": bare, "shoal_by_client": by_client, "find_suitable_nodes": suitable}
+    return agents[0], ports[0], {"shoal": bare, "shoal_by_client": by_client, "find_suitable_nodes": suitable}
+
+
+def in_process_queries(stack, directory, port):
+    """Starts a replica and an embedded agent in this process. Returns functions that ask them for the same member."""
+    from shoal.agent import AgentThread, Client, Config
+
+    replica = stack.enter_context(Client(f"{directory}/0.sock").replica())
+    gossip = {"bind": "127.0.0.1:0", "seeds": [f"127.0.0.1:{port}"], "key_file": f"{directory}/gossip.key"}
+    config = Config.of({"node": {"name": "bench"}, "gossip": gossip, "api": "none", "log": {"level": "error"}})
+    embedded = stack.enter_context(AgentThread(config))
+    embedded.wait(LIVE_NODES, requirement="rack", timeout=60)
+    calls = {
+        "replica": partial(replica.find_suitable_nodes, "rack=r7"),
+        "embedded": partial(embedded.find_suitable_nodes, "rack=r7"),
+    }
+    assert all(len(call()) == 1 for call in calls.values())
+    return calls
 
 
 def serf_query(stack):
@@ -185,12 +204,22 @@ def figures(times, floor):
 
 def beside_serf(queries):
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        shoal, shoal_calls = shoal_queries(stack, directory)
+        shoal, port, shoal_calls = shoal_queries(stack, directory)
         serf, serf_call = serf_query(stack)
         times = measure({**shoal_calls, "serf": serf_call}, queries)
         memory = {"shoal": round(usage(shoal.pid)["rss"], 1), "serf": round(usage(serf.pid)["rss"], 1)}
-    found = {name: figures(taken, times["serf"]) for name, taken in times.items()}
-    print(json.dumps({"nodes": LIVE_NODES, "queries": queries, "socket": found, "rss_mib": memory}))
+        # These start only now, so that their threads do not slow the queries above, or add to the agent's memory.
+        in_a_row = {}
+        for name, call in {**in_process_queries(stack, directory, port), "serf": serf_call}.items():
+            in_a_row |= measure({name: call}, queries)
+    found = {
+        "nodes": LIVE_NODES,
+        "queries": queries,
+        "socket": {name: figures(taken, times["serf"]) for name, taken in times.items()},
+        "rss_mib": memory,
+        "in_process": {name: figures(taken, in_a_row["serf"]) for name, taken in in_a_row.items()},
+    }
+    print(json.dumps(found))
 
 
 def main():
