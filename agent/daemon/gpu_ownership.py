@@ -38,6 +38,7 @@ log: Log = Log("shoal.claims")
 # Seconds for which an embedded agent waits for its seeds, or for a handover, before its program goes on.
 _START_SECONDS = 2.0
 # Retry intervals of gossip for which an agent with a beacon may still turn up in this cluster. It tries within 1.5.
+# So a new embedded agent withholds a contested GPU for up to 16 s, or 32 s with the profile `wan`.
 _JOIN_INTERVALS = 1.6
 # Seconds between two looks at what has no event, at the start and later: the end of a process, or of a lease.
 _START_POLL_SECONDS, _POLL_SECONDS = 0.05, 1.0
