@@ -35,6 +35,10 @@ LIMITS = {
         "the count of a supervisor": "{supervisor.MAX_COUNT}",
         "a key of `workers`": "{node_maps._KEY_BYTES:bytes}",
         "the path of `--health`": "{specify._HEALTH_PATH:longest} visible ASCII characters",
+        "a worker's default log": (
+            "{bounded_log.LOG_BYTES:bytes}; then the older half is discarded. A file of `--log` has no limit"
+        ),
+        "nodes whose workers stay listed when all agents restart at once": "{earlier_workers._MAX_NODES}",
     },
     "proxy": {
         "request headers": "{rules.HEAD_BYTES:bytes}",

@@ -21,7 +21,7 @@ LABS = {
     "queries": (
         *("guides/select-nodes", "reference/output", "reference/requirements", "behaviour/claims", "guides/models"),
         *("guides/clients", "reference/settings", "reference/labels", "reference/placement"),
-        *("behaviour/gpus", "behaviour/line"),
+        *("behaviour/models", "behaviour/gpus", "behaviour/line"),
         *("start/install", "behaviour/ranking", "guides/embed"),
     ),
     "workers": (
