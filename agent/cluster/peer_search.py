@@ -64,7 +64,7 @@ class PeerSearch:
         while not self._moved.is_set():
             living = {row.address for row in self._peers.rows.values() if row.state is PeerState.ALIVE}
             sought = self._sought(here)
-            if random.random() * len(living) < _SEARCHERS:
+            if random.SystemRandom().random() * len(living) < _SEARCHERS:
                 for row, address in sought:
                     if row.address != here and row.address not in living:
                         self._ping(row, address)

@@ -40,7 +40,7 @@ async def yield_to_original(driver: Driver, peers: Sequence[Address], seeds: Ite
 
     def ask_some(addresses: Iterable[Address]) -> None:
         others = [address for address in addresses if address != here]
-        for member in random.sample(others, min(_ASKED, len(others))):
+        for member in random.SystemRandom().sample(others, min(_ASKED, len(others))):
             nursery.start_soon(ask_member, member)
 
     with trio.move_on_after(_CHECK_SECONDS):

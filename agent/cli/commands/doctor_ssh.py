@@ -65,7 +65,7 @@ def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator
     deadline, tried, reached = time.monotonic() + _SECONDS, 0, 0
     with contextlib.suppress(OSError):
         refusal.unlink()
-    for node in random.sample(nodes, len(nodes)):
+    for node in random.SystemRandom().sample(nodes, len(nodes)):
         if tried == _MOST_LOGINS or time.monotonic() > deadline:
             break
         if not _takes_jobs(shoal, node):

@@ -72,7 +72,7 @@ def check_ports(shoal: Client) -> Iterator[tuple[str, str, str]]:
     if not workers:
         yield "ok", "no worker with a port on another node", ""
         return
-    chosen = workers if len(workers) <= _MOST_DIALS else random.sample(workers, _MOST_DIALS)
+    chosen = workers if len(workers) <= _MOST_DIALS else random.SystemRandom().sample(workers, _MOST_DIALS)
     with ThreadPoolExecutor(_DIALS_AT_ONCE) as pool:
         reasons = list(pool.map(why_unreachable, chosen, [addresses[each.node_id] for each in chosen]))
     handles = {each.handle for each in _serving(shoal)}  # a worker may have ended meanwhile

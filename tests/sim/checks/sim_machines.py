@@ -264,8 +264,6 @@ class Lab:
         patch(identity, "_this_boot", lambda: rng.randbytes(8).hex())
         # Chance, including the order of trio's tasks.
         patch(random, "SystemRandom", lambda: rng)
-        patch(random, "random", rng.random)
-        patch(random, "sample", rng.sample)
         patch(secrets, "token_bytes", rng.randbytes)
         patch(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch(trio._core._run, "_r", random.Random(rng.random()))
