@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _FIRST_SECONDS, _LONGEST_SECONDS = 2.0, 60.0
 # Average number of members that search in one round, so that a large cluster does not flood an address.
 _SEARCHERS = 2
-# Limit of the addresses of one name that are pinged.
+# Limit of the addresses of one name that are pinged, for IPv4 and for IPv6. The resolver may list either family first.
 _MAX_ADDRESSES = 4
 
 _Resolve = Callable[[Iterable[Seed]], Awaitable[tuple[Mapping[Seed, tuple[Address, ...]], object]]]
@@ -91,7 +91,10 @@ class PeerSearch:
         rows = {(row.name, port): row for row, (host, port) in sought if row.name and is_elsewhere(host)}
         resolved, _ = await self._resolve(rows)
         for name, row in rows.items():
-            for address in resolved.get(name, ())[:_MAX_ADDRESSES]:
+            addresses = resolved.get(name, ())
+            ipv4 = [address for address in addresses if ":" not in address[0]]
+            ipv6 = [address for address in addresses if ":" in address[0]]
+            for address in ipv4[:_MAX_ADDRESSES] + ipv6[:_MAX_ADDRESSES]:
                 self._ping(row, address)
 
     def _ping(self, row: PeerRow, address: Address) -> None:

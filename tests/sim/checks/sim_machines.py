@@ -196,6 +196,7 @@ class Lab:
         self.clock = trio.testing.MockClock(autojump_threshold=0)
         self.machines, self.plugs, self.unheard, self.lookups = [], {}, [], []
         self.resolves_names = False
+        self.unused_hosts = []  # addresses that the name server lists first for every name
         self.nursery = None
 
     @property
@@ -239,6 +240,7 @@ class Lab:
         except ValueError:
             self.lookups.append(host)
             hosts = [each.host for each in self.running if each.name == host and self.resolves_names]
+            hosts = [*self.unused_hosts, *hosts]
         return [(socket.AF_INET, socket.SOCK_DGRAM, 0, "", (each, port)) for each in hosts]
 
     def replace_world(self, patch):

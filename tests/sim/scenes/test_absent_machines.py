@@ -99,6 +99,18 @@ async def test_machines_that_have_all_moved_meet_by_name(lab, is_power_cut):
 
 
 @scene
+async def test_many_ipv6_addresses_of_a_name_do_not_hide_its_ipv4_address(lab):
+    lab.resolves_names = True
+    lab.unused_hosts = [f"2001:db8::{number}" for number in range(1, 7)]
+    machines = await lab.add("desk", "box")
+    for number, machine in enumerate(machines, 41):
+        machine.move(f"192.0.2.{number}")
+    hosts = await pinged(lab, 3 * MINUTE)
+    assert machines[0].cluster() == machines
+    assert {host for host in hosts if ":" in host} == set(lab.unused_hosts[:4])
+
+
+@scene
 async def test_names_are_looked_up_only_alone_after_a_move_and_ever_more_rarely(lab):
     desk, box = await lab.add("desk", "box")
     await box.lose_power()
