@@ -66,6 +66,7 @@ int nvmlDeviceGetCount_v2(unsigned *to) { CHECK(0); return known(0, "count", to)
 int nvmlDeviceGetHandleByIndex_v2(unsigned at, Gpu *to) { CHECK(at + 1); return *to = at + 1, 0; }
 int nvmlDeviceGetName(Gpu gpu, char *to, unsigned size) { CHECK(gpu); return text(gpu, "name", to, size); }
 int nvmlDeviceGetUUID(Gpu gpu, char *to, unsigned size) { CHECK(gpu); return text(gpu, "uuid", to, size); }
+int nvmlDeviceGetBrand(Gpu gpu, unsigned *to) { CHECK(gpu); return known(gpu, "brand", to); }
 int nvmlDeviceGetCudaComputeCapability(Gpu gpu, int *major, int *minor) {
     CHECK(gpu);
     return *major = value(gpu, "fabric") ? 9 : 8, *minor = 0;

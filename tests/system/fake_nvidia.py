@@ -27,7 +27,7 @@ def gpu(uuid, mb=81920, used=0, name="NVIDIA A100-SXM4-80GB", **more):
     slice), `utilisation`, `processes` and `drawing` (lists of [pid, MiB]; -1 MiB is unknown), `bus`, `mode`,
     `recovery`, `remap_pending`, `remap_failed`, `ecc_errors`, `retiring`, `links` (the card at the end of each NVLink),
     `nvswitch`, `switch` (the number of its PCIe switch), `context_error` (CUDA's code; -1 is a crash), `fabric` (the
-    state of a Hopper card), `fabric_status` and `display` (1 if it drives one).
+    state of a Hopper card), `fabric_status`, `brand` and `display` (1 if it drives one).
     """
     return {"uuid": uuid_of(uuid) if isinstance(uuid, int) else uuid, "mb": mb, "used": used, "name": name, **more}
 

@@ -1,10 +1,11 @@
-"""An agent of an earlier release reads what today's agent gossips of a busy GPU and of a lost one."""
+"""An earlier release reads what today's agent gossips of its GPUs, and today's agent opens its claims on GPUs."""
 
 import os
 
+import pynvml
 import pytest
 from fake_nvidia import LOST, FakeDriver, gpu
-from releases import RELEASES
+from releases import RELEASES, TODAY
 
 
 @pytest.mark.parametrize("release", [pytest.param("78ccd073", marks=pytest.mark.big), RELEASES[-1]])
@@ -28,3 +29,19 @@ def test_a_busy_and_a_lost_gpu_are_seen_and_not_granted(agents, directory, event
     assert (rows[2]["model"], rows[2]["fault"]) == ("NVIDIA GeForce RTX 3090", "has fallen off the bus")
     granted = [asker.call("claim", {"claim_id": name, "node": "owner", "gpus": 1})["gpus"] for name in "ab"]
     assert granted == [[1], None]
+
+
+def test_an_upgrade_keeps_the_claim_on_a_gpu_and_ends_the_claim_on_an_npu(agents, directory, eventually):
+    npu = gpu("DLA-00000000000000a1", name="NVIDIA NPU", brand=pynvml.NVML_BRAND_NVIDIA_NPU)
+    driver = FakeDriver(directory / "driver", npu, gpu(1))
+    agent = agents("box", detect={"enabled": True, "labels_dir": "", "probes_dir": ""})
+    agent.of_release("b95652a1").start(**driver.environment).ready()  # 0.12.0 takes an NPU for a GPU
+    for index, name in enumerate(("npu", "gpu")):
+        assert agent.call("claim", {"claim_id": name, "gpus": [index], "ttl_s": 600})["granted"]
+    agent.stop()
+    agent.of_release(TODAY).start(**driver.environment).ready()
+    eventually(lambda: [row["claim_id"] for row in agent.call("claims")["claims"]] == ["gpu"], "one claim to be left")
+    assert not agent.call("claim", {"claim_id": "second", "gpus": 1})["granted"]
+    agent.call("release", {"claim_id": "gpu"})
+    claim = agent.call("claim", {"claim_id": "next", "gpus": 1})
+    assert (claim["gpus"], claim["cuda_numbers"]) == ([1], [0])
