@@ -167,6 +167,14 @@ def test_a_requirement_a_demand_or_a_model_is_answered_as_it_is_typed(page):
     shows(page, ".card.unfit", "vm")
 
 
+def test_nearest_begins_with_the_node_whose_gpus_are_busy(page, cluster, agents):
+    agents("arm-box", gossip={"seeds": [cluster[0].address]}).start().ready()
+    reserve(cluster[0], "all", gpus=2)
+    ask(page, "--gpus 1")
+    shows(page, "#answer", "arm-box: only problem")
+    assert texts(page, "#answer li")[0].startswith("gpu-box: ")
+
+
 @pytest.mark.long
 def test_all_of_it_can_be_done_by_keyboard(page):
     for stop in ("question", "filter", "", "gpu-box"):

@@ -158,6 +158,8 @@ function answerLines(found) {
       ...read,
     ];
   }
+  // Nodes that can fit later come before those that never can.
+  const nearest = [...why.near_misses].sort((one, other) => one.lasting - other.lasting);
   return [
     h(
       `p.${why.verdict === "busy" ? "warn" : "bad"}`,
@@ -167,7 +169,7 @@ function answerLines(found) {
     ...read,
     list(
       "Nearest",
-      why.near_misses.map((n) => `${nameOf(n)}: ${n.text}`),
+      nearest.map((n) => `${nameOf(n)}: ${n.text}`),
     ) ||
       list(
         "Excluded by",

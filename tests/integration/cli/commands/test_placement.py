@@ -4,7 +4,9 @@ import json
 
 import attrs
 import pytest
+from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import Engines, NodeState, ResidentModel, Schedulable, ScheduleNote, View
+from shoal.placement.resources.usage import GpuUsage, Usage
 
 
 def labelled(record, **labels):
@@ -64,6 +66,19 @@ async def test_a_tool_that_is_never_detected_gets_its_label_as_advice(shoal, clu
     assert (
         "(shoal does not detect blender; where it is installed, run sudo shoal labels set tool_blender=true)\n" in err
     )
+
+
+@pytest.mark.parametrize("without_gpus", [2, 7])
+async def test_nearest_begins_with_the_node_whose_gpu_is_busy(shoal, backend, make_node, without_gpus):
+    record = NodeCapabilities({"cpu_count": 4}, [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=8000)])
+    busy = attrs.evolve(make_node(99), capabilities=record, usage=Usage(gpus=(GpuUsage(0, 0, 1000, 8000),)))
+    others = [make_node(number, gpu=False) for number in range(1, without_gpus + 1)]
+    backend.view = View.of([*others, busy], here=backend.node_id)
+    _, _, err = await shoal("place", "--gpus", "1")
+    assert [row[0] for row in words(err.partition("\nnearest\n")[2])[:2]] == ["n99", "n1"]
+    _, out, _ = await shoal("place", "--gpus", "1", "-o", "json")
+    names = [miss["name"] for miss in json.loads(out)["explanation"]["near_misses"]]
+    assert (names[0], names[-1]) == ("n1", "n99"), "programs get the nodes by shortfall, and then by name"
 
 
 async def test_a_placement_that_nearly_fits_says_what_to_change(shoal, cluster):
