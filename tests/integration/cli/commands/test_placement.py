@@ -68,7 +68,7 @@ async def test_a_tool_that_is_never_detected_gets_its_label_as_advice(shoal, clu
     )
 
 
-@pytest.mark.parametrize("without_gpus", [2, 7])
+@pytest.mark.parametrize("without_gpus", [2, 7, 30])
 async def test_nearest_begins_with_the_node_whose_gpu_is_busy(shoal, backend, make_node, without_gpus):
     record = NodeCapabilities({"cpu_count": 4}, [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=8000)])
     busy = attrs.evolve(make_node(99), capabilities=record, usage=Usage(gpus=(GpuUsage(0, 0, 1000, 8000),)))

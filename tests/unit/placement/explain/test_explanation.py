@@ -122,6 +122,17 @@ def test_the_nearest_of_devices_have_the_most_of_them(node, now):
     assert [miss.node.name for miss in told.near_misses] == ["n3", "n1", "n0"]
 
 
+@pytest.mark.parametrize(
+    ("cap", "names"),
+    [(1, "a"), (2, "a x"), (4, "a b x y"), (5, "a b c x y"), (6, "a b c d e x"), (9, "a b c d e x y z")],
+)
+def test_a_short_list_of_near_misses_keeps_its_order_and_a_node_that_can_fit_later(node, now, cap, names):
+    never = [node(name, {"ssd": False}) for name in "abcde"]
+    later = [node(name, {"ssd": True}, schedulable=Schedulable.CORDONED) for name in "xyz"]
+    told = explain_find(View.of(never + later), parse_requirement("ssd"), now=now, cap=cap)
+    assert [miss.node.name for miss in told.near_misses] == names.split()
+
+
 def test_why_not_gives_all_reasons_or_the_rank(cluster, now):
     told = explain_find(cluster, GPU, now=now, node="cpu").why_not
     assert told.rank is None
