@@ -1,6 +1,7 @@
 """Waits until nodes with a slow GPU driver have measured, so that a request is judged by the present use of the cards.
 
 The owner cannot wait by itself: a node that takes more than a few seconds to answer counts as down.
+`shoal gpus` and the metrics do not wait, so they show the load and processes of the driver's latest report.
 """
 
 from __future__ import annotations
