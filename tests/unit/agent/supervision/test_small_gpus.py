@@ -14,10 +14,11 @@ REMARK = "shoal.on_small_gpu"
 
 
 class Lab(Scene):
-    """`fast`: more fields of the answer to a search for fast GPUs."""
+    """`fast`: more fields of the answer to a search for fast GPUs. `has_small_gpus`: the cluster has c and d."""
 
     def __init__(self, count, *workers, fast=None, **how):
         self.fast = fast or {}
+        self.has_small_gpus = True
         super().__init__(count, *workers, **{"leaves_small_gpus": True, "is_busy": True} | how)
 
     def run(self, *seconds):
@@ -29,7 +30,8 @@ class Lab(Scene):
             names = {node: node for node in free.names if node not in SMALL}
             return free._replace(names=names, clearable=set(free.clearable) - SMALL.keys())._replace(**self.fast)
         small = {node: SMALL[node] for node in free.names if node in SMALL}
-        return free._replace(small_gpus=small, graphics=frozenset("d"), may_get_small_gpu=not free.names)
+        may_get_small_gpu = self.has_small_gpus and not free.names
+        return free._replace(small_gpus=small, graphics=frozenset("d"), may_get_small_gpu=may_get_small_gpu)
 
 
 def updating(count, *workers, **how):
@@ -116,6 +118,26 @@ def test_an_actor_whose_start_needs_a_node_takes_the_small_gpu():
     assert lab.run(1) == ["start None"]
     lab.fail(1)
     assert lab.run(5) == ["start c"]
+
+
+def test_a_start_that_failed_before_any_limit_to_fast_gpus_does_not_waive_a_later_one():
+    lab = updating(1, worker("a1"), free="")
+    lab.has_small_gpus = False
+    assert (lab.run(1), lab.label("shoal.awaits_fast_gpu")) == (["start None"], None)
+    lab.fail(1)
+    lab.has_small_gpus, lab.free = True, "c"
+    assert lab.run(5) == ["start None", "end a1"]
+    assert lab.starts[-1].within.needs_fast_gpu
+
+
+def test_a_failed_start_does_not_waive_the_limit_once_the_old_worker_has_given_up_the_card():
+    lab = updating(1, worker("a1"), free="c")
+    assert lab.run(4) == ["start None", "end a1"]
+    lab.vacating = ("a",)
+    lab.show()
+    lab.fail(1)
+    assert lab.run(5) == ["start None"]
+    assert lab.starts[-1].within.needs_fast_gpu
 
 
 @pytest.mark.parametrize(("task", "prefers"), [({"workload_class": "web"}, False), ({"model": {}}, True)])

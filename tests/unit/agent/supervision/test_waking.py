@@ -89,6 +89,28 @@ def test_a_failed_load_is_published_beyond_its_backoff_until_a_load_succeeds():
     assert scene.label("shoal.load_failed") is None
 
 
+def test_the_first_round_tries_each_node_and_later_rounds_try_one():
+    def after(seconds):
+        scene.run(seconds)
+        return state(scene).phase, scene.starts[-1].number, scene.starts[-1].within.avoid
+
+    scene = on_demand(free="ab")
+    scene.demand = HELD
+    assert after(3) == (Phase.WAKING, 1, ())
+    scene.fail(1, node_id="a")
+    assert after(3) == (Phase.WAKING, 2, ("a",))
+    scene.fail(2, node_id="b")
+    assert after(9.75) == (Phase.FAILED, 2, ("a",))
+    assert after(3.25) == (Phase.WAKING, 3, ())
+    scene.fail(3, node_id="a")
+    assert after(19.75) == (Phase.FAILED, 3, ())
+    assert after(3.25) == (Phase.WAKING, 4, ("a",))
+    scene.show(worker("b1"), seconds=10)
+    assert (state(scene).phase, scene.label("shoal.load_failed")) == (Phase.AWAKE, True)
+    scene.run()
+    assert scene.label("shoal.load_failed") is None
+
+
 def test_requests_are_failed_only_when_the_cause_is_known():
     scene = on_demand(free="a")
     wake(scene)
