@@ -1,15 +1,55 @@
 """`Waker`: says when an on-demand service needs its worker, backs off after failed loads, and names the `Phase`.
 
-The supervisor only starts the worker. Its node stops it (`node/claims/eviction`), so that needs no supervisor.
+The supervisor only starts the worker. Its node stops it when it is idle or evicted (`node/claims/eviction`), so that
+needs no supervisor. Such a stop is no failure. No I/O, and no clock.
 
-The backoff is for all nodes together, and much longer than that of ordinary workers, because each try may evict a
-model that works. Before the first backoff, other nodes get their `tries`. No I/O, and no clock.
+Demand
+------
+
+The active supervisor wants a worker while a proxy holds a request, while an update must try its command, and while a
+worker that is in use must be replaced. A standby wants one only if the active supervisor ignores a held request.
+
+The round
+---------
+
+A *round* is the loads between two backoffs. `tries` chooses the nodes for each of them.
+
+    _FirstTry --a load exits--> _Retrying --no try is left, or nobody waits any more--> _BackedOff
+       ^  ^                         |                                                       |
+       |  +---a worker is ready-----+                                                       |
+       +------a worker has been ready for 10 s, or was ready until its node stopped it------+
+
+Only a load that exits is retried at once, while the request stays held. Any other failure leads straight to
+`_BackedOff`: a load that hangs, a crash soon after the load, a mistake in the command, or a start that fails before it
+has a node. To repeat those on each node would take too long, or would not help. A start that is merely refused or
+cancelled is no failed load. Neither does a failed move end a round, because the earlier worker still serves.
+
+In `_BackedOff`, requests fail at once until the backoff is over. Each later round has a single try, and each failure
+doubles the backoff, from 10 s to 10 minutes. This backoff is for all nodes together, and much longer than that of
+ordinary workers, because each try may evict a model that works. Each failed round is also reported to the update, if
+there is one, which is given up after two.
+
+Two timers run beside the round. `_VanishedWorker` delays the next start until the cause of a loss is known.
+`_StartWait` tells a start that makes progress from one that is blocked.
+
+Example: the model's file is missing on both `a` and `b`, until it is copied to `b`.
+
+    time  event                                     round       phase    result
+      0   a proxy holds a request                   _FirstTry   waking   a start for any node
+      3   the load on a exits                       _Retrying   waking   a start for any node but a
+      6   the load on b exits, and no try is left   _BackedOff  failed   requests fail for 10 s
+     16   the backoff is over; a request is held    _BackedOff  waking   a start for any node
+     19   the load on a exits                       _BackedOff  failed   requests fail for 20 s; b gets no try
+     39   the backoff is over; a request is held    _BackedOff  waking   a start for any node but a
+     42   the worker on b is ready                  _BackedOff  awake    a crash now would mean 40 s
+     52   the worker has been ready for 10 s        _FirstTry   awake    the label `LOAD_FAILED` goes
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ...capabilities.values.phrases import exact_time
@@ -24,157 +64,266 @@ from .values import FreeNodes, Revision, RoomSearch, StartFailure, WorkersView
 if TYPE_CHECKING:
     from ..client.values import Label, Worker
 
-# Bounds in seconds of the backoff, which doubles with each failed load.
-_FIRST_PAUSE, _LONGEST_PAUSE = 10, 600
-# Seconds for which no worker is started after a young one has vanished. Only its job's result tells a crash from a
-# cancel, and a cancelled job ends much later.
+# Bounds in seconds of the backoff, which doubles with each failed round.
+_FIRST_BACKOFF = 10
+_LONGEST_BACKOFF = 600
+# Seconds for which no worker is started after an unproven one has vanished.
 _CAUSE_SECONDS = 2.0
 # Seconds for which a start may wait for something other than an eviction before it counts as blocked. A login and the
 # moment between a grant and its worker look like that too.
 _BLOCKED_SECONDS = 10.0
 
 
-class Waker:
-    """The demand for one service. `round_failed` is called with the revision whenever a backoff begins."""
+class _FirstTry:
+    """No load has failed since the last success."""
 
-    def __init__(self, idle_seconds: int, failures: FailureMemory, round_failed: Callable[[Revision], None]) -> None:
-        self._idle_seconds, self._failures, self._round_failed = idle_seconds, failures, round_failed
-        self.is_on_demand: bool = False
-        """True if this supervisor or the acting one has an idle time. It is False until the first view."""
-        self.wants_worker: bool = False
-        self._tries, self._try = Tries(failures), Try()
-        self._failing: Revision | None = None
-        """The revision whose load has exited, while its round goes on."""
-        self._vanished: SeenWorker | None = None
-        """The last worker, if it has vanished before its proof."""
-        self._pause, self._paused_until, self._doubt_until = 0, -math.inf, -math.inf
-        self._progress_at, self._has_proven_worker = -math.inf, False
-        self._waits_for = self._last_stop = ""
 
-    def follow(self, view: WorkersView, role: Role, sets: WorkerSets, now: float, *, is_updating: bool) -> None:
-        acting = demand_state(view.supervisors)
-        self.is_on_demand = self._idle_seconds > 0 or acting is not None
-        self._has_proven_worker = any(seen.is_proven and seen.serves for seen in sets.current)
-        if role.is_first:
-            # An update loads its command once, to try it. A worker in use is replaced before its node drains.
-            is_needed = view.is_awaited or is_updating or (view.is_used and bool(sets.retiring))
-        else:  # a standby is needed only if the acting supervisor does not react
-            is_needed = view.is_awaited and acting is not None and acting.phase is Phase.ASLEEP
-        if self._failing is not None and not (is_needed or sets.loading):
-            self._back_off(self._failing, now)
-        was_wanted, self.wants_worker = self.wants_worker, is_needed and not self.is_paused(now)
-        if self.wants_worker and not (was_wanted or sets.loading):
-            self._tries.forget_searches()
-        if sets.counted:
-            self._last_stop = ""
-        if view.old_claims:
-            self._progress_at, self._waits_for = now, "its previous worker is still stopping"
-        elif sets.counted or not was_wanted:
-            self._progress_at, self._waits_for = now, ""
+@dataclass(frozen=True)
+class _Retrying:
+    """A load of this revision has exited, and the first round goes on with further tries."""
 
-    def narrowed(self, search: RoomSearch) -> RoomSearch:
-        """Returns the search for the next try."""
-        self._try = self._tries.best or Try()
-        return self._try.narrowed(search)
+    revision: Revision
 
-    def accepts(self, free: FreeNodes, now: float) -> bool:
-        """Takes the answer to that search. Returns False if another try is better, or if the round is over."""
-        tries = self._tries
-        self._note_progress(free, now)
-        tries.searched(self._try, free, is_blocked=self.is_blocked(now))
-        if tries.best == self._try:
-            return True
-        self._progress_at, self._waits_for = now, ""
-        if tries.best is None and self._failing is not None:
-            self._back_off(self._failing, now)
-        elif tries.best is None:
-            tries.start_over()
-        return False
 
-    def _note_progress(self, free: FreeNodes, now: float) -> None:
-        if free.swap:
-            self._progress_at, self._waits_for = now, f"in the wait queue: {free.swap}"
-        elif free.behind:
-            self._waits_for = f"the nodes that fit are busy; it waits for {free.behind}"
-        elif not self.is_blocked(now):  # afterwards the text stays, because each change of it is gossiped
-            self._waits_for = free.why_none
+@dataclass(frozen=True)
+class _BackedOff:
+    """A round has failed, and no worker has proven itself since. The latest backoff lasts `seconds`, `until` then."""
+
+    seconds: int
+    until: float
+
+
+class _VanishedWorker:
+    """The last worker, if it has left the view before its proof, and without a reason from its node.
+
+    It has crashed or was cancelled, and only the result of its job tells which. A crashed job reports at once, but a
+    cancelled one much later. So the next start waits a moment for that result, and without one nothing has failed.
+    """
+
+    def __init__(self) -> None:
+        self.seen: SeenWorker | None = None
+        """The worker, for as long as a late result can still count as its failure."""
+        self._delay_until = -math.inf
+
+    def delays_start(self, now: float) -> bool:
+        return now < self._delay_until
+
+    def await_result(self, seen: SeenWorker, now: float) -> None:
+        self.seen = seen
+        self._delay_until = now + _CAUSE_SECONDS
+
+    def forget(self) -> None:
+        self.seen = None
+
+    def end_delay(self) -> None:
+        self._delay_until = -math.inf
+
+
+class _StartWait:
+    """The wait of the next start for a node. It is *blocked* after 10 s without progress, as behind a job."""
+
+    def __init__(self) -> None:
+        self._progress_at = -math.inf
+        """When the wait began, or last made progress."""
+        self.reason = ""
+        """What the start waits for, in words; "" if that is not known."""
 
     def is_blocked(self, now: float) -> bool:
         return now >= self._progress_at + _BLOCKED_SECONDS
 
+    def progressed(self, now: float) -> None:
+        self._progress_at = now
+
+    def restart(self, now: float, reason: str = "") -> None:
+        self.progressed(now)
+        self.reason = reason
+
+    def searched(self, free: FreeNodes, now: float) -> None:
+        if free.swap:  # only other on-demand workers are in the way, and those will be evicted
+            self.restart(now, f"in the wait queue: {free.swap}")
+        elif free.behind:
+            self.reason = f"the nodes that fit are busy; it waits for {free.behind}"
+        elif not self.is_blocked(now):  # afterwards the text stays, because each change of it is gossiped
+            self.reason = free.why_none
+
+
+class Waker:
+    """The demand for one service. `round_failed` is called with the revision whenever a backoff begins.
+
+    Call `follow` with each view. While `wants_worker` holds, pass each search through `narrowed`, and its answer to
+    `accepts`. The other methods that change something report what has become of a worker.
+    """
+
+    def __init__(self, idle_seconds: int, failures: FailureMemory, round_failed: Callable[[Revision], None]) -> None:
+        self._idle_seconds = idle_seconds
+        self._failures = failures
+        self._round_failed = round_failed
+        self.is_on_demand: bool = False
+        """True if this supervisor or the active one has an idle time. It is False until the first view."""
+        self.wants_worker: bool = False
+        """True while there is demand, and neither a backoff nor a vanished worker delays the start."""
+        self._round: _FirstTry | _Retrying | _BackedOff = _FirstTry()
+        self._tries = Tries(failures)
+        self._searched_try = Try()
+        """The try for which the latest search was made."""
+        self._wait = _StartWait()
+        self._vanished = _VanishedWorker()
+        self._has_proven_worker = False
+        """True if a proven, up-to-date worker serves. Any other load is then a move to a faster node."""
+        self._why_asleep = ""
+        """Why a node has stopped the last worker, in words; "" once there is a worker again."""
+
+    def follow(self, view: WorkersView, role: Role, sets: WorkerSets, now: float, *, is_updating: bool) -> None:
+        """Takes a view, and sets `is_on_demand` and `wants_worker`."""
+        active = demand_state(view.supervisors)
+        self.is_on_demand = self._idle_seconds > 0 or active is not None
+        self._has_proven_worker = any(seen.is_proven and seen.serves for seen in sets.current)
+        if sets.counted:
+            self._why_asleep = ""
+
+        if role.is_first:
+            # An update loads its command once, to try it. A worker in use is replaced before its node drains.
+            needs_successor = view.is_used and bool(sets.retiring)
+            has_demand = view.is_awaited or is_updating or needs_successor
+        else:
+            is_ignored = active is not None and active.phase is Phase.ASLEEP
+            has_demand = view.is_awaited and is_ignored
+
+        # The client has left in the middle of the round. The round counts as failed, or nobody would see the failure.
+        if isinstance(self._round, _Retrying) and not has_demand and not sets.loading:
+            self._back_off(self._round.revision, now)
+
+        was_wanted = self.wants_worker
+        self.wants_worker = has_demand and not self.is_paused(now)
+        if self.wants_worker and not was_wanted and not sets.loading:  # the answers are from an earlier request
+            self._tries.forget_searches()
+
+        if view.old_claims:
+            self._wait.restart(now, "its previous worker is still stopping")
+        elif sets.counted or not was_wanted:  # no start has been waiting
+            self._wait.restart(now)
+
     def is_paused(self, now: float) -> bool:
-        return now < max(self._paused_until, self._doubt_until)
+        """Returns True while no worker may start, whatever the demand."""
+        return self._backoff_at(now) is not None or self._vanished.delays_start(now)
+
+    def _backoff_at(self, now: float) -> _BackedOff | None:
+        """Returns the backoff, unless it is over."""
+        if isinstance(self._round, _BackedOff) and now < self._round.until:
+            return self._round
+        return None
+
+    def narrowed(self, search: RoomSearch) -> RoomSearch:
+        """Returns the search for the next try."""
+        self._searched_try = self._tries.best or Try()
+        return self._searched_try.narrowed(search)
+
+    def accepts(self, free: FreeNodes, now: float) -> bool:
+        """Takes the answer to that search. Returns False if another try is better, or if no try is left."""
+        self._wait.searched(free, now)
+        self._tries.searched(self._searched_try, free, is_blocked=self._wait.is_blocked(now))
+        best = self._tries.best
+        if best == self._searched_try:
+            return True
+        self._wait.restart(now)
+        if best is None:
+            if isinstance(self._round, _Retrying):
+                self._back_off(self._round.revision, now)
+            else:  # a later round has found no untried node, and has yet to make its try
+                self._tries.start_over()
+        return False
+
+    def doubt(self, seen: SeenWorker, now: float) -> None:
+        """Notes a worker that has vanished before its proof. It has failed only if `job_failed` says so."""
+        self._vanished.await_result(seen, now)
 
     def job_failed(self, number: int, failure: StartFailure, listed: Iterable[SeenWorker], now: float) -> bool:
         """Takes the failure of a start whose worker is `listed` or has vanished. Returns True if that was a load."""
-        for seen in (*listed, self._vanished):
-            if seen is None or seen.is_proven or seen.ended_at is not None:
-                continue
-            if seen.latest_start != number or failure.node_id not in (None, seen.worker.node_id):
-                continue
-            seen.ended_at = now
-            may_go_on = not (seen.has_served or MISTAKE in seen.worker.labels)
-            self.failed(seen.worker.node_id, seen.revision, now, failure if may_go_on else None)
-            return True
+        for seen in (*listed, self._vanished.seen):
+            if seen is not None and _is_failed_load(seen, number, failure):
+                seen.ended_at = now  # so the failure does not count again when the worker leaves the view
+                if seen.has_served or MISTAKE in seen.worker.labels:
+                    self.failed(seen.worker.node_id, seen.revision, now)
+                else:
+                    self.failed(seen.worker.node_id, seen.revision, now, exited=failure)
+                return True
         return False
 
     def failed(self, node_id: str | None, revision: Revision, now: float, exited: StartFailure | None = None) -> None:
-        """Notes a failed load. Only the first round goes on, and only after a load that has `exited`.
-
-        A load that hangs, or a crash soon after the load, would cost too much on each further node.
-        """
+        """Notes a failed load. `exited`: the result of its job, if the load has exited, and so may work elsewhere."""
         self._failures.load_failed(node_id, now)
         if self._has_proven_worker:  # only a move has failed, and no request with it
             return
         if node_id is not None:
             self._tries.failed(node_id, exited.neighbours if exited else frozenset())
-        if node_id is None or exited is None or self._pause:
-            self._back_off(revision, now)
+
+        may_work_elsewhere = node_id is not None and exited is not None
+        if may_work_elsewhere and not isinstance(self._round, _BackedOff):
+            self._round = _Retrying(revision)
+            self._vanished.forget()
+            self._vanished.end_delay()  # the cause is known, so the next try starts at once
+            self._wait.progressed(now)
         else:
-            self._failing, self._vanished, self._doubt_until, self._progress_at = revision, None, -math.inf, now
+            self._back_off(revision, now)
 
     def _back_off(self, revision: Revision, now: float) -> None:
-        self._failing = None
+        """Ends the round as failed."""
+        seconds = _FIRST_BACKOFF
+        if isinstance(self._round, _BackedOff):
+            seconds = min(2 * self._round.seconds, _LONGEST_BACKOFF)
+        self._round = _BackedOff(seconds, until=now + seconds)
+        self.wants_worker = False
+        self._vanished.forget()
         self._tries.end_round()
         self._round_failed(revision)
-        self._pause = min(_LONGEST_PAUSE, 2 * self._pause or _FIRST_PAUSE)
-        self._paused_until, self.wants_worker, self._vanished = now + self._pause, False, None
-
-    def doubt(self, seen: SeenWorker, now: float) -> None:
-        self._vanished, self._doubt_until = seen, now + _CAUSE_SECONDS
 
     def loaded(self, worker: Worker) -> None:
-        """Notes a worker that has become ready. The backoff is reset only when it has `succeeded`."""
+        """Notes a worker that has become ready. It may still crash, so a backoff is reset only by `succeeded`."""
         self._tries.loaded(worker.node_id, worker.instance, is_alone=ALONE in worker.labels)
-        self._failing = self._vanished = None
+        self._vanished.forget()
+        if isinstance(self._round, _Retrying):
+            self._round = _FirstTry()
 
     def succeeded(self) -> None:
-        self._pause, self._paused_until = 0, -math.inf
+        """Notes a worker that has proven itself, or that was ready until its node stopped it."""
+        if isinstance(self._round, _BackedOff):
+            self._round = _FirstTry()
 
     def stopped(self, seen: SeenWorker, why: str) -> None:
         """Notes a worker that its node has stopped, as for an eviction. That is no failure."""
-        self._last_stop = f"its worker on {seen.worker.node} {why}"
+        self._why_asleep = f"its worker on {seen.worker.node} {why}"
 
     def labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
-        """A standby of an earlier release goes by the count. So the count is 1 only while there is a worker."""
+        """Returns the labels from which proxies and `shoal workers` read the phase."""
         if not self._idle_seconds:
             return {}
-        labels = {IDLE: self._idle_seconds, COUNT: int(any(sets)), **self._state(sets, now).labels}
-        return {**labels, LOAD_FAILED: True} if self._pause else {**labels}
+        # A standby of an earlier release goes by the count. So the count is 1 only while there is a worker.
+        labels: dict[str, Label] = {IDLE: self._idle_seconds, COUNT: int(any(sets)), **self._state(sets, now).labels}
+        if isinstance(self._round, _BackedOff):
+            labels[LOAD_FAILED] = True
+        return labels
 
     def _state(self, sets: WorkerSets, now: float) -> DemandState:
         if sets.serving:
             return DemandState(Phase.AWAKE)
-        if now < self._paused_until:
-            return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {exact_time(self._pause)}")
-        if now < self._doubt_until:
+        if backoff := self._backoff_at(now):
+            return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {exact_time(backoff.seconds)}")
+        if self._vanished.delays_start(now):  # proxies keep holding their requests until the cause is known
             return DemandState(Phase.WAKING)
         if sets.loading:
             return DemandState(Phase.WAKING, f"it is loading on {sets.loading[0].worker.node}")
-        if sets.counted:
+        if sets.counted:  # the worker has loaded, but fails its health check now
             return DemandState(Phase.AWAKE)
         if not self.wants_worker:
-            return DemandState(Phase.ASLEEP, self._last_stop)
-        if self.is_blocked(now):
-            return DemandState(Phase.BLOCKED, self._waits_for or "its job has not started; see shoal jobs")
-        return DemandState(Phase.WAKING, self._waits_for)
+            return DemandState(Phase.ASLEEP, self._why_asleep)
+        if self._wait.is_blocked(now):
+            return DemandState(Phase.BLOCKED, self._wait.reason or "its job has not started; see shoal jobs")
+        return DemandState(Phase.WAKING, self._wait.reason)
+
+
+def _is_failed_load(seen: SeenWorker, start_number: int, failure: StartFailure) -> bool:
+    """Returns True if the failure of a start is that of this worker, and has not been counted yet."""
+    if seen.is_proven or seen.ended_at is not None:
+        return False
+    # The result of an earlier start can arrive late, and must not be taken for a failure of the next worker.
+    return seen.latest_start == start_number and failure.node_id in (None, seen.worker.node_id)
