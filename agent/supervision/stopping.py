@@ -1,0 +1,124 @@
+"""`StoppingWorkers`: tracks the workers that no longer count, but whose claims may still hold capacity.
+
+A worker leaves the list of workers as soon as it is cancelled or evicted. It keeps its claim, and so its GPU and its
+port, until it has finished its requests or saved its state. Gossip does not carry claims, so each of these waits has a
+thread that polls the worker's node. The decisions learn from here that capacity is about to become free. So they do
+not stop a second worker to get it, and do not give up an update for the lack of it.
+
+    wait       begins when                         ends when                         counts in
+    CANCELLED  this supervisor stops the worker    its claim has ended, or the       `vacating_nodes`
+                                                   cancel has failed
+    HAS_PORT   an on-demand worker with a fixed    its claim has ended               `vacating_nodes`
+               port leaves the list
+    IN_GRACE   any worker leaves the list, unless  its node says that the claim is   `number_in_grace`
+               its node is dead, gone or draining  not in an actor's grace period
+
+One worker can be in several waits. Each wait also ends when the node does not answer, or when the supervisor exits.
+A successor may then be started too early, but no node grants its capacity twice. `--stop-first` must be certain that a
+worker has stopped, and uses `old_claims` for that.
+
+Example: an update stops the actor `a1` on the node `a`. The actor takes 17 s to save its state.
+
+    time  event                       vacating_nodes  number_in_grace
+      0   the supervisor cancels a1   a               0
+      0   a1 leaves the list          a               1
+     17   the claim of a1 ends        none            0
+
+If a user cancels `a1` instead, only the wait `IN_GRACE` begins.
+"""
+
+from __future__ import annotations
+
+import enum
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from .workers import await_release, await_stop
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+    from ..client.values import Worker
+
+
+class _WaitKind(enum.Enum):
+    CANCELLED = enum.auto()
+    HAS_PORT = enum.auto()
+    IN_GRACE = enum.auto()
+
+
+@dataclass(eq=False)
+class _StopWait:
+    kind: _WaitKind
+    worker: Worker
+    thread: threading.Thread | None = None
+    """The thread that polls; None until it has been started."""
+
+
+class StoppingWorkers:
+    """The stopping workers of one service. Any thread may use it, and no method blocks.
+
+    `in_thread` runs a function in the background. `cares` returns False once the supervisor has exited.
+    """
+
+    def __init__(
+        self,
+        shoal: AnyClient,
+        *,
+        in_thread: Callable[[Callable[[], None]], threading.Thread],
+        cares: Callable[[], bool],
+    ) -> None:
+        self._shoal = shoal
+        self._in_thread = in_thread
+        self._cares = cares
+        self._lock = threading.Lock()
+        self._waits: list[_StopWait] = []
+        """The waits that have not ended. Each is removed by its own thread. The lock guards this list."""
+
+    @property
+    def vacating_nodes(self) -> set[str]:
+        """The value for `WorkersView.vacating`."""
+        return {wait.worker.node_id for wait in self._of_kind(_WaitKind.CANCELLED, _WaitKind.HAS_PORT)}
+
+    @property
+    def number_in_grace(self) -> int:
+        """The value for `WorkersView.stopping`."""
+        return len(self._of_kind(_WaitKind.IN_GRACE))
+
+    @property
+    def cancelling_threads(self) -> list[threading.Thread]:
+        """The threads whose cancel may not have reached its node yet."""
+        return [wait.thread for wait in self._of_kind(_WaitKind.CANCELLED) if wait.thread is not None]
+
+    def stop(self, worker: Worker, cancel: Callable[[Worker], bool]) -> None:
+        """Calls `cancel` in the background, and waits for the end of the claim if that returns True."""
+
+        def cancel_and_wait() -> None:
+            if cancel(worker):
+                await_release(self._shoal, worker, self._cares)
+
+        self._begin(_StopWait(_WaitKind.CANCELLED, worker), cancel_and_wait)
+
+    def follow_port(self, worker: Worker) -> None:
+        """Notes an on-demand worker with a fixed port that has left the list. It keeps the port while it drains."""
+        self._begin(_StopWait(_WaitKind.HAS_PORT, worker), lambda: await_release(self._shoal, worker, self._cares))
+
+    def follow_grace(self, worker: Worker, *, then: Callable[[], None]) -> None:
+        """Notes a worker that has left the list. No event tells the end of a grace period, so this calls `then`."""
+        self._begin(_StopWait(_WaitKind.IN_GRACE, worker), lambda: await_stop(self._shoal, worker, self._cares), then)
+
+    def _begin(self, wait: _StopWait, block: Callable[[], None], then: Callable[[], None] = lambda: None) -> None:
+        def run() -> None:
+            block()
+            with self._lock:
+                self._waits.remove(wait)
+            then()
+
+        with self._lock:
+            self._waits.append(wait)
+        wait.thread = self._in_thread(run)
+
+    def _of_kind(self, *kinds: _WaitKind) -> list[_StopWait]:
+        with self._lock:
+            return [wait for wait in self._waits if wait.kind in kinds]
