@@ -1,4 +1,38 @@
-"""Looks for a grant once: asks nodes in turn for one copy, and lays a group out, all or nothing."""
+"""`Search`: one pass over the cluster for the claims of one request. Waiting for free capacity is `waitlist`'s job.
+
+The view comes by gossip, so it may be stale in both directions: a node that looks free may refuse, and a node that
+looks full may have free capacity. Only the node knows. It can be asked in two ways, and each answer updates the view:
+
+    a claim      asks one node, and may be granted      at most `TRIES` (8) in a row; a silent node costs 3 s
+    a refresh    asks up to 64 nodes at once            each node once for a request; silent nodes cost 1 s together
+
+A search begins with claims, because the view is usually right, and then one call is enough. It refreshes when it
+doubts the view, and places the task again after each step:
+
+    1. Place the task on the view. If no node is left to ask, refuse the request.
+    2. If the view is in doubt and the refresh is not over, refresh one round of nodes, and go back to 1.
+    3. Claim. If the node refuses or stays silent, a try is used up; go back to 1 without that node.
+
+The search doubts the view, unless a refresh has just shown free capacity on the chosen node, if:
+
+- more nodes look full than it has tries left, or a group does not fit;
+- the choice is a minor card or integrated graphics, while the view may lack the release of a better GPU;
+- the chosen node looks free, but three claims have failed, or a node was silent, or the refresh has begun already.
+
+The refresh has three states, which `_refresh_queue` holds. It has *not begun*; it is *under way*; it is *over*. Its
+first round decides how far it goes. If no answer has changed the view, the view is trusted about the other nodes, and
+the refresh is over. Otherwise it may go on, up to 256 nodes. Once it is over, doubts no longer delay a claim.
+
+Example: of 20 nodes, ten look free but have been filled, and ten look full but have been freed. Three claims are
+refused. Then one round refreshes all 20 nodes, and the fourth claim is granted. If instead 300 nodes are full and look
+full, one round of 64 confirms the view. One claim then fetches a node's own reason, and the request is refused.
+
+A group (several copies) takes the same steps, but a try claims a whole layout, one node after the other. Its claims
+are tentative until all are granted. After a refusal or a cancellation, the search releases what it has got.
+
+A refusal has `gave_up` set if a node that was not asked may have free capacity: the tries or the caller's time ran
+out, or the refresh left nodes out. Nodes of release 0.1 (`is_basic`) cannot be refreshed; only a claim can ask them.
+"""
 
 from __future__ import annotations
 
@@ -54,24 +88,28 @@ _Result = TypeVar("_Result")
 
 
 class Search:
-    """One request, and the refusals that it has met."""
+    """One request, and what the nodes have answered to it. Nodes are given by their ids."""
 
     def __init__(self, owners: Owners, request: ReserveRequest, drivers: DriverWait | None = None) -> None:
+        self.owners: Owners = owners
+        self.request: ReserveRequest = request
+        self._agent = owners.agent
         # Room is kept for the successor of a worker only for a few seconds, so it does not wait.
         self._drivers = None if "worker" in request.terms else drivers
-        self.owners: Owners = owners
-        self._agent = owners.agent
-        self.request: ReserveRequest = request
+        self._since = owners.refresher.begun if request.since is None else request.since
+        """The number of the first round of the `Refresher` whose answers are recent enough for this request."""
+
         self.refusals: dict[str, Refusal] = {}
+        """The nodes whose claim has failed or is unanswered, with the reasons. For a group: only in its last try."""
         self._silent: dict[str, NodeRecord] = {}
+        """The nodes that have missed a claim or a refresh, and have answered no claim since. No refresh asks them."""
         self._skipped: list[Part] = []
         """The parts whose answer was not awaited, because gossip suspected their node."""
-        self._since = owners.refresher.begun if request.since is None else request.since
-        self._current: frozenset[str] = frozenset()
-        """The ids of the nodes that have answered a refresh."""
-        self._unread: list[NodeRecord] | None = None
-        """The nodes that a refresh has not reached yet; None before it begins."""
-        self._is_unsure = False
+        self._refreshed: frozenset[str] = frozenset()
+        """The nodes that have answered a refresh."""
+        self._refresh_queue: list[NodeRecord] | None = None
+        """The nodes that the refresh has yet to ask: None before the refresh begins, and empty when it is over."""
+        self._has_unchecked_nodes = False
         """True if the refresh leaves out nodes about which the view may be wrong."""
 
     async def decide(
@@ -87,7 +125,10 @@ class Search:
         """
         agent, request = self._agent, self.request
         cluster, now = agent.view, agent.now()
-        view = self._judged(View.of(filter(None, map(cluster.get, among)), cluster.here) if among else cluster)
+        view = cluster
+        if among:
+            view = View.of(filter(None, map(cluster.get, among)), cluster.here)
+        view = self._judged(view)
         in_flight = {node_id: dict(amounts) for node_id, amounts in self.owners.in_flight.items()}  # for the thread
         state = agent.histories.state(now, agent.unix())
         options = options or request.options
@@ -105,10 +146,12 @@ class Search:
             )
             return then(decision, view)
 
-        return await trio.to_thread.run_sync(work) if len(view) > _AT_ONCE else work()
+        if len(view) > _AT_ONCE:
+            return await trio.to_thread.run_sync(work)
+        return work()
 
     def _judged(self, cluster: View) -> View:
-        """A named node is judged alone: the others cost no time, and get no blame."""
+        """Returns the nodes to judge. A named node is judged alone, so the others cost no time and give no reasons."""
         request = self.request
         view = cluster if request.named_node is None else cluster.only(request.named_node[1])
         return with_named_gpus(view, request.task, names_gpus=bool(request.named_gpus))
@@ -127,76 +170,114 @@ class Search:
 
     async def run(self) -> Outcome:
         """Tries to get the claims. Nodes that only look full are asked too."""
-        return await (self._one() if self.request.copies == 1 else self._group(self.request.options))
+        if self.request.copies == 1:
+            return await self._one()
+        return await self._group(self.request.options)
 
     def refused(self, *, gave_up: bool = False) -> Outcome:
+        """Returns the outcome of a search that ends now without claims."""
         silent = tuple(sorted(node.name for node in self._silent.values()))
-        return Outcome(refusals=tuple(self.refusals.values()), silent=silent, gave_up=gave_up or self._is_unsure)
+        gave_up = gave_up or self._has_unchecked_nodes
+        return Outcome(refusals=tuple(self.refusals.values()), silent=silent, gave_up=gave_up)
 
-    async def _refresh(self) -> bool:
-        """Refreshes the next nodes that could serve, each once for a request. Returns False if it is over.
+    @property
+    def _has_refresh_begun(self) -> bool:
+        return self._refresh_queue is not None
 
-        If the first answers only confirm the view, it is trusted about the other nodes, which are then not asked.
-        """
-        if is_first := self._unread is None:
+    async def _refresh_round(self) -> bool:
+        """Refreshes the next nodes that fit or only look full. Returns False if the refresh was over already."""
+        is_first_round = not self._has_refresh_begun
+        if self._refresh_queue is None:
             # Requests that can share a round also choose the same nodes for it.
             options = attrs.evolve(self.request.options, seed=mix(node_hash(self._agent.node_id), self._since))
-            self._unread = await self.decide(_to_refresh, options)
-        nodes, self._unread = self._unread[:REFRESHED], self._unread[REFRESHED:]
+            self._refresh_queue = await self.decide(_to_refresh, options)
+        nodes = self._refresh_queue[:REFRESHED]
+        del self._refresh_queue[:REFRESHED]
         if not nodes:
             return False
+
         found = await self.owners.refresh([node for node in nodes if node.node_id not in self._silent], self._since)
-        self._current |= found.answered
+        self._refreshed |= found.answered
         self._silent |= {node.node_id: node for node in nodes if node.node_id in found.silent}
-        asked = self._current.union(self._silent)
-        self._is_unsure |= any(not (node.is_basic or node.node_id in asked) for node in nodes)
-        if is_first:
-            most = MAX_REFRESHED - REFRESHED if found.was_stale else 0
-            self._is_unsure |= found.was_stale and len(self._unread) > most
-            del self._unread[most:]
+        asked = self._refreshed.union(self._silent)
+        if any(not node.is_basic and node.node_id not in asked for node in nodes):
+            self._has_unchecked_nodes = True  # for example, the refresher's rate limit has dropped the round
+
+        if is_first_round:
+            later_nodes = MAX_REFRESHED - REFRESHED
+            if not found.was_stale:  # the view was right about these nodes, so it is trusted about the others
+                self._refresh_queue.clear()
+            elif len(self._refresh_queue) > later_nodes:
+                self._has_unchecked_nodes = True
+                del self._refresh_queue[later_nodes:]
         return True
 
     async def _whom(self, asked: Collection[str]) -> tuple[Decision, list[Part]]:
-        """Returns a decision and the nodes to ask. After a refresh, a node that has told of its room comes first."""
+        """Returns a decision, and the nodes to ask next. The nodes that were `asked` already are left out.
+
+        If `decision.ok`, the list has the one chosen node. Otherwise it has the nodes that only look full.
+        """
 
         def whom(decision: Decision, view: View) -> tuple[Decision, list[Part]]:
             return decision, list(islice(whom_to_ask(decision, view), REFRESHED))
 
         options = after_refusals(self.request.options, asked)
         decision, parts = await self.decide(whom, options)
-        sure = self._current and self._current.intersection(node.node_id for node in decision.ranking.candidates)
-        if len(asked) >= _STALE_AFTER:  # it may be losing races against this agent's other requests
+
+        # A node on which a refresh has shown free capacity is better than a node that only looks free.
+        sure: frozenset[str] = frozenset()
+        if self._refreshed:
+            sure = self._refreshed.intersection(node.node_id for node in decision.ranking.candidates)
+        if len(asked) >= _STALE_AFTER:  # the request may be losing races against this agent's other requests
             sure = sure.difference(self.owners.in_flight) or sure
         if sure and parts and parts[0].node.node_id not in sure:
-            confirmed = await self.decide(whom, options, among=sure)
-            return confirmed if confirmed[0].ok else (decision, parts)
-        if not decision.ok:  # no refresh reaches release 0.1, so only a claim can tell
+            sure_decision, sure_parts = await self.decide(whom, options, among=sure)
+            if sure_decision.ok:
+                return sure_decision, sure_parts
+            return decision, parts
+
+        if not decision.ok:  # silent nodes go last; release 0.1 goes first, because no refresh reaches it
             parts.sort(key=lambda part: (part.node.node_id in self._silent, not part.node.is_basic))
         return decision, parts
 
-    def _doubts_view(self, refusals: int, choices: int) -> bool:
-        """Returns True if a node that looks free should be refreshed first. Each dead one would cost seconds."""
-        return refusals >= _STALE_AFTER or (bool(self._silent) and choices > 1) or self._unread is not None
+    def _doubts_free_nodes(self, failed_tries: int, choices: int) -> bool:
+        """Returns True if the nodes that look free should be refreshed first. `choices`: how many there are."""
+        if failed_tries >= _STALE_AFTER or self._has_refresh_begun:
+            return True
+        return bool(self._silent) and choices > 1  # more nodes may be dead, and a claim on each would cost seconds
+
+    def _doubts_choice(self, decision: Decision, part: Part, failed_tries: int, *, lacks_tries: bool) -> bool:
+        """Returns True if a refresh should come before the claim of this one copy."""
+        node_id = part.node.node_id
+        # A claim of another request that is in flight may take what the refresh has shown.
+        if decision.ok and node_id in self._refreshed and node_id not in self.owners.in_flight:
+            return False
+        if lacks_tries:
+            return True
+        if part.may_get_minor or self._chooses_graphics(part):  # the view may lack the release of a better GPU
+            return True
+        return decision.ok and self._doubts_free_nodes(failed_tries, len(decision.ranking.candidates))
 
     def _chooses_graphics(self, part: Part) -> bool:
         return part.gets_graphics and not self.request.named_node
 
     async def _one(self) -> Outcome:
-        asked, spared, gave_up = list[str](), list[Part](), False
+        """Searches for a single copy."""
+        asked: list[str] = []  # the nodes whose claim has failed; each has used up a try
+        spared: list[Part] = []  # the failed claims that would not accept a minor card
+        gave_up = False
         while True:
             decision, parts = await self._whom(asked)
             if not parts:
                 break
-            part, are_too_many = parts[0], len(parts) > TRIES - len(asked)
-            is_confirmed = decision.ok and part.node.node_id in self._current.difference(self.owners.in_flight)
-            # Before a minor card or graphics are taken, the view may lack the release of a better GPU.
-            has_doubt = are_too_many or part.may_get_minor or self._chooses_graphics(part)
-            has_doubt |= decision.ok and self._doubts_view(len(asked), len(decision.ranking.candidates))
-            if has_doubt and not is_confirmed and await self._refresh():
+            part = parts[0]
+            lacks_tries = len(parts) > TRIES - len(asked)
+            if self._doubts_choice(decision, part, len(asked), lacks_tries=lacks_tries) and await self._refresh_round():
                 continue
-            if are_too_many and not decision.ok and asked and not part.node.is_basic:
-                break  # the view is fresh, and one refusal says it in a node's own words
-            if gave_up := len(asked) == TRIES:
+            if lacks_tries and not decision.ok and asked and not part.node.is_basic:
+                break  # the refresh is over and all nodes look full; one refusal is enough to give a node's own reason
+            if len(asked) == TRIES:
+                gave_up = True
                 break
             if await self._awaited_drivers([part]):
                 continue
@@ -205,7 +286,9 @@ class Search:
             asked.append(part.node.node_id)
             if part.spares_minor and part not in self._skipped:
                 spared.append(part)
-        # No better card was to be had, and a suspect may only have paused.
+
+        # Some nodes get a second claim, beyond the tries. No better card was to be had, so a minor card will do now.
+        # And a suspected node may only have paused, so its answer is now awaited.
         for part in [each._replace(spares_minor=False) for each in (*spared, *self._skipped)]:
             if claims := await self.acquire([part]):
                 return Outcome(claims, (part,), tuple(self.refusals.values()))
@@ -217,23 +300,40 @@ class Search:
         return not self.request.options.key and any(map(is_alive, others))
 
     async def _awaited_drivers(self, parts: Sequence[Part]) -> bool:
+        """Waits until the nodes with a slow GPU driver have measured. Returns True if the view may have changed."""
         return self._drivers is not None and await self._drivers.measure(self.owners, parts, self.request.caller)
 
     async def _group(self, options: Options) -> Outcome:
-        request, limits, tries = self.request, dict[str, int](), 0
+        """Searches for several copies, all or nothing."""
+        request = self.request
+        limits: dict[str, int] = {}  # the most copies to ask of a node that has refused more
+        tries = 0
         while tries < TRIES:
+            # 1. Lay the group out on refreshed nodes, or else on all nodes that have not been silent.
             room = await self._room(options, limits)
-            confirmed = self._lay_out(part for part in room if part.node.node_id in self._current)
-            parts = confirmed or self._lay_out(part for part in room if part.node.node_id not in self._silent)
-            if not parts and self._unread is None:
+            sure_parts = self._lay_out(part for part in room if part.node.node_id in self._refreshed)
+            parts = sure_parts or self._lay_out(part for part in room if part.node.node_id not in self._silent)
+
+            # 2. No refresh can help a group that would not fit even on idle nodes.
+            if not parts and not self._has_refresh_begun:
                 idle = await self.room_if_idle()
-                if (most := most_copies(idle, request.strategy)) < request.copies:
-                    return await self._too_few(most) if most else Outcome()
+                most = most_copies(idle, request.strategy)
+                if not most:
+                    return Outcome()  # no node suits, which the caller explains from the decision
+                if most < request.copies:
+                    return await self._too_few(most)
                 await self._awaited_drivers(idle[:REFRESHED])
-            has_doubt = not parts or self._doubts_view(tries, len(room)) or any(map(self._chooses_graphics, parts))
-            if has_doubt and not confirmed and await self._refresh():
+
+            # 3. Refresh in case of doubt, and begin again. This uses up no try.
+            has_doubt = (
+                not parts or self._doubts_free_nodes(tries, len(room)) or any(map(self._chooses_graphics, parts))
+            )
+            if has_doubt and not sure_parts and await self._refresh_round():
                 continue
-            if not (parts := parts or self._lay_out(room)):  # a silent node may only be slow
+
+            # 4. Claim. As a last resort the layout includes silent nodes, which may only be slow.
+            parts = parts or self._lay_out(room)
+            if not parts:
                 return self._no_room_for_group(most_copies(room, request.strategy))
             await self._awaited_drivers(parts)
             self.refusals.clear()
@@ -271,6 +371,7 @@ class Search:
         return Outcome(reason=f"the nodes that are open for work {room}")
 
     async def _room(self, options: Options, limits: Mapping[str, int]) -> list[Part]:
+        """Returns the nodes that fit by the view, best first, each with the number of copies that it could take now."""
         copies, strategy = self.request.copies, self.request.strategy
         return await self.decide(
             lambda decision, _: with_fewest_minor(decision, room_now(decision, copies, limits), copies, strategy),
@@ -285,35 +386,43 @@ class Search:
         asked = {part.node.node_id: part.copies for part in parts if part.node.node_id in self.refusals}
         room = await self._room(options, {})
         shown = {part.node.node_id: part.copies for part in room}
-        if parts[0].node.node_id not in asked:
+        if parts[0].node.node_id not in asked:  # the first node had granted, so another group may have met this one
             await trio.sleep(random.SystemRandom().uniform(0, _BACKOFF_SECONDS))
         return {node_id: copies // 2 for node_id, copies in asked.items() if shown.get(node_id, 0) >= copies}
 
     async def acquire(
         self, parts: Sequence[Part], *, is_repeat: bool = False, skips_suspect: bool = False
     ) -> tuple[Answer, ...]:
-        """Claims all parts, or none. With several calls, the claims are tentative until all are granted."""
-        request, ids = self.request, iter(self.request.claim_ids)
+        """Claims all parts and returns the claims, or returns none and notes the reason in `refusals`.
+
+        With several calls, the claims are tentative until all are granted, and a renewal then confirms them.
+        `is_repeat`: the caller may hold these claims already, so they are never tentative, and never released here.
+        `skips_suspect`: stop waiting for a node as soon as gossip suspects it.
+        """
+        request = self.request
+        ids = iter(request.claim_ids)
         batches = [(part, list(islice(ids, size))) for part in parts for size in _sizes(part)]
-        is_tentative, claims, is_complete = len(batches) > 1 and not is_repeat, list[Answer](), False
+        is_tentative = len(batches) > 1 and not is_repeat
+        claims: list[Answer] = []
+        is_complete = False
         try:
             for part, its_ids in batches:
-                # This stands if the time of the whole request runs out.
+                # Noted before the call, so that it stands if the time of the whole request runs out during the call.
                 self.refusals[part.node.node_id] = Refusal(part.node, "no answer in time")
                 self._silent[part.node.node_id] = part.node
                 try:
-                    granted = await self.owners.claim(
+                    claims_or_reason = await self.owners.claim(
                         request, part, its_ids, hold=is_tentative, skips_suspect=skips_suspect
                     )
                     del self._silent[part.node.node_id]
                 except TryAgain as error:
-                    granted = error.message
+                    claims_or_reason = error.message
                     if isinstance(error, Suspected):
                         self._skipped.append(part)
-                if isinstance(granted, str):
-                    self.refusals[part.node.node_id] = Refusal(part.node, granted)
+                if isinstance(claims_or_reason, str):
+                    self.refusals[part.node.node_id] = Refusal(part.node, claims_or_reason)
                     return ()
-                claims += granted
+                claims += claims_or_reason
                 del self.refusals[part.node.node_id]
             confirmed = await self._confirmed(claims, parts) if is_tentative else claims
             is_complete = bool(confirmed)
@@ -323,12 +432,15 @@ class Search:
                 await self.owners.give_back(claims, request.caller)
 
     async def _confirmed(self, claims: Sequence[Answer], parts: Sequence[Part]) -> list[Answer]:
+        """Renews tentative claims, all at once. Returns them with their full leases, or none if a renewal fails."""
+
         async def confirm(claim: Answer) -> Answer:
             return await self.owners.ask(
                 claim["node_id"], "renew", {"claim_id": claim["claim_id"]}, self.request.caller
             )
 
-        sent, confirmed = trio.current_time(), list[Answer]()
+        sent = trio.current_time()
+        confirmed: list[Answer] = []
         for claim, answer in zip(claims, await for_each(claims, confirm), strict=True):
             if isinstance(answer, ShoalError):
                 node = next(part.node for part in parts if part.node.node_id == claim["node_id"])
@@ -341,7 +453,7 @@ class Search:
 
 
 def _to_refresh(decision: Decision, view: View) -> list[NodeRecord]:
-    """Returns one node more than the limit, if there are so many."""
+    """Returns the nodes to refresh, up to one more than the limit. That one shows that the limit leaves nodes out."""
     return list(islice(could_serve(decision, view, REFRESHED // 2), MAX_REFRESHED + 1))
 
 
