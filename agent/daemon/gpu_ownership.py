@@ -1,7 +1,42 @@
 """Keeps this agent from offering a GPU that another agent on its machine owns.
 
-It gives the rules of `node/gpu_owner` their facts: gossip, beacons, the claims and the processes on each GPU. The
-claims see only the GPUs that remain. `machine_sharing` gets the same neighbours. `agent` runs it.
+An agent is a *service* (a process of its own), or is *embedded* in a program. A *neighbour* is another agent of this
+cluster on this machine. Each agent decides for itself, by the rules of `node/gpu_owner`, and publishes the result in
+its ownership section. This module collects the facts for those rules. The claims see only the GPUs that it offers.
+
+**Finding neighbours** never stops. Gossip brings a neighbour's section, which names its machine. Its *beacons* (names
+of Unix sockets) show sooner that it exists, and show whether its process still runs. An older release has neither, so
+an embedded agent asks such an agent for its GPUs. `machine_sharing` gets the same neighbours.
+
+**Waiting at the start** lasts until `settled` is set, and never begins again. The program of an embedded agent waits
+for it, because its next line may claim a GPU. There are three reasons to wait, each with a limit from the start:
+
+    joining         an embedded agent has addresses of other nodes, but does not know the cluster yet     2 s
+    unheard         a beacon shows a rival for a GPU, whose section gossip has not brought yet            16 s (default)
+    handing over    a GPU is left to an embedded agent that has exited, whose work may be about to stop   2 s
+
+**Owning and handing over.** Each `review` puts each detected GPU into one of three states:
+
+    state       a GPU is in it
+    withheld    while this agent is joining, or a rival is unheard; unless the GPU is owned or in use already
+    left        while a neighbour owns the GPU, or comes first and is about to take it
+    owned       otherwise, and always while it is *in use*: it has claims of this agent, or their processes
+
+Only an owned GPU is offered. A service comes first, and then the embedded agent that started first. An embedded owner
+lets go for a service once its GPU is not in use, but not for an embedded agent that does not own the GPU too. Nobody
+takes a GPU from an owner. So a handover has two steps, and late gossip leaves a GPU without an owner, never with two.
+
+Example: a program owns the GPU and holds a claim on it, and then the service starts. The service withholds the GPU
+because of the program's beacon, and leaves it to the program when the section arrives. The claim is released, and its
+last process exits. Now the program leaves the GPU to the service, which hears of that, and owns the GPU.
+
+What happens if the owner ...
+
+- is embedded, and is killed? Its GPU stays blocked while others' leases on it may run, or its claims' processes do.
+- is embedded, and hangs? It keeps its GPU, because its beacons stay. From another network namespace, which hides
+  beacons, it counts as exited once gossip declares it dead.
+- is a service, and is down? It keeps its GPU until gossip forgets the node, because it returns with its claims.
+- is a second service, or belongs to another cluster? Both agents offer the GPU; `shoal doctor` warns.
 """
 
 from __future__ import annotations
@@ -40,8 +75,9 @@ _START_SECONDS = 2.0
 # Retry intervals of gossip for which an agent with a beacon may still turn up in this cluster. It tries within 1.5.
 # So a new embedded agent withholds a contested GPU for up to 16 s, or 32 s with the profile `wan`.
 _JOIN_INTERVALS = 1.6
-# Seconds between two looks at what has no event, at the start and later: the end of a process, or of a lease.
-_START_POLL_SECONDS, _POLL_SECONDS = 0.05, 1.0
+# Seconds between two reviews without an event: during the wait at the start, and while an owner has departed.
+_START_POLL_SECONDS = 0.05
+_POLL_SECONDS = 1.0
 # Limit of the remembered neighbours, so that forged sections cannot fill the memory.
 _MAX_NEIGHBOURS = 1024
 
@@ -60,89 +96,110 @@ class GpuOwnership:
         self._cgroups = key_of(os.path.realpath("/proc/self/ns/cgroup").rpartition("/")[2])
         self._cluster = key_of(repr((config.gossip.cluster, parts.keys and parts.keys.file_ids[:1])))
         self._joins = bool(config.gossip.seeds or parts.node.snapshot())
-        self._began = math.inf
+        """True if this agent starts with addresses of other nodes."""
+
+        # The neighbours, by node id. GPUs are given by their key (`key_of`), unless a field says otherwise.
         self._beacons = Beacons()
-        self._seen: list[Beacon] | None = None
+        self._other_beacons: list[Beacon] | None = None
+        """The beacons of other agents when they were last read; None if they were never read, or are not listed."""
+        self._are_beacons_stale = False
+        """True if a neighbour may have started or exited since the last review."""
         self._neighbours: dict[str, Neighbour] = {}
-        self._untold: dict[str, Neighbour] = {}
-        """The agents of older releases at this host's address that have no section."""
-        self._sharing = MachineSharing(parts, self._look_again)
+        """The neighbours whose GPUs are known. One that gossip forgets stays for as long as a GPU is left to it."""
+        self._without_section: dict[str, Neighbour] = {}
+        """The agents of older releases at this host's address. Only `machine_sharing` takes them into account."""
         self._to_ask: set[str] = set()
+        """The nodes at this host's address that have no section, and that `run` has yet to ask for their GPUs."""
+        self._sharing = MachineSharing(parts, self._look_again)
+
+        # The decisions.
         self._processes: defaultdict[str, ClaimProcesses] = defaultdict(ClaimProcesses)
-        self._told = OwnershipPayload()
-        self._logged: dict[str, str] = {}
+        """For each GPU, the processes that began under a claim. They may outlive the claim, and its agent."""
+        self._published = OwnershipPayload()
+        """This agent's section, which is also its memory of the GPUs that it owns."""
+        self._logged_owners: dict[str, str] = {}
+        """By a GPU's identity, the neighbour that the log has last named as its owner."""
+        self._started_at = math.inf
+        """The time of `announce`, from which the limits of the wait at the start count."""
         self._woken = trio.Event()
-        self._has_news = False
+        """Set to make `run` review. Each round of `run` has a new event."""
         self.settled: trio.Event = trio.Event()
+
         parts.own_record.gpus_changed = self._gpus_changed
         parts.observer.listeners.append(self._member_changed)
         parts.offered.shared_with_other_clusters = self._shared_now
 
     def announce(self) -> None:
         """Makes the first decision. Call it after detection, and before the first packet."""
-        self._began = trio.current_time()
+        self._started_at = trio.current_time()
         self.review()
 
     def close(self) -> None:
         self._beacons.close()
 
     def _gpus_changed(self) -> None:
+        """Takes a new measurement. A service without rivals reviews only if its list of GPUs has changed."""
         self._parts.refresh_claims()
-        known = [gpu.key for gpu in self._told.gpus], self._told.reserved
-        has_rivals = self._is_embedded or any(map(self._matters, self._neighbours))
-        if has_rivals or (list(self._detected()), self._reserved()) != known:
+        published = [gpu.key for gpu in self._published.gpus], self._published.reserved
+        has_rivals = self._is_embedded or any(map(self._needs_review, self._neighbours))
+        if has_rivals or (list(self._detected()), self._reserved()) != published:
             self._woken.set()
 
-    def _matters(self, node_id: str) -> bool:
-        """Returns True if news of a node needs a review, which reads all neighbours and the kernel's sockets.
+    def _neighbour(self, node_id: str) -> Neighbour | None:
+        return self._neighbours.get(node_id) or self._without_section.get(node_id)
+
+    def _needs_review(self, node_id: str) -> bool:
+        """Returns True if an update about a node needs a review, which reads all neighbours and the kernel's sockets.
 
         Two services share nothing and never yield to each other. One that is forgotten must still be dropped.
         """
-        other = self._neighbours.get(node_id) or self._untold.get(node_id)
+        other = self._neighbour(node_id)
         return other is not None and (self._is_embedded or other.told.is_embedded or not other.is_listed)
 
-    def _look_again(self, has_news: bool) -> None:  # noqa: FBT001 - a callback
-        self._has_news |= has_news
+    def _look_again(self, may_have_exited: bool) -> None:  # noqa: FBT001 - a callback
+        self._are_beacons_stale |= may_have_exited
         self.review()
 
     def _member_changed(self, change: Changed, member: Member | None) -> None:
         """Notes what gossip says of a neighbour. This agent's own claims arrive here too, at the pace of gossip."""
         if change.node_id == self._parts.node.identity.node_id:
-            if (self._is_embedded and self._told.gpus) or change.section == SectionKind.RECORD:
+            if (self._is_embedded and self._published.gpus) or change.section == SectionKind.RECORD:
                 self._woken.set()
             return
         node_id = change.node_id.hex()
         if change.section in (SectionKind.CLAIMS, SectionKind.SCHEDULE):
-            if self._matters(node_id):
+            if self._needs_review(node_id):
                 self._woken.set()
             return
         if change.section not in (None, SectionKind.OWNERSHIP, SectionKind.RECORD, SectionKind.TRANSIENT):
             return
-        mattered = self._matters(node_id)
-        self._untold.pop(node_id, None)
-        if member is not None:
+        needed_review = self._needs_review(node_id)
+        self._without_section.pop(node_id, None)
+        if member is not None:  # None: gossip has forgotten the node
             self._read_section(node_id, member)
-        if (neighbour := self._neighbours.get(node_id) or self._untold.get(node_id)) is not None:
-            neighbour.is_listed, neighbour.is_living = member is not None, member is not None and member.state.is_living
-        if mattered or self._matters(node_id) or self._to_ask:
-            self._has_news = True
+        if (neighbour := self._neighbour(node_id)) is not None:
+            neighbour.is_listed = member is not None
+            neighbour.is_living = member is not None and member.state.is_living
+        if needed_review or self._needs_review(node_id) or self._to_ask:
+            self._are_beacons_stale = True
             self._woken.set()
 
     def _read_section(self, node_id: str, member: Member) -> None:
+        """Notes a member as a neighbour if it is on this machine."""
         section = member.sections.get(SectionKind.OWNERSHIP)
-        may_share = bool(self._told.machine and member.address and member.address[0] == self._parts.address[0])
-        if section is None:
-            if self._is_embedded and may_share and self._told.gpus:
+        has_same_ip = bool(self._published.machine and member.address and member.address[0] == self._parts.address[0])
+        if section is None:  # an older release, or the section is still on its way
+            if self._is_embedded and has_same_ip and self._published.gpus:
                 self._to_ask.add(node_id)
-            node = self._parts.roster.view.get(node_id) if may_share else None
+            node = self._parts.roster.view.get(node_id) if has_same_ip else None
             if node is not None and is_older(node.version, SHARING_SINCE):
                 told = OwnershipPayload(is_embedded=member.is_transient)
-                self._untold[node_id] = Neighbour(node_id, member.generation, told, member.state.is_living)
+                self._without_section[node_id] = Neighbour(node_id, member.generation, told, member.state.is_living)
         elif self._machine.encode() in section.payload:  # spares the decoding for other machines
             told = OwnershipPayload.decode(section.payload)
             if told.machine == self._machine:
                 self._note(node_id, section.generation, told)
-        elif node_id in self._neighbours or (may_share and self._has_beacon(node_id)):
+        elif node_id in self._neighbours or (has_same_ip and self._has_beacon(node_id)):
             # A system container has a boot id of its own, but the sandbox of its service shows that of the host.
             self._note(node_id, section.generation, OwnershipPayload.decode(section.payload))
 
@@ -151,23 +208,32 @@ class GpuOwnership:
 
     def _note(self, node_id: str, generation: int, told: OwnershipPayload) -> None:
         if (known := self._neighbours.get(node_id)) is not None:
-            known.generation, known.told = generation, told
+            known.generation = generation
+            known.told = told
         elif len(self._neighbours) < _MAX_NEIGHBOURS:
             self._neighbours[node_id] = Neighbour(node_id, generation, told)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
+        """Reviews after each event. It also polls, because a time limit, a lease or a process ends without an event."""
         while True:
             self._woken = trio.Event()
             while self._to_ask:
                 await self._ask_older_release(self._parts.roster.view.get(self._to_ask.pop()))
             self.review()
-            pause = _POLL_SECONDS if self._awaits_an_end() else math.inf
-            with trio.move_on_after(pause if self.settled.is_set() else _START_POLL_SECONDS) as quiet:
+            with trio.move_on_after(self._poll_seconds()) as wait:
                 await self._woken.wait()
-            if quiet.cancelled_caught and self._awaits_an_end():
-                await self._parts.own_record.measure_gpus()
-            self._has_news |= quiet.cancelled_caught
+            if wait.cancelled_caught:
+                if self._has_departed_owner():
+                    await self._parts.own_record.measure_gpus()  # shows whether its processes are still there
+                self._are_beacons_stale = True
+
+    def _poll_seconds(self) -> float:
+        if not self.settled.is_set():
+            return _START_POLL_SECONDS
+        if self._has_departed_owner():
+            return _POLL_SECONDS
+        return math.inf
 
     async def _ask_older_release(self, node: NodeRecord | None) -> None:
         """Asks an agent at this host's address that has no section. It cannot give way, so it counts as a service."""
@@ -189,68 +255,91 @@ class GpuOwnership:
         record = self._parts.own_record
         return tuple(key_of(device.identity) for device in record.gpus if device.is_among(record.reserved_gpus))
 
-    def _awaits_an_end(self) -> bool:
-        """Returns True if a GPU is left to an embedded agent that has ended, or may end without news by gossip."""
-        owners = filter(None, map(self._neighbours.get, self._told.owners))
+    def _has_departed_owner(self) -> bool:
+        """Returns True if a GPU is left to an embedded agent that has exited, or that gossip has given up."""
+        owners = filter(None, map(self._neighbours.get, self._published.owners))
         return any(each.told.is_embedded and (each.ended_at is not None or not each.is_living) for each in owners)
 
     def review(self) -> None:
         """Decides the owner of each GPU, and tells the claims and the other nodes."""
-        now, detected = trio.current_time(), self._detected()
-        self._look_around(detected, now)
+        now = trio.current_time()
+        detected = self._detected()
+        self._exchange_beacons(detected, now)
         unheard = self._unheard(detected, now)
-        is_joining = self._is_embedded and now < self._began + _START_SECONDS and not self._knows_cluster()
+        is_early = now < self._started_at + _START_SECONDS
+        is_joining = self._is_embedded and is_early and not self._knows_cluster()
+
+        # 1. Decide the state of each GPU. `left_to` has those that are not offered; a withheld one may lack an owner.
         gpus: list[GpuStatus] = []
         left_to: dict[str, str] = {}
         for key, device in detected.items():
             me, lease_s = self._own_standing(key, device, now)
             if (owner := yields_to(me, list(self._contenders(key, now)))) is not None:
                 left_to[key] = owner.node_id
-            elif not (me.owns or me.is_in_use) and (is_joining or key in unheard):
+            elif not (me.owns or me.is_in_use) and (is_joining or key in unheard):  # withheld
                 left_to[key] = unheard.get(key, "")
-            use = (me.is_in_use, lease_s) if self._is_embedded else (False, 0)
-            gpus.append(GpuStatus(key, key not in left_to, *use))
+            status = GpuStatus(key, is_owned=key not in left_to)
+            if self._is_embedded:  # a service's use need not be published, because its GPUs stay its own in any case
+                status = status._replace(is_in_use=me.is_in_use, lease_s=lease_s)
+            gpus.append(status)
+
+        # 2. Share the rest of the machine, and publish both results.
         identity = self._parts.node.identity
         own = OwnershipPayload(is_embedded=self._is_embedded, cgroups=self._cgroups)
-        neighbours = (self._untold | self._neighbours).values()
+        neighbours = (self._without_section | self._neighbours).values()
         self._sharing.review(Neighbour(identity.node_id.hex(), identity.generation, own), neighbours, detected)
-        self._tell(tuple(gpus), {detected[key].identity: owner for key, owner in left_to.items()})
+        self._publish(tuple(gpus), {detected[key].identity: owner for key, owner in left_to.items()})
+
+        # 3. Drop the neighbours that gossip has forgotten, unless a GPU is still left to them.
         self._neighbours = {
             node_id: each
             for node_id, each in self._neighbours.items()
-            if each.is_listed or node_id in self._told.owners
+            if each.is_listed or node_id in self._published.owners
         }
-        is_handing_over = now < self._began + _START_SECONDS and self._awaits_an_end()
-        has_company = any((each.gpu, each.cluster) == (self._host, self._cluster) for each in self._seen or ())
-        if not ((is_joining and has_company) or (detected and (is_joining or unheard or is_handing_over))):
+
+        # 4. End the wait at the start. An agent without GPUs waits only to share CPUs and memory with a neighbour.
+        is_handing_over = is_early and self._has_departed_owner()
+        waits_for_gpus = bool(detected) and (is_joining or bool(unheard) or is_handing_over)
+        waits_for_neighbour = is_joining and self._sees_neighbours_beacon()
+        if not (waits_for_gpus or waits_for_neighbour):
             self._settle(detected)
 
-    def _look_around(self, detected: dict[str, Device], now: float) -> None:
-        """Shows this agent's beacons, and then reads the others. So of two that start at once, one sees the other."""
+    def _sees_neighbours_beacon(self) -> bool:
+        return any(each.gpu == self._host and each.cluster == self._cluster for each in self._other_beacons or ())
+
+    def _exchange_beacons(self, detected: dict[str, Device], now: float) -> None:
+        """Shows this agent's beacons, reads the others, and judges which neighbours have exited.
+
+        In this order, at least one of two agents that start at once sees the other.
+        """
         here = self._parts.node.identity.node_id.hex()
         keys = (self._host, *detected) if self._parts.own_record.settings.enabled else ()
         own = {Beacon(key, here, self._cluster, self._is_embedded, self._joins) for key in keys}
         has_rivals = self._is_embedded or detected or any(each.told.is_embedded for each in self._neighbours.values())
-        if (self._beacons.show(own) or (own and self._has_news)) and has_rivals:
-            self._seen = self._beacons.of_others()
-        self._has_news = False
-        namespace = "" if self._seen is None else self._beacons.namespace
-        running = {beacon.node_id for beacon in self._seen or ()}
+        have_own_changed = self._beacons.show(own)
+        if has_rivals and (have_own_changed or (own and self._are_beacons_stale)):
+            self._other_beacons = self._beacons.of_others()
+        self._are_beacons_stale = False
+        namespace = "" if self._other_beacons is None else self._beacons.namespace
+        running = {beacon.node_id for beacon in self._other_beacons or ()}
         for neighbour in self._neighbours.values():
             neighbour.judge(namespace, running, now)
 
     def _unknown_beacons(self, detected: dict[str, Device]) -> list[Beacon]:
-        rivals = (beacon for beacon in self._seen or () if self._is_embedded or beacon.is_embedded)
+        """Returns the beacons of rivals for these GPUs that are not known as neighbours. Two services are no rivals."""
+        rivals = (beacon for beacon in self._other_beacons or () if self._is_embedded or beacon.is_embedded)
         return [beacon for beacon in rivals if beacon.gpu in detected and beacon.node_id not in self._neighbours]
 
     def _unheard(self, detected: dict[str, Device], now: float) -> dict[str, str]:
         """Returns for each GPU an agent that has detected it too, and that gossip will probably bring soon."""
-        if self.settled.is_set() or now > self._began + _JOIN_INTERVALS * self._parts.node.settings.retry_interval:
+        waits_until = self._started_at + _JOIN_INTERVALS * self._parts.node.settings.retry_interval
+        if self.settled.is_set() or now > waits_until:
             return {}
         alike = (beacon for beacon in self._unknown_beacons(detected) if beacon.cluster == self._cluster)
         return {beacon.gpu: beacon.node_id for beacon in alike if beacon.joins or self._joins}
 
     def _knows_cluster(self) -> bool:
+        """Returns True once this agent has joined and has the record of each alive node, or has nobody to join."""
         node, view = self._parts.node, self._parts.roster.view
         if self.settled.is_set() or not self._joins:
             return True
@@ -259,25 +348,28 @@ class GpuOwnership:
     def _own_standing(self, key: str, device: Device, now: float) -> tuple[Contender, int]:
         """Returns this agent as a contender for a GPU, and the longest lease on it that would outlive this agent."""
         parts, identity = self._parts, self._parts.node.identity
-        here, processes = identity.node_id.hex(), self._processes[key]
+        here = identity.node_id.hex()
+        processes = self._processes[key]
         claims = [claim for claim in parts.claims.ledger if claim.holds(device)] if parts.has_claims.is_set() else []
         is_claimed = bool(claims) or any(each.has_claims(gpu, now) for each, gpu in self._statuses(key))
         computing = {each.pid for each in device.condition.processes if each.computes and not each.draws}
         processes.observe(computing, is_claimed=is_claimed)
-        owns = any(gpu.key == key and gpu.is_owned for gpu in self._told.gpus)
+        owns = any(gpu.key == key and gpu.is_owned for gpu in self._published.gpus)
         is_in_use = bool(claims or (owns and self._is_embedded and processes.pids))
+        # A claim outlives this agent if another node holds it, or if the state directory keeps it.
         lease = max((claim.ttl for claim in claims if claim.holder != here or parts.state is not None), default=0)
         me = Contender(self._is_embedded, identity.generation, here, owns, is_in_use)
         return me, min(math.ceil(lease), MAX_LEASE_SECONDS)
 
     def _statuses(self, key: str) -> list[tuple[Neighbour, GpuStatus]]:
+        """Returns the neighbours that have detected a GPU, each with what it has published about that GPU."""
         found = [(each, gpu) for each in self._neighbours.values() if (gpu := each.status(key)) is not None]
         # A service that was installed anew has another id, and its old one stays listed.
         has_service = any(each.is_living and not each.told.is_embedded for each, _ in found)
         return [(each, gpu) for each, gpu in found if each.is_living or each.told.is_embedded or not has_service]
 
     def _contenders(self, key: str, now: float) -> Iterator[Contender]:
-        """Yields the neighbours that have detected a GPU. One that has ended counts while its work may go on."""
+        """Yields the rivals for a GPU. One that has exited counts while its work may go on, and then never again."""
         for each, gpu in self._statuses(key):
             if each.ended_at is None or each.has_claims(gpu, now) or (gpu.is_in_use and self._has_survivors(each, key)):
                 yield each.contender(gpu)
@@ -285,13 +377,18 @@ class GpuOwnership:
                 each.vacated.add(key)
 
     def _has_survivors(self, neighbour: Neighbour, key: str) -> bool:
+        """Returns True if processes of an exited neighbour's claims still run: on this GPU, or with its mark."""
         socket = neighbour.told.socket
         return bool(self._processes[key].pids - {os.getpid()} or (socket and any(claim_marks.under_agent(socket))))
 
-    def _tell(self, gpus: tuple[GpuStatus, ...], left_to: dict[str, str]) -> None:
-        """`left_to`: the owner of each GPU that is not offered, by its identity; "" while that is unknown."""
+    def _publish(self, gpus: tuple[GpuStatus, ...], left_to: dict[str, str]) -> None:
+        """Tells the claims which GPUs they may grant, and then gossips the section if it has changed.
+
+        `left_to`: the owner of each GPU that is not offered, by its identity; "" while that is unknown.
+        """
         parts = self._parts
-        before, parts.offered.left_to = parts.offered.left_to, left_to
+        before = parts.offered.left_to
+        parts.offered.left_to = left_to
         self._log_changes(left_to)
         if before.keys() != left_to.keys():
             parts.refresh_claims()
@@ -310,18 +407,18 @@ class GpuOwnership:
                 reserved=self._reserved(),
                 cgroups=self._cgroups,
             )
-        if told != self._told:
-            self._told = told
+        if told != self._published:
+            self._published = told
             parts.driver.publish(SectionKind.OWNERSHIP, told.encode())
 
     def _log_changes(self, left_to: dict[str, str]) -> None:
-        if taken := sorted(self._logged.keys() - left_to.keys()):
+        if taken := sorted(self._logged_owners.keys() - left_to.keys()):
             log.info("gpu.taken_over", gpus=taken)
         known = {gpu: owner for gpu, owner in left_to.items() if owner in self._neighbours}
-        for owner in {owner for _, owner in known.items() - self._logged.items()}:
+        for owner in {owner for _, owner in known.items() - self._logged_owners.items()}:
             gpus = [gpu for gpu in known if known[gpu] == owner]
             log.warning("gpu.not_offered", gpus=gpus, owner=self._parts.roster.name_of(owner))
-        self._logged = known
+        self._logged_owners = known
 
     def _settle(self, detected: dict[str, Device]) -> None:
         if not self.settled.is_set():
@@ -331,11 +428,12 @@ class GpuOwnership:
                 log.warning("gpu.other_cluster", gpus=gpus, hint=hint)
 
     def _shared(self, detected: dict[str, Device]) -> list[str]:
+        """Returns the identities of the GPUs that an agent outside this cluster has detected too."""
         return sorted({detected[beacon.gpu].identity for beacon in self._unknown_beacons(detected)})
 
     def _shared_now(self) -> list[str]:
-        if self._told.gpus:
-            self._seen = self._beacons.of_others()
+        if self._published.gpus:
+            self._other_beacons = self._beacons.of_others()
         return self._shared(self._detected())
 
 
