@@ -1,7 +1,8 @@
 """Decides which task asks for claims next, and takes each granted task to its end.
 
-dispatcher ─┬─ requests ── failing_nodes     before the grant: whose turn it is, and which nodes to avoid
-            └─ prepare                       at the grant: the orders for the copies
+dispatcher ─┬─ requests                           before the grant: whose turn it is
+            │     └─ avoidance ── failing_nodes   and which nodes to avoid
+            └─ prepare                            at the grant: the orders for the copies
 """
 
 from .dispatcher import Dispatcher
