@@ -72,7 +72,7 @@ async def outcome(pieces, version):
         reads.append([])
         while (event := reader.next_event()) not in (h11.NEED_DATA, h11.PAUSED):
             reads[-1].append(bytes(event.data) if isinstance(event, h11.Data) else event)
-    return reads, repr(delivery), passage._error
+    return reads, repr(delivery), passage._kept_error
 
 
 @pytest.mark.parametrize(("version", "is_copied"), [(b"1.1", True), (b"1.0", False)])
