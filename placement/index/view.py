@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.values.errors import nearest
-from ..nodes.naming import NodeNames
+from ..nodes.naming import NodeNames, nearest_name
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord
 from ..request.errors import UnknownNode
 from .index import Index
@@ -91,7 +90,7 @@ class View:
         matches = self.meant(node)
         if len(matches) == 1:
             return matches[0]
-        raise UnknownNode(node, nearest(node, sorted(record.name for record in self)), len(matches))
+        raise UnknownNode(node, nearest_name(node, (record.name for record in self)), len(matches))
 
     def capabilities_of(self, node: str) -> NodeCapabilities | None:
         """Returns the capabilities of the node with this id, name or id prefix; None unless exactly one matches."""

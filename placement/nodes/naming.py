@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic, TypeVar
 
+from ...capabilities.values.errors import nearest
 from .facts import NodeFacts
 from .node_record import NodeRecord
 
@@ -20,6 +21,21 @@ Node = TypeVar("Node", bound=NodeRecord | NodeFacts)
 
 def is_id_prefix(wanted: str, node_id: str) -> bool:
     return len(wanted) >= ID_PREFIX and node_id.startswith(wanted.lower())
+
+
+def nearest_name(wanted: str, names: Iterable[str]) -> str | None:
+    """Returns the name to suggest for a word that matches no node; None if no name is close.
+
+    The same host with or without its domain comes first. By spelling alone, `box8` would be closer to `box7` than
+    `box7.lab.example.org` is.
+    """
+    names = sorted(names)
+    typed = wanted.lower()
+    if not any(name.lower() == typed for name in names):
+        for name in names:
+            if name.lower().startswith(f"{typed}.") or typed.startswith(f"{name.lower()}."):
+                return name
+    return nearest(wanted, names)
 
 
 class NameTable:

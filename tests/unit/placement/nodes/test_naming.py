@@ -2,6 +2,8 @@
 
 import pytest
 from shoal import placement
+from shoal.agent import errors
+from shoal.agent.api.node_maps import find_node
 from shoal.capabilities import PlacementRequirement
 from shoal.placement import AntiAffinity, NodeState, Options, ReasonKind, Situation, Task, View
 
@@ -82,3 +84,24 @@ def test_placed_nodes_count_with_and_without_a_view(view, now, options):
     facts, situation = [placement.facts_of(record, "") for record in view], Situation(Task(), now=now, options=options)
     assert ids(placement.place(view, Task(), now=now, options=options).chosen) <= {"abcd01", "abcd02"}
     assert ids(placement.select_best_node(facts, situation).chosen) in ({"abcd01"}, {"abcd02"})
+
+
+@pytest.mark.parametrize(
+    ("word", "names", "suggested"),
+    [
+        ("box7", ["box8", "box7.lab.example.org"], "box7.lab.example.org"),
+        ("BOX7.lab", ["box8.lab", "box7.lab.example.org"], "box7.lab.example.org"),
+        ("box7.lab.example.org", ["box8.lab.example.org", "Box7"], "Box7"),
+        ("Box7.lab", ["box7", "box7.lab"], "box7.lab"),
+        ("box", ["box7.lab.example.org"], None),
+        ("bxo7", ["box7", "desk"], "box7"),
+    ],
+)
+def test_an_unknown_name_suggests_the_same_host_with_or_without_its_domain(node, word, names, suggested):
+    view = View.of(node(name, {}, node_id=f"id{number}") for number, name in enumerate(names))
+    with pytest.raises(placement.UnknownNode) as of_library:
+        view.named(word)
+    with pytest.raises(errors.UnknownNode) as of_agent:
+        find_node(view, word)
+    assert of_library.value.nearest == suggested
+    assert of_agent.value.hint == (suggested and f"did you mean {suggested}?")
