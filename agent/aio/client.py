@@ -80,8 +80,8 @@ class Client(AsyncSocketCalls, Supervising):
     ) -> dict[str, Any]:
         """Makes the call, and repeats a repeatable one after a lost connection."""
         seconds = self.timeout if timeout is None else requests.seconds(timeout)
+        loop, repeats = _running_loop(), is_repeatable(call)
         async with within(seconds + GRACE_S, self.socket_path):
-            loop, repeats = asyncio.get_running_loop(), is_repeatable(call)
             ends = loop.time() + seconds
             while True:
                 connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and repeats else 0.0)
@@ -122,13 +122,14 @@ class Client(AsyncSocketCalls, Supervising):
     def _must_be_open(self) -> None:
         if self._closed:
             raise closed()
+        _running_loop()  # a replica's queries begin here, and not with `call`
 
     def _drop_foreign_connections(self) -> None:
         """Drops the connections of another event loop or of the parent process.
 
         They are not closed, because their loop may have ended, and an inherited socket belongs to the parent.
         """
-        owner = (os.getpid(), asyncio.get_running_loop())
+        owner = (os.getpid(), _running_loop())
         if self._owner != owner:
             self._owner, self._connections, self._connecting = owner, [], asyncio.Lock()
 
@@ -140,7 +141,7 @@ class Client(AsyncSocketCalls, Supervising):
         return await self.call(call, args, timeout)
 
     async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> AsyncStream:
-        connection = await self._connected(asyncio.get_running_loop().time() + timeout, 0.0)
+        connection = await self._connected(_running_loop().time() + timeout, 0.0)
         async with within(timeout + GRACE_S, connection.path):
             return AsyncStream(connection, call, await connection.adapted(args, timeout))
 
@@ -156,6 +157,14 @@ class Client(AsyncSocketCalls, Supervising):
 
 # The original method, kept here because a mock may replace the attribute of the class.
 _OWN_CALL = Client.call
+
+
+def _running_loop() -> asyncio.AbstractEventLoop:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError as error:
+        advice = "under trio, use `async with shoal.agent.open_local_agent() as shoal`"
+        raise RuntimeError(f"{error}: the clients of shoal.agent.aio need asyncio; {advice}") from None
 
 
 class _BackgroundTask:
