@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.errors import NoMatch, Partial, Refused, Unreachable
+from shoal.agent.errors import NoMatch, NoPermission, Partial, Refused, Unreachable
 
 
 def ended(cluster, **options):
@@ -72,6 +72,15 @@ def test_a_node_that_does_not_answer_is_named_and_a_worker_that_has_just_ended_i
     assert partial.value.hint == "repeat this when the node is back"
     cluster.errors["call cancel"] = NoMatch("no such claim")
     assert len(ended(cluster)) == 4
+
+
+def test_a_node_that_refuses_is_not_called_away_and_its_own_hint_is_given_once(cluster):
+    for node in "ab":
+        cluster.add_worker(node)
+    cluster.errors["call cancel"] = NoPermission("the claim belongs to ann on desk", hint="run the command on desk")
+    with pytest.raises(Partial, match="cannot stop b1 on b: the claim belongs to ann on desk") as partial:
+        ended(cluster)
+    assert partial.value.hint == "run the command on desk"
 
 
 @pytest.mark.parametrize("state", ["dead", "left"])
