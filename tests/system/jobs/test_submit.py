@@ -237,3 +237,22 @@ def test_only_the_reason_says_that_shoal_stopped_what_a_script_left_behind(shoal
 def test_exec_warns_once_about_what_a_script_left_behind(lab, node):
     code, _, err = lab.run("--on", node, "--", "sh", "-c", "sleep 300 &")
     assert (code, err.decode()) == (0, f"shoal: warning: {LEFT_BEHIND}\n")
+
+
+@pytest.mark.parametrize("command", ["exec", "submit"])
+@pytest.mark.usefixtures("shoal")
+def test_only_a_terminal_gets_the_hint_about_torchruns_threads(lab, command):
+    def run(**how):
+        # The shell runs `true`, and ignores the other words.
+        words = "--on home --cpus 4 -- sh -c true torchrun --nproc-per-node 2 train.py"
+        code, out, err = lab.run(*words.split(), command=command, variables={"OMP_NUM_THREADS": ""}, **how)
+        assert code == 0
+        assert command == "exec" or Job(out.decode()).wait(45)
+        return err
+
+    assert run() == b""
+    ours, theirs = os.openpty()
+    with os.fdopen(ours, "rb", buffering=0) as terminal, os.fdopen(theirs, "wb", buffering=0) as errors:
+        run(stderr=errors)
+        errors.write(b"\n")  # so that the read ends if there is no hint
+        assert b"to share the CPUs among 2 ranks, set OMP_NUM_THREADS=2" in terminal.readline()

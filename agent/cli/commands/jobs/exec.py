@@ -17,7 +17,7 @@ from ....jobs.agent_client import JobClient, avoided, missed_text
 from ....jobs.attached.local import STANDARD
 from ....jobs.attached.run import JobRun, real_copies
 from ....jobs.attached.tries import JobObserver, JobTries
-from ....jobs.gpu_programs import checked_for_gpus, of_containers, of_launchers
+from ....jobs.gpu_programs import checked_for_gpus, of_containers, of_launchers, thread_hints
 from ....jobs.job import JobSpec
 from ....jobs.messages import CANCELLED, SIGNALLED, TIMED_OUT, TIMEOUT
 from ....jobs.specify import job_spec, may_run_unread, unread_directives, unreplaced_port
@@ -75,6 +75,7 @@ def _exec(options: argparse.Namespace) -> int:
     hints = job_hints(spec.request)
     output.warn(*of_gpus, *of_containers(spec), *of_launchers(spec))
     output.warn(*hints, *unread_directives(spec), *unreplaced_port(spec))
+    output.advise(*thread_hints(spec))
     try:
         run = _started(agent, spec, options)
     except NotReserved as refusal:

@@ -11,6 +11,7 @@ from ....client.claim import NotReserved
 from ....errors import UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.compose import compose, script_in
+from ....jobs.gpu_programs import thread_hints
 from ....jobs.queue.batch import LINES_BYTES
 from ....jobs.queue.client import JobQueues
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in
@@ -67,6 +68,7 @@ def _submit(options: argparse.Namespace) -> int:
     batch, tasks = submission.batch, submission.tasks
     hints = job_hints(batch.spec.request)
     output.warn(*submission.warnings, *hints)
+    output.advise(*thread_hints(batch.spec))
     queues = JobQueues(agent)
     try:
         with explained(agent, batch.spec.request, "shoal submit"):

@@ -1,11 +1,13 @@
 """A job gets cards that its program can use, or its user a warning."""
 
+import os
 from types import SimpleNamespace
 
 import pytest
 from shoal.agent.cli.requirement_hints import job_hints
 from shoal.agent.jobs.cards import is_of_type
 from shoal.agent.jobs.compose import compose
+from shoal.agent.jobs.gpu_programs import thread_hints
 from shoal.agent.jobs.options import JobOptions
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
@@ -111,6 +113,34 @@ def test_distributed_copies_that_would_train_alone_give_a_warning(job, text):
 )
 def test_distributed_copies_that_meet_give_none(job, text):
     assert job(text, copies=2, distributed=True)[1] == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "options", "threads"),
+    [
+        ("torchrun --nproc-per-node 2 train.py", {}, 4),
+        ("python -m torch.distributed.run --nproc_per_node=3 train.py", {"cpus": "8500m"}, 2),
+        ("torchrun --nproc-per-node 16 train.py", {}, 1),
+        ("torchrun --nproc-per-node gpu train.py", {}, 2),
+        ("torchrun --nproc-per-node $GPUS train.py", {}, 2),
+        ("torchrun train.py", {"distributed": True}, 2),
+        ("torchrun --nproc-per-node 2 train.py", {"env": {"OMP_NUM_THREADS": "16", "SHOAL_THREADS": "16"}}, 4),
+        ("torchrun --nproc-per-node 2 train.py", {"env": {"OMP_NUM_THREADS": "8"}}, None),
+        ("OMP_NUM_THREADS=8 torchrun --nproc-per-node 2 train.py", {}, None),
+        ("torchrun --nproc-per-node 2 train.py", {"cpus": None}, None),
+        ("torchrun --nproc-per-node 2 train.py", {"cpus": 1}, None),
+        ("torchrun --nproc-per-node 1 train.py", {"distributed": True}, None),
+        ("torchrun train.py --nproc-per-node 2", {}, None),
+        ("torchrun train.py", {"distributed": True, "gpus": 1}, None),
+        ("echo torchrun --nproc-per-node 2 train.py", {}, None),
+    ],
+)
+def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command, options, threads):
+    options = {"cpus": 8, "gpus": 4, "env": {"PATH": os.defpath}} | options
+    made = compose(Cluster(), JobOptions(command=["env", *command.split()], **options))
+    shares = [hint.rpartition(", set ")[2] for hint in thread_hints(made.batch.spec)]
+    assert shares == ([f"OMP_NUM_THREADS={threads}"] if threads else [])
+    assert "OMP_NUM_THREADS" not in " ".join(made.warnings)
 
 
 def test_the_warning_about_lone_copies_is_not_among_the_warnings_of_python():
