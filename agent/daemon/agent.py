@@ -236,7 +236,8 @@ class Agent:
         if self.parts.peers is not None:
             self.parts.peers.save()
         self.parts.earlier_workers.save(self.parts.roster.view, trio.current_time())
-        self.parts.histories.close()
+        with trio.CancelScope(shield=True):
+            await self.parts.histories.close()
         self._gpus.review()  # others take no news from a node that has left
         if self._config.node.leave_on_stop or self.handle.leaving:
             with trio.move_on_after(LEAVE_SECONDS):

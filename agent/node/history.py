@@ -25,6 +25,7 @@ from ..log import Log
 from .clock import Clock
 from .sections import HistoryPayload
 from .state.directory import StateDirectory, load_checked
+from .state.threads import write_in_thread
 
 log: Log = Log("shoal.agent")
 
@@ -65,6 +66,8 @@ class Histories:
         self._publish = publish
         self._others = others
         self._lock = threading.Lock()
+        self._saving = threading.Lock()
+        """Held from reading the history until it is stored, so that no write undoes a later one."""
         self._own = _load(state, self.clock)
         self._pending: list[Observation] = []
         self._merged: _Merged | None = None
@@ -123,14 +126,16 @@ class Histories:
             self._published = payload
             self._publish(payload)
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Saves the history if it has records that `run` has not saved yet."""
-        if self._unpublished.is_set():
-            self.save()
+        if self._state is not None and self._unpublished.is_set():
+            await write_in_thread(self.save)
 
     def save(self) -> None:
         """Stores the history. An error of the disk is logged; the history stays in memory."""
-        if self._state is not None:
+        if self._state is None:
+            return
+        with self._saving:
             value = [*history_to_plain(self.own.shifted(round(self.clock.step))), self.clock.mark()]
             self._state.keep(_HISTORY, value)
             try:
@@ -148,7 +153,7 @@ class Histories:
                 self._own = self._merge_pending().pruned(self.clock.unix())
             self.announce()
             if self._state is not None:
-                await trio.to_thread.run_sync(self.save)
+                await write_in_thread(self.save)
             await trio.sleep(PUBLISH_SECONDS)
 
     def _merge_pending(self) -> History:

@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import trio
-
 from ....placement.resources.usage import MAX_CLAIMS
-from ...errors import StateUnusable
 from ..clock import Clock
 from ..state.directory import StateDirectory, load_checked
+from ..state.threads import write_in_thread
 from .claim import Claim
 
 _FILE = "lasting"
@@ -47,7 +45,4 @@ class LastingWorkers:
         if self._state is None or self._seen.keys() == before.keys():
             return
         value = {**self._clock.boot_ids, "claims": [claim.to_plain() for claim, _ in self._seen.values()]}
-        try:
-            await trio.to_thread.run_sync(self._state.save, _FILE, value)
-        except StateUnusable:
-            self._state.keep(_FILE, value)
+        await write_in_thread(self._state.save_or_keep, _FILE, value)

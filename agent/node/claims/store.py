@@ -30,6 +30,7 @@ from ...log import Log
 from ..clock import Clock
 from ..state.change_log import LoggedChanges
 from ..state.directory import LOSSES, StateDirectory, load_checked
+from ..state.threads import write_in_thread
 from .claim import Claim
 from .ledger import Ledger
 
@@ -126,11 +127,11 @@ class Store:
         try:
             revision, ids = self._revision, self._ids
             change = None if whole else self._next_change()
-            if change is None or not await trio.to_thread.run_sync(self._state.append_change, _CLAIMS, change):
+            if change is None or not await write_in_thread(self._state.append_change, _CLAIMS, change):
                 revision, contents, change = self._revision, self._contents(), None
                 ids, self._ids, self._ended = {claim.claim_id for claim in contents.ledger}, None, contents.ended
                 self._unstored.clear()
-                await trio.to_thread.run_sync(self._save, self._state, self._whole(contents))
+                await write_in_thread(self._save, self._state, self._whole(contents))
                 self._whole_at = time.monotonic()
             self._on_disk, self._ids, self._has_changes = revision, ids, change is not None
         finally:

@@ -13,6 +13,8 @@ later, and nobody can replace the path during the operation.
 `daemon/parts` opens it for all parts that store something.
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import fcntl
@@ -21,7 +23,7 @@ import json
 import os
 import stat
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -34,6 +36,7 @@ from ...errors import StateInUse, StateUnusable
 from ...log import Log
 from .change_log import ChangeLog, LoggedChanges, log_name, parse_changes
 from .file_access import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
+from .threads import write_in_thread
 from .trusted import is_own, open_directory
 
 log: Log = Log("shoal.agent")
@@ -57,7 +60,7 @@ class StateDirectory:
 
     `warnings`: damaged or replaced files, as `(event, fields)` for the log. `failed`: why the last write of a name
     failed. The agent also starts when the disk is full or read-only; `retry` writes the queued values later. `save`,
-    `keep` and `retry` may be called in any thread, because a slow write must not block the event loop.
+    `keep` and `retry` may wait for the disk, and may be called in any thread (see `write_in_thread`).
 
     Raises:
         StateInUse: another agent uses this directory.
@@ -81,7 +84,12 @@ class StateDirectory:
         """
         self._logs: dict[str, ChangeLog] = {}
         self._lock: int | None = None
-        self._writing = threading.RLock()
+        self._file_locks: defaultdict[str, threading.RLock] = defaultdict(threading.RLock)
+        """A lock for each name, held during its write. With only one, a label's flush would delay every claim."""
+        self._creating = threading.Lock()
+        """Held while a write creates and locks the directory, which the disk may have refused at the start."""
+        self._tables = threading.Lock()
+        """Guards `_file_locks` and `writes`. The event loop takes it too, so it is never held for the disk."""
         try:
             self._create_and_lock()
         except OSError as error:
@@ -172,20 +180,36 @@ class StateDirectory:
         Raises:
             StateUnusable: the disk refused.
         """
-        with self._writing:
+        with self._file_lock(name):
             try:
-                self._create_and_lock()
+                with self._creating:
+                    self._create_and_lock()
                 with _opened(self.path) as dir_fd:
                     write_file(dir_fd, name, {"sum": _sum(value), "value": value}, is_synced=is_synced)
             except StateInUse as error:
                 raise self._write_failed(name, error.message) from error
             except OSError as error:
                 raise self._write_failed(name, error.strerror or str(error), error.errno) from error
-            self.writes[True] += 1
+            self._count_write(succeeded=True)
             for done in (name, "lock"):
                 self.failed.pop(done, None)
             self._queued.pop(name, None)
             self._absent.discard(name)
+
+    def save_or_keep(self, name: str, value: Any) -> None:
+        """Stores a value, or queues it for `retry` if the disk refuses."""
+        try:
+            self.save(name, value)
+        except StateUnusable:
+            self.keep(name, value)
+
+    def _file_lock(self, name: str) -> threading.RLock:
+        with self._tables:
+            return self._file_locks[name]
+
+    def _count_write(self, *, succeeded: bool) -> None:
+        with self._tables:
+            self.writes[succeeded] += 1
 
     def begin_changes(self, name: str, token: str) -> None:
         """Starts an empty `ChangeLog` for the value that was just saved with this token, if the disk allows it."""
@@ -196,7 +220,7 @@ class StateDirectory:
     def append_change(self, name: str, value: Any) -> bool:
         """Returns True if the change now outlives the agent. Otherwise the caller must `save` the whole value."""
         if name in self._logs and self._logs[name].append(value):
-            self.writes[True] += 1
+            self._count_write(succeeded=True)
             return True
         self.end_changes(name)
         return False
@@ -236,13 +260,13 @@ class StateDirectory:
 
     def _write_failed(self, name: str, why: str, number: int | None = None) -> StateUnusable:
         """Records a failed write, and returns the error to raise. `number`: its errno."""
-        self.writes[False] += 1
+        self._count_write(succeeded=False)
         self.failed[name] = why
         return StateUnusable(str(self.file(name)), why, number)
 
     def keep(self, name: str, value: Any) -> None:
         """Queues a value for the next `retry` to write. A later value with the same name replaces it."""
-        with self._writing:
+        with self._file_lock(name):
             self._queued[name] = value
 
     @trio.lowlevel.enable_ki_protection
@@ -252,7 +276,7 @@ class StateDirectory:
         while True:
             await trio.sleep(RETRY_SECONDS)
             if self._queued or self.failed:  # a thread wakes the idle agent three times
-                await trio.to_thread.run_sync(self.retry)
+                await write_in_thread(self.retry)
             if self.write_error != logged:
                 logged = self.write_error
                 if logged:
@@ -266,18 +290,20 @@ class StateDirectory:
         A failed `save` without `keep` leaves nothing to write. In that case a test write shows whether the disk works
         again, and clears `failed`.
         """
-        with self._writing:
-            names = list(self._queued)
-        for name in names:
+        for name in self._queued.copy():
             self._retry(name)
-        with self._writing:
-            if self.failed and not self._queued and not self.try_write():
-                self.failed.clear()
+        failed_before = self.failed.copy()
+        if not failed_before or self._queued or self.try_write():
+            return
+        for name in failed_before:
+            with self._file_lock(name):
+                if name not in self._queued:  # or else a write has failed since the test write
+                    self.failed.pop(name, None)
 
     def _retry(self, name: str) -> None:
         """Writes one value, unless a newer one was written, or the file appeared with a disk that was mounted later."""
         file = self.file(name)
-        with self._writing, contextlib.suppress(StateUnusable):
+        with self._file_lock(name), contextlib.suppress(StateUnusable):
             if name in self._queued and name in self._absent and file.exists():
                 # The right state of this node is on that disk. The next start uses it.
                 del self._queued[name]
@@ -288,7 +314,7 @@ class StateDirectory:
 
     def try_write(self) -> str:
         """Writes and removes a test file. Returns why that failed, or ""."""
-        with self._writing:
+        with self._file_lock(_TRIAL):
             with contextlib.suppress(StateUnusable, OSError):
                 self.save(_TRIAL, "0" * _TRIAL_BYTES)
                 with _opened(self.path) as dir_fd:

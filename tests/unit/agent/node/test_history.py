@@ -273,23 +273,23 @@ async def test_what_was_recorded_survives_a_restart(state):
 
 
 @pytest.mark.parametrize("wrong", [-1.79e9, 1e8])
-def test_a_failure_outlives_a_clock_that_is_put_right_between_two_runs(state, wrong):
+async def test_a_failure_outlives_a_clock_that_is_put_right_between_two_runs(state, wrong):
     """On a machine without a clock battery, failures from before the clock was set were once lost at a restart."""
     node = Histories(state, lambda _: None, dict, Clock(lambda: 1.8e9 + wrong, lambda: 30.0))
     node.fail(GO, FailureClass.EXEC_CRASH, node.clock.unix())
     node.observe(run(at=node.clock.unix(), success=False))
-    node.close()
+    await node.close()
     again = Histories(state, lambda _: None, dict, Clock(lambda: 1.8e9 + 60, lambda: 90.0))
     assert [record.expires_at for record in again.own.failures] == [1.8e9 + DAY]
     assert [seen.observed_at for seen in again.own.observations] == [1.8e9]
 
 
-def test_a_stop_stores_what_was_not_stored_yet(state):
+async def test_a_stop_stores_what_was_not_stored_yet(state):
     node = Histories(state, lambda _: None, dict)
-    node.close()
+    await node.close()
     assert state.load("history") is None
     node.observe(run(at=time.time()))
-    node.close()
+    await node.close()
     assert len(Histories(state, lambda _: None, dict).own.observations) == 1
 
 
@@ -313,12 +313,12 @@ def test_a_file_that_is_no_history_is_set_aside(state, junk):
     assert len(state.warnings) == 1
 
 
-def test_a_disk_that_fails_stops_nobody(state, monkeypatch):
+async def test_a_disk_that_fails_stops_nobody(state, monkeypatch):
     def full(_name, _value):
         raise StateUnusable("here", "no space left")
 
     monkeypatch.setattr(state, "save", full)
     node = Histories(state, lambda _: None, dict)
     node.fail(GO, FailureClass.EXEC_CRASH, UNIX)
-    node.close()
+    await node.close()
     assert holds(node) is not None

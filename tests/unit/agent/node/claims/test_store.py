@@ -258,7 +258,7 @@ async def test_a_change_whose_write_was_cancelled_is_stored_with_the_next(start,
     monkeypatch.setattr(store, "_preemptions", int)
     await grant(claims := start(), *"ab")
 
-    async def cancelled(*_):
+    async def cancelled(*_, **__):
         scope.cancel()
         await trio.lowlevel.checkpoint()
 
