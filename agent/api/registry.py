@@ -12,7 +12,7 @@ import enum
 import functools
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Container, Generator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 import trio
@@ -23,6 +23,7 @@ from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..config.settings import GROUP_CALLS
 from ..errors import Cancelled, DeadlinePassed, NoPermission, Refused, UnknownCall
+from ..node.state.change_queue import ChangeQueue, PlannedChange
 from .agent_handle import AgentHandle
 from .answer_forms import Answer, Later, Pages
 from .arguments import Argument, Signature, check_arguments
@@ -33,6 +34,8 @@ from .turns import Turns
 
 if TYPE_CHECKING:
     from .claims.coordinator import Coordinator
+
+_Result = TypeVar("_Result")
 
 # The lowest and highest protocol version of this agent.
 PROTOCOL = (1, 1)
@@ -55,6 +58,21 @@ class Request:
     api: Api
     caller: Caller
     given: Mapping[str, Any]
+    is_blocking: bool = False
+    """True if the caller is a synchronous method in the loop's own thread, so the handler must not suspend."""
+
+    async def change(
+        self, queue: ChangeQueue, plan: Callable[[], PlannedChange[_Result]], answer: Callable[[_Result], Answer]
+    ) -> Answer:
+        """Makes a stored change, and returns the `answer` to its result. The answer shows no later change."""
+
+        def plan_with_answer() -> PlannedChange[Answer]:
+            planned = plan()
+            return PlannedChange(store=planned.store, apply=lambda: answer(planned.apply()))
+
+        if self.is_blocking:
+            return queue.make_blocking(plan_with_answer)
+        return await queue.make(plan_with_answer)
 
     async def forward(self, node: NodeRecord, call: str, **more: Any) -> Answer:
         """Forwards this call to the agent of `node`, with `more` arguments, and returns its answer.
@@ -99,12 +117,14 @@ class Reach(enum.Enum):
 class Command(Signature):
     """A call that may wait, until its deadline at most.
 
-    `then`: runs after the answer was sent or the client is gone, unless the command failed.
+    `then`: runs after the answer was sent or the client is gone, unless the command failed. `stores`: the command waits
+    for the disk, and is finished and answered even after its deadline, or after its client has stopped sending.
     """
 
     run: _CommandHandler
     then: Callable[[AgentHandle], None] | None
     reach: Reach
+    stores: bool
 
 
 @attrs.frozen(kw_only=True)
@@ -128,10 +148,18 @@ def command(
     writes: bool = True,
     reach: Reach = Reach.HERE,
     then: Callable[[AgentHandle], None] | None = None,
+    stores: bool = False,
 ) -> Callable[[_CommandHandler], Command]:
     """Declares a handler as a `Command`."""
     return lambda run: Command(
-        name=run.__name__, level=level, arguments=arguments, writes=writes, run=run, then=then, reach=reach
+        name=run.__name__,
+        level=level,
+        arguments=arguments,
+        writes=writes,
+        run=run,
+        then=then,
+        reach=reach,
+        stores=stores,
     )
 
 
@@ -278,10 +306,13 @@ class Api:
                 if call.then is not None and not has_failed:
                     call.then(self.agent)
 
-    async def run_here(self, call: Command, arguments: object, caller: Caller) -> Answer:
-        """Runs a command of the program that embeds the agent."""
+    async def run_here(self, call: Command, arguments: object, caller: Caller, *, is_blocking: bool = False) -> Answer:
+        """Runs a command of the program that embeds the agent. See `Request.is_blocking`."""
         with self.audit.around(call, arguments, caller):
-            return await call.run(self.request(call, arguments, caller))
+            request = self.request(call, arguments, caller)
+            if is_blocking:
+                request = attrs.evolve(request, is_blocking=True)
+            return await call.run(request)
 
     def record_duration(self, call: str, began: float) -> None:
         """Records the duration of a call. `began`: the value of `agent.now()` at its start."""

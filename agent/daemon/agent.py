@@ -115,6 +115,7 @@ class Agent:
             raise_as_it_was(sole_exception(group))
         finally:
             self.ending.set()
+            await self.parts.finish_changes()  # while the state directory is still locked
             self._closing.close()
             self.stopped.set()
         log.info("agent.stopped", node=self.handle.node_id)
@@ -164,6 +165,7 @@ class Agent:
         if parts.keys is not None:
             nursery.start_soon(parts.keys.run)
             nursery.start_soon(parts.keys.run_removals)
+            nursery.start_soon(parts.keys.run_following)
         await nursery.start(self._run_gossip)
         for task in parts.tasks(self._config):
             nursery.start_soon(task)

@@ -54,7 +54,7 @@ Result = TypeVar("Result")
 # gets the agent's more specific error.
 CALL_SECONDS = 60.0
 _ENDED = "this agent has ended, or is leaving the cluster"
-# Commands that never wait, so they can be plain function calls.
+# Commands that wait for nothing but the disk, so they can be plain function calls in any thread.
 _AT_ONCE = frozenset(
     {
         "labels_set",
@@ -133,6 +133,9 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
                 hint="for a stream, use a context manager: changes, hold or published",
             )
         if call in _AT_ONCE and (declared.reach is Reach.HERE or not self._is_other(given.get("node"))):
+            if declared.stores and threading.get_ident() != self._thread:
+                # Only the caller's thread waits for the disk. A timeout could not undo the change, so there is none.
+                return self._run_blocking(math.inf, self._await_command, call, given)
             return self._in_loop(self._run_at_once, declared, given)
         if threading.get_ident() == self._thread:
             hint = "use a thread: await trio.to_thread.run_sync(...)"
@@ -144,8 +147,8 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
 
     @trio.lowlevel.enable_ki_protection
     def _run_at_once(self, command: Command, args: Mapping[str, Any]) -> Answer:
-        """Runs a command that never waits, without a task."""
-        coroutine = self._agent.api.run_here(command, args, self._caller)
+        """Runs one of the commands in `_AT_ONCE`, without a task. The loop is blocked until its change is stored."""
+        coroutine = self._agent.api.run_here(command, args, self._caller, is_blocking=True)
         try:
             coroutine.send(None)
         except StopIteration as done:

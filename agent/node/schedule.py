@@ -8,6 +8,7 @@ Only the node's own agent can change them. So two operators on different machine
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import attrs
@@ -17,6 +18,7 @@ from ...capabilities.values.values import INT_MAX
 from ...placement.nodes.node_record import USUAL_WEIGHT, Schedulable
 from .clock import Clock
 from .sections import WEIGHT_LIMIT, SchedulePayload, reason_of
+from .state.change_queue import ChangeQueue, PlannedChange
 from .state.directory import StateDirectory, load_checked
 
 _SCHEDULE = "schedule"
@@ -32,6 +34,7 @@ class Schedule:
     def __init__(
         self, state: StateDirectory | None, publish: Callable[[bytes], None], clock: Clock | None = None
     ) -> None:
+        self.changes: ChangeQueue = ChangeQueue()
         self._state = state
         self._publish = publish
         self._clock = Clock() if clock is None else clock
@@ -61,20 +64,17 @@ class Schedule:
         """Returns the seconds until the deadline, negative once it has passed; None without a deadline."""
         return None if self.current.deadline is None else self.current.deadline - int(self._clock.unix())
 
-    def change(
+    def plan_change(
         self,
         schedulable: Schedulable | None = None,
         *,
         weight: int | None = None,
         reason: str | None = None,
         deadline_s: int | None = None,
-    ) -> bool:
-        """Changes the given values. Returns False when nothing changed.
+    ) -> PlannedChange[bool]:
+        """Plans a change of the given values, for `changes`. Its result is False when nothing changed.
 
         A change of `schedulable` clears the old reason and deadline. `deadline_s`: seconds from now.
-
-        Raises:
-            StateUnusable: the schedule cannot be stored; nothing changed.
         """
         now, wanted = int(self._clock.unix()), self._own
         if schedulable is not None and schedulable != wanted.schedulable:
@@ -89,9 +89,14 @@ class Schedule:
         if wanted.schedulable is Schedulable.YES and wanted.weight == USUAL_WEIGHT:
             wanted = SchedulePayload()  # the default schedule has no reason and no time
         if wanted == self._own:
-            return False
+            return PlannedChange(apply=lambda: False)
+        store = None
         if self._state is not None:
-            self._state.save(_SCHEDULE, {**_plain(wanted, int(self._clock.step)), "clock": self._clock.mark()})
+            value = {**_plain(wanted, int(self._clock.step)), "clock": self._clock.mark()}
+            store = partial(self._state.save, _SCHEDULE, value)
+        return PlannedChange(store=store, apply=partial(self._apply, wanted))
+
+    def _apply(self, wanted: SchedulePayload) -> bool:
         self._own = wanted
         self._publish(self.current.encode())
         return True

@@ -5,6 +5,7 @@ The registry loads these calls through `table`.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import attrs
@@ -43,17 +44,19 @@ def keys_list(request: Request) -> Answer:
     return _ring_map(_keys(request), request.agent.view)
 
 
-@command(_KEY, Argument("here", flag, default=False))
+@command(_KEY, Argument("here", flag, default=False), stores=True)
 async def keys_install(request: Request) -> Answer:
     """Adds an encryption `key` on all nodes. They then accept packets with it, but do not send with it yet.
 
     With `here`, only this node gets the key. The answer has the key's `id`, which `keys_use` needs.
     """
     keys, here = _keys(request), request.arguments["here"]
-    return {"id": keys.install(request.arguments["key"], everywhere=not here), "stored": keys.facts().stored}
+    installed = await keys.changes.make(partial(keys.plan_install, request.arguments["key"], everywhere=not here))
+    await keys.follow_heard()  # the operator's next command must see the documents that the new key proves
+    return {"id": installed, "stored": keys.facts().stored}
 
 
-@command(attrs.evolve(_KEY, default=None), attrs.evolve(_ID, default=None))
+@command(attrs.evolve(_KEY, default=None), attrs.evolve(_ID, default=None), stores=True)
 async def keys_rotate(request: Request) -> Answer:
     """Begins to replace the cluster's encryption key: marks a key as the `target` of a rotation on all nodes.
 
@@ -63,21 +66,22 @@ async def keys_rotate(request: Request) -> Answer:
     rotation will lock out.
     """
     keys, arguments = _keys(request), request.arguments
-    target = keys.rotate(arguments["key"], arguments["id"])
+    target = await keys.changes.make(partial(keys.plan_rotate, arguments["key"], arguments["id"]))
     return {**_ring_map(keys, request.agent.view), "target": target}
 
 
-@command(_ID, _FORCE)
+@command(_ID, _FORCE, stores=True)
 async def keys_use(request: Request) -> Answer:
     """Makes all nodes encrypt their packets with the installed key that has this `id`.
 
     The call is refused while a living node does not have the key, unless `force` is set.
     """
-    _keys(request).use(request.arguments["id"], force=request.arguments["force"])
-    return {"id": request.arguments["id"]}
+    keys, arguments = _keys(request), request.arguments
+    await keys.changes.make(partial(keys.plan_use, arguments["id"], force=arguments["force"]))
+    return {"id": arguments["id"]}
 
 
-@command(_ID, _FORCE, Argument("now", flag, default=False))
+@command(_ID, _FORCE, Argument("now", flag, default=False), stores=True)
 async def keys_remove(request: Request) -> Answer:
     """Removes the encryption key with this `id` from all nodes.
 
@@ -86,7 +90,8 @@ async def keys_remove(request: Request) -> Answer:
     refuses it at once. `cut_off` names the dead and left nodes that have no other key.
     """
     keys, now = _keys(request), request.arguments["now"]
-    keys.remove(request.arguments["id"], force=request.arguments["force"], now=now)
+    plan = partial(keys.plan_remove, request.arguments["id"], force=request.arguments["force"], now=now)
+    await keys.changes.make(plan)
     lacking = next(key.gone_lacking for key in keys.facts().keys if key.in_use)
     cut_off = _names(lacking, request.agent.view, keys)
     from ...node.keys.keyring import LINGER_SECONDS  # loaded only in an agent with keys

@@ -5,7 +5,7 @@ The registry loads these calls through `table`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ....capabilities.values.amounts import label_value
@@ -15,6 +15,7 @@ from ....capabilities.values.values import CapValue, check_key, check_value
 from ....placement.nodes.inventory import changes_capacity
 from ...node.record.dynamic_labels import is_administrators
 from ...node.sections import CONFIGURED, LabelSource
+from ...node.state.change_queue import PlannedChange
 from ..arguments import Argument
 from ..caller import Level
 from ..registry import Answer, Request, command, query, require
@@ -104,28 +105,38 @@ async def reload(request: Request) -> Answer:
     }
 
 
-@command(Argument("labels", _labels), level=Level.WRITE)
+@command(Argument("labels", _labels), level=Level.WRITE, stores=True)
 async def labels_set(request: Request) -> Answer:
     """Adds or changes labels of this node, and tells the cluster.
 
     If one label is refused, none is set. Admin permission is needed to replace a label that comes from detection, from
     the configuration or from an administrator, and for one that changes what the node can grant.
     """
-    _check_override(request, request.arguments["labels"])
-    request.agent.set_labels(request.arguments["labels"], request.caller.uid)
-    return {"labels": dict(request.agent.operator_labels)}
+    agent, labels = request.agent, request.arguments["labels"]
+
+    def plan() -> PlannedChange[None]:
+        _check_override(request, labels)  # only now, because an earlier change may have protected a label
+        return agent.plan_set_labels(labels, request.caller.uid)
+
+    return await request.change(agent.label_changes, plan, lambda _: {"labels": dict(agent.operator_labels)})
 
 
-@command(Argument("keys", list_of(_KEY, max_items=_MAX_LABELS, min_items=1)), level=Level.WRITE)
+@command(Argument("keys", list_of(_KEY, max_items=_MAX_LABELS, min_items=1)), level=Level.WRITE, stores=True)
 async def labels_unset(request: Request) -> Answer:
     """Removes labels that `labels_set` has put on this node.
 
     `unset` lists the removed keys. A key that the node does not have is ignored. Detected and configured labels cannot
     be removed. The caller needs the same permission as for changing the label with `labels_set`.
     """
-    sources = request.agent.label_sources(request.agent.node_id)
-    # Configured labels cannot be unset by anybody: the agent refuses them and says what to do.
-    set_here = [key for key in request.arguments["keys"] if key in sources and sources[key].uid != CONFIGURED]
-    _check_override(request, set_here)
-    unset = request.agent.unset_labels(request.arguments["keys"])
-    return {"unset": list(unset), "labels": dict(request.agent.operator_labels)}
+    agent, keys = request.agent, request.arguments["keys"]
+
+    def plan() -> PlannedChange[Sequence[str]]:
+        sources = agent.label_sources(agent.node_id)
+        # Configured labels cannot be unset by anybody: the agent refuses them and says what to do.
+        _check_override(request, [key for key in keys if key in sources and sources[key].uid != CONFIGURED])
+        return agent.plan_unset_labels(keys)
+
+    def answer(unset: Sequence[str]) -> Answer:
+        return {"unset": list(unset), "labels": dict(agent.operator_labels)}
+
+    return await request.change(agent.label_changes, plan, answer)

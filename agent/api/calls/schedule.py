@@ -8,6 +8,8 @@ The registry loads these calls through `table`.
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from ....capabilities.values.checks import checked, flag, integer, whole_time
@@ -15,6 +17,7 @@ from ....capabilities.values.errors import shown
 from ....placement.nodes.node_record import USUAL_WEIGHT, NodeRecord, Schedulable
 from ...errors import NoPermission, Refused
 from ...node.sections import REASON_CHARACTERS
+from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import OPTIONAL_NODE, find_node
@@ -38,25 +41,25 @@ _DEADLINE = Argument("deadline_s", whole_time(1, _MAX_DEADLINE_S), default=None)
 _WEIGHT = Argument("weight", integer(0, USUAL_WEIGHT))
 
 
-@command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED)
+@command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED, stores=True)
 async def cordon(request: Request) -> Answer:
     """Stops placing new work on a node. Its running work continues."""
     return await _change(request, "cordon", Schedulable.CORDONED)
 
 
-@command(OPTIONAL_NODE, _REASON, reach=Reach.SEALED)
+@command(OPTIONAL_NODE, _REASON, reach=Reach.SEALED, stores=True)
 async def uncordon(request: Request) -> Answer:
     """Lets a cordoned or draining node take new work again."""
     return await _change(request, "uncordon", Schedulable.YES)
 
 
-@command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED)
+@command(OPTIONAL_NODE, _REASON, _DEADLINE, reach=Reach.SEALED, stores=True)
 async def drain(request: Request) -> Answer:
     """Stops placing new work on a node, and asks its runtimes to move their work elsewhere."""
     return await _change(request, "drain", Schedulable.DRAINING)
 
 
-@command(_WEIGHT, OPTIONAL_NODE, _REASON, reach=Reach.SEALED)
+@command(_WEIGHT, OPTIONAL_NODE, _REASON, reach=Reach.SEALED, stores=True)
 async def weight(request: Request) -> Answer:
     """Sets a node's share of new work, from 0 (none) to 100 (the usual share)."""
     return await _change(request, "weight", None)
@@ -84,9 +87,17 @@ async def _change(request: Request, call: str, to: Schedulable | None) -> Answer
         node = find_node(agent.view, wanted)
         if node.node_id != agent.node_id:
             return await _forward(request, call, node)
-    changed = agent.schedule.change(
-        to, weight=arguments.get("weight"), reason=arguments["reason"], deadline_s=arguments.get("deadline_s")
+    plan = partial(
+        agent.schedule.plan_change,
+        to,
+        weight=arguments.get("weight"),
+        reason=arguments["reason"],
+        deadline_s=arguments.get("deadline_s"),
     )
+    return await request.change(agent.schedule.changes, plan, lambda changed: _schedule_map(agent, changed=changed))
+
+
+def _schedule_map(agent: AgentHandle, *, changed: bool) -> Answer:
     schedule = agent.schedule.current
     here = agent.view.get(agent.node_id)
     return {

@@ -171,7 +171,11 @@ class HttpConnection(BaseConnection):
     async def _answer_command(self, call: Command, request: Request, deadline: float) -> None:
         with self._api.running(call, request):
             with trio.move_on_at(deadline):
-                answer = await _with_helper(lambda: self._give_up_when_ended(call, request), lambda: call.run(request))
+                if call.stores:
+                    answer = await call.run(request)
+                else:
+                    give_up = functools.partial(self._give_up_when_ended, call, request)
+                    answer = await _with_helper(give_up, lambda: call.run(request))
                 self._send(HTTPStatus.OK, {"content-type": JSON}, json_line(answer))
                 return
             raise DeadlinePassed("the call did not finish before its deadline")

@@ -18,7 +18,8 @@ every member, even a dead one, has the key in use. So a node that was down can r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import attrs
 import trio
@@ -30,6 +31,7 @@ from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ....gossip.wire.seal import Seal
 from ...errors import Refused
 from ...log import Log
+from ..state.change_queue import ChangeQueue, PlannedChange
 from ..state.directory import StateDirectory
 from .authority import DocumentVerdict, add_proofs, adopt, for_newcomers, is_outdated, judge, next_epoch, rank_of_proof
 from .document import MAX_REMOVED, Document, DocumentOrder, KeyReport
@@ -39,6 +41,7 @@ from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
 
 log: Log = Log("shoal.agent")
 
+_Result = TypeVar("_Result")
 
 # Grace period in seconds after a key is removed. This node still decrypts with the key and answers its recent users, so
 # that gossip can bring them the removal, also with the `wan` profile.
@@ -55,7 +58,7 @@ class KeyManager:
     """The active key ring, and its changes. Everything runs in trio's thread.
 
     The node needs `seal` before it can spread the keys. So construct this first, then the node, then call `connect`.
-    Commands raise Refused, or StateUnusable when the ring cannot be stored; nothing changed then.
+    The `plan_` methods are for `changes`, and may raise Refused. A key is used and reported only once it is stored.
     """
 
     def __init__(self, file: KeyRing, cluster: str, rng: Any, *, state: StateDirectory | None) -> None:
@@ -67,6 +70,11 @@ class KeyManager:
         """Returns the name of a node by its id in hex, for messages."""
         self.on_switch: Callable[[], None] = lambda: None
         """Is called when this node begins to encrypt with another key."""
+        self.changes: ChangeQueue = ChangeQueue()
+        """Orders the commands of operators and the documents of other nodes."""
+        self._heard: dict[bytes, tuple[Document, Sequence[int]]] = {}
+        """The latest document of each member that is not judged yet, with the epochs trusted when it was heard."""
+        self._has_heard = trio.Event()
         self._wake = trio.Event()
         self._removals = trio.Event()
         self._lingering: tuple[bytes, ...] = ()
@@ -119,9 +127,9 @@ class KeyManager:
         self._publish(KeyReport(order=document.order, ids=self.ring.ids, document=carried).encode())
 
     def on_report(self, member: Member) -> None:
-        """Handles a new keys section of a member. A newer document is followed at once."""
+        """Handles a new keys section of a member. Its document is left to `follow_heard`."""
         if (document := self.reports.on_report(member)) is not None and member.node_id != self._here():
-            self._consider(document, member, self.reports.epochs())
+            self._hear(document, member, self.reports.epochs())
         self.wake()
 
     def reconsider(self) -> None:
@@ -130,22 +138,47 @@ class KeyManager:
             epochs = self.reports.epochs(is_check=True)
             for document, member in self.reports.documents():
                 if self.refused.get((member.node_id, document.order)) == DocumentVerdict.FAR.value:
-                    self._consider(document, member, epochs)
+                    self._hear(document, member, epochs)
                     self.wake()  # for the next check
 
-    def _consider(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
-        """Follows a member's document, or logs once that it is refused."""
+    def _hear(self, document: Document, member: Member, epochs: Sequence[int]) -> None:
+        """Queues a member's document. It is judged in its turn, because a change under way can alter the verdict."""
+        self._heard[member.node_id] = (document, epochs)
+        self._has_heard.set()
+
+    @trio.lowlevel.enable_ki_protection
+    async def run_following(self) -> None:
+        while True:
+            await self._has_heard.wait()
+            self._has_heard = trio.Event()
+            await self.follow_heard()
+
+    async def follow_heard(self) -> None:
+        """Follows or refuses the documents that were heard so far."""
+        for member_id in list(self._heard):
+            await self.changes.make(partial(self.plan_follow, member_id))
+
+    def plan_follow(self, member_id: bytes) -> PlannedChange[None]:
+        """Plans to follow the document that was heard from a member, or logs once that it is refused."""
+        if member_id not in self._heard:  # another call of `follow_heard` came first
+            return PlannedChange(apply=lambda: None)
+        document, epochs = self._heard.pop(member_id)
         known = (*self._wanted.keys, *self._own, *self._lingering)
         verdict = judge(document, self._stored, known, epochs)
-        if verdict is DocumentVerdict.FOLLOW:
-            self._follow(document, rank_of_proof(document, self._stored, known) or 0)
-        elif verdict.is_refusal and (refused := (member.node_id, document.order)) not in self.refused:
+        if verdict is not DocumentVerdict.FOLLOW:
+            return PlannedChange(apply=partial(self._note_refusal, document, member_id, verdict))
+        stored = adopt(document, self._stored, rank_of_proof(document, self._stored, known) or 0)
+        store = None
+        if self._state is not None:
+            store = partial(stored.save_or_keep, self._state)
+        return PlannedChange(store=store, apply=partial(self._follow, stored))
+
+    def _note_refusal(self, document: Document, member_id: bytes, verdict: DocumentVerdict) -> None:
+        if verdict.is_refusal and (refused := (member_id, document.order)) not in self.refused:
             self.refused[refused] = verdict.value
             if len(self.refused) > _MAX_REFUSED:
                 del self.refused[next(iter(self.refused))]
-            log.warning(
-                "keys.document_refused", member=member.node_id.hex(), epoch=document.epoch, reason=verdict.value
-            )
+            log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
 
     def wake(self) -> None:
         """Triggers the check of which node sends the document, after a change of members."""
@@ -176,12 +209,11 @@ class KeyManager:
         self._lingering = tuple(key for key in self._lingering if key not in gone)
         self._apply()
 
-    def _follow(self, document: Document, proven: int) -> None:
-        stored = adopt(document, self._stored, proven)
+    def _follow(self, stored: StoredKeys) -> None:
+        document = stored.document
         for member, order in list(self.refused):
             if order == document.order or is_outdated(order[0], document.epoch):
                 del self.refused[member, order]
-        stored.save_or_keep(self._state)
         self._activate(stored)
 
     def _activate(self, stored: StoredKeys) -> None:
@@ -228,8 +260,8 @@ class KeyManager:
         keys = (attrs.evolve(key, removed=self._stored.is_removed_for_all(key.id)) for key in facts.keys)
         return attrs.evolve(facts, keys=tuple(keys))
 
-    def install(self, text: str, *, everywhere: bool = True) -> str:
-        """Installs a key for decryption, on all nodes or only here. Returns its id."""
+    def plan_install(self, text: str, *, everywhere: bool = True) -> PlannedChange[str]:
+        """Plans to install a key for decryption, on all nodes or only here. The result is the key's id."""
         key, stored = _or_refuse(parse_key, text), self._stored
         # An attacker sees the id of a new key in the report of the first node, and can remove it on all others. So the
         # removal of a key that this node never had does not stop an operator from installing it.
@@ -238,17 +270,23 @@ class KeyManager:
         if everywhere:
             ring = _or_refuse(self._wanted.install, key)
             if key not in self._stored.document.carried:
-                self._issue(ring, install=key)
+                return self._plan(self._issued(ring, install=key), key_id(key))
         elif key not in self._wanted.keys:
             # Only local keys must fit into the ring, because they displace keys sent by members (see `Document.ring`).
             own = (*(other for other in stored.own if key_id(other) not in stored.removed), key)
             _or_refuse(KeyRing.of, [*dict.fromkeys((*self._file.keys, *own))])
             ranks = {**stored.ranks, key_id(key): stored.above()}
             removed = tuple(other for other in stored.removed if other != key_id(key))
-            self._change(attrs.evolve(stored, own=own, ranks=ranks, removed=removed))
-            for document, member in self.reports.documents():  # the new key may prove a document that was refused
-                self._consider(document, member, self.reports.epochs())
-        return key_id(key)
+            planned = self._plan(attrs.evolve(stored, own=own, ranks=ranks, removed=removed), key_id(key))
+
+            def apply() -> str:
+                installed = planned.apply()
+                for document, member in self.reports.documents():  # the new key may prove a document that was refused
+                    self._hear(document, member, self.reports.epochs())
+                return installed
+
+            return PlannedChange(store=planned.store, apply=apply)
+        return PlannedChange(apply=lambda: key_id(key))
 
     def _refuse_removed(self, key: bytes) -> None:
         if key_id(key) in self._stored.removed:
@@ -257,8 +295,8 @@ class KeyManager:
                 hint="create a new key with shoal keys gen",
             )
 
-    def rotate(self, text: str | None, wanted: str | None) -> str:
-        """Starts or resumes a rotation to a new or installed key. Returns the id of this key.
+    def plan_rotate(self, text: str | None, wanted: str | None) -> PlannedChange[str]:
+        """Plans to start or resume a rotation to a new or installed key. The result is the id of this key.
 
         Raises:
             Refused: a rotation to another key is running, or no key was given and no rotation is running.
@@ -278,28 +316,28 @@ class KeyManager:
                 ),
             )
         if new is None or (new == target and not is_local):
-            return target
+            return PlannedChange(apply=lambda: target)
         if text is None:
             _or_refuse(self._wanted.use, new)
-            self._issue(self._wanted, target=new)
-        else:
-            key = _or_refuse(parse_key, text)
-            self._refuse_removed(key)
-            self._issue(_or_refuse(self._wanted.install, key), install=key, target=new)
-        return new
+            return self._plan(self._issued(self._wanted, target=new), new)
+        key = _or_refuse(parse_key, text)
+        self._refuse_removed(key)
+        ring = _or_refuse(self._wanted.install, key)
+        return self._plan(self._issued(ring, install=key, target=new), new)
 
-    def use(self, wanted: str, *, force: bool = False) -> None:
-        """Encrypts with this key on all nodes. Refused while a living member may lack it."""
+    def plan_use(self, wanted: str, *, force: bool = False) -> PlannedChange[None]:
+        """Plans to encrypt with this key on all nodes. Refused while a living member may lack it."""
         ring = _or_refuse(self._wanted.use, wanted)
         if not force:
             lacking = self._facts_of(wanted).lacking
             self._refuse(lacking, f"do not have key {wanted} yet and would be cut off", "wait, or use --force")
         # The ring can be unchanged while the document names another encrypting key, which this node lacks.
         if ring != self._wanted or self._stored.document.ids[:1] not in {(), (wanted,)}:
-            self._issue(ring)
+            return self._plan(self._issued(ring), None)
+        return PlannedChange(apply=lambda: None)
 
-    def remove(self, wanted: str, *, force: bool = False, now: bool = False) -> None:
-        """Removes a key on all nodes. Refused while a member may lack the encrypting key.
+    def plan_remove(self, wanted: str, *, force: bool = False, now: bool = False) -> PlannedChange[None]:
+        """Plans to remove a key on all nodes. Refused while a member may lack the encrypting key.
 
         The key is accepted for `LINGER_SECONDS` more, or with `now` not at all.
         """
@@ -309,8 +347,8 @@ class KeyManager:
         elsewhere = not known and any(facts.id == wanted and not facts.removed for facts in self.facts().keys)
         if not known and not elsewhere and wanted in self._stored.removed:
             if now:
-                self.drop()
-            return
+                return PlannedChange(apply=self.drop)
+            return PlannedChange(apply=lambda: None)
         ring = self._wanted if elsewhere else _or_refuse(self._wanted.remove, wanted)
         if not force and wanted != self._stored.document.target:
             used = self._facts_of(ring.in_use)
@@ -321,7 +359,7 @@ class KeyManager:
             )
         # A rotation ends when all keys except its target are removed.
         target = "" if wanted == document.target or ring.ids == (document.target,) else document.target
-        self._issue(ring, remove=wanted, target=target, now=now)
+        return self._plan(self._issued(ring, remove=wanted, target=target, now=now), None)
 
     def _facts_of(self, wanted: str) -> KeyFacts:
         return next(facts for facts in self.facts().keys if facts.id == wanted)
@@ -331,10 +369,10 @@ class KeyManager:
             names = and_more([*map(self.name_of, nodes[:_MAX_NAMES])], len(nodes))
             raise Refused(f"{len(nodes)} of the nodes {what}: {names}", hint=hint)
 
-    def _issue(
+    def _issued(
         self, ring: KeyRing, *, install: bytes = b"", remove: str = "", target: str | None = None, now: bool = False
-    ) -> None:
-        """Issues a new ring for all nodes. Only keys installed for all nodes are sent with it."""
+    ) -> StoredKeys:
+        """Returns this node's key state after it issues a new ring. Only keys for all nodes are sent with the ring."""
         before = self._stored.document
         carried = tuple(dict.fromkeys((*before.carried, *([install] if install else []))))
         gone = tuple(i for i in before.removed if i not in ring.ids)
@@ -347,11 +385,18 @@ class KeyManager:
             target=self.facts().target if target is None else target,
             at_once=now,
         )
-        self._change(add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys)))
+        return add_proofs(document, self._stored, (*ring.keys, *self._wanted.keys))
 
-    def _change(self, stored: StoredKeys) -> None:
-        stored.save(self._state)
-        self._activate(stored)
+    def _plan(self, stored: StoredKeys, result: _Result) -> PlannedChange[_Result]:
+        """Returns the change of a command. Unlike a member's document, it fails if the disk refuses."""
+
+        def apply() -> _Result:
+            self._activate(stored)
+            return result
+
+        if self._state is None:
+            return PlannedChange(apply=apply)
+        return PlannedChange(store=partial(stored.save, self._state), apply=apply)
 
 
 def _or_refuse(change: Callable[[Any], Any], argument: object) -> Any:

@@ -67,9 +67,8 @@ class DynamicLabels:
                 log.warning("state.label_dropped", error=str(error))
         return cls(labels, {key: uid for key, uid in users.items() if key in labels and type(uid) is int and uid >= 0})
 
-    def save(self, state: StateDirectory | None) -> None:
-        if state is not None:
-            state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
+    def save(self, state: StateDirectory) -> None:
+        state.save(_FILE, {**self.values, **({_USERS: self.users} if self.users else {})})
 
     def adding(self, labels: Mapping[str, CapValue], uid: int | None) -> DynamicLabels:
         """Returns a copy with `labels` added. `uid`: the user who sets them.

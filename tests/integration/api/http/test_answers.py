@@ -11,7 +11,7 @@ from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.http.connection import BEAT_SECONDS
 from shoal.agent.api.http.openapi import document
 from shoal.agent.api.http.routes import Routes
-from shoal.placement import NodeState
+from shoal.placement import NodeState, Schedulable
 
 ROUTES = Routes(api_for(None).calls)
 # Calls with arguments; each must have the same answer by HTTP and on the local socket.
@@ -85,9 +85,9 @@ async def test_http_gives_the_same_answer_as_the_local_socket(call, arguments, c
         assert asked
         for method, target, body in asked:
             reply = await wire.ask(call, arguments)
-            backend.schedule.change(backend.schedule.current.schedulable.YES)
+            await backend.schedule.changes.make(lambda: backend.schedule.plan_change(Schedulable.YES))
             status, answer = await client.ask(method, target, body)
-            backend.schedule.change(backend.schedule.current.schedulable.YES)
+            await backend.schedule.changes.make(lambda: backend.schedule.plan_change(Schedulable.YES))
             if "ok" in reply:
                 assert (status, answer) == (200, reply["ok"])
                 continue

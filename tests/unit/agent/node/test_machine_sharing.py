@@ -4,11 +4,12 @@ import pytest
 from shoal.agent.node.gpu_owner.neighbours import Neighbour
 from shoal.agent.node.gpu_owner.section import OwnershipPayload, record_fields
 from shoal.agent.node.gpu_owner.sharing import Resident, followed, services_of, share_of, sharing_books
-from shoal.agent.node.schedule import Schedule
 from shoal.agent.node.sections import LabelSource, SchedulePayload, packed
 from shoal.capabilities import NodeCapabilities
 from shoal.placement.nodes.node_record import NodeRecord, NodeState, Schedulable
 from shoal.placement.resources.usage import Usage
+
+from tests.unit.agent.node.blocking import BlockingSchedule
 
 
 def resident(name, *, granted=0, stated=None, cgroups="host", state=NodeState.ALIVE, **labels):
@@ -71,7 +72,7 @@ def test_a_program_follows_the_one_service_of_its_host_also_while_it_is_stopped(
 
 def test_the_stricter_schedule_is_published_and_the_own_one_returns():
     sent = []
-    schedule = Schedule(None, lambda data: sent.append(SchedulePayload.decode(data)))
+    schedule = BlockingSchedule(None, lambda data: sent.append(SchedulePayload.decode(data)))
     schedule.change(Schedulable.CORDONED, weight=50)
     for of_service in (Schedulable.CORDONED, Schedulable.DRAINING, Schedulable.YES):
         schedule.follow(SchedulePayload(of_service))

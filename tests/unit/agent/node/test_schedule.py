@@ -2,10 +2,11 @@ import msgpack
 import pytest
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.schedule import Schedule
 from shoal.agent.node.sections import SchedulePayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Schedulable
+
+from tests.unit.agent.node.blocking import BlockingSchedule
 
 YEAR = 365 * 86400
 
@@ -40,7 +41,7 @@ def clock(time):
 
 
 def test_a_schedulable_node_publishes_no_schedule(state, told, clock):
-    schedule = Schedule(state, told.append, clock)
+    schedule = BlockingSchedule(state, told.append, clock)
     schedule.announce()
     assert (schedule.current, told) == (SchedulePayload(), [])
     assert not schedule.change(Schedulable.YES)
@@ -49,20 +50,20 @@ def test_a_schedulable_node_publishes_no_schedule(state, told, clock):
 
 @pytest.mark.parametrize("kind", [Schedulable.CORDONED, Schedulable.DRAINING])
 def test_a_change_is_told_and_holds_after_a_restart(state, told, kind, clock):
-    schedule = Schedule(state, told.append, clock)
+    schedule = BlockingSchedule(state, told.append, clock)
     assert schedule.change(kind)
     assert not schedule.change(kind)
     assert [SchedulePayload.decode(payload) for payload in told] == [SchedulePayload(kind, since=5000)]
-    again = Schedule(state, told.append, clock)
+    again = BlockingSchedule(state, told.append, clock)
     again.announce()
     assert again.current == SchedulePayload(kind, since=5000)
     assert told[1] == told[0]
     again.change(Schedulable.YES)
-    assert Schedule(state, told.append, clock).current == SchedulePayload()
+    assert BlockingSchedule(state, told.append, clock).current == SchedulePayload()
 
 
 def test_without_a_state_directory_it_holds_until_the_stop(told, clock):
-    schedule = Schedule(None, told.append, clock)
+    schedule = BlockingSchedule(None, told.append, clock)
     schedule.change(Schedulable.CORDONED)
     assert (schedule.current.schedulable, len(told)) == (Schedulable.CORDONED, 1)
 
@@ -72,7 +73,7 @@ def test_a_change_that_cannot_be_stored_is_refused(state, told, monkeypatch, clo
         raise StateUnusable("here", "no space left")
 
     monkeypatch.setattr(state, "save", full)
-    schedule = Schedule(state, told.append, clock)
+    schedule = BlockingSchedule(state, told.append, clock)
     with pytest.raises(StateUnusable):
         schedule.change(Schedulable.CORDONED)
     assert (schedule.current, told) == (SchedulePayload(), [])
@@ -80,7 +81,7 @@ def test_a_change_that_cannot_be_stored_is_refused(state, told, monkeypatch, clo
 
 def test_a_stored_weight_is_kept(state, told, clock):
     state.save("schedule", {"state": "draining", "weight": 30})
-    schedule = Schedule(state, told.append, clock)
+    schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.YES)
     assert SchedulePayload.decode(told[0]) == SchedulePayload(Schedulable.YES, 30, since=5000)
 
@@ -99,19 +100,19 @@ def test_a_stored_weight_is_kept(state, told, clock):
 )
 def test_a_file_that_makes_no_sense_is_set_aside(state, told, junk, clock):
     state.save("schedule", junk)
-    assert Schedule(state, told.append, clock).current == SchedulePayload()
+    assert BlockingSchedule(state, told.append, clock).current == SchedulePayload()
     assert [event for event, _ in state.warnings] == ["state.damaged"]
 
 
 def test_a_drain_has_a_reason_and_a_deadline_in_this_nodes_time(state, told, clock, time):
-    schedule = Schedule(state, told.append, clock)
+    schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.DRAINING, reason="kernel", deadline_s=600)
     assert schedule.current == SchedulePayload(Schedulable.DRAINING, 100, "kernel", 5000, 5600)
     # The wall clock is set back by an hour. The deadline stays the same here, and after a restart.
     time.passed, time.wall = 110.0, 5100.0 - 3600
     assert schedule.seconds_left() == 500
     schedule.change(weight=50)
-    again = Schedule(state, told.append, Clock(lambda: time.wall, lambda: 0.0, lambda: "next boot"))
+    again = BlockingSchedule(state, told.append, Clock(lambda: time.wall, lambda: 0.0, lambda: "next boot"))
     assert (again.current.weight, again.current.reason, again.seconds_left()) == (50, "kernel", 500)
     schedule.change(Schedulable.CORDONED)
     assert schedule.current == SchedulePayload(Schedulable.CORDONED, 50, since=5100)
@@ -122,18 +123,18 @@ def test_a_drain_has_a_reason_and_a_deadline_in_this_nodes_time(state, told, clo
 
 
 def test_a_deadline_keeps_its_distance_when_the_clock_was_years_ahead(state, told, clock, time):
-    schedule = Schedule(state, told.append, clock)
+    schedule = BlockingSchedule(state, told.append, clock)
     schedule.change(Schedulable.DRAINING, reason="kernel", deadline_s=600)
-    again = Schedule(state, told.append, Clock(lambda: 1000.0, lambda: 0.0, lambda: "next boot"))
+    again = BlockingSchedule(state, told.append, Clock(lambda: 1000.0, lambda: 0.0, lambda: "next boot"))
     assert again.current == SchedulePayload(Schedulable.DRAINING, 100, "kernel", 1000, 1600)
 
 
 @pytest.mark.parametrize("wrong", [-57 * YEAR, 5 * YEAR])
 def test_a_drain_keeps_its_times_when_the_clock_is_put_right_between_two_runs(state, told, wrong):
     """A machine without a clock battery once reported `draining 20811d, 20811d overdue`."""
-    schedule = Schedule(state, told.append, Clock(lambda: 1.8e9 + wrong, lambda: 30.0))
+    schedule = BlockingSchedule(state, told.append, Clock(lambda: 1.8e9 + wrong, lambda: 30.0))
     schedule.change(Schedulable.DRAINING, deadline_s=600)
-    again = Schedule(state, told.append, Clock(lambda: 1.8e9 + 60, lambda: 90.0))
+    again = BlockingSchedule(state, told.append, Clock(lambda: 1.8e9 + 60, lambda: 90.0))
     assert again.current == SchedulePayload(Schedulable.DRAINING, 100, since=1_800_000_000, deadline=1_800_000_600)
 
 

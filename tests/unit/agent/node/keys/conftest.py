@@ -3,11 +3,12 @@
 from random import Random
 
 import pytest
-from shoal.agent.node.keys.keyring import KeyManager
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.gossip import KeyRing, Member, Section, State
 from shoal.gossip.values.member import SectionKind
 from shoal.gossip.wire.items import digest_of
+
+from tests.unit.agent.node.blocking import BlockingKeys
 
 OLD = b"\1" * 32
 
@@ -25,7 +26,7 @@ class Cluster:
                 version = 1 if held is None else held.version + 1
                 self.sections[number] = Section(1, version, digest_of(payload), payload)
 
-        node = KeyManager(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
+        node = BlockingKeys(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
         node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish)
         self.nodes[number], self.states[number] = node, State.ALIVE
         node.announce()

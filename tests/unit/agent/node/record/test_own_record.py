@@ -8,7 +8,6 @@ from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.clock import ClockReading
 from shoal.agent.node.hardware import Detected
 from shoal.agent.node.record import own_record as surveyor_module
-from shoal.agent.node.record.own_record import OwnRecord
 from shoal.agent.node.sections import CONFIGURED, LabelSource, RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import NodeCapabilities, parse_requirement
@@ -16,17 +15,15 @@ from shoal.capabilities.probes.access.findings import DetectWarning
 from shoal.capabilities.survey import Detection, Directories
 from shoal.gossip.values.member import SECTION_LIMIT
 
+from tests.unit.agent.node.blocking import BlockingRecord
+
 DETECTED = {"arch": "amd64", "os": "linux", "ram_mb": 16000, "gpu_nvidia": True}
 
 
 class Published(list):
-    """Collects published records. With `error` set, it raises this error instead."""
-
-    error = None
+    """Collects published records."""
 
     def __call__(self, payload):
-        if self.error is not None:
-            raise self.error
         self.append(RecordPayload.decode(payload))
 
     @property
@@ -71,7 +68,7 @@ def detected(monkeypatch):
 @pytest.fixture
 def make(detected, published, state):
     async def make(configured=(), *, keep=True, **detect):
-        made = OwnRecord("n1", DetectConfig(**detect), dict(configured), state if keep else None, send=published)
+        made = BlockingRecord("n1", DetectConfig(**detect), dict(configured), state if keep else None, send=published)
         await made.detect()
         return made
 
@@ -170,10 +167,10 @@ async def test_a_record_too_big_to_spread_is_refused_and_nothing_changes(make, p
     assert (own_record.operator_labels, len(published), state.load("labels")) == ({"kept": 1}, 1, {"kept": 1})
 
 
-async def test_a_record_that_is_not_published_is_not_kept(make, published, state):
+async def test_a_record_that_gossip_cannot_send_is_not_kept(make, state, monkeypatch):
     own_record = await make()
-    published.error = Refused("the record would have 17000 bytes")
-    with pytest.raises(Refused):
+    monkeypatch.setattr(surveyor_module, "SECTION_LIMIT", 10)
+    with pytest.raises(Refused, match="more than gossip can send"):
         own_record.set_labels({"zone": "b"})
     assert (own_record.operator_labels, state.load("labels")) == ({}, None)
 
@@ -311,7 +308,7 @@ async def test_files_of_labels_count_on_a_pretended_machine_where_they_are_named
     (files / "ours.toml").write_text('rack = 7\n"bad key" = 1\n')
     (files / "ours.toml").chmod(0o644)
     given = Config.of({"detect": {"enabled": False, "labels_dir": str(files), "probes_dir": "/p"}})
-    own_record = OwnRecord("n1", given.detect, {}, None, send=[].append)
+    own_record = BlockingRecord("n1", given.detect, {}, None, send=[].append)
     await own_record.detect()
     assert set(own_record.record.labels) == {"arch", "os", "rack"}
     assert ["bad key" in str(warning) for warning in own_record.warnings] == [True]
@@ -337,7 +334,7 @@ async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_lat
 
     monkeypatch.setattr("shoal.agent.node.record.own_record.detect_hardware", slow)
     begun, published = trio.current_time(), []
-    own_record = OwnRecord("n1", DetectConfig(probes_dir=str(tmp_path)), {}, None, send=published.append)
+    own_record = BlockingRecord("n1", DetectConfig(probes_dir=str(tmp_path)), {}, None, send=published.append)
     await own_record.detect()
     assert trio.current_time() - begun <= 2
     assert own_record.record.labels == DETECTED
@@ -362,12 +359,12 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     sizes = []
 
     def send(payload):
-        if len(payload) > SECTION_LIMIT:
-            raise Refused("the record is too large")
+        assert len(payload) <= SECTION_LIMIT
         sizes.append(len(payload))
 
     state.save("labels", {f"label-{number:03}": "x" * 80 for number in range(200)})
-    own_record = OwnRecord("n" * 32, DetectConfig(), {}, state, send)  # up to 255 characters, the header stays the same
+    name = "n" * 32  # up to 255 characters, the header stays the same
+    own_record = BlockingRecord(name, DetectConfig(), {}, state, send)
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1)
     await own_record.detect()
     own_record.announce()
@@ -391,7 +388,7 @@ async def test_without_a_directory_of_programs_a_slow_detection_runs_once(monkey
         return Detected()
 
     monkeypatch.setattr("shoal.agent.node.record.own_record.detect_hardware", slow)
-    own_record = OwnRecord("n1", DetectConfig(probes_dir=""), {}, None, [].append)
+    own_record = BlockingRecord("n1", DetectConfig(probes_dir=""), {}, None, [].append)
     await own_record.detect()
     await own_record.complete()
     assert len(runs) == 1

@@ -10,12 +10,13 @@ from shoal.agent.errors import Refused
 from shoal.agent.node import hardware as machine
 from shoal.agent.node.record import own_record
 from shoal.agent.node.record.layers import CONFIGURED_SHARE
-from shoal.agent.node.record.own_record import OwnRecord
 from shoal.agent.node.sections import RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.probes.access.findings import DetectWarning
 from shoal.capabilities.survey import Detection, Directories
+
+from tests.unit.agent.node.blocking import BlockingRecord
 
 GPU = DeviceGroup(kind="gpu", vendor="nvidia", model="a100", vram_mb=40960, count=2)
 SLOW = DetectWarning("nvidia", "NVML", "the driver does not answer")
@@ -80,7 +81,7 @@ def logged(monkeypatch):
 @pytest.fixture
 def make(found, publish):
     async def make(configured=(), **detect):
-        made = OwnRecord("n1", DetectConfig(**detect), dict(configured), None, send=publish)
+        made = BlockingRecord("n1", DetectConfig(**detect), dict(configured), None, send=publish)
         await made.detect()
         return made
 
@@ -191,7 +192,7 @@ async def test_a_disk_that_is_full_a_second_time_is_logged_again(make, found, lo
 
 async def test_a_refused_reload_removes_no_label_from_the_disk(found, publish, tmp_path):
     with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
-        one = OwnRecord("n1", DetectConfig(), {}, state, send=publish)
+        one = BlockingRecord("n1", DetectConfig(), {}, state, send=publish)
         one.may_override = lambda uid: uid == 0
         one.set_labels({"note": "mine"}, 1000)
         with pytest.raises(Refused):

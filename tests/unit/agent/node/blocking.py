@@ -1,0 +1,35 @@
+"""Parts of a node with methods that plan, store and apply a change in one call."""
+
+from functools import partial
+
+from shoal.agent.node.keys.keyring import KeyManager
+from shoal.agent.node.record.own_record import OwnRecord
+from shoal.agent.node.schedule import Schedule
+
+
+def _blocking(plan, queue="changes"):
+    def method(self, *args, **keywords):
+        return getattr(self, queue).make_blocking(partial(plan, self, *args, **keywords))
+
+    return method
+
+
+class BlockingSchedule(Schedule):
+    change = _blocking(Schedule.plan_change)
+
+
+class BlockingRecord(OwnRecord):
+    set_labels = _blocking(OwnRecord.plan_set_labels, "label_changes")
+    unset_labels = _blocking(OwnRecord.plan_unset_labels, "label_changes")
+
+
+class BlockingKeys(KeyManager):
+    install = _blocking(KeyManager.plan_install)
+    rotate = _blocking(KeyManager.plan_rotate)
+    use = _blocking(KeyManager.plan_use)
+    remove = _blocking(KeyManager.plan_remove)
+    _follow_member = _blocking(KeyManager.plan_follow)
+
+    def _hear(self, document, member, epochs):
+        super()._hear(document, member, epochs)
+        self._follow_member(member.node_id)
