@@ -33,6 +33,7 @@ from .gpu_ownership import GpuOwnership
 from .handle import RunningAgent
 from .listeners import open_listeners
 from .parts import AgentParts, assemble
+from .stalls import OWN_PROCESS_HINT, StallLog
 
 log: Log = Log("shoal.agent")
 
@@ -74,6 +75,7 @@ class Agent:
             self._http_address = "" if listeners.loopback is None else listeners.loopback.path
             self._metrics_address = None if listeners.metrics is None else listeners.metrics.address
             self.parts: AgentParts = assemble(config, undo, waits=waits)
+            self.parts.driver.on_stall = StallLog(OWN_PROCESS_HINT).note
             self.handle: RunningAgent = RunningAgent(
                 config,
                 self.parts,

@@ -28,11 +28,11 @@ from ..config.config import Config, config_or_default, doubts
 from ..daemon.agent import Agent
 from ..daemon.exception_groups import raise_from_nursery
 from ..daemon.logs import prepare_for_host
+from ..daemon.stalls import SHARED_PROCESS_HINT, StallLog
 from ..errors import AddressInUse, AgentStopped, ShoalError, SocketInUse, StateInUse, UsageError
 from ..log import Log
 from .embedded import EmbeddedAgent
 from .local_choice import LocalAgent, local_agent
-from .stalls import StallLog
 from .streams import is_in_trio
 from .trio_client import TrioClient
 
@@ -82,7 +82,7 @@ async def open_as(
     agent = await _new_agent(config, is_patient)
     embedded = kind(agent)
     if shares_process:
-        agent.parts.driver.on_stall = StallLog().note
+        agent.parts.driver.on_stall = StallLog(SHARED_PROCESS_HINT).note
     else:
         agent.handle.program_pid = os.getppid()
     scope, body = trio.CancelScope(), trio.CancelScope()

@@ -22,7 +22,7 @@ EVENT_MEANINGS = {
     "agent.other_cluster": "`open_local_agent` uses the machine's agent, which seems to be in another cluster",
     "agent.ready": "the API accepts requests",
     "agent.reloaded": "the configuration was read again",
-    "agent.stalled": "an embedded agent could not run for `seconds`; other nodes may declare it dead",
+    "agent.stalled": "the agent could not run for `seconds`; other nodes may declare this node dead",
     "agent.stopped": "the process exits",
     "agent.stopping": "a signal, or the end of standard input, stops the agent",
     "agent.unreachable": "other nodes cannot reach this node at its announced address",

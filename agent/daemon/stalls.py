@@ -1,4 +1,4 @@
-"""Tells a host program that it has kept its agent from running."""
+"""Logs that the agent's event loop could not run for seconds, because other nodes may have declared it dead."""
 
 import math
 
@@ -12,7 +12,12 @@ log: Log = Log("shoal.agent")
 _LEAST_SECONDS = 2.0
 # Seconds after a warning in which only a stall of twice the length is logged. A program may stall at each of its steps.
 _QUIET_SECONDS = 60.0
-_HINT = (
+# The likely causes differ for an agent with a process of its own, and for one that shares the process of a program.
+OWN_PROCESS_HINT = (
+    "other nodes may declare this node dead until it rejoins by itself; check whether the disk of the state directory "
+    "or of the log hangs, and whether the machine is swapping or overloaded"
+)
+SHARED_PROCESS_HINT = (
     "other nodes may declare this node dead; if the program holds the GIL or blocks the agent's event loop, "
     "run the agent in a child process with AgentProcess(config)"
 )
@@ -21,12 +26,14 @@ _HINT = (
 class StallLog:
     """The warnings of one agent."""
 
-    def __init__(self) -> None:
-        self._logged_at, self._logged_seconds = -math.inf, 0.0
+    def __init__(self, hint: str) -> None:
+        self._hint = hint
+        self._logged_at = -math.inf
+        self._logged_seconds = 0.0
 
     def note(self, seconds: float) -> None:
         now = trio.current_time()
         is_quiet = now < self._logged_at + _QUIET_SECONDS
         if seconds >= (2 * self._logged_seconds if is_quiet else _LEAST_SECONDS):
             self._logged_at, self._logged_seconds = now, seconds
-            log.warning("agent.stalled", seconds=round(seconds, 1), hint=_HINT)
+            log.warning("agent.stalled", seconds=round(seconds, 1), hint=self._hint)
