@@ -137,6 +137,9 @@ LIMITS = {
             "{label_files.FILES} files each; {label_files.FILE_BYTES:bytes} for a file or a program's output"
         ),
         "a program of `probes.d`": "{label_files.HOOK_SECONDS:time}",
+        "searching a folder of `PATH` for tools": (
+            "{tools.SEARCH_SECONDS:time}; then only this folder is skipped, and a warning names it"
+        ),
     },
     "settings": {
         "a configuration file or a task file": "{sources.FILE_BYTES:bytes} each",

@@ -9,12 +9,13 @@ the program is run with a deadline, without shell and input, and only if nobody 
 import errno
 import posixpath
 import re
+from collections.abc import Mapping
 from functools import partial
 
 import attrs
 
 from ...values.labels import tool_label
-from ..access.deadline import Work, run_all
+from ..access.deadline import Work, run_all, run_one
 from ..access.machine import own_users
 from ..access.probe import ProbeRun
 from ..access.programs import PROGRAM_SECONDS
@@ -27,6 +28,11 @@ DIRECTORIES = (
     "/usr/lib/go/bin", "/opt/homebrew/bin", "/usr/local/cuda/bin", "/opt/rocm/bin", "/opt/conda/bin",
 )  # fmt: skip
 PATH_ENTRIES = 64
+# Seconds after which the search of all directories, which takes milliseconds, is taken to hang in one of them.
+_TOGETHER_SECONDS = 1.0
+# Limit in seconds for each directory after that. A file server that is slow but alive answers within it.
+_DIRECTORY_SECONDS = 4.0
+SEARCH_SECONDS = _TOGETHER_SECONDS + _DIRECTORY_SECONDS
 
 # Programs without a version label.
 PRESENT = (
@@ -66,6 +72,8 @@ TOOLS = (
     Tool("ollama", "--version", re.compile(r"version is " + _DOTTED)),
     Tool("llama-server", "--version", re.compile(r"version: (?:b|v)?([0-9]+(?:\.[0-9]+)*)")),
 )
+_NAMES = (*PRESENT, *(tool.name for tool in TOOLS))
+_ALL_COMMANDS = tuple(command for name in _NAMES for command in COMMANDS.get(name, (name,)))
 # Versions that a build prints when none was set.
 NO_VERSIONS = frozenset({"0.0.0", "0.0", "0", ""})
 
@@ -74,8 +82,8 @@ DOCKER_SOCKET = "/var/run/docker.sock"
 
 def detect(probe: ProbeRun) -> None:
     """Sets `tool_<name>`, and `tool_<name>_version` for the programs in `TOOLS`."""
-    directories = _directories(probe)
-    paths = {name: _find(probe, directories, name) for name in (*PRESENT, *(tool.name for tool in TOOLS))}
+    found = _search_directories(probe)
+    paths = {name: _find(found, name) for name in _NAMES}
     for name, path in paths.items():
         if path is not None:
             probe.label(tool_label(name), True, path)
@@ -154,10 +162,44 @@ def _directories(probe: ProbeRun) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*(entry.rstrip("/") for entry in listed if entry.startswith("/")), *DIRECTORIES)))
 
 
-def _find(probe: ProbeRun, directories: tuple[str, ...], name: str) -> str | None:
-    """Returns the path of a program; None if it is not installed."""
-    paths = (f"{directory}/{command}" for command in COMMANDS.get(name, (name,)) for directory in directories)
-    return next(filter(probe.exists, paths), None)
+def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
+    """Returns the commands in each directory, in the order of PATH. Skips a directory that hangs, with a warning."""
+    directories = _directories(probe)
+
+    def search_all() -> dict[str, frozenset[str]]:
+        return {directory: _commands_in(probe, directory) for directory in directories}
+
+    # 1. One thread for all directories. Many threads would take twice as long, because they contend for the GIL.
+    together = run_one("programs", search_all, _TOGETHER_SECONDS)
+    if together.answer is not None:
+        return together.answer
+    # 2. A thread and a deadline for each directory, so that a dead network mount hides only its own programs.
+    works = {
+        f"programs in {directory}": Work(partial(_commands_in, probe, directory), _DIRECTORY_SECONDS)
+        for directory in directories
+    }
+    found: dict[str, frozenset[str]] = {}
+    for directory, outcome in zip(directories, run_all(works).values(), strict=True):
+        if outcome.answer is None:
+            probe.warn(directory, f"the programs in this folder are not detected: {outcome.problem}")
+        else:
+            found[directory] = outcome.answer
+    return found
+
+
+def _commands_in(probe: ProbeRun, directory: str) -> frozenset[str]:
+    if not probe.exists(directory or "/"):  # many are absent, and each would cost a system call for every command
+        return frozenset()
+    return frozenset(command for command in _ALL_COMMANDS if probe.exists(f"{directory}/{command}"))
+
+
+def _find(found: Mapping[str, frozenset[str]], name: str) -> str | None:
+    """Returns the path of a program; None if it is not installed. `found`: see `_search_directories`."""
+    for command in COMMANDS.get(name, (name,)):
+        for directory, commands in found.items():
+            if command in commands:
+                return f"{directory}/{command}"
+    return None
 
 
 def _is_trusted(probe: ProbeRun, path: str) -> bool:

@@ -1,4 +1,11 @@
+import threading
+
+import attrs
 import pytest
+from shoal.capabilities.probes.access import deadline
+from shoal.capabilities.probes.access.machine import system_facades
+from shoal.capabilities.probes.access.probe import ProbeRun
+from shoal.capabilities.probes.software import tools
 
 OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
 
@@ -57,3 +64,26 @@ def test_a_program_that_others_may_change_is_not_run(detected, uid, mode):
 
 def test_mlx_lm_is_found_by_its_server(detected):
     assert detected({"/opt/homebrew/bin/mlx_lm.server": ""})["tool_mlx_lm"] is True
+
+
+def test_a_folder_that_hangs_hides_only_its_own_programs(monkeypatch):
+    is_back = threading.Event()
+
+    class Reader:
+        def exists(self, path):
+            if path.startswith("/nas"):
+                is_back.wait()
+            return path in {"/z", "/z/tar", "/nas", "/nas/make", "/a", "/a/tar", "/a/zig"}
+
+    monkeypatch.setattr(deadline, "_hanging", {})
+    monkeypatch.setattr(tools, "BY_SOCKET", {})
+    monkeypatch.setattr(tools, "_TOGETHER_SECONDS", 0.01)
+    monkeypatch.setattr(tools, "_DIRECTORY_SECONDS", 2.0)  # the other folders must answer in time on a loaded machine
+    facades = attrs.evolve(system_facades(), environment={"PATH": "/z:/nas:/a"}.get)
+    try:
+        for _detection in ("at the start", "at a reload"):
+            probe = ProbeRun("tools", Reader(), facades).run(tools.detect)
+            assert probe.sources == {"tool_tar": "/z/tar", "tool_zig": "/a/zig"}
+            assert [warning.source for warning in probe.warnings] == ["/nas"]
+    finally:
+        is_back.set()
