@@ -48,10 +48,10 @@ def measure(cycle, cycles):
     return {"grant_ms": grant_ms, "mean_grant_ms": mean_ms, "cycle_ms": cycle_ms, "cycles_a_second": round(rate)}
 
 
-def start_agent(directory, name, seed, stack):
+def start_agent(directory, name, seed, stack, python=sys.executable):
     flags = ["--name", name, "--socket", directory / f"{name}.sock", "--state-dir", directory / name]
     flags += [word for label in LABELS for word in ("--label", label)] + (["--join", seed] if seed else [])
-    command = [sys.executable, "-m", "shoal.agent.cli", "run", "--until-eof", "--no-detect", "--bind", "127.0.0.1:0"]
+    command = [python, "-m", "shoal.agent.cli", "run", "--until-eof", "--no-detect", "--bind", "127.0.0.1:0"]
     command += ["--config", directory / "empty.toml", *flags]
     stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL))
     client = stack.enter_context(Client(directory / f"{name}.sock"))
