@@ -22,11 +22,13 @@ from scratch import Scratch
 TREE = Path(__file__).resolve().parents[2]
 # Only the library's operators are used, and they need only parso and attrs.
 TOOLS = ("cosmic-ray==8.9.0", "parso==0.8.8")
-# The runs of pytest for each folder, the fastest first. Its default markers apply, so CI runs all of these tests.
+# The runs of pytest for each folder or file, the fastest first. Its default markers apply, so CI runs all these tests.
 TESTS = {
     "gossip/membership": ["tests/unit/gossip/membership", "tests/unit/gossip --ignore tests/unit/gossip/membership"],
     "gossip/detection": ["tests/unit/gossip/detection tests/unit/gossip/membership/test_roll_call.py"],
+    "gossip/sync/join.py": ["tests/unit/gossip/sync tests/unit/gossip/engine"],
     "capabilities/requirement": ["tests/unit/capabilities/requirement", "tests/unit/capabilities/language"],
+    "agent/cluster/known_peers.py": ["tests/unit/agent/cluster/test_known_peers.py"],
     "agent/supervision": [
         "tests/unit/agent/supervision tests/unit/agent/test_worker_command.py",
         "tests/sim/properties/test_supervision.py -k 'not seeds0'",
@@ -42,7 +44,9 @@ TESTS = {
 SLOW_TESTS = {
     "gossip/membership": ["tests/property/gossip"],
     "gossip/detection": ["tests/unit/gossip tests/property/gossip"],
+    "gossip/sync/join.py": ["tests/unit/gossip", "tests/sim/scenes/test_start.py tests/sim/scenes/test_restart.py"],
     "capabilities/requirement": ["tests/property/capabilities/test_requirement.py"],
+    "agent/cluster/known_peers.py": ["tests/sim/scenes/test_absent_machines.py"],
     "agent/supervision": [
         "tests/docs/test_tables.py",
         "tests/integration/embedding/test_workers.py tests/integration/embedding/test_room.py",

@@ -56,8 +56,10 @@ class Scratch:
         for cached in file.parent.glob(f"__pycache__/{file.stem}.*"):  # it counts as fresh by size and second
             cached.unlink()
 
-    def imports(self, folder):
-        names = (".".join(("shoal", *Path(folder).parts, file.stem)) for file in (self.tree / folder).glob("*.py"))
+    def imports(self, path):
+        """Returns True if this file, or every file of this folder, can be imported."""
+        files = [*(self.tree / path).glob("*.py")] or [self.tree / path]
+        names = (".".join(("shoal", *file.relative_to(self.tree).with_suffix("").parts)) for file in files)
         return self._run(["-c", f"import {', '.join(names)}"], 60) == 0
 
     def test(self, words, seconds):
