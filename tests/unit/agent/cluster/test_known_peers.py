@@ -6,12 +6,21 @@ from types import SimpleNamespace
 import attrs
 import pytest
 import trio
-from shoal.agent.cluster.known_peers import FIRST_SAVE_SECONDS, SAVE_SECONDS, KnownPeer, PeerMemory, remembered
+from shoal.agent.cluster.known_peers import (
+    FIRST_SAVE_SECONDS,
+    MAX_FORMER,
+    MAX_SOUGHT,
+    SAVE_SECONDS,
+    KnownPeer,
+    PeerMemory,
+    remembered,
+)
+from shoal.agent.cluster.peer_rows import PeerState
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.gossip.values.address import address_text
 from shoal.gossip.values.effects import Changed, ChangeKind
-from shoal.gossip.values.member import State, Tombstone
+from shoal.gossip.values.member import SectionKind, State, Tombstone
 from shoal.placement import NodeRecord, NodeState, View
 
 DAY = 86400
@@ -33,6 +42,7 @@ class Run:
     address = ("10.0.0.1", 7931)
     settings = SimpleNamespace(reap_after=DAY)
     me = SimpleNamespace(state=State.ALIVE)
+    identity = SimpleNamespace(node_id=b"\x11" * 16)
 
     def __init__(self, state, *members, has_key=False):
         self.members, self.answered, self.ended, self.not_asked = [*members], [], [], []
@@ -58,6 +68,12 @@ class Run:
     def bury_n3(self, state, age, *, is_forgotten=False):
         self.members = []
         self.ended = [Tombstone(bytes.fromhex(N3.node_id), THREE, state, age, age >= DAY, is_forgotten)]
+
+    def show_n3(self, **fields):
+        """Shows n3 as the only member, and returns its row after an update."""
+        self.members = [attrs.evolve(N3, **fields)]
+        self.memory.save()
+        return self.memory.rows.get(N3.node_id)
 
     def awaited(self):
         return [*self.memory.key_holders()], self.memory.missed()
@@ -190,6 +206,157 @@ async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery,
     assert remembered(state) == (("10.0.0.2", 7931), THREE)
 
 
+@pytest.mark.usefixtures("disk")
+async def test_without_changes_the_updates_back_off_to_one_a_minute(run, nursery, autojump_clock):
+    times = []
+    run.memory.keys = lambda: times.append(trio.current_time()) or {}
+    nursery.start_soon(run.memory.run)
+    await trio.sleep(200)
+    assert times == [2, 6, 14, 30, 62, 122, 182]
+
+
+LASTING, TRANSIENT = SimpleNamespace(is_transient=False), SimpleNamespace(is_transient=True)
+
+
+@pytest.mark.usefixtures("disk")
+@pytest.mark.parametrize(
+    ("shown", "what", "section", "member", "is_soon"),
+    [
+        (NodeState.ALIVE, ChangeKind.FAILED, None, LASTING, True),
+        (NodeState.ALIVE, ChangeKind.FAILED, None, TRANSIENT, False),
+        (NodeState.ALIVE, ChangeKind.SECTION, SectionKind.KEYS, LASTING, True),
+        (NodeState.ALIVE, ChangeKind.SECTION, SectionKind.RECORD, LASTING, False),
+        (NodeState.ALIVE, ChangeKind.FORGOTTEN, None, None, True),
+        (None, ChangeKind.FORGOTTEN, None, None, False),
+        (NodeState.DEAD, ChangeKind.REFUTED, None, LASTING, True),
+        (NodeState.SUSPECT, ChangeKind.REFUTED, None, LASTING, False),
+        (None, ChangeKind.REFUTED, None, LASTING, False),
+    ],
+)
+async def test_only_a_change_that_affects_a_row_cuts_the_pause_short(
+    state, nursery, autojump_clock, shown, what, section, member, is_soon
+):
+    run = Run(state, *([attrs.evolve(N3, state=shown)] if shown else []), has_key=True)
+    nursery.start_soon(run.memory.run)
+    await trio.sleep(130)
+    run.meet(other := ("10.0.0.4", 7931))
+    run.memory.changed(Changed(bytes.fromhex(N3.node_id), what, section), member)
+    await trio.sleep(FIRST_SAVE_SECONDS + 0.1)
+    assert (other in remembered(state)) == is_soon
+
+
+async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(state, run, autojump_clock):
+    run.meet(*((f"10.0.1.{number}", 7931) for number in range(1, 6)))
+    run.memory.save()
+    stored = []
+    for pause in (0, 1.5, 1.5, FIRST_SAVE_SECONDS):
+        await trio.sleep(pause)
+        run.memory.forget_member(run.members.pop().node_id)
+        stored.append(len(remembered(state)))
+    assert stored == [4, 4, 4, 1]
+
+
+# The rows of members
+
+
+async def test_a_row_keeps_the_name_address_and_keys_that_the_view_lacks(state):
+    run = Run(state, has_key=True)
+    row = run.show_n3()
+    assert run.show_n3(name="", addr="") == row
+    run.memory.keys = dict
+    assert run.show_n3(addr="10.0.0.66:7931") == row, "nobody has answered there"
+
+
+async def test_a_transient_member_has_no_row(state):
+    assert Run(state, has_key=True).show_n3(is_transient=True) is None
+
+
+@pytest.mark.parametrize(("end", "wait_s"), [(NodeState.DEAD, 7 * DAY), (NodeState.LEFT, DAY)])
+async def test_the_wait_begins_when_a_member_is_first_shown_as_gone(state, days, end, wait_s):
+    run = Run(state, has_key=True)
+    run.show_n3()
+    for _ in range(2):
+        days[0] += 0.25
+        row = run.show_n3(state=end)
+        assert (row.state, row.since, row.wait_s) == (end.value, 100.25 * DAY, wait_s)
+
+
+@pytest.mark.parametrize(("own_state", "seeds"), [(State.ALIVE, ()), (State.LEFT, (THREE,))])
+async def test_of_two_machines_that_leave_at_once_each_asks_the_other_at_its_next_start(state, own_state, seeds):
+    run = Run(state, has_key=True)
+    run.show_n3()
+    run.me = SimpleNamespace(state=own_state)
+    run.show_n3(state=NodeState.LEFT)
+    assert remembered(state) == seeds
+
+
+async def test_a_member_counts_as_knowing_the_new_address_of_this_agent_a_minute_after_the_move(state, autojump_clock):
+    run = Run(state, has_key=True)
+    run.show_n3()
+    run.address = ("10.0.0.41", 7931)
+    run.memory.changed(Changed(run.identity.node_id, ChangeKind.ADDRESS), LASTING)
+    await trio.sleep(59)
+    run.memory.changed(Changed(bytes.fromhex(N3.node_id), ChangeKind.ADDRESS), LASTING)
+    assert run.show_n3().met_at == "10.0.0.1:7931"
+    await trio.sleep(1)
+    assert run.show_n3().met_at == "10.0.0.41:7931"
+
+
+async def test_a_gone_member_stays_reinstalled_when_its_successor_moves(state):
+    successor = attrs.evolve(N3, node_id="5" * 32)
+    run = Run(state, successor, attrs.evolve(N3, state=NodeState.DEAD, generation=9), has_key=True)
+    run.memory.save()
+    run.members[0] = attrs.evolve(successor, addr="10.0.0.5:7931")
+    run.memory.save()
+    assert (run.memory.reinstalled(), [*run.memory.rows]) == ({N3.node_id}, [successor.node_id])
+
+
+async def test_a_machine_that_loses_power_is_a_member_for_a_day_and_awaited_for_a_week(state, days):
+    def stage():
+        row = run.memory.rows[N3.node_id]
+        return row.is_member, row.state, bool(run.memory.missed()), bool(run.memory.key_holders()), remembered(state)
+
+    run = Run(state, has_key=True)
+    run.show_n3()
+    run.show_n3(state=NodeState.DEAD)
+    assert stage() == (True, PeerState.DEAD, False, False, (THREE,))
+    run.bury_n3(State.DEAD, DAY)
+    for passed, is_awaited in ((1, True), (5, True), (1, False)):
+        days[0] += passed
+        run.memory.save()
+        assert stage() == (False, PeerState.LONG_DEAD, is_awaited, is_awaited, (THREE,) * is_awaited)
+
+
+def let_die_one_by_one(run, days, count):
+    """Lets members die a few minutes apart. Returns their addresses, the latest death last."""
+    addresses = [(f"10.0.2.{number}", 7931) for number in range(1, count + 1)]
+    for address in addresses:
+        run.meet(address)
+        run.members[-1] = attrs.evolve(run.members[-1], state=NodeState.DEAD)
+        days[0] += 0.002
+        run.memory.save()
+    return addresses
+
+
+@pytest.mark.parametrize(("living", "asked"), [(0, MAX_SOUGHT), (10, 10)])
+async def test_the_next_start_asks_the_living_and_the_latest_dead(state, run, days, living, asked):
+    alive = [(f"10.0.1.{number}", 7931) for number in range(1, living + 1)]
+    run.meet(*alive)
+    dead = let_die_one_by_one(run, days, 12)
+    assert {*remembered(state)} == {*alive, *dead[-asked:]}
+
+
+async def test_of_the_machines_that_are_no_longer_awaited_the_latest_keep_their_rows(state, run, days):
+    state.save = lambda *_: None
+    dead = let_die_one_by_one(run, days, MAX_FORMER + 2)
+    run.members.clear()
+    run.memory.save()
+    assert len(run.memory.rows) == len(dead)
+    days[0] += 7
+    run.memory.save()
+    assert [row.address for row in run.memory.rows.values()] == [*map(address_text, dead[2:])]
+
+
 # Nodes that answered in the last run, but not in this one
 
 
@@ -249,6 +416,12 @@ async def test_a_script_can_still_forget_the_old_id_of_a_reinstalled_machine(sta
     assert [later.memory.forget(wanted) for _ in range(2)] == [MISSED, None]
 
 
+async def test_a_reinstalled_machine_takes_no_other_row_with_it(state):
+    other = NodeRecord(node_id="4" * 32, name="n4", addr="10.0.0.4:7931")
+    Run(state, N3, other, has_key=True).memory.save()
+    assert [*Run(state, attrs.evolve(N3, node_id="5" * 32)).memory.absent()] == [other.node_id]
+
+
 async def test_each_forget_of_a_missed_node_is_on_disk_at_once(state):
     state.save("peers", addresses := [N3.addr, "10.0.0.4:7931"])
     assert all(map(Run(state).memory.forget, addresses))
@@ -260,6 +433,15 @@ async def test_a_forget_at_another_node_ends_the_waiting_for_good(state, later, 
     later.bury_n3(State.LEFT, DAY, is_forgotten=is_certain)
     later.memory.save()
     assert (Run(state).awaited(), remembered(state), [*Run(state).memory.rows]) == (([], ()), (), rows)
+
+
+@pytest.mark.usefixtures("disk")
+async def test_a_forget_at_another_node_is_on_disk_within_seconds(state, later, nursery, autojump_clock):
+    nursery.start_soon(later.memory.run)
+    await trio.sleep(130)
+    later.bury_n3(State.LEFT, DAY, is_forgotten=True)
+    await trio.sleep(3 * FIRST_SAVE_SECONDS + 0.1)
+    assert state.load("peers") == []
 
 
 # Nodes that have been dead for over a day
@@ -296,7 +478,7 @@ async def test_the_wait_for_a_dead_node_ends_if_another_has_its_name_but_not_its
 async def test_an_address_without_a_valid_id_is_told_as_it_is(state, entry):
     state.save("peers", [N3.addr, {N3.addr: entry, "5": None}])
     Run(state).memory.save()
-    assert Run(state).memory.missed() == (KnownPeer(N3.addr),)
+    assert Run(state).awaited() == ([], (KnownPeer(N3.addr),))
     assert Run(state, N3).memory.absent() == {}
     assert Run(state).memory.forget(N3.addr) is not None
 
