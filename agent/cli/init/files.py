@@ -18,7 +18,7 @@ import attrs
 from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import key_id, key_text, parse_key
-from ...cluster.known_peers import PEERS
+from ...cluster.peers_writer import PEERS
 from ...config.key_file import CREDENTIAL, read_lines
 from ...config.settings import FREE_TABLES, SETTINGS
 from ...config.sources import FALLBACK_LINE, MAIN_FILE, Given, configuration_files, from_file
