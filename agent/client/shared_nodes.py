@@ -10,18 +10,34 @@ No mutable part of a cached row may reach a caller. The plain maps of `found["no
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import compact_rows
 from .frames import decode
-from .values.node import Node, NodeFields, fields_in, node_with
+from .values.node import Label, Node, NodeFields, fields_in, node_with
 from .values.outcome import Found, found_with
 
-# A decoded row: the fields of its node, and the values from which each answer computes its `RELATIVE_FIELDS`.
-_Row = tuple[NodeFields, dict[str, Any]]
-_WITHOUT_LABELS: Mapping[str, Any] = {"labels": None}
+# The positions in `NodeFields` that each answer sets. `NodeFields._replace` would take twice as long.
+_HERE, _SINCE, _AGE, _DEADLINE, _LABELS = map(
+    NodeFields._fields.index, ("here", "since_s", "age_s", "schedule_deadline_s", "labels")
+)
+
+
+class _Row(NamedTuple):
+    """A decoded row: the fields of its node, and the times from which each answer computes its own fields."""
+
+    fields: tuple[Any, ...]
+    since: float | None
+    vitals_at: float | None
+    deadline: float | None
+    node_id: str
+
+
+class _Labels(NamedTuple):
+    labels: Mapping[str, Label]
+    devices: Sequence[Mapping[str, Any]]
 
 
 def read_found(answer: dict[str, Any]) -> Found:
@@ -38,54 +54,51 @@ def read_found(answer: dict[str, Any]) -> Found:
     return found_with(Found, tuple(nodes), answer).made_of(_PlainAnswer(answer, pages))
 
 
-def _nodes_in(page: Any) -> Iterator[Node]:
+def _nodes_in(page: Any) -> list[Node]:
+    """Returns the nodes of one page. They equal what `Node.of` reads from the rows of `compact_rows.expand`."""
     now, here, packed_rows, packed_labels = page
-    cached_row = _row_cache(compact_rows.cache_size())
-    if packed_labels is None:
-        labelled = [_WITHOUT_LABELS] * len(packed_rows)
-    else:
-        labelled = map(compact_rows.cached_labels, packed_labels)
-    for packed, known in zip(packed_rows, labelled, strict=True):
-        shared, times = cached_row(packed)
-        seen = compact_rows.as_seen(times.copy(), now, here)
-        since_ms, age_ms = seen["since_ms"], seen["vitals_age_ms"]
-        # `shared._replace` would be shorter, but takes twice as long.
-        fields = NodeFields(
-            shared.node_id,
-            shared.name,
-            shared.addr,
-            shared.state,
-            shared.generation,
-            shared.incarnation,
-            seen["here"],
-            shared.schedulable,
-            shared.weight,
-            shared.udp_broken,
-            shared.unreachable,
-            shared.error,
-            None if since_ms is None else since_ms / 1000,
-            None if age_ms is None else age_ms / 1000,
-            shared.vitals,
-            MappingProxyType(known["labels"] or {}),
-            shared.runtimes,
-            shared.gpus_taken,
-            shared.fit_score,
-            shared.tier,
-            shared.schedule_reason,
-            seen["schedule_deadline_s"],
-        )
-        yield node_with(fields, known.get("devices") or ())
+    cached_row, cached_labels = _caches(compact_rows.cache_size())
+    nodes: list[Node] = []
+    if packed_labels is None:  # the request did not ask for labels
+        packed_labels = [None] * len(packed_rows)
+    for packed_row, packed in zip(packed_rows, packed_labels, strict=True):
+        shared, since, vitals_at, deadline, node_id = cached_row(packed_row)
+        labels, devices = cached_labels(packed)
+        fields = list(shared)
+        fields[_HERE] = node_id == here
+        fields[_SINCE] = _age_s(since, now)
+        fields[_AGE] = _age_s(vitals_at, now)
+        if deadline is not None:
+            fields[_DEADLINE] = int(deadline - now)
+        fields[_LABELS] = labels
+        nodes.append(node_with(NodeFields._make(fields), devices))
+    return nodes
+
+
+def _age_s(at: float | None, now: float) -> float | None:
+    """Returns the seconds since `at`, cut to whole milliseconds like the ages of a plain map."""
+    if at is None:
+        return None
+    return int((now - at) * 1000) / 1000 if now > at else 0.0
 
 
 @functools.lru_cache(1)
-def _row_cache(size: int) -> Callable[[bytes], _Row]:
-    """Returns `_read_row` with a cache of this size. A new size drops the earlier cache."""
-    return functools.lru_cache(size)(_read_row)
+def _caches(size: int) -> tuple[Callable[[bytes], _Row], Callable[[bytes | None], _Labels]]:
+    """Returns `_read_row` and `_read_labels`, each with a cache of this size. A new size drops the earlier caches."""
+    return functools.lru_cache(size)(_read_row), functools.lru_cache(size)(_read_labels)
 
 
 def _read_row(packed: bytes) -> _Row:
     row = decode(packed)
-    return NodeFields._make(fields_in(row)), {name: row[name] for name in compact_rows.RELATIVE_FIELDS}
+    # Despite their names, these fields of a compact row hold times and a node id (see `compact_rows.as_seen`).
+    return _Row(fields_in(row), row["since_ms"], row["vitals_age_ms"], row["schedule_deadline_s"], row["here"])
+
+
+def _read_labels(packed: bytes | None) -> _Labels:
+    if packed is None:
+        return _Labels(MappingProxyType({}), ())
+    known = compact_rows.cached_labels(packed)  # a program that also uses plain maps holds the labels only once
+    return _Labels(MappingProxyType(known["labels"] or {}), known.get("devices") or ())
 
 
 class _PlainAnswer(Mapping[str, Any]):

@@ -84,15 +84,15 @@ def test_a_client_decodes_only_the_changed_rows_of_a_long_answer(monkeypatch):
         records[0] = attrs.evolve(records[0], vitals_at=records[0].vitals_at - 1)
 
 
-def test_the_cache_of_shared_nodes_has_the_size_of_the_other_caches(monkeypatch):
+def test_the_caches_of_shared_nodes_have_the_size_of_the_other_caches(monkeypatch):
     monkeypatch.setattr(compact_rows, "_caches", compact_rows._Caches())
     writer = NodeMaps(labels=True, now=11.0, here="")
-    records = [attrs.evolve(NODE, name=f"n{at}") for at in range(1000)]
+    records = [attrs.evolve(NODE, name=f"n{at}", capabilities=NodeCapabilities({"rack": at})) for at in range(1000)]
     for known, size in ((3, 512), (600, 900)):
         pages = PageJoiner(keep_compact=True)
         pages.add({"ok": {"view": {"known": known}}, "compact": writer.compact(records)})
         assert len(shared_nodes.read_found(pages.answer)) == 1000
-        assert shared_nodes._row_cache(size).cache_info().currsize == size
+        assert [cache.cache_info().currsize for cache in shared_nodes._caches(size)] == [size, size]
 
 
 @pytest.mark.parametrize("view", [None, [], {"known": "many"}, {"known": -1}, {"known": 2**64 - 1}])
