@@ -30,6 +30,9 @@ class ByUser(Generic[T]):
     def __len__(self) -> int:
         return sum(map(len, self._items.values()))
 
+    def __bool__(self) -> bool:
+        return bool(self._items)
+
     def put(self, uid: int, item: T) -> None:
         self._items.setdefault(uid, deque()).append(item)
 
