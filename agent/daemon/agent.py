@@ -238,7 +238,7 @@ class Agent:
     async def _save_and_leave(self) -> None:
         """Saves what it knows. Then leaves the cluster, if `node.leave_on_stop` is set or a leave has started."""
         if self.parts.peers is not None:
-            self.parts.peers.save()
+            await self.parts.peers.save()
         self.parts.earlier_workers.save(self.parts.roster.view, trio.current_time())
         with trio.CancelScope(shield=True):
             await self.parts.histories.close()

@@ -21,6 +21,7 @@ from ... import __version__
 from ...config.addresses import NoAddress, seed
 from ...errors import Refused, TryAgain
 from ...net.seeds import resolve_seeds
+from ..agent_handle import AgentHandle
 from ..arguments import Argument, refuse
 from ..caller import Level
 from ..node_maps import NODE, find_node
@@ -102,14 +103,19 @@ async def leave(request: Request) -> Answer:
     return {}
 
 
-@command(NODE)
+@command(NODE, stores=True)
 async def forget(request: Request) -> Answer:
     """Removes a dead or left node that will not return from the member lists of all nodes.
 
     A name means all such nodes that have it. `node` can also be a node that `status` lists in `missed` or
     `long_dead`. All agents then stop missing that node.
     """
-    agent, wanted = request.agent, request.arguments["node"]
+    agent = request.agent
+    forgotten = _forget(agent, request.arguments["node"])
+    return await request.change(agent.peer_writes, agent.plan_write_forgotten, lambda _: forgotten)
+
+
+def _forget(agent: AgentHandle, wanted: str) -> Answer:
     gone = [record for record in agent.view.records if record.name == wanted and record.state.is_gone]
     is_name = all(record.name == wanted for record in agent.view.matching(wanted))
     missed = list(iter(lambda: agent.forget_missed(wanted), None)) if is_name else []

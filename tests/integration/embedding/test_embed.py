@@ -524,7 +524,7 @@ async def test_one_of_two_agents_with_a_copied_state_takes_a_new_id(config, tmp_
 async def test_a_clone_that_boots_leaves_the_original_its_id(config, tmp_path, eventually, monkeypatch, contact):
     async with open_agent(config()) as one, open_agent(config("two", seeds=[seed(one)])) as two:
         await eventually(lambda: len(one.view) == len(two.view) == 2)
-        two._agent.parts.peers.save()
+        await two._agent.parts.peers.save()
         shutil.copytree(tmp_path / "two.state", tmp_path / "clone.state")
         if contact != "an earlier peer":
             (tmp_path / "clone.state/peers.json").unlink()

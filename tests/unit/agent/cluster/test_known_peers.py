@@ -72,8 +72,17 @@ class Run:
     def show_n3(self, **fields):
         """Shows n3 as the only member, and returns its row after an update."""
         self.members = [attrs.evolve(N3, **fields)]
-        self.memory.save()
+        self.save()
         return self.memory.rows.get(N3.node_id)
+
+    def save(self):
+        self.memory._update()
+        self.memory.writes.make_blocking(self.memory._writer.plan_write)
+
+    def forget(self, wanted):
+        peer = self.memory.forget(wanted)
+        self.memory.writes.make_blocking(self.memory.plan_write_forgotten)
+        return peer
 
     def awaited(self):
         return [*self.memory.key_holders()], self.memory.missed()
@@ -86,29 +95,29 @@ async def run(state):
 
 async def test_the_others_come_back_at_the_next_start(state, run):
     run.meet(THREE, ("2001:db8::2", 7000))
-    run.memory.save()
+    run.save()
     assert remembered(state) == (THREE, ("2001:db8::2", 7000))
 
 
 async def test_a_node_without_peers_keeps_its_stored_addresses(state, run):
     run.meet(THREE)
-    run.memory.save()
+    run.save()
     run.members.clear()
-    run.memory.save()
+    run.save()
     assert remembered(state) == (THREE,)
 
 
 @pytest.mark.parametrize(("has_key", "awaited"), [(True, ([N3.node_id], (MISSED,))), (False, ([], ()))])
 async def test_a_member_that_did_not_answer_yet_is_stored_only_with_a_key(state, has_key, awaited):
-    Run(state, N3, has_key=has_key).memory.save()
+    Run(state, N3, has_key=has_key).save()
     assert Run(state).awaited() == awaited
 
 
 async def test_what_did_not_change_is_not_written_again(state, run):
     run.meet(("10.0.0.2", 7931), THREE)
-    run.memory.save()
+    run.save()
     run.members.reverse()
-    run.memory.save()
+    run.save()
     assert state.writes.total() == 1
 
 
@@ -119,9 +128,9 @@ async def test_a_failed_write_does_no_harm_and_is_repeated(state, run, monkeypat
     run.meet(THREE)
     with monkeypatch.context() as patch:
         patch.setattr(state, "save", full)
-        run.memory.save()
+        run.save()
     assert remembered(state) == ()
-    run.memory.save()
+    run.save()
     assert remembered(state) == (THREE,)
 
 
@@ -151,7 +160,7 @@ def disk(monkeypatch):
         gate = None
         begun = trio.Event()
 
-        async def write(self, save):
+        async def write(self, save, **_):
             self.begun.set()
             if self.gate is not None:
                 await self.gate.wait()
@@ -200,7 +209,7 @@ async def test_a_slow_write_does_not_undo_a_later_one(state, run, disk, nursery,
     nursery.start_soon(run.memory.run)
     await disk.begun.wait()
     run.meet(THREE)
-    run.memory.save()
+    run.save()
     disk.gate.set()
     await trio.testing.wait_all_tasks_blocked()
     assert remembered(state) == (("10.0.0.2", 7931), THREE)
@@ -245,13 +254,22 @@ async def test_only_a_change_that_affects_a_row_cuts_the_pause_short(
     assert (other in remembered(state)) == is_soon
 
 
-async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(state, run, autojump_clock):
+@pytest.mark.parametrize("flush_s", [0, 8])
+async def test_of_a_burst_of_forgets_only_the_first_is_written_at_once(
+    state, run, autojump_clock, monkeypatch, flush_s
+):
+    async def slow_write(save, **_):
+        await trio.sleep(flush_s)
+        save()
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", slow_write)
     run.meet(*((f"10.0.1.{number}", 7931) for number in range(1, 6)))
-    run.memory.save()
+    run.save()
     stored = []
     for pause in (0, 1.5, 1.5, FIRST_SAVE_SECONDS):
         await trio.sleep(pause)
         run.memory.forget_member(run.members.pop().node_id)
+        await run.memory.writes.make(run.memory.plan_write_forgotten)
         stored.append(len(remembered(state)))
     assert stored == [4, 4, 4, 1]
 
@@ -305,9 +323,9 @@ async def test_a_member_counts_as_knowing_the_new_address_of_this_agent_a_minute
 async def test_a_gone_member_stays_reinstalled_when_its_successor_moves(state):
     successor = attrs.evolve(N3, node_id="5" * 32)
     run = Run(state, successor, attrs.evolve(N3, state=NodeState.DEAD, generation=9), has_key=True)
-    run.memory.save()
+    run.save()
     run.members[0] = attrs.evolve(successor, addr="10.0.0.5:7931")
-    run.memory.save()
+    run.save()
     assert (run.memory.reinstalled(), [*run.memory.rows]) == ({N3.node_id}, [successor.node_id])
 
 
@@ -323,7 +341,7 @@ async def test_a_machine_that_loses_power_is_a_member_for_a_day_and_awaited_for_
     run.bury_n3(State.DEAD, DAY)
     for passed, is_awaited in ((1, True), (5, True), (1, False)):
         days[0] += passed
-        run.memory.save()
+        run.save()
         assert stage() == (False, PeerState.LONG_DEAD, is_awaited, is_awaited, (THREE,) * is_awaited)
 
 
@@ -334,7 +352,7 @@ def let_die_one_by_one(run, days, count):
         run.meet(address)
         run.members[-1] = attrs.evolve(run.members[-1], state=NodeState.DEAD)
         days[0] += 0.002
-        run.memory.save()
+        run.save()
     return addresses
 
 
@@ -350,10 +368,10 @@ async def test_of_the_machines_that_are_no_longer_awaited_the_latest_keep_their_
     state.save = lambda *_: None
     dead = let_die_one_by_one(run, days, MAX_FORMER + 2)
     run.members.clear()
-    run.memory.save()
+    run.save()
     assert len(run.memory.rows) == len(dead)
     days[0] += 7
-    run.memory.save()
+    run.save()
     assert [row.address for row in run.memory.rows.values()] == [*map(address_text, dead[2:])]
 
 
@@ -371,12 +389,12 @@ def days(monkeypatch):
 @pytest.fixture
 async def later(state, days):
     """The next run of an agent that has met n3."""
-    Run(state, N3, has_key=True).memory.save()
+    Run(state, N3, has_key=True).save()
     return Run(state)
 
 
 async def test_a_node_is_awaited_by_name_for_a_week_also_through_restarts(state, later, days):
-    later.memory.save()
+    later.save()
     days[0] += 6.9
     assert later.awaited() == Run(state).awaited() == ([N3.node_id], (MISSED,))
     days[0] += 0.2
@@ -397,41 +415,41 @@ async def test_a_node_of_whose_end_others_tell_is_missed_until_another_has_its_a
 
 
 async def test_a_node_that_had_left_holds_up_a_rotation_but_is_not_missed(state):
-    Run(state, attrs.evolve(N3, state=NodeState.LEFT), has_key=True).memory.save()
+    Run(state, attrs.evolve(N3, state=NodeState.LEFT), has_key=True).save()
     assert (Run(state).awaited(), remembered(state)) == (([N3.node_id], ()), ())
 
 
 @pytest.mark.parametrize("wanted", ["n3", "10.0.0.3:7931", "3333", "3" * 32])
 async def test_it_is_forgotten_by_name_address_or_id(state, later, wanted):
-    assert later.memory.forget("n4") is later.memory.forget("") is None
-    assert later.memory.forget(wanted) == MISSED
+    assert later.forget("n4") is later.forget("") is None
+    assert later.forget(wanted) == MISSED
     assert (later.awaited(), later.not_asked, state.load("peers")) == (([], ()), [THREE], [])
 
 
 @pytest.mark.parametrize("wanted", ["n3", N3.node_id])
 async def test_a_script_can_still_forget_the_old_id_of_a_reinstalled_machine(state, later, wanted):
     later.members = [attrs.evolve(N3, node_id="5" * 32)]
-    later.memory.save()
+    later.save()
     assert N3.node_id not in Run(state).memory.rows
-    assert [later.memory.forget(wanted) for _ in range(2)] == [MISSED, None]
+    assert [later.forget(wanted) for _ in range(2)] == [MISSED, None]
 
 
 async def test_a_reinstalled_machine_takes_no_other_row_with_it(state):
     other = NodeRecord(node_id="4" * 32, name="n4", addr="10.0.0.4:7931")
-    Run(state, N3, other, has_key=True).memory.save()
+    Run(state, N3, other, has_key=True).save()
     assert [*Run(state, attrs.evolve(N3, node_id="5" * 32)).memory.absent()] == [other.node_id]
 
 
 async def test_each_forget_of_a_missed_node_is_on_disk_at_once(state):
     state.save("peers", addresses := [N3.addr, "10.0.0.4:7931"])
-    assert all(map(Run(state).memory.forget, addresses))
+    assert all(map(Run(state).forget, addresses))
     assert state.load("peers") == []
 
 
 @pytest.mark.parametrize(("is_certain", "rows"), [(True, []), (False, [N3.node_id])])
 async def test_a_forget_at_another_node_ends_the_waiting_for_good(state, later, is_certain, rows):
     later.bury_n3(State.LEFT, DAY, is_forgotten=is_certain)
-    later.memory.save()
+    later.save()
     assert (Run(state).awaited(), remembered(state), [*Run(state).memory.rows]) == (([], ()), (), rows)
 
 
@@ -452,10 +470,10 @@ DEAD = attrs.evolve(MISSED, died_at=97 * DAY)
 @pytest.mark.parametrize("restarts", [0, 2])
 async def test_a_dead_node_is_missed_and_blocks_a_rotation_for_a_week(state, later, days, restarts):
     later.bury_n3(State.DEAD, 3 * DAY)
-    later.memory.save()
+    later.save()
     for _ in range(restarts):
         later = Run(state)
-        later.memory.save()
+        later.save()
     assert later.awaited() == ([N3.node_id], (DEAD,))
     days[0] += 3.9
     assert later.awaited() == ([N3.node_id], (DEAD,))
@@ -477,16 +495,16 @@ async def test_the_wait_for_a_dead_node_ends_if_another_has_its_name_but_not_its
 @pytest.mark.parametrize("entry", [["$(reboot)"], ["z" * 32, "n3"], None])
 async def test_an_address_without_a_valid_id_is_told_as_it_is(state, entry):
     state.save("peers", [N3.addr, {N3.addr: entry, "5": None}])
-    Run(state).memory.save()
+    Run(state).save()
     assert Run(state).awaited() == ([], (KnownPeer(N3.addr),))
     assert Run(state, N3).memory.absent() == {}
-    assert Run(state).memory.forget(N3.addr) is not None
+    assert Run(state).forget(N3.addr) is not None
 
 
 async def test_both_addresses_of_a_moved_node_stay_until_it_returns(state):
     addresses = [N3.addr, "10.0.0.4:7931"]
     state.save("peers", [*addresses, {address: [N3.node_id, "n3"] for address in addresses}])
-    Run(state).memory.save()
+    Run(state).save()
     assert [row.address for row in Run(state).memory.absent().values()] == addresses
     assert Run(state).memory.missed() == (MISSED,)
     assert Run(state, N3).memory.absent() == {}
