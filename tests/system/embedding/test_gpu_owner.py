@@ -177,7 +177,8 @@ def test_two_services_and_other_clusters_only_get_warnings(machine, eventually, 
     assert machine.program("app", cluster="other", seeds=[])("keep(agent.hold('w', gpus=1)).node") == "app"
     assert "gpu.other_cluster" in capfd.readouterr().err
     eventually(lambda: machine.offering() == ["box", "twin"])
-    assert f"each of box, twin offers {machine.uuid}" in about_gpus(machine.desk.call("doctor"))
+    # The doctor leaves out a node that answers late.
+    eventually(lambda: f"each of box, twin offers {machine.uuid}" in about_gpus(machine.desk.call("doctor")))
     assert "another cluster" in about_gpus(box.call("doctor"))
 
 
