@@ -9,7 +9,8 @@ of Unix sockets) show sooner that it exists, and show whether its process still 
 an embedded agent asks such an agent for its GPUs. `machine_sharing` gets the same neighbours.
 
 **Waiting at the start** lasts until `settled` is set, and never begins again. The program of an embedded agent waits
-for it, because its next line may claim a GPU. There are three reasons to wait, each with a limit from the start:
+for it, because its next line may claim a GPU. A *rival* has detected the same GPU; two services are no rivals.
+There are three reasons to wait, each with a limit from the start:
 
     joining         an embedded agent has addresses of other nodes, but does not know the cluster yet     2 s
     unheard         a beacon shows a rival for a GPU, whose section gossip has not brought yet            16 s (default)
@@ -22,9 +23,10 @@ for it, because its next line may claim a GPU. There are three reasons to wait, 
     left        while a neighbour owns the GPU, or comes first and is about to take it
     owned       otherwise, and always while it is *in use*: it has claims of this agent, or their processes
 
-Only an owned GPU is offered. A service comes first, and then the embedded agent that started first. An embedded owner
-lets go for a service once its GPU is not in use, but not for an embedded agent that does not own the GPU too. Nobody
-takes a GPU from an owner. So a handover has two steps, and late gossip leaves a GPU without an owner, never with two.
+Only an owned GPU is offered. For a GPU without an owner, a service comes first, and then the embedded agent that
+started first. An embedded owner lets go for a service once the GPU is not in use. If two embedded agents both own a
+GPU, as when their clusters merge, one that is not using it lets go. Nobody takes a GPU from an owner. So a handover has
+two steps, and late gossip leaves a GPU without an owner, never with two.
 
 Example: a program owns the GPU and holds a claim on it, and then the service starts. The service withholds the GPU
 because of the program's beacon, and leaves it to the program when the section arrives. The claim is released, and its
@@ -32,7 +34,8 @@ last process exits. Now the program leaves the GPU to the service, which hears o
 
 What happens if the owner ...
 
-- is embedded, and is killed? Its GPU stays blocked while others' leases on it may run, or its claims' processes do.
+- is embedded, and is killed? Its GPU stays blocked until its claims' processes have exited, and until the leases that
+  outlive it have expired.
 - is embedded, and hangs? It keeps its GPU, because its beacons stay. From another network namespace, which hides
   beacons, it counts as exited once gossip declares it dead.
 - is a service, and is down? It keeps its GPU until gossip forgets the node, because it returns with its claims.

@@ -13,10 +13,10 @@ doubts the view, and places the task again after each step:
     2. If the view is in doubt and the refresh is not over, refresh one round of nodes, and go back to 1.
     3. Claim. If the node refuses or stays silent, a try is used up; go back to 1 without that node.
 
-The search doubts the view, unless a refresh has just shown free capacity on the chosen node, if:
+There is no doubt if a refresh has shown free capacity on the chosen node. Otherwise the view is in doubt if:
 
 - more nodes look full than it has tries left, or a group does not fit;
-- the choice is a minor card or integrated graphics, while the view may lack the release of a better GPU;
+- the choice is integrated graphics, or a node's minor (much smaller) card, because a better GPU may be free by now;
 - the chosen node looks free, but three claims have failed, or a node was silent, or the refresh has begun already.
 
 The refresh has three states, which `_refresh_queue` holds. It has *not begun*; it is *under way*; it is *over*. Its
