@@ -1,11 +1,12 @@
-"""The first sync of a table that needs several pages, and the tombstone of a node that no table has."""
+"""The attempts to join, the first sync of a table of several pages, and the tombstone of a node that no table has."""
 
 import pytest
-from shoal.gossip import Ask, ConnectionRefused, State, TimedOut, Wake
-from shoal.gossip.values.effects import Purpose
+from shoal.gossip import Ask, ConnectionRefused, ResolveSeeds, Settings, State, TimedOut, Wake
+from shoal.gossip.simulator.cluster import Cluster
+from shoal.gossip.values.effects import Note, Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Pull, Sync, SyncRefusal
+from shoal.gossip.wire.messages import Page, Pull, Sync, SyncRefusal
 
 MEMBERS = range(10, 250)
 NOW = 30.0
@@ -59,6 +60,81 @@ class Wire:
 
 def with_both_sections(node):
     return sum(len(member.sections) == 2 for member in node.members())
+
+
+def asks(effects):
+    return [effect for effect in effects if isinstance(effect, Ask)]
+
+
+def join_timers(effects):
+    return [effect for effect in effects if isinstance(effect, Wake) and effect.token.purpose is Purpose.JOIN]
+
+
+def test_an_attempt_asks_three_seeds_at_a_time_and_fails_with_the_last(kit):
+    node, seeds = kit.node(2), [kit.address(number) for number in (3, 4, 5, 6)]
+    first = asks(node.resolved(seeds, 0.0))
+    at_5_s = [effect for ask in first for effect in node.answered(ask.token, TimedOut(), 5.0)]
+    (last,) = asks(at_5_s)
+    assert [to for _, to in kit.opened(at_5_s, Page)] == [ask.to for ask in first]
+    assert sorted((ask.to, ask.within) for ask in (*first, last)) == [(seed, 5.0) for seed in seeds]
+    assert join_timers(at_5_s) == []
+    assert len(join_timers(node.answered(last.token, TimedOut(), 10.0))) == 1
+
+
+@pytest.mark.parametrize(("draw", "factor"), [(0.0, 0.5), (0.75, 1.25)])
+def test_failed_attempts_back_off_and_every_sixth_is_logged(kit, draw, factor):
+    node, pauses, notes = kit.node(2), [], []
+    node._core.rng.random = lambda: draw
+    for _ in range(8):
+        effects = node.resolved([], NOW)
+        (timer,) = join_timers(effects)
+        pauses.append(timer.after / factor)
+        notes += [(each.fields["tries"], each.fields["seeds"]) for each in effects if isinstance(each, Note)]
+        assert node.wake(timer.token, NOW) == [ResolveSeeds()]
+    assert pauses == [1, 2, 4, 8, 10, 10, 10, 10]
+    assert notes == [(2, "no seed has an address"), (8, "no seed has an address")]
+
+
+def test_an_attempt_that_fails_during_a_pause_sets_no_second_timer(kit):
+    node = kit.node(2)
+    assert [len(join_timers(node.resolved([], NOW))) for _ in range(2)] == [1, 0]
+
+
+def test_an_attempt_asks_three_remembered_addresses_after_the_seeds(kit):
+    node = kit.node(2, remembered=[kit.address(number) for number in range(3, 9)])
+    asked = []
+    # The start has asked three addresses, which hold the places until they fail.
+    node.resolved([kit.address(1)], 0.0)
+    waiting = [Token(Purpose.JOIN, number=number) for number in (1, 2, 3)]
+    while waiting:
+        for ask in asks(node.answered(waiting.pop(0), ConnectionRefused(), 1.0)):
+            asked.append(ask.to)
+            waiting.append(ask.token)
+    assert (asked[0], len({*asked})) == (kit.address(1), 4)
+
+
+def test_a_busy_seed_that_names_nobody_is_asked_again(kit, monkeypatch):
+    monkeypatch.setattr("shoal.gossip.sync.sync_server._MAX_JOINS", 0)
+    seed, node = kit.node(1), kit.node(2)
+    (ask,) = node.resolved([seed.address], NOW)
+    (timer,) = node.answered(ask.token, seed.serve(ask.payload, node.address, NOW)[0], NOW)
+    assert [again.to for again in asks(node.wake(timer.token, NOW))] == [seed.address]
+
+
+def test_a_remembered_address_that_answers_late_is_found_by_the_search():
+    cluster = Cluster(3, Settings.lan(), seed=1)
+    cluster.start(within=1.0)
+    cluster.run(10.0)
+    for index in range(3):
+        cluster.power_off(index)
+    cluster.seeds = []
+    cluster.restart(1, join=False, forgetful=True)
+    cluster.restart(0, join=False)
+    cluster.run(120.0)
+    node = cluster.machines[0].node
+    assert (node.joined, node.missing_addresses()) == (True, (cluster.machines[2].address,))
+    cluster.restart(2, join=False, forgetful=True)
+    assert cluster.run_until(cluster.complete, 120.0)
 
 
 def test_every_page_brings_the_sections_of_its_members(kit):
