@@ -70,7 +70,7 @@ class Dispatch:
             Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
             Purpose.PAGE: lambda token, now: parts.datagram_sync.on_timer(token.number, now),
             Purpose.EXTRA: lambda _, __: parts.stream_sync.schedule_random(),
-            Purpose.JOIN: lambda token, _: parts.joiner.retry(token.number),
+            Purpose.JOIN: lambda token, _: parts.joiner.on_timer(token.number),
             Purpose.IDENTITY_CHECK: lambda token, now: parts.refutation.on_no_answer(token.number, now),
             Purpose.IDENTITY_PING: lambda token, now: parts.refutation.ping_claimed(token.number, now),
             Purpose.PROOF: parts.stream_senders.on_udp_timeout,

@@ -176,15 +176,15 @@ class Node:
 
     def snapshot(self) -> tuple[Address, ...]:
         """Returns peer addresses for the state file. The next run tries to join them in addition to its seeds."""
-        return self._parts.joiner.snapshot()
+        return self._parts.remembered.snapshot()
 
     def seeds(self) -> tuple[Address, ...]:
         """Returns the addresses that the seeds had when they were last resolved."""
-        return tuple(self._parts.joiner.seeds)
+        return tuple(self._parts.seed_search.seeds)
 
     def missing_addresses(self) -> tuple[Address, ...]:
         """Returns the addresses that answered in an earlier run and belong to no known member now."""
-        return tuple(self._parts.joiner.missing_addresses())
+        return tuple(self._parts.remembered.missing())
 
     def heard_gone(self) -> set[bytes]:
         """Returns the ids of nodes that had died or left when this node first heard of them, and are not forgotten."""
@@ -216,14 +216,14 @@ class Node:
 
     def forget_address(self, address: Address) -> bool:
         """Stops contacting an address remembered from an earlier run. Returns False if it was not remembered."""
-        return self._parts.joiner.forget((canonical(address[0]), address[1]))
+        return self._parts.remembered.forget((canonical(address[0]), address[1]))
 
     def start(self, now: float) -> list[Effect]:
         """Starts the timers. Call it once, before everything else."""
         core = self._core
         core.start(now)
         core.wake(Purpose.PROBE, core.rng.random() * core.settings.probe_interval)
-        if self._parts.joiner.remembered:
+        if self._parts.remembered.addresses:
             self._parts.joiner.on_resolved((), now)
         return core.take_effects()
 

@@ -27,6 +27,7 @@ from ..state.core import Core
 from ..sync.datagram_sync import DatagramSync
 from ..sync.join import Joiner
 from ..sync.pause import Pause
+from ..sync.seeds import RememberedAddresses, SeedSearch
 from ..sync.stream_sync import StreamSync
 from ..sync.sync_server import SyncServer
 from ..values.member import Address
@@ -57,6 +58,7 @@ class NodeParts:
         self.datagram_sync: DatagramSync = DatagramSync(core, self.apply, self.pause)
         self.stream_sync: StreamSync = StreamSync(core, self.apply, self.sections, self.datagram_sync, self.pause)
         self.sync_server: SyncServer = SyncServer(core)
-        self.joiner: Joiner = Joiner(core, self.broadcast, self.datagram_sync, self.stream_sync, self.unknown_senders)
-        self.joiner.remember(remembered)
+        self.remembered: RememberedAddresses = RememberedAddresses(core, remembered)
+        self.seed_search: SeedSearch = SeedSearch(core, self.remembered, self.unknown_senders)
+        self.joiner: Joiner = Joiner(core, self.broadcast, self.datagram_sync, self.stream_sync, self.seed_search)
         self.leave: Leave = Leave(core, self.broadcast)

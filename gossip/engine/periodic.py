@@ -55,7 +55,7 @@ class Periodic:
         if now - self._reaped_at >= _REAP_PAUSE:
             self._reaped_at = now
             self._parts.liveness.reap(now)
-            self._parts.joiner.reap(now)
+            self._parts.remembered.reap(now)
 
     def _ping_lost(self, now: float) -> None:
         """Pings at most one dead node or unreached seed per retry interval.
@@ -75,7 +75,7 @@ class Periodic:
         if chosen < len(dead):
             self._parts.prober.ping_lost(dead[chosen], now)
         else:
-            self._parts.joiner.ping_lost_seed()
+            self._parts.seed_search.begin()
 
     def _lost(self) -> tuple[list[Entry], int]:
         """Returns the dead nodes to look for (the reaped, latest or recent ones), and the number of lost seeds."""
@@ -84,7 +84,7 @@ class Periodic:
         entries = [entry for entry in core.table.entries(gone) if entry.shown is State.DEAD]
         dead = [entry for entry in entries if not entry.reaped]
         long_gone = [entry for entry in entries if entry.reaped]
-        seeds = self._parts.joiner.count_lost() if self._parts.joiner.joined else 0
+        seeds = self._parts.seed_search.count_lost() if self._parts.joiner.joined else 0
         if long_gone and (not (dead or seeds) or core.rng.random() < _LONG_GONE_SHARE):
             return long_gone, 0
         # In one retry interval, the members together can ping as many nodes as there are members.

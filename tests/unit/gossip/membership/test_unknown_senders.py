@@ -128,7 +128,7 @@ def test_an_answer_without_a_request_proves_nothing(kit, node):
 def test_a_seed_with_several_addresses_is_met_and_then_known_by_its_own(kit, node):
     node.join(0.0)
     node._parts.joiner.mark_joined()
-    node._parts.joiner.ping_lost_seed()
+    node._parts.seed_search.begin()
     ((asked, to),) = kit.opened(node.resolved([kit.address(50)], 1.0), Ping)
     assert to == kit.address(50)
     node.receive(ack(kit, 9, asked.request), kit.address(9), 1.1)

@@ -118,7 +118,7 @@ def test_a_busy_seed_names_members_and_one_is_asked_soon(kit, told):
 
 def test_remembered_addresses_are_asked_like_seeds(kit):
     node = kit.node(2)
-    node._parts.joiner.remembered = [kit.address(number) for number in range(3, 9)]
+    node._parts.remembered.addresses = [kit.address(number) for number in range(3, 9)]
     asks = [e for e in node.start(0.0) if isinstance(e, Ask)]
     assert len(asks) == 3
 
