@@ -27,6 +27,7 @@ TESTS = {
     "gossip/membership": ["tests/unit/gossip/membership", "tests/unit/gossip --ignore tests/unit/gossip/membership"],
     "gossip/detection": ["tests/unit/gossip/detection tests/unit/gossip/membership/test_roll_call.py"],
     "gossip/sync/join.py": ["tests/unit/gossip/sync tests/unit/gossip/engine"],
+    "gossip/sync/seeds.py": ["tests/unit/gossip/sync tests/unit/gossip/engine"],
     "capabilities/requirement": ["tests/unit/capabilities/requirement", "tests/unit/capabilities/language"],
     "agent/cluster/known_peers.py": ["tests/unit/agent/cluster/test_known_peers.py"],
     "agent/supervision": [
@@ -45,6 +46,7 @@ SLOW_TESTS = {
     "gossip/membership": ["tests/property/gossip"],
     "gossip/detection": ["tests/unit/gossip tests/property/gossip"],
     "gossip/sync/join.py": ["tests/unit/gossip", "tests/sim/scenes/test_start.py tests/sim/scenes/test_restart.py"],
+    "gossip/sync/seeds.py": ["tests/unit/gossip", "tests/sim/scenes/test_start.py tests/sim/scenes/test_restart.py"],
     "capabilities/requirement": ["tests/property/capabilities/test_requirement.py"],
     "agent/cluster/known_peers.py": ["tests/sim/scenes/test_absent_machines.py"],
     "agent/supervision": [
