@@ -25,7 +25,7 @@ _HERE, _SINCE, _AGE, _DEADLINE, _LABELS = map(
 )
 
 
-class _Row(NamedTuple):
+class _SharedRow(NamedTuple):
     """A decoded row: the fields of its node, and the times from which each answer computes its own fields."""
 
     fields: tuple[Any, ...]
@@ -35,7 +35,7 @@ class _Row(NamedTuple):
     node_id: str
 
 
-class _Labels(NamedTuple):
+class _SharedLabels(NamedTuple):
     labels: Mapping[str, Label]
     devices: Sequence[Mapping[str, Any]]
 
@@ -83,22 +83,22 @@ def _age_s(at: float | None, now: float) -> float | None:
 
 
 @functools.lru_cache(1)
-def _caches(size: int) -> tuple[Callable[[bytes], _Row], Callable[[bytes | None], _Labels]]:
+def _caches(size: int) -> tuple[Callable[[bytes], _SharedRow], Callable[[bytes | None], _SharedLabels]]:
     """Returns `_read_row` and `_read_labels`, each with a cache of this size. A new size drops the earlier caches."""
     return functools.lru_cache(size)(_read_row), functools.lru_cache(size)(_read_labels)
 
 
-def _read_row(packed: bytes) -> _Row:
+def _read_row(packed: bytes) -> _SharedRow:
     row = decode(packed)
     # Despite their names, these fields of a compact row hold times and a node id (see `compact_rows.as_seen`).
-    return _Row(fields_in(row), row["since_ms"], row["vitals_age_ms"], row["schedule_deadline_s"], row["here"])
+    return _SharedRow(fields_in(row), row["since_ms"], row["vitals_age_ms"], row["schedule_deadline_s"], row["here"])
 
 
-def _read_labels(packed: bytes | None) -> _Labels:
+def _read_labels(packed: bytes | None) -> _SharedLabels:
     if packed is None:
-        return _Labels(MappingProxyType({}), ())
+        return _SharedLabels(MappingProxyType({}), ())
     known = compact_rows.cached_labels(packed)  # a program that also uses plain maps holds the labels only once
-    return _Labels(MappingProxyType(known["labels"] or {}), known.get("devices") or ())
+    return _SharedLabels(MappingProxyType(known["labels"] or {}), known.get("devices") or ())
 
 
 class _PlainAnswer(Mapping[str, Any]):
