@@ -7,7 +7,16 @@ import uuid
 
 import debian_container
 
-PACKAGES = ("dbus-user-session", "polkitd", "openssh-server", "curl", "sudo", "procps")
+PACKAGES = (
+    "dbus-user-session",
+    "polkitd",
+    "openssh-server",
+    "curl",
+    "sudo",
+    "procps",
+    "wireguard-tools",
+    "wireguard-go",
+)
 SETUP = """
 dpkg --install /shoal.deb
 rm /etc/hostname

@@ -232,7 +232,7 @@ def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator
     assert debian.run("systemctl", "is-active", "shoal", check=False) == "inactive\n"
     assert "shoal" not in debian.run("systemctl", "list-unit-files", "--no-pager")
     assert not debian.is_active("shoal-shutdown")
-    assert debian.typed("find /etc/systemd -name shoal.conf -o -name 'session-*' -o -name 'user@*'") == ""
+    assert debian.typed("find /etc/systemd -name shoal.conf -o -name 'session-*' -o -name '*@.service.d'") == ""
     assert debian.run("stat", "-c", "%U", "/var/lib/shoal/identity.json") == "shoal\n"
     again = debian.shoal("system", "install")
     assert "kept       /etc/shoal/shoal.toml (existing configuration)" in again

@@ -11,6 +11,7 @@ from logins import log_in
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
 WITHOUT_THE_UNIT = "abebb9cd"  # 0.11.0
+FIRST_WITH_THE_UNIT = "b95652a1"  # 0.12.0
 CODE = "/opt/shoal/lib/python3/site-packages/shoal"
 # `train NAME [FILE]` notes its life in NAME.notes. Its save needs its data loader and its output, and waits for FILE.
 TRAINER = """#!/usr/bin/python3 -S
@@ -44,9 +45,9 @@ class Disk:
         (self.home / "train").write_text(TRAINER)
         (self.home / "train").chmod(0o755)
 
-    def booted(self, release=releases.TODAY):
+    def booted(self, release=releases.TODAY, *options):
         older = [] if release == releases.TODAY else [f"--bind={releases.unpacked(release)}/shoal:{CODE}"]
-        return logins.booted(self._tree, self._path, self._host, *older)
+        return logins.booted(self._tree, self._path, self._host, *older, *options)
 
     def notes(self):
         return {path.stem: path.read_text().split() for path in self.home.glob("*.notes")}
@@ -88,11 +89,33 @@ def shut_down(machine):
     wait_until_off(machine)
 
 
-def override(machine, unit, line):
+def edit_unit(machine, unit, text):
+    """Does what `systemctl edit` does."""
     folder = machine.root / f"etc/systemd/system/{unit}.service.d"
     folder.mkdir()
-    (folder / "override.conf").write_text(f"[Service]\n{line}\n")
+    (folder / "override.conf").write_text(text)
     machine.run("systemctl", "daemon-reload")
+
+
+def override(machine, unit, line):
+    edit_unit(machine, unit, f"[Service]\n{line}\n")
+
+
+def move_into_wireguard(alpha, beta):
+    """Connects the machines with wg-quick, and makes gossip and ssh use only that VPN."""
+    machines = {1: alpha, 2: beta}
+    public_keys = {number: each.typed("wg genkey | tee /wg.key | wg pubkey") for number, each in machines.items()}
+    for own, peer in ((1, 2), (2, 1)):
+        machine = machines[own]
+        (machine.root / "etc/wireguard/wg0.conf").write_text(
+            f"[Interface]\nAddress=10.80.0.{own}/24\nListenPort=51820\nPostUp=wg set %i private-key /wg.key\n"
+            f"[Peer]\nAllowedIPs=10.80.0.{peer}/32\nEndpoint=10.79.0.{peer}:51820\nPublicKey={public_keys[peer]}"
+        )
+        machine.typed(
+            "sed -i s/10.79/10.80/g /etc/hosts /etc/shoal/shoal.toml",
+            "systemctl start wg-quick@wg0",
+            "systemctl restart shoal",
+        )
 
 
 @pytest.mark.parametrize("linger", ["enable-linger", "disable-linger"])
@@ -163,6 +186,62 @@ def test_the_other_machines_queue_retries_at_once_and_this_ones_after_the_boot(
         (disk.home / "finish").touch()
         with disk.booted() as alpha:
             assert states(alpha, "1") == ["done"]
+
+
+def test_a_vpn_stays_up_until_the_other_machine_knows_of_the_save(disk, login_tree, network, tmp_path):
+    other = Disk(login_tree, tmp_path / "beta", network.host("beta"))
+    (other.home / "finish").touch()
+    with_vpn = (releases.TODAY, "--capability=CAP_NET_ADMIN")
+    with disk.booted(*with_vpn) as alpha, other.booted(*with_vpn) as beta:
+        move_into_wireguard(alpha, beta)
+        for machine in (alpha, beta):
+            machine.shoal("wait", "--members", "2")
+            machine.run("loginctl", "enable-linger", "ann")
+        beta.shoal("cordon")
+        log_in(beta, f"{SUBMIT} --retries 1 -- ./train job go")
+        alpha.eventually(disk.notes, "the start")
+        beta.shoal("uncordon")
+        begin_shutdown(alpha)
+        alpha.eventually(lambda: "term" in disk.notes()["job"], "the job's signal")
+        assert alpha.run("wg", "show", "interfaces") == "wg0\n"
+        (disk.home / "go").touch()
+        wait_until_off(alpha)
+        assert states(beta, "1") == ["done"]
+    assert disk.notes() == {"job": SAVED}
+
+
+def test_tailscale_and_autofs_stay_up_while_a_job_saves(disk):
+    units = ("tailscaled.service", "autofs.service")
+    with disk.booted() as alpha:
+        for unit in units:  # only the name of a unit decides its order
+            alpha.run("systemd-run", f"--unit={unit}", "sleep", "infinity")
+        stay_logged_in(alpha, f"{SUBMIT} -- ./train job go")
+        alpha.eventually(disk.notes, "the start")
+        begin_shutdown(alpha)
+        alpha.eventually(lambda: "term" in disk.notes()["job"], "the job's signal")
+        assert [unit for unit in units if not alpha.is_active(unit)] == []
+        (disk.home / "go").touch()
+        wait_until_off(alpha)
+
+
+def test_an_upgrade_of_the_installed_units_stops_no_job_which_saves_at_the_shutdown(disk):
+    install = "shoal system install --program /usr/bin/shoal"
+    with disk.booted(FIRST_WITH_THE_UNIT) as alpha:
+        # Replace the package's units with those that the old release installs for an administrator.
+        alpha.typed(
+            "systemctl disable --now shoal",
+            "dpkg --listfiles shoal | grep -E '/systemd/.*shoal' | xargs rm",
+            install,
+            "systemctl enable --now shoal",
+        )
+        stay_logged_in(alpha, f"{SUBMIT} --ttl 1h -- ./train job")
+        alpha.eventually(disk.notes, "the start")
+        alpha.typed(f"umount --lazy {CODE}", install, "systemctl restart shoal", "shoal exec --cpus 0.1 -- true")
+        alpha.eventually(lambda: alpha.is_active("shoal-shutdown"), "the unit's return")
+        assert "shoal-shutdown.service" in alpha.property("Before", "wg-quick@wg0")
+        assert disk.notes() == {"job": ["start"]}
+        shut_down(alpha)
+    assert disk.notes() == {"job": SAVED}
 
 
 def test_a_keeper_that_has_outlived_the_upgrade_is_left_to_systemd(disk):
