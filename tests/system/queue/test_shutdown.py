@@ -4,6 +4,7 @@ import json
 import subprocess
 
 import logins
+import pages
 import pytest
 import releases
 from logins import log_in
@@ -222,6 +223,35 @@ def test_tailscale_and_autofs_stay_up_while_a_job_saves(disk):
         assert [unit for unit in units if not alpha.is_active(unit)] == []
         (disk.home / "go").touch()
         wait_until_off(alpha)
+
+
+def test_a_nofail_disk_stays_mounted_only_with_the_lines_of_the_manual(disk):
+    (lines,) = pages.left_to(__file__, "docs/guides/checkpoints.md")
+    with disk.booted() as alpha:
+        fstab = "".join(f"tmpfs /mnt/{name} tmpfs nofail\n" for name in ("data", "other"))
+        (alpha.root / "etc/fstab").write_text(fstab)
+        edit_unit(alpha, "shoal-shutdown", lines.text)
+        alpha.run("systemctl", "start", "mnt-data.mount", "mnt-other.mount")
+        stay_logged_in(alpha, f"{SUBMIT} -- ./train job /mnt/data/go")
+        alpha.eventually(disk.notes, "the start")
+        begin_shutdown(alpha)
+        alpha.eventually(lambda: "term" in disk.notes()["job"], "the job's signal")
+        alpha.eventually(lambda: not alpha.is_active("mnt-other.mount"), "the other disk's unmount")
+        assert alpha.is_active("mnt-data.mount")
+        (alpha.root / "mnt/data/go").touch()
+        wait_until_off(alpha)
+    assert disk.notes() == {"job": SAVED}
+
+
+def test_a_job_inside_a_system_service_saves_if_the_unit_names_that_service(disk):
+    with disk.booted() as alpha:
+        edit_unit(alpha, "shoal-shutdown", "[Unit]\nAfter=hub.service\n")
+        script = f"cd; {SUBMIT} -- ./train job; sleep infinity"
+        alpha.run("systemd-run", "--unit=hub", "--uid=ann", "sh", "-c", script)
+        alpha.eventually(disk.notes, "the start")
+        assert "./train job" in alpha.run("systemctl", "status", "--full", "hub")
+        shut_down(alpha)
+    assert disk.notes() == {"job": SAVED}
 
 
 def test_an_upgrade_of_the_installed_units_stops_no_job_which_saves_at_the_shutdown(disk):
