@@ -11,7 +11,7 @@ from ..client.values import Workers
 from ..client.worker_labels import IDLE
 from ..config.addresses import split_port
 from ..errors import ShoalError
-from ..supervision.sight import is_joining
+from ..supervision.observer import is_joining
 from .balancer import ProxyView
 
 # Seconds between two looks without a change. Workers leave the list by time too, and an agent may come back.

@@ -1,4 +1,15 @@
-"""Keeps a number of workers placed. It uses only the public client, and the agent never uses it.
+"""Keeps a number of workers running. It uses only the public client, and the agent never uses it.
 
-`decisions` is the pure core, and `loop` connects it to an agent. `supervisor` is Python's `supervise`.
+Begin with `core/decisions.py`. The package `core` makes all decisions, without any I/O, and its docstring has a map.
+The modules here connect it to an agent:
+
+    loop                    passes views to the core, and carries out its actions
+    observer, capacity      ask the agent for the view, and for free nodes; `hardware` tells fast GPUs from small ones
+    starts, workers         start a worker, and stop one; `command` starts a command as a job
+    stopping, old_claims    follow the claims of stopped workers; `reach` dials their machines
+    spread                  hints that the workers could be spread better
+    supervisor, hosted      Python's `supervise`, as a function and as a method of the clients
+
+The last two keep their paths. Pickles name `supervisor`, and a running program of an earlier release imports `hosted`
+at its first use, which may come after an upgrade.
 """

@@ -17,7 +17,7 @@ from ..client.host_loop import HostLoop, current_loop
 from ..client.start_claims import interruptible_start
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
-from .sight import WatchingClient
+from .observer import WatchingClient
 from .supervisor import Supervisor, supervise_on
 
 _Result = TypeVar("_Result")

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from ..client.worker_labels import CROWDED_NODE, SPARE_NODE
-from .values import RoomSearch
+from .core.values import RoomSearch
 
 if TYPE_CHECKING:
-    from .room import RoomFinder
+    from .capacity import RoomFinder
 
 # Seconds between two searches for a spare node, while some node has several workers.
 _SEARCH_SECONDS = 15.0

@@ -20,12 +20,12 @@ from ..errors import BadArgument
 from ..jobs.agent_client import JobClient
 from ..jobs.options import AMOUNTS, job_options, listed
 from ..jobs.submitting import AGENT_SECONDS, submit
+from .capacity import all_of
 from .command import WorkerCommand, command_digest, digest_of, node_choice
-from .events import SupervisorEvent, warning
+from .core.events import SupervisorEvent, warning
+from .core.values import START_SECONDS, Service
 from .loop import SupervisorLoop
-from .room import all_of
-from .sight import WatchingClient
-from .values import START_SECONDS, Service
+from .observer import WatchingClient
 from .workers import end_workers, next_revision
 
 if TYPE_CHECKING:

@@ -51,7 +51,7 @@ SLOW_TESTS = {
     "agent/cluster/known_peers.py": ["tests/sim/scenes/test_absent_machines.py"],
     "agent/supervision": [
         "tests/docs/test_tables.py",
-        "tests/integration/embedding/test_workers.py tests/integration/embedding/test_room.py",
+        "tests/integration/embedding/test_workers.py tests/integration/embedding/test_capacity_search.py",
         "tests/sim/properties/test_supervision.py -k seeds0",  # those with 60 seeds each
         "tests/system/jobs/test_supervise.py tests/system/queue/test_workers.py",
     ],

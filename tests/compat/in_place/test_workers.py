@@ -13,8 +13,8 @@ from installation import Installation
 from releases import RELEASES, TODAY, marks_of
 from shoal.agent import __version__
 from shoal.agent.jobs.agent_client import only_with
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import RoomSearch
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.values import RoomSearch
 
 from tests.system.conftest import PATIENCE, wait_until
 

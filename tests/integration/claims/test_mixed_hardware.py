@@ -15,12 +15,12 @@ from shoal.agent.jobs.agent_client import JobClient
 from shoal.agent.jobs.options import job_options
 from shoal.agent.node.record import layers
 from shoal.agent.node.record.gpu_inventory import GpuInventory
+from shoal.agent.supervision.capacity import RoomFinder
 from shoal.agent.supervision.command import WorkerCommand
-from shoal.agent.supervision.events import OrderBook
-from shoal.agent.supervision.failures import FailureMemory
-from shoal.agent.supervision.placing import Starter
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, RoomSearch
+from shoal.agent.supervision.core.events import OrderBook
+from shoal.agent.supervision.core.failures import FailureMemory
+from shoal.agent.supervision.core.placing import Starter
+from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, RoomSearch
 from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.survey import PROBES, joined

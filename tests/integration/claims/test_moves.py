@@ -3,8 +3,8 @@
 import trio
 from shoal.agent.jobs.job import JobTerms
 from shoal.agent.jobs.queue.dispatch.prepare import with_way
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import RoomSearch
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.values import RoomSearch
 
 ENGINE = ["llama-server", "-m", "qwen3-8b-q4_k_m.gguf", "-c", "4096"]
 SUPERVISED = {"shoal.digest": "d"}

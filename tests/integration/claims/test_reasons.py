@@ -5,8 +5,8 @@ import functools
 import trio
 from shoal.agent.api.claims import owners, search
 from shoal.agent.errors import StateUnusable
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import RoomSearch
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.values import RoomSearch
 
 
 async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monkeypatch):

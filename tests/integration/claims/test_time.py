@@ -6,8 +6,8 @@ import pytest
 import structlog
 import trio
 from shoal.agent.errors import NoMatch, Refused
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import RoomSearch
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.values import RoomSearch
 
 HOUR = 3600
 SHORT = {"claims": {"max_time": "2h"}}

@@ -5,7 +5,7 @@ import math
 
 from shoal.agent import __version__
 from shoal.agent.client.worker_labels import HEALTH, OUTDATED, OVERDUE, PATIENT, UNCHECKED, VERSION
-from shoal.agent.supervision.values import Cause, WorkerClaim
+from shoal.agent.supervision.core.values import Cause, WorkerClaim
 from sim_supervision import World
 
 FIRST_CHECK_SECONDS = 2

@@ -12,9 +12,9 @@ from shoal.agent.client.on_demand import ALONE, Phase, demand_state, is_awaited,
 from shoal.agent.client.values import Worker
 from shoal.agent.client.worker_labels import ADVICE, MISTAKE, MISTAKE_SECONDS
 from shoal.agent.proxy.quiet_streams import StreamMeter
-from shoal.agent.supervision.decisions import Supervision
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import (
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.decisions import Supervision
+from shoal.agent.supervision.core.values import (
     EndWorker,
     FreeNodes,
     Service,

@@ -12,9 +12,9 @@ from random import Random
 
 from shoal.agent import __version__
 from shoal.agent.client.worker_labels import DIGEST, ON_CPU, VERSION
-from shoal.agent.supervision.events import RevisionProven, SupervisorEvent
-from shoal.agent.supervision.stop_first import MachineWatch
-from shoal.agent.supervision.values import CPU_SPEED, GPU_SPEED, FreeNodes, StartFailure, WorkerClaim
+from shoal.agent.supervision.core.events import RevisionProven, SupervisorEvent
+from shoal.agent.supervision.core.stop_first import MachineWatch
+from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, FreeNodes, StartFailure, WorkerClaim
 from sim_supervision import NEWS, World
 
 IDLE_SECONDS = 90

@@ -13,10 +13,10 @@ from random import Random
 
 from shoal.agent.client.values import Worker
 from shoal.agent.client.worker_labels import DIGEST, HEALTH, NEAR_LIMIT, ON_CPU, OVERDUE, SERVED, SILENT, TROUBLE
-from shoal.agent.supervision.decisions import Supervision
-from shoal.agent.supervision.events import RevisionProven, SupervisorEvent
-from shoal.agent.supervision.roles import revision_after
-from shoal.agent.supervision.values import (
+from shoal.agent.supervision.core.decisions import Supervision
+from shoal.agent.supervision.core.events import RevisionProven, SupervisorEvent
+from shoal.agent.supervision.core.roles import revision_after
+from shoal.agent.supervision.core.values import (
     Cause,
     EndWorker,
     FreeNodes,

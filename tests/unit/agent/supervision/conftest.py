@@ -5,7 +5,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from shoal.agent.supervision import command, hosted, loop, old_claims, room, starts, supervisor, workers
+from shoal.agent.supervision import capacity, command, hosted, loop, old_claims, starts, supervisor, workers
 from supervised_cluster import Cluster
 from virtual_threads import VirtualThreads
 
@@ -13,7 +13,7 @@ from virtual_threads import VirtualThreads
 @pytest.fixture
 def clock(monkeypatch):
     clock = VirtualThreads()
-    for module in (loop, old_claims, room, starts, workers):
+    for module in (loop, old_claims, capacity, starts, workers):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(loop, "threading", clock)
     monkeypatch.setattr(loop, "SimpleQueue", clock.Queue)

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
 from shoal.agent.errors import BadRequirement, Unreachable
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.values import RoomSearch, Service
+from shoal.agent.supervision.observer import Lookout
 from shoal.agent.supervision.reach import own_port, why_unreachable
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.sight import Lookout
-from shoal.agent.supervision.values import RoomSearch, Service
 from shoal.agent.supervision.workers import next_revision
 
 ANNS, BOBS = (Worker("w", user, "-", "a", user=user, claim_id=user) for user in ("ann", "bob"))

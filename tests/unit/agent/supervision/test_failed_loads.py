@@ -1,7 +1,7 @@
 """What follows a failed load in updates, drains and moves, with a fixed count and on demand."""
 
 import pytest
-from shoal.agent.supervision.values import CPU_SPEED, GPU_SPEED, FreeNodes
+from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, FreeNodes
 from supervision_scene import NEW, Scene, new, worker
 
 ON_DEMAND = {"idle_seconds": 600}

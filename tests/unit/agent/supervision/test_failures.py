@@ -1,7 +1,7 @@
 """Where and when a supervisor starts again after a failure."""
 
 import pytest
-from shoal.agent.supervision.values import NodeClosure
+from shoal.agent.supervision.core.values import NodeClosure
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
 

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 from shoal.agent.client.service_status import service_statuses
 from shoal.agent.errors import Unreachable
-from shoal.agent.supervision.values import Revision
+from shoal.agent.supervision.core.values import Revision
 from supervision_scene import Scene, supervisor, worker
 
 ENGINE = ["llama-server", "-m", "qwen3-8b-q4_k_m.gguf", "--port", "{port}"]

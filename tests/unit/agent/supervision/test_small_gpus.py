@@ -3,9 +3,9 @@
 from itertools import permutations
 
 import pytest
-from shoal.agent.supervision.failures import FORGET_SECONDS
-from shoal.agent.supervision.room import RoomFinder
-from shoal.agent.supervision.values import CPU_SPEED, RoomSearch
+from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.core.failures import FORGET_SECONDS
+from shoal.agent.supervision.core.values import CPU_SPEED, RoomSearch
 from shoal.capabilities.values.speeds import NodeGpu
 from supervision_scene import NEW, Scene, new, supervisor, worker
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 from shoal.agent.errors import AgentClosed
+from shoal.agent.supervision.core.values import StartFailure
 from shoal.agent.supervision.starts import run_start
-from shoal.agent.supervision.values import StartFailure
 
 
 @pytest.mark.parametrize(

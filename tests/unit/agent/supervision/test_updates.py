@@ -1,8 +1,8 @@
 """Revisions, the pace of an update, and the roles of several supervisors."""
 
 import pytest
-from shoal.agent.supervision.roles import revision_after
-from shoal.agent.supervision.values import Revision, Service, WorkersView
+from shoal.agent.supervision.core.roles import revision_after
+from shoal.agent.supervision.core.values import Revision, Service, WorkersView
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
 PROVEN = Revision(1, "new")

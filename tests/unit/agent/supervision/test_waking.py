@@ -4,7 +4,7 @@ import pytest
 from shoal.agent import supervise
 from shoal.agent.client.on_demand import DemandState, Phase, demand_state
 from shoal.agent.errors import BadArgument, Refused, TryAgain
-from shoal.agent.supervision.values import Revision
+from shoal.agent.supervision.core.values import Revision
 from supervision_scene import NEW, Scene, new, supervisor, worker
 
 HELD, RUNNING = {"is_used": True, "is_awaited": True}, {"is_used": True}

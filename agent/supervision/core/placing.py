@@ -12,7 +12,7 @@ from .failures import FailureMemory
 from .values import STEADY_SECONDS, FreeNodes, NodeClosure, RoomSearch, StartWorker, WithdrawStart, WorkerClaim
 
 if TYPE_CHECKING:
-    from ..client.values import Worker
+    from ...client.values import Worker
 
 # Seconds between two searches for room while there is none.
 _SEARCH_SECONDS = 1.0

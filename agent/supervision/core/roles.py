@@ -50,8 +50,8 @@ import enum
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ...capabilities.values.phrases import counted, exact_time
-from ..client.acting import (
+from ....capabilities.values.phrases import counted, exact_time
+from ...client.acting import (
     BELOW_ALL,
     RevisionRank,
     acting_supervisor,
@@ -61,8 +61,8 @@ from ..client.acting import (
     reported_given_up,
     seniority,
 )
-from ..client.on_demand import count_of
-from ..client.worker_labels import (
+from ...client.on_demand import count_of
+from ...client.worker_labels import (
     AWAITS_FAST_GPU,
     COUNT,
     GIVEN_UP,
@@ -79,7 +79,7 @@ from .support import CommonSupport, has_feature
 from .values import STANDBY_SECONDS, START_SECONDS, Revision, Service, WorkersView
 
 if TYPE_CHECKING:
-    from ..client.values import Label, Worker
+    from ...client.values import Label, Worker
 
 # Limit of the given-up revisions that a supervisor passes on. They must fit one label.
 _MOST_GIVEN_UP = 3

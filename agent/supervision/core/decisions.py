@@ -53,8 +53,8 @@ import enum
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ...capabilities.values.speeds import SpeedClass
-from ..client.worker_labels import AWAITS_FAST_GPU, OUTDATED
+from ....capabilities.values.speeds import SpeedClass
+from ...client.worker_labels import AWAITS_FAST_GPU, OUTDATED
 from .events import OrderBook, SupervisorOrder, warning
 from .failures import FailureMemory
 from .following import Follower
@@ -71,7 +71,7 @@ from .values import Cause, FreeNodes, NodeClosure, Revision, RoomSearch, Service
 from .waking import Waker
 
 if TYPE_CHECKING:
-    from ..client.values import Label, Worker
+    from ...client.values import Label, Worker
 
 # Seconds between two calls of `observe` while something is under way, such as a start, a proof or an update.
 LOOK_SECONDS = 0.25

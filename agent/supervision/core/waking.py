@@ -52,9 +52,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ...capabilities.values.phrases import exact_time
-from ..client.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
-from ..client.worker_labels import COUNT, IDLE, MISTAKE
+from ....capabilities.values.phrases import exact_time
+from ...client.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
+from ...client.worker_labels import COUNT, IDLE, MISTAKE
 from .failures import FailureMemory
 from .roles import Role
 from .sets import SeenWorker, WorkerSets
@@ -62,7 +62,7 @@ from .tries import Tries, Try
 from .values import FreeNodes, Revision, RoomSearch, StartFailure, WorkersView
 
 if TYPE_CHECKING:
-    from ..client.values import Label, Worker
+    from ...client.values import Label, Worker
 
 # Bounds in seconds of the backoff, which doubles with each failed round.
 _FIRST_BACKOFF = 10

@@ -44,8 +44,8 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from ...capabilities.values.speeds import NodeGpu, SpeedClass
-from ..client.worker_labels import ON_CPU
+from ....capabilities.values.speeds import NodeGpu, SpeedClass
+from ...client.worker_labels import ON_CPU
 from .sets import SeenWorker, WorkerSets
 from .values import CPU_SPEED, GPU_SPEED, FreeNodes, RoomSearch
 

@@ -35,7 +35,7 @@ import abc
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...capabilities.values.phrases import and_more, counted, exact_time
+from ....capabilities.values.phrases import and_more, counted, exact_time
 from .events import OrderBook, SupervisorEvent, named, setback, warning
 from .failures import FORGET_SECONDS, FailureMemory
 from .placing import Starter

@@ -11,7 +11,7 @@ from ..client.on_demand import is_awaited, is_used
 from ..client.values import Label, Worker, Workers
 from ..client.worker_labels import EDITION, IDLE
 from ..errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain, UnknownCall
-from .values import NodeClosure, WorkersView
+from .core.values import NodeClosure, WorkersView
 
 # Seconds for which an agent that has just started may still be looking for the other nodes, and so for their workers.
 _JOIN_SECONDS = 10.0

@@ -34,7 +34,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
-from ...capabilities.values.phrases import counted
+from ....capabilities.values.phrases import counted
 from .events import OrderBook, SupervisorEvent, warning
 from .fallback import CPU_REFUSED, CpuGuard, FastGpuAffinity
 from .roles import Role

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from .values import DialWorker, EndWorker, GiveUp, StartWorker, WithdrawStart
 
 if TYPE_CHECKING:
-    from ..client.values import Worker
+    from ...client.values import Worker
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...capabilities.values.speeds import NodeGpu, SpeedClass
-from ..client.worker_labels import (
+from ....capabilities.values.speeds import NodeGpu, SpeedClass
+from ...client.worker_labels import (
     ADVICE,
     FAULTY_GPU,
     FOLLOWS,
@@ -32,7 +32,7 @@ from .roles import Role
 from .values import Cause, DialWorker, Revision
 
 if TYPE_CHECKING:
-    from ..client.values import Worker
+    from ...client.values import Worker
 
 # Seconds for which a worker must stay ready to prove itself. A server that crashes at its first request does not.
 PROVEN_SECONDS = 10.0

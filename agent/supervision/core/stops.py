@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import math
 
-from ..client.worker_labels import ADVICE, OVERDUE, SYMPTOM, text_label
+from ...client.worker_labels import ADVICE, OVERDUE, SYMPTOM, text_label
 from .events import OrderBook, SupervisorEvent, named
 from .following import Follower
 from .roles import Role

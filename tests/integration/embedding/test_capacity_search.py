@@ -1,25 +1,25 @@
-"""A supervisor without room reads all nodes again only when that can help."""
+"""A supervisor without free capacity reads all nodes again only when that can help."""
 
 import types
 
-from shoal.agent.supervision import room
-from shoal.agent.supervision.values import RoomSearch
+from shoal.agent.supervision import capacity
+from shoal.agent.supervision.core.values import RoomSearch
 
 
 async def test_only_a_change_that_frees_the_amounts_brings_the_next_search_soon(pair, monkeypatch):
     clock = types.SimpleNamespace(now=0.0, searches=0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(room, "time", clock)
+    monkeypatch.setattr(capacity, "time", clock)
 
     def search_of_one_second(search):
         clock.now, clock.searches = clock.now + 1, clock.searches + 1
-        return room.RoomFinder._free_nodes(finder, search)
+        return capacity.RoomFinder._free_nodes(finder, search)
 
     def after(seconds, *, has_changed):
         clock.now, finder.has_changed = clock.now + seconds, has_changed
         return list(finder.find(RoomSearch()).names.values()), clock.searches
 
     async with pair() as (_, _, agent):
-        finder = room.RoomFinder(agent, {"gpus": 1, "requirement": "shelf=top"})
+        finder = capacity.RoomFinder(agent, {"gpus": 1, "requirement": "shelf=top"})
         finder._free_nodes = search_of_one_second
         assert after(0, has_changed=False) == after(900, has_changed=False) == ([], 1)
         assert after(100, has_changed=False) == after(90, has_changed=True) == ([], 2)

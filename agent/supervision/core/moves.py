@@ -43,9 +43,9 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from ...capabilities.values.phrases import and_more, exact_time
-from ...capabilities.values.speeds import SpeedClass
-from ..client.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
+from ....capabilities.values.phrases import and_more, exact_time
+from ....capabilities.values.speeds import SpeedClass
+from ...client.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
 from .events import OrderBook
 from .failures import FORGET_SECONDS
 from .fallback import faster_nodes

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ..client.on_demand import EVICTED
-from ..client.worker_labels import ADVICE, MISTAKE, REVISION
+from ...client.on_demand import EVICTED
+from ...client.worker_labels import ADVICE, MISTAKE, REVISION
 from .events import OrderBook, SupervisorEvent, named, setback
 from .failures import FailureMemory
 from .placing import Starter

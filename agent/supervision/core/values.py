@@ -7,12 +7,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...capabilities.values.speeds import NodeGpu
-from ..client.acting import revision_rank
-from ..client.worker_labels import DIGEST, RESTART, REVISION, TRIAL, number_label, text_label
+from ....capabilities.values.speeds import NodeGpu
+from ...client.acting import revision_rank
+from ...client.worker_labels import DIGEST, RESTART, REVISION, TRIAL, number_label, text_label
 
 if TYPE_CHECKING:
-    from ..client.values import Label, Worker
+    from ...client.values import Label, Worker
 
 START_SECONDS = 600.0
 # Seconds for which a supervisor only listens after it was blind. Two that begin together must hear of each other first.

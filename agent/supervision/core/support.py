@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...capabilities.record.features import lacks
-from ..client.worker_labels import LEAVES_SMALL_GPUS, MOVES, VERSION, text_label
+from ....capabilities.record.features import lacks
+from ...client.worker_labels import LEAVES_SMALL_GPUS, MOVES, VERSION, text_label
 
 if TYPE_CHECKING:
-    from ..client.values import Worker
+    from ...client.values import Worker
 
 
 class CommonSupport(NamedTuple):

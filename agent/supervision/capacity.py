@@ -16,8 +16,8 @@ from ..client.protocol import MAX_RUNTIMES, USER_RUNTIMES
 from ..client.worker_labels import COUNT, IDLE, number_label
 from ..errors import BadRequirement, ShoalError
 from ..jobs.agent_client import only_with
+from .core.values import FreeNodes, RoomSearch
 from .hardware import Hardware
-from .values import FreeNodes, RoomSearch
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
