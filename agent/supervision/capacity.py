@@ -1,4 +1,4 @@
-"""Asks the agent which nodes have room for one more worker."""
+"""Asks the agent which nodes have free capacity for one more worker."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..client.protocol import MAX_RUNTIMES, USER_RUNTIMES
 from ..client.worker_labels import COUNT, IDLE, number_label
 from ..errors import BadRequirement, ShoalError
 from ..jobs.agent_client import only_with
-from .core.values import FreeNodes, RoomSearch
+from .core.values import CapacitySearch, FreeNodes
 from .hardware import Hardware
 
 if TYPE_CHECKING:
@@ -40,8 +40,8 @@ def all_of(*requirements: str) -> str:
     return given[0] if len(given) == 1 else ", ".join(f"({each})" for each in given)
 
 
-class RoomFinder:
-    """Searches room for a `request`, which has arguments of `reserve`.
+class CapacityFinder:
+    """Searches free capacity for a `request`, which has arguments of `reserve`.
 
     Set `has_changed` when the cluster has, and `user` to the agent's name of this user. Any thread may set `learned`:
     a requirement that a start has added.
@@ -53,25 +53,25 @@ class RoomFinder:
         self.has_changed: bool = False
         self.user: str = ""
         self.learned: str = ""
-        self._last: tuple[RoomSearch | None, FreeNodes] = None, FreeNodes({})
+        self._last: tuple[CapacitySearch | None, FreeNodes] = None, FreeNodes({})
         self._searched_at, self._took = -math.inf, 0.0
         self._rest = _REST_IF_UNCHANGED
 
     def check(self) -> None:
         """Raises UsageError if the request is wrong, also if a label's name seems to be mistyped."""
-        explained = self._explain(RoomSearch())
+        explained = self._explain(CapacitySearch())
         if explained.get("mistyped"):
             text = f"no node satisfies {self._request.get('requirement', '')}"
             raise BadRequirement(text, hint=next(iter(explained["hints"]), None))
 
-    def requirement(self, search: RoomSearch) -> str:
+    def requirement(self, search: CapacitySearch) -> str:
         terms = [f'node.id!="{each}"' for each in search.avoid if search.only in (None, each)]
         if search.only is not None:
             terms.append(f'node.id="{search.only}"')
         own = self.hardware.fast_requirement if search.needs_fast_gpu else self._request.get("requirement", "")
         return all_of(own, ", ".join(terms))
 
-    def find(self, search: RoomSearch) -> FreeNodes:
+    def find(self, search: CapacitySearch) -> FreeNodes:
         began, (last_search, free) = time.monotonic(), self._last
         if search == last_search and not free.names and self._rests(search, began - self._searched_at):
             return free
@@ -91,7 +91,7 @@ class RoomFinder:
         self._took = self._searched_at - began
         return free
 
-    def spare_nodes(self, search: RoomSearch) -> dict[str, str]:
+    def spare_nodes(self, search: CapacitySearch) -> dict[str, str]:
         """Returns the names of the nodes on which a further worker would run at full speed, by id."""
         with contextlib.suppress(ShoalError):
             rows = (row for row in self._explain(search)["eligible"] if not self._limit_reached(row))
@@ -99,7 +99,7 @@ class RoomFinder:
             return {row["node_id"]: row["name"] for row in fast}
         return {}
 
-    def waking_speed(self, search: RoomSearch) -> int | None:
+    def waking_speed(self, search: CapacitySearch) -> int | None:
         """Returns the value for `FreeNodes.speed`. Agents tell it from release 0.10, or 0.9 if on demand."""
         if "task" not in self._request:
             return None
@@ -116,13 +116,13 @@ class RoomFinder:
             return number_label(self._shoal.show(node_id).labels, "cpu_count")
         return 0
 
-    def _rests(self, search: RoomSearch, seconds: float) -> bool:
+    def _rests(self, search: CapacitySearch, seconds: float) -> bool:
         if self.has_changed and self._rest > _REST_IF_FREED:
             self.has_changed = False
             self._rest = _REST_IF_FREED if self._has_amounts_free(search) else _REST_IF_CHANGED
         return seconds < self._took * self._rest
 
-    def _has_amounts_free(self, search: RoomSearch) -> bool:
+    def _has_amounts_free(self, search: CapacitySearch) -> bool:
         """Asks the index, which is quick at any size, but knows nothing of a model."""
         amounts = {name: self._request[name] for name in _ASKED if name in self._request and name != "options"}
         asked = {"requirement": all_of(self.requirement(search), self.learned), "limit": 1, "labels": False}
@@ -131,7 +131,7 @@ class RoomFinder:
         except ShoalError:  # the search will report it
             return True
 
-    def _explain(self, search: RoomSearch) -> Mapping[str, Any]:
+    def _explain(self, search: CapacitySearch) -> Mapping[str, Any]:
         request = self._request
         # Without its name, the peak memory of earlier runs excludes no node. The queue gives that up too.
         task = {name: value for name, value in request.get("task", {}).items() if name != "workload_class"}
@@ -145,14 +145,14 @@ class RoomFinder:
             self.hardware.fast_requirement = ""
         return answer["explanation"]
 
-    def _would_suit(self, node_id: str, search: RoomSearch) -> bool:
-        there = RoomSearch(only=node_id, needs_fast_gpu=search.needs_fast_gpu)
+    def _would_suit(self, node_id: str, search: CapacitySearch) -> bool:
+        there = CapacitySearch(only=node_id, needs_fast_gpu=search.needs_fast_gpu)
         try:
             return self._explain(there)["verdict"] in ("fits", "busy")
         except BadRequirement:  # the request excludes this node
             return False
 
-    def _free_nodes(self, search: RoomSearch) -> FreeNodes:
+    def _free_nodes(self, search: CapacitySearch) -> FreeNodes:
         if search.only in search.avoid:
             return FreeNodes({}, "this node cannot take another worker now")
         if search.is_for_move:
@@ -195,13 +195,13 @@ class RoomFinder:
             return f"it has its limit of {USER_RUNTIMES} workers and supervisors for one user"
         return ""
 
-    def _free_gpus(self, search: RoomSearch) -> FreeNodes:
+    def _free_gpus(self, search: CapacitySearch) -> FreeNodes:
         if "task" not in self._request and not search.needs_fast_gpu:
             return FreeNodes({}, "only the workers of a command are moved to a GPU")
         eligible = [row for row in self._explain(search)["eligible"] if not self._limit_reached(row)]
         if not (names := {row["node_id"]: row["name"] for row in eligible if _speed(row) > SpeedClass.OFFLOAD}):
             return FreeNodes({}, "no suitable GPU has enough free memory")
-        # In line, the move would come before the waiters of each user who holds more.
+        # In the wait queue, the move would come before the waiters of each user who holds more.
         stocks = self._shoal.call("capacity", {"requirement": " or ".join(f'node.id="{each}"' for each in names)})
         awaited = {row["node_id"] for row in stocks["nodes"] if row["waiters"]}
         free = {node_id: name for node_id, name in names.items() if node_id not in awaited}
@@ -219,7 +219,11 @@ def _speed(row: Mapping[str, Any]) -> SpeedClass:
 
 
 def _least_crowded_first(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Reorders the nodes of each kind among themselves, so that one failure takes few services with it."""
+    """Reorders the nodes of each kind among themselves, so that one failure takes few services with it.
+
+    The fewest workers of all services per CPU come first, and overloaded and embedded nodes last. Otherwise all
+    services with a single worker would land on one node.
+    """
 
     def kind(row: Mapping[str, Any]) -> object:
         return row.get("tier"), row.get("weight"), row.get("has_gpus")

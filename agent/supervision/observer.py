@@ -1,4 +1,4 @@
-"""A supervisor's view of the cluster (`Lookout`), and the cluster's view of it (`Presence`)."""
+"""A supervisor's view of the cluster (`ServiceObserver`), and the cluster's view of it (`Presence`)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def is_joining(status: Mapping[str, Any]) -> bool:
     return bool(lacks_nodes) and status["uptime_s"] < _JOIN_SECONDS
 
 
-class Lookout:
+class ServiceObserver:
     """Reads the view of one name from an agent. After the first `view`, `node` is the name of its node.
 
     `token` differs after each change of the cluster, also of its claims.

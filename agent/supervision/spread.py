@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from ..client.worker_labels import CROWDED_NODE, SPARE_NODE
-from .core.values import RoomSearch
+from .core.values import CapacitySearch
 
 if TYPE_CHECKING:
-    from .capacity import RoomFinder
+    from .capacity import CapacityFinder
 
 # Seconds between two searches for a spare node, while some node has several workers.
 _SEARCH_SECONDS = 15.0
@@ -23,8 +23,8 @@ _COMPARED_NODES = 16
 class SpreadHint:
     """The supervisor's `labels` that name a crowded node and a spare one. They are valid `until` that time."""
 
-    def __init__(self, room: RoomFinder) -> None:
-        self._room = room
+    def __init__(self, capacity: CapacityFinder) -> None:
+        self._capacity = capacity
         self.labels: Mapping[str, str] = {}
         self.until: float = math.inf
 
@@ -34,8 +34,8 @@ class SpreadHint:
         if max(load.values(), default=0) < 2:
             self.labels, self.until = {}, math.inf
         elif not now < self.until < math.inf:
-            spare = self._room.spare_nodes(RoomSearch(len(load) + _COMPARED_NODES, tuple(sorted(avoid))))
-            self.labels, self.until = _hint(load, spare, functools.cache(self._room.cpus_of)), now + _SEARCH_SECONDS
+            spare = self._capacity.spare_nodes(CapacitySearch(len(load) + _COMPARED_NODES, tuple(sorted(avoid))))
+            self.labels, self.until = _hint(load, spare, functools.cache(self._capacity.cpus_of)), now + _SEARCH_SECONDS
 
 
 def _hint(load: Counter[str], spare: Mapping[str, str], cpus_of: Callable[[str], int]) -> dict[str, str]:

@@ -26,7 +26,7 @@ from .core.events import SupervisorEvent, warning
 from .core.values import START_SECONDS, Service
 from .loop import SupervisorLoop
 from .observer import WatchingClient
-from .workers import end_workers, next_revision
+from .workers import next_revision, stop_workers
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -158,9 +158,9 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
     stop_first = bool(given.pop("stop_first", False))
     version = str(given.pop("version")) if "version" in given else None
     require = requests.one_requirement(requirement, require)
-    tell = functools.partial(_tell, name, report)
+    log = functools.partial(_log, name, report)
     if not count:
-        end_workers(shoal, name, tell, on, avoid)
+        stop_workers(shoal, name, log, on, avoid)
         yield Supervisor(None)
         return
     if command is not None and start is not None:
@@ -189,10 +189,10 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
         else:
             job = job_options(command, publish=name, require=require, avoid=avoid, **given)
             agent = stack.enter_context(JobClient(queue_socket, AGENT_SECONDS))
-            workers = WorkerCommand(agent, job, on, tell, idle_seconds=idle)
+            workers = WorkerCommand(agent, job, on, log, idle_seconds=idle)
             digest = command_digest(job, on, version, idle)
             for text in workers.warnings:
-                tell(warning(text))
+                log(warning(text))
         service = Service(name, count, digest, seconds, bool(given.get("port")), idle, stop_first)
         revision = next_revision(shoal, service, restart=restart) if update or restart else None
         warnings = workers.on_demand_warnings if isinstance(workers, WorkerCommand) else tuple[str, ...]
@@ -202,7 +202,7 @@ def supervise_on(  # noqa: PLR0913 - the options of the command
             revision,
             request=workers.request,
             start=start_one,
-            report=tell,
+            report=log,
             on_demand_warnings=warnings,
             actor_grace=workers.grace if isinstance(workers, _StartFunction) else None,
         )
@@ -239,7 +239,7 @@ def _submitted_by(start: Any) -> tuple[Sequence[str], dict[str, Any]] | None:
     return start.args[0] if start.args else keywords.pop("command"), keywords
 
 
-def _tell(name: str, report: Callable[[str], object] | None, event: SupervisorEvent) -> None:
+def _log(name: str, report: Callable[[str], object] | None, event: SupervisorEvent) -> None:
     text = f"warning: {event.text}" if event.is_warning else event.text
     text = "".join(c if c.isprintable() else " " for c in text)
     if report is None:

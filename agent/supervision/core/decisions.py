@@ -22,7 +22,7 @@ only, until the number of workers has been wrong for 30 s.
 Each worker is in one of five sets (`sets`):
 
     set       the worker has                                counts  it is stopped
-    ending    been told to stop                             no      again after 10 s, unless it is needed by then
+    stopping  been told to stop                             no      again after 10 s, unless it is needed by then
     late      not become ready within the start time        no      at once
     retiring  a draining node, a faulty GPU, a near time    no      when its replacement serves, or when it has failed
               limit, or 30 s of silence                             its health check for too long
@@ -55,7 +55,7 @@ from typing import TYPE_CHECKING
 
 from ....capabilities.values.speeds import SpeedClass
 from ...client.worker_labels import AWAITS_FAST_GPU, OUTDATED
-from .events import OrderBook, SupervisorOrder, warning
+from .events import ActionOutbox, SupervisorAction, warning
 from .failures import FailureMemory
 from .following import Follower
 from .isolation import ClusterContact
@@ -64,17 +64,17 @@ from .placing import Starter
 from .planners import OnDemandPlanner, Planner, PlannerParts, SearchOutcome, StopFirstPlanner, UsualPlanner
 from .roles import Role
 from .rollout import Rollout
-from .sets import SeenWorker, WorkerSets
+from .sets import ObservedWorker, WorkerSets
 from .stop_first import StopFirst
 from .stops import Stopper
-from .values import Cause, FreeNodes, NodeClosure, Revision, RoomSearch, Service, StartFailure, WorkersView
+from .values import CapacitySearch, Cause, FreeNodes, NodeClosure, Revision, Service, StartFailure, WorkersView
 from .waking import Waker
 
 if TYPE_CHECKING:
     from ...client.values import Label, Worker
 
 # Seconds between two calls of `observe` while something is under way, such as a start, a proof or an update.
-LOOK_SECONDS = 0.25
+RECONCILE_SECONDS = 0.25
 # Limit of the nodes that are watched for a move.
 _WATCHED_NODES = 16
 
@@ -88,7 +88,7 @@ class _NextDue(enum.Enum):
 
 
 class Supervision:
-    """One supervisor, which others see as the instance `me`. Call `observe` at each change, and at `next_look`.
+    """One supervisor, which others see as the instance `me`. Call `observe` at each change, and at `next_reconcile`.
 
     If `search` is set afterwards, answer it with `place`. The free nodes are a second step, because finding them costs
     much more than listing the workers. These methods, `start_failed` and `blind` return the actions to carry out.
@@ -96,23 +96,23 @@ class Supervision:
 
     def __init__(self, me: str, service: Service, revision: Revision | None = None) -> None:
         self._service = service
-        self._book = OrderBook()
-        self.role: Role = Role(me, service, revision, self._book)
-        self._contact = ClusterContact(self._book)
+        self._outbox = ActionOutbox()
+        self.role: Role = Role(me, service, revision, self._outbox)
+        self._contact = ClusterContact(self._outbox)
         self._failures = FailureMemory(service.count)
-        self._starter = Starter(self._failures, self._book)
-        self._rollout = Rollout(self.role, self._book)
-        self._mover = Mover(self.role, self._book)
+        self._starter = Starter(self._failures, self._outbox)
+        self._rollout = Rollout(self.role, self._outbox)
+        self._mover = Mover(self.role, self._outbox)
         self._waker = Waker(service.idle_seconds, self._failures, self._rollout.failed)
-        self._stop_first = StopFirst(self.role, self._book)
+        self._stop_first = StopFirst(self.role, self._outbox)
         self._follower = Follower(
-            self.role, self._book, self._failures, self._starter, self._rollout, self._waker, service.start_seconds
+            self.role, self._outbox, self._failures, self._starter, self._rollout, self._waker, service.start_seconds
         )
-        self._stopper = Stopper(self.role, self._book, self._follower, service.start_seconds)
+        self._stopper = Stopper(self.role, self._outbox, self._follower, service.start_seconds)
         self._planner_parts = PlannerParts(
             service=service,
             role=self.role,
-            book=self._book,
+            outbox=self._outbox,
             failures=self._failures,
             starter=self._starter,
             stopper=self._stopper,
@@ -120,13 +120,13 @@ class Supervision:
             stop_first=self._stop_first,
             waker=self._waker,
         )
-        self.search: RoomSearch | None = None
+        self.search: CapacitySearch | None = None
         """The free nodes that the latest `observe` asks for, if any."""
         self._next_due = _NextDue.SOON
         self._stopping = 0
         """In the latest view, the number of actors that are not listed, but may still keep their claims."""
 
-    def observe(self, whole: WorkersView, now: float) -> list[SupervisorOrder]:
+    def observe(self, whole: WorkersView, now: float) -> list[SupervisorAction]:
         """Reconciles the service with its node's view."""
         self.search = None
         self._next_due = _NextDue.SOON
@@ -134,7 +134,7 @@ class Supervision:
         # 1. Decide how far the view can be trusted. A worker is needless only if all the others surely live.
         view = self._trusted_part(whole, now)
         if view is None:
-            return self._book.take()
+            return self._outbox.take()
         has_suspects = any(worker.state == "suspect" for worker in view.workers)
         has_unreachable = len(view.workers) < len(whole.workers)
         is_sure = not has_suspects and not has_unreachable
@@ -143,7 +143,7 @@ class Supervision:
         self._follow(view, now, is_sure=is_sure)
         if self.role.is_given_up:
             self._abandon_update(now)
-            return self._book.take()
+            return self._outbox.take()
 
         # 3. Stop workers.
         sets = self._follower.sets(now)
@@ -151,24 +151,24 @@ class Supervision:
         missing = 0
         if self._acts(sets, now, has_surplus=bool(stops)):
             missing = self._missing(sets)
-            for seen, cause in stops.items():
-                self._stopper.stop(seen, cause, now)
+            for observed, cause in stops.items():
+                self._stopper.stop(observed, cause, now)
 
         # 4. Ask for free nodes.
         sets = self._follower.sets(now)
-        self._follow_moves(missing, sets, may_end=is_sure and not view.old_claims)
+        self._follow_moves(missing, sets, may_stop=is_sure and not view.old_claims)
         self._plan_search(missing, sets, view, now)
 
-        orders = self._book.take()
+        actions = self._outbox.take()
         # A standby that leaves missing workers to the active supervisor has a timer too.
-        is_quiet = not orders and missing == self._missing(sets) and not self._has_timers(sets, whole, now)
+        is_quiet = not actions and missing == self._missing(sets) and not self._has_timers(sets, whole, now)
         if is_quiet and missing:
             self._next_due = _NextDue.AT_SEARCH_FOR_START
         elif is_quiet:
             self._next_due = _NextDue.AT_SEARCH_FOR_MOVE
-        return orders
+        return actions
 
-    def place(self, free: FreeNodes, now: float) -> list[SupervisorOrder]:
+    def place(self, free: FreeNodes, now: float) -> list[SupervisorAction]:
         """Takes the answer to `search`, and starts missing workers or a move."""
         if self.search is None:
             return []
@@ -178,27 +178,27 @@ class Supervision:
             self._place_move(free, now)
         else:
             self._place_missing(self.search, free, now)
-        return self._book.take()
+        return self._outbox.take()
 
-    def start_failed(self, number: int, failure: StartFailure, now: float) -> list[SupervisorOrder]:
+    def start_failed(self, number: int, failure: StartFailure, now: float) -> list[SupervisorAction]:
         """Takes the failure of the `StartWorker` with this number."""
-        is_queued = any(start.number == number for start in self._starter.in_line)
+        is_queued = any(start.number == number for start in self._starter.queued)
         has_failed_before_a_node = not (failure.is_refusal or failure.job or failure.node_id)
         if is_queued and has_failed_before_a_node:
             self._rollout.affinity.queued_start_failed()
         self._follower.start_failed(number, failure, now)
-        return self._book.take()
+        return self._outbox.take()
 
-    def blind(self, reason: str) -> list[SupervisorOrder]:
+    def blind(self, reason: str) -> list[SupervisorAction]:
         """Takes the place of `observe` while the agent gives no view. Open starts stay open."""
         self._contact.lose_view(reason)
         self.search = None
         self._next_due = _NextDue.SOON
-        return self._book.take()
+        return self._outbox.take()
 
-    def next_look(self, now: float) -> float:
+    def next_reconcile(self, now: float) -> float:
         """Returns when `observe` is due if the view stays the same. That is never, while all is in order."""
-        soon = now + LOOK_SECONDS
+        soon = now + RECONCILE_SECONDS
         match self._next_due:
             case _NextDue.SOON:
                 return soon
@@ -230,19 +230,21 @@ class Supervision:
 
     def ready(self, now: float) -> tuple[Worker, ...]:
         """Returns the ready workers that stay."""
-        return tuple(seen.worker for seen in self._follower.sets(now).current if seen.worker.state == "ready")
+        return tuple(
+            observed.worker for observed in self._follower.sets(now).current if observed.worker.state == "ready"
+        )
 
     def spread(self, now: float) -> tuple[list[str], list[str]]:
         """Returns the node of each worker, once all are proven, and the nodes to which no replacement would go."""
-        proven = [seen.worker.node_id for seen in self._follower.sets(now).current if seen.is_proven]
-        if not self.role.is_first or len(proven) != self.role.count:
+        proven = [observed.worker.node_id for observed in self._follower.sets(now).current if observed.is_proven]
+        if not self.role.is_active or len(proven) != self.role.count:
             proven = []
         return proven, self._failures.blamed_nodes()
 
     def gone(self, workers: Sequence[Worker]) -> list[Worker]:
         """Returns the workers of the last view that are not among these."""
         listed = {(worker.node_id, worker.instance) for worker in workers}
-        return [seen.worker for key, seen in self._follower.seen.items() if key not in listed]
+        return [observed.worker for key, observed in self._follower.observed.items() if key not in listed]
 
     def nodes_in_doubt(self, workers: Sequence[Worker]) -> set[str]:
         """Returns the ids of the nodes that have an open start, or that have lost a worker."""
@@ -256,24 +258,24 @@ class Supervision:
             # The time before the change must count for no timer, and a queued start waits for the wrong nodes now.
             self.role.rest()
             self._stopper.restart_timers()
-            starter.forget_room()
-            starter.withdraw(*(start for start in starter.in_line if start.within.only != here))
+            starter.forget_searches()
+            starter.withdraw(*(start for start in starter.queued if start.within.only != here))
         self._contact.follow(view, now)
         if here is not None:
             elsewhere = [start for start in starter.placed if start.node_id != here]
             starter.withdraw(*elsewhere, closure=NodeClosure.OUT_OF_REACH)
-        return self._contact.trusted_part(view, worker_nodes=(node_id for node_id, _ in self._follower.seen))
+        return self._contact.trusted_part(view, worker_nodes=(node_id for node_id, _ in self._follower.observed))
 
     def _follow(self, view: WorkersView, now: float, *, is_sure: bool) -> None:
         """Brings each part up to date with the view. The later parts read what the earlier ones have concluded."""
         if users := " and ".join(view.other_users):
             text = f"this name is also used by {users}; their workers are not counted, but clients can find them"
-            self._book.once("users", warning(text))
+            self._outbox.once("users", warning(text))
         self._failures.forget_old(now)
         self.role.choose(view)
 
         if view.stopping < self._stopping:  # an actor's capacity has just become free
-            self._starter.forget_room()
+            self._starter.forget_searches()
         self._stopping = view.stopping
         self._starter.follow(view.handovers, now)
         self._follower.follow_workers(view, now)
@@ -281,8 +283,8 @@ class Supervision:
         self._stopper.take_back_lost_stops(now)
 
         sets = self._follower.sets(now)
-        self._stop_first.follow(view, may_end=is_sure)
-        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, now), may_end=is_sure)
+        self._stop_first.follow(view, may_stop=is_sure)
+        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, now), may_stop=is_sure)
         if not self.role.is_given_up:
             self._waker.follow(view, self.role, sets, now, is_updating=self.is_updating(now))
 
@@ -291,26 +293,26 @@ class Supervision:
         if view.vacating or view.stopping or view.old_claims:
             return True
         starter = self._starter
-        loading = [each for each in starter.placed + starter.in_line if each.number in view.start_of_claim.values()]
+        loading = [each for each in starter.placed + starter.queued if each.number in view.start_of_claim.values()]
         return any(starter.age(each, now) < self._service.start_seconds for each in loading)
 
     def _abandon_update(self, now: float) -> None:
         """Takes back what a given-up update has begun. Its workers would keep the capacity from the earlier command."""
         sets = self._follower.sets(now)
-        self._starter.withdraw(*self._starter.placed, *self._starter.in_line)
-        for seen in sets.late + sets.retiring + sets.current:
-            if seen.revision.rank == self.role.revision.rank and not seen.is_proven:
-                self._stopper.stop(seen, Cause.GIVEN_UP, now)
+        self._starter.withdraw(*self._starter.placed, *self._starter.queued)
+        for observed in sets.late + sets.retiring + sets.current:
+            if observed.revision.rank == self.role.revision.rank and not observed.is_proven:
+                self._stopper.stop(observed, Cause.GIVEN_UP, now)
 
     def _due_stops(
         self, sets: WorkerSets, view: WorkersView, now: float, *, is_sure: bool, has_suspects: bool
-    ) -> dict[SeenWorker, Cause]:
+    ) -> dict[ObservedWorker, Cause]:
         """Returns the workers to stop now, each with its cause."""
-        needless: dict[SeenWorker, Cause] = {}
+        needless: dict[ObservedWorker, Cause] = {}
         if is_sure:
             needless = sets.needless(self.role)
             if self._waker.is_on_demand and not view.is_used:  # the next request starts a worker elsewhere
-                needless |= {seen: seen.retires_for for seen in sets.retiring if seen.retires_for}
+                needless |= {observed: observed.retires_for for observed in sets.retiring if observed.retires_for}
         stops = self._stopper.steadily_needless(needless, now)
         if not has_suspects:
             stops |= self._stopper.failed(sets, now, has_starts=bool(self._starter.placed))
@@ -321,7 +323,7 @@ class Supervision:
         missing = self._missing(sets)
         # During a load or an update, the active supervisor is evidently at work.
         is_short = missing > 0 and not sets.loading and not sets.outdated
-        is_complete = not missing and not sets.loading and len(self._follower.seen) <= self.role.count
+        is_complete = not missing and not sets.loading and len(self._follower.observed) <= self.role.count
         # With --stop-first, a vacancy is in order until the old claim ends. Otherwise both would start a successor.
         awaits_old_claim = self._stop_first.is_waiting(sets) and not has_surplus and not self._startable(sets)
         return self.role.acts(
@@ -350,10 +352,10 @@ class Supervision:
             return OnDemandPlanner(self._planner_parts)
         return UsualPlanner(self._planner_parts)
 
-    def _follow_moves(self, missing: int, sets: WorkerSets, *, may_end: bool) -> None:
+    def _follow_moves(self, missing: int, sets: WorkerSets, *, may_stop: bool) -> None:
         # With --stop-first, a move has neither a worker nor a start for a while.
         has_starts = bool(self._starter.placed) or (self.role.stops_first and missing > 0)
-        self._mover.follow(sets, has_starts=has_starts, may_end=may_end, is_on_demand=self._waker.is_on_demand)
+        self._mover.follow(sets, has_starts=has_starts, may_stop=may_stop, is_on_demand=self._waker.is_on_demand)
 
     def _plan_search(self, missing: int, sets: WorkerSets, view: WorkersView, now: float) -> None:
         """Withdraws the starts that are not needed, and sets `search` if free nodes are."""
@@ -361,7 +363,7 @@ class Supervision:
         wanted = missing
         if self.role.stops_first:
             startable = self._stop_first.startable(missing, sets)
-            starter.withdraw_beyond(startable, starter.placed + starter.in_line)
+            starter.withdraw_beyond(startable, starter.placed + starter.queued)
             # Before the next old worker is stopped, a search must show that its successor has a node.
             looks_ahead = not startable and self._stop_first.may_stop_next(sets)
             if not looks_ahead:
@@ -372,7 +374,7 @@ class Supervision:
         else:
             starter.withdraw_beyond(wanted, starter.placed)
         taken = self._nodes_with_port_in_use(view)
-        starter.withdraw(*(start for start in starter.in_line if not taken.issubset(start.within.avoid)))
+        starter.withdraw(*(start for start in starter.queued if not taken.issubset(start.within.avoid)))
 
         if not wanted:
             self._stop_searching(sets)
@@ -389,14 +391,14 @@ class Supervision:
 
     def _stop_searching(self, sets: WorkerSets) -> None:
         # A queued start keeps its turn while a node gets another try, because that will probably fail again.
-        is_retrying = any(self._failures.streak(seen.worker.node_id) for seen in sets.loading)
+        is_retrying = any(self._failures.streak(observed.worker.node_id) for observed in sets.loading)
         if not is_retrying or self.role.is_outdated:
-            self._starter.withdraw(*self._starter.in_line)
-        self._starter.forget_room()
-        self._book.forget("capacity")
+            self._starter.withdraw(*self._starter.queued)
+        self._starter.forget_searches()
+        self._outbox.forget("capacity")
 
-    def _search_for_move(self, view: WorkersView, taken: set[str]) -> RoomSearch:
-        return RoomSearch(
+    def _search_for_move(self, view: WorkersView, taken: set[str]) -> CapacitySearch:
+        return CapacitySearch(
             limit=_WATCHED_NODES,
             avoid=tuple(sorted(taken)),
             only=view.isolated_on,
@@ -404,14 +406,14 @@ class Supervision:
             needs_fast_gpu=self._mover.needs_fast_gpu,
         )
 
-    def _search_for_start(self, sets: WorkerSets, view: WorkersView, taken: set[str], now: float) -> RoomSearch:
+    def _search_for_start(self, sets: WorkerSets, view: WorkersView, taken: set[str], now: float) -> CapacitySearch:
         rollout = self._rollout
         clearable: set[str] = set()
-        if view.vacating or view.stopping or view.old_claims or sets.ending:  # capacity is about to become free
-            self._starter.forget_lack()
+        if view.vacating or view.stopping or view.old_claims or sets.stopping:  # capacity is about to become free
+            self._starter.forget_no_capacity()
         elif rollout.wants_surge and not self._starter.placed:  # without capacity, the step may be done in place
-            clearable = {seen.worker.node_id for seen in sets.outdated}
-        return RoomSearch(
+            clearable = {observed.worker.node_id for observed in sets.outdated}
+        return CapacitySearch(
             # So many surely include enough nodes without a worker, a start or a failure.
             limit=2 * self.role.count + len(self._failures),
             avoid=tuple(sorted({*self._failures.paused_nodes(now), *taken})),
@@ -422,7 +424,7 @@ class Supervision:
             is_for_update=rollout.is_under_way,
         )
 
-    def _place_missing(self, search: RoomSearch, free: FreeNodes, now: float) -> None:
+    def _place_missing(self, search: CapacitySearch, free: FreeNodes, now: float) -> None:
         sets = self._follower.sets(now)
         planner = self._planner(sets)
         free = self._rollout.without_fallback(free, self._failures.failed_nodes(), now)
@@ -433,8 +435,8 @@ class Supervision:
         affinity = self._rollout.affinity
         affinity.searched(search, free, unchanged_s, now)
         if affinity.is_required != search.needs_fast_gpu:
-            self._starter.withdraw(*self._starter.in_line)
-            self._starter.forget_room()
+            self._starter.withdraw(*self._starter.queued)
+            self._starter.forget_searches()
             return
 
         outcome = SearchOutcome(
@@ -455,15 +457,15 @@ class Supervision:
         if node_id is None:
             return
         if self.role.stops_first:  # the vacancy is then filled like any other
-            for seen in self._stop_first.first_of(self._mover.slow):
-                self._stopper.stop(seen, Cause.BEFORE_MOVE, now)
+            for observed in self._stop_first.first_of(self._mover.slow):
+                self._stopper.stop(observed, Cause.BEFORE_MOVE, now)
             return
         node = free.names[node_id]
-        self._starter.begin(node_id, node, RoomSearch(), now)
+        self._starter.begin(node_id, node, CapacitySearch(), now)
         if self._mover.needs_fast_gpu:
-            self._book.tell(f"starts a worker on {node}, to move to a faster GPU")
+            self._outbox.log(f"starts a worker on {node}, to move to a faster GPU")
         else:
-            self._book.tell(f"starts a worker on {node}, to move the model from the CPU to a GPU")
+            self._outbox.log(f"starts a worker on {node}, to move the model from the CPU to a GPU")
 
     def _has_timers(self, sets: WorkerSets, view: WorkersView, now: float) -> bool:
         """Returns True if time alone can change a decision, apart from the searches."""
@@ -475,7 +477,9 @@ class Supervision:
         if any(each.state == "suspect" for each in (*view.workers, *view.supervisors)):
             return True
         # An on-demand worker on slow hardware earns its move after a minute of use.
-        if view.is_used and any(seen.speed < SpeedClass.GPU and not seen.is_used_again for seen in sets.current):
+        if view.is_used and any(
+            observed.speed < SpeedClass.GPU and not observed.is_used_again for observed in sets.current
+        ):
             return True
-        steady = sum(seen.serves and seen.is_proven for seen in sets.current)
-        return steady < len(self._follower.seen) or steady > self.role.count
+        steady = sum(observed.serves and observed.is_proven for observed in sets.current)
+        return steady < len(self._follower.observed) or steady > self.role.count

@@ -1,11 +1,11 @@
-"""What a supervisor tells its user, and the book in which its parts collect that and their orders."""
+"""The entries of a supervisor's log, and the outbox in which its parts collect those and their actions."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .values import DialWorker, EndWorker, GiveUp, StartWorker, WithdrawStart
+from .values import DialWorker, GiveUp, StartWorker, StopWorker, WithdrawStart
 
 if TYPE_CHECKING:
     from ...client.values import Worker
@@ -41,32 +41,32 @@ def named(worker: Worker) -> str:
     return f"{worker.instance} on {worker.node}"
 
 
-SupervisorOrder = StartWorker | WithdrawStart | EndWorker | DialWorker | GiveUp | SupervisorEvent
+SupervisorAction = StartWorker | WithdrawStart | StopWorker | DialWorker | GiveUp | SupervisorEvent
 
 
-class OrderBook:
-    """Collects the orders and events of the parts of one supervisor."""
+class ActionOutbox:
+    """Collects the actions and events of the parts of one supervisor."""
 
     def __init__(self) -> None:
-        self._orders: list[SupervisorOrder] = []
-        self._told: dict[str, object] = {}
+        self._actions: list[SupervisorAction] = []
+        self._logged: dict[str, object] = {}
 
-    def add(self, *orders: SupervisorOrder) -> None:
-        self._orders += orders
+    def add(self, *actions: SupervisorAction) -> None:
+        self._actions += actions
 
-    def tell(self, text: str) -> None:
+    def log(self, text: str) -> None:
         self.add(SupervisorEvent(text))
 
     def once(self, topic: str, event: SupervisorEvent, state: object = None) -> None:
         """Adds the event if the `state` of its topic has changed. By default, that is the event."""
-        if self._told.get(topic) != (state or event):
-            self._told[topic] = state or event
+        if self._logged.get(topic) != (state or event):
+            self._logged[topic] = state or event
             self.add(event)
 
     def forget(self, topic: str) -> bool:
-        """Lets the next event of a topic be told. Returns True if one was told before."""
-        return self._told.pop(topic, None) is not None
+        """Lets the next event of a topic be logged. Returns True if one was logged before."""
+        return self._logged.pop(topic, None) is not None
 
-    def take(self) -> list[SupervisorOrder]:
-        orders, self._orders = self._orders, []
-        return orders
+    def take(self) -> list[SupervisorAction]:
+        actions, self._actions = self._actions, []
+        return actions

@@ -29,7 +29,7 @@ def _pause(failures: int) -> int:
 
 
 class FailureMemory:
-    """The failures by node id. None stands for the starts that wait in line."""
+    """The failures by node id. None stands for the queued starts."""
 
     def __init__(self, count: int) -> None:
         self._count = max(1, count)
@@ -82,7 +82,7 @@ class FailureMemory:
             self._overall = _NodeFailures(failed + 1, now + _pause(failed // self._count))
 
     def blamed(self, node_id: str | None, now: float, *, is_crash: bool = False) -> None:
-        """Ranks a node lower. A crash counts half: one may be a cancel, and a lost spread does not mend itself."""
+        """Ranks a node lower. A crash counts half: one may be a cancel, and a lost spread is never restored."""
         streak, until, blame, loads = self._of(node_id)
         self._nodes[node_id] = _NodeFailures(streak, max(until, now), blame + (0.5 if is_crash else 1), loads)
 

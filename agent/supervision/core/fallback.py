@@ -46,8 +46,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from ....capabilities.values.speeds import NodeGpu, SpeedClass
 from ...client.worker_labels import ON_CPU
-from .sets import SeenWorker, WorkerSets
-from .values import CPU_SPEED, GPU_SPEED, FreeNodes, RoomSearch
+from .sets import ObservedWorker, WorkerSets
+from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes
 
 # Seconds for which a successor waits for a fast GPU after its predecessor has gone.
 _WAIT_SECONDS = 10.0
@@ -62,19 +62,25 @@ def _is_fallback(small_gpu: NodeGpu | None, *, others_here: int, on_fast_node: i
     return small_gpu is NodeGpu.GRAPHICS or on_fast_node <= others_here
 
 
-def faster_nodes(slow: Sequence[SeenWorker], sets: WorkerSets, free: FreeNodes, failed: Collection[str]) -> list[str]:
+def faster_nodes(
+    slow: Sequence[ObservedWorker], sets: WorkerSets, free: FreeNodes, failed: Collection[str]
+) -> list[str]:
     """Returns those of the free, faster nodes that make one of the slow workers a fallback.
 
     `failed`: the nodes on which the service has failed within 30 minutes. Only a worker on a CPU risks a move there.
     """
-    if any(seen.speed < SpeedClass.SMALL_GPU for seen in slow):  # any GPU is better than a CPU
+    if any(observed.speed < SpeedClass.SMALL_GPU for observed in slow):  # any GPU is better than a CPU
         return list(free.names)
     workers_on = _count_by_node(sets.current)
 
-    def is_better_for(seen: SeenWorker, node: str) -> bool:
-        return _is_fallback(seen.gpu, others_here=workers_on[seen.worker.node_id] - 1, on_fast_node=workers_on[node])
+    def is_better_for(observed: ObservedWorker, node: str) -> bool:
+        return _is_fallback(
+            observed.gpu, others_here=workers_on[observed.worker.node_id] - 1, on_fast_node=workers_on[node]
+        )
 
-    return [node for node in free.names if node not in failed and any(is_better_for(seen, node) for seen in slow)]
+    return [
+        node for node in free.names if node not in failed and any(is_better_for(observed, node) for observed in slow)
+    ]
 
 
 class _Affinity(enum.Enum):
@@ -108,7 +114,7 @@ class FastGpuAffinity:
 
         `has_failed`: a worker of the trial has failed. `is_vacating`: a worker that is not listed still holds a claim.
         """
-        proven = [seen for seen in sets.current if seen.is_proven]
+        proven = [observed for observed in sets.current if observed.is_proven]
         established = _on_fast_gpus(sets.outdated + proven)
         if established.total() > self._peak.total():
             self._peak = established
@@ -130,7 +136,7 @@ class FastGpuAffinity:
         if is_vacating:
             self._vacated_at = now
 
-    def searched(self, search: RoomSearch, free: FreeNodes, no_capacity_for_s: float, now: float) -> None:
+    def searched(self, search: CapacitySearch, free: FreeNodes, no_capacity_for_s: float, now: float) -> None:
         """Takes the answer to a search. `no_capacity_for_s`: for how long the searches have found no free node."""
         if self._state is _Affinity.WAIVED:
             return
@@ -164,7 +170,7 @@ class FastGpuAffinity:
             for node, gpu in free.small_gpus.items()
         )
 
-    def _is_wait_in_vain(self, search: RoomSearch, free: FreeNodes, waited_s: float) -> bool:
+    def _is_wait_in_vain(self, search: CapacitySearch, free: FreeNodes, waited_s: float) -> bool:
         """Judges the answer to a search for fast GPUs only."""
         could_fit = bool(free.names) or free.is_busy
         runs_at_full_speed = free.speed in (None, GPU_SPEED)
@@ -194,10 +200,10 @@ class CpuGuard:
     def replaces_gpu_worker(self) -> bool:
         return bool(self._old_gpu_nodes)
 
-    def follow(self, serving_outdated: Iterable[SeenWorker]) -> None:
-        for seen in serving_outdated:
-            if seen.worker.labels.get(ON_CPU) != "cpu":
-                self._old_gpu_nodes.add(seen.worker.node_id)
+    def follow(self, serving_outdated: Iterable[ObservedWorker]) -> None:
+        for observed in serving_outdated:
+            if observed.worker.labels.get(ON_CPU) != "cpu":
+                self._old_gpu_nodes.add(observed.worker.node_id)
 
     def searched(self, free: FreeNodes) -> None:
         if free.speed not in (None, CPU_SPEED):
@@ -214,9 +220,9 @@ class CpuGuard:
         return free._replace(names=with_gpu)
 
 
-def _on_fast_gpus(workers: Iterable[SeenWorker]) -> Counter[str]:
-    return _count_by_node(seen for seen in workers if seen.gpu and seen.speed is SpeedClass.GPU)
+def _on_fast_gpus(workers: Iterable[ObservedWorker]) -> Counter[str]:
+    return _count_by_node(observed for observed in workers if observed.gpu and observed.speed is SpeedClass.GPU)
 
 
-def _count_by_node(workers: Iterable[SeenWorker]) -> Counter[str]:
-    return Counter(seen.worker.node_id for seen in workers)
+def _count_by_node(workers: Iterable[ObservedWorker]) -> Counter[str]:
+    return Counter(observed.worker.node_id for observed in workers)

@@ -1,6 +1,6 @@
 """`Follower`: follows a supervisor's workers and starts, and judges if each has succeeded, failed or merely stopped.
 
-It reports that outcome to the other parts of `decisions`, and never starts or ends a worker. No I/O, and no clock.
+It reports that outcome to the other parts of `decisions`, and never starts or stops a worker. No I/O, and no clock.
 """
 
 from __future__ import annotations
@@ -9,102 +9,108 @@ from dataclasses import dataclass, field
 
 from ...client.on_demand import EVICTED
 from ...client.worker_labels import ADVICE, MISTAKE, REVISION
-from .events import OrderBook, SupervisorEvent, named, setback
+from .events import ActionOutbox, SupervisorEvent, named, setback
 from .failures import FailureMemory
 from .placing import Starter
 from .roles import Role
 from .rollout import Rollout
-from .sets import SeenWorker, WorkerSets
+from .sets import ObservedWorker, WorkerSets
 from .values import Cause, NodeClosure, Revision, StartFailure, WorkersView
 from .waking import Waker
 
 
 @dataclass
 class Follower:
-    """`seen`: the workers of the last view, by node id and instance."""
+    """`observed`: the workers of the last view, by node id and instance."""
 
     _role: Role
-    _book: OrderBook
+    _outbox: ActionOutbox
     _failures: FailureMemory
     _starter: Starter
     _rollout: Rollout
     _waker: Waker
     _start_seconds: float
-    seen: dict[tuple[str, str], SeenWorker] = field(default_factory=dict[tuple[str, str], SeenWorker])
+    observed: dict[tuple[str, str], ObservedWorker] = field(default_factory=dict[tuple[str, str], ObservedWorker])
 
     def sets(self, now: float) -> WorkerSets:
-        return WorkerSets.of(self.seen.values(), self._role, self._start_seconds, now)
+        return WorkerSets.of(self.observed.values(), self._role, self._start_seconds, now)
 
     def follow_workers(self, view: WorkersView, now: float) -> None:
         listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
-        for key in [key for key in self.seen if key not in listed]:
-            self._note_end(self.seen.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
+        for key in [key for key in self.observed if key not in listed]:
+            self._note_gone(self.observed.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
         for key, worker in listed.items():
-            if (seen := self.seen.get(key)) is None:
+            if (observed := self.observed.get(key)) is None:
                 number = view.start_of_claim.get(worker.claim_id or "")
                 # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
                 is_own = self._starter.settle(worker, number, now) and REVISION not in worker.labels
-                seen = self.seen[key] = SeenWorker(worker, self._role.revision if is_own else Revision.of(worker), now)
-                seen.is_handed_over = number in view.handovers
-                if self._role.is_like_own(seen.revision):
-                    seen.latest_start = self._starter.last_number
-            was_proven, was_unhealthy = seen.is_proven, seen.retires_for is Cause.UNHEALTHY
-            had_served, seen.gpu = seen.has_served, view.gpus.get(key)
-            self._book.add(*seen.follow(worker, now, is_outdated=self._role.replaces(seen.revision)))
-            seen.follow_use(now, is_used=view.is_used)
-            if seen.has_served and not had_served:
+                observed = self.observed[key] = ObservedWorker(
+                    worker, self._role.revision if is_own else Revision.of(worker), now
+                )
+                observed.is_handed_over = number in view.handovers
+                if self._role.is_like_own(observed.revision):
+                    observed.latest_start = self._starter.last_number
+            was_proven, was_unhealthy = observed.is_proven, observed.retires_for is Cause.UNHEALTHY
+            had_served, observed.gpu = observed.has_served, view.gpus.get(key)
+            self._outbox.add(*observed.follow(worker, now, is_outdated=self._role.replaces(observed.revision)))
+            observed.follow_use(now, is_used=view.is_used)
+            if observed.has_served and not had_served:
                 self._waker.loaded(worker)
-            if seen.retires_for is Cause.UNHEALTHY and not was_unhealthy:
+            if observed.retires_for is Cause.UNHEALTHY and not was_unhealthy:
                 self._failures.blamed(worker.node_id, now)
-            if seen.is_proven and not was_proven:
-                self._note_success(seen, now)
+            if observed.is_proven and not was_proven:
+                self._note_success(observed, now)
                 self._failures.resume_all()
-                if self._role.is_like_own(seen.revision):
+                if self._role.is_like_own(observed.revision):
                     self._rollout.proven()
 
-    def _note_success(self, seen: SeenWorker, now: float) -> None:
-        if seen.has_served and not self._role.replaces(seen.revision):  # an old worker says nothing of a new command
-            self._failures.succeeded(seen.worker.node_id, now)
+    def _note_success(self, observed: ObservedWorker, now: float) -> None:
+        if observed.has_served and not self._role.replaces(
+            observed.revision
+        ):  # an old worker says nothing of a new command
+            self._failures.succeeded(observed.worker.node_id, now)
             self._waker.succeeded()
 
-    def _note_end(self, seen: SeenWorker, closure: NodeClosure | None, stop: str, now: float) -> None:
-        worker = seen.worker
-        self._starter.forget_room()
-        if seen.ended_at is not None:
+    def _note_gone(self, observed: ObservedWorker, closure: NodeClosure | None, stop: str, now: float) -> None:
+        worker = observed.worker
+        self._starter.forget_searches()
+        if observed.stop_sent_at is not None:
             return
-        if closure or seen.is_proven:
+        if closure or observed.is_proven:
             self._failures.resume_all()  # failures of other starts must not delay this replacement
         if closure:
             text = f"{named(worker)} is gone: its node {closure.value}"
             is_drained = closure is NodeClosure.DRAINING or (closure is NodeClosure.LEFT and worker.draining)
-            self._book.add(SupervisorEvent(text) if is_drained else setback(text))
+            self._outbox.add(SupervisorEvent(text) if is_drained else setback(text))
             return
         # A node evicts a loading worker only for a mistake, and may do so before gossip has spread that label.
         has_mistake = MISTAKE in worker.labels or (ADVICE in worker.labels and stop.startswith(EVICTED))
-        if self._waker.is_on_demand and has_mistake and not self._role.replaces(seen.revision):
-            self._book.add(setback(f"{named(worker)} {seen.advice}"))
-            self.note_failure(worker.node_id, seen.revision, now)
+        if self._waker.is_on_demand and has_mistake and not self._role.replaces(observed.revision):
+            self._outbox.add(setback(f"{named(worker)} {observed.advice}"))
+            self.note_failure(worker.node_id, observed.revision, now)
             return
         if stop:
-            self._book.tell(f"{named(worker)} {stop}")
-            self._waker.stopped(seen, stop)
-            self._note_success(seen, now)
+            self._outbox.log(f"{named(worker)} {stop}")
+            self._waker.stopped(observed, stop)
+            self._note_success(observed, now)
             return
-        when = "" if seen.is_proven else f" {'soon after' if seen.has_served else 'before'} it was ready"
-        self._book.tell(f"{named(worker)} has ended{when}")
-        is_expected = seen.needless_since is not None or (seen.serves and seen.retires_for is Cause.TIME_LIMIT)
-        is_of_other_revision = self._role.is_newer(seen.revision) or self._role.replaces(seen.revision)
-        may_be_updated = self._role.is_outdated and not self._role.is_first  # by the acting supervisor
+        when = "" if observed.is_proven else f" {'soon after' if observed.has_served else 'before'} it was ready"
+        self._outbox.log(f"{named(worker)} has ended{when}")
+        is_expected = observed.needless_since is not None or (
+            observed.serves and observed.retires_for is Cause.TIME_LIMIT
+        )
+        is_of_other_revision = self._role.is_newer(observed.revision) or self._role.replaces(observed.revision)
+        may_be_updated = self._role.is_outdated and not self._role.is_active  # by the active supervisor
         if is_expected or is_of_other_revision or may_be_updated:
             return
-        if seen.is_proven:
-            self._failures.blamed(worker.node_id, now, is_crash=not seen.health)
+        if observed.is_proven:
+            self._failures.blamed(worker.node_id, now, is_crash=not observed.health)
         elif self._waker.is_on_demand:
-            self._waker.doubt(seen, now)
+            self._waker.doubt(observed, now)
         else:
-            self.note_failure(worker.node_id, seen.revision, now, has_served=seen.has_served)
-            if seen.is_handed_over and not seen.has_served:
-                self._book.add(setback(f"an actor did not finish loading on {worker.node}; see its log there"))
+            self.note_failure(worker.node_id, observed.revision, now, has_served=observed.has_served)
+            if observed.is_handed_over and not observed.has_served:
+                self._outbox.add(setback(f"an actor did not finish loading on {worker.node}; see its log there"))
 
     def note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
         if self._waker.is_on_demand:
@@ -124,18 +130,18 @@ class Follower:
     def start_failed(self, number: int, failure: StartFailure, now: float) -> None:
         if (start := self._starter.pop(number)) is None:  # its worker's end has counted, but only the start knows why
             if not failure.is_refusal:
-                self._book.add(SupervisorEvent(failure.text, failure=failure.reason, job=failure.job))
-                if self._waker.is_on_demand and self._waker.job_failed(number, failure, self.seen.values(), now):
-                    self._starter.withdraw(*self._starter.in_line)  # its nodes were chosen before this failure
+                self._outbox.add(SupervisorEvent(failure.text, failure=failure.reason, job=failure.job))
+                if self._waker.is_on_demand and self._waker.job_failed(number, failure, self.observed.values(), now):
+                    self._starter.withdraw(*self._starter.queued)  # its nodes were chosen before this failure
             return
         if failure.is_refusal:
             self._failures.refused(start.node_id, now)
         elif self._waker.is_on_demand:
             self._waker.failed(failure.node_id, self._role.revision, now, failure)
-            self._starter.forget_room()
+            self._starter.forget_searches()
         else:
             self.note_failure(start.node_id, self._role.revision, now)
             if start.node_id is None:  # the wait queue chose the node
                 self._failures.load_failed(failure.node_id, now)
         text = f"{start.title} has failed: {failure.text}"
-        self._book.add(SupervisorEvent(text, is_warning=True, failure=failure.reason, job=failure.job))
+        self._outbox.add(SupervisorEvent(text, is_warning=True, failure=failure.reason, job=failure.job))

@@ -30,7 +30,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 
-from .events import OrderBook, warning
+from .events import ActionOutbox, warning
 from .values import LISTEN_SECONDS, NodeClosure, WorkersView
 
 # Seconds of isolation after which a node looks after itself. Most cuts are shorter.
@@ -48,8 +48,8 @@ class _ContactState(enum.Enum):
 class ClusterContact:
     """The contact of one supervisor with its cluster."""
 
-    def __init__(self, book: OrderBook) -> None:
-        self._book = book
+    def __init__(self, outbox: ActionOutbox) -> None:
+        self._outbox = outbox
         self._state = _ContactState.BLIND
         self._isolated_on: str | None = None
         """The id of the own node while the state is CUT_OFF or ALONE."""
@@ -100,13 +100,13 @@ class ClusterContact:
         )
 
     def _connect(self) -> None:
-        had_warned = self._book.forget("contact")
+        had_warned = self._outbox.forget("contact")
         if had_warned and self._was_connected:
-            self._book.tell("sees the cluster again")
+            self._outbox.log("sees the cluster again")
         elif had_warned:
-            self._book.tell("sees the cluster now")
+            self._outbox.log("sees the cluster now")
         self._state = _ContactState.CONNECTED
         self._was_connected = True
 
     def _warn(self, text: str) -> None:
-        self._book.once("contact", warning(text))
+        self._outbox.once("contact", warning(text))

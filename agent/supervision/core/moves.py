@@ -46,11 +46,11 @@ from typing import NamedTuple
 from ....capabilities.values.phrases import and_more, exact_time
 from ....capabilities.values.speeds import SpeedClass
 from ...client.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
-from .events import OrderBook
+from .events import ActionOutbox
 from .failures import FORGET_SECONDS
 from .fallback import faster_nodes
 from .roles import Role
-from .sets import SeenWorker, WorkerSets
+from .sets import ObservedWorker, WorkerSets
 from .values import FreeNodes
 
 # Seconds for which a GPU must be free before a model moves there. It doubles with each move that fails on that node.
@@ -68,10 +68,10 @@ class _Move(NamedTuple):
 class Mover:
     """The moves of one supervisor."""
 
-    def __init__(self, role: Role, book: OrderBook) -> None:
+    def __init__(self, role: Role, outbox: ActionOutbox) -> None:
         self._role = role
-        self._book = book
-        self.slow: list[SeenWorker] = []
+        self._outbox = outbox
+        self.slow: list[ObservedWorker] = []
         """The workers that would move next: all of the slowest class."""
         self.labels: dict[str, str] = {}
         """Tells the cluster why they have not moved."""
@@ -91,7 +91,7 @@ class Mover:
     @property
     def needs_fast_gpu(self) -> bool:
         """True if the slow workers are on small GPUs. Otherwise they are on CPUs, and any GPU will do."""
-        return any(seen.speed is SpeedClass.SMALL_GPU for seen in self.slow)
+        return any(observed.speed is SpeedClass.SMALL_GPU for observed in self.slow)
 
     @property
     def is_moving(self) -> bool:
@@ -103,18 +103,18 @@ class Mover:
             return self._search_at
         return math.inf
 
-    def follow(self, sets: WorkerSets, *, has_starts: bool, may_end: bool, is_on_demand: bool) -> None:
-        """Takes the workers of one view. `may_end`: no worker is in doubt, so one could be stopped."""
+    def follow(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
+        """Takes the workers of one view. `may_stop`: no worker is in doubt, so one could be stopped."""
         role = self._role
         self.slow = _slowest(sets.current)
-        is_settled = not has_starts and all(seen.is_proven or seen in self.slow for seen in sets.current)
+        is_settled = not has_starts and all(observed.is_proven or observed in self.slow for observed in sets.current)
         if is_settled:
             self._judge_move(sets)
-        is_complete = len(sets.current) == role.count and not sets.ending
-        self._may_begin = is_settled and is_complete and may_end
+        is_complete = len(sets.current) == role.count and not sets.stopping
+        self._may_begin = is_settled and is_complete and may_stop
 
         if is_on_demand:  # its next wake tries a GPU anyway, so a move is not worth downtime, or a load for nobody
-            self.slow = [seen for seen in self.slow if seen.is_used_again and not role.stops_first]
+            self.slow = [observed for observed in self.slow if observed.is_used_again and not role.stops_first]
         older_node = role.support.no_moves_on
         if not self.slow or not self._is_in_charge(sets):
             self._is_watching = False
@@ -127,12 +127,12 @@ class Mover:
 
     def _is_in_charge(self, sets: WorkerSets) -> bool:
         role = self._role
-        if not role.is_first or role.is_outdated:
+        if not role.is_active or role.is_outdated:
             return False
         if role.revision.is_trial or sets.outdated:  # an update comes first
             return False
         # Without --update, this supervisor's command must not replace another one.
-        return all(role.is_like_own(seen.revision) for seen in self.slow)
+        return all(role.is_like_own(observed.revision) for observed in self.slow)
 
     def _judge_move(self, sets: WorkerSets) -> None:
         if self._move is None:
@@ -199,24 +199,24 @@ class Mover:
             self.labels = {}
             return
         if self.needs_fast_gpu:
-            nodes = sorted({seen.worker.node for seen in self.slow})
+            nodes = sorted({observed.worker.node for observed in self.slow})
             text = f"it runs on the small GPU of {and_more(nodes[:2], len(nodes))}: {why}"
             labels = {ON_SMALL_GPU: text}
         else:
             text = f"the model runs on the CPU: {why}"
             labels = {WHY_ON_CPU: why}
         if labels != self.labels and not self.is_moving:
-            self._book.tell(text)
+            self._outbox.log(text)
         self.labels = labels
 
 
-def _slowest(workers: Sequence[SeenWorker]) -> list[SeenWorker]:
+def _slowest(workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
     """Returns the workers of the slowest class; none if all are on fast GPUs."""
-    slowest = min((seen.speed for seen in workers), default=SpeedClass.GPU)
+    slowest = min((observed.speed for observed in workers), default=SpeedClass.GPU)
     if slowest is SpeedClass.GPU:
         return []
-    return [seen for seen in workers if seen.speed is slowest]
+    return [observed for observed in workers if observed.speed is slowest]
 
 
 def _on_gpus_of(node_id: str, sets: WorkerSets) -> int:
-    return sum(seen.worker.node_id == node_id and seen.speed > SpeedClass.OFFLOAD for seen in sets.current)
+    return sum(observed.worker.node_id == node_id and observed.speed > SpeedClass.OFFLOAD for observed in sets.current)

@@ -7,28 +7,28 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from .events import OrderBook, SupervisorEvent, setback
+from .events import ActionOutbox, SupervisorEvent, setback
 from .failures import FailureMemory
-from .values import STEADY_SECONDS, FreeNodes, NodeClosure, RoomSearch, StartWorker, WithdrawStart, WorkerClaim
+from .values import STEADY_SECONDS, CapacitySearch, FreeNodes, NodeClosure, StartWorker, WithdrawStart, WorkerClaim
 
 if TYPE_CHECKING:
     from ...client.values import Worker
 
-# Seconds between two searches for room while there is none.
+# Seconds between two searches for free capacity while there is none.
 _SEARCH_SECONDS = 1.0
 
 
 class Starter:
-    """The open starts of one supervisor, and what its searches for room have found."""
+    """The open starts of one supervisor, and what its searches for free capacity have found."""
 
-    def __init__(self, failures: FailureMemory, book: OrderBook) -> None:
-        self._failures, self._book = failures, book
+    def __init__(self, failures: FailureMemory, outbox: ActionOutbox) -> None:
+        self._failures, self._outbox = failures, outbox
         self._open: dict[StartWorker, float] = {}
         """Oldest first, each with its time."""
         self.last_number: int = 0
         self._handovers: Mapping[int, WorkerClaim] = {}
-        self._room: tuple[bool, float] | None = None
-        """The searches have found room, or none, since this time."""
+        self._outcome: tuple[bool, float] | None = None
+        """True if the searches have found a free node, False if none; and since when. None after a change."""
         self.next_search: float = -math.inf
 
     @property
@@ -36,7 +36,7 @@ class Starter:
         return [start for start in self._open if start.node_id is not None]
 
     @property
-    def in_line(self) -> list[StartWorker]:
+    def queued(self) -> list[StartWorker]:
         return [start for start in self._open if start.node_id is None]
 
     def age(self, start: StartWorker, now: float) -> float:
@@ -45,21 +45,21 @@ class Starter:
     def may_search(self, now: float) -> bool:
         return now >= self.next_search and not self._failures.pauses_all(now)
 
-    def forget_room(self) -> None:
-        self._room, self.next_search = None, -math.inf
+    def forget_searches(self) -> None:
+        self._outcome, self.next_search = None, -math.inf
 
-    def forget_lack(self) -> None:
-        """Notes that room is about to become free, so that the time without it does not count."""
-        if self._room is not None and not self._room[0]:
-            self._room = None
+    def forget_no_capacity(self) -> None:
+        """Notes that capacity is about to become free, so that the time without it does not count."""
+        if self._outcome is not None and not self._outcome[0]:
+            self._outcome = None
 
     def searched(self, free: FreeNodes, now: float) -> float:
-        """Returns for how many seconds there has been room, or none."""
-        if self._room is None or self._room[0] != bool(free.names):
-            self._room = bool(free.names), now
+        """Returns for how many seconds the searches have found a free node, or none."""
+        if self._outcome is None or self._outcome[0] != bool(free.names):
+            self._outcome = bool(free.names), now
         if not free.names:
             self.next_search = now + _SEARCH_SECONDS
-        return now - self._room[1]
+        return now - self._outcome[1]
 
     def spread(self, free: FreeNodes, counted: Sequence[Worker], number: int, now: float) -> list[str]:
         """Starts up to `number` workers, and returns their nodes' names.
@@ -69,7 +69,7 @@ class Starter:
         """
         failures, names = self._failures, list[str]()
         load = Counter(each.node_id for each in (*counted, *self.placed))
-        # The room of a node that has just got a start may be gone. Another node would spoil the spread.
+        # The free capacity of a node that has just got a start may be gone. Another node would spoil the spread.
         recent = {start.node_id for start in self.placed if self.age(start, now) < STEADY_SECONDS}
         # For a moment, the view lacks the real GPU of a worker that has just stopped.
         is_early = self.searched(free, now) < STEADY_SECONDS
@@ -84,11 +84,11 @@ class Starter:
             load[best] += 1
             recent.add(best)
             names.append(free.names[best])
-            self.begin(best, free.names[best], RoomSearch(), now)
+            self.begin(best, free.names[best], CapacitySearch(), now)
         return names
 
-    def wait_in_line(self, within: RoomSearch, now: float) -> bool:
-        """Returns True if it has begun a start in line. One is enough, because the next follows it at once."""
+    def enqueue(self, within: CapacitySearch, now: float) -> bool:
+        """Returns True if it has queued a start. One is enough, because the next follows it at once."""
         if self._open or self._failures.is_paused(None, now):
             return False
         self.begin(None, None, within, now)
@@ -97,7 +97,7 @@ class Starter:
     def follow(self, handovers: Mapping[int, WorkerClaim], now: float) -> None:
         """Notes the starts whose actors are loading. Such a start has left the wait queue, and has a node."""
         self._handovers = handovers
-        for start in self.in_line:
+        for start in self.queued:
             if (claim := handovers.get(start.number)) is not None:
                 del self._open[start]
                 self._open[start._replace(node_id=claim.node_id, node=claim.node)] = now
@@ -109,17 +109,17 @@ class Starter:
         self.withdraw(*revocable[max(0, needed - loading) :])
 
     def settle(self, worker: Worker, number: int | None, now: float) -> bool:
-        """Returns True if a new worker is taken for the result of a start. If it is not that, a surplus ends later.
+        """Returns True if a new worker is taken for the result of a start. A wrong guess only causes a surplus.
 
         `number`: that of the start which has made the worker's claim, if that is known.
         """
         starts = [start for start in self._open if start.number == number]
-        starts += [start for start in self.placed if start.node_id == worker.node_id] + self.in_line
+        starts += [start for start in self.placed if start.node_id == worker.node_id] + self.queued
         if starts:
             del self._open[starts[0]]
             self._failures.succeeded(None, now)
-            self.forget_room()
-            self._book.add(WithdrawStart(starts[0].number))
+            self.forget_searches()
+            self._outbox.add(WithdrawStart(starts[0].number))
         return bool(starts)
 
     def pop(self, number: int) -> StartWorker | None:
@@ -133,10 +133,10 @@ class Starter:
         for start in starts:
             del self._open[start]
             text = f"cancels {start.title}: {'no worker appeared within the start time' if is_late else why}"
-            self._book.add(setback(text) if is_late else SupervisorEvent(text), WithdrawStart(start.number))
+            self._outbox.add(setback(text) if is_late else SupervisorEvent(text), WithdrawStart(start.number))
 
-    def begin(self, node_id: str | None, node: str | None, within: RoomSearch, now: float) -> None:
+    def begin(self, node_id: str | None, node: str | None, within: CapacitySearch, now: float) -> None:
         self.last_number += 1
         start = StartWorker(self.last_number, node_id, node, within)
         self._open[start] = now
-        self._book.add(start)
+        self._outbox.add(start)

@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ....capabilities.values.phrases import and_more, counted, exact_time
-from .events import OrderBook, SupervisorEvent, named, setback, warning
+from .events import ActionOutbox, SupervisorEvent, named, setback, warning
 from .failures import FORGET_SECONDS, FailureMemory
 from .placing import Starter
 from .roles import Role
@@ -44,7 +44,7 @@ from .rollout import Rollout
 from .sets import WorkerSets
 from .stop_first import StopFirst
 from .stops import Stopper
-from .values import STEADY_SECONDS, Cause, FreeNodes, RoomSearch, Service
+from .values import STEADY_SECONDS, CapacitySearch, Cause, FreeNodes, Service
 from .waking import Waker
 
 _FAILED_THERE = f"which counts for {exact_time(FORGET_SECONDS)}, or until this supervisor restarts"
@@ -53,7 +53,7 @@ _FAILED_THERE = f"which counts for {exact_time(FORGET_SECONDS)}, or until this s
 class SearchOutcome(NamedTuple):
     """A search with its answer, and the service's state at that moment."""
 
-    search: RoomSearch
+    search: CapacitySearch
     free: FreeNodes
     unchanged_s: float
     """For how long all searches have found a free node, or all have found none."""
@@ -77,7 +77,7 @@ class PlannerParts(NamedTuple):
 
     service: Service
     role: Role
-    book: OrderBook
+    outbox: ActionOutbox
     failures: FailureMemory
     starter: Starter
     stopper: Stopper
@@ -92,7 +92,7 @@ class Planner(abc.ABC):
 
     _parts: PlannerParts
 
-    def narrowed(self, search: RoomSearch) -> RoomSearch:
+    def narrowed(self, search: CapacitySearch) -> CapacitySearch:
         """Returns the search to make."""
         return search
 
@@ -125,16 +125,16 @@ class Planner(abc.ABC):
             return
         # An unhealthy worker may recover, so its replacement gets no turn. The successor of a stopping actor will get
         # that actor's capacity, and not every `start` function can wait for a node.
-        unhealthy = sum(seen.retires_for is Cause.UNHEALTHY for seen in outcome.sets.retiring)
-        if outcome.missing > unhealthy + outcome.stopping and parts.starter.wait_in_line(outcome.search, now):
+        unhealthy = sum(observed.retires_for is Cause.UNHEALTHY for observed in outcome.sets.retiring)
+        if outcome.missing > unhealthy + outcome.stopping and parts.starter.enqueue(outcome.search, now):
             self._log_start("waits in line for a node", outcome.sets)
 
     def _replace_in_place(self, outcome: SearchOutcome, now: float) -> bool:
         """Stops an outdated worker whose capacity would suit its successor. Returns False if it is too early."""
-        outdated = self._parts.rollout.make_room(outcome.sets, outcome.free.clearable, outcome.unchanged_s, now)
+        outdated = self._parts.rollout.step_in_place(outcome.sets, outcome.free.clearable, outcome.unchanged_s, now)
         if outdated is None:
             return False
-        self._parts.stopper.stop(outdated, Cause.MAKES_ROOM, now)
+        self._parts.stopper.stop(outdated, Cause.FREES_CAPACITY, now)
         return True
 
     def _report_no_capacity(self, outcome: SearchOutcome) -> None:
@@ -142,7 +142,7 @@ class Planner(abc.ABC):
         why = outcome.free.why_none
         # The reason's figures change with each job in the cluster. So only a change of these is logged again.
         state = len(sets.counted), len(sets.retiring), why.endswith(_FAILED_THERE)
-        self._parts.book.once("capacity", self._shortage(sets, why), state)
+        self._parts.outbox.once("capacity", self._shortage(sets, why), state)
 
     def _shortage(self, sets: WorkerSets, why: str) -> SupervisorEvent:
         count = self._parts.role.count
@@ -152,16 +152,16 @@ class Planner(abc.ABC):
             return warning(f"the update is waiting for free capacity: {why}")
         text = f"has room for only {len(sets.counted)} of {counted(count, 'worker')}: {why}"
         if sets.retiring:
-            text += f"; so {' and '.join(named(seen.worker) for seen in sets.retiring)} must run on"
+            text += f"; so {' and '.join(named(observed.worker) for observed in sets.retiring)} must run on"
         return setback(text, is_warning=True)
 
     def _log_start(self, does: str, sets: WorkerSets) -> None:
         running = len(sets.counted)
         count = self._parts.role.count
         if running < count:
-            self._parts.book.tell(f"{does} ({running} of {count} running)")
+            self._parts.outbox.log(f"{does} ({running} of {count} running)")
         else:
-            self._parts.book.tell(f"{does} (for the update)")
+            self._parts.outbox.log(f"{does} (for the update)")
 
 
 class UsualPlanner(Planner):
@@ -172,9 +172,9 @@ class UsualPlanner(Planner):
         if not outcome.free.names:
             self._handle_no_capacity(outcome, now)
             return
-        if starter.in_line and not outcome.is_steady:  # the queued start is about to get the free node
+        if starter.queued and not outcome.is_steady:  # the queued start is about to get the free node
             return
-        staying = [seen.worker for seen in outcome.sets.current]
+        staying = [observed.worker for observed in outcome.sets.current]
         for node in starter.spread(outcome.free, staying, outcome.startable - len(starter.placed), now):
             self._log_start(f"starts a worker on {node}", outcome.sets)
 
@@ -188,7 +188,7 @@ class StopFirstPlanner(Planner):
     def usable(self, free: FreeNodes, sets: WorkerSets) -> FreeNodes:
         """A drained node takes no worker back. So its worker is not stopped for a node on which a start has failed."""
         next_to_stop = self._parts.stop_first.first_of(sets.retiring)
-        if not any(seen.retires_for is Cause.DRAIN for seen in next_to_stop):
+        if not any(observed.retires_for is Cause.DRAIN for observed in next_to_stop):
             return free
         failed_nodes = self._parts.failures.failed_nodes()
         names = {node_id: name for node_id, name in free.names.items() if node_id not in failed_nodes}
@@ -203,19 +203,19 @@ class StopFirstPlanner(Planner):
         if not outcome.free.names:
             self._handle_no_capacity(outcome, now)
         elif not sets.retiring:  # so this is a step of an update
-            nodes = [seen.worker.node_id for seen in sets.outdated]
-            outdated = parts.rollout.make_room(sets, nodes, outcome.unchanged_s, now)
+            nodes = [observed.worker.node_id for observed in sets.outdated]
+            outdated = parts.rollout.step_in_place(sets, nodes, outcome.unchanged_s, now)
             if outdated is not None:
                 parts.stopper.stop(outdated, Cause.BEFORE_UPDATE, now)
         elif outcome.is_steady:
-            for seen in parts.stop_first.first_of(sets.retiring):
-                parts.stopper.stop(seen, seen.retires_for or Cause.SURPLUS, now)
+            for observed in parts.stop_first.first_of(sets.retiring):
+                parts.stopper.stop(observed, observed.retires_for or Cause.SURPLUS, now)
 
 
 class OnDemandPlanner(Planner):
     """Queues the start of an on-demand worker. Only the wait queue keeps services in order that see one free GPU."""
 
-    def narrowed(self, search: RoomSearch) -> RoomSearch:
+    def narrowed(self, search: CapacitySearch) -> CapacitySearch:
         """Limits the search to the nodes that `Waker` wants to try next. After a failed load, those are not all."""
         return self._parts.waker.narrowed(search)
 
@@ -223,14 +223,14 @@ class OnDemandPlanner(Planner):
         parts = self._parts
         free = outcome.free
         if not parts.waker.accepts(free, now):  # other nodes are a better try, so search again at once
-            parts.starter.withdraw(*parts.starter.in_line)
-            parts.starter.forget_room()
+            parts.starter.withdraw(*parts.starter.queued)
+            parts.starter.forget_searches()
         elif free.clearable:  # an update takes the place of its own worker before that of another service
             self._replace_in_place(outcome, now)
         elif not free.names and not free.is_busy:
             self._handle_no_capacity(outcome, now)
-        elif parts.starter.wait_in_line(outcome.search, now):
+        elif parts.starter.enqueue(outcome.search, now):
             if outcome.is_updating:
-                parts.book.tell("starts a worker to try the command")
+                parts.outbox.log("starts a worker to try the command")
             else:
-                parts.book.tell("starts a worker for a request")
+                parts.outbox.log("starts a worker for a request")

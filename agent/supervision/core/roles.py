@@ -74,7 +74,7 @@ from ...client.worker_labels import (
     TRIAL,
     UNCHECKED,
 )
-from .events import OrderBook, RevisionProven, SupervisorEvent, warning
+from .events import ActionOutbox, RevisionProven, SupervisorEvent, warning
 from .support import CommonSupport, has_feature
 from .values import STANDBY_SECONDS, START_SECONDS, Revision, Service, WorkersView
 
@@ -145,8 +145,8 @@ class _Duty(enum.Enum):
 class _Takeover:
     """The `_Duty` of one supervisor, and the timer after which a standby steps in."""
 
-    def __init__(self, book: OrderBook) -> None:
-        self._book = book
+    def __init__(self, outbox: ActionOutbox) -> None:
+        self._outbox = outbox
         self.duty: _Duty = _Duty.ACTIVE
         self._wrong_since: float | None = None
         """Since when a standby has seen too few or too many workers."""
@@ -179,18 +179,18 @@ class _Takeover:
             self._wrong_since = now
         elif self.duty is _Duty.STANDBY and now >= self._wrong_since + self._patience_s:
             self.duty = _Duty.STEPPED_IN
-            self._book.tell(f"steps in: there have been {how} workers for {self._patience_s:.0f} s")
+            self._outbox.log(f"steps in: there have been {how} workers for {self._patience_s:.0f} s")
 
 
 class Role:
     """The place of the supervisor `me` among those of its service. Without a `revision`, it asks for no update."""
 
-    def __init__(self, me: str, service: Service, revision: Revision | None, book: OrderBook) -> None:
+    def __init__(self, me: str, service: Service, revision: Revision | None, outbox: ActionOutbox) -> None:
         self._me = me
         self._service = service
-        self._book = book
+        self._outbox = outbox
         self._history = _RevisionHistory()
-        self._takeover = _Takeover(book)
+        self._takeover = _Takeover(outbox)
         self.revision: Revision = revision or Revision(0, service.digest)
         """The revision that this supervisor publishes, and gives to its workers."""
         self._own_count = service.count
@@ -209,7 +209,7 @@ class Role:
         """The nodes of the standbys that this supervisor's update has left with an earlier command."""
 
     @property
-    def is_first(self) -> bool:
+    def is_active(self) -> bool:
         """True for the active supervisor; False for a standby, even one that has stepped in."""
         return self._takeover.duty is _Duty.ACTIVE
 
@@ -226,7 +226,7 @@ class Role:
     def labels(self) -> dict[str, Label]:
         """The labels from which the other supervisors work out their roles."""
         count = self._own_count
-        if self.is_first:
+        if self.is_active:
             count = self.count
         always = {COUNT: count, REVISION: self.revision.number, MOVES: True, **self.revision.worker_labels}
         if_set = {
@@ -262,7 +262,7 @@ class Role:
 
     def prove(self) -> None:
         self.revision = self.revision._replace(is_trial=False)
-        self._book.add(RevisionProven(f"revision {self.revision.number} is healthy"))
+        self._outbox.add(RevisionProven(f"revision {self.revision.number} is healthy"))
         self._warn_of_old_standbys()  # at once, because `--install` may end its display now
 
     def acts(self, now: float, *, is_short: bool, has_surplus: bool, is_in_order: bool) -> bool:
@@ -302,7 +302,7 @@ class Role:
         self._adopt_revision(top)
 
         # 2. Find the active supervisor, and with it the count.
-        was_active = self.is_first
+        was_active = self.is_active
         active = acting_supervisor(supervisors, self._history.given_up)
         if active is None or active.instance == self._me:
             active_node = None
@@ -322,7 +322,7 @@ class Role:
 
         # 4. Tell the user.
         self._follow_old_standbys(supervisors)
-        is_equal_standby = is_same_request and not self.is_first  # it would do the same, so nothing needs a fix
+        is_equal_standby = is_same_request and not self.is_active  # it would do the same, so nothing needs a fix
         if self.is_outdated and not is_equal_standby:
             self._warn_of_being_outdated(highest_number, active_node)
         else:
@@ -346,7 +346,7 @@ class Role:
         An equal command gets a higher number if it is installed while this supervisor is away, or after a third
         command. A standby does not take that number, because it would then take over in the middle of an update.
         """
-        if self.is_first and highest > self.revision.rank and highest == self._history.proven_rank:
+        if self.is_active and highest > self.revision.rank and highest == self._history.proven_rank:
             number, _ = highest
             self.revision = self.revision._replace(number=number)
 
@@ -375,7 +375,7 @@ class Role:
             counts = f"its count of {self.count} applies instead of {self._own_count}"
             advice = "add --update to change the count"
             event = warning(f"stands by: the supervisor on {active_node} acts, and {counts}; {advice}")
-        self._book.once("role", event, state=(active_node, self.count))
+        self._outbox.once("role", event, state=(active_node, self.count))
 
     def _task(self) -> str:
         if idle := self._service.idle_seconds:
@@ -389,17 +389,17 @@ class Role:
         text = f"this command is outdated by revision {by_number}, so it {does}; install the newer command here"
         if self.revision.number == 0 and not self._was_current:  # just typed, so perhaps it is the newer command
             text += ", or if this is a new command, add --update"
-        self._book.once("role", warning(text))
+        self._outbox.once("role", warning(text))
 
     def _warn_of_other_commands(self, listed: Sequence[Revision]) -> None:
         """Warns if no update was ever made, and yet the commands differ. All those workers count, and stay."""
         other_commands = {each.digest for each in listed if each.number == 0} - {"", self.revision.digest}
         if other_commands and self.revision.number == 0:
             text = "already has workers with another command or other options; add --update to replace them"
-            self._book.once("digest", warning(text))
+            self._outbox.once("digest", warning(text))
 
     def _follow_old_standbys(self, supervisors: Sequence[Worker]) -> None:
-        has_updated = self.revision.number > 0 and self.is_first and not self.is_outdated
+        has_updated = self.revision.number > 0 and self.is_active and not self.is_outdated
         if has_updated:
             self._old_standbys = old_standbys(supervisors, self.revision.rank)
         else:
@@ -408,10 +408,10 @@ class Role:
 
     def _warn_of_old_standbys(self) -> None:
         if not self._old_standbys:
-            self._book.forget("standbys")
+            self._outbox.forget("standbys")
         elif not self.revision.is_trial:  # during a trial, their command is the way back
             advice = "install the newer command there too"
-            self._book.once("standbys", warning(f"{old_standbys_text(self._old_standbys)}; {advice}"))
+            self._outbox.once("standbys", warning(f"{old_standbys_text(self._old_standbys)}; {advice}"))
 
     def _warn_of_early_starters(self, supervisors: Sequence[Worker], active: Worker | None) -> None:
         """Warns of each supervisor that would ignore this one's `--stop-first`."""
@@ -425,7 +425,7 @@ class Role:
                 text = f"the active supervisor on {each.node} {risk}; give it --stop-first too"
             else:
                 continue
-            self._book.once(f"stop first {each.instance}", warning(text))
+            self._outbox.once(f"stop first {each.instance}", warning(text))
 
 
 def _stands_by(active_node: str) -> str:

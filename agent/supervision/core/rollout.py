@@ -35,10 +35,10 @@ import enum
 from collections.abc import Collection
 
 from ....capabilities.values.phrases import counted
-from .events import OrderBook, SupervisorEvent, warning
+from .events import ActionOutbox, SupervisorEvent, warning
 from .fallback import CPU_REFUSED, CpuGuard, FastGpuAffinity
 from .roles import Role
-from .sets import SeenWorker, WorkerSets, first_to_end
+from .sets import ObservedWorker, WorkerSets, first_to_stop
 from .values import STEADY_SECONDS, FreeNodes, GiveUp, Revision
 
 # Number of failed workers that end a trial. One failure may be the fault of a node.
@@ -81,9 +81,9 @@ class _Gap:
 class Rollout:
     """The update of one supervisor. Without outdated workers it does nothing."""
 
-    def __init__(self, role: Role, book: OrderBook) -> None:
+    def __init__(self, role: Role, outbox: ActionOutbox) -> None:
         self._role = role
-        self._book = book
+        self._outbox = outbox
         self._phase = _UpdatePhase.IDLE
         self._gap = _Gap()
         self._cpu_guard = CpuGuard()
@@ -106,7 +106,7 @@ class Rollout:
 
     @property
     def is_under_way(self) -> bool:
-        return self._phase is _UpdatePhase.REPLACING and self._role.is_first and not self._role.is_outdated
+        return self._phase is _UpdatePhase.REPLACING and self._role.is_active and not self._role.is_outdated
 
     @property
     def needs_speed(self) -> bool:
@@ -115,8 +115,8 @@ class Rollout:
 
     def failed(self, revision: Revision) -> None:
         """Notes that a worker has failed before its proof."""
-        # A standby cannot tell a failure from an ordered end.
-        if self._role.is_first and self._role.is_like_own(revision):
+        # A standby cannot tell a failure from a stop by the active supervisor.
+        if self._role.is_active and self._role.is_like_own(revision):
             self._failures += 1
 
     def proven(self) -> None:
@@ -126,17 +126,17 @@ class Rollout:
         if self._role.revision.is_trial and not self._role.is_given_up:
             self._role.prove()
 
-    def follow(self, sets: WorkerSets, now: float, *, is_vacating: bool, may_end: bool) -> None:
+    def follow(self, sets: WorkerSets, now: float, *, is_vacating: bool, may_stop: bool) -> None:
         """Takes the workers of one view.
 
-        `is_vacating`: a worker that is not listed still holds a claim. `may_end`: no worker is suspect or unreachable.
+        `is_vacating`: a worker that is not listed still holds a claim. `may_stop`: no worker is suspect or unreachable.
         """
-        all_are_proven = all(seen.is_proven for seen in sets.current)
-        may_step = self._role.is_first and may_end and all_are_proven
+        all_are_proven = all(observed.is_proven for observed in sets.current)
+        may_step = self._role.is_active and may_stop and all_are_proven
         # The gap's clock runs only while its capacity is free, and this supervisor is trying to fill it.
         if self._gap.is_open and (is_vacating or not may_step):
             self._gap.open(now)
-        if is_vacating or sets.ending or not self.has_failed_twice:
+        if is_vacating or sets.stopping or not self.has_failed_twice:
             self._last_claim_at = now
 
         if why := self._why_trial_failed(now):
@@ -146,7 +146,7 @@ class Rollout:
         if not sets.outdated:
             if all_are_proven:
                 self._finish()
-        elif self._role.is_first:
+        elif self._role.is_active:
             self._replace(sets.outdated)
 
         if self.is_under_way:
@@ -170,13 +170,13 @@ class Rollout:
             return "failed twice"
         return ""
 
-    def _replace(self, outdated: list[SeenWorker]) -> None:
+    def _replace(self, outdated: list[ObservedWorker]) -> None:
         self._phase = _UpdatePhase.REPLACING
         left = counted(len(outdated), "worker")
         progress = f"rolling update to revision {self._role.revision.number}: {left} left to replace"
-        self._book.once("update", SupervisorEvent(progress))
-        serving = [seen for seen in outdated if seen.serves]
-        self._old_nodes |= {seen.worker.node_id: seen.worker.node for seen in serving}
+        self._outbox.once("update", SupervisorEvent(progress))
+        serving = [observed for observed in outdated if observed.serves]
+        self._old_nodes |= {observed.worker.node_id: observed.worker.node for observed in serving}
         self._cpu_guard.follow(serving)
 
     def _finish(self) -> None:
@@ -185,9 +185,9 @@ class Rollout:
         if self._role.revision.is_trial or self._gap.is_open:  # the last old worker has no proven successor yet
             return
         self._phase = _UpdatePhase.IDLE
-        self._book.forget("update")
+        self._outbox.forget("update")
         if not self._role.is_outdated:
-            self._book.tell(f"the update to revision {self._role.revision.number} is done")
+            self._outbox.log(f"the update to revision {self._role.revision.number} is done")
 
     def _give_up(self, why: str) -> None:
         self._role.give_up()
@@ -197,7 +197,7 @@ class Rollout:
         if self._has_refused_cpu:
             why += f": {CPU_REFUSED}"
         number = self._role.revision.number
-        self._book.add(warning(f"revision {number} has failed: its first worker {why}"), GiveUp(number))
+        self._outbox.add(warning(f"revision {number} has failed: its first worker {why}"), GiveUp(number))
 
     def without_fallback(self, free: FreeNodes, failed_nodes: Collection[str], now: float) -> FreeNodes:
         """Applies the `CpuGuard` to the answer of a search, once the trial has failed on some node."""
@@ -219,27 +219,31 @@ class Rollout:
             return False
         advice = "fix the cause, or exclude the node with --avoid"
         text = f"new workers fail on {nodes}, so the remaining old workers keep running; {advice}"
-        self._book.once("held", warning(text))
+        self._outbox.once("held", warning(text))
         return True
 
-    def make_room(self, sets: WorkerSets, nodes: Collection[str], waited_s: float, now: float) -> SeenWorker | None:
+    def step_in_place(
+        self, sets: WorkerSets, nodes: Collection[str], waited_s: float, now: float
+    ) -> ObservedWorker | None:
         """Begins an in-place step, if it is time for that. Returns the outdated worker on these nodes to stop.
 
         `waited_s`: for how long the searches have given the same kind of answer.
         """
-        candidates = [seen for seen in sets.outdated if seen.worker.node_id in nodes]
+        candidates = [observed for observed in sets.outdated if observed.worker.node_id in nodes]
         if not candidates:
             return None
         is_short = len(sets.serving) < self._role.count
         if is_short and self._gap.is_open:  # the previous step has not brought its worker back yet
             return None
-        (seen,) = first_to_end(candidates, self._role, 1)
+        (observed,) = first_to_stop(candidates, self._role, 1)
         patience = STEADY_SECONDS
-        if is_short and seen.serves:
+        if is_short and observed.serves:
             patience = _SHORTFALL_SECONDS
         if waited_s < patience:
             return None
-        if sets.serving == [seen] and not self._role.stops_first:
-            self._book.add(warning("has no room for a second worker, so callers will wait until the new one is ready"))
+        if sets.serving == [observed] and not self._role.stops_first:
+            self._outbox.add(
+                warning("has no room for a second worker, so callers will wait until the new one is ready")
+            )
         self._gap.open(now)
-        return seen
+        return observed

@@ -27,7 +27,7 @@ from ...client.worker_labels import (
     UNCHECKED,
     text_label,
 )
-from .events import SupervisorEvent, SupervisorOrder, named, setback
+from .events import SupervisorAction, SupervisorEvent, named, setback
 from .roles import Role
 from .values import Cause, DialWorker, Revision
 
@@ -44,8 +44,8 @@ _TROUBLES = {FAULTY_GPU: Cause.FAULTY_GPU, NEAR_LIMIT: Cause.TIME_LIMIT}
 
 
 @dataclass(eq=False)
-class SeenWorker:
-    """A worker with its past. `since`: when it began or ceased to serve. `ended_at`: when it was last told to end."""
+class ObservedWorker:
+    """A worker with its past. `since`: when it began or ceased to serve. `stop_sent_at`: its latest stop."""
 
     worker: Worker
     revision: Revision
@@ -57,7 +57,7 @@ class SeenWorker:
     advice: str = ""
     symptom: str = ""
     needless_since: float | None = None
-    ended_at: float | None = None
+    stop_sent_at: float | None = None
     is_handed_over: bool = False
     """True if an own start has passed the claim to another process, so that no exception or job reports a failure."""
     latest_start: int = 0
@@ -89,7 +89,7 @@ class SeenWorker:
             is_agreed = not role.support.no_moves_on
         return SpeedClass.GPU - self.speed if is_agreed and not role.replaces(self.revision) else 0
 
-    def follow(self, worker: Worker, now: float, *, is_outdated: bool) -> Iterator[SupervisorOrder]:
+    def follow(self, worker: Worker, now: float, *, is_outdated: bool) -> Iterator[SupervisorAction]:
         """Takes the worker's latest row, and yields what has changed."""
         was_suspect, is_suspect, self.worker = self.worker.state == "suspect", worker.state == "suspect", worker
         if is_suspect:
@@ -134,69 +134,75 @@ class SeenWorker:
 class WorkerSets(NamedTuple):
     """Each worker is in exactly one set. `decisions` says what happens to each set."""
 
-    ending: list[SeenWorker]
-    late: list[SeenWorker]
-    retiring: list[SeenWorker]
-    outdated: list[SeenWorker]
-    current: list[SeenWorker]
+    stopping: list[ObservedWorker]
+    late: list[ObservedWorker]
+    retiring: list[ObservedWorker]
+    outdated: list[ObservedWorker]
+    current: list[ObservedWorker]
 
     @classmethod
-    def of(cls, workers: Iterable[SeenWorker], role: Role, start_seconds: float, now: float) -> WorkerSets:
+    def of(cls, workers: Iterable[ObservedWorker], role: Role, start_seconds: float, now: float) -> WorkerSets:
         sets = cls([], [], [], [], [])
-        for seen in workers:
-            if seen.ended_at is not None:
-                sets.ending.append(seen)
-            elif seen.worker.state == "starting" and not seen.health and now >= seen.since + start_seconds:
-                sets.late.append(seen)
-            elif seen.retires_for is not None:
-                sets.retiring.append(seen)
-            elif role.replaces(seen.revision):
-                sets.outdated.append(seen)
+        for observed in workers:
+            if observed.stop_sent_at is not None:
+                sets.stopping.append(observed)
+            elif observed.worker.state == "starting" and not observed.health and now >= observed.since + start_seconds:
+                sets.late.append(observed)
+            elif observed.retires_for is not None:
+                sets.retiring.append(observed)
+            elif role.replaces(observed.revision):
+                sets.outdated.append(observed)
             else:
-                sets.current.append(seen)
+                sets.current.append(observed)
         return sets
 
     @property
-    def counted(self) -> list[SeenWorker]:
+    def counted(self) -> list[ObservedWorker]:
         return self.outdated + self.current
 
     @property
-    def serving(self) -> list[SeenWorker]:
-        return [seen for seen in self.retiring + self.counted if seen.serves]
+    def serving(self) -> list[ObservedWorker]:
+        return [observed for observed in self.retiring + self.counted if observed.serves]
 
     @property
-    def loading(self) -> list[SeenWorker]:
-        return [seen for seen in self.counted if not seen.has_served]
+    def loading(self) -> list[ObservedWorker]:
+        return [observed for observed in self.counted if not observed.has_served]
 
-    def needless(self, role: Role) -> dict[SeenWorker, Cause]:
+    def needless(self, role: Role) -> dict[ObservedWorker, Cause]:
         """Returns the workers without which the count is still met."""
         counted = self.counted
         if (extra := self._extra(role)) is not None:
             counted.remove(extra)
         if not self.outdated:  # the same holds for a move's worker
-            slowest = max((seen.slowness(role) for seen in counted), default=0)
-            counted = [seen for seen in counted if seen.is_proven or seen.slowness(role) == slowest]
-        surplus = first_to_end(counted, role, len(counted) - role.count)
-        lacking = max(0, role.count - sum(seen.serves for seen in self.counted if seen not in surplus))
-        replaced = first_to_end(self.retiring, role, len(self.retiring) - lacking)
-        return {seen: self._cause(seen, role) for seen in surplus + replaced if not role.is_newer(seen.revision)}
+            slowest = max((observed.slowness(role) for observed in counted), default=0)
+            counted = [observed for observed in counted if observed.is_proven or observed.slowness(role) == slowest]
+        surplus = first_to_stop(counted, role, len(counted) - role.count)
+        lacking = max(0, role.count - sum(observed.serves for observed in self.counted if observed not in surplus))
+        replaced = first_to_stop(self.retiring, role, len(self.retiring) - lacking)
+        return {
+            observed: self._cause(observed, role)
+            for observed in surplus + replaced
+            if not role.is_newer(observed.revision)
+        }
 
-    def _cause(self, seen: SeenWorker, role: Role) -> Cause:
-        if seen in self.outdated:
+    def _cause(self, observed: ObservedWorker, role: Role) -> Cause:
+        if observed in self.outdated:
             return Cause.OUTDATED
-        slow = Cause.ON_SMALL_GPU if seen.speed is SpeedClass.SMALL_GPU else Cause.ON_CPU
-        return seen.retires_for or (slow if seen.serves and seen.slowness(role) else Cause.SURPLUS)
+        slow = Cause.ON_SMALL_GPU if observed.speed is SpeedClass.SMALL_GPU else Cause.ON_CPU
+        return observed.retires_for or (slow if observed.serves and observed.slowness(role) else Cause.SURPLUS)
 
-    def _extra(self, role: Role) -> SeenWorker | None:
+    def _extra(self, role: Role) -> ObservedWorker | None:
         """Returns an update's worker above the count. It is no surplus, and makes none until it has proven itself."""
-        oldest = min((role.rank(seen.revision) for seen in self.outdated), default=role.revision.rank)
-        new = [seen for seen in self.current if self.outdated or role.is_newer(seen.revision)]
-        overtaken = [seen for seen in self.outdated if seen.serves and role.rank(seen.revision) > oldest]
-        unproven = [seen for seen in new + overtaken if not seen.is_proven]
-        return first_to_end(unproven, role, len(unproven))[-1] if unproven else None
+        oldest = min((role.rank(observed.revision) for observed in self.outdated), default=role.revision.rank)
+        new = [observed for observed in self.current if self.outdated or role.is_newer(observed.revision)]
+        overtaken = [
+            observed for observed in self.outdated if observed.serves and role.rank(observed.revision) > oldest
+        ]
+        unproven = [observed for observed in new + overtaken if not observed.is_proven]
+        return first_to_stop(unproven, role, len(unproven))[-1] if unproven else None
 
 
-def first_to_end(workers: Sequence[SeenWorker], role: Role, number: int) -> list[SeenWorker]:
+def first_to_stop(workers: Sequence[ObservedWorker], role: Role, number: int) -> list[ObservedWorker]:
     """Returns the `number` workers that are worth least. All supervisors must choose the same ones within a revision.
 
     First come those that do not serve, then older revisions, then fallbacks, then actors that give way after a
@@ -204,21 +210,21 @@ def first_to_end(workers: Sequence[SeenWorker], role: Role, number: int) -> list
 
     `started` is stamped once, by the worker's agent, so wrong clocks cannot make two supervisors disagree.
     """
-    left, chosen = list(workers), list[SeenWorker]()
-    on_node = Counter(seen.worker.node_id for seen in left)
+    left, chosen = list(workers), list[ObservedWorker]()
+    on_node = Counter(observed.worker.node_id for observed in left)
     giving_way = _giving_way(workers) if role.support.knows_successors else {}
 
-    def order(seen: SeenWorker) -> tuple[bool, bool, int, int, float, int, int, int, str, str]:
-        worker = seen.worker
+    def order(observed: ObservedWorker) -> tuple[bool, bool, int, int, float, int, int, int, str, str]:
+        worker = observed.worker
         # A changed count is a new revision too, but that must not spoil the spread of equal workers.
-        is_own = role.is_like_own(seen.revision) and not role.is_newer(seen.revision)
-        revision, _ = role.rank(role.revision if is_own else seen.revision)
+        is_own = role.is_like_own(observed.revision) and not role.is_newer(observed.revision)
+        revision, _ = role.rank(role.revision if is_own else observed.revision)
         age = worker.started or 0, worker.node_id, worker.instance
-        is_useful = seen.serves or seen.is_busy(role)
-        slowness = seen.slowness(role)
-        is_spread_first = seen.gpu is NodeGpu.SMALL_APU and seen.speed is SpeedClass.SMALL_GPU
-        worth = not is_useful, role.replaces(seen.revision), -revision, 0 if is_spread_first else slowness
-        return *worth, giving_way.get(seen, -math.inf), on_node[worker.node_id], slowness, *age
+        is_useful = observed.serves or observed.is_busy(role)
+        slowness = observed.slowness(role)
+        is_spread_first = observed.gpu is NodeGpu.SMALL_APU and observed.speed is SpeedClass.SMALL_GPU
+        worth = not is_useful, role.replaces(observed.revision), -revision, 0 if is_spread_first else slowness
+        return *worth, giving_way.get(observed, -math.inf), on_node[worker.node_id], slowness, *age
 
     while left and len(chosen) < number:
         chosen.append(max(left, key=order))
@@ -227,22 +233,24 @@ def first_to_end(workers: Sequence[SeenWorker], role: Role, number: int) -> list
     return chosen
 
 
-def _giving_way(workers: Sequence[SeenWorker]) -> dict[SeenWorker, float]:
-    """Ranks the actors whose state is probably not the one that callers have seen. The highest ends first.
+def _giving_way(workers: Sequence[ObservedWorker]) -> dict[ObservedWorker, float]:
+    """Ranks the actors whose state is probably not the one that callers have seen. The highest stops first.
 
     Those with a serving successor come first. Then come those that began on the smaller side of a partition, youngest
     first, because an older one may have served everybody since an earlier partition.
     """
     replaced_until: dict[str, int] = {}
-    for word in (word for seen in workers if seen.serves for word in text_label(seen.worker.labels, FOLLOWS).split()):
+    for word in (
+        word for observed in workers if observed.serves for word in text_label(observed.worker.labels, FOLLOWS).split()
+    ):
         node, _, started = word.partition(":")
         if started.isdecimal():
             replaced_until[node] = max(int(started), replaced_until.get(node, 0))
-    ranks: dict[SeenWorker, float] = {}
-    for seen in workers:
-        started = seen.worker.started or 0
-        if started <= replaced_until.get(seen.worker.node_id[:NODE_DIGITS], -math.inf):
-            ranks[seen] = math.inf
-        elif seen.worker.labels.get(FOLLOWS) == IN_MINORITY:
-            ranks[seen] = started
+    ranks: dict[ObservedWorker, float] = {}
+    for observed in workers:
+        started = observed.worker.started or 0
+        if started <= replaced_until.get(observed.worker.node_id[:NODE_DIGITS], -math.inf):
+            ranks[observed] = math.inf
+        elif observed.worker.labels.get(FOLLOWS) == IN_MINORITY:
+            ranks[observed] = started
     return ranks

@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from .events import OrderBook
+from .events import ActionOutbox
 from .roles import Role
-from .sets import SeenWorker, WorkerSets, first_to_end
+from .sets import ObservedWorker, WorkerSets, first_to_stop
 from .values import WorkerClaim, WorkersView
 
 # Seconds between two dials. Each stays in the backlog of a hung agent, and a full backlog looks like silence.
@@ -59,16 +59,16 @@ class MachineWatch:
 class StopFirst:
     """Limits nothing unless the role `stops_first`."""
 
-    def __init__(self, role: Role, book: OrderBook) -> None:
-        self._role, self._book = role, book
+    def __init__(self, role: Role, outbox: ActionOutbox) -> None:
+        self._role, self._outbox = role, outbox
         self._old_claims: Sequence[WorkerClaim] = ()
-        self._may_end = False
+        self._may_stop = False
 
-    def follow(self, view: WorkersView, *, may_end: bool) -> None:
+    def follow(self, view: WorkersView, *, may_stop: bool) -> None:
         for claim in view.old_claims:
             if claim not in self._old_claims:
-                self._book.tell(f"waits for the claim {claim.claim_id} on {claim.node} to end before any successor")
-        self._old_claims, self._may_end = view.old_claims, may_end
+                self._outbox.log(f"waits for the claim {claim.claim_id} on {claim.node} to end before any successor")
+        self._old_claims, self._may_stop = view.old_claims, may_stop
 
     def startable(self, missing: int, sets: WorkerSets) -> int:
         """Returns how many of the missing workers may start now."""
@@ -79,12 +79,14 @@ class StopFirst:
 
     def is_waiting(self, sets: WorkerSets) -> bool:
         """Returns True while a predecessor is stopping."""
-        return self._role.stops_first and bool(sets.ending or self._old_claims)
+        return self._role.stops_first and bool(sets.stopping or self._old_claims)
 
     def may_stop_next(self, sets: WorkerSets) -> bool:
         """Returns True if the previous replacement is complete."""
-        return self._may_end and not self.is_waiting(sets) and all(seen.has_served for seen in sets.current)
+        return self._may_stop and not self.is_waiting(sets) and all(observed.has_served for observed in sets.current)
 
-    def first_of(self, workers: Sequence[SeenWorker]) -> list[SeenWorker]:
+    def first_of(self, workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
         """Returns the worker to stop next, if any. An older command must not take the place of a newer one."""
-        return first_to_end([seen for seen in workers if not self._role.is_newer(seen.revision)], self._role, 1)
+        return first_to_stop(
+            [observed for observed in workers if not self._role.is_newer(observed.revision)], self._role, 1
+        )

@@ -28,11 +28,11 @@ from __future__ import annotations
 import math
 
 from ...client.worker_labels import ADVICE, OVERDUE, SYMPTOM, text_label
-from .events import OrderBook, SupervisorEvent, named
+from .events import ActionOutbox, SupervisorEvent, named
 from .following import Follower
 from .roles import Role
-from .sets import SeenWorker, WorkerSets, first_to_end
-from .values import STEADY_SECONDS, Cause, EndWorker
+from .sets import ObservedWorker, WorkerSets, first_to_stop
+from .values import STEADY_SECONDS, Cause, StopWorker
 
 # Seconds after which a worker that is still listed is stopped again.
 _REPEAT_SECONDS = 10.0
@@ -41,11 +41,11 @@ _UNWELL = Cause.LATE, Cause.OVERDUE, Cause.UNHEALTHY
 
 
 class Stopper:
-    """The stops of one supervisor. The timers of each worker are fields of its `SeenWorker`."""
+    """The stops of one supervisor. The timers of each worker are fields of its `ObservedWorker`."""
 
-    def __init__(self, role: Role, book: OrderBook, follower: Follower, start_seconds: float) -> None:
+    def __init__(self, role: Role, outbox: ActionOutbox, follower: Follower, start_seconds: float) -> None:
         self._role = role
-        self._book = book
+        self._outbox = outbox
         self._follower = follower
         self._start_seconds = start_seconds
         self._next_overdue_stop = -math.inf
@@ -53,68 +53,68 @@ class Stopper:
 
     def take_back_lost_stops(self, now: float) -> None:
         """Lets a worker count again if its stop has not reached it, and too few others serve by now."""
-        for seen in self._follower.seen.values():
-            if not _is_stop_lost(seen, now) or not seen.serves or seen.worker.state == "suspect":
+        for observed in self._follower.observed.values():
+            if not _is_stop_lost(observed, now) or not observed.serves or observed.worker.state == "suspect":
                 continue
             if len(self._follower.sets(now).serving) < self._role.count:
-                seen.ended_at = None
+                observed.stop_sent_at = None
 
     def restart_timers(self) -> None:
         """Forgets since when each worker has been needless, because the view was in doubt meanwhile."""
-        for seen in self._follower.seen.values():
-            seen.needless_since = None
+        for observed in self._follower.observed.values():
+            observed.needless_since = None
 
-    def steadily_needless(self, needless: dict[SeenWorker, Cause], now: float) -> dict[SeenWorker, Cause]:
+    def steadily_needless(self, needless: dict[ObservedWorker, Cause], now: float) -> dict[ObservedWorker, Cause]:
         """Takes the workers that are needless now. Returns those that have been needless in each view for 2 s."""
-        steady: dict[SeenWorker, Cause] = {}
-        for seen in self._follower.seen.values():
-            if seen not in needless:
-                seen.needless_since = None
-            elif seen.needless_since is None:
-                seen.needless_since = now
-            elif now >= seen.needless_since + STEADY_SECONDS:
-                steady[seen] = needless[seen]
+        steady: dict[ObservedWorker, Cause] = {}
+        for observed in self._follower.observed.values():
+            if observed not in needless:
+                observed.needless_since = None
+            elif observed.needless_since is None:
+                observed.needless_since = now
+            elif now >= observed.needless_since + STEADY_SECONDS:
+                steady[observed] = needless[observed]
         return steady
 
-    def failed(self, sets: WorkerSets, now: float, *, has_starts: bool) -> dict[SeenWorker, Cause]:
+    def failed(self, sets: WorkerSets, now: float, *, has_starts: bool) -> dict[ObservedWorker, Cause]:
         """Returns the workers to stop whatever the count."""
-        overdue = [seen for seen in sets.retiring if seen.health == OVERDUE]
+        overdue = [observed for observed in sets.retiring if observed.health == OVERDUE]
         if sets.serving:
             self._next_overdue_stop = -math.inf
         elif sets.loading or has_starts or now < self._next_overdue_stop:
             overdue = []  # first see what becomes of one replacement
         else:
-            overdue = first_to_end(overdue, self._role, 1)
+            overdue = first_to_stop(overdue, self._role, 1)
         return {
-            **{seen: Cause.STILL_THERE for seen in sets.ending if _is_stop_lost(seen, now)},
+            **{observed: Cause.STILL_THERE for observed in sets.stopping if _is_stop_lost(observed, now)},
             **dict.fromkeys(sets.late, Cause.LATE),
             **dict.fromkeys(overdue, Cause.OVERDUE),
         }
 
-    def stop(self, seen: SeenWorker, cause: Cause, now: float) -> None:
-        if cause in _UNWELL and not seen.is_proven:
-            self._follower.note_failure(seen.worker.node_id, seen.revision, now)
+    def stop(self, observed: ObservedWorker, cause: Cause, now: float) -> None:
+        if cause in _UNWELL and not observed.is_proven:
+            self._follower.note_failure(observed.worker.node_id, observed.revision, now)
         if cause is Cause.OVERDUE:
             self._next_overdue_stop = now + self._start_seconds
-        seen.ended_at = now
+        observed.stop_sent_at = now
 
-        text = f"{named(seen.worker)}: {_reason(seen, cause)}"
+        text = f"{named(observed.worker)}: {_reason(observed, cause)}"
         if cause in _UNWELL or cause is Cause.FAULTY_GPU:  # the cluster sees this as the service's last failure
-            self._book.add(SupervisorEvent(f"stops {text}", failure=text))
+            self._outbox.add(SupervisorEvent(f"stops {text}", failure=text))
         else:
-            self._book.tell(f"stops {text}")
-        self._book.add(EndWorker(seen.worker, cause))
+            self._outbox.log(f"stops {text}")
+        self._outbox.add(StopWorker(observed.worker, cause))
 
 
-def _is_stop_lost(seen: SeenWorker, now: float) -> bool:
-    return seen.ended_at is not None and now >= seen.ended_at + _REPEAT_SECONDS
+def _is_stop_lost(observed: ObservedWorker, now: float) -> bool:
+    return observed.stop_sent_at is not None and now >= observed.stop_sent_at + _REPEAT_SECONDS
 
 
-def _reason(seen: SeenWorker, cause: Cause) -> str:
+def _reason(observed: ObservedWorker, cause: Cause) -> str:
     """Returns the cause of a stop in the words of the log."""
-    if cause is Cause.OUTDATED and seen.worker.state == "starting":
+    if cause is Cause.OUTDATED and observed.worker.state == "starting":
         return "it is outdated and not ready"
-    finding = text_label(seen.worker.labels, ADVICE) or text_label(seen.worker.labels, SYMPTOM)
+    finding = text_label(observed.worker.labels, ADVICE) or text_label(observed.worker.labels, SYMPTOM)
     if cause is Cause.LATE and finding:
         return f"{cause.value}; it {finding}"
     return cause.value

@@ -56,7 +56,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from .failures import FailureMemory
-from .values import CPU_SPEED, GPU_SPEED, FreeNodes, RoomSearch
+from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes
 
 # Limit of the tries in one round that evict. Without it, a wrong command would unload a model on each node.
 _MOST_EVICTIONS = 2
@@ -79,7 +79,7 @@ class Try(NamedTuple):
     def allows(self, node_id: str) -> bool:
         return node_id not in self.avoid and self.only in (None, node_id)
 
-    def narrowed(self, search: RoomSearch) -> RoomSearch:
+    def narrowed(self, search: CapacitySearch) -> CapacitySearch:
         """Returns the search for the nodes that both this try and the search allow."""
         avoid = self.avoid.union(search.avoid)
         # An isolated supervisor searches only its own node. A try for another node must then find nothing.

@@ -1,4 +1,4 @@
-"""The values that go into a supervisor's decisions, and the orders that come out."""
+"""The values that go into a supervisor's decisions, and the actions that come out."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 START_SECONDS = 600.0
 # Seconds for which a supervisor only listens after it was blind. Two that begin together must hear of each other first.
 LISTEN_SECONDS = 0.5
-# Seconds for which a state must hold before a worker is ended for it. Gossip has reached callers and other supervisors.
+# Seconds for which a state must hold before a worker is stopped for it. Gossip has then reached the other nodes.
 STEADY_SECONDS = 2.0
-# Seconds for which a standby leaves a task to the acting supervisor.
+# Seconds for which a standby leaves a task to the active supervisor.
 STANDBY_SECONDS = 30.0
 # The lowest and the highest `Speed` of placement, which a supervisor does not import.
 CPU_SPEED, GPU_SPEED = 0, 2
@@ -82,7 +82,7 @@ class NodeClosure(enum.Enum):
 
 
 class Cause(enum.Enum):
-    """The reason why a worker is replaced or ended, in the words of the log."""
+    """The reason why a worker is replaced or stopped, in the words of the log."""
 
     DRAIN = "its node is draining"
     FAULTY_GPU = "its GPU is faulty"
@@ -94,7 +94,7 @@ class Cause(enum.Enum):
     OUTDATED = "it is outdated, and enough other workers are ready"
     ON_CPU = "it runs on the CPU, and enough other workers are ready"
     ON_SMALL_GPU = "it has a small GPU, and enough other workers are ready"
-    MAKES_ROOM = "it is outdated, and its replacement needs the room"
+    FREES_CAPACITY = "it is outdated, and its replacement needs the room"
     BEFORE_UPDATE = "it is outdated, and must stop before its successor starts"
     BEFORE_MOVE = "it runs on the CPU, and must stop before its successor starts on a GPU"
     GIVEN_UP = "its update has failed"
@@ -113,7 +113,7 @@ class WorkersView(NamedTuple):
     """The workers with a claim, and the supervisors, of one user and name.
 
     `closed` needs to cover only `nodes_in_doubt`. `vacating`: the nodes on which a worker that this supervisor has
-    ended still holds its room, to finish its answers. `isolated_on`: the own node, if it hears no other. All are ids.
+    stopped still has its claim, to finish its requests. `isolated_on`: the own node, if it hears no other. All are ids.
     `stopping`: the number of actors that are no longer listed, but may keep their claims for a grace period.
     `old_claims`: with `stop_first`, the claims of unlisted workers that are not known to have ended.
     `start_of_claim`: by claim id, the number of the open start that has made the claim.
@@ -140,8 +140,8 @@ class WorkersView(NamedTuple):
     gpus: Mapping[tuple[str, str], NodeGpu | None] = {}
 
 
-class RoomSearch(NamedTuple):
-    """A request for the best `limit` nodes with room: not those in `avoid`, and `only` this one if it is given.
+class CapacitySearch(NamedTuple):
+    """A request for the best `limit` free nodes: not those in `avoid`, and `only` this one if it is given.
 
     If there are none, it asks which nodes of `clearable` would suit a worker once other work there has ended.
     `is_for_move`: only nodes count that have a GPU free for the whole model, and for which nobody waits.
@@ -162,7 +162,7 @@ class RoomSearch(NamedTuple):
 
 
 class FreeNodes(NamedTuple):
-    """The answer to a `RoomSearch`: the `names` of the nodes that have room now, by id, best first.
+    """The answer to a `CapacitySearch`: the `names` of the nodes that are free now, by id, best first.
 
     `why_none`: the reason if there is no such node. `is_busy`: a node would fit if other work ended.
     `swap`: the prospect of an on-demand worker's start in the wait queue, if it waits only for other on-demand workers.
@@ -216,12 +216,12 @@ class StartFailure(NamedTuple):
 
 
 class StartWorker(NamedTuple):
-    """Start a worker on this node. Without a node: wait in line for any node that is `within` the search."""
+    """Start a worker on this node. Without a node: join the wait queue for any node that is `within` the search."""
 
     number: int
     node_id: str | None
     node: str | None
-    within: RoomSearch = RoomSearch()
+    within: CapacitySearch = CapacitySearch()
 
     @property
     def title(self) -> str:
@@ -229,12 +229,12 @@ class StartWorker(NamedTuple):
 
 
 class WithdrawStart(NamedTuple):
-    """The start counts no more. End it, unless it has its claim already."""
+    """The start counts no more. Cancel it, unless it has its claim already."""
 
     number: int
 
 
-class EndWorker(NamedTuple):
+class StopWorker(NamedTuple):
     """Cancel the claim of this worker."""
 
     worker: Worker
@@ -248,6 +248,6 @@ class DialWorker(NamedTuple):
 
 
 class GiveUp(NamedTuple):
-    """End this supervisor, because its revision is given up."""
+    """Exit this supervisor, because its revision is given up."""
 
     revision: int

@@ -57,9 +57,9 @@ from ...client.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_s
 from ...client.worker_labels import COUNT, IDLE, MISTAKE
 from .failures import FailureMemory
 from .roles import Role
-from .sets import SeenWorker, WorkerSets
+from .sets import ObservedWorker, WorkerSets
 from .tries import Tries, Try
-from .values import FreeNodes, Revision, RoomSearch, StartFailure, WorkersView
+from .values import CapacitySearch, FreeNodes, Revision, StartFailure, WorkersView
 
 if TYPE_CHECKING:
     from ...client.values import Label, Worker
@@ -101,19 +101,19 @@ class _VanishedWorker:
     """
 
     def __init__(self) -> None:
-        self.seen: SeenWorker | None = None
+        self.observed: ObservedWorker | None = None
         """The worker, for as long as a late result can still count as its failure."""
         self._delay_until = -math.inf
 
     def delays_start(self, now: float) -> bool:
         return now < self._delay_until
 
-    def await_result(self, seen: SeenWorker, now: float) -> None:
-        self.seen = seen
+    def await_result(self, observed: ObservedWorker, now: float) -> None:
+        self.observed = observed
         self._delay_until = now + _CAUSE_SECONDS
 
     def forget(self) -> None:
-        self.seen = None
+        self.observed = None
 
     def end_delay(self) -> None:
         self._delay_until = -math.inf
@@ -177,11 +177,11 @@ class Waker:
         """Takes a view, and sets `is_on_demand` and `wants_worker`."""
         active = demand_state(view.supervisors)
         self.is_on_demand = self._idle_seconds > 0 or active is not None
-        self._has_proven_worker = any(seen.is_proven and seen.serves for seen in sets.current)
+        self._has_proven_worker = any(observed.is_proven and observed.serves for observed in sets.current)
         if sets.counted:
             self._why_asleep = ""
 
-        if role.is_first:
+        if role.is_active:
             # An update loads its command once, to try it. A worker in use is replaced before its node drains.
             needs_successor = view.is_used and bool(sets.retiring)
             has_demand = view.is_awaited or is_updating or needs_successor
@@ -213,7 +213,7 @@ class Waker:
             return self._round
         return None
 
-    def narrowed(self, search: RoomSearch) -> RoomSearch:
+    def narrowed(self, search: CapacitySearch) -> CapacitySearch:
         """Returns the search for the next try."""
         self._searched_try = self._tries.best or Try()
         return self._searched_try.narrowed(search)
@@ -233,19 +233,19 @@ class Waker:
                 self._tries.start_over()
         return False
 
-    def doubt(self, seen: SeenWorker, now: float) -> None:
+    def doubt(self, observed: ObservedWorker, now: float) -> None:
         """Notes a worker that has vanished before its proof. It has failed only if `job_failed` says so."""
-        self._vanished.await_result(seen, now)
+        self._vanished.await_result(observed, now)
 
-    def job_failed(self, number: int, failure: StartFailure, listed: Iterable[SeenWorker], now: float) -> bool:
+    def job_failed(self, number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float) -> bool:
         """Takes the failure of a start whose worker is `listed` or has vanished. Returns True if that was a load."""
-        for seen in (*listed, self._vanished.seen):
-            if seen is not None and _is_failed_load(seen, number, failure):
-                seen.ended_at = now  # so the failure does not count again when the worker leaves the view
-                if seen.has_served or MISTAKE in seen.worker.labels:
-                    self.failed(seen.worker.node_id, seen.revision, now)
+        for observed in (*listed, self._vanished.observed):
+            if observed is not None and _is_failed_load(observed, number, failure):
+                observed.stop_sent_at = now  # so the failure does not count again when the worker leaves the view
+                if observed.has_served or MISTAKE in observed.worker.labels:
+                    self.failed(observed.worker.node_id, observed.revision, now)
                 else:
-                    self.failed(seen.worker.node_id, seen.revision, now, exited=failure)
+                    self.failed(observed.worker.node_id, observed.revision, now, exited=failure)
                 return True
         return False
 
@@ -289,9 +289,9 @@ class Waker:
         if isinstance(self._round, _BackedOff):
             self._round = _FirstTry()
 
-    def stopped(self, seen: SeenWorker, why: str) -> None:
+    def stopped(self, observed: ObservedWorker, why: str) -> None:
         """Notes a worker that its node has stopped, as for an eviction. That is no failure."""
-        self._why_asleep = f"its worker on {seen.worker.node} {why}"
+        self._why_asleep = f"its worker on {observed.worker.node} {why}"
 
     def labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
         """Returns the labels from which proxies and `shoal workers` read the phase."""
@@ -321,9 +321,9 @@ class Waker:
         return DemandState(Phase.WAKING, self._wait.reason)
 
 
-def _is_failed_load(seen: SeenWorker, start_number: int, failure: StartFailure) -> bool:
+def _is_failed_load(observed: ObservedWorker, start_number: int, failure: StartFailure) -> bool:
     """Returns True if the failure of a start is that of this worker, and has not been counted yet."""
-    if seen.is_proven or seen.ended_at is not None:
+    if observed.is_proven or observed.stop_sent_at is not None:
         return False
     # The result of an earlier start can arrive late, and must not be taken for a failure of the next worker.
-    return seen.latest_start == start_number and failure.node_id in (None, seen.worker.node_id)
+    return observed.latest_start == start_number and failure.node_id in (None, observed.worker.node_id)

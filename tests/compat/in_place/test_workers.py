@@ -13,8 +13,8 @@ from installation import Installation
 from releases import RELEASES, TODAY, marks_of
 from shoal.agent import __version__
 from shoal.agent.jobs.agent_client import only_with
-from shoal.agent.supervision.capacity import RoomFinder
-from shoal.agent.supervision.core.values import RoomSearch
+from shoal.agent.supervision.capacity import CapacityFinder
+from shoal.agent.supervision.core.values import CapacitySearch
 
 from tests.system.conftest import PATIENCE, wait_until
 
@@ -130,7 +130,7 @@ def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agen
 
     assert "upgrade it to 0.5.0 for --port" in json.dumps(explained()["excluded"])
     with near.client() as shoal, shoal.reserve(cpus=(cpus := scene.PLAIN["cpu_count"]), node="near"):
-        free = RoomFinder(shoal, {"cpus": cpus, "features": ["serving"]}).find(RoomSearch(limit=2))
+        free = CapacityFinder(shoal, {"cpus": cpus, "features": ["serving"]}).find(CapacitySearch(limit=2))
     assert free.is_busy
     assert "; far: its agent has the older release 0.4.0" in free.why_none
     with ending_all_jobs(site, near):

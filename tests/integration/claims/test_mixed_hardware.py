@@ -15,12 +15,12 @@ from shoal.agent.jobs.agent_client import JobClient
 from shoal.agent.jobs.options import job_options
 from shoal.agent.node.record import layers
 from shoal.agent.node.record.gpu_inventory import GpuInventory
-from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.command import WorkerCommand
-from shoal.agent.supervision.core.events import OrderBook
+from shoal.agent.supervision.core.events import ActionOutbox
 from shoal.agent.supervision.core.failures import FailureMemory
 from shoal.agent.supervision.core.placing import Starter
-from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, RoomSearch
+from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, CapacitySearch
 from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.survey import PROBES, joined
@@ -143,10 +143,10 @@ class Cluster:
 
     def supervised(self, request, count=1, failed=(), after=STEADY_SECONDS):
         """Returns the nodes of a supervisor's first starts."""
-        free, failures = RoomFinder(self.agent, request).find(RoomSearch(9)), FailureMemory(count)
+        free, failures = CapacityFinder(self.agent, request).find(CapacitySearch(9)), FailureMemory(count)
         for kind in failed:
             failures.blamed(self.agent.show(kind).node_id, 0.0)
-        starter = Starter(failures, OrderBook())
+        starter = Starter(failures, ActionOutbox())
         starter.searched(free, 0.0)
         return starter.spread(free, [], count, after) if free.names else []
 
@@ -165,7 +165,7 @@ class Cluster:
 
     def speed(self, kind, request):
         """Returns the class of speed that one more copy would get on this node."""
-        rows = RoomFinder(self.agent, request)._explain(RoomSearch(9))["eligible"]
+        rows = CapacityFinder(self.agent, request)._explain(CapacitySearch(9))["eligible"]
         ways = [row["way"] for row in rows if row["name"] == kind]
         if not ways:
             return NO_ROOM
@@ -421,7 +421,7 @@ async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(ope
 async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_finds_no_real_gpu(open_cluster):
     async with open_cluster("pair", "desk") as cluster:
         assert cluster.supervised({"gpus": 1}, 2) == ["pair"]
-        assert list(RoomFinder(cluster.agent, {"gpus": 1}).spare_nodes(RoomSearch(9)).values()) == ["pair"]
+        assert list(CapacityFinder(cluster.agent, {"gpus": 1}).spare_nodes(CapacitySearch(9)).values()) == ["pair"]
         for requirement in ("gpu_count>=1", "node.name=pair or node.name=desk"):
             assert cluster.supervised({"gpus": 1, "requirement": requirement}, 2) == ["pair", "desk"]
         assert cluster.supervised({"gpus": 1}, failed=["pair"]) == ["desk"]
@@ -434,23 +434,23 @@ async def test_a_supervisor_finds_the_same_classes_for_its_workers_its_searches_
     async with open_cluster(*gpus) as cluster:
         workers = [Worker("w", kind, "-", kind, node_id=cluster.agent.show(kind).node_id) for kind in gpus]
         for request in ({"gpus": 1}, {"gpu_memory": "3GiB"}, SMALL, *PLAIN_VLLM):
-            room = RoomFinder(cluster.agent, await cluster.of_command(request))
+            room = CapacityFinder(cluster.agent, await cluster.of_command(request))
             assert {kind: gpu for (_, kind), gpu in room.hardware.gpus_of(workers).items()} == gpus
-            free = room.find(RoomSearch(9))
+            free = room.find(CapacitySearch(9))
             small = {free.names[node_id]: gpu for node_id, gpu in free.small_gpus.items()}
             assert small == {kind: gpus[kind] for kind in free.names.values() if gpus[kind] != "fast"} != {}, request
             for is_for_move in (False, True):
-                fast = room.find(RoomSearch(9, is_for_move=is_for_move, needs_fast_gpu=True))
+                fast = room.find(CapacitySearch(9, is_for_move=is_for_move, needs_fast_gpu=True))
                 assert set(fast.names.values()) == {"rtx3090", "halo"}, request
             assert room.hardware.has_small_gpus()
         others = "node.name!=raphael, node.name!=radeon780m"
-        avoiding = RoomFinder(cluster.agent, {"gpus": 1, "requirement": others}).hardware
+        avoiding = CapacityFinder(cluster.agent, {"gpus": 1, "requirement": others}).hardware
         assert (len(avoiding.gpus_of(workers)), avoiding.has_small_gpus()) == (len(gpus), False)
 
         on_cpu = {"task": {"command": ["llama-server", "-m", "Qwen3-8B-Q4_K_M.gguf", "-ngl", "0"]}}
         chosen = ({"gpus": 1, "requirement": text} for text in ("gpu_count>=1", "node.name=raphael"))
         for request in ({"cpus": 1}, on_cpu, *chosen):
-            room = RoomFinder(cluster.agent, request)
+            room = CapacityFinder(cluster.agent, request)
             room.check()
             assert not room.hardware.gpus_of(workers), request
 
@@ -498,7 +498,7 @@ async def test_hints_name_the_label_that_helps(open_cluster):
     async with open_cluster("arc", "mac", "raphael") as cluster:
         for gib, is_told in ((16, True), (50, False)):  # only graphics have 50 GiB
             for form in ("gpu_vram_mb>={}GiB", "gpu[vram_mb>={}GiB]", "gpu_vram_mb>={}GiB or kind=other"):
-                why = RoomFinder(cluster.agent, {"requirement": form.format(gib)}).find(RoomSearch()).why_none
+                why = CapacityFinder(cluster.agent, {"requirement": form.format(gib)}).find(CapacitySearch()).why_none
                 assert ("--gpu-memory, or require gpu_memory_mb" in why) is is_told, why
         assert "warnings" not in cluster.agent.call("place", SMALL)["need"]
         answer = await cluster.call("reserve", claim_id="c", node="arc", wait_s=True, **SMALL)
@@ -511,6 +511,6 @@ async def test_the_trial_of_a_fixed_service_learns_when_only_a_cpu_is_left(open_
         gpu, cpu = (cluster.agent.show(kind).node_id for kind in cluster.kinds)
         with JobClient(str(cluster.lab.folder / "rtx3090.sock"), 60) as client:
             for avoid, speed, cpu_only in (((), GPU_SPEED, ()), ((gpu,), CPU_SPEED, (cpu,))):
-                search = RoomSearch(avoid=avoid, wants_speed=True)
-                free = await trio.to_thread.run_sync(RoomFinder(client, request).find, search)
+                search = CapacitySearch(avoid=avoid, wants_speed=True)
+                free = await trio.to_thread.run_sync(CapacityFinder(client, request).find, search)
                 assert (free.speed, free.cpu_only) == (speed, cpu_only)

@@ -3,8 +3,8 @@
 import trio
 from shoal.agent.jobs.job import JobTerms
 from shoal.agent.jobs.queue.dispatch.prepare import with_way
-from shoal.agent.supervision.capacity import RoomFinder
-from shoal.agent.supervision.core.values import RoomSearch
+from shoal.agent.supervision.capacity import CapacityFinder
+from shoal.agent.supervision.core.values import CapacitySearch
 
 ENGINE = ["llama-server", "-m", "qwen3-8b-q4_k_m.gguf", "-c", "4096"]
 SUPERVISED = {"shoal.digest": "d"}
@@ -24,7 +24,7 @@ async def test_only_a_supervised_model_that_lacks_a_gpu_is_marked(open_lab):
 
 async def test_a_gpu_is_free_for_a_move_unless_somebody_waits_for_its_node(open_lab):
     def search():
-        return RoomFinder(lab["desk"], {"task": {"command": ENGINE}}).find(RoomSearch(9, is_for_move=True))
+        return CapacityFinder(lab["desk"], {"task": {"command": ENGINE}}).find(CapacitySearch(9, is_for_move=True))
 
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         await lab.call("desk", "claim", node="box", claim_id="first", gpus=1)

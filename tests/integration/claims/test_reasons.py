@@ -5,8 +5,8 @@ import functools
 import trio
 from shoal.agent.api.claims import owners, search
 from shoal.agent.errors import StateUnusable
-from shoal.agent.supervision.capacity import RoomFinder
-from shoal.agent.supervision.core.values import RoomSearch
+from shoal.agent.supervision.capacity import CapacityFinder
+from shoal.agent.supervision.core.values import CapacitySearch
 
 
 async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monkeypatch):
@@ -27,8 +27,8 @@ async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monke
 
 async def test_the_nodes_that_a_supervisor_leaves_out_are_no_cause(open_lab):
     async with open_lab(desk=1, a=0, b=1) as lab:
-        finder = RoomFinder(lab["desk"], {"gpus": 1, "requirement": 'node.name="desk" or node.name="a"'})
-        why = finder.find(RoomSearch(9, avoid=(lab["desk"].show().node_id,))).why_none
+        finder = CapacityFinder(lab["desk"], {"gpus": 1, "requirement": 'node.name="desk" or node.name="a"'})
+        why = finder.find(CapacitySearch(9, avoid=(lab["desk"].show().node_id,))).why_none
         assert why.startswith("no available node fits (a: ")
         assert "node." not in why
 

@@ -6,8 +6,8 @@ import pytest
 import structlog
 import trio
 from shoal.agent.errors import NoMatch, Refused
-from shoal.agent.supervision.capacity import RoomFinder
-from shoal.agent.supervision.core.values import RoomSearch
+from shoal.agent.supervision.capacity import CapacityFinder
+from shoal.agent.supervision.core.values import CapacitySearch
 
 HOUR = 3600
 SHORT = {"claims": {"max_time": "2h"}}
@@ -79,10 +79,10 @@ async def test_a_supervisor_names_the_limit_of_the_node_that_it_asks_for(open_la
     async with open_lab(desk=1, box=1) as lab:
         await with_short_node(lab)
         request = {"gpus": 1, "requirement": f'node.id="{lab["short"].token[0]}"'}
-        why = RoomFinder(lab["desk"], request).find(RoomSearch()).why_none
+        why = CapacityFinder(lab["desk"], request).find(CapacitySearch()).why_none
         assert why == "no available node fits (short: takes only work with a --time of at most 2h)"
-        limited = RoomFinder(lab["desk"], request | {"options": {"time_s": HOUR}})
-        assert [*limited.find(RoomSearch()).names.values()] == ["short"]
+        limited = CapacityFinder(lab["desk"], request | {"options": {"time_s": HOUR}})
+        assert [*limited.find(CapacitySearch()).names.values()] == ["short"]
 
 
 async def test_a_short_waiter_gets_the_short_node_although_a_long_one_has_waited_longer(open_lab):

@@ -3,7 +3,7 @@
 import types
 
 from shoal.agent.supervision import capacity
-from shoal.agent.supervision.core.values import RoomSearch
+from shoal.agent.supervision.core.values import CapacitySearch
 
 
 async def test_only_a_change_that_frees_the_amounts_brings_the_next_search_soon(pair, monkeypatch):
@@ -12,14 +12,14 @@ async def test_only_a_change_that_frees_the_amounts_brings_the_next_search_soon(
 
     def search_of_one_second(search):
         clock.now, clock.searches = clock.now + 1, clock.searches + 1
-        return capacity.RoomFinder._free_nodes(finder, search)
+        return capacity.CapacityFinder._free_nodes(finder, search)
 
     def after(seconds, *, has_changed):
         clock.now, finder.has_changed = clock.now + seconds, has_changed
-        return list(finder.find(RoomSearch()).names.values()), clock.searches
+        return list(finder.find(CapacitySearch()).names.values()), clock.searches
 
     async with pair() as (_, _, agent):
-        finder = capacity.RoomFinder(agent, {"gpus": 1, "requirement": "shelf=top"})
+        finder = capacity.CapacityFinder(agent, {"gpus": 1, "requirement": "shelf=top"})
         finder._free_nodes = search_of_one_second
         assert after(0, has_changed=False) == after(900, has_changed=False) == ([], 1)
         assert after(100, has_changed=False) == after(90, has_changed=True) == ([], 2)

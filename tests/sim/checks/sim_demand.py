@@ -12,14 +12,14 @@ from shoal.agent.client.on_demand import ALONE, Phase, demand_state, is_awaited,
 from shoal.agent.client.values import Worker
 from shoal.agent.client.worker_labels import ADVICE, MISTAKE, MISTAKE_SECONDS
 from shoal.agent.proxy.quiet_streams import StreamMeter
-from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.decisions import Supervision
 from shoal.agent.supervision.core.values import (
-    EndWorker,
     FreeNodes,
     Service,
     StartFailure,
     StartWorker,
+    StopWorker,
     WithdrawStart,
     WorkersView,
 )
@@ -259,7 +259,7 @@ class Model:
         if core.search is not None:
             orders += core.place(self._search(core.search), now)
         self._obey(orders)
-        self._wake(core.next_look(now))
+        self._wake(core.next_reconcile(now))
         self._gossip()
 
     def _search(self, search):
@@ -277,7 +277,7 @@ class Model:
                 self._followed[job] = order.number
             elif isinstance(order, WithdrawStart):
                 self._withdraw(order.number)
-            elif isinstance(order, EndWorker):
+            elif isinstance(order, StopWorker):
                 for instance in [each for each in self.instances if each.claim.claim_id == order.worker.claim_id]:
                     instance.node.ledger.cancel(instance.node.ledger.get(instance.claim.claim_id), self.lab.now)
                     self.drain(instance, "was cancelled")
@@ -291,7 +291,7 @@ class Model:
         if search.only in search.avoid:
             return None
         if search not in self._tasks:
-            task = Task(requirement=parse(RoomFinder(None, {}).requirement(search)))
+            task = Task(requirement=parse(CapacityFinder(None, {}).requirement(search)))
             tasks = [attrs.evolve(task, demand=Demand(gpu_memory_mb=1024 * self.gib))]
             if self.is_estimated:
                 model = Weights(name=self.name, weights_mb=1024 * (self.gib - 2))

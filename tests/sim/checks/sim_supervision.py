@@ -18,13 +18,13 @@ from shoal.agent.supervision.core.events import RevisionProven, SupervisorEvent
 from shoal.agent.supervision.core.roles import revision_after
 from shoal.agent.supervision.core.values import (
     Cause,
-    EndWorker,
     FreeNodes,
     GiveUp,
     NodeClosure,
     Service,
     StartFailure,
     StartWorker,
+    StopWorker,
     WithdrawStart,
     WorkersView,
 )
@@ -326,7 +326,7 @@ class World:
                     self.moves += [(now, each.node) for each in orders if isinstance(each, StartWorker)]
                 self._obey(machine, orders)
             machine.entry = machine.entry._replace(labels=core.labels(now))
-            machine.sleep = core, view, core.next_look(now)
+            machine.sleep = core, view, core.next_reconcile(now)
         for start, due in list(machine.starts.values()):
             if now >= due:
                 self._try(machine, start)
@@ -392,7 +392,7 @@ class World:
                     self.after(2, partial(self._fall_back, machine, machine.supervision))
             if isinstance(order, SupervisorEvent):
                 self.log.append(f"{self.now:7.2f} {machine.name}: {order.text}")
-            if isinstance(order, EndWorker):
+            if isinstance(order, StopWorker):
                 self._end(machine, order.worker, order.cause)
 
     def _try(self, machine, start):
@@ -453,7 +453,7 @@ class World:
             return
         others = sum(each.ready_at <= self.now for each in self.listed() if each is not process)
         unheard_of = sum(self.now < at + NEWS for at in self._lost)
-        needed = self.count - 1 if cause in (Cause.MAKES_ROOM, Cause.GIVEN_UP) else self.count
+        needed = self.count - 1 if cause in (Cause.FREES_CAPACITY, Cause.GIVEN_UP) else self.count
         if process in self.serving() and self.now > process.ready_at + 2 and others + unheard_of < needed:
             self.wrong_ends.append((self.now, machine.name, worker))
         self.ended.append(worker)

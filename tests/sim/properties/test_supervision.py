@@ -29,7 +29,7 @@ def any_cluster(seed):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_the_count_returns_after_any_faults_and_only_a_surplus_is_ended(seeds):
+def test_the_count_returns_after_any_faults_and_only_a_surplus_is_stopped(seeds):
     ends = 0
     for seed in seeds:
         world = settled(seed, **any_cluster(seed))
@@ -45,7 +45,7 @@ def test_the_count_returns_after_any_faults_and_only_a_surplus_is_ended(seeds):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_agents_that_restart_within_10_s_start_and_end_nothing(seeds):
+def test_agents_that_restart_within_10_s_start_and_stop_nothing(seeds):
     for seed in seeds[::3]:
         world = settled(seed, **any_cluster(seed))
         before = len(world.starts), len(world.ended)
@@ -63,7 +63,7 @@ def test_supervisors_that_begin_together_start_the_count_once_and_spread_it(seed
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_side_of_a_partition_keeps_the_count_and_the_heal_ends_the_surplus(seed):
+def test_each_side_of_a_partition_keeps_the_count_and_the_heal_stops_the_surplus(seed):
     world = settled(seed)
     world.split({"n0", "n2", "n4"})
     world.run(20)
@@ -92,7 +92,7 @@ def test_a_command_that_fails_everywhere_is_tried_seldom_also_in_a_large_cluster
     assert 10 < len(world.starts) < 40
 
 
-def test_a_broken_node_with_room_does_not_keep_the_workers_from_a_busy_one():
+def test_a_broken_node_with_capacity_does_not_keep_the_workers_from_a_busy_one():
     world = World(0, slots=[1, 1], count=1, supervisors=1)
     broken, busy = world.machines
     broken.is_broken = busy.is_taken = True
@@ -121,7 +121,7 @@ def run_until_quiet(world):
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_slow_workers_under_overload_and_competition_end_only_as_a_surplus(seeds):
+def test_slow_workers_under_overload_and_competition_are_stopped_only_as_a_surplus(seeds):
     for seed in seeds[::2]:
         world = settled(seed, **small_cluster(seed))
         random_faults(world, 8, (*FAULTS, "overload", "overload", "broken", "compete", "compete"))
@@ -156,7 +156,7 @@ def test_updates_that_overtake_each_other_take_at_most_one_serving_worker_away(s
 
 
 @pytest.mark.parametrize(("digest", "kept"), [("second", "second"), ("broken", "first")])
-def test_an_update_with_spare_room_takes_none_away(digest, kept):
+def test_an_update_with_spare_capacity_takes_none_away(digest, kept):
     world = settled(0, slots=[1] * 4, drain_seconds=40)
     world.install(world.machines[1], digest)
     run_until_quiet(world)

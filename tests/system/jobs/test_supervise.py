@@ -183,13 +183,13 @@ def test_neither_an_update_nor_a_failed_one_gives_the_only_room_to_a_waiting_job
 
 
 def test_an_end_that_was_ordered_is_sent_before_the_block_ends(client, monkeypatch, eventually):
-    def slowly(*arguments, end_worker=loop.end_worker):
+    def slowly(*arguments, stop_worker=loop.stop_worker):
         is_ordered.set()
         time.sleep(0.5)
-        return end_worker(*arguments)
+        return stop_worker(*arguments)
 
     is_ordered = threading.Event()
-    monkeypatch.setattr(loop, "end_worker", slowly)
+    monkeypatch.setattr(loop, "stop_worker", slowly)
     with supervise("web", count=2, command=SERVER) as supervisor:
         supervisor.wait(60)
     with supervise("web", count=1, command=SERVER):

@@ -4,12 +4,12 @@ from shoal.agent.client.values import Worker
 from shoal.agent.supervision.core.decisions import Supervision
 from shoal.agent.supervision.core.events import SupervisorEvent
 from shoal.agent.supervision.core.values import (
-    EndWorker,
     FreeNodes,
     Revision,
     Service,
     StartFailure,
     StartWorker,
+    StopWorker,
     WithdrawStart,
     WorkersView,
 )
@@ -79,7 +79,7 @@ class Scene:
                     self.starts.append(order)
                 case WithdrawStart():
                     told.append(f"withdraw {order.number}")
-                case EndWorker():
+                case StopWorker():
                     told.append(f"end {order.worker.instance}")
                 case SupervisorEvent():
                     self.lines.append(order.text)

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
 from shoal.agent.errors import BadRequirement, Unreachable
-from shoal.agent.supervision.capacity import RoomFinder
-from shoal.agent.supervision.core.values import RoomSearch, Service
-from shoal.agent.supervision.observer import Lookout
+from shoal.agent.supervision.capacity import CapacityFinder
+from shoal.agent.supervision.core.values import CapacitySearch, Service
+from shoal.agent.supervision.observer import ServiceObserver
 from shoal.agent.supervision.reach import own_port, why_unreachable
 from shoal.agent.supervision.workers import next_revision
 
@@ -20,7 +20,7 @@ def view_of(found):
     shoal = Mock(
         workers=lambda name: found, show=lambda: SimpleNamespace(name="desk", node_id="a", generation=1), status=dict
     )
-    return Lookout(shoal, "w").view("ann", lambda workers: ())
+    return ServiceObserver(shoal, "w").view("ann", lambda workers: ())
 
 
 def test_only_the_own_users_workers_with_a_claim_count():
@@ -28,7 +28,7 @@ def test_only_the_own_users_workers_with_a_claim_count():
     assert (view.workers, view.supervisors, view.other_users) == ([ANNS], [], ("bob",))
 
 
-def test_the_view_tells_of_isolation():
+def test_the_view_shows_isolation():
     assert view_of(Workers()).isolated_on is None
     assert view_of(Workers(picture=lambda: Picture(isolated=True))).isolated_on == "a"
 
@@ -38,7 +38,7 @@ def room_among(*ways, gpus_taken=0):
     shoal = Mock(call=Mock(return_value={"explanation": {"eligible": eligible}}))
     shoal.status.return_value = {"version": "0.5.0"}
     shoal.find.return_value = [SimpleNamespace(gpus_taken=gpus_taken)]
-    return RoomFinder(shoal, {}).find(RoomSearch(9))
+    return CapacityFinder(shoal, {}).find(CapacitySearch(9))
 
 
 def test_a_model_goes_to_a_cpu_only_where_no_gpu_can_become_free():
@@ -54,9 +54,9 @@ def room_in(*rows, level="write", **request):
             return {"level": level}
         return {"explanation": {"eligible": rows[: asked["limit"]], "eligible_count": len(rows)}}
 
-    finder = RoomFinder(Mock(call=call, status=lambda: {"version": "0.7.0"}), request)
+    finder = CapacityFinder(Mock(call=call, status=lambda: {"version": "0.7.0"}), request)
     finder.user = "ann"
-    return finder.find(RoomSearch(2))
+    return finder.find(CapacitySearch(2))
 
 
 def node(name, workers=0, **more):
@@ -165,16 +165,16 @@ OLD = excluded("old", "needs an upgrade", kind="agent_version")
         ("busy", [OLD], "busy (old: needs an upgrade)"),
     ],
 )
-def test_a_lack_of_room_names_the_nearest_node_that_was_asked_for(cluster, verdict, rows, why):
+def test_a_lack_of_capacity_names_the_nearest_node_that_was_asked_for(cluster, verdict, rows, why):
     misses = [{"node_id": "near", "lasting": False}, *({"node_id": node, "lasting": True} for node in "ab")]
     answer = {"verdict": verdict, "eligible": [], "near_misses": misses}
     cluster._explain = lambda asked: {"explanation": answer | {"excluded": rows[: asked["limit"]]}}
-    free = RoomFinder(cluster, {}).find(RoomSearch(2))
+    free = CapacityFinder(cluster, {}).find(CapacitySearch(2))
     assert (free.why_none.endswith(why), free.is_busy, free.names) == (True, verdict == "busy", {}), free
 
 
 def test_a_service_whose_node_has_another_name_now_names_its_requirement(cluster):
-    free = RoomFinder(cluster, {"requirement": 'node.name="box"'}).find(RoomSearch())
+    free = CapacityFinder(cluster, {"requirement": 'node.name="box"'}).find(CapacitySearch())
     assert free.why_none == 'no available node fits (it requires node.name="box")'
 
 
@@ -190,16 +190,16 @@ def test_an_update_with_the_same_command_gets_a_warning_unless_the_count_changes
 
 def test_a_search_asks_for_the_workers_amounts_on_the_nodes_that_are_left(cluster):
     task = {"model": "m", "workload_class": "web"}
-    finder = RoomFinder(cluster, {"gpus": 1, "cpus": 2, "ttl_s": 5, "task": task, "requirement": "x"})
+    finder = CapacityFinder(cluster, {"gpus": 1, "cpus": 2, "ttl_s": 5, "task": task, "requirement": "x"})
     finder.learned = "ray"
-    finder.find(RoomSearch(5000, avoid=("c", "d")))
+    finder.find(CapacitySearch(5000, avoid=("c", "d")))
     task = {"model": "m", "requirement": '((x), (node.id!="c", node.id!="d")), (ray)'}
     assert cluster.arguments_of("call explain") == [
         {"gpus": 1, "cpus": 2, "task": task, "limit": 1000, "features": ["publish"]}
     ]
-    assert finder.requirement(RoomSearch(avoid=("c",), only="d")) == '(x), (node.id="d")'
-    assert finder.requirement(RoomSearch(avoid=("c", "d"), only="d")) == '(x), (node.id!="d", node.id="d")'
-    assert finder.find(RoomSearch(avoid=("d",), only="d")).why_none == "this node cannot take another worker now"
+    assert finder.requirement(CapacitySearch(avoid=("c",), only="d")) == '(x), (node.id="d")'
+    assert finder.requirement(CapacitySearch(avoid=("c", "d"), only="d")) == '(x), (node.id!="d", node.id="d")'
+    assert finder.find(CapacitySearch(avoid=("d",), only="d")).why_none == "this node cannot take another worker now"
 
 
 def test_a_node_can_be_cleared_if_the_worker_would_fit_there(cluster):
@@ -211,10 +211,10 @@ def test_a_node_can_be_cleared_if_the_worker_would_fit_there(cluster):
     cluster.add_node("c", slots=0)
     for node in "aabb":
         cluster.add_worker(node)
-    cluster._explain, search = explain, RoomSearch(clearable=("id-a", "id-b", "id-c"))
-    assert RoomFinder(cluster, {}).find(search).clearable == ["id-a"]
+    cluster._explain, search = explain, CapacitySearch(clearable=("id-a", "id-b", "id-c"))
+    assert CapacityFinder(cluster, {}).find(search).clearable == ["id-a"]
     cluster.rows.pop()
-    assert not RoomFinder(cluster, {}).find(search).clearable
+    assert not CapacityFinder(cluster, {}).find(search).clearable
 
 
 def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock):
@@ -224,10 +224,10 @@ def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock
 
     def searches_after(seconds, *, has_changed=False, limit=1):
         clock.now, finder.has_changed, cluster.asked = clock.now + seconds / 8, has_changed, []
-        finder.find(RoomSearch(limit))
+        finder.find(CapacitySearch(limit))
         return bool(cluster.arguments_of("call explain"))
 
-    cluster._explain, finder = explain, RoomFinder(cluster, {"gpus": 1, "options": {}, "requirement": "x"})
+    cluster._explain, finder = explain, CapacityFinder(cluster, {"gpus": 1, "options": {}, "requirement": "x"})
     assert [searches_after(0), searches_after(0)] == [True, True], "room may be gone at any time"
     cluster.nodes.clear()
     assert [searches_after(seconds) for seconds in (0, 1999, 1)] == [True, False, True], "two questions of 1/8 s"
@@ -239,4 +239,4 @@ def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock
     assert cluster.arguments_of("call find") == [{"requirement": "x", "limit": 1, "labels": False, "gpus": 1}]
     cluster.errors["call explain"] = Unreachable("away")
     assert searches_after(1)
-    assert finder.find(RoomSearch()).why_none == "away"
+    assert finder.find(CapacitySearch()).why_none == "away"

@@ -22,7 +22,7 @@ def ended(cluster, **options):
         ({"node": ["a", "b"], "avoid": "b"}, ["b1", "c1"]),
     ],
 )
-def test_it_ends_the_workers_on_the_chosen_nodes_and_none_on_those_to_avoid(cluster, clock, choice, left):
+def test_it_stops_the_workers_on_the_chosen_nodes_and_none_on_those_to_avoid(cluster, clock, choice, left):
     cluster.add_node("c")
     gone = [instance for instance in map(cluster.add_worker, "abc") if instance not in left]
     assert ended(cluster, **choice) == [f"stops {each} on {each[0]}: the count is 0" for each in gone]
@@ -63,7 +63,7 @@ def test_it_is_refused_while_a_supervisor_runs_unless_that_is_out_of_an_isolated
     assert ended(cluster) == ["stops a1 on a: the count is 0"]
 
 
-def test_a_node_that_does_not_answer_is_named_and_a_worker_that_has_just_ended_is_no_error(cluster):
+def test_a_node_that_does_not_answer_is_named_and_a_worker_that_has_just_exited_is_no_error(cluster):
     for node in "ab":
         cluster.add_worker(node)
     cluster.errors["call cancel"] = Unreachable("no answer")

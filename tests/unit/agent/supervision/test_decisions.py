@@ -35,7 +35,7 @@ def test_it_never_moves_a_healthy_worker():
 
 
 @pytest.mark.parametrize("lived", [1, 60])
-def test_a_worker_that_ends_is_replaced_at_once_also_on_its_node(lived):
+def test_a_worker_that_exits_is_replaced_at_once_also_on_its_node(lived):
     scene = Scene(2, worker("a1"), worker("b1"), free="ab")
     scene.run(lived)
     del scene.workers[0]
@@ -52,7 +52,7 @@ def test_a_suspect_worker_starts_nothing_and_is_replaced_when_it_is_hidden():
     assert scene.said("a1 on a is gone: its node is dead")
 
 
-def test_a_draining_worker_ends_when_enough_others_have_been_ready_for_2_s():
+def test_a_draining_worker_is_stopped_when_enough_others_have_been_ready_for_2_s():
     scene = Scene(2, worker("a1", "draining"), worker("b1"), free="bc")
     assert scene.run() == ["start c"]
     scene.workers.append(worker("c1", "starting"))
@@ -62,7 +62,7 @@ def test_a_draining_worker_ends_when_enough_others_have_been_ready_for_2_s():
     assert scene.run() == ["end a1"]
 
 
-def test_without_room_a_draining_worker_runs_on_and_that_is_said_once():
+def test_without_capacity_a_draining_worker_runs_on_and_that_is_logged_once():
     scene = Scene(1, worker("a1", "draining"), free="")
     assert scene.run(100) == []
     assert scene.said("has room for only 0 of 1 worker: no GPU is free; so a1 on a must run on") == 1
@@ -96,7 +96,7 @@ def test_a_worker_that_crashes_soon_after_each_start_backs_off_too():
     assert 5 < starts < 10
 
 
-def test_a_worker_that_is_not_ready_in_time_is_ended_and_another_node_is_tried():
+def test_a_worker_that_is_not_ready_in_time_is_stopped_and_another_node_is_tried():
     scene = Scene(1, worker("a1", "starting"), start_seconds=20)
     assert scene.run(20) == []
     assert scene.run(0.5) == ["end a1", "start b"]
@@ -115,7 +115,7 @@ def test_a_start_on_a_node_that_dies_is_made_again_at_once():
     assert scene.run() == ["withdraw 1", "start b"]
 
 
-def test_in_a_busy_cluster_one_start_waits_in_line_until_it_is_needed_no_more():
+def test_in_a_busy_cluster_one_start_is_queued_until_it_is_needed_no_more():
     scene = Scene(2, free="", is_busy=True)
     assert scene.run(1000) == ["start None"]
     assert scene.said("has room for only 0 of 2") == 1
@@ -133,7 +133,7 @@ def test_a_start_is_withdrawn_when_a_lost_worker_returns():
     assert scene.said("cancels the start on a: it is no longer needed")
 
 
-def test_a_standby_takes_over_when_the_acting_supervisor_is_gone():
+def test_a_standby_takes_over_when_the_active_supervisor_is_gone():
     me = supervisor("me", 2)
     scene = Scene(3, worker("a1"), worker("b1"), supervisors=[me, supervisor("z", 1)])
     assert scene.run(5) == []
@@ -204,14 +204,14 @@ def test_beside_an_older_supervisor_the_youngest_is_stopped_as_that_one_would_do
     assert scene.run(3) == [f"end {ended}"]
 
 
-def test_nothing_is_ended_while_a_worker_is_suspect():
+def test_nothing_is_stopped_while_a_worker_is_suspect():
     scene = Scene(1, worker("a1"), worker("b1"), worker("c1", "suspect"), worker("d1", "draining"))
     assert scene.run(100) == []
     scene.workers[2] = worker("c1")
     assert sorted(scene.run(3)) == ["end b1", "end c1", "end d1"]
 
 
-def test_a_worker_that_does_not_end_counts_no_more_and_is_told_again():
+def test_a_worker_that_does_not_stop_counts_no_more_and_is_stopped_again():
     scene = Scene(1, worker("a1"), worker("b1"))
     assert scene.run(15) == ["end b1", "end b1"]
 
@@ -230,7 +230,7 @@ def test_a_supervisor_without_its_agent_keeps_its_starts():
     assert scene.told(scene.core.blind("no agent")) == scene.run(5) == []
 
 
-def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_ends_the_surplus():
+def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_stops_the_surplus():
     scene = Scene(1, worker("b1", "suspect"), free="ca", supervisors=[supervisor("a", 2, 1), supervisor("b", 1, 1)])
     scene.supervisors[0] = scene.supervisors[0]._replace(instance="me")
     scene.isolated_on = "a"
@@ -242,7 +242,7 @@ def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_ends_the_surp
     assert scene.run(3) == ["end a1", "end a2"]
 
 
-def test_a_silent_worker_gets_a_replacement_only_in_free_room_and_ends_when_that_serves():
+def test_a_silent_worker_gets_a_replacement_only_in_free_capacity_and_is_stopped_when_that_serves():
     assert Scene(1, sick("a1", "silent"), free="", is_busy=True, start_seconds=30).run(100) == []
     scene = Scene(1, sick("a1", "silent"))
     assert scene.run(20) == []
@@ -253,7 +253,7 @@ def test_a_silent_worker_gets_a_replacement_only_in_free_room_and_ends_when_that
     assert scene.run(3) == ["end a1"]
 
 
-def test_when_no_worker_is_ready_the_overdue_end_one_at_a_time():
+def test_when_no_worker_is_ready_the_overdue_are_stopped_one_at_a_time():
     scene = Scene(3, *(sick(each, "overdue") for each in ("a1", "b1", "c1")), free="", start_seconds=100)
     assert scene.run(5) == ["end c1"]
     del scene.workers[2]
@@ -288,13 +288,13 @@ def test_a_fixed_port_allows_one_worker_a_node_also_while_one_finishes_its_answe
 
 
 @pytest.mark.parametrize("has_port", [False, True])
-def test_a_lack_of_room_names_the_fixed_port(has_port):
+def test_a_lack_of_capacity_names_the_fixed_port(has_port):
     scene = Scene(2, worker("a1"), free="", one_per_node=has_port)
     scene.run(60)
     assert (scene.said("has room for only 1 of 2"), scene.said("with a fixed port")) == (1, has_port)
 
 
-def test_an_update_starts_first_and_ends_an_old_worker_once_the_new_one_has_proven_itself():
+def test_an_update_starts_first_and_stops_an_old_worker_once_the_new_one_has_proven_itself():
     scene = Scene(2, worker("a1"), worker("b1"), free="c", revision=NEW)
     assert scene.run(5) == ["start c"]
     scene.workers.append(new("c1"))
@@ -303,7 +303,7 @@ def test_an_update_starts_first_and_ends_an_old_worker_once_the_new_one_has_prov
     assert scene.said("revision 1 is healthy") == 1
 
 
-def test_an_update_without_room_ends_one_first_and_is_given_up_if_that_room_stays_unused():
+def test_an_update_without_capacity_stops_one_first_and_is_given_up_if_that_capacity_stays_unused():
     scene = Scene(2, worker("a1"), worker("b1"), free="", is_busy=True, revision=NEW)
     assert scene.run(5) == ["start None", "end b1"]
     scene.workers, scene.vacating = [worker("a1")], ["b"]
@@ -313,7 +313,7 @@ def test_an_update_without_room_ends_one_first_and_is_given_up_if_that_room_stay
     assert scene.said("revision 1 has failed") == 1
 
 
-def test_an_update_says_that_callers_will_wait_and_ends_nothing_for_a_line_that_fits_nowhere():
+def test_an_update_says_that_callers_will_wait_and_stops_nothing_for_a_command_that_fits_nowhere():
     scene = Scene(1, worker("a1"), free="", revision=NEW)
     assert scene.run(300) == []
     scene.is_busy = True
@@ -321,7 +321,7 @@ def test_an_update_says_that_callers_will_wait_and_ends_nothing_for_a_line_that_
     assert scene.said("the update is waiting for free capacity") == scene.said("callers will wait") == 1
 
 
-def test_a_corrected_line_is_not_blamed_for_the_workers_that_it_replaces():
+def test_a_corrected_command_is_not_blamed_for_the_workers_that_it_replaces():
     stuck = [worker(each, "starting", advice="listens only on loopback") for each in ("a1", "b1")]
     same, corrected = Scene(2, *stuck), Scene(1, *stuck, revision=NEW)
     same.run(5)
@@ -336,7 +336,7 @@ def test_a_changed_count_replaces_none_and_a_restart_replaces_all():
     assert Scene(1, new("a1"), revision=revision_after(service, view, restart=True)).run(60) == ["start a"]
 
 
-def test_the_same_line_on_a_further_machine_shares_its_revision_but_a_given_up_number_is_spent():
+def test_the_same_command_on_a_further_machine_shares_its_revision_but_a_given_up_number_is_spent():
     view = WorkersView([], [supervisor("a", 1, revision=4, digest="x")])
     assert revision_after(Service("w", 3, "x"), view, restart=False) == Revision(4, "x")
     assert revision_after(Service("w", 2, "x"), view, restart=False).number == 5
@@ -350,7 +350,7 @@ def test_another_digest_without_an_update_is_only_warned_of():
     assert scene.said("add --update") == 1
 
 
-def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_ends_no_newer_worker():
+def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_stops_no_newer_worker():
     others = [supervisor("me", 1), supervisor("z", 2, 2, revision=1, digest="new")]
     scene = Scene(3, new("a1"), supervisors=others, digest="old")
     assert scene.run(100) == []
@@ -361,7 +361,7 @@ def test_an_outdated_supervisor_fills_a_shortfall_only_alone_and_ends_no_newer_w
 
 
 @pytest.mark.parametrize(("failing", "ends"), [("a", []), ("d", ["end b1"])])
-def test_an_update_makes_no_more_room_while_its_workers_fail_where_an_old_one_served(failing, ends):
+def test_an_update_frees_no_more_capacity_while_its_workers_fail_where_an_old_one_served(failing, ends):
     old = worker("a1", started=2), worker("b1")
     scene = Scene(2, *old, new("c1"), free=failing, is_busy=True, revision=NEW, digest="new")
     assert "end a1" in scene.run(13)
@@ -403,7 +403,7 @@ def test_a_trial_is_shown_as_an_update_only_if_it_replaces_a_worker(earlier, out
 
 
 @pytest.mark.parametrize(("count", "digest", "warnings", "number"), [(1, "x", 0, 5), (2, "x", 2, 3), (1, "y", 2, 3)])
-def test_an_equal_line_of_a_higher_revision_does_not_outdate(count, digest, warnings, number):
+def test_an_equal_command_of_a_higher_revision_does_not_outdate(count, digest, warnings, number):
     both = [supervisor("me", 1, 1, revision=3, digest="x"), supervisor("z", 2, count, revision=5, digest=digest)]
     scene = Scene(1, worker("a1", revision=5, digest=digest), supervisors=both, revision=Revision(3, "x"), digest="x")
     assert (scene.run(5), scene.said("stands by"), scene.core.role.revision.number) == ([], 1, 3)
@@ -412,7 +412,7 @@ def test_an_equal_line_of_a_higher_revision_does_not_outdate(count, digest, warn
     assert (scene.said("outdated"), scene.core.role.revision.number) == (warnings, number)
 
 
-def test_a_late_or_overdue_worker_does_not_end_while_another_is_suspect():
+def test_a_late_or_overdue_worker_is_not_stopped_while_another_is_suspect():
     others = worker("a1", "starting"), sick("b1", "overdue"), worker("c1")
     scene = Scene(4, *others, worker("d1", "suspect"), free="", start_seconds=20)
     assert scene.run(60) == []
@@ -424,7 +424,7 @@ def test_a_late_or_overdue_worker_does_not_end_while_another_is_suspect():
 
 
 @pytest.mark.parametrize(("state", "failures"), [("starting", 1), ("ready", 0)])
-def test_an_actor_that_ends_while_it_loads_is_the_last_failure(state, failures):
+def test_an_actor_that_exits_while_it_loads_is_the_last_failure(state, failures):
     scene, actor = Scene(1), worker("a1", state)
     scene.until("start a")
     number = scene.starts[0].number
@@ -435,7 +435,7 @@ def test_an_actor_that_ends_while_it_loads_is_the_last_failure(state, failures):
     assert sum("did not finish loading on a" in getattr(each, "failure", "") for each in orders) == failures
 
 
-def test_each_change_of_a_worker_is_told_once():
+def test_each_change_of_a_worker_is_logged_once():
     scene = Scene(1, worker("a1", "starting"), free="")
     for state in ("starting", "suspect", "starting", "ready", "suspect", "ready", "starting", "suspect", "ready"):
         scene.show(worker("a1", state), seconds=1)
@@ -470,7 +470,7 @@ def test_a_worker_has_proven_itself_after_10_s(row, seconds, words):
         (sick("a1", "silent"), "it fails its health check"),
     ],
 )
-def test_a_worker_that_is_replaced_is_told_with_its_cause(row, cause):
+def test_a_worker_that_is_replaced_is_logged_with_its_cause(row, cause):
     scene = Scene(1, row, free="b")
     scene.until("start b")
     scene.show(row, worker("b1"), seconds=3)
@@ -505,7 +505,7 @@ def test_a_name_that_others_use_too_is_warned_of_once():
     ]
 
 
-def test_a_worker_that_is_told_to_end_gets_10_s_and_its_end_is_no_news():
+def test_a_worker_that_is_stopped_gets_10_s_and_its_exit_is_not_logged():
     scene = Scene(1, worker("a1"), worker("b1"))
     assert (scene.until("end b1"), scene.until("end b1")) == (2, 9.75)
     scene.show(worker("a1"))
@@ -516,7 +516,7 @@ def test_a_worker_that_is_told_to_end_gets_10_s_and_its_end_is_no_news():
 
 
 @pytest.mark.parametrize(("state", "counts_after"), [("ready", 9.75), ("suspect", None), ("starting", None)])
-def test_an_unheeded_end_is_taken_back_only_for_a_worker_that_serves(state, counts_after):
+def test_a_lost_stop_is_taken_back_only_for_a_worker_that_serves(state, counts_after):
     scene = Scene(1, worker("a1"), worker("b1"), free="c")
     scene.until("end b1")
     assert scene.show(worker("b1", state), seconds=9.75) == ["start c"]
@@ -545,7 +545,7 @@ def test_an_isolated_node_says_what_it_does_and_starts_only_on_itself():
     ]
 
 
-def test_a_start_in_line_is_for_the_nodes_that_the_supervisor_hears():
+def test_a_queued_start_is_for_the_nodes_that_the_supervisor_hears():
     scene = Scene(1, free="", is_busy=True)
     assert scene.run() == ["start None"]
     scene.isolated_on = "a"
@@ -556,14 +556,14 @@ def test_a_start_in_line_is_for_the_nodes_that_the_supervisor_hears():
     assert scene.said("cancels the queued start: it is no longer needed") == 2
 
 
-def test_a_start_in_line_gets_2_s_to_take_room_that_has_become_free():
+def test_a_queued_start_gets_2_s_to_take_capacity_that_has_become_free():
     scene = Scene(1, free="", is_busy=True)
     scene.run()
     scene.free = "a"
     assert scene.until("start a") == 0.75 + 2, "a search each second"
 
 
-def test_a_lack_of_room_is_told_after_2_s_and_again_when_it_has_changed_or_returned():
+def test_a_lack_of_capacity_is_logged_after_2_s_and_again_when_it_has_changed_or_returned():
     scene = Scene(3, worker("a1"), free="")
     scene.run(2)
     assert scene.warnings == []
@@ -573,7 +573,7 @@ def test_a_lack_of_room_is_told_after_2_s_and_again_when_it_has_changed_or_retur
     assert scene.warnings == [f"has room for only {placed} of 3 workers: no GPU is free" for placed in (1, 2, 2)]
 
 
-def test_a_lack_of_room_is_not_told_while_a_start_is_open_or_a_node_pauses():
+def test_a_lack_of_capacity_is_not_logged_while_a_start_is_open_or_a_node_pauses():
     scene = Scene(2, free="a")
     scene.run()
     scene.free = ""
@@ -587,7 +587,7 @@ def test_a_lack_of_room_is_not_told_while_a_start_is_open_or_a_node_pauses():
     assert scene.said("has room") == 0
 
 
-def test_a_start_in_line_leaves_out_the_nodes_that_have_the_fixed_port_in_use():
+def test_a_queued_start_leaves_out_the_nodes_that_have_the_fixed_port_in_use():
     scene = Scene(2, free="", is_busy=True, one_per_node=True)
     assert scene.run() == ["start None"]
     scene.vacating = ["a"]
@@ -595,7 +595,7 @@ def test_a_start_in_line_leaves_out_the_nodes_that_have_the_fixed_port_in_use():
     assert scene.starts[-1].within.avoid == ("a",)
 
 
-def test_a_worker_that_is_told_to_end_is_not_counted_among_those_that_are_placed():
+def test_a_worker_that_is_stopped_is_not_counted_among_those_that_are_placed():
     scene = Scene(2, worker("a1", "starting"), worker("b1"), free="a", start_seconds=5)
     assert scene.run(7) == ["end a1", "start a"]
     assert scene.said("starts a worker on a (1 of 2 running)")

@@ -78,7 +78,7 @@ def test_a_node_that_was_lost_is_not_blamed_for_its_worker(closed, node):
         ([worker("a1")], 0),
     ],
 )
-def test_an_end_that_another_supervisor_may_have_ordered_pauses_no_node(rows, pause):
+def test_an_exit_that_another_supervisor_may_have_caused_pauses_no_node(rows, pause):
     scene = Scene(2, *rows, free="")
     scene.run()
     scene.closed, scene.free, scene.workers = dict.fromkeys("bc", NodeClosure.DEAD), "a", []
@@ -129,7 +129,7 @@ def test_a_worker_that_proves_itself_ends_the_pauses_of_all_and_of_its_node():
     assert scene.until("start h") == 1
 
 
-def test_a_start_in_line_that_fails_pauses_the_line_until_one_gets_a_worker():
+def test_a_queued_start_that_fails_pauses_queued_starts_until_one_gets_a_worker():
     scene, pauses = Scene(2, free="", is_busy=True), []
     for number in range(1, 5):
         pauses.append(scene.until("start None"))
@@ -141,7 +141,7 @@ def test_a_start_in_line_that_fails_pauses_the_line_until_one_gets_a_worker():
     assert scene.said("the queued start has failed: exit code 1") == 5
 
 
-def test_a_start_in_line_keeps_its_turn_while_a_node_that_has_failed_gets_another_try():
+def test_a_queued_start_keeps_its_turn_while_a_node_that_has_failed_gets_another_try():
     scene = Scene(1, free="a", is_busy=True)
     for number in range(1, 4):
         scene.until("start a")
@@ -160,7 +160,7 @@ def test_a_start_without_a_worker_counts_against_its_node():
     assert next_node(scene) == "b"
 
 
-def test_the_overdue_all_end_while_another_serves_but_none_while_a_replacement_loads():
+def test_the_overdue_are_all_stopped_while_another_serves_but_none_while_a_replacement_loads():
     overdue = sick("a1", "overdue"), sick("b1", "overdue")
     assert Scene(3, *overdue, worker("c1"), free="").run() == ["end a1", "end b1"]
     assert Scene(3, *overdue, worker("c1", "starting"), free="").run(20) == []
@@ -169,7 +169,7 @@ def test_the_overdue_all_end_while_another_serves_but_none_while_a_replacement_l
     assert scene.show(*overdue, seconds=1) == []
 
 
-def test_once_a_worker_has_served_again_the_next_overdue_one_ends_without_a_wait():
+def test_once_a_worker_has_served_again_the_next_overdue_one_is_stopped_without_a_wait():
     scene = Scene(2, sick("a1", "overdue"), free="")
     assert scene.run() == ["end a1"]
     scene.show(worker("b1"))
@@ -181,7 +181,7 @@ def is_given_up(scene):
 
 
 @pytest.mark.parametrize(("senior", "is_counted"), [("me", True), ("z", False)])
-def test_only_the_acting_supervisor_counts_failures_against_an_update(senior, is_counted):
+def test_only_the_active_supervisor_counts_failures_against_an_update(senior, is_counted):
     both = [supervisor(each, 1 + (each != senior), 1, revision=1, digest="new", trial=True) for each in ("me", "z")]
     scene = Scene(1, worker("a1"), free="", supervisors=both, revision=NEW, digest="new")
     for number in range(2):

@@ -163,7 +163,7 @@ def test_a_load_that_fails_beside_a_neighbour_is_repeated_alone(cluster, clock, 
     del cluster.nodes["b"]
     cluster.add_worker("a", labels={"shoal.idle": 60}, name="chat")
     cluster.on_job, cluster.errors["call claims"] = fail_on_a, Unreachable("away")
-    monkeypatch.setattr("shoal.agent.supervision.capacity.RoomFinder.waking_speed", lambda *_: 2)
+    monkeypatch.setattr("shoal.agent.supervision.capacity.CapacityFinder.waking_speed", lambda *_: 2)
     with on_demand(restart=True):
         assert clock.wait(lambda: len(cluster.jobs) >= 2, 5)
     assert [job.batch.spec.terms.labels.get("shoal.alone") for job in cluster.jobs[:2]] == [None, True]

@@ -37,7 +37,9 @@ def moves(cluster):
     return [at for at, line in zip(cluster.times, cluster.lines, strict=True) if MOVE in line]
 
 
-def test_it_moves_once_a_gpu_has_been_free_for_30_s_and_the_old_worker_ends_after_the_proof(cluster, clock, on_cpu):
+def test_it_moves_once_a_gpu_has_been_free_for_30_s_and_the_old_worker_is_stopped_after_the_proof(
+    cluster, clock, on_cpu
+):
     with on_cpu():
         assert remark(cluster) == "no suitable GPU has enough free memory"
         cluster.add_node("b", way="one_gpu")
@@ -172,7 +174,7 @@ def of_this_release(*instances, **labels):
         ([slow("a1")], {"supervisors": of_this_release("me", revision=2, digest="later")}, []),
     ],
 )
-def test_only_the_acting_supervisor_moves_only_its_own_command_and_only_when_all_is_calm(rows, how, orders):
+def test_only_the_active_supervisor_moves_only_its_own_command_and_only_when_all_is_calm(rows, how, orders):
     assert Scene(how.pop("count", 1), *rows, free="b", **how).run(60) == orders
 
 

@@ -3,9 +3,9 @@
 from itertools import permutations
 
 import pytest
-from shoal.agent.supervision.capacity import RoomFinder
+from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.failures import FORGET_SECONDS
-from shoal.agent.supervision.core.values import CPU_SPEED, RoomSearch
+from shoal.agent.supervision.core.values import CPU_SPEED, CapacitySearch
 from shoal.capabilities.values.speeds import NodeGpu
 from supervision_scene import NEW, Scene, new, supervisor, worker
 
@@ -83,7 +83,9 @@ def test_a_fallback_that_must_stay_names_the_free_node_and_a_restart(how):
 def test_only_a_permanent_worker_leaves_the_card_to_a_sleeping_service(cluster, workers, own, sleeper):
     cluster.add_node("b", way="one_gpu")
     cluster.add_supervisor("a", {"shoal.idle": 60, "count": workers})
-    assert RoomFinder(cluster, own).find(RoomSearch(9, is_for_move=True, needs_fast_gpu=True)).sleeper == sleeper
+    assert (
+        CapacityFinder(cluster, own).find(CapacitySearch(9, is_for_move=True, needs_fast_gpu=True)).sleeper == sleeper
+    )
 
 
 @pytest.mark.parametrize("how", [{"leaves_small_gpus": False}, {"stop_first": True}])
@@ -142,7 +144,7 @@ def test_a_failed_start_does_not_waive_the_limit_once_the_old_worker_has_given_u
 
 @pytest.mark.parametrize(("task", "prefers"), [({"workload_class": "web"}, False), ({"model": {}}, True)])
 def test_a_name_alone_makes_no_service_prefer_fast_gpus(cluster, task, prefers):
-    assert bool(RoomFinder(cluster, {"task": task}).hardware.fast_requirement) is prefers
+    assert bool(CapacityFinder(cluster, {"task": task}).hardware.fast_requirement) is prefers
 
 
 def test_a_higher_count_takes_the_small_gpu_before_the_card_is_cleared():

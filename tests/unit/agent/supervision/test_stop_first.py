@@ -151,7 +151,7 @@ def test_an_agent_that_returns_is_asked_for_the_end_of_the_claim(orphaned, clock
     assert_start_after(100, orphaned)
 
 
-def test_a_worker_that_ends_with_its_embedded_agent_is_not_awaited(cluster, clock):
+def test_a_worker_that_exits_with_its_embedded_agent_is_not_awaited(cluster, clock):
     cluster.nodes["b"].ends_with_agent = [cluster.add_worker("b")]
     with cluster.supervise(stop_first=True):
         stop_agent(cluster)
@@ -191,7 +191,7 @@ def test_a_standby_without_the_option_waits_too(cluster, clock, takes_over, seco
 
 
 @pytest.mark.parametrize("old", RETIRING)
-def test_a_worker_is_stopped_only_when_its_successor_has_room(old):
+def test_a_worker_is_stopped_only_when_its_successor_has_capacity(old):
     scene = Scene(1, old, free="", is_busy=True, stop_first=True)
     assert (scene.run(60), scene.said("must run on")) == ([], 1)
     scene.free = "b"

@@ -44,7 +44,7 @@ def test_a_supervisor_tells_the_cluster_its_revision_and_the_last_three_that_wer
     assert (scene.label("count"), scene.core.role.count) == (2, 3), "a standby shows its own count"
 
 
-def test_the_progress_of_an_update_is_told_at_each_step():
+def test_the_progress_of_an_update_is_logged_at_each_step():
     scene = Scene(2, worker("a1"), worker("b1"), free="c", revision=PROVEN, digest="new")
     assert scene.core.is_updating(scene.now) is False
     for rows in (["a1", "b1"], ["a1"], []):
@@ -75,7 +75,7 @@ def test_an_update_starts_no_worker_while_one_is_suspect():
     assert Scene(2, worker("a1"), worker("b1", "suspect"), revision=NEW).run(30) == []
 
 
-def test_room_is_made_after_2_s_without_any_that_becomes_free():
+def test_capacity_is_freed_after_2_s_without_any_that_becomes_free():
     scene = full(2, worker("a1"), worker("b1"))
     assert scene.until("end b1") == 2
     assert (scene.lines[-1], scene.warnings) == (
@@ -89,18 +89,18 @@ def test_room_is_made_after_2_s_without_any_that_becomes_free():
     assert 1 <= scene.until("end b1") <= 3
 
 
-def test_room_is_made_only_where_the_new_command_would_fit():
+def test_capacity_is_freed_only_where_the_new_command_would_fit():
     scene = full(2, worker("a1"), worker("b1"))
     scene.suits = "a"
     assert scene.run(5) == ["start None", "end a1"]
 
 
 @pytest.mark.parametrize(("row", "seconds"), [(worker("a1"), 180), (sick("a1", "failing"), 2)])
-def test_with_too_few_workers_one_that_serves_makes_room_only_after_3_minutes(row, seconds):
+def test_with_too_few_workers_one_that_serves_is_stopped_in_place_only_after_3_minutes(row, seconds):
     assert full(2, row).until("end a1") == seconds
 
 
-def test_room_that_stays_unused_for_a_minute_gives_a_trial_up():
+def test_capacity_that_stays_unused_for_a_minute_gives_a_trial_up():
     scene = full(2, worker("a1"), worker("b1"))
     scene.until("end b1")
     assert scene.show(worker("a1"), seconds=59.75) == []
@@ -117,13 +117,13 @@ def test_that_minute_does_not_run_while_a_worker_loads_or_is_suspect(rows):
     assert not scene.said("revision 1 has failed")
 
 
-def test_no_second_worker_makes_room_while_the_first_is_not_replaced():
+def test_no_second_worker_is_stopped_in_place_while_the_first_is_not_replaced():
     scene = full(2, worker("a1"), worker("b1"), revision=PROVEN)
     scene.until("end b1")
     assert scene.show(worker("a1"), seconds=200) == []
 
 
-def test_an_update_that_has_made_room_lasts_until_that_room_is_used():
+def test_an_update_that_has_freed_capacity_lasts_until_that_capacity_is_used():
     scene = full(1, worker("a1"), revision=PROVEN)
     scene.until("end a1")
     scene.show(seconds=5)
@@ -148,7 +148,7 @@ def test_an_update_that_is_overtaken_is_over_and_is_not_called_done():
 
 
 @pytest.mark.parametrize(("state", "ends"), [("ready", []), ("starting", ["end b1"])])
-def test_the_serving_worker_of_an_overtaken_update_ends_no_older_one_before_its_proof(state, ends):
+def test_the_serving_worker_of_an_overtaken_update_stops_no_older_one_before_its_proof(state, ends):
     scene = Scene(1, worker("a1"), new("b1", state), free="", revision=Revision(2, "x", is_trial=True))
     assert scene.run(10) == ends
     assert ("end a1" in scene.run(2.25)) == (not ends)
@@ -221,7 +221,7 @@ def standby(*rows, count=2, **more):
     return Scene(count, *rows, supervisors=[supervisor("me", 2, count), supervisor("z", 1, count, **labels)], **more)
 
 
-def test_a_standby_ends_a_surplus_that_has_lasted_30_s():
+def test_a_standby_stops_a_surplus_that_has_lasted_30_s():
     scene = standby(worker("a1"), worker("b1"), worker("c1"))
     assert scene.until("end c1") == 32
     assert (scene.said("steps in: there have been too many workers for 30 s"), scene.warnings) == (1, [])

@@ -29,7 +29,7 @@ def test_only_a_held_request_starts_a_worker_and_always_through_the_wait_queue()
     scene.demand = RUNNING
     assert scene.run(60) == []
     assert (state(scene), scene.label("count")) == (DemandState(Phase.ASLEEP), 0)
-    assert scene.core.next_look(scene.now) == float("inf")
+    assert scene.core.next_reconcile(scene.now) == float("inf")
     scene.demand = HELD
     assert scene.run(5) == ["start None"]
     assert (state(scene).phase, scene.label("count")) == (Phase.WAKING, 0)
@@ -167,7 +167,7 @@ def test_a_new_command_that_fails_two_rounds_is_given_up():
     assert scene.core.role.is_given_up
 
 
-def test_an_update_without_room_stops_its_own_worker_and_evicts_no_other():
+def test_an_update_without_capacity_stops_its_own_worker_and_evicts_no_other():
     scene = on_demand(worker("a1", digest="old"), revision=Revision(1, "new"), digest="new", free="", is_busy=True)
     assert scene.run(5)[:2] == ["end a1", "start None"]
 
