@@ -50,6 +50,7 @@ class ActionOutbox:
     def __init__(self) -> None:
         self._actions: list[SupervisorAction] = []
         self._logged: dict[str, object] = {}
+        """By topic, the state for which `once` has last added an event."""
 
     def add(self, *actions: SupervisorAction) -> None:
         self._actions += actions

@@ -35,6 +35,7 @@ class FailureMemory:
         self._count = max(1, count)
         self._nodes: dict[str | None, _NodeFailures] = {}
         self._overall = _NodeFailures()
+        """Counts the nodes that have failed since a worker last proved itself. Its pause holds for all nodes."""
 
     def __len__(self) -> int:
         return len(self._nodes)

@@ -26,10 +26,13 @@ class Starter:
         self._open: dict[StartWorker, float] = {}
         """Oldest first, each with its time."""
         self.last_number: int = 0
+        """The number of the latest start."""
         self._handovers: Mapping[int, WorkerClaim] = {}
+        """By the number of a start, the claim that it has made for an actor that is loading."""
         self._outcome: tuple[bool, float] | None = None
         """True if the searches have found a free node, False if none; and since when. None after a change."""
         self.next_search: float = -math.inf
+        """The earliest time for the next search."""
 
     @property
     def placed(self) -> list[StartWorker]:

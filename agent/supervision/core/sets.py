@@ -45,27 +45,38 @@ _TROUBLES = {FAULTY_GPU: Cause.FAULTY_GPU, NEAR_LIMIT: Cause.TIME_LIMIT}
 
 @dataclass(eq=False)
 class ObservedWorker:
-    """A worker with its past. `since`: when it began or ceased to serve. `stop_sent_at`: its latest stop."""
+    """A worker, with what this supervisor has observed of its past."""
 
     worker: Worker
+    """Its row in the latest view."""
     revision: Revision
     since: float
+    """When it appeared, or last began or ceased to serve."""
     serves: bool = False
+    """It was ready or draining when its node last responded."""
     has_served: bool = False
     is_proven: bool = False
+    """It has once been ready for 10 s in a row."""
     retires_for: Cause | None = None
+    """Why it must be replaced, if it must."""
     advice: str = ""
+    """The advice of its keeper that was logged last."""
     symptom: str = ""
+    """The symptom that was logged last."""
     needless_since: float | None = None
+    """Since when the count has been met without it."""
     stop_sent_at: float | None = None
+    """When this supervisor last stopped it, or learned that its job had failed."""
     is_handed_over: bool = False
     """True if an own start has passed the claim to another process, so that no exception or job reports a failure."""
     latest_start: int = 0
     """The number of this supervisor's latest start when the worker appeared; 0 for a worker of another command."""
     was_unused: bool = False
+    """True if an on-demand worker has been ready without a request."""
     is_used_again: bool = False
     """True if an on-demand worker has had a request after the one that woke it."""
     gpu: NodeGpu | None = None
+    """The kind of its GPU, if its request prefers fast GPUs."""
 
     @property
     def health(self) -> str:

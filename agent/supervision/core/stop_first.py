@@ -62,7 +62,9 @@ class StopFirst:
     def __init__(self, role: Role, outbox: ActionOutbox) -> None:
         self._role, self._outbox = role, outbox
         self._old_claims: Sequence[WorkerClaim] = ()
+        """The claims of unlisted workers that may not have ended."""
         self._may_stop = False
+        """In the latest view, no worker is suspect or unreachable."""
 
     def follow(self, view: WorkersView, *, may_stop: bool) -> None:
         for claim in view.old_claims:
