@@ -21,7 +21,7 @@ No move begins:
 - while a supervisor of the service has a release that would undo the move;
 - for an on-demand worker, until it has had a second request, or a minute of use;
 - from a small GPU, with `--stop-first`, for an actor, or while a sleeping on-demand service may need the fast GPU. Only
-  on-demand workers are evicted, so that service would never get the GPU back.
+  on-demand workers are evicted, so that service would never get the GPU back. The 30 s begin when it is gone.
 
 Example: the count is 1. The worker runs on the graphics of `laptop`, because a job has the card of `box`.
 
@@ -151,6 +151,9 @@ class Mover:
         `failed`: the nodes on which workers of the service have failed within 30 minutes.
         """
         nodes = faster_nodes(self.slow, sets, free, failed)
+        if self.needs_fast_gpu and free.sleeper:
+            # The GPU does not count as free. That service is unlisted for a moment whenever its supervisor restarts.
+            self._free_since = {}
         self._note_free(nodes, now)
         if self.is_moving or len(sets.current) > self._role.count:
             return None

@@ -79,6 +79,17 @@ def test_a_fallback_that_must_stay_names_the_free_node_and_a_restart(how):
     assert (lab.run(6), lab.label(REMARK)) == ([], None)
 
 
+def test_a_sleeping_service_keeps_its_card_while_its_supervisor_restarts():
+    lab = Lab(1, worker("d1"), free="a", fast={"sleeper": "chat"})
+    assert lab.run(60) == []
+    lab.fast = {}
+    assert lab.run(20) == []
+    lab.fast = {"sleeper": "chat"}
+    assert lab.run(60) == []
+    lab.fast = {}
+    assert 25 <= lab.until("start a") <= 30
+
+
 @pytest.mark.parametrize(("workers", "own", "sleeper"), [(0, {}, "web"), (1, {}, ""), (0, {"idle_limit_s": 5}, "")])
 def test_only_a_permanent_worker_leaves_the_card_to_a_sleeping_service(cluster, workers, own, sleeper):
     cluster.add_node("b", way="one_gpu")
