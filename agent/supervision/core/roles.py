@@ -148,6 +148,8 @@ class _Takeover:
     def __init__(self, outbox: ActionOutbox) -> None:
         self._outbox = outbox
         self.duty: _Duty = _Duty.ACTIVE
+        self.deferred_to: str | None = None
+        """The instance of the active supervisor, unless that is this one."""
         self._wrong_since: float | None = None
         """Since when a standby has seen too few or too many workers."""
         self._patience_s = STANDBY_SECONDS
@@ -155,9 +157,11 @@ class _Takeover:
 
     def become_active(self) -> None:
         self.duty = _Duty.ACTIVE
+        self.deferred_to = None
         self._wrong_since = None
 
     def defer_to(self, active: Worker) -> None:
+        self.deferred_to = active.instance
         if self.duty is _Duty.ACTIVE:
             self.duty = _Duty.STANDBY
         if AWAITS_FAST_GPU in active.labels:
@@ -302,7 +306,7 @@ class Role:
         self._adopt_revision(top)
 
         # 2. Find the active supervisor, and with it the count.
-        was_active = self.is_active
+        is_predecessor_gone = self._is_predecessor_gone(supervisors)
         active = acting_supervisor(supervisors, self._history.given_up)
         if active is None or active.instance == self._me:
             active_node = None
@@ -327,7 +331,7 @@ class Role:
             self._warn_of_being_outdated(highest_number, active_node)
         else:
             self._was_current = True
-            self._announce(active_node, was_active=was_active)
+            self._announce(active_node, is_predecessor_gone=is_predecessor_gone)
             self._warn_of_other_commands(listed)
 
     def _adopt_revision(self, top: Revision) -> None:
@@ -350,6 +354,17 @@ class Role:
             number, _ = highest
             self.revision = self.revision._replace(number=number)
 
+    def _is_predecessor_gone(self, supervisors: Sequence[Worker]) -> bool:
+        """Returns True if another supervisor was active in the last view, and has exited or given up since.
+
+        Otherwise this one can only have become active by adopting that supervisor's revision.
+        """
+        instance = self._takeover.deferred_to
+        if instance is None:
+            return False
+        staying = [each for each in supervisors if Revision.of(each).rank not in self._history.given_up]
+        return all(each.instance != instance for each in staying)
+
     def _become_active(self) -> None:
         self._takeover.become_active()
         if self._history.proven_rank > self.revision.rank:  # a later revision's count outlasts its supervisor
@@ -362,11 +377,11 @@ class Role:
         self.count = count_of(active, self._own_count)
         self.stops_first = self._service.stop_first or STOP_FIRST in active.labels
 
-    def _announce(self, active_node: str | None, *, was_active: bool) -> None:
+    def _announce(self, active_node: str | None, *, is_predecessor_gone: bool) -> None:
         """Logs the duty and the count, if either has changed."""
         if active_node is None:
             text = self._task()
-            if not was_active:
+            if is_predecessor_gone:
                 text += ": the active supervisor is gone"
             event = SupervisorEvent(text)
         elif self.count == self._own_count:

@@ -204,6 +204,19 @@ def test_the_count_of_an_update_outlasts_its_supervisor_even_if_an_earlier_updat
         assert scene.label("count") == count
 
 
+@pytest.mark.parametrize("restart", [0, 1])
+def test_a_supervisor_that_joins_an_update_does_not_say_that_the_other_is_gone(restart):
+    me = supervisor("me", 1, 4, digest="new")
+    scene = Scene(4, free="", supervisors=[me], digest="new")
+    scene.run()
+    updater = supervisor("z", 2, 2, revision=1, digest="new", restart=restart)
+    scene.supervisors = [me, updater]
+    scene.run()
+    scene.supervisors = [supervisor("me", 1, 4, revision=1, digest="new"), updater]
+    scene.run()
+    assert scene.lines[-1] == f"keeps {4 if restart else 2} workers running"
+
+
 def test_an_outdated_supervisor_that_acts_shows_the_count_of_the_latest_proven_revision():
     others = [
         supervisor("y", 1, 2, revision=1, digest="new"),
