@@ -44,6 +44,11 @@ class UnitRun:
         except (OSError, ShoalError) as error:  # a full disk must not end what serves; the next start tries again
             output.warn(f"cannot record that this command works: {error}")
 
+    def has_earlier_line(self) -> bool:
+        """Returns True if `fail` would return to an earlier line."""
+        stack = self._on_trial()
+        return stack is not None and len(stack.lines) > 1
+
     def fail(self, code: int) -> None:
         """Gives up a line on trial. systemd then starts the earlier one."""
         stack = self._on_trial() if self.failure_is_final else None

@@ -91,6 +91,8 @@ class Rollout:
         """The guard has turned down a start, which the user is told if the trial fails."""
         self._failures = 0
         """The workers of this revision that have failed before their proof."""
+        self._stopped_in_place = 0
+        """The outdated workers that were stopped before their successors."""
         self._last_claim_at = 0.0
         """When a worker of this update last had a claim, or might still get one."""
         self._old_nodes: dict[str, str] = {}
@@ -197,7 +199,8 @@ class Rollout:
         if self._has_refused_cpu:
             why += f": {CPU_REFUSED}"
         number = self._role.revision.number
-        self._outbox.add(warning(f"revision {number} has failed: its first worker {why}"), GiveUp(number))
+        self._outbox.add(warning(f"revision {number} has failed: its first worker {why}"))
+        self._outbox.add(GiveUp(number, self._stopped_in_place))
 
     def without_fallback(self, free: FreeNodes, failed_nodes: Collection[str], now: float) -> FreeNodes:
         """Applies the `CpuGuard` to the answer of a search, once the trial has failed on some node."""
@@ -246,4 +249,5 @@ class Rollout:
                 warning("has no room for a second worker, so callers will wait until the new one is ready")
             )
         self._gap.open(now)
+        self._stopped_in_place += 1
         return observed

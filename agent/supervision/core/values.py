@@ -251,3 +251,5 @@ class GiveUp(NamedTuple):
     """Exit this supervisor, because its revision is given up."""
 
     revision: int
+    stopped_workers: int
+    """The number of outdated workers that the update has stopped to free their capacity."""

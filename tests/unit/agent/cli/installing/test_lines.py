@@ -79,6 +79,7 @@ def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tm
     replaced.fail(1)
     at_boot.fail(1)
     assert numbers(unit.read()) == [1, 2, 3]
+    assert (replaced.has_earlier_line(), failed.has_earlier_line()) == (False, True)
     failed.fail(1)
     assert numbers(unit.read()) == [1, 2]
     assert [path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")] == [0, 0]
