@@ -24,9 +24,11 @@ There are three reasons to wait, each with a limit from the start:
     owned       otherwise, and always while it is *in use*: it has claims of this agent, or their processes
 
 Only an owned GPU is offered. For a GPU without an owner, a service comes first, and then the embedded agent that
-started first. An embedded owner lets go for a service once the GPU is not in use. If two embedded agents both own a
-GPU, as when their clusters merge, one that is not using it lets go. Nobody takes a GPU from an owner. So a handover has
-two steps, and late gossip leaves a GPU without an owner, never with two.
+started first. An embedded owner lets go for a service once the GPU is not in use. Nobody takes a GPU from a known
+owner. So a handover has two steps, and late gossip about it leaves the GPU without an owner, and not with two.
+
+A GPU can still get two owners, if a rival stays unheard for longer than the wait, or if two clusters merge. Once two
+embedded owners hear of each other, one that is not using the GPU lets go.
 
 Example: a program owns the GPU and holds a claim on it, and then the service starts. The service withholds the GPU
 because of the program's beacon, and leaves it to the program when the section arrives. The claim is released, and its
@@ -404,7 +406,8 @@ class GpuOwnership:
                 machine=self._machine,
                 gpus=gpus,
                 namespace=self._beacons.namespace,
-                # Without a service, ssh may be meant to log all users in as this one.
+                # Limits jobs to this user, but only beside a service. A lone agent may take everybody's jobs,
+                # if ssh logs them all in as this user.
                 sole_user=self._sole_user if self._sharing.follows else "",
                 follows=self._sharing.follows,
                 reserved=self._reserved(),

@@ -9,13 +9,14 @@ looks full may have free capacity. Only the node knows. It can be asked in two w
 A search begins with claims, because the view is usually right, and then one call is enough. It refreshes when it
 doubts the view, and places the task again after each step:
 
-    1. Place the task on the view. If no node is left to ask, refuse the request.
+    1. Place the task on the view. If no node is left to ask, refuse the request. Before that, a node that was passed
+       over as a suspect, or for its minor card, gets one more claim beyond the tries.
     2. If the view is in doubt and the refresh is not over, refresh one round of nodes, and go back to 1.
     3. Claim. If the node refuses or stays silent, a try is used up; go back to 1 without that node.
 
 There is no doubt if a refresh has shown free capacity on the chosen node. Otherwise the view is in doubt if:
 
-- more nodes look full than it has tries left, or a group does not fit;
+- no node looks free, and more nodes look full than it has tries left; or a group does not fit;
 - the choice is integrated graphics, or a node's minor (much smaller) card, because a better GPU may be free by now;
 - the chosen node looks free, but three claims have failed, or a node was silent, or the refresh has begun already.
 

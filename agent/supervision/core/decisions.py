@@ -3,6 +3,9 @@
 It does no I/O and reads no clock, so that `loop` and the simulator run the same code. Supervisors exchange no messages.
 Each works from its own node's view, and all choose a surplus by one rule, so an overlap corrects itself.
 
+A worker is a command, or an *actor* that a user's function starts in a runtime such as Ray. It is *proven* once it has
+been ready for 10 s. An update is *on trial* until its first worker is proven, and can be given up until then.
+
 Theory of operation
 -------------------
 
@@ -32,9 +35,9 @@ Each worker is in one of five sets (`sets`):
 Workers are started until enough of them count. With `--stop-first`, a worker is stopped where its replacement would
 otherwise be started. An on-demand service misses its worker only while a request needs it.
 
-Doubt holds back stops, but not starts. While gossip suspects a worker's node, that worker still counts, and no other
-worker is stopped, because the suspect one may be dead. An isolated supervisor stops no healthy worker while it knows of
-workers elsewhere.
+Doubt holds back stops, but not starts. While gossip suspects a worker's node, that worker still counts, and all stops
+in the table wait, because the suspect worker may be dead. An isolated supervisor stops no healthy worker while it knows
+of workers elsewhere. Only a given-up update stops its unproven workers regardless.
 
 Example: the count is 2, the workers run on `a` and `b`, and `c` is free.
 
@@ -123,8 +126,8 @@ class Supervision:
         self.search: CapacitySearch | None = None
         """The free nodes that the latest `observe` asks for, if any."""
         self._next_due = _NextDue.SOON
-        self._stopping = 0
-        """In the latest view, the number of actors that are not listed, but may still keep their claims."""
+        self._actors_in_grace = 0
+        """In the latest view, the number of stopped actors that may still keep their claims, to save their state."""
 
     def observe(self, whole: WorkersView, now: float) -> list[SupervisorAction]:
         """Reconciles the service with its node's view."""
@@ -274,9 +277,9 @@ class Supervision:
         self._failures.forget_old(now)
         self.role.choose(view)
 
-        if view.stopping < self._stopping:  # an actor's capacity has just become free
+        if view.stopping < self._actors_in_grace:  # an actor's capacity has just become free
             self._starter.forget_searches()
-        self._stopping = view.stopping
+        self._actors_in_grace = view.stopping
         self._starter.follow(view.handovers, now)
         self._follower.follow_workers(view, now)
         self._follower.follow_starts(view, now)
@@ -446,7 +449,7 @@ class Supervision:
             sets=sets,
             missing=self._missing(sets),
             startable=self._startable(sets),
-            stopping=self._stopping,
+            actors_in_grace=self._actors_in_grace,
             is_updating=self.is_updating(now),
         )
         planner.plan(outcome, now)

@@ -1,14 +1,15 @@
 """The rules that keep workers on fast GPUs. No I/O, and no clock.
 
-From slow to fast, a worker runs on a CPU (perhaps in part), on a *small* GPU (integrated graphics, or a small APU), or
-on a fast GPU. It is a *fallback* if a fresh start would give it a faster class. Three rules follow from that:
+From slow to fast, a worker runs on a CPU (perhaps in part), on a *small* GPU or on a fast GPU. A small GPU is
+integrated graphics, or a small APU (an AMD processor with a stronger GPU inside). A worker is a *fallback* if a fresh
+start would give it a faster class. Three rules follow from that:
 
     faster_nodes      names the nodes to which a fallback could move. `moves` decides when it does.
     FastGpuAffinity   keeps an update from replacing a worker on a fast GPU with a fallback.
     CpuGuard          keeps an update that fails on GPUs from passing its trial on a CPU.
 
 A request that names nodes or has a GPU requirement accepts any GPU, so no GPU counts as small for it. A worker on a
-small APU is no fallback if leaving would worsen the spread, because availability matters more than speed.
+small APU is no fallback if leaving would crowd more workers on one node, because availability matters more than speed.
 
 Why an update needs an affinity
 -------------------------------
@@ -57,7 +58,8 @@ CPU_REFUSED = "the new command has failed on a GPU; to run it on a node without 
 def _is_fallback(small_gpu: NodeGpu | None, *, others_here: int, on_fast_node: int) -> bool:
     """Compares a worker on a small GPU with one on a fast node. The numbers are the service's workers on each.
 
-    This follows `Starter.spread`: graphics come last, but a small APU comes before a node with more workers.
+    A fresh start always prefers the fast node to graphics. It prefers the fast node to a small APU only if the fast
+    node has no more of the service's workers than the APU's node has besides this one.
     """
     return small_gpu is NodeGpu.GRAPHICS or on_fast_node <= others_here
 
@@ -110,7 +112,7 @@ class FastGpuAffinity:
         return self._state is _Affinity.REQUIRED
 
     def follow(self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, is_vacating: bool) -> None:
-        """Recomputes the deficit from the workers. The state changes only at a search.
+        """Recomputes the deficit from the workers. The next search acts on it.
 
         `has_failed`: a worker of the trial has failed. `is_vacating`: a worker that is not listed still holds a claim.
         """
@@ -211,8 +213,9 @@ class CpuGuard:
 
     def allowed(self, free: FreeNodes) -> FreeNodes | None:
         """Returns the answer without the nodes that lack a GPU. Returns None if the model would get only a CPU."""
-        # The first test also holds if the update replaces no worker on a GPU, since that set is empty then.
-        if self._old_gpu_nodes.issubset(free.cpu_only) or not self._has_fitted_gpu:
+        # Only a model has the label `ON_CPU`, so the nodes of the old workers may turn out to have no GPU.
+        had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only)
+        if had_no_gpu or not self._has_fitted_gpu:
             return free
         if free.speed == CPU_SPEED and (free.names or free.is_busy):
             return None

@@ -16,10 +16,11 @@ A supervisor begins BLIND, and returns there from any state when its agent does 
 CONNECTED, on the whole view, or ALONE, on the workers and supervisors of its own node. A cluster that has only ever had
 one node is not isolated.
 
-Example: the count is 2, with a worker on each of `a` and `b`. The supervisor runs on `a`, whose cable is cut.
+Example: the count is 2, with a worker on each of `a` and `b`. The supervisor runs on `a`, whose cable is cut. The
+times count from when the agent on `a` has noticed that, which takes a few seconds.
 
     time    state      the supervisor
-    0 s     CUT_OFF    logs that it is paused, and withdraws its starts on other nodes
+    0 s     CUT_OFF    logs that it is paused; `Supervision` withdraws the starts on other nodes
     10 s    ALONE      counts only the worker on a, and starts a second worker there if a has the capacity
     60 s    LISTENING  sees the three workers, because the cable is back, but does nothing yet
     60.5 s  CONNECTED  acts on the whole view, and stops one worker as a surplus 2 s later
@@ -91,7 +92,7 @@ class ClusterContact:
         if self._state is not _ContactState.ALONE:
             return None
         here = self._isolated_on
-        # A worker on a closed node is merely gone. Otherwise its loss would count as a crash.
+        # `closed` gives the reason why a node takes no work. Without it, a lost worker would count as a crash.
         unreachable = {node: NodeClosure.OUT_OF_REACH for node in worker_nodes if node != here}
         return view._replace(
             workers=[each for each in view.workers if each.node_id == here],

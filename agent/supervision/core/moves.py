@@ -13,7 +13,8 @@ surplus, and is stopped like any other. That needs no memory, so a standby agree
 
 While it watches, the mover searches every 5 s, and notes since when each node has been free. The 30 s leave a GPU to
 jobs that follow each other. A move has succeeded if its node has more workers on GPUs than before. Each failure doubles
-the time for which that node must be free, up to 30 minutes. One worker moves at a time, and those on CPUs go first.
+the time for which that node must be free, up to 30 minutes. With `--stop-first` there is no such limit, because each
+failure means downtime. One worker moves at a time, and those on CPUs go first.
 
 No move begins:
 
@@ -32,8 +33,8 @@ Example: the count is 1. The worker runs on the graphics of `laptop`, because a 
     45 s   that worker is proven                     watching: the move has succeeded
     47 s   the worker on laptop is stopped           no slow worker
 
-If the worker on box crashes instead, the worker on laptop stays, and box is not tried again for 30 minutes. A worker on
-a CPU has more to gain, so it would try again once box has been free for 60 s.
+If the worker on box crashes instead, the worker on laptop stays, and `fallback` rules box out for 30 minutes. A worker
+on a CPU has more to gain, so for it only the doubling applies: it tries again once box has been free for 60 s.
 """
 
 from __future__ import annotations
@@ -119,10 +120,10 @@ class Mover:
         if not self.slow or not self._is_in_charge(sets):
             self._is_watching = False
             self.labels = {}
-        elif older_node and not self.needs_fast_gpu:  # for small GPUs, `choose` still names a free card
+        elif older_node and not self.needs_fast_gpu:
             self._is_watching = False
             self._explain(f"the supervisor on {older_node} has an earlier release, and would undo a move")
-        else:
+        else:  # from a small GPU, `choose` holds the move back for such a release, but names the free card
             self._is_watching = True
 
     def _is_in_charge(self, sets: WorkerSets) -> bool:

@@ -9,15 +9,17 @@ of this table that applies takes the answer. None of them keeps any state.
     OnDemandPlanner   with `--idle`                               queues a start, and lets the wait queue choose
     UsualPlanner      otherwise                                   starts workers on the best free nodes
 
-A *queued* start names no node. It waits in the cluster's wait queue, like a job.
+A *queued* start names no node. It waits in the cluster's wait queue, like a job. If a node becomes free, the queued
+start has 2 s to take it. After that, the usual planner starts a worker there, and the queued start is withdrawn.
 
-If no node is free, all three take the same steps (`_handle_no_capacity`):
+If no node is free, the planners take these steps (`_handle_no_capacity`):
 
 1. If an update could free a node by stopping an outdated worker there, `Rollout` may do that after 2 s.
 2. Otherwise, the lack of capacity is logged after 2 s.
-3. If a node would fit once other work has ended, a start is queued, or others' jobs would take each GPU that is freed.
+3. If a node would fit once other work has ended, a start is queued. Otherwise others' jobs would take each freed GPU.
 
-Only the on-demand planner treats such a busy node like a free one, because its queued start may evict an idle model.
+The on-demand planner takes step 1 by itself, whatever has failed. It treats a busy node like a free one, because its
+queued start may evict an idle model.
 
 Example: the count is 1, and the worker's node begins to drain. Another node is free.
 
@@ -62,8 +64,8 @@ class SearchOutcome(NamedTuple):
     """The number of workers that the service wants in addition."""
     startable: int
     """Those of the missing workers that `--stop-first` lets start now; all of them without that option."""
-    stopping: int
-    """The number of actors that are no longer listed, but may keep their claims for a grace period."""
+    actors_in_grace: int
+    """The number of stopped actors (workers inside a runtime such as Ray) that still have their claims, to save."""
     is_updating: bool
 
     @property
@@ -126,7 +128,7 @@ class Planner(abc.ABC):
         # An unhealthy worker may recover, so its replacement gets no turn. The successor of a stopping actor will get
         # that actor's capacity, and not every `start` function can wait for a node.
         unhealthy = sum(observed.retires_for is Cause.UNHEALTHY for observed in outcome.sets.retiring)
-        if outcome.missing > unhealthy + outcome.stopping and parts.starter.enqueue(outcome.search, now):
+        if outcome.missing > unhealthy + outcome.actors_in_grace and parts.starter.enqueue(outcome.search, now):
             self._log_start("waits in line for a node", outcome.sets)
 
     def _replace_in_place(self, outcome: SearchOutcome, now: float) -> bool:

@@ -17,19 +17,22 @@ Two things change independently. The first is who starts and stops workers (`_Du
 
 A standby that has stepped in works beside the active supervisor, which may be hung. It starts missing workers and
 stops a surplus, but it runs no update. A standby never steps in while it is outdated, or its own revision is on trial.
+It waits 10 minutes instead of 30 s while an update waits for a graphics card, because it would take a slower GPU.
 
 The second is how the own revision compares with the others. A *revision* is a numbered version of the command. Each
 `--update` takes the next number, and a command that was started without `--update` has the number 0.
 
     on trial    No worker of the revision has proven itself yet. `prove` or `give_up` ends the trial.
-    current     No higher revision is known. Workers of other commands are replaced, unless the own number is 0.
+    current     No higher revision is known. Workers of other commands are replaced. With the number 0, only those of a
+                given-up revision are.
     outdated    A higher revision is known. If this supervisor becomes active, it starts missing workers with its own
                 old command, up to the count of the latest proven revision. It replaces no worker.
     given up    The trial has failed. The revision ranks below all others, so the previous supervisor is active again,
                 and replaces the revision's workers. The supervisor that gave up exits.
 
-A supervisor is not outdated by a revision that has its own command: it takes over that revision's number. See
-`_adopt_revision` and `_adopt_number`.
+A supervisor is not outdated by a revision that has its own command: it takes over that revision's number. So if
+`--update` changes only the count, a running supervisor with the number 0 adopts the new number and count. As the oldest
+it is then active again. See `_adopt_revision` and `_adopt_number`.
 
 Example: `a` and then `b` run the same command with the count 2. Later, `c` runs another command with `--update`.
 
@@ -165,7 +168,7 @@ class _Takeover:
         if self.duty is _Duty.ACTIVE:
             self.duty = _Duty.STANDBY
         if AWAITS_FAST_GPU in active.labels:
-            # While an old worker drains on a fast GPU, a standby would fill the gap on a small one. It waits 10 min.
+            # The old worker is still draining on the card. A standby would start the successor on integrated graphics.
             self._patience_s = START_SECONDS
         else:
             self._patience_s = STANDBY_SECONDS

@@ -8,13 +8,14 @@ is after 10 s of being ready. There are two kinds of step:
 
     surge      Start one worker above the count. Once that is proven, an outdated worker is stopped as a surplus.
     in place   No node is free for the surge, so an outdated worker is stopped first. That opens a `_Gap`.
+               The agent must first have confirmed that the new worker would fit that node once it is free.
 
 So an update takes at most one serving worker away. Four things change independently, and each has its own state:
 
     the phase       IDLE --an outdated worker--> REPLACING --all replaced and proven--> IDLE; or GIVEN_UP, from either
     the trial       The first new worker is a canary. Its proof ends the trial. Two failed workers, or a gap that no
                     worker fills for 60 s, give the update up. After the trial, nothing gives it up.
-    the gap         Open from an in-place stop until the next proof.
+    the gap         Open from an in-place stop until the next proof. It also opens when only CPUs are left to try.
     the hardware    `FastGpuAffinity` and `CpuGuard` in `fallback` narrow the nodes for the next worker.
 
 Example: the count is 2, and the cluster has the capacity for exactly two workers.
@@ -43,7 +44,7 @@ from .values import STEADY_SECONDS, FreeNodes, GiveUp, Revision
 
 # Number of failed workers that end a trial. One failure may be the fault of a node.
 _MOST_FAILURES = 2
-# Seconds in which a new worker must take the place of one that was stopped first. It may need more than that had.
+# Seconds in which a new worker must take the place of one that was stopped first. The new command may be too large.
 _REFILL_SECONDS = 60.0
 # Seconds without a free node after which a worker is stopped first although others are missing. Another supervisor may
 # just have stopped a worker, whose capacity is free only after its drain and its grace period.
@@ -138,6 +139,7 @@ class Rollout:
         # The gap's clock runs only while its capacity is free, and this supervisor is trying to fill it.
         if self._gap.is_open and (is_vacating or not may_step):
             self._gap.open(now)
+        # After its second failure, the update waits until its claims have ended; see `_why_trial_failed`.
         if is_vacating or sets.stopping or not self.has_failed_twice:
             self._last_claim_at = now
 

@@ -5,18 +5,21 @@ move needs its place, a worker is stopped for one of these reasons:
 
     the worker    which means                                       is stopped
     is needless   the count is met without it                       when that has been so for 2 s
-    is late       it has not become ready within the start time     at once
+    is late       it has not become ready within `--start-time`     at once
     is overdue    it has failed its health check for too long       at once, if another worker serves
 
+A worker with a draining node, a faulty GPU or a recent silence is only replaced. It is needless once its replacement
+serves, and is then stopped with that cause.
+
 If no worker serves, the cause is probably shared, and stopping all would gain nothing. Then one overdue worker is
-stopped. The next follows after the start time, and only while no replacement is starting.
+stopped. The next follows after `--start-time`, and only while no replacement is starting.
 
 A stop is a request to the worker's node, and can get lost:
 
     running --`stop`--> stopping --it leaves the view--> gone
-       ^                 |    ^
-       |                 +----+  it is still listed after 10 s, so it is stopped again
-       +-----------------+       or it is still serving then, and too few others are: the stop is taken back
+
+If the worker is still listed 10 s later, it is stopped again. But if it still serves then, and too few others do, the
+stop is taken back, and the worker is running again.
 
 Example: the count is 1, and a second worker is ready at 0 s. The younger one is needless, and is stopped at 2 s. Its
 node does not get the request, and the older worker dies at 5 s. At 12 s the stop is taken back, so the younger worker

@@ -18,14 +18,15 @@ to `searched`, and repeats that until `best` stays the same. During these search
         |                                                |
         +--no node fits--> skipped <--no node fits any more, or a job has blocked its start
 
-An unsearched try counts as fast, so a CPU is chosen only when all GPUs are ruled out. A *patient* try is not skipped
-behind a job. While no node has failed, the try on all nodes is never skipped, so the request then simply waits.
+An unsearched try counts as fast, so a CPU is chosen only when all GPUs are ruled out. Unlike a neighbour, a batch job
+is never evicted, so a try is skipped after 10 s behind a job, unless the try is *patient*. While no node has failed,
+the try on all nodes is never skipped, so the request then simply waits.
 
 Two rules protect the neighbours from a model that cannot load:
 
 - After two tries of a round have evicted a neighbour, the round leaves out all nodes with neighbours.
-- A node is *spared* if the model has failed there twice in a row, and loads elsewhere. The model may take free
-  capacity on that node, but evicts nothing there.
+- If the model has failed twice in a row on a node, and loads elsewhere, it may only take free capacity there. While
+  that node has none, the tries leave it out (`spared`).
 
 What is remembered
 ------------------
@@ -164,7 +165,8 @@ class Tries:
         # 1. After a failure elsewhere, the node on which the model last loaded.
         if may_return:
             yield Try(only=self._loaded_on, alone=alone)
-        # 2. A node without a recent crash. It must be free, because the crashes may have been mere cancels.
+        # 2. A node on which no worker has recently crashed after its load. The node must be free, because a user's
+        #    cancel looks like such a crash.
         if crashed:
             yield Try(avoid=crashed | failed, alone=alone, needs_free_node=True)
             yield Try(avoid=crashed | tried, alone=alone, needs_free_node=True)

@@ -32,6 +32,8 @@ there is one, which is given up after two.
 Two timers run beside the round. `_VanishedWorker` delays the next start until the cause of a loss is known.
 `_StartWait` tells a start that makes progress from one that is blocked.
 
+Each round takes a node that has not been tried since the model last loaded. Once all have been, that list starts over.
+
 Example: the model's file is missing on both `a` and `b`, until it is copied to `b`.
 
     time  event                                     round       phase    result
@@ -241,7 +243,7 @@ class Waker:
         """Takes the failure of a start whose worker is `listed` or has vanished. Returns True if that was a load."""
         for observed in (*listed, self._vanished.observed):
             if observed is not None and _is_failed_load(observed, number, failure):
-                observed.stop_sent_at = now  # so the failure does not count again when the worker leaves the view
+                observed.stop_sent_at = now  # it counts as stopped, so that its exit is no second failure
                 if observed.has_served or MISTAKE in observed.worker.labels:
                     self.failed(observed.worker.node_id, observed.revision, now)
                 else:
@@ -250,7 +252,11 @@ class Waker:
         return False
 
     def failed(self, node_id: str | None, revision: Revision, now: float, exited: StartFailure | None = None) -> None:
-        """Notes a failed load. `exited`: the result of its job, if the load has exited, and so may work elsewhere."""
+        """Notes a failed load.
+
+        `exited`: the result of its job, if the load has exited, and so may work elsewhere. Its `neighbours` are the
+        other on-demand workers on that node.
+        """
         self._failures.load_failed(node_id, now)
         if self._has_proven_worker:  # only a move has failed, and no request with it
             return
@@ -279,6 +285,7 @@ class Waker:
 
     def loaded(self, worker: Worker) -> None:
         """Notes a worker that has become ready. It may still crash, so a backoff is reset only by `succeeded`."""
+        # The label says that the worker has its GPU to itself.
         self._tries.loaded(worker.node_id, worker.instance, is_alone=ALONE in worker.labels)
         self._vanished.forget()
         if isinstance(self._round, _Retrying):
