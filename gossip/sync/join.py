@@ -1,5 +1,8 @@
 """Joins the cluster: asks every seed for a sync, and tries again with exponential backoff until one answers.
 
+A *sync* exchanges member tables. Each member has a row, and *sections* with the data that it publishes. This code does
+no I/O: it returns effects to its caller, the *shell*.
+
 The phases
 ----------
     resolving ---> asking <---> loading ---> joined
@@ -7,20 +10,21 @@ The phases
         |           |  +-----------------------+    the table fits one page
         +- pausing <+                               every address has failed
 
-- resolving: the shell looks up the seeds. `join` begins here. A node with remembered addresses (see `seeds`) asks those
-  as soon as it starts.
+- resolving: the shell looks up the seeds. `join` begins here. A node with remembered addresses (see `seeds.py`) asks
+  those as soon as it starts.
 - asking: one attempt asks the seeds in random order, then some remembered addresses, three at a time over TCP. A busy
   seed names members, of which one is added to the attempt. Where TCP fails, a sync by datagrams is tried as well.
 - loading: a large table comes in pages, each with the sections of its members. The node takes them from the first seed
-  that answers, and has no other sync until the last page. Another sync would bring the remaining rows without sections,
-  and at a limited rate. If a page fails, the attempt goes on with its remaining addresses.
+  that answers, and has no other sync until the last page. Another sync would bring the remaining rows first, and their
+  sections only later, at a limited rate. If a page fails, the attempt goes on with its remaining addresses.
 - pausing: the attempt has failed, and a timer starts the next attempt. The node never gives up.
 - joined: a sync is complete, and the node announces itself. It has also joined once it has served a sync and knows a
   living member, or if it is its own only seed. This phase is final. The node still asks the remaining seeds at which it
-  knows no living member, once each, because they may be in a separate cluster. After that, `seeds` searches for them.
+  knows no living member, once each, because they may be in a separate cluster. `SeedSearch` then looks for them.
 
 No single field holds the phase, because the phases can overlap. A new command to join starts an attempt at once, also
-during a pause, and after the node has joined. A sync by datagrams runs beside the later attempts, and may finish first.
+during a pause, and after the node has joined. During loading, that attempt asks nobody until the pages have ended. A
+sync by datagrams runs beside the later attempts, and may finish first.
 
 For example, a node has four seeds, which are all switched off:
 
@@ -70,7 +74,7 @@ class _SeedRequest(NamedTuple):
     joining: bool
     """True if it asks for sections and vitals too, as a node does that knows no living member."""
     cursor: int = 0
-    """The bucket at which the page begins."""
+    """The position in the table (a bucket of ids) at which the page begins."""
     is_loading: bool = False
     """True for the later pages of the first sync. This request has set `Core.is_loading`, and must clear it."""
     retries: int = 0

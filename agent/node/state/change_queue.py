@@ -1,17 +1,20 @@
 """Makes the changes of one state file in order, while the event loop goes on.
 
-A flush can take seconds on an SD card or a busy disk. If the loop waited for it, the node would miss its probes and be
-declared dead. So each change has three steps:
+A flush (`fsync`) can take seconds on an SD card or a busy disk. If the loop waited for it, the node would miss its
+probes and be declared dead. So each change has three steps:
 
     1. plan    in the loop     Checks the request against the current state, and computes the new state. May refuse.
     2. store   in a thread     Writes the new state. May fail. Until it ends, queries and gossip see the old state.
     3. apply   in the loop     Makes the new state the current one, publishes it, and computes the caller's result.
 
-Only step 3 changes anything in memory. So a refusal or a failed write leaves nothing to undo, and nobody hears of a
-state that a crash could take back. The next change is planned only after step 3, so no plan is made from a stale state.
-A change cannot be cancelled: a file that was stored but not applied would change the node at its next start.
+Write a change so that only step 3 alters memory, and so that step 1 makes all checks. Then a refusal or a failed write
+leaves nothing to undo, and nobody hears of a state that a crash could take back. The next change is planned only after
+step 3, so no plan is made from a stale state.
 
-An embedded agent also has synchronous methods, which its host program may call in the loop's own thread. Such a caller
+A change cannot be cancelled: a file that was stored but not applied would change the node at its next start. So a
+stopping agent waits for its changes.
+
+An agent inside a user's program also has synchronous methods, which may be called in the loop's thread. Such a caller
 cannot wait for its turn, because the change before it needs the loop for step 3. So `make_blocking` finishes that
 change itself, and then takes its own three steps. It overtakes only changes that are not planned yet.
 """
@@ -55,7 +58,7 @@ class ChangeQueue:
                 if planned.store is not None:
                     await write_in_thread(change.store)
                 self._finish_begun()
-        return change.result()  # pyright: ignore[reportPossiblyUnboundVariable] - nothing cancels this scope
+        return change.result()  # pyright: ignore[reportPossiblyUnboundVariable] - the shielded block always completes
 
     def make_blocking(self, plan: Callable[[], PlannedChange[Result]]) -> Result:
         """Makes a change now, and returns the result of its `apply`. Blocks the loop while the disk works."""
