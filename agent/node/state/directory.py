@@ -23,7 +23,7 @@ import json
 import os
 import stat
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -75,7 +75,7 @@ class StateDirectory:
         self.exposed: set[str] = set()
         """Names of the files that other users could access until `load` corrected the mode."""
         self.writes: Counter[bool] = Counter[bool]()
-        """Number of successful and failed writes."""
+        """The numbers of successful and of failed writes, for a metric. A race of two threads may lose one."""
         self._queued: dict[str, Any] = {}
         self._absent: set[str] = set()
         """Names that did not exist at the start.
@@ -84,12 +84,14 @@ class StateDirectory:
         """
         self._logs: dict[str, ChangeLog] = {}
         self._lock: int | None = None
-        self._file_locks: defaultdict[str, threading.RLock] = defaultdict(threading.RLock)
-        """A lock for each name, held during its write. With only one, a label's flush would delay every claim."""
-        self._creating = threading.Lock()
+        self._file_locks: dict[str, threading.RLock] = {}
+        """A lock for each name, held during its write. With only one, a label's flush would delay every claim.
+
+        A host program's signal handler may begin a write in the middle of another. So the locks are re-entrant, and the
+        usual write takes no lock that other names share.
+        """
+        self._creating = threading.RLock()
         """Held while a write creates and locks the directory, which the disk may have refused at the start."""
-        self._tables = threading.Lock()
-        """Guards `_file_locks` and `writes`. The event loop takes it too, so it is never held for the disk."""
         try:
             self._create_and_lock()
         except OSError as error:
@@ -182,15 +184,16 @@ class StateDirectory:
         """
         with self._file_lock(name):
             try:
-                with self._creating:
-                    self._create_and_lock()
+                if self._lock is None:
+                    with self._creating:
+                        self._create_and_lock()
                 with _opened(self.path) as dir_fd:
                     write_file(dir_fd, name, {"sum": _sum(value), "value": value}, is_synced=is_synced)
             except StateInUse as error:
                 raise self._write_failed(name, error.message) from error
             except OSError as error:
                 raise self._write_failed(name, error.strerror or str(error), error.errno) from error
-            self._count_write(succeeded=True)
+            self.writes[True] += 1
             for done in (name, "lock"):
                 self.failed.pop(done, None)
             self._queued.pop(name, None)
@@ -204,12 +207,7 @@ class StateDirectory:
             self.keep(name, value)
 
     def _file_lock(self, name: str) -> threading.RLock:
-        with self._tables:
-            return self._file_locks[name]
-
-    def _count_write(self, *, succeeded: bool) -> None:
-        with self._tables:
-            self.writes[succeeded] += 1
+        return self._file_locks.setdefault(name, threading.RLock())  # atomic, so all threads get the same lock
 
     def begin_changes(self, name: str, token: str) -> None:
         """Starts an empty `ChangeLog` for the value that was just saved with this token, if the disk allows it."""
@@ -220,7 +218,7 @@ class StateDirectory:
     def append_change(self, name: str, value: Any) -> bool:
         """Returns True if the change now outlives the agent. Otherwise the caller must `save` the whole value."""
         if name in self._logs and self._logs[name].append(value):
-            self._count_write(succeeded=True)
+            self.writes[True] += 1
             return True
         self.end_changes(name)
         return False
@@ -260,7 +258,7 @@ class StateDirectory:
 
     def _write_failed(self, name: str, why: str, number: int | None = None) -> StateUnusable:
         """Records a failed write, and returns the error to raise. `number`: its errno."""
-        self._count_write(succeeded=False)
+        self.writes[False] += 1
         self.failed[name] = why
         return StateUnusable(str(self.file(name)), why, number)
 

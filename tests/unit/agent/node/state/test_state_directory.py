@@ -1,9 +1,11 @@
+import contextlib
 import json
 import os
 import shutil
 import stat
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -20,6 +22,8 @@ from shoal.agent.node.record.dynamic_labels import DynamicLabels
 from shoal.agent.node.schedule import Schedule
 from shoal.agent.node.state import directory as state_module
 from shoal.agent.node.state.directory import StateDirectory
+
+from tests.deadlines import PATIENCE
 
 NOW_MS = 1_750_000_000_000
 DAY_MS = 24 * 3600 * 1000
@@ -659,3 +663,24 @@ async def test_a_file_of_another_shape_is_set_aside(state, where, name, value):
     LOADERS[name](state)
     assert [event for event, _ in state.warnings] == ["state.damaged"]
     assert (where / f"{name}.damaged").exists()
+
+
+def test_a_signal_handler_can_save_at_any_line_of_another_save(tmp_path):
+    interruptions = []
+
+    def interrupt(frame, event, _argument):
+        if event == "line" and frame.f_code.co_filename == state_module.__file__:
+            interruptions.append(frame.f_lineno)
+            state.save("schedule", len(interruptions), is_synced=False)
+        return interrupt
+
+    def save_traced():
+        sys.settrace(interrupt)
+        state.save("labels", "whole", is_synced=False)
+
+    with contextlib.closing(StateDirectory(tmp_path / "state")) as state:
+        saving = threading.Thread(target=save_traced, daemon=True)
+        saving.start()
+        saving.join(PATIENCE)
+        assert not saving.is_alive(), f"deadlock at line {interruptions[-1]}"
+        assert (state.load("labels"), state.load("schedule")) == ("whole", len(interruptions))
