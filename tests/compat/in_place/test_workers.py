@@ -10,7 +10,7 @@ from urllib.request import urlopen
 import pytest
 import scene
 from installation import Installation
-from releases import RELEASES, TODAY, marks_of
+from releases import RELEASES, TODAY, marks_of, python
 from shoal.agent import __version__
 from shoal.agent.jobs.agent_client import only_with
 from shoal.agent.supervision.capacity import CapacityFinder
@@ -73,6 +73,32 @@ def test_a_supervised_worker_serves_on_through_an_upgrade(agents, directory, sit
             assert answer.status == 200
         site.shoal(agent, "cancel", "1")
         wait_until(lambda: handles(agent) not in ([], [handle]), "a replacement by the earlier supervisor")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("active", "standby"), [(TODAY, RELEASES[-1]), (RELEASES[-1], TODAY)])
+def test_a_standby_of_another_release_waits_and_takes_over(agents, directory, site, active, standby):
+    site.install(TODAY)
+    (agent,) = scene.start(agents, directory, box=(TODAY, scene.GPU_BOX))
+    logs = {release: directory / f"{release}.log" for release in (active, standby)}
+
+    def supervise(release):
+        line = [*python(release), "-m", "shoal.agent.cli", "--socket", agent.socket, "supervise", "web", "--count", "1"]
+        with logs[release].open("w") as log:
+            process = subprocess.Popen([*line, *SERVER], env=site.variables, cwd=directory, stdout=log)
+        stack.callback(stack.enter_context(process).terminate)
+        return process
+
+    with ending_all_jobs(site, agent), contextlib.ExitStack() as stack:
+        first = supervise(active)
+        (handle,) = wait_until(lambda: handles(agent), "the worker")
+        supervise(standby)
+        wait_until(lambda: "stands by: the supervisor on box is active" in logs[standby].read_text(), "the standby")
+        first.terminate()
+        wait_until(lambda: "the active supervisor is gone" in logs[standby].read_text(), "the takeover")
+        assert handles(agent) == [handle]
+        site.shoal(agent, "cancel", "--all")
+        wait_until(lambda: handles(agent) not in ([], [handle]), "a replacement by the standby")
 
 
 @pytest.mark.parametrize("release", [pytest.param(RELEASES[3], marks=pytest.mark.big), WITH_WORKERS])
