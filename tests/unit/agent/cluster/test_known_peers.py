@@ -285,6 +285,13 @@ async def test_a_row_keeps_the_name_address_and_keys_that_the_view_lacks(state):
     assert run.show_n3(addr="10.0.0.66:7931") == row, "nobody has answered there"
 
 
+async def test_this_agent_has_no_row(state):
+    memory = PeerMemory(state, Run(state), lambda: View.of([N3], here=N3.node_id))
+    memory.keys = lambda: {N3.node_id: ("old",)}
+    await memory.save()
+    assert memory.rows == {}
+
+
 async def test_a_transient_member_has_no_row(state):
     assert Run(state, has_key=True).show_n3(is_transient=True) is None
 

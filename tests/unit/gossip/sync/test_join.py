@@ -113,6 +113,13 @@ def test_an_attempt_asks_three_remembered_addresses_after_the_seeds(kit):
     assert (asked[0], len({*asked})) == (kit.address(1), 4)
 
 
+def test_a_node_that_has_joined_asks_only_the_seeds_where_it_knows_nobody(kit):
+    seed, node = kit.node(1), kit.node(2)
+    Wire(kit, node, seed).run()
+    node.join(NOW)
+    assert [ask.to for ask in asks(node.resolved([seed.address, kit.address(3)], NOW))] == [kit.address(3)]
+
+
 def test_a_busy_seed_that_names_nobody_is_asked_again(kit, monkeypatch):
     monkeypatch.setattr("shoal.gossip.sync.sync_server._MAX_JOINS", 0)
     seed, node = kit.node(1), kit.node(2)
