@@ -32,6 +32,7 @@ TESTS = {
     "agent/cluster/known_peers.py": ["tests/unit/agent/cluster/test_known_peers.py"],
     "agent/supervision": [
         "tests/unit/agent/supervision tests/unit/agent/test_worker_command.py",
+        "tests/sim/scenes/test_supervisor_examples.py",
         "tests/sim/properties/test_supervision.py -k 'not seeds0'",
     ],
     "agent/cli/installing": ["tests/unit/agent/cli/installing"],
