@@ -209,9 +209,11 @@ def cut(tree, public):
         tooling = [found for part in module.parts for text in part.strings for found in _TOOLING.findall(text)]
         for part in module.parts:
             part.internal = min([*_own_reasons(part, public, of_tests), *tooling], default="")
+    # A fixture may list files of tests by name, but runs none of them as a script.
+    runnable = [each for each in modules if not each.path.name.startswith("test_")]
     is_spreading = True
     while is_spreading:
-        scripts = {each.path.name: part.internal for each in modules for part in each.parts if part.internal}
+        scripts = {each.path.name: part.internal for each in runnable for part in each.parts if part.internal}
         is_spreading = sum(_spread(module, scripts) for module in modules)
     for module in modules:
         module.cut()
