@@ -273,9 +273,9 @@ class ModesWorld(World):
     def what_is_amiss(self):
         """Returns why the service is not yet as it should be without faults; "" if it is."""
         roles = [each.supervision.role for each in self.machines if each.supervision]
-        if any(role.revision.is_trial for role in roles if role.is_first):
+        if any(role.revision.is_trial for role in roles if role.is_active):
             return "a trial goes on"
-        digest = next((role.revision.digest for role in roles if role.is_first), "")
+        digest = next((role.revision.digest for role in roles if role.is_active), "")
         if digest.startswith("cpu"):  # accepted because it replaced no worker on a GPU; too few CPUs may be free for it
             return "" if self.serving() or self.count > 1 else "no worker serves"
         if len(self.serving()) != self.count:
