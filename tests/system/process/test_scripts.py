@@ -23,6 +23,7 @@ SMALL_CLUSTER = ["--nodes", "3", "--kills", "1", "--leaves", "1", "--labels", "1
 SMALL = {
     "actors.py": None,  # minutes
     "balancing.py": ["--seed", "1"],
+    "beside_release.py": None,  # it needs another release, and prints lines
     "claim_cycle.py": ["--cycles", "8"],
     "claim_gossip.py": ["4", "4"],
     "cluster.py": [*SMALL_CLUSTER, "--profile", "local"],
