@@ -179,6 +179,7 @@ class KeyManager:
             if len(self.refused) > _MAX_REFUSED:
                 del self.refused[next(iter(self.refused))]
             log.warning("keys.document_refused", member=member_id.hex(), epoch=document.epoch, reason=verdict.value)
+            self.wake()  # `run` may have checked before this verdict, and found nothing to `reconsider`
 
     def wake(self) -> None:
         """Triggers the check of which node sends the document, after a change of members."""

@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import attrs
 import pytest
+import trio
 from shoal.agent.errors import Refused
 from shoal.agent.node.keys.authority import (
     EPOCH_STEP,
@@ -16,8 +17,9 @@ from shoal.agent.node.keys.authority import (
     prove,
 )
 from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, KeyReport
+from shoal.agent.node.keys.keyring import KeyManager
 from shoal.agent.node.keys.store import MAX_REMEMBERED, StoredKeys
-from shoal.gossip import key_id, key_text
+from shoal.gossip import State, key_id, key_text
 from shoal.gossip.wire.keyring import MAX_KEYS
 
 KEYS = [bytes([number]) * 32 for number in range(1, 12)]
@@ -344,3 +346,16 @@ def test_a_node_does_not_prove_the_document_of_an_attacker_with_the_key_of_an_op
     forged = document(9, ids=(EVIL,), carried=(EVIL,), removed=(NEW,), key=EVIL)
     cluster.tell_forged(KeyReport(order=forged.order, ids=forged.ids, document=forged).encode())
     assert [ring[0] for ring in cluster.rings()] == [NEW, NEW]
+
+
+def test_a_refusal_that_comes_after_the_periodic_check_starts_the_next_check(cluster):
+    """Otherwise the node would never reconsider the document, even after `shoal join` has named its sender."""
+    one = cluster.add(1)
+    forged(cluster, 1000, (OLD, EVIL), (EVIL,))
+    one.refused.clear()
+    sender = cluster.member(9, State.ALIVE)
+    KeyManager.on_report(one, sender)
+    one._wake = trio.Event()  # as `run` does
+    one.changes.make_blocking(lambda: one.plan_follow(sender.node_id))
+    assert one.refused
+    assert one._wake.is_set()
