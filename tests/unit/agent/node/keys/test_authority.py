@@ -354,7 +354,7 @@ def test_a_refusal_that_comes_after_the_periodic_check_starts_the_next_check(clu
     forged(cluster, 1000, (OLD, EVIL), (EVIL,))
     one.refused.clear()
     sender = cluster.member(9, State.ALIVE)
-    KeyManager.on_report(one, sender)
+    KeyManager._hear(one, one.reports.on_report(sender), sender, [])  # queues it, without a verdict
     one._wake = trio.Event()  # as `run` does
     one.changes.make_blocking(lambda: one.plan_follow(sender.node_id))
     assert one.refused
