@@ -14,3 +14,11 @@ def test_the_predecessor_stays_until_the_first_check_of_the_new_actor_passes():
     scene = Scene(1, old, unchecked, revision=NEW, digest="new")
     assert (scene.run(60), scene.said("is healthy")) == ([], 0)
     assert (scene.show(old, new("b1"), seconds=3), scene.said("is healthy")) == (["end a1"], 1)
+
+
+def test_an_update_stops_a_silent_old_actor_before_an_old_one_that_serves():
+    silent = worker("a1", "starting", started=1, revision=0, digest="old", served=True, health="silent", patient=True)
+    serving = worker("b1", started=2, revision=0, digest="old")
+    scene = Scene(2, silent, serving, revision=NEW, digest="new")
+    orders = scene.show(silent, serving, new("c1"), seconds=15)
+    assert [order for order in orders if order.startswith("end")] == ["end a1"]
