@@ -13,6 +13,8 @@ from pathlib import Path
 import pages
 import pytest
 from debian_container import booted
+from releases import RELEASES
+from shoal.agent import __version__
 
 ROOT = Path(__file__).parents[3]
 HOOKS = {"quick": "#!/bin/sh\necho hook-ran=true\n", "slow": "#!/bin/sh\nsleep 60\n"}
@@ -248,3 +250,24 @@ def test_a_user_without_root_installs_shoal_and_starts_a_node(debian_tree, given
         debian.typed("ip address add 10.79.0.1/16 dev eth0", "useradd -m ann")
         printed = debian.run("su", "-l", "ann", "-c", " &&\n".join((*IN_A_CLONE, *without_root.commands)))
         assert printed.endswith("started, 1 node\n")
+
+
+@pytest.mark.big
+def test_an_installation_by_pip_is_upgraded_by_the_manuals_lines(debian_tree, given, tmp_path):
+    as_root, _ = pages.left_to(__file__, "docs/start/install.md")
+    (upgrade,) = pages.left_to(__file__, "docs/upgrading.md")
+    with booted(debian_tree, tmp_path / "log", *given) as debian:
+        archive = ["git", "-C", ROOT, "archive", "--prefix=earlier/", RELEASES[-1], "--", ":!tests"]
+        (debian.root / "root/earlier.tar").write_bytes(subprocess.run(archive, check=True, capture_output=True).stdout)
+        debian.typed(IN_A_CLONE[0], "cd /root", "tar -xf earlier.tar", "cd earlier", *as_root.commands)
+        debian.typed("systemctl enable --now shoal", "shoal labels set rack=7")
+        before = json.loads(debian.shoal("status", "-o", "json"))
+
+        debian.typed("export HOME=/root", *IN_A_CLONE, *upgrade.commands)
+
+        after = json.loads(debian.shoal("status", "-o", "json"))
+        assert (after["node_id"], after["version"]) == (before["node_id"], __version__)
+        assert json.loads(debian.shoal("find", "rack=7", "-o", "json"))["nodes"]
+        assert debian.is_active("shoal-shutdown")
+        assert debian.property("NeedDaemonReload", "shoal-shutdown") == "no"
+        assert "tailscaled.service" in debian.property("After", "shoal-shutdown")
