@@ -150,6 +150,7 @@ def _of_queues(queues: JobQueues, node: str, options: argparse.Namespace) -> lis
         return summaries, page.get("total", len(summaries)) - len(summaries)
 
     first, *others = queues.all_at(node) if node else [queues.own]
+    # Only the table covers other queues by default, so that a script does not act on jobs submitted elsewhere.
     if not node and (is_table or options.everywhere):
         others = other_queues(queues, logs_in=options.everywhere)
     found = [(first, read(first))] if first.exists else []
