@@ -185,7 +185,10 @@ def _size(gpu: GpuPool) -> tuple[bool, int, int]:
 
 
 def _share(stock: Stock, demand: Demand, binding: Binding | None) -> Allocation | None:
-    """Returns a share of the fullest GPU that has room for it, or all of an exclusive GPU. Busy ones come last."""
+    """Returns a share of the fullest GPU that has room for it, or all of an exclusive GPU. Busy ones come last.
+
+    Taking the fullest keeps empty GPUs free for claims that need them whole.
+    """
     fullest = WHOLE - (demand.gpu_milli or 1)
     roomy = [gpu for gpu in suitable(stock, demand, binding) if gpu.claimed_milli <= fullest and not gpu.is_reserved]
     if len(roomy) > 1:

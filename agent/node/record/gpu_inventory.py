@@ -7,7 +7,8 @@ A look can be wrong, and ending a claim ends somebody's job. So a device that is
   example, NVML refuses to start after an upgrade of its package, and running jobs do not notice.
 - Gone: its driver says that it is lost, answers without it, or has failed for this card through all the doubt.
 
-A card that is gone by a fault of its own is still listed among the `devices`, as faulty.
+A card that is gone by a fault of its own is still listed among the `devices`, as faulty. A card that fell off the bus
+before the agent started was never among them, so only `shoal doctor` shows it.
 
 `OwnRecord` keeps it in its `Layers`.
 """
