@@ -105,12 +105,13 @@ def test_ssh_is_not_blamed_for_a_node_that_was_down(monkeypatch, problem, blames
 
 
 class OldRunner:
-    """A node with an open link to a runner of 0.4.0, whose agent has been upgraded since."""
+    """A node with an open link to a runner of 0.4.0, whose agent now has 0.5.0."""
 
-    def __init__(self, warning=""):
+    def __init__(self, warning="", agent_at_login="0.4.0"):
         self._sent, inbox = [], SimpleNamespace(post=lambda *_: None)
         self.links = links.RunnerLinks(inbox, "", "", SshCaller(variables={}, directory=b"/"))
         self.links.want("a", "alpha")
+        self.links._nodes["a"].opening.far_end.agent_release = agent_at_login
         self.end_login(links.RunnerOpened(warning=warning))
 
     def end_login(self, message):
@@ -138,6 +139,12 @@ def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outc
     node.gets()
     node.end_login(outcome)
     assert (node.gets(), node.links.is_opening(), node.gets("serving")) == (True, False, False)
+
+
+@pytest.mark.parametrize("agent", ["0.5.0", "0.6.0"])  # an agent may ask for a runner that is older than itself
+def test_a_runner_that_was_older_than_its_agent_at_the_login_gets_the_first_job_at_once(clock, agent):
+    node = OldRunner(agent_at_login=agent)
+    assert (node.gets(), node.links.is_opening()) == (True, False)
 
 
 def test_a_runner_whose_jobs_would_end_with_it_is_not_renewed_without_need(clock):
