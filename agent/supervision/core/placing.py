@@ -112,9 +112,11 @@ class Starter:
         self.withdraw(*revocable[max(0, needed - loading) :])
 
     def settle(self, worker: Worker, number: int | None, now: float) -> bool:
-        """Returns True if a new worker is taken for the result of a start. A wrong guess only causes a surplus.
+        """Returns True if a new worker is taken for the result of a start.
 
-        `number`: that of the start which has made the worker's claim, if that is known.
+        `number`: that of the start which has made the worker's claim, if that is known. Otherwise this guesses the
+        oldest start on the worker's node. A wrong guess usually causes a surplus. But if a later job has overtaken the
+        guessed one, the guessed job is cancelled, and its worker is missing until the later start's time is over.
         """
         starts = [start for start in self._open if start.number == number]
         starts += [start for start in self.placed if start.node_id == worker.node_id] + self.queued
