@@ -58,6 +58,10 @@ from ..remote import ATTEMPT_LENGTH
 from ..task_arguments import REQUIREMENT, parse
 from .passed_on import node_with_own_claim
 
+# The last release whose runner or keeper of jobs behaves differently from the one before. A job queue replaces a runner
+# that is older than the version in a job's grant. The agent's own version there would cause needless logins. Those
+# delay a queue's first job, and a supervisor of 0.12.0 then misses one of its workers for minutes.
+_RUNNER_RELEASE = "0.12.0"
 _NO_CLAIM = Claim(claim_id="", holder="", uid=0, fence=0, ttl=0, expires_at=0)
 _BEFORE_0_3 = dict.fromkeys(("limit_s", "job", "idle_s", "cuda_numbers", "peak_gpu_memory_mb", "stray_gpus")) | {
     "cancelled": False
@@ -165,7 +169,11 @@ async def _claim_once(request: Request) -> Answer:
         return _denied(agent, node, str(why))
     for held in granted:
         note_process(request, held)
-    launch = launch_of(agent) if asked.handover else {}
+    launch: Answer = {}
+    if asked.handover and asked.adopt_s is not None:  # only shoal's own jobs send `adopt_s`
+        launch = launch_of(agent, _RUNNER_RELEASE)
+    elif asked.handover:
+        launch = launch_of(agent)
     first, *more = (claim_map(agent, node, held) | launch for held in granted)
     return {"granted": True, "reason": None, "vitals": None, **first, **({"copies": more} if more else {})}
 
@@ -188,9 +196,9 @@ async def _at_gpu_owner(request: Request, named: NodeRecord, asked: ClaimRequest
     return request.api.request(claim, {**request.given, **there}, request.caller)
 
 
-def launch_of(agent: AgentHandle) -> Answer:
+def launch_of(agent: AgentHandle, version: str = __version__) -> Answer:
     """Returns how a login on this node starts shoal, which version it should find, and how it reaches this agent."""
-    return {"launch": {"python": sys.executable, "socket": agent.socket_path, "version": __version__}}
+    return {"launch": {"python": sys.executable, "socket": agent.socket_path, "version": version}}
 
 
 def claim_request(request: Request) -> ClaimRequest:

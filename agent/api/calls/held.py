@@ -37,8 +37,6 @@ PROCESS_ENDED = "the process that opened this connection has ended"
 _UNSTATED_PATIENCE_SECONDS = 1.5
 # Limit in seconds for a keeper to store its job's end after the release, and seconds for that report to pass ssh.
 _STORE_SECONDS, _REPORT_SECONDS = 10.0, 1.0
-# The last release whose runner or keeper of jobs behaves differently from the one before. See `_for_job_queue`.
-_RUNNER_RELEASE = "0.12.0"
 _KEPT = fields({"claim_id": ANY_ID.check, "node": NODE.check, "fence": FENCE}, "claim_id", "node", "fence")
 
 
@@ -92,30 +90,12 @@ async def reserve_held(request: Request, send: Send) -> None:
             return await _reserve_with_news(request, send, granted)
 
     answer = await owners.ask_until_safe(ask, lambda answer: answer["claims"], request.caller)
-    if "tasks" in request.given:  # only a job queue sends this
-        answer = _for_job_queue(answer, request.agent.node_id)
     if not answer["ok"] or request.arguments["detach"]:
         await send(answer)
         return
     renewer = _renewer(request, answer["claims"])
     renewer.granted(trio.current_time() - WITHDRAW_SECONDS / 2)
     await _hold(request, send, renewer, answer)
-
-
-def _for_job_queue(answer: Answer, here: str) -> Answer:
-    """Returns the answer with `_RUNNER_RELEASE` as the version to launch on this node.
-
-    A job queue replaces a runner that is older than that version. But on its own node, the queue starts the runner from
-    its own installation, which may stay older than the agent. A queue of 0.12.0 tries all the same. Its second job then
-    overtakes the first, and a supervisor of that release misses one worker for minutes.
-    """
-    claims: list[Answer] = []
-    for granted in answer["claims"]:
-        if granted["node_id"] == here and "launch" in granted:
-            claims.append({**granted, "launch": {**granted["launch"], "version": _RUNNER_RELEASE}})
-        else:
-            claims.append(granted)
-    return {**answer, "claims": claims}
 
 
 @stream(
