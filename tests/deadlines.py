@@ -46,6 +46,13 @@ def pytest_timeout_set_timer(item, settings):
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item, call):
+    """Stops the alarm before pytest formats a failure, because an alarm during that would end the whole run."""
+    if call.excinfo is not None and _SETTINGS in item.stash:
+        item.ihook.pytest_timeout_cancel_timer(item=item)
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_teardown(item):
     if _is_in_trio():
         item.session.shouldfail = f"{item.name} could not be cancelled, so trio cannot run another test"

@@ -58,11 +58,20 @@ async def test_shielded(plain):
     with trio.CancelScope(shield=True):
         await trio.sleep_forever()
 """
+# On a busy machine, pytest can take longer than a deadline to format a failure.
+SLOW_REPORT = """
+import time
+
+def pytest_runtest_makereport(item, call):
+    if call.excinfo is not None and item.name == "test_blocked":
+        time.sleep(2)
+"""
 
 
 @pytest.mark.big
 def test_hanging_tests_fail_and_clean_up(tmp_path):
     (tmp_path / "test_hanging.py").write_text(HANGING)
+    (tmp_path / "conftest.py").write_text(SLOW_REPORT)
     plugins = [word for name in ("timeout", "trio", "xdist", "deadlines") for word in ("-p", name)]
     paths = f"pythonpath={Path(deadlines.__file__).parent}"
     done = subprocess.run(
