@@ -191,7 +191,11 @@ def _spread(module, scripts):
         yield from (helpers.get((source or "").rpartition(".")[2], {}).get(name) for source, name in part.imports)
         yield from (helpers[stem].get(name) for stem in part.names & helpers.keys() for name in part.attributes)
         suffix = ".py" if "import_module" in part.attributes else ""
-        yield from (scripts.get(text.rpartition("/")[2] + suffix) for text in part.strings)
+        # A fixture may list files of tests by name. Such a file counts as a script only where it is loaded.
+        loads_file = "spec_from_file_location" in part.attributes
+        for name in (text.rpartition("/")[2] + suffix for text in part.strings):
+            if loads_file or not name.startswith("test_"):
+                yield scripts.get(name)
 
     clean = [part for part in module.parts if not part.internal]
     for part in clean:
@@ -209,11 +213,9 @@ def cut(tree, public):
         tooling = [found for part in module.parts for text in part.strings for found in _TOOLING.findall(text)]
         for part in module.parts:
             part.internal = min([*_own_reasons(part, public, of_tests), *tooling], default="")
-    # A fixture may list files of tests by name, but runs none of them as a script.
-    runnable = [each for each in modules if not each.path.name.startswith("test_")]
     is_spreading = True
     while is_spreading:
-        scripts = {each.path.name: part.internal for each in runnable for part in each.parts if part.internal}
+        scripts = {each.path.name: part.internal for each in modules for part in each.parts if part.internal}
         is_spreading = sum(_spread(module, scripts) for module in modules)
     for module in modules:
         module.cut()
