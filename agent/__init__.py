@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from .supervision.hosted import AsyncSupervisor
     from .supervision.supervisor import Supervisor, supervise
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 __all__ = [
     "AgentProcess",
     "AgentThread",
