@@ -35,6 +35,7 @@ EXCEPTED = {
     "9e1f6757": (),
     "abebb9cd": (),
     "b95652a1": (),
+    "19242b72": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

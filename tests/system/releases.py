@@ -32,6 +32,7 @@ RELEASES = (
     "9e1f6757",
     "abebb9cd",
     "b95652a1",
+    "19242b72",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
