@@ -15,7 +15,7 @@ async def main():
 
 asyncio.run(main())
 with Client(sys.argv[1]) as shoal, shoal.replica() as replica:
-    assert replica.place(requirement="gpu_nvidia").node.name == "gpu-box"
+    assert replica.place({"requirement": "gpu_nvidia"}).node.name == "gpu-box"
 
 nothing = select_best_node([], infer_requirements("compile the kernel").task)
 assert nothing
