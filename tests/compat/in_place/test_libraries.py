@@ -1,49 +1,53 @@
-"""A program of the last release goes on when it first uses a part of the library after an upgrade in place."""
+"""A program of the last release goes on when it first uses a part of the library after an upgrade in place.
 
+Such a program runs modules of both releases. It breaks if a late module needs a new name from one that is loaded.
+"""
+
+import itertools
 import subprocess
 import sys
+from pathlib import Path
 
-import scene
+import pytest
 from installation import Installation
 from releases import RELEASES, TODAY
 
 from tests.system.conftest import PATIENCE
 
-PROGRAM = """
-import asyncio, sys, threading
-from shoal.agent import Client, __version__
-
-shoal = Client(sys.argv[1])
-shoal.find("")
-print(__version__, flush=True)
-sys.stdin.readline()
-
-async def ask():
-    from shoal.agent import aio
-
-    async with aio.Client(sys.argv[1]) as client:
-        return (await client.status())["name"], (await client.find(""))[0].name
-
-print(*asyncio.run(ask()))
-with shoal.replica() as replica:
-    print(replica.find("")[0].name)
-started = threading.Event()
-with shoal.supervise("web", count=1, start=lambda **_: started.set(), report=lambda _: None):
-    print(started.wait())
-"""
+PROGRAM = Path(__file__).with_name("library_program.py")
+PARTS = ("client", "aio", "replica", "thread", "placement")
 
 
-def test_the_asyncio_client_a_replica_and_a_supervisor_load_into_an_old_program(agents, directory):
-    site = Installation(directory)
-    site.install(RELEASES[-1])
-    (agent,) = scene.start(agents, directory, box=(TODAY, scene.GPU_BOX))
-    line = [*site.command[:2], sys.executable, "-c", PROGRAM, agent.socket]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(line, env=site.variables, cwd=directory, **pipes) as program:
-        try:
-            assert program.stdout.readline().strip() != agent.status()["version"]
-            site.install(TODAY)
-            printed, _ = program.communicate("\n", 3 * PATIENCE)
-        finally:
-            program.kill()
-    assert printed.split() == ["box", "box", "box", "True"]
+@pytest.fixture
+def upgraded_between(agent_of, directory):
+    """Runs steps of the program, with an upgrade after the first. Returns what the program prints after the upgrade."""
+
+    def run(*steps):
+        site = Installation(directory)
+        site.install(RELEASES[-1])
+        line = [*site.command[:2], sys.executable, PROGRAM, agent_of(TODAY).socket, *steps]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with subprocess.Popen(line, env=site.variables, cwd=directory, **pipes) as program:
+            try:
+                assert program.stdout.readline() == "waiting for the upgrade\n"
+                site.install(TODAY)
+                return program.communicate("\n", 3 * PATIENCE)[0]
+            finally:
+                program.kill()
+
+    return run
+
+
+@pytest.mark.parametrize(("old", "new"), list(itertools.permutations(PARTS, 2)))
+def test_a_part_loads_beside_an_old_part_that_is_in_use(upgraded_between, old, new):
+    assert upgraded_between(f"use_{old}", f"use_{new}", f"use_{old}") == "done\n"
+
+
+@pytest.mark.parametrize("old", PARTS)
+def test_an_old_part_that_was_only_opened_makes_its_first_calls(upgraded_between, old):
+    assert upgraded_between(f"open_{old}", f"use_{old}", *(f"use_{part}" for part in PARTS)) == "done\n"
+
+
+@pytest.mark.parametrize("old", ["client", "aio"])
+def test_supervisors_and_an_async_replica_load_into_an_old_program(upgraded_between, old):
+    assert upgraded_between(f"use_{old}", "use_aio_replica_and_supervisor", "use_supervisor") == "done\n"
