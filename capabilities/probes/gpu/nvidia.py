@@ -18,6 +18,7 @@ from ..access.nvml import LIBRARY_NOT_FOUND, NvmlFault, nvml_call
 from ..access.probe import ProbeRun
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
+from .nvml_forks import forks_delayed
 from .pci import NVIDIA, PCI, PciDevice, pci_devices
 from .visibility import selected
 
@@ -139,13 +140,14 @@ def _tegra_chip(probe: ProbeRun) -> tuple[str | None, str | None]:
 @contextlib.contextmanager
 def session(probe: ProbeRun) -> Generator[None]:
     """Opens NVML, or raises NvmlFault. No session stays open, because that would prevent driver updates."""
-    nvml_call(probe.facades.nvml, "nvmlInit")
-    try:
-        yield
-    finally:
-        from .nvml_session import ask
+    with forks_delayed():
+        nvml_call(probe.facades.nvml, "nvmlInit")
+        try:
+            yield
+        finally:
+            from .nvml_session import ask
 
-        ask(probe, "nvmlShutdown")
+            ask(probe, "nvmlShutdown")
 
 
 def _by_nvml(probe: ProbeRun) -> None:

@@ -1,0 +1,97 @@
+"""A fork while another thread has an NVML session."""
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+from shoal.capabilities.probes.gpu import nvidia, nvml_forks
+
+from tests.deadlines import PATIENCE
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+
+
+class Library:
+    """Stands for NVML. It holds `lock` in the function `slow`, until `may_return` is set."""
+
+    def __init__(self, slow=None):
+        self.slow = slow
+        self.lock = threading.Lock()
+        self.is_busy = threading.Event()
+        self.may_return = threading.Event()
+
+    def call(self, name, **_):
+        if name == self.slow:
+            with self.lock:
+                self.is_busy.set()
+                self.may_return.wait()
+
+    def use(self):
+        with nvidia.session(SimpleNamespace(facades=SimpleNamespace(nvml=self))):
+            return True
+
+
+@contextlib.contextmanager
+def busy_in(function):
+    library = Library(function)
+    thread = threading.Thread(target=library.use, daemon=True)
+    thread.start()
+    try:
+        assert library.is_busy.wait(PATIENCE)
+        yield library
+    finally:
+        library.may_return.set()
+        thread.join(PATIENCE)
+
+
+def holds_in_child(condition):
+    if pid := os.fork():
+        return os.waitpid(pid, 0)[1] == 0
+    try:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(int(PATIENCE))
+        os._exit(not condition())
+    finally:
+        os._exit(2)
+
+
+def assert_fork_waits_for(function):
+    with busy_in(function) as library:
+        threading.Timer(0.1, library.may_return.set).start()
+        assert holds_in_child(lambda: not library.lock.locked())
+
+
+@pytest.fixture(autouse=True)
+def patient_forks(monkeypatch):
+    Library().use()  # loads the modules of a session
+    nvml_forks._sessions.reset()  # other tests leave hung sessions behind
+    monkeypatch.setattr(nvml_forks, "WAIT_SECONDS", PATIENCE)
+
+
+@pytest.mark.parametrize("function", ["nvmlInit", "nvmlShutdown"])
+def test_a_child_does_not_inherit_the_librarys_lock(function):
+    assert_fork_waits_for(function)
+
+
+def test_a_hung_driver_delays_one_fork_and_forks_wait_again_when_it_has_recovered(monkeypatch):
+    with busy_in("nvmlInit") as library:
+        with monkeypatch.context() as patch:
+            patch.setattr(nvml_forks, "WAIT_SECONDS", 0.05)
+            assert holds_in_child(library.lock.locked)
+        with busy_in("nvmlInit"):
+            began = time.monotonic()
+            assert holds_in_child(library.lock.locked)
+            assert time.monotonic() - began < PATIENCE
+    assert_fork_waits_for("nvmlInit")
+
+
+def test_a_thread_of_the_child_can_open_a_session():
+    def opens_in_thread():
+        with busy_in("nvmlInit"):
+            return True
+
+    assert holds_in_child(opens_in_thread)
