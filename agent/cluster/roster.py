@@ -247,7 +247,7 @@ class Roster:
         `step`: the seconds by which this node's wall clock is ahead of its `Clock`.
         """
         ahead: dict[str, float] = {}
-        for node_id, sections in self._sections.items():
+        for node_id, sections in self._sections.copy().items():  # a host program may ask in another thread
             member, record = self._member(bytes.fromhex(node_id)), self._view.get(node_id)
             if member is None or record is None or not record.state.is_living:
                 continue
