@@ -12,19 +12,21 @@ Python delivers them to the main thread.
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import inspect
 import math
 import os
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from ...capabilities.values.errors import shown
 from ..api.calls import watch
-from ..api.registry import Answer
+from ..api.registry import Answer, Command
 from ..client.methods.blocking import ClaimCalls
 from ..client.methods.threads import InThreads
 from ..client.values import Change
@@ -33,6 +35,7 @@ from ..daemon.agent import Agent
 from ..errors import AgentClosed, BadArgument, ShoalError, UsageError
 from ..log import Log
 from .arguments import label_selection
+from .callbacks import Callbacks
 from .changes import PolledChanges, PolledQueue
 from .embed import open_as
 from .embedded import CALL_SECONDS, EmbeddedAgent
@@ -59,6 +62,7 @@ class ThreadedAgent(InThreads, ClaimCalls, EmbeddedAgent):  # pyright: ignore[re
     def __init__(self, agent: Agent) -> None:
         super().__init__(agent)
         self._queues: weakref.WeakSet[PolledQueue] = weakref.WeakSet()
+        self._callbacks = Callbacks(self.change_of)
 
     def changes(self, *, labels: LabelSelection = True, vitals: bool = False) -> PolledChanges:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Returns the changes from now on, to be polled: `with agent.changes() as changes: changes.poll(1.0)`."""
@@ -85,6 +89,7 @@ class ThreadedAgent(InThreads, ClaimCalls, EmbeddedAgent):  # pyright: ignore[re
         """Passes each change from now on to `call`, in the agent's thread. Returns a function that unsubscribes.
 
         The agent waits for `call`, so it must be fast, such as `loop.call_soon_threadsafe(queue.put_nowait, change)`.
+        It must not take a lock that another thread holds while calling the agent; read `watch` in a thread instead.
         Exceptions from `call` are logged and ignored, even SystemExit.
 
         Raises:
@@ -125,28 +130,35 @@ class ThreadedAgent(InThreads, ClaimCalls, EmbeddedAgent):  # pyright: ignore[re
         subscription = self._handle.subscriptions.subscribe(vitals=vitals)
         # Added before the task starts, so that changes before its first turn are included.
         self._handle.subscriptions.add(subscription)
-
-        async def run() -> None:
-            with subscription:
-                while True:
-                    change = self.change_of(await subscription.next_change())
-                    try:
-                        call(change)
-                    except BaseException:  # anything that leaves this task would end the loop
-                        log.exception("agent.callback_failed", change=change.kind)
-
-        return self._start(run)
-
-    def _start(self, work: Callable[..., Awaitable[None]], *args: Any) -> Callable[[], None]:
-        """Starts a task in the agent's loop. Returns a function that cancels the task from any thread."""
         scope = trio.CancelScope()
-
-        async def run() -> None:
-            with scope:
-                await work(*args)
-
-        trio.lowlevel.spawn_system_task(run)
+        trio.lowlevel.spawn_system_task(self._callbacks.run, call, subscription, scope)
         return lambda: self._in_loop(scope.cancel)
+
+    def _write_for_thread(self, command: Command, args: Mapping[str, Any]) -> Answer:
+        """Runs a command that stores a change. No callback runs until the caller has its answer (see `callbacks`)."""
+        answer: Future[Answer] = Future()
+
+        def begin() -> None:
+            self._must_run()
+            if self._callbacks.are_delayed:
+                # Overlapping writes could delay the callbacks for ever, so this write blocks the loop instead.
+                answer.set_result(self._run_at_once(command, args))
+            else:
+                trio.lowlevel.spawn_system_task(write, context=contextvars.copy_context())
+                self._callbacks.begin_write()
+
+        async def write() -> None:
+            try:
+                answer.set_result(await self._await_command(command.name, args))
+            except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+                answer.set_exception(error)
+            finally:
+                if not answer.done():
+                    answer.set_exception(AgentClosed("this agent has ended"))
+                self._callbacks.end_write()
+
+        self._in_loop(begin)
+        return answer.result()
 
 
 class AgentThread:

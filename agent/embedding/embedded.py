@@ -134,13 +134,17 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
             )
         if call in _AT_ONCE and (declared.reach is Reach.HERE or not self._is_other(given.get("node"))):
             if declared.stores and threading.get_ident() != self._thread:
-                # Only the caller's thread waits for the disk. A timeout could not undo the change, so there is none.
-                return self._run_blocking(math.inf, self._await_command, call, given)
+                return self._write_for_thread(declared, given)
             return self._in_loop(self._run_at_once, declared, given)
         if threading.get_ident() == self._thread:
             hint = "use a thread: await trio.to_thread.run_sync(...)"
             raise UsageError(f"this {call!r} call has to wait, which would block the agent's event loop", hint=hint)
         return self._run_blocking(CALL_SECONDS if timeout is None else timeout, self._await_command, call, given)
+
+    def _write_for_thread(self, command: Command, args: Mapping[str, Any]) -> Answer:
+        """Runs a command that stores a change. Only the caller's thread waits for the disk."""
+        # A timeout could not undo the change, so there is none.
+        return self._run_blocking(math.inf, self._await_command, command.name, args)
 
     def _is_other(self, node: object) -> bool:
         return isinstance(node, str) and find_node(self._handle.view, node).node_id != self._handle.node_id
