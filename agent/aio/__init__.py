@@ -1,8 +1,13 @@
-"""The asyncio client of the local socket. Uses only the standard library and msgpack."""
+"""The async client, for asyncio and trio. `Client` needs only the standard library and msgpack.
+
+`Client` asks the machine's agent, `open_agent` starts an agent for the program, and `open_local_agent` does whichever
+is needed.
+"""
 
 from .client import Client
+from .opening import open_agent, open_local_agent
 
-__all__ = ["Client"]
+__all__ = ["Client", "open_agent", "open_local_agent"]
 
 
 def __dir__() -> list[str]:

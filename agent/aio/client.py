@@ -1,4 +1,4 @@
-"""An asyncio client of the local socket.
+"""An async client of the local socket.
 
     async with Client() as shoal:
         found, placed = await asyncio.gather(shoal.find("gpu_nvidia"), shoal.place("run a 7b model"))
@@ -7,17 +7,19 @@
 
 Calls do not wait for each other. They share a connection, and open another one when it is full. Methods, values and
 errors are those of the blocking `shoal.agent.Client`, so changing from one to the other needs only `async` and `await`.
-It runs on any event loop with asyncio's interface, such as uvloop.
+It runs under trio, and on any event loop with asyncio's interface, such as uvloop.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Self
 
 from ..client import late_imports, requests
+from ..client.loops import running_loop
+from ..client.loops.interface import EventLoop, LoopTask
 from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.supervising import Supervising
 from ..client.protocol import GRACE_S, IN_FLIGHT, PAUSE_SECONDS, RESTART_SECONDS, Gone, NotThere, closed, is_repeatable
@@ -26,10 +28,11 @@ from .connection import AsyncConnection, AsyncStream, connect, within
 
 if TYPE_CHECKING:
     from .. import AsyncReplica
+    from ..client.hints import AsyncEvent
 
 
 class Client(AsyncSocketCalls, Supervising):
-    """An asyncio client of one agent. Only one event loop at a time may use it.
+    """A client of one agent, for asyncio and trio. Only one event loop at a time may use it.
 
     The client connects at the first call, and reconnects after a lost connection, in a new event loop, or in a forked
     child. If the connection is lost before the response, idempotent calls are retried: read-only calls, `claim`,
@@ -41,9 +44,10 @@ class Client(AsyncSocketCalls, Supervising):
     def __init__(self, socket_path: str | os.PathLike[str] | None = None, timeout: float = 10.0) -> None:
         self.socket_path: str = client_path(socket_path)
         self.timeout: float = requests.seconds(timeout)
-        self._owner: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._owner: tuple[int, object] | None = None
+        """The identity of the event loop to which the connections belong."""
         self._connections: list[AsyncConnection] = []
-        self._connecting = asyncio.Lock()
+        self._connecting: AbstractAsyncContextManager[None]  # a lock of that loop, set with `_owner`
         self._has_connected = False
         self._closed = False
 
@@ -56,11 +60,13 @@ class Client(AsyncSocketCalls, Supervising):
     async def close(self) -> None:
         """Aborts all running calls with AgentClosed. Later calls raise it too."""
         self._closed = True
-        self._drop_foreign_connections()
+        loop = running_loop()
+        self._drop_foreign_connections(loop)
         for connection in self._connections:
             connection.end(closed())
         if self._connections:
-            await asyncio.sleep(0)  # the loop closes the sockets in its next turn
+            with loop.shield():
+                await loop.sleep(0)  # the loop closes the sockets in its next turn
 
     async def call(
         self, call: str, args: Mapping[str, Any] | None = None, timeout: float | None = None
@@ -80,35 +86,36 @@ class Client(AsyncSocketCalls, Supervising):
     ) -> dict[str, Any]:
         """Makes the call, and repeats a repeatable one after a lost connection."""
         seconds = self.timeout if timeout is None else requests.seconds(timeout)
-        loop, repeats = _running_loop(), is_repeatable(call)
+        loop = running_loop()
+        repeats = is_repeatable(call)
         async with within(seconds + GRACE_S, self.socket_path):
             ends = loop.time() + seconds
             while True:
-                connection = await self._connected(ends, RESTART_SECONDS if self._has_connected and repeats else 0.0)
+                retry_seconds = RESTART_SECONDS if self._has_connected and repeats else 0.0
+                connection = await self._connected(loop, ends, retry_seconds)
                 try:
                     return await connection.ask(call, args, max(0.001, ends - loop.time()), keep_compact=keep_compact)
                 except Gone:
                     if not repeats:
                         raise
-                await asyncio.sleep(PAUSE_SECONDS)
+                await loop.sleep(PAUSE_SECONDS)
 
-    async def _connected(self, ends: float, retry_seconds: float) -> AsyncConnection:
+    async def _connected(self, loop: EventLoop, ends: float, retry_seconds: float) -> AsyncConnection:
         """Returns a connection that takes another call. `retry_seconds`: how long to wait for a restarting agent."""
-        self._drop_foreign_connections()
+        self._drop_foreign_connections(loop)
         async with self._connecting:
             self._must_be_open()
             for connection in self._connections:
                 if connection.is_open and len(connection.running) < IN_FLIGHT:
                     return connection
-            connection = await self._connect(ends, retry_seconds)
+            connection = await self._connect(loop, ends, retry_seconds)
             self._connections = [*(each for each in self._connections if each.is_open), connection]
             self._has_connected = True
             if self._closed:  # `close` ran during the connect, and could not end this connection
                 connection.end(closed())
             return connection
 
-    async def _connect(self, ends: float, retry_seconds: float) -> AsyncConnection:
-        loop = asyncio.get_running_loop()
+    async def _connect(self, loop: EventLoop, ends: float, retry_seconds: float) -> AsyncConnection:
         until = min(ends, loop.time() + retry_seconds)
         while True:
             try:
@@ -116,22 +123,22 @@ class Client(AsyncSocketCalls, Supervising):
             except NotThere as error:
                 if loop.time() >= (ends if error.is_full else until):
                     raise
-            await asyncio.sleep(PAUSE_SECONDS)
+            await loop.sleep(PAUSE_SECONDS)
             self._must_be_open()
 
     def _must_be_open(self) -> None:
         if self._closed:
             raise closed()
-        _running_loop()  # a replica's queries begin here, and not with `call`
 
-    def _drop_foreign_connections(self) -> None:
+    def _drop_foreign_connections(self, loop: EventLoop) -> None:
         """Drops the connections of another event loop or of the parent process.
 
         They are not closed, because their loop may have ended, and an inherited socket belongs to the parent.
         """
-        owner = (os.getpid(), _running_loop())
-        if self._owner != owner:
-            self._owner, self._connections, self._connecting = owner, [], asyncio.Lock()
+        if self._owner != loop.identity:
+            self._owner = loop.identity
+            self._connections = []
+            self._connecting = loop.new_lock()
 
     def replica(self) -> AsyncReplica:
         """Returns a client of the same agent that answers `find`, `place` and `explain` from a copy of its view."""
@@ -141,40 +148,22 @@ class Client(AsyncSocketCalls, Supervising):
         return await self.call(call, args, timeout)
 
     async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> AsyncStream:
-        connection = await self._connected(_running_loop().time() + timeout, 0.0)
+        loop = running_loop()
+        connection = await self._connected(loop, loop.time() + timeout, 0.0)
         async with within(timeout + GRACE_S, connection.path):
             return AsyncStream(connection, call, await connection.adapted(args, timeout))
 
     async def _sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        await running_loop().sleep(seconds)
 
-    def _new_event(self) -> asyncio.Event:
-        return asyncio.Event()
+    def _new_event(self) -> AsyncEvent:
+        return running_loop().new_event()
 
-    def _start_background(self, work: Callable[[], Awaitable[None]]) -> _BackgroundTask:
-        return _BackgroundTask(work)
+    def _start_background(self, work: Callable[[], Awaitable[None]]) -> LoopTask:
+        return running_loop().spawn(work)
 
 
 # A program may import this module only after an upgrade in place, when the `client` of release 0.12 is already loaded.
 _HAS_OLD_CLIENT = not hasattr(requests, "read_compact_find")
 # The original method, kept here because a mock may replace the attribute of the class.
 _OWN_CALL = Client.call
-
-
-def _running_loop() -> asyncio.AbstractEventLoop:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError as error:
-        advice = "under trio, use `async with shoal.agent.open_local_agent() as shoal`"
-        raise RuntimeError(f"{error}: the clients of shoal.agent.aio need asyncio; {advice}") from None
-
-
-class _BackgroundTask:
-    def __init__(self, work: Callable[[], Awaitable[None]]) -> None:
-        self._task = asyncio.ensure_future(work())
-
-    async def join(self, timeout: float) -> None:
-        try:
-            await asyncio.wait([self._task], timeout=timeout)
-        finally:
-            self._task.cancel()

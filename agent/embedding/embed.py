@@ -32,7 +32,8 @@ from ..daemon.stalls import SHARED_PROCESS_HINT, StallLog
 from ..errors import AddressInUse, AgentStopped, ShoalError, SocketInUse, StateInUse, UsageError
 from ..log import Log
 from .embedded import EmbeddedAgent
-from .local_choice import LocalAgent, local_agent
+from .local_choice import local_agent
+from .other_cluster import warn_of_other_cluster
 from .streams import is_in_trio
 from .trio_client import TrioClient
 
@@ -121,7 +122,7 @@ def _must_be_in_trio(function: str) -> None:
     if not is_in_trio():
         raise UsageError(
             f"{function} needs trio's event loop",
-            hint="under asyncio, use aio.Client; to embed an agent, run AgentProcess and connect to its socket_path",
+            hint=f"under asyncio, use aio.{function}, which runs an AgentProcess where needed",
         )
 
 
@@ -193,16 +194,9 @@ async def open_local_agent(config: Config | None = None) -> AsyncGenerator[Embed
                     if has_begun or not (found or (is_in_use and attempt < _LOCAL_TRIES - 1)):
                         raise
             if found is not None:
-                _warn_of(found, config)
+                warn_of_other_cluster(found, config)
                 yield _in_this_loop(found.node_id) or client
                 return
-
-
-def _warn_of(found: LocalAgent, config: Config) -> None:
-    if found.difference:
-        prepare_for_host(config.log.level, config.log.format)
-        hint = "set this machine's agent up with shoal init, or use open_agent"
-        log.warning("agent.other_cluster", agent=found.status["name"], why=found.difference, hint=hint)
 
 
 def _import_calls() -> None:

@@ -1,4 +1,4 @@
-"""Clients that keep a copy of the agent's view in their own process, for threads and for asyncio.
+"""Clients that keep a copy of the agent's view in their own process, for threads and for event loops.
 
     with Client().replica() as shoal:
         for node in shoal.find("gpu_nvidia, gpu_vram_mb>=8000", limit=3):
@@ -11,8 +11,6 @@ other methods ask the agent, as in any client.
 
 from __future__ import annotations
 
-import asyncio
-import os
 import threading
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
@@ -21,14 +19,17 @@ from ..aio.client import Client as AsyncClient
 from ..aio.connection import within
 from ..api.calls.snapshot import Snapshot
 from ..client.client import Client
+from ..client.loops import running_loop
+from ..client.loops.interface import EventLoop, LoopTask
 from ..client.protocol import GRACE_S, silent
 from ..errors import ShoalError
 from .queries import ViewQueries
 from .replica_state import ReplicaState
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
+    from ..client.hints import AsyncEvent
     from ..client.requests import Question
 
 _IN_MEMORY = frozenset({"find", "place", "explain", "workers"})
@@ -94,35 +95,35 @@ class AsyncReplica(AsyncClient):
     def __init__(self, socket_path: str | None = None, timeout: float = 10.0) -> None:
         super().__init__(socket_path, timeout)
         self._state = ReplicaState()
-        self._task: asyncio.Task[None] | None = None
-        self._first_message: asyncio.Future[None] | None = None
-        self._task_loop: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._replication: _Replication | None = None
 
     async def _ask(self, question: Question) -> Any:
         call, args, _ = question
         if call not in _IN_MEMORY:
             return await super()._ask(question)
         self._must_be_open()
-        first_message = await self._start_following()
-        if not self._state.token:
-            async with within(self.timeout + GRACE_S, self.socket_path):
-                await asyncio.shield(first_message)
+        await self._wait_for_copy()
         if call == "place":
             args.setdefault("task", None)  # a question omits None, which `place` must refuse
         return getattr(self._state, call)(**args)
 
-    async def _start_following(self) -> asyncio.Future[None]:
-        """Starts the replication task if this event loop has none. Returns a future for the task's first message."""
-        home = (os.getpid(), asyncio.get_running_loop())
-        if self._first_message is None or self._task is None or self._task.done() or self._task_loop != home:
+    async def _wait_for_copy(self) -> None:
+        """Starts the replication task if this event loop has none. Returns once a copy of the view exists."""
+        loop = running_loop()
+        await loop.checkpoint()
+        replication = self._replication
+        if replication is None or not replication.runs_in(loop):
             self._state.cut_off()
-            self._task_loop, self._first_message = home, home[1].create_future()
-            self._task = home[1].create_task(self._follow(self._first_message))
+            replication = _Replication(loop, self._follow)
+            self._replication = replication
             if self._state.token:
-                await asyncio.wait([self._first_message], timeout=_CATCH_UP_SECONDS)
-        return self._first_message
+                await loop.wait_at_most(_CATCH_UP_SECONDS, replication.answered)
+        if not self._state.token:
+            async with within(self.timeout + GRACE_S, self.socket_path):
+                await replication.answered.wait()
+            replication.first_message.result()
 
-    async def _follow(self, first_message: asyncio.Future[None]) -> None:
+    async def _follow(self, first_message: Future[None]) -> None:
         try:
             async for message in self._followed("replicate", {}, self._state.token):
                 _apply_message(message, self._state, first_message)
@@ -130,9 +131,22 @@ class AsyncReplica(AsyncClient):
             _apply_error(error, self._state, first_message)
 
 
-def _apply_message(
-    message: Mapping[str, Any] | None, state: ReplicaState, first_message: Future[None] | asyncio.Future[None]
-) -> None:
+class _Replication:
+    """The task of an `AsyncReplica` in one event loop."""
+
+    def __init__(self, loop: EventLoop, follow: Callable[[Future[None]], Awaitable[None]]) -> None:
+        self.first_message: Future[None] = Future()
+        self.answered: AsyncEvent = loop.new_event()
+        """Set once `first_message` has its result or error."""
+        self.first_message.add_done_callback(lambda _: self.answered.set())
+        self._owner = loop.identity
+        self._task: LoopTask = loop.spawn(lambda: follow(self.first_message))
+
+    def runs_in(self, loop: EventLoop) -> bool:
+        return self._owner == loop.identity and not self._task.is_done()
+
+
+def _apply_message(message: Mapping[str, Any] | None, state: ReplicaState, first_message: Future[None]) -> None:
     if message is None:
         state.cut_off()
     else:
@@ -141,7 +155,7 @@ def _apply_message(
         first_message.set_result(None)
 
 
-def _apply_error(error: ShoalError, state: ReplicaState, first_message: Future[None] | asyncio.Future[None]) -> None:
+def _apply_error(error: ShoalError, state: ReplicaState, first_message: Future[None]) -> None:
     """Marks the copy as cut off, and passes the error to a waiting first query. The next query restarts replication."""
     state.cut_off()
     if not first_message.done():

@@ -6,21 +6,20 @@ Both forms run the same supervisor in threads. Only an async `start` runs in the
 from __future__ import annotations
 
 import contextlib
-import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from concurrent.futures import Future
+from collections.abc import AsyncGenerator, Awaitable, Generator
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ..client.client import Client
 from ..client.host_loop import HostLoop, current_loop
+from ..client.loops.in_thread import in_thread
 from ..client.start_claims import interruptible_start
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
 from .observer import WatchingClient
 from .supervisor import Supervisor, supervise_on
 
-_Result = TypeVar("_Result")
+_THREAD = "shoal-supervisor"
 # Seconds for which the thread of a cancelled `wait` without a timeout lives on.
 _WAIT_SECONDS = 5.0
 
@@ -40,7 +39,7 @@ class AsyncSupervisor:
         while timeout is None:
             with contextlib.suppress(DeadlinePassed):
                 return await self.wait(_WAIT_SECONDS)
-        return await self._loop.result(_in_thread(lambda: self._supervisor.wait(timeout)))
+        return await self._loop.result(in_thread(_THREAD, lambda: self._supervisor.wait(timeout)))
 
 
 class HostedSupervision:
@@ -76,7 +75,7 @@ class HostedSupervision:
     @contextlib.asynccontextmanager
     async def _running_async(self) -> AsyncGenerator[AsyncSupervisor]:
         loop, stack = current_loop(), contextlib.ExitStack()
-        entered = _in_thread(lambda: stack.enter_context(self._running(loop)))
+        entered = in_thread(_THREAD, lambda: stack.enter_context(self._running(loop)))
 
         def leave() -> None:
             entered.exception()  # a caller that is cancelled early gets here while the supervisor still begins
@@ -85,23 +84,10 @@ class HostedSupervision:
         try:
             yield AsyncSupervisor(await loop.result(entered), loop)
         finally:
-            await loop.close(after=_in_thread(leave))
+            await loop.close(after=in_thread(_THREAD, leave))
 
 
 def _await_start(loop: HostLoop, started: Awaitable[object]) -> object:
     """Moves a start from its thread to a task."""
     start = interruptible_start()
     return loop.run(started, first=start and start.runs_here)
-
-
-def _in_thread(work: Callable[[], _Result]) -> Future[_Result]:
-    outcome = Future[_Result]()
-
-    def run() -> None:
-        try:
-            outcome.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - the task that waits raises it
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, name="shoal-supervisor", daemon=True).start()
-    return outcome

@@ -7,7 +7,6 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-import trio
 from shoal.agent import aio
 from shoal.agent.aio import connection
 from shoal.agent.client import protocol
@@ -354,22 +353,3 @@ def test_closing_ends_a_call_that_is_connecting(run):
             await waiting
 
     run(body)
-
-
-@pytest.mark.parametrize(
-    "use",
-    [
-        lambda shoal: shoal.find("gpu_nvidia"),
-        lambda shoal: anext(shoal.watch()),
-        lambda shoal: shoal.reserve(gpus=1).__aenter__(),
-        lambda shoal: shoal.replica().find("gpu_nvidia"),
-        lambda shoal: shoal.close(),
-    ],
-    ids=["call", "stream", "block", "replica", "close"],
-)
-def test_under_trio_the_error_names_the_client_for_trio(tmp_path, use):
-    async def main():
-        await use(aio.Client(tmp_path / "agent.sock"))
-
-    with pytest.raises(RuntimeError, match=r"no running event loop: .* under trio, use .*open_local_agent"):
-        trio.run(main)
