@@ -26,6 +26,7 @@ from .servers import field, get_json, items
 DIRECTORIES = (
     "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin", "/usr/local/go/bin",
     "/usr/lib/go/bin", "/opt/homebrew/bin", "/usr/local/cuda/bin", "/opt/rocm/bin", "/opt/conda/bin",
+    "/usr/lib/wsl/lib",
 )  # fmt: skip
 PATH_ENTRIES = 64
 # Seconds after which the search of all directories, which takes milliseconds, is taken to hang in one of them.

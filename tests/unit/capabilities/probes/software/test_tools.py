@@ -30,6 +30,7 @@ OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
         ({"cmd:ollama --version": {"timeout": True}}, "tool_ollama", None),
         ({"cmd:git --version": {"errno": "EACCES"}}, "tool_git", None),
         ({"cmd:git --version": "\x00\xff" * 1000}, "tool_git", None),
+        ({"env:PATH": "/usr/bin", "/usr/lib/wsl/lib/nvidia-smi": ""}, "tool_nvidia_smi", None),
         ({"/usr/bin/kubectl": ""}, "tool_kubectl", None),
         ({"env:PATH": "/opt/x/bin:relative::/opt/y", "/opt/y/nvcc": ""}, "tool_nvcc", None),
         ({"/usr/bin/qemu-system-x86_64": ""}, "tool_qemu", None),
