@@ -29,6 +29,7 @@ EVENT_MEANINGS = {
     "agent.waiting": "the agent has no address for gossip yet, or is waiting for the disk of its state directory",
     "api.call_failed": "a bug in the agent aborted a call; the client gets the error `internal`",
     "api.connection_failed": "a bug in the agent closed a connection",
+    "api.directory_removed": "the agent removed an empty directory at a socket's path, such as Docker leaves",
     "api.exhausted": "no file descriptor is left for a connection",
     "api.full": "a connection was refused, because there are too many",
     "api.group_found": "the configured group exists now, and may use the socket",

@@ -123,6 +123,7 @@ class Listener(Listening):
             lock = self._lock if _is_current(self.path, self._lock) else _take_lock(self.path)
             try:
                 if file_identity(self.path) != self._file:
+                    _remove_empty_directory(self.path)
                     _refuse_if_in_use(self.path)
                 return _listen(self.path, self.group, lock, self.missing_group)
             except BaseException:
@@ -174,6 +175,7 @@ def open_listener(path: str, group: str, *, makes_directory: bool = True) -> Lis
         _make_directory(Path(path).parent, restrict=makes_directory)
         lock = _take_lock(path)
         try:
+            _remove_empty_directory(path)
             _refuse_if_in_use(path)
             found = group_id(group)
             return _listen(path, found, lock, group if found is None else "")
@@ -299,6 +301,21 @@ def _unlock(path: str, lock: int) -> None:
         with contextlib.suppress(OSError):
             Path(f"{path}.lock").unlink()
     _close(lock)
+
+
+def _remove_empty_directory(path: str) -> None:
+    """Removes the directory that Docker creates when it is to mount a socket that does not exist yet.
+
+    A directory without the suffix `.sock` stays, because it is more likely a mistake in `--socket`.
+    """
+    if not path.endswith(".sock"):
+        return
+    try:
+        Path(path).rmdir()
+    except OSError:
+        return  # `_refuse_if_in_use` reports whatever is at the path
+    hint = "if a container mounts this socket, mount the socket's directory instead, and restart the container"
+    log.warning("api.directory_removed", path=path, hint=hint)
 
 
 def _refuse_if_in_use(path: str) -> None:

@@ -249,3 +249,27 @@ def test_a_directory_of_another_user_is_refused_by_root_too(tmp_path, planted):
     with pytest.raises(BadConfiguration, match="can be changed by other users"):
         open_listener(str(place / "api.sock"), NO_GROUP)
     assert list((tmp_path / "real").iterdir()) == []
+
+
+def test_an_empty_directory_gives_way_to_the_socket_at_the_start_and_later(directory):
+    path = directory / "api.sock"
+    path.mkdir()
+    with capture_logs() as lines:
+        first = open_listener(str(path), NO_GROUP)
+        path.unlink()
+        path.mkdir()
+        second = first.rebind()
+    first.retire(second)
+    assert path.is_socket()
+    second.close()
+    assert [line["path"] for line in lines if line["event"] == "api.directory_removed"] == [str(path)] * 2
+
+
+@pytest.mark.parametrize("name", ["empty", "full.sock", "link.sock"])
+def test_any_other_directory_at_the_path_stays(directory, name):
+    (directory / "empty").mkdir()
+    (directory / "full.sock" / "data").mkdir(parents=True)
+    (directory / "link.sock").symlink_to("empty")
+    with pytest.raises(BadConfiguration, match="is not a socket"):
+        open_listener(str(directory / name), NO_GROUP)
+    assert (directory / name).is_dir()
