@@ -1,0 +1,76 @@
+"""Finds known values for which a requirement does not mean what it seems to. `review` words the warnings.
+
+Each value is judged twice: as shoal reads the terms, and as a person would. Only a different result counts. All terms
+on the key are judged together, because one may make up for another, as in `model in (A100, *a100*)`.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from ..values.devices import is_of_type, model_slug
+from ..values.values import CapValue
+from .requirement import all_terms
+from .terms import AnyOf, Constraint, Devices, NotEquals, NotOneOf, OneOf, Scalar
+
+# A way to read terms: returns True if a term holds for a value.
+_Reading = Callable[[Scalar, CapValue], bool]
+
+
+def short_name(
+    constraints: Sequence[Constraint], key: str, names: Iterable[object]
+) -> tuple[Scalar, str, Scalar] | None:
+    """Finds a list or an exclusion that misses a product by its short name, as `model!=T4` misses the Tesla T4.
+
+    Returns that term, the missed name, and the term with whole names. `names`: the known values of `key`.
+    """
+    terms = [term for term in _terms_on(constraints, key) if isinstance(term, (NotEquals, OneOf, NotOneOf))]
+    if not terms:
+        return None
+    slugs = {name: model_slug(name) for name in sorted({name for name in names if isinstance(name, str)})}
+    meant: dict[Scalar, Scalar] = {term: _with_whole_names(term, slugs) for term in terms}
+    for name in slugs:
+        if misread := _misread_term(constraints, key, name, lambda term, value: _holds(meant.get(term, term), value)):
+            return misread, name, meant[misread]
+    return None
+
+
+def _with_whole_names(term: NotEquals | OneOf | NotOneOf, slugs: Mapping[str, str]) -> Scalar:
+    if isinstance(term, NotEquals):
+        names = _whole_names(term.value, slugs)
+        if len(names) == 1:
+            return NotEquals(term.key, names[0])
+        return NotOneOf(term.key, names)
+    return type(term)(term.key, [name for value in term.values for name in _whole_names(value, slugs)])
+
+
+def _whole_names(value: CapValue, slugs: Mapping[str, str]) -> list[CapValue]:
+    """Returns the known names that `value` is short for, or else `value`. `slugs`: the slug of each known name."""
+    if not isinstance(value, str) or value in slugs:  # the whole name of an RTX 3080 is not short for the 3080 Ti
+        return [value]
+    return [name for name, slug in slugs.items() if is_of_type(slug, value)] or [value]
+
+
+def _misread_term(constraints: Sequence[Constraint], key: str, value: CapValue, as_meant: _Reading) -> Scalar | None:
+    """Returns the first term on which the two readings differ; None if they agree on the requirement as a whole."""
+    if _accepts(constraints, key, value, _holds) == _accepts(constraints, key, value, as_meant):
+        return None
+    return next(term for term in _terms_on(constraints, key) if _holds(term, value) != as_meant(term, value))
+
+
+def _accepts(constraints: Sequence[Constraint], key: str, value: CapValue, reading: _Reading) -> bool:
+    """Returns True if the terms on `key` accept the value. Terms and alternatives on other keys are left out."""
+    for term in constraints:
+        if isinstance(term, AnyOf):
+            alternatives = [each for each in term.alternatives if _terms_on(each, key)]
+            if alternatives and not any(_accepts(each, key, value, reading) for each in alternatives):
+                return False
+        elif not isinstance(term, Devices) and term.key == key and not reading(term, value):
+            return False
+    return True
+
+
+def _terms_on(constraints: Sequence[Constraint], key: str) -> list[Scalar]:
+    return [term for term in all_terms(constraints) if not isinstance(term, (AnyOf, Devices)) and term.key == key]
+
+
+def _holds(term: Scalar, value: CapValue) -> bool:
+    return term.fault({term.key: value}) is None
