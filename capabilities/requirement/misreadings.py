@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ..values.devices import is_of_type, model_slug
 from ..values.values import CapValue
 from .requirement import all_terms
-from .terms import AnyOf, Constraint, Devices, NotEquals, NotOneOf, OneOf, Scalar
+from .terms import AnyOf, Constraint, Devices, MaxInt, MinInt, Not, NotEquals, NotOneOf, OneOf, Scalar
+from .versions import VersionBound, parse_version
 
 # A way to read terms: returns True if a term holds for a value.
 _Reading = Callable[[Scalar, CapValue], bool]
@@ -47,6 +48,34 @@ def _whole_names(value: CapValue, slugs: Mapping[str, str]) -> list[CapValue]:
     if not isinstance(value, str) or value in slugs:  # the whole name of an RTX 3080 is not short for the 3080 Ti
         return [value]
     return [name for name, slug in slugs.items() if is_of_type(slug, value)] or [value]
+
+
+def other_type(
+    constraints: Sequence[Constraint], key: str, values: Iterable[CapValue | None]
+) -> tuple[Scalar, CapValue] | None:
+    """Finds a comparison that misses a value for its type alone, as `version>=2` misses the Str `2.1`.
+
+    Returns that term and the missed value. `values`: the known values of `key`.
+    """
+    for value in dict.fromkeys(value for value in values if value is not None and not isinstance(value, bool)):
+        if misread := _misread_term(constraints, key, value, _holds_for_either_type):
+            return misread, value
+    return None
+
+
+def _holds_for_either_type(term: Scalar, value: CapValue) -> bool:
+    match term:
+        case Not():
+            return not _holds_for_either_type(term.term, value)
+        case NotEquals():
+            return str(value) != str(term.value)
+        case VersionBound():
+            return _holds(term, str(value))
+        case MinInt() | MaxInt() if isinstance(value, str) and (numbers := parse_version(value)):
+            # Only the major version counts, because the parser has made `<=2` of `<3`.
+            return _holds(term, numbers[0])
+        case _:
+            return _holds(term, value)
 
 
 def _misread_term(constraints: Sequence[Constraint], key: str, value: CapValue, as_meant: _Reading) -> Scalar | None:

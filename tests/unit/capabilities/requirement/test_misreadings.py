@@ -44,3 +44,37 @@ def test_a_short_name_in_a_list_or_an_exclusion_gets_the_whole_names(text, meant
 )
 def test_a_name_that_misses_no_known_card_gets_no_warning(text):
     assert review(parse_requirement(text), GPU_NODES) == ()
+
+
+def version_warnings(text, versions):
+    return review(parse_requirement(text), [NodeCapabilities({"version": version}) for version in versions])
+
+
+@pytest.mark.parametrize(
+    ("text", "missed"),
+    [
+        ("version>=2", "Str '2.1'"),
+        ("version<3", "Str '2.1'"),
+        ("version 1..3", "Str '2.1'"),
+        ("version!=2", "Str '2.1'"),
+        ("not version>=2", "Str '2.1'"),
+        ("version>=1.5", "Int 2"),
+    ],
+)
+def test_a_comparison_names_the_version_that_it_misses_for_its_type(text, missed):
+    (warning,) = version_warnings(text, [2, "2.1"])
+    assert f"cannot compare the {missed};" in warning.text
+
+
+@pytest.mark.parametrize(
+    ("text", "versions"),
+    [
+        ("version>=2", [2, "1.9", "beta", True]),
+        ("version>=2.1", [2, "2.1"]),
+        ("version 1..3", [2, "4.1"]),
+        ("version=2", [2, "2.1"]),
+        ("version>=2 | version>=2.0", [2, "2.1"]),
+    ],
+)
+def test_two_types_get_no_warning_if_no_node_is_missed(text, versions):
+    assert version_warnings(text, versions) == ()
