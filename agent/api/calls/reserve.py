@@ -33,6 +33,7 @@ from ....placement.rules.select import Decision, selected_tool
 from ....placement.wire.demands import demand_of
 from ....placement.wire.replies import need_map
 from ...client.claim_terms import ID_BYTES, terms_for
+from ...client.id_conflicts import ID_CONFLICTS
 from ...errors import BadArgument
 from ..arguments import Argument, refuse
 from ..caller import Level
@@ -132,8 +133,12 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None, 
         return {"verdict": found.value, "reason": reason, "explanation": explanation}
 
     answer |= await search.decide(explain)
-    if answer["verdict"] == Verdict.BUSY and (hint := await search.time_limit_hint()):
-        answer["reason"] += f"; {hint}"
+    if answer["verdict"] == Verdict.BUSY:
+        conflicts = [f"{node.name}: {why}" for node, why in outcome.refusals if why in ID_CONFLICTS]
+        if conflicts:  # the node may well have the capacity
+            answer["reason"] = conflicts[0]
+        elif hint := await search.time_limit_hint():
+            answer["reason"] += f"; {hint}"
     return answer
 
 

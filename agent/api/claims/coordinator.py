@@ -18,6 +18,7 @@ from ....placement.claiming import Part
 from ....placement.explain.feasibility import Verdict, verdict_of
 from ....placement.index.gpu_owners import awaits_handover
 from ....placement.rules.select import Decision
+from ...client.id_conflicts import OTHER_CLAIM
 from ...errors import ShoalError, TryAgain
 from ...node.claims.ledger import STOPPING_HINT
 from ..agent_handle import AgentHandle
@@ -248,9 +249,7 @@ class Coordinator:
             del self._grants[key]
             return None
         if request.amounts != earlier.amounts:
-            return Outcome(
-                refusals=(Refusal(parts[0].node, "this claim id is used for another claim; choose a new id"),)
-            )
+            return Outcome(refusals=(Refusal(parts[0].node, OTHER_CLAIM),))
         claims = await search.acquire(parts, is_repeat=True)
         return Outcome(claims, parts) if claims else search.refused()
 

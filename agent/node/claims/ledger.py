@@ -24,6 +24,7 @@ from ....placement.resources.stock import Allocation, Holder, Stock
 from ....placement.resources.usage import may_claim
 from ....placement.resources.wording import claim_limit_text, shortage_text
 from ...client.claim_terms import LONGEST_TTL_SECONDS
+from ...client.id_conflicts import OTHER_CLAIM, OTHER_GPUS, STILL_STOPPING
 from ..gpus import Device, begins_uuid, environment
 from .books import Measured, pools_of
 from .claim import (
@@ -61,15 +62,15 @@ class Ledger(ClaimTable):
         if existing is None:
             return None
         if existing.is_stopping:
-            raise ClaimConflict("the claim with this id is still stopping; reserve with `wait`, or choose a new id")
+            raise ClaimConflict(STILL_STOPPING)
         demand = request.demand
         sums = amounts_of({**dict(existing.sums), MEMORY: existing.asked[0]})
         if (existing.holder, existing.uid, sums) != (request.holder, request.uid, amounts_of(demand.sums)):
-            raise ClaimConflict("this claim id is used for another claim; choose a new id")
+            raise ClaimConflict(OTHER_CLAIM)
         names = {*existing.gpus, *existing.uuids, *existing.gpu_ids}
         has_named = all(name in names or _shortens(name, existing.uuids) for name in demand.named_gpus)
         if existing.asked != as_asked(demand) or not has_named:
-            raise ClaimConflict("this claim id is used for a claim on other GPUs; choose a new id")
+            raise ClaimConflict(OTHER_GPUS)
         return existing
 
     def grant(self, requests: Sequence[ClaimRequest], stock: Stock, node: Measured, now: float) -> list[Claim]:

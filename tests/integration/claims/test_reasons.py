@@ -1,9 +1,12 @@
 """The reason why work does not start names its cause."""
 
+import argparse
 import functools
 
+import pytest
 import trio
 from shoal.agent.api.claims import owners, search
+from shoal.agent.cli.commands.resources.reserving import report_refusal
 from shoal.agent.errors import StateUnusable
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
@@ -60,3 +63,14 @@ async def test_a_search_that_runs_out_of_tries_says_so(open_lab, monkeypatch):
         assert answer["verdict"] == "busy"
         assert answer["reason"].startswith("the search for 1 GPU gave up before it had asked every node; ")
         assert "No space left on device" in answer["reason"]
+
+
+@pytest.mark.parametrize(("first_call", "group"), [("reserve", {}), ("reserve", {"copies": 2}), ("claim", {})])
+async def test_an_id_that_is_reused_for_other_amounts_is_not_blamed_on_capacity(open_lab, capsys, first_call, group):
+    async with open_lab(desk=8) as lab:
+        await lab.call("desk", first_call, claim_id="notebook", gpus=1, **group)
+        answer = await lab.call("desk", "reserve", claim_id="notebook", gpus=2, **group)
+    assert answer["verdict"] == "busy"
+    assert answer["reason"].startswith("desk: this claim id is used for ")
+    assert report_refusal(answer, argparse.Namespace(output="table", wait=0)) == 3
+    assert "--wait" not in capsys.readouterr().err
