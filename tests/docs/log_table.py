@@ -51,6 +51,7 @@ EVENT_MEANINGS = {
     "detect.warning": "hardware detection found a source that could not be read, or has invalid content",
     "engines.ignored": "an inference engine's models are not listed, because its user is not in `detect.engine_users`",
     "engines.warning": "an inference engine has no known owner, or does not answer",
+    "gpu.not_detected": "your `labels` show GPUs that were not detected, and so cannot be claimed",
     "gpu.not_offered": "another agent on this machine owns the GPU; claims of it go to that `owner`",
     "gpu.other_cluster": "an agent of another cluster on this machine has detected the same GPUs",
     "gpu.taken_over": "this agent now offers a GPU that another agent on this machine owned before",

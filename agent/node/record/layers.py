@@ -63,6 +63,19 @@ class Layers:
         name = self.record.labels.get("gpu_name")
         return devices_in(self.record.devices, name if isinstance(name, str) else None)
 
+    @property
+    def labels_of_undetected_gpus(self) -> list[str]:
+        """The keys of the operator's labels that show more GPUs than detection has found."""
+        if not self.detect.enabled:
+            return []
+        labels = self.record.labels
+        keys: list[str] = []
+        if type(count := labels.get("gpu_count")) is int and count > len(self.gpus):
+            keys.append("gpu_count")
+        if not self.gpus:
+            keys += filter(labels.get, ("gpu_nvidia", "gpu_name", _SIZE))
+        return [key for key in keys if key in self.operator_labels or key in self.hardware.given]
+
     @cached_property
     def gpu_vitals(self) -> Mapping[str, CapValue]:
         return gpu_check.vitals_of([*self.inventory.listed.values()])
