@@ -12,6 +12,7 @@ from typing import Any
 import attrs
 import trio
 
+from ...capabilities.unit_limits import unit_limits
 from ...capabilities.values.phrases import short_id
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Note
@@ -68,6 +69,9 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
         if config.detect.enabled:
             nursery.start_soon(_test_gpus, agent, found)
         answers = await ask_peers(agent.driver, peers)
+    if config.detect.enabled:
+        limits = await trio.to_thread.run_sync(unit_limits, agent.own_record.record.labels, abandon_on_cancel=True)
+        found["detect_warnings"] = (*agent.own_record.warnings, *limits)
     asked = tuple(
         _peer(node.member(node_id) or member, agent.roster.view, answers.get(node_id), lacking.get(node_id, ()))
         for node_id, member in peers.items()

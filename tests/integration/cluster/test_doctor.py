@@ -1,10 +1,12 @@
-"""The doctor of a real agent that receives packets from agents of other clusters."""
+"""The doctor of a real agent that receives packets from other clusters, or runs under a unit's limit."""
 
 import pytest
 from shoal.agent import Config
 from shoal.agent.cluster import doctor
-from shoal.agent.cluster.doctor import PROBLEM, diagnose
+from shoal.agent.cluster.doctor import OK, PROBLEM, diagnose
 from shoal.agent.embedding.embed import open_agent
+from shoal.capabilities import survey
+from shoal.capabilities.probes.host import cgroup
 from shoal.gossip import key_text
 from shoal.gossip.values.address import address_text
 
@@ -64,3 +66,14 @@ async def test_refused_packets_are_reported_with_address_and_likely_reason(
     assert "packets were refused within" in packets.what
     assert "last from 127.0.0.1:" in packets.what
     assert "another key, no key, or another cluster name" in packets.todo
+
+
+async def test_a_memory_limit_of_the_service_is_named_and_fails_no_check(monkeypatch, tmp_path):
+    limit = cgroup.MemoryLimit(64 << 20, "/sys/fs/cgroup/system.slice/shoal.service/memory.max", 2)
+    monkeypatch.setattr(cgroup, "memory_limits", lambda *_: [limit])
+    monkeypatch.setattr(survey, "PROBES", {"memory": survey.PROBES["memory"]})
+    settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": str(tmp_path / "api.sock")}}
+    async with open_agent(Config.of(settings)) as agent:
+        findings = diagnose(await agent._agent.handle.examine())
+    (remark,) = (finding for finding in findings if "shoal.service: MemoryMax=64M" in finding.what)
+    assert (remark.check, remark.level) == ("detection", OK)
