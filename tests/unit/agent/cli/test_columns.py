@@ -2,6 +2,7 @@
 
 import pytest
 from shoal.agent.cli.columns import COLUMNS
+from shoal.agent.cli.command import command_of
 
 
 def test_a_unified_gpu_is_shown_with_the_memory_that_it_can_use():
@@ -20,3 +21,9 @@ def test_a_unified_gpu_is_shown_with_the_memory_that_it_can_use():
 def test_unequal_cards_are_shown_as_they_are_also_of_an_older_node(labels, text):
     labels = {"gpu_count": 5, "gpu_name": "A100", "gpu_vram_mb": 4096, "gpu_homogeneous": False, **labels}
     assert COLUMNS["gpu"].cell({"labels": {key: labels[key] for key in COLUMNS["gpu"].labels if key in labels}}) == text
+
+
+@pytest.mark.parametrize("name", ["members", "find", "place"])
+def test_the_help_of_a_command_with_the_column_seen_explains_it(name):
+    words = command_of(name).parser(name).format_help().split()
+    assert "SEEN is the age of a node's load figures" in " ".join(words)
