@@ -88,6 +88,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
     shows(page, ".gpu.shared", f"{USER}\n12 GiB left")
     shows(page, ".card .pools", "24 of 32 free")
     shows(page, ".card .pools", "64 GiB claimed")
+    shows(page, "#totals", "Unclaimed CPUs")
     shows(page, "#totals", "Free GPUs\n\n0 of 2")
     shows(page, "#users", "1.5 GPUs · 8 CPUs · 64 GiB")
     claimed, free = page.js("[...document.querySelectorAll('.gpu.shared .bar > *')].map((e) => e.offsetWidth)")

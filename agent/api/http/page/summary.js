@@ -42,7 +42,7 @@ function total(title, parts, text, whole = sum(Object.values(parts), (amount) =>
     whole > 0 &&
     h(
       "div.total",
-      h("h2", `Free ${title}`),
+      h("h2", title),
       h("p", h(`strong.${parts.free ? "good" : "warn"}`, text(parts.free)), " ", h("span.soft", `of ${text(whole)}`)),
       bar(parts),
       h(
@@ -73,12 +73,12 @@ function drawTotals(all) {
   fill(
     $("totals"),
     total(
-      "GPUs",
+      "Free GPUs",
       added(nodes, (n) => gpuCounts(gpus(n))),
       number,
     ),
     total(
-      "GPU memory",
+      "Free GPU memory",
       added(nodes, (n) =>
         gpus(n)
           .filter((gpu) => gpu.memory_mb)
@@ -86,9 +86,10 @@ function drawTotals(all) {
       ),
       size,
     ),
-    total("CPUs", pool("cpus"), number),
-    total("memory", pool("memory_mb"), size),
-    counters.map((name) => total(name, pool(name), number)),
+    // Load without a claim takes no CPU from the pool, so these may all be busy.
+    total("Unclaimed CPUs", pool("cpus"), number),
+    total("Free memory", pool("memory_mb"), size),
+    counters.map((name) => total(`Free ${name}`, pool(name), number)),
     nodes.length > 0 &&
       h(
         "div.total",

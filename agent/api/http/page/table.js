@@ -17,11 +17,11 @@ const COLUMNS = [
   ["name", "Name", (n) => h("button.name", { type: "button", "data-node": n.node_id }, nameOf(n)), nameOf],
   ["state", "State", (n) => h(`span.${n.state}`, n.state), (n) => STATES.indexOf(n.state)],
   ["gpus", "Free GPUs", (n) => gpusText(n) && joined([isLiving(n) && `${freeGpus(n)}`, gpusText(n)], " of "), freeGpus],
-  poolColumn("cpus", "Free CPUs", "cpus", (free, all) => `${number(free)} of ${number(all)}`),
+  poolColumn("cpus", "Unclaimed CPUs", "cpus", (free, all) => `${number(free)} of ${number(all)}`),
   ["load", "Load", (n) => h(isOverloaded(n) ? "strong.bad" : "span", loadOf(n)?.toFixed(2)), (n) => loadOf(n) ?? -1],
   poolColumn("ram", "Free memory", "memory_mb", sizeOf),
   ["users", "Users", (n) => usersOf(n).join(", ")],
-  ["age", "Seen", (n) => ageOf(n) != null && time(ageOf(n)), (n) => ageOf(n) ?? Number.MAX_VALUE],
+  ["age", "Load age", (n) => ageOf(n) != null && time(ageOf(n)), (n) => ageOf(n) ?? Number.MAX_VALUE],
   ["addr", "Address", (n) => n.addr],
   ["note", "Note", (n) => joined([n.here && "here", troubleOf(n)])],
 ];
