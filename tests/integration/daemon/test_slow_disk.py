@@ -9,16 +9,22 @@ import traceback
 
 import pytest
 import trio
+import trio.testing
+from shoal.agent.api.caller import Caller, Level
 from shoal.agent.client.client import Client
 from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
 from shoal.agent.config.config import Config
 from shoal.agent.embedding.embed import open_agent
+from shoal.agent.errors import NoPermission
+from shoal.agent.node.hardware import Detected
+from shoal.agent.node.record import own_record
 from shoal.gossip.values.address import address_text
 from shoal.gossip.wire.keyring import key_id, key_text
 
 from tests.deadlines import PATIENCE
 
 OLD_KEY, NEW_KEY = b"\1" * 32, b"\2" * 32
+MEMBER = Caller(os.getuid() + 1, frozenset(), Level.WRITE)
 
 
 class Disk:
@@ -157,16 +163,63 @@ async def test_a_method_in_the_loop_follows_the_change_under_way_and_each_gets_i
         assert [(each["schedulable"], each["weight"]) for each in answers] == [("draining", 40), ("draining", 100)]
 
 
-async def test_a_stop_waits_for_the_change_of_a_thread(config, disk, stored):
+async def ask_as_member(agent, name, arguments):
+    api = agent._agent.api
+    call = api.call(name)
+    return await call.run(api.request(call, arguments, MEMBER))
+
+
+@pytest.mark.parametrize(
+    ("call", "arguments"), [("labels_set", {"labels": {"zone": "b"}}), ("labels_unset", {"keys": ["zone"]})]
+)
+async def test_a_member_cannot_change_the_label_that_an_administrator_is_just_storing(config, disk, call, arguments):
+    async def is_refused():
+        with pytest.raises(NoPermission, match="an administrator set"):
+            await ask_as_member(agent, call, arguments)
+
+    async with (
+        open_agent(config("one")) as agent,
+        trio.open_nursery() as nursery,
+        disk.stalled_in(nursery, lambda: agent.set_labels({"zone": "a"})),
+    ):
+        nursery.start_soon(is_refused)
+        await trio.testing.wait_all_tasks_blocked()
+
+
+async def test_a_reload_replaces_the_label_that_a_member_is_just_storing(config, disk, stored, monkeypatch):
+    async def detect_at_once(_settings):
+        return Detected()
+
+    def set_label():
+        trio.from_thread.run(ask_as_member, agent, "labels_set", {"labels": {"zone": "mine"}})
+
+    monkeypatch.setattr(own_record, "detect_hardware", detect_at_once)
+    async with open_agent(config("one")) as agent:
+        own = agent._agent.parts.own_record
+        async with trio.open_nursery() as nursery, disk.stalled_in(nursery, set_label):
+            nursery.start_soon(own.reload, own.settings, {"zone": "configured"})
+            await trio.testing.wait_all_tasks_blocked()
+        assert own.record.get("zone") == "configured"
+        assert "zone" not in stored("one", "labels")
+
+
+@pytest.mark.parametrize(
+    ("change", "file", "expected"),
+    [
+        (lambda agent: agent.set_labels({"zone": "a"}), "labels", ("zone", "a")),
+        (lambda agent: agent.call("cordon"), "schedule", ("state", "cordoned")),
+    ],
+)
+async def test_a_stop_waits_for_the_change_of_a_thread(config, disk, stored, change, file, expected):
     async def resume_later():
         await trio.sleep(0.3)  # without the wait, the agent would have stopped by now
         disk.resume()
 
     async with trio.open_nursery() as nursery, contextlib.AsyncExitStack() as stall:
         async with open_agent(config("one")) as agent:
-            await stall.enter_async_context(disk.stalled_in(nursery, lambda: agent.set_labels({"zone": "a"})))
+            await stall.enter_async_context(disk.stalled_in(nursery, lambda: change(agent)))
             nursery.start_soon(resume_later)
-        assert stored("one", "labels")["zone"] == "a"
+        assert expected in stored("one", file).items()
 
 
 def _over_the_socket(path):

@@ -6,6 +6,7 @@ import attrs
 import pytest
 from shoal.capabilities import survey
 from shoal.capabilities.probes.gpu import nvidia
+from shoal.capabilities.probes.software import label_files, tools
 from shoal.capabilities.survey import detect, sample_vitals
 
 
@@ -192,3 +193,24 @@ def test_basics_of_other_systems_come_from_psutil():
     assert found["ram_mb"] > 0
     assert type(found["battery"]) is bool
     assert found["power_source"] in ("ac", "battery")
+
+
+@pytest.mark.parametrize(
+    ("name", "own_seconds"),
+    [
+        ("tools", tools.SEARCH_SECONDS + tools.PROGRAM_SECONDS),
+        ("nvidia", nvidia.LONGEST_SECONDS),
+        ("probes.d", label_files.HOOK_SECONDS),
+    ],
+)
+def test_a_probe_is_given_the_time_to_reach_its_own_deadlines(monkeypatch, name, own_seconds):
+    """Otherwise one folder or hook that hangs would cost all labels of its probe."""
+    timeouts = {}
+
+    def run_probes(timed, *_machine):
+        timeouts.update({probe: seconds for probe, (_, seconds) in timed.items()})
+        return {}
+
+    monkeypatch.setattr(survey, "run_probes", run_probes)
+    detect()
+    assert timeouts[name] > own_seconds

@@ -8,6 +8,8 @@ from shoal.agent.cluster.doctor_facts import DoctorFacts
 from shoal.agent.node.keys.keyring import KeyManager
 from shoal.gossip import KeyRing, Member, State, key_id, key_text
 
+from tests.unit.agent.node.keys.conftest import Cluster
+
 OLD, NEW = b"\x01" * 32, b"\x02" * 32
 
 
@@ -49,6 +51,23 @@ async def test_a_key_is_installed_used_and_removed(answer, sealed):
     )
     sealed.drop()
     assert sealed.ring.keys == (NEW,)
+
+
+async def test_a_key_installed_by_hand_has_proven_the_waiting_rotation_when_the_call_returns(answer, sealed):
+    cluster = Cluster()
+    other = cluster.add(2, OLD)
+    other.install(key_text(NEW), everywhere=False)
+    other.rotate(None, key_id(NEW))
+    other.use(key_id(NEW))
+    other.remove(key_id(OLD))
+    member = cluster.member(2, State.ALIVE)
+    sealed.connect(here=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
+    sealed.on_report(member)
+    await sealed.follow_heard()
+    assert sealed.facts().in_use == key_id(OLD)
+
+    await answer("keys_install", key=key_text(NEW), here=True)
+    assert sealed.facts().in_use == key_id(NEW)
 
 
 async def test_a_rotation_begins_and_is_resumed(answer, sealed):

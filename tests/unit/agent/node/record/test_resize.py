@@ -113,3 +113,16 @@ async def test_the_free_memory_follows_a_new_limit_at_once(guest):
     guest.own.vitals()
     survey._shared_sampler()._thread.join()
     assert guest.own.vitals().ram_available_mb == 2048
+
+
+async def test_a_resize_during_the_write_of_a_label_is_kept(guest):
+    await guest.start()
+    planned = guest.own.plan_set_labels({"zone": "a"})
+    await guest.change({MEMINFO: meminfo(32)})
+    planned.apply()
+    assert (guest.own.record.get("zone"), guest.own.record.get("ram_mb")) == ("a", 32768)
+
+    planned = guest.own.plan_unset_labels(["zone"])
+    await guest.change({MEMINFO: meminfo(64)})
+    planned.apply()
+    assert (guest.own.record.get("zone"), guest.own.record.get("ram_mb")) == (None, 65536)
