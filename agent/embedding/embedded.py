@@ -38,6 +38,7 @@ from ..daemon.exception_groups import raise_as_it_was, sole_exception
 from ..errors import AgentClosed, DeadlinePassed, UsageError
 from ..node.history import Histories
 from .arguments import label_selection
+from .blocks import PublishedBlock
 from .changes import Changes
 from .node_values import node_value, node_values
 from .queries import ViewQueries
@@ -171,13 +172,17 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
         """Returns this agent as a context manager, to match `Client.replica`. It already answers from memory."""
         return contextlib.nullcontext(self)
 
-    @contextlib.contextmanager
-    def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> Generator[Answer]:
-        """Publishes a runtime of the host program for the duration of the block (see `Client.published`).
+    def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> PublishedBlock:
+        """Publishes a runtime of the host program during a `with` or `async with` block (see `Client.published`).
 
         Raises:
             Refused: this instance is published already, or the node has too many runtimes.
         """
+        names = runtime, instance, handle
+        return PublishedBlock(self._published(*names, more), self._published_in_task(*names, more))
+
+    @contextlib.contextmanager
+    def _published(self, runtime: str, instance: str, handle: str, more: PublishKeywords) -> Generator[Answer]:
         given, checks = publication(self.call, runtime, instance, handle, more)
         self._must_run()
         block = self._in_loop(publish_here, self._agent.api, given, self._caller)
@@ -188,6 +193,13 @@ class EmbeddedAgent(ViewQueries, Queries, AsyncClaimCalls, Supervising):
             # An ending agent withdraws all of its sections. In a forked child, the runtime belongs to the parent.
             if self._is_running:
                 self._in_loop(block.close)
+
+    @contextlib.asynccontextmanager
+    async def _published_in_task(
+        self, runtime: str, instance: str, handle: str, more: PublishKeywords
+    ) -> AsyncGenerator[Answer]:
+        with self._published(runtime, instance, handle, more) as answer:
+            yield answer
 
     @contextlib.asynccontextmanager
     async def _publication(self, *names: str, **more: Any) -> AsyncGenerator[None]:

@@ -16,8 +16,7 @@ import math
 import operator
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 import trio
 
@@ -27,11 +26,12 @@ from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.holding import RETRY_SECONDS
 from ..client.protocol import ENDING_SECONDS
 from ..client.values import Change
+from .blocks import EitherBlock, PublishedBlock
 from .streams import SystemTask, is_in_trio
 
 if TYPE_CHECKING:
     from ..client.claim import AsyncClaim, Claim
-    from ..client.hints import ClaimKeywords, ReserveKeywords, Strategy
+    from ..client.hints import ClaimKeywords, PublishKeywords, ReserveKeywords, Strategy
     from ..client.methods.async_actor import AsyncPublishedActor
     from ..client.methods.blocking import PublishedActor
     from ..client.requests import AnyNode, LabelSelection
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 _Arguments = ParamSpec("_Arguments")
 _Value = TypeVar("_Value")
-_AsyncValue = TypeVar("_AsyncValue")
 
 
 async def _in_thread(work: Callable[..., _Value], *args: Any, abandon: bool = True) -> _Value:
@@ -96,27 +95,6 @@ class _AwaitedCalls(AsyncSocketCalls):
 
     def _start_background(self, work: Callable[[], Awaitable[None]]) -> SystemTask:
         return SystemTask(work)
-
-
-class EitherBlock(Generic[_Value, _AsyncValue]):
-    """A block for `with` or for `async with`."""
-
-    def __init__(
-        self, blocking: AbstractContextManager[_Value], awaited: AbstractAsyncContextManager[_AsyncValue]
-    ) -> None:
-        self._blocking, self._awaited = blocking, awaited
-
-    def __enter__(self) -> _Value:
-        return self._blocking.__enter__()
-
-    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
-        self._blocking.__exit__(*exception)
-
-    async def __aenter__(self) -> _AsyncValue:
-        return await self._awaited.__aenter__()
-
-    async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
-        await self._awaited.__aexit__(*exception)
 
 
 class EitherWatch(Iterator[Change], AsyncIterator[Change]):
@@ -271,6 +249,11 @@ class TrioClient(Client):
     ) -> EitherBlock[Claim, AsyncClaim]:
         asked: dict[str, Any] = {"node": node, **wanted}
         return EitherBlock(super().hold(claim_id, **asked), _AwaitedCalls(self).hold(claim_id, **asked))
+
+    def published(self, runtime: str, instance: str, handle: str, **more: Unpack[PublishKeywords]) -> PublishedBlock:
+        """Publishes a worker or a runtime during a `with` or `async with` block (see `Client.published`)."""
+        names = runtime, instance, handle
+        return PublishedBlock(super().published(*names, **more), _AwaitedCalls(self).published(*names, **more))
 
     def watch(
         self, *, labels: LabelSelection = True, vitals: bool = False, bookmarks: bool = False, resume: str = ""

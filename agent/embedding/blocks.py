@@ -1,0 +1,40 @@
+"""Context managers for both `with` and `async with`, because programs use the agents of a trio loop in both ways."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator
+from typing import Any, Generic, TypeVar
+
+_Value = TypeVar("_Value")
+_AsyncValue = TypeVar("_AsyncValue")
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+class EitherBlock(Generic[_Value, _AsyncValue]):
+    """A block for `with` or for `async with`."""
+
+    def __init__(
+        self, blocking: AbstractContextManager[_Value], awaited: AbstractAsyncContextManager[_AsyncValue]
+    ) -> None:
+        self._blocking, self._awaited = blocking, awaited
+
+    def __enter__(self) -> _Value:
+        return self._blocking.__enter__()
+
+    def __exit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
+        self._blocking.__exit__(*exception)
+
+    async def __aenter__(self) -> _AsyncValue:
+        return await self._awaited.__aenter__()
+
+    async def __aexit__(self, *exception: Any) -> None:  # noqa: PYI036 - passed on
+        await self._awaited.__aexit__(*exception)
+
+
+class PublishedBlock(EitherBlock[dict[str, Any], dict[str, Any]]):
+    """The block of `published`. Like that of a `Client`, it can also decorate a plain function."""
+
+    def __call__(self, function: _Function) -> _Function:
+        assert isinstance(self._blocking, ContextDecorator)  # noqa: S101 - made by `contextlib.contextmanager`
+        return self._blocking(function)
