@@ -27,7 +27,8 @@ import trio
 from ...capabilities.values.errors import shown
 from ..api.calls import watch
 from ..api.registry import Answer, Command
-from ..client.methods.blocking import ClaimCalls
+from ..client.methods.async_claims import AsyncClaimCalls
+from ..client.methods.blocking import SocketCalls, Streams
 from ..client.methods.threads import InThreads
 from ..client.values import Change
 from ..config.config import Config
@@ -53,8 +54,10 @@ _POLL_SECONDS = 1.0
 _THREAD_NAME = "shoal-agent"
 
 
-class ThreadedAgent(InThreads, ClaimCalls, EmbeddedAgent):  # pyright: ignore[reportIncompatibleMethodOverride]
-    """An `EmbeddedAgent` whose methods may be called in any thread except the agent's own.
+# The order of the bases: what `EmbeddedAgent` answers from memory comes first, then the blocking methods of a client,
+# and only then the async ones that `EmbeddedAgent` inherits.
+class ThreadedAgent(InThreads, EmbeddedAgent, SocketCalls, Streams, AsyncClaimCalls):  # pyright: ignore[reportIncompatibleMethodOverride]
+    """An `EmbeddedAgent` with the blocking methods of a `Client`, for any thread except the agent's own.
 
     Methods that wait block the caller for at most `timeout` seconds. In asyncio programs, use `asyncio.to_thread`.
     """
@@ -103,6 +106,26 @@ class ThreadedAgent(InThreads, ClaimCalls, EmbeddedAgent):  # pyright: ignore[re
     def joined(self, timeout: float = 60.0) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Waits until the agent has joined a cluster. Raises DeadlinePassed after `timeout` seconds."""
         self._run_blocking(timeout, super().joined)
+
+    def leave(self, timeout: float | None = None) -> None:
+        """Makes the agent leave the cluster and stop, even without `node.leave_on_stop`."""
+        self._must_run()
+        with contextlib.suppress(AgentClosed):  # the loop may end before it answers
+            self._run_blocking(CALL_SECONDS if timeout is None else timeout, self._leave)
+
+    async def _leave(self) -> None:
+        command = self._agent.api.call("leave")
+        assert isinstance(command, Command)  # noqa: S101 - the call is declared as a command
+        await self._agent.api.run_here(command, {}, self._caller)
+        self._agent.stop()
+
+    def keys_list(self) -> Answer:
+        """Returns the cluster's keys (see `Client.keys_list`)."""
+        # Unlike other queries, this one reads gossip's own member table, which only the agent's thread may do.
+        return self._in_loop(super().keys_list)
+
+    def _publication(self, *names: str, **more: Any) -> contextlib.AbstractContextManager[Answer]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self.published(*names, **more)
 
     def _run_command(self, call: str, args: Mapping[str, Any], timeout: float | None = None) -> Answer:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self._run_blocking(CALL_SECONDS if timeout is None else timeout, self._await_command, call, args)

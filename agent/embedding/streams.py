@@ -14,8 +14,8 @@ import trio
 
 from ..api.caller import Caller
 from ..api.registry import Answer, Api, Stream
-from ..client.protocol import ENDING_SECONDS
-from ..errors import ShoalError, Unreachable, unexpected
+from ..client.protocol import CREDIT, ENDING_SECONDS, HOLDING, EventJoiner
+from ..errors import ShoalError, Unreachable, UsageError, unexpected
 from ..log import Log
 
 log: Log = Log("shoal.agent")
@@ -63,9 +63,14 @@ class TaskStream:
         until_end: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
         declared = api.call(call)
-        assert isinstance(declared, Stream)  # noqa: S101 - the call is declared as a stream
+        if not isinstance(declared, Stream):
+            raise UsageError(f"the call {call} is not a stream", hint="use call()")
         request = api.request(declared, args, caller)
-        sender, self._answers = trio.open_memory_channel[Answer | ShoalError](math.inf)
+        # A slow reader makes a watch wait, as on the socket. It must not delay the renewal of a claim.
+        sender, self._answers = trio.open_memory_channel[Answer](math.inf if call in HOLDING else CREDIT)
+        self._parts = EventJoiner()
+        self._error: ShoalError | None = None
+        """The error that has ended the stream. It is raised after the last answer."""
 
         async def run() -> None:
             with sender:
@@ -73,21 +78,21 @@ class TaskStream:
                     with until_end(), api.running(declared, request):
                         await declared.run(request, sender.send)
                 except ShoalError as error:
-                    sender.send_nowait(error)
+                    self._error = error
                 except Exception as error:
                     log.exception("api.call_failed", call=call)
-                    sender.send_nowait(
-                        unexpected(error, "the agent failed to handle this call; its log has the details")
-                    )
+                    self._error = unexpected(error, "the agent failed to handle this call; its log has the details")
 
         self._task = SystemTask(run)
 
     async def receive(self, timeout: float | None) -> Answer | None:
         with trio.move_on_after(math.inf if timeout is None else timeout):
-            answer = await anext(self._answers, None)
-            if isinstance(answer, ShoalError):
-                raise answer
-            return answer
+            async for part in self._answers:
+                if (answer := self._parts.add({"ok": part, "more": True})) is not None:
+                    return answer
+            if self._error is not None:
+                raise self._error
+            return None
         raise Unreachable("the agent does not answer", hint="its event loop may have been blocked")
 
     def cancel(self) -> None:

@@ -30,7 +30,7 @@ SECTIONS = (
     (Supervising, "All clients and embedded agents can also [supervise workers](#supervision)."),
     (
         SocketCalls,
-        "`Client` and `aio.Client` have the following methods. Of these, embedded agents have `published` and `watch`.",
+        "All clients and `AgentThread` have these methods. An `EmbeddedAgent` has only `published` and `watch`.",
     ),
 )
 

@@ -341,3 +341,27 @@ def test_a_client_takes_a_path_and_a_node_and_refuses_options_that_are_no_map(co
             client.forget(client.show())
         with pytest.raises(UsageError, match="expected a map"):
             client.find(key="user-42", options=3)
+
+
+def test_events_give_a_snapshot_of_several_pages_as_one_event(config, monkeypatch):
+    monkeypatch.setattr("shoal.agent.api.answer_forms.PAGE_ROWS", 1)
+    with AgentThread(config()) as one, AgentThread(config("two")) as two:
+        one.join(two.address)
+        assert len(next(one.events())["nodes"]) == 2
+
+
+def test_events_that_are_not_read_are_merged_and_end_with_the_agent(config, monkeypatch):
+    monkeypatch.setattr("shoal.agent.embedding.streams.CREDIT", 2)
+    with AgentThread(config()) as agent:
+        events = agent.events()
+        next(events)
+        for weight in range(1, 11):
+            agent.weight(weight)
+        assert len(list(iter(lambda: next(events)["node"]["weight"], 10))) < 9
+    with pytest.raises(AgentClosed):
+        list(events)
+
+
+def test_stream_refuses_a_call_with_one_answer(config):
+    with AgentThread(config()) as agent, pytest.raises(UsageError, match="status is not a stream"):
+        next(agent.stream("status"))
