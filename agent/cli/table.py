@@ -190,7 +190,8 @@ COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in sect
 
 # The commands that `shoal --help` shows, under their headings. `shoal --help --all` shows SECTIONS.
 EVERYDAY: dict[str, tuple[str, ...]] = {
-    "Find nodes": ("find", "explain", "members", "show", "gpus", "top"),
+    "Run the agent": ("run", "join", "status"),
+    "Find nodes": ("find", "place", "explain", "members", "show", "gpus", "top"),
     "Keep workers running": ("supervise", "proxy", "workers", "models"),
     "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend"),
     "Set up and operate": ("demo", "detect", "init", "doctor", "drain"),

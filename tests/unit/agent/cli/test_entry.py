@@ -48,7 +48,9 @@ def test_without_a_command_the_commands_are_listed(shoal):
     code, out, err = shoal("--help")
     assert (code, err) == (0, "")
     listed = re.findall(r"^  ([a-z]+)  ", out, re.MULTILINE)
-    assert (listed[0], 15 < len(listed) < 25, "shoal --help --all" in out) == ("find", True, True)
+    assert listed[:5] == ["run", "join", "status", "find", "place"]
+    assert 15 < len(listed) < len(cli.COMMANDS) / 2
+    assert "shoal --help --all" in out
     for words in (("--help", "--all"), ("help", "--all")):
         out = shoal(*words)[1]
         assert [name for name in cli.COMMANDS if f"\n  {name}  " not in out] == []
