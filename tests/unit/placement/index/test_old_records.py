@@ -1,0 +1,52 @@
+"""No cache may keep the node records of an old view for each question that was asked of that view."""
+
+import gc
+
+from shoal.capabilities import parse_requirement
+from shoal.capabilities.values.devices import DeviceGroup
+from shoal.placement import Demand, NodeRecord, Options, Pick, Task, View, find_suitable_nodes, place
+from shoal.placement.wire.requests import task_from_map
+
+NAMES = ("changing-a", "changing-b", "changing-c")
+GPUS = [DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24_000, count=2)]
+
+
+def ask_new_questions(view, number, now):
+    demand = Demand(memory_mb=1000 + number)
+    requirement = parse_requirement(f"gpu_vram_mb>={number}, !label_{number}, !runtime/r{number}")
+    assert find_suitable_nodes(view, requirement, now=now).nodes
+    assert find_suitable_nodes(view, requirement, now=now, demand=demand, options=Options(key=f"k{number}")).nodes
+    assert place(view, Task(demand=demand), now=now).ok
+    assert place(view, Task(demand=Demand(gpu_milli=number)), now=now, options=Options(pick=Pick.PACK)).ok
+    assert place(view, task_from_map({"description": f"ollama run llama3:{number}b"}), now=now).ok
+
+
+def test_new_questions_about_changing_nodes_keep_only_the_current_records(node, now):
+    view = View.of()
+    for number in range(1, 11):
+        for name in NAMES:
+            labels = {"gpu_vram_mb": 24_000, "tool_ollama": True}
+            view = view.replace(node(name, labels, load=number, devices=GPUS))
+        ask_new_questions(view, number, now)
+    gc.collect()
+    kept = [each for each in gc.get_objects() if type(each) is NodeRecord and each.name in NAMES]
+    assert len(kept) == len(NAMES)
+
+
+def test_a_repeated_question_tests_only_the_nodes_that_differ_even_between_sibling_views(node):
+    def tested_and_idle(view):
+        tested = []
+
+        def is_idle(record):
+            tested.append(record.name)
+            return record.vitals.load1_centi == 0
+
+        idle = view.index.where(view.index.present, "idle", is_idle)
+        return tested, [each.record.name for each in view.index.indexed_nodes.chosen(idle)]
+
+    parent = View.of([node("a", {}), node("b", {})])
+    assert tested_and_idle(parent) == (["a", "b"], ["a", "b"])
+    assert tested_and_idle(parent) == ([], ["a", "b"])
+    assert tested_and_idle(parent.replace(node("b", {}, load=100))) == (["b"], ["a"])
+    assert tested_and_idle(parent.replace(node("b", {}, load=0))) == (["b"], ["a", "b"])
+    assert tested_and_idle(parent.remove("b").replace(node("c", {}, load=100))) == (["c"], ["a"])
