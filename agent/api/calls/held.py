@@ -143,8 +143,10 @@ async def _keep(request: Request, send: Send) -> None:
     await request.api.coordinator.settle(lambda: not unknown())
     if unknown():
         raise TryAgain(f"the node {unknown()[0]} is not known yet")
-    view = request.agent.view
-    claims = [{**kept, "node_id": find_node(view, kept["node"]).node_id} for kept in request.arguments["claims"]]
+    # The view gets no variable here, which would keep all its node records in memory for as long as the claims last.
+    claims = [
+        {**kept, "node_id": find_node(request.agent.view, kept["node"]).node_id} for kept in request.arguments["claims"]
+    ]
     renewer = _renewer(request, claims, request.arguments["handover"])
     if (loss := await renewer.take_up()) is None:
         await _hold(request, send, renewer, None)
