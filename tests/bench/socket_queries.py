@@ -5,7 +5,8 @@ gossip. `--serf` measures something else: 16 live agents of shoal and 16 of serf
 for the member with a label. Both are asked with bare msgpack on a kept connection, and shoal also through `Client`
 and `find_suitable_nodes`, which also fetches all labels. Then comes the memory of the two agents that were asked.
 Last, `in_process` has `find_suitable_nodes` of a replica, and of an embedded agent that joins as a 17th member. Each
-answers its queries in a row, as for a runtime that asks often, and so does serf for their ratios.
+answers its queries in a row, as for a runtime that asks often, and so does serf for their ratios. For
+`after_change`, another label of that member changes meanwhile, and only the first query that shows the change counts.
 """
 
 import argparse
@@ -21,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -31,6 +33,7 @@ NODES = 64
 LIVE_NODES = 16
 KEY = base64.b64encode(bytes(range(32))).decode()  # encryption adds to the memory of an agent
 LABELS = 60
+CHANGES = 21
 CALLS = {
     "version": {},
     "find_best_1": {"requirement": "gpu_nvidia, gpu_vram_mb>=8000, region=us-east", "limit": 1, "labels": False},
@@ -156,7 +159,10 @@ def in_process_queries(stack, directory, port):
 
 
 def serf_query(stack):
-    """Starts the agents of serf. Returns the first, and a function that asks it for one member by its tag."""
+    """Starts the agents of serf. Returns the first, and two functions.
+
+    One asks that agent for a member by its tag. The other sets the tag `mark` of that member.
+    """
     agents, ports = [], free_ports(2 * LIVE_NODES)
     for number in range(LIVE_NODES):
         flags = [f"-node=n{number}", f"-tag=rack=r{number}", f"-bind=127.0.0.1:{ports[2 * number]}"]
@@ -177,7 +183,12 @@ def serf_query(stack):
     assert len(ask("members-filtered", {}, 2)[b"Members"]) == LIVE_NODES
     query = partial(ask, "members-filtered", {"Tags": {"rack": "r7"}}, 2)
     assert len(query()[b"Members"]) == 1
-    return agents[0], query
+
+    def set_mark(mark):
+        command = ["serf", "tags", f"-rpc-addr=127.0.0.1:{ports[2 * 7 + 1]}", "-set", f"mark={mark}"]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+
+    return agents[0], query, set_mark
 
 
 def measure(calls, queries):
@@ -195,29 +206,63 @@ def measure(calls, queries):
     return times
 
 
+def measure_after_changes(call, set_mark, mark_in):
+    """Returns the microseconds of the first call that shows each new mark. `mark_in` reads it from a result."""
+    times = []
+    with ThreadPoolExecutor(1) as setter:  # the queries go on while a mark is set
+        for _ in range(CHANGES):
+            mark = f"m{time.monotonic_ns()}"
+            setting = setter.submit(set_mark, mark)
+            deadline = time.monotonic() + 60
+            while True:
+                time.sleep(0)  # lets the thread that updates the view run between two calls
+                begun = time.perf_counter()
+                result = call()
+                taken = time.perf_counter() - begun
+                if mark_in(result) == mark:
+                    break
+                assert time.monotonic() < deadline, f"the mark has not arrived: {setting}"
+            setting.result()
+            times.append(taken * 1e6)
+    return times
+
+
 def figures(times, floor):
     """Summarises the times. `ratio` compares their median with that of `floor`."""
-    quantiles = statistics.quantiles(times, n=100)
+    quantiles = statistics.quantiles(times, n=100, method="inclusive")
     ratio = quantiles[49] / statistics.median(floor)
     return {"p50_us": round(quantiles[49], 1), "p99_us": round(quantiles[98], 1), "ratio": round(ratio, 2)}
 
 
 def beside_serf(queries):
+    from shoal.agent import Client
+
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         shoal, port, shoal_calls = shoal_queries(stack, directory)
-        serf, serf_call = serf_query(stack)
+        serf, serf_call, set_serf_mark = serf_query(stack)
         times = measure({**shoal_calls, "serf": serf_call}, queries)
         memory = {"shoal": round(usage(shoal.pid)["rss"], 1), "serf": round(usage(serf.pid)["rss"], 1)}
         # These start only now, so that their threads do not slow the queries above, or add to the agent's memory.
+        in_process = in_process_queries(stack, directory, port)
         in_a_row = {}
-        for name, call in {**in_process_queries(stack, directory, port), "serf": serf_call}.items():
+        for name, call in {**in_process, "serf": serf_call}.items():
             in_a_row |= measure({name: call}, queries)
+        member = stack.enter_context(Client(f"{directory}/7.sock"))
+        after_change = {}
+        for name, call in in_process.items():
+            after_change[name] = measure_after_changes(
+                call, lambda mark: member.set_labels({"mark": mark}), lambda nodes: nodes[0].get("mark")
+            )
+        after_change["serf"] = measure_after_changes(
+            serf_call, set_serf_mark, lambda reply: reply[b"Members"][0][b"Tags"].get(b"mark", b"").decode()
+        )
     found = {
         "nodes": LIVE_NODES,
         "queries": queries,
         "socket": {name: figures(taken, times["serf"]) for name, taken in times.items()},
         "rss_mib": memory,
         "in_process": {name: figures(taken, in_a_row["serf"]) for name, taken in in_a_row.items()},
+        "after_change": {name: figures(taken, after_change["serf"]) for name, taken in after_change.items()},
     }
     print(json.dumps(found))
 
