@@ -33,19 +33,21 @@ KINDS = (SectionKind.CLAIMS, SectionKind.RUNTIMES)
 
 
 class BusyCrowd(joining.Crowd):
-    def __init__(self, template, count):
+    def __init__(self, template, count, owners=OWNERS):
         super().__init__(template, count)
-        self.owners = self.members[:OWNERS]
+        self.owners = self.members[:owners]
         for owner, kind in itertools.product(self.owners, KINDS):
             self.change(owner, kind)
+
+    def payload(self, owner, kind, version):
+        if kind == SectionKind.CLAIMS:
+            return claims_of_a_busy_node(version, self.chance)
+        return workers_of_a_node(owner.node_id, version, ACTORS)
 
     def change(self, owner, kind):
         base = owner.sections.get(kind)
         version = base.version + 1 if base else 1
-        if kind == SectionKind.CLAIMS:
-            payload = claims_of_a_busy_node(version, self.chance)
-        else:
-            payload = workers_of_a_node(owner.node_id, version, ACTORS)
+        payload = self.payload(owner, kind, version)
         section = Section(1, version, items.digest_of(payload), payload)
         self.node._parts.sections.merge(SectionItem(owner.node_id, kind, section), time.monotonic(), relay=False)
         return delta_of(owner.node_id, kind, base, section)
