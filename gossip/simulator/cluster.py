@@ -4,6 +4,7 @@ The same seed always gives the same run. The simulator executes the protocol's e
 results are valid there. Methods name machines by their index.
 
     network          loss, delay, duplicates, reordering, partitions
+    send_errors      missing routes, full send buffers
     machine          clocks that drift, processes that stop, machines that sleep
     shell            events and effects
     shared_tables    tables that all nodes share until they differ, for clusters of many thousands

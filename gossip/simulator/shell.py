@@ -38,6 +38,7 @@ from ..values.member import Address
 from ..wire.frames import UDP_HEADERS
 from .machine import Machine
 from .network import Network, Partitions
+from .send_errors import SendErrors
 
 # A timer this late is reported to the node as a pause, as in the agent's driver.
 _LAG_SECONDS = 1.0
@@ -66,6 +67,7 @@ class Shell:
         self.rng: Random = Random(seed)
         self.network: Network = network or Network()
         self.cuts: Partitions = Partitions()
+        self.send_errors: SendErrors = SendErrors()
         self.now: float = 0.0
         self.machines: list[Machine] = []
         self.seeds: list[int] = [0]
@@ -111,9 +113,13 @@ class Shell:
 
     def execute(self, machine: Machine, effects: list[Effect]) -> None:
         """Executes effects in order, as the agent's driver does."""
-        for effect in effects:
+        pending = list(effects)
+        for effect in pending:  # also visits the effects that the loop appends
             if type(effect) is Send:
-                self._send(machine, effect.data, effect.to)
+                if self._can_send(machine, effect.to):
+                    self._send(machine, effect.data, effect.to)
+                else:
+                    pending += machine.node.send_failed(effect.to, machine.clock.at(self.now))
             elif type(effect) is Wake:
                 due = machine.clock.at(self.now) + effect.after
                 self.after(effect.after / machine.clock.rate, self._fire, machine, machine.life, effect.token, due)
@@ -192,6 +198,12 @@ class Shell:
         elif seconds > _LAG_SECONDS:
             self.execute(machine, machine.node.lagged(seconds, machine.clock.at(self.now)))
 
+    def _can_send(self, machine: Machine, to: Address) -> bool:
+        if self.send_errors.is_buffer_full(machine.index, self.rng):
+            return False
+        target = self.by_address.get(to)
+        return target is None or self.send_errors.has_route(machine.index, target.index)
+
     def _send(self, machine: Machine, data: bytes, to: Address) -> None:
         machine.packets_out += 1
         machine.bytes_out += len(data) + UDP_HEADERS
@@ -243,7 +255,14 @@ class Shell:
         machine.stream_bytes_out += len(effect.payload)
         self.after(effect.within / machine.clock.rate, self._finish, request, TimedOut())
         target = self.by_address.get(effect.to)
-        if target is None or target.asleep or self.cuts.blocked(machine.index, target.index, stream=True):
+        if target is None:
+            return
+        if not self.send_errors.has_route(machine.index, target.index):
+            self.after(0.0, self._finish, request, TimedOut())  # as the driver reports a local error
+            return
+        if not self.send_errors.has_route(target.index, machine.index):
+            return  # the handshake gets no answer
+        if target.asleep or self.cuts.blocked(machine.index, target.index, stream=True):
             return
         way = 2 * self.network.delay(self.rng)
         if target.refuses or self.cuts.rejected(machine.index, target.index, self.now, stream=True):
