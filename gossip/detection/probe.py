@@ -56,7 +56,7 @@ class Probe:
     awaits_witness: bool = False
     """True if this round of a roll call ended without any nack, and no ack has come since."""
     send_failed: bool = False
-    """True if the ping never left this machine, which is not the target's fault."""
+    """True if the ping never left this machine (see `route_outages`)."""
     contradicted: bool = False
     """True if a reset in this round may not have come from the target's machine."""
 

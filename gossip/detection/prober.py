@@ -38,6 +38,7 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack, Nack, NotMe
 from .probe import Probe, add_sample, direct_timeout
 from .probe_order import ProbeOrder
+from .route_outages import RouteOutages
 from .sweep import Sweep, is_silent
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
@@ -78,6 +79,7 @@ class Prober:
         self._in_flight: dict[bytes, Probe] = {}
         self._order = ProbeOrder(core)
         self._sweep = Sweep(core)
+        self._route_outages = RouteOutages(core)
         self._missed: dict[bytes, float] = {}
         """Time when each silent relay last failed to send a nack."""
 
@@ -210,6 +212,7 @@ class Prober:
         if probe is None or ack.sender.node_id != probe.target or ack.sender.generation < probe.generation:
             return
         probe.awaits_witness = False
+        self._route_outages.on_ack(probe.target)
         if self._core.table.get(probe.target) is None:
             return  # removed since the ping
         entry = self._core.table.edit(probe.target)
@@ -279,6 +282,7 @@ class Prober:
         entry = core.table.get(probe.target)
         if isinstance(probe.tcp, bytes):
             core.count("probes acked by stream")
+            self._route_outages.on_ack(probe.target)
             core.health.improve()
             if entry is not None and not entry.udp_broken and not probe.restarted:
                 core.table.edit(probe.target).udp_broken = True
@@ -292,10 +296,15 @@ class Prober:
 
     def _accuse_if_proven(self, probe: Probe, now: float) -> None:
         entry = self._core.table.get(probe.target)
-        if entry is None or probe.send_failed or (probe.is_called and entry.last_contact > probe.sent_at):
+        if entry is None or (probe.is_called and entry.last_contact > probe.sent_at):
             return
+        is_in_grace = False
+        if probe.send_failed:
+            if not probe.nacks:
+                return  # nobody is known to have tried the target
+            is_in_grace = self._route_outages.on_failure(entry, now)
         probe.awaits_witness = probe.is_called and not probe.nacks
-        if self._may_accuse(probe, entry, now):
+        if not is_in_grace and self._may_accuse(probe, entry, now):
             self._liveness.accuse(entry, now, refused=probe.is_refused(entry.last_contact))
         elif probe.is_called and entry.shown is State.SUSPECT:
             # The suspect still lacks this accuser, for example because all relays are dead.
@@ -345,7 +354,7 @@ class Prober:
     def on_send_error(self, to: Address) -> None:
         """Records that sending to this address failed.
 
-        A round whose ping was not sent accuses nobody. A relay that got no request is not expected to send a nack.
+        `route_outages` judges a round whose ping was not sent. A relay that got no request owes no nack.
         """
         for probe in self._in_flight.values():
             if self._core.table.address_of(probe.target) == to:

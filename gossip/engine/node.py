@@ -385,7 +385,7 @@ class Node:
         return self._core.take_effects()
 
     def send_failed(self, to: Address, _now: float) -> list[Effect]:
-        """Records that a `Send` failed on this machine. The receiver is not suspected for it."""
+        """Records that a `Send` failed on this machine. That alone does not make the receiver a suspect."""
         self._core.count("sends failed")
         self._parts.prober.on_send_error(to)
         return self._core.take_effects()

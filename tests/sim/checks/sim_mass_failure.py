@@ -35,16 +35,17 @@ class Figures(NamedTuple):
     """The most that one node sent by UDP within a second."""
 
 
-def released_tables():
-    """Returns the module `shared_tables` of `RELEASE`, whose nodes can run in today's simulator."""
+def released_tables(release=RELEASE):
+    """Returns the module `shared_tables` of a release, whose nodes can run in today's simulator."""
     # An empty package, so that its effects can be replaced before another module imports them.
-    package = sys.modules["released"] = ModuleType("released")
-    package.__path__ = [str(unpacked(RELEASE) / "shoal" / "gossip")]
-    its_effects = importlib.import_module("released.values.effects")
+    package = ModuleType(f"released_{release}")
+    sys.modules[package.__name__] = package
+    package.__path__ = [str(unpacked(release) / "shoal" / "gossip")]
+    its_effects = importlib.import_module(f"{package.__name__}.values.effects")
     for name, value in vars(effects).items():
         if isinstance(value, type) and value is not effects.Purpose:  # the simulator knows an effect by its class
             setattr(its_effects, name, value)
-    return importlib.import_module("released.simulator.shared_tables")
+    return importlib.import_module(f"{package.__name__}.simulator.shared_tables")
 
 
 def at_rest(count, seed, *, releases=(shared_tables,)):

@@ -320,3 +320,56 @@ def test_a_round_ends_if_its_target_loses_its_address(kit, rig):
     rig.parts.liveness.accept(Row(kit.claim(2, incarnation=1)._replace(address=None)), kit.id(3), 1.2)
     rig.prober.start_indirect(probe.request, 1.5)
     assert (probe.done, rig.sent(PingRequest)) == (True, [])
+
+
+def fail_unsent(rig, now, *, witnesses=1):
+    """Runs a failed round whose ping to member 2 could not be sent."""
+    probe = rig.begin(now=now)
+    rig.prober.on_send_error(rig.kit.address(2))
+    rig.fail(probe, witnesses=witnesses)
+
+
+@pytest.mark.parametrize(("interval", "later", "accusations"), [(1.0, 14.5, 0), (1.0, 15.0, 1), (2.0, 29.5, 0)])
+def test_rounds_with_a_send_error_and_a_nack_accuse_after_15_probe_intervals(kit, interval, later, accusations):
+    rig = Rounds(kit, probe_interval=interval)
+    for now in (1.0, 5.0, 1.0 + later):
+        fail_unsent(rig, now)
+    assert rig.accusations == accusations
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
+def test_a_round_with_a_send_error_and_no_nack_neither_starts_the_grace_period_nor_accuses(rig, first, second):
+    fail_unsent(rig, 1.0, witnesses=first)
+    fail_unsent(rig, 30.0, witnesses=second)
+    assert rig.accusations == 0
+
+
+def test_a_round_with_a_send_error_confirms_no_suspicion_within_the_grace_period(rig):
+    rig.hear_of(2, Rank.SUSPECT)
+    fail_unsent(rig, 1.0)
+    assert rig.accusations == 0
+
+
+def ack_over_tcp(rig):
+    probe = rig.begin(now=5.0)
+    probe.tcp = b"the frame of an ack"
+    rig.fail(probe)
+
+
+SIGNS_OF_LIFE = {
+    "packet": lambda rig: rig.hear_from(2, 5.0),
+    "relayed ack": lambda rig: rig.prober.on_ack(rig.ack(2, rig.begin(now=5.0).request), None, 5.5),
+    "ack over TCP": ack_over_tcp,
+    "refutation": lambda rig: rig.hear_of(2, incarnation=1, now=5.0),
+    "restart": lambda rig: rig.hear_of(2, generation=2000, now=5.0),
+}
+
+
+@pytest.mark.parametrize("sign", SIGNS_OF_LIFE)
+def test_a_sign_of_life_restarts_the_grace_period_of_a_member_without_a_route(rig, sign):
+    fail_unsent(rig, 1.0)
+    SIGNS_OF_LIFE[sign](rig)
+    fail_unsent(rig, 30.0)
+    assert rig.accusations == 0
+    fail_unsent(rig, 45.0)
+    assert rig.accusations == 1

@@ -1,0 +1,81 @@
+"""Send errors: a dead machine without a route is declared dead, and a short outage causes no false positive."""
+
+from __future__ import annotations
+
+import pytest
+import sim_send_errors as faults
+from shoal.gossip import ChangeKind
+from shoal.gossip.simulator import shared_tables
+from sim_mass_failure import all_show, at_rest, released_tables
+
+RELEASE = "19242b72"  # 0.13.0, the last one in which a round with a send error never counted
+# In these faults, every failed probe has a send error.
+NOTICED_BY_ALL = [
+    faults.link_down_in_mesh,
+    faults.vpn_down_between_sites,
+    faults.vpn_down_everywhere,
+    faults.one_buffer_full,
+    faults.all_buffers_often_full,
+]
+NOTICED_BY_SOME = [faults.link_down, faults.link_down_in_half_of_mesh, faults.buffers_often_full_without_tcp]
+
+
+@pytest.mark.parametrize(
+    ("count", "dead", "within"), [(3, 1, 25), (12, 6, 45), pytest.param(40, 1, 40, marks=pytest.mark.big)]
+)
+def test_a_dead_machine_whose_routes_are_withdrawn_is_declared_dead(count, dead, within):
+    cluster = at_rest(count, 0)
+    faults.power_off_in_mesh(cluster, range(dead))
+    assert cluster.run_until(lambda: all_show(cluster, count - dead), within)
+    assert {cluster.index_of(change.subject) for change in cluster.of(ChangeKind.FAILED)} == set(range(dead))
+
+
+def test_a_member_to_which_one_node_has_no_route_is_acked_through_the_relay_and_never_suspected():
+    cluster = at_rest(3, 0)
+    cluster.send_errors.withdraw_routes([1], [2])
+    cluster.run(60.0)
+    assert cluster.machines[1].node.counters["sends failed"] > 0
+    assert [machine.node.counters["accusations"] for machine in cluster.machines] == [0, 0, 0]
+
+
+def test_a_node_that_can_send_to_nobody_is_isolated_and_keeps_its_last_view():
+    cluster = at_rest(5, 0)
+    faults.link_down(cluster)
+    cluster.run(60.0)
+    node = cluster.machines[0].node
+    assert (node.isolated, node.alive, node.counters["accusations"]) == (True, 5, 0)
+
+
+def test_a_node_that_is_cut_off_without_send_errors_is_isolated_and_declares_the_others_dead():
+    cluster = at_rest(5, 0)
+    cluster.partition(range(1, 5))
+    cluster.run(60.0)
+    node = cluster.machines[0].node
+    assert (node.isolated, node.alive, node.suspected) == (True, 1, 0)
+
+
+def test_a_node_that_was_declared_dead_for_lack_of_a_route_rejoins_when_the_route_returns():
+    cluster = at_rest(3, 0)
+    assert faults.false_deaths(cluster, faults.link_down_in_mesh, 40.0) == 2
+    assert cluster.complete()
+
+
+@pytest.mark.parametrize("fault", NOTICED_BY_ALL)
+@pytest.mark.parametrize("count", [3, 6])
+def test_repeated_outages_of_15_s_with_send_errors_get_no_node_declared_dead(fault, count):
+    cluster = at_rest(count, 0)
+    assert [faults.false_deaths(cluster, fault, 15.0) for _ in range(2)] == [0, 0]
+
+
+@pytest.mark.big
+@pytest.mark.parametrize("fault", NOTICED_BY_ALL + NOTICED_BY_SOME)
+@pytest.mark.parametrize("count", [3, 5, 12])
+def test_short_outages_cause_no_more_false_positives_than_when_send_errors_never_counted(fault, count):
+    def false_deaths(*releases):
+        runs = [(seed, seconds) for seed in range(4) for seconds in (6.0, 15.0)]
+        return sum(faults.false_deaths(at_rest(count, seed, releases=releases), fault, s) for seed, s in runs)
+
+    released = released_tables(RELEASE)
+    before = false_deaths(released)
+    assert false_deaths(shared_tables) <= before
+    assert false_deaths(shared_tables, released) <= before
