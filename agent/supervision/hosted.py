@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Generator
+from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any, Protocol
 
 from ..client.client import Client
 from ..client.host_loop import HostLoop, current_loop
 from ..client.loops.in_thread import in_thread
+from ..client.protocol import ENDING_SECONDS
 from ..client.start_claims import interruptible_start
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
@@ -47,7 +49,8 @@ class HostedSupervision:
 
     def __init__(self, embedded: _Embedded | None, socket_path: str, /, **arguments: Any) -> None:
         self._embedded, self._socket_path, self._arguments = embedded, socket_path, arguments
-        self._block, self._async_block = self._running(None), self._running_async()
+        self._block = self._running(None, Future())
+        self._async_block = self._running_async()
 
     def __enter__(self) -> Supervisor:
         if self._embedded is not None and self._embedded.is_in_loop():
@@ -64,9 +67,14 @@ class HostedSupervision:
         await self._async_block.__aexit__(*exception)
 
     @contextlib.contextmanager
-    def _running(self, loop: HostLoop | None) -> Generator[Supervisor]:
+    def _running(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
+        """Runs the supervisor. Completing `abandoned` closes its client, after which it can decide nothing."""
         with contextlib.ExitStack() as stack:
-            shoal = self._embedded or stack.enter_context(Client(self._socket_path))
+            shoal = self._embedded
+            if shoal is None:
+                client = stack.enter_context(Client(self._socket_path))
+                abandoned.add_done_callback(lambda _: client.close())
+                shoal = client
             awaiting = loop and partial(_await_start, loop)
             yield stack.enter_context(
                 supervise_on(shoal, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
@@ -74,11 +82,19 @@ class HostedSupervision:
 
     @contextlib.asynccontextmanager
     async def _running_async(self) -> AsyncGenerator[AsyncSupervisor]:
-        loop, stack = current_loop(), contextlib.ExitStack()
-        entered = in_thread(_THREAD, lambda: stack.enter_context(self._running(loop)))
+        loop = current_loop()
+        stack = contextlib.ExitStack()
+        abandoned = Future[None]()
+        entered = in_thread(_THREAD, lambda: stack.enter_context(self._running(loop, abandoned)))
 
         def leave() -> None:
-            entered.exception()  # a caller that is cancelled early gets here while the supervisor still begins
+            # A caller that is cancelled early gets here while the supervisor still begins. With a frozen agent, that
+            # takes up to a minute. So the caller waits only as long as for a claim, and the other thread cleans up.
+            if self._embedded is None and wait([entered], ENDING_SECONDS).not_done:
+                abandoned.set_result(None)
+                entered.add_done_callback(lambda _: stack.close())
+                return
+            wait([entered])
             stack.close()
 
         try:
