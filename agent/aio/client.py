@@ -18,7 +18,9 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Self
 
 from ..client import late_imports, requests
+from ..client.host_loop import current_loop
 from ..client.loops import running_loop
+from ..client.loops.in_thread import in_thread
 from ..client.loops.interface import EventLoop, LoopTask
 from ..client.methods.async_socket_calls import AsyncSocketCalls
 from ..client.methods.supervising import Supervising
@@ -146,6 +148,12 @@ class Client(AsyncSocketCalls, Supervising):
 
     async def _run_command(self, call: str, args: Mapping[str, Any], timeout: float | None = None) -> dict[str, Any]:
         return await self.call(call, args, timeout)
+
+    async def _reserve_arguments(self, wanted: Mapping[str, Any]) -> dict[str, Any]:
+        """Reads a model's figures in a thread, because a slow disk or the hub can take seconds."""
+        if wanted.get("model") is None:
+            return requests.reserve(wanted)
+        return await current_loop().result(in_thread("shoal-model", lambda: requests.reserve(wanted)))
 
     async def _open_stream(self, call: str, args: Mapping[str, Any], timeout: float) -> AsyncStream:
         loop = running_loop()
