@@ -6,6 +6,7 @@ for your question:
     Which supervisor is active, and which revision and count apply?   roles, support
     What if this node is cut off?                                     isolation
     What has become of a worker, and which is the surplus?            following, sets
+    Which start did a worker come from?                               origins
     When is a worker stopped?                                         stops, stop_first
     Where does a worker start, and what if no node is free?           planners, placing, failures
     How does an update proceed, and when is it given up?              rollout

@@ -63,6 +63,7 @@ from .failures import FailureMemory
 from .following import Follower
 from .isolation import ClusterContact
 from .moves import Mover
+from .origins import NO_ORIGINS, Origins
 from .placing import Starter
 from .planners import OnDemandPlanner, Planner, PlannerParts, SearchOutcome, StopFirstPlanner, UsualPlanner
 from .roles import Role
@@ -129,7 +130,7 @@ class Supervision:
         self._actors_in_grace = 0
         """In the latest view, the number of stopped actors that may still keep their claims, to save their state."""
 
-    def observe(self, whole: WorkersView, now: float) -> list[SupervisorAction]:
+    def observe(self, whole: WorkersView, now: float, origins: Origins = NO_ORIGINS) -> list[SupervisorAction]:
         """Reconciles the service with its node's view."""
         self.search = None
         self._next_due = _NextDue.SOON
@@ -143,7 +144,7 @@ class Supervision:
         is_sure = not has_suspects and not has_unreachable
 
         # 2. Follow the view.
-        self._follow(view, now, is_sure=is_sure)
+        self._follow(view, origins, now, is_sure=is_sure)
         if self.role.is_given_up:
             self._abandon_update(now)
             return self._outbox.take()
@@ -269,7 +270,7 @@ class Supervision:
             starter.withdraw(*elsewhere, closure=NodeClosure.OUT_OF_REACH)
         return self._contact.trusted_part(view, worker_nodes=(node_id for node_id, _ in self._follower.observed))
 
-    def _follow(self, view: WorkersView, now: float, *, is_sure: bool) -> None:
+    def _follow(self, view: WorkersView, origins: Origins, now: float, *, is_sure: bool) -> None:
         """Brings each part up to date with the view. The later parts read what the earlier ones have concluded."""
         if users := " and ".join(view.other_users):
             text = f"this name is also used by {users}; their workers are not counted, but clients can find them"
@@ -281,22 +282,22 @@ class Supervision:
             self._starter.forget_searches()
         self._actors_in_grace = view.stopping
         self._starter.follow(view.handovers, now)
-        self._follower.follow_workers(view, now)
+        self._follower.follow_workers(view, origins, now)
         self._follower.follow_starts(view, now)
         self._stopper.take_back_lost_stops(now)
 
         sets = self._follower.sets(now)
         self._stop_first.follow(view, may_stop=is_sure)
-        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, now), may_stop=is_sure)
+        self._rollout.follow(sets, now, is_vacating=self._has_unlisted_claims(view, origins, now), may_stop=is_sure)
         if not self.role.is_given_up:
             self._waker.follow(view, self.role, sets, now, is_updating=self.is_updating(now))
 
-    def _has_unlisted_claims(self, view: WorkersView, now: float) -> bool:
+    def _has_unlisted_claims(self, view: WorkersView, origins: Origins, now: float) -> bool:
         """Returns True while a worker stops, or loads before it has published anything."""
         if view.vacating or view.stopping or view.old_claims:
             return True
         starter = self._starter
-        loading = [each for each in starter.placed + starter.queued if each.number in view.start_of_claim.values()]
+        loading = [each for each in starter.placed + starter.queued if each.number in origins.granted]
         return any(starter.age(each, now) < self._service.start_seconds for each in loading)
 
     def _abandon_update(self, now: float) -> None:

@@ -6,17 +6,22 @@ It reports that outcome to the other parts of `decisions`, and never starts or s
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from ...client.on_demand import EVICTED
 from ...client.worker_labels import ADVICE, MISTAKE, REVISION
 from .events import ActionOutbox, SupervisorEvent, named, setback
 from .failures import FailureMemory
+from .origins import Origins
 from .placing import Starter
 from .roles import Role
 from .rollout import Rollout
 from .sets import ObservedWorker, WorkerSets
 from .values import Cause, NodeClosure, Revision, StartFailure, WorkersView
 from .waking import Waker
+
+if TYPE_CHECKING:
+    from ...client.values import Worker
 
 
 @dataclass
@@ -35,21 +40,14 @@ class Follower:
     def sets(self, now: float) -> WorkerSets:
         return WorkerSets.of(self.observed.values(), self._role, self._start_seconds, now)
 
-    def follow_workers(self, view: WorkersView, now: float) -> None:
+    def follow_workers(self, view: WorkersView, origins: Origins, now: float) -> None:
         listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
         for key in [key for key in self.observed if key not in listed]:
             self._note_gone(self.observed.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
         for key, worker in listed.items():
             if (observed := self.observed.get(key)) is None:
-                number = view.start_of_claim.get(worker.claim_id or "")
-                # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
-                is_own = self._starter.settle(worker, number, now) and REVISION not in worker.labels
-                observed = self.observed[key] = ObservedWorker(
-                    worker, self._role.revision if is_own else Revision.of(worker), now
-                )
-                observed.is_handed_over = number in view.handovers
-                if self._role.is_like_own(observed.revision):
-                    observed.latest_start = self._starter.last_number
+                observed = self._note_new(worker, view, origins, now)
+                self.observed[key] = observed
             was_proven, was_unhealthy = observed.is_proven, observed.retires_for is Cause.UNHEALTHY
             had_served, observed.gpu = observed.has_served, view.gpus.get(key)
             self._outbox.add(*observed.follow(worker, now, is_outdated=self._role.replaces(observed.revision)))
@@ -63,6 +61,20 @@ class Follower:
                 self._failures.resume_all()
                 if self._role.is_like_own(observed.revision):
                     self._rollout.proven()
+
+    def _note_new(self, worker: Worker, view: WorkersView, origins: Origins, now: float) -> ObservedWorker:
+        observed = ObservedWorker(worker, Revision.of(worker), now)
+        number = self._starter.start_of(worker, origins)
+        if number is None:
+            return observed
+        was_open = self._starter.settle(number, now)
+        # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
+        if was_open and REVISION not in worker.labels:
+            observed.revision = self._role.revision
+        observed.is_handed_over = number in view.handovers
+        if self._role.is_like_own(observed.revision):
+            observed.start_number = number
+        return observed
 
     def _note_success(self, observed: ObservedWorker, now: float) -> None:
         if observed.has_served and not self._role.replaces(

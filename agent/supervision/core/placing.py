@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .events import ActionOutbox, SupervisorEvent, setback
 from .failures import FailureMemory
+from .origins import Origins
 from .values import STEADY_SECONDS, CapacitySearch, FreeNodes, NodeClosure, StartWorker, WithdrawStart, WorkerClaim
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ class Starter:
         self._failures, self._outbox = failures, outbox
         self._open: dict[StartWorker, float] = {}
         """Oldest first, each with its time."""
-        self.last_number: int = 0
+        self._last_number = 0
         """The number of the latest start."""
         self._handovers: Mapping[int, WorkerClaim] = {}
         """By the number of a start, the claim that it has made for an actor that is loading."""
@@ -111,21 +112,33 @@ class Starter:
         loading = len(starts) - len(revocable)
         self.withdraw(*revocable[max(0, needed - loading) :])
 
-    def settle(self, worker: Worker, number: int | None, now: float) -> bool:
-        """Returns True if a new worker is taken for the result of a start.
+    def start_of(self, worker: Worker, origins: Origins) -> int | None:
+        """Returns the number of the start that a new worker came from. That start may have been withdrawn."""
+        return origins.start_of(worker) or self._guess_start(worker, origins.identified)
 
-        `number`: that of the start which has made the worker's claim, if that is known. Otherwise this guesses the
-        oldest start on the worker's node. A wrong guess usually causes a surplus. But if a later job has overtaken the
-        guessed one, the guessed job is cancelled, and its worker is missing until the later start's time is over.
+    def _guess_start(self, worker: Worker, identified: Collection[int]) -> int | None:
+        """Guesses the start of a worker whose claim is unknown, among the starts that are not identified.
+
+        A wrong guess usually causes a surplus. But if a later job has overtaken the guessed job, the guessed job is
+        cancelled, and a worker is missing until the later start's time is over.
         """
-        starts = [start for start in self._open if start.number == number]
-        starts += [start for start in self.placed if start.node_id == worker.node_id] + self.queued
-        if starts:
-            del self._open[starts[0]]
-            self._failures.succeeded(None, now)
-            self.forget_searches()
-            self._outbox.add(WithdrawStart(starts[0].number))
-        return bool(starts)
+        # 1. The oldest start on the worker's node.
+        numbers = [start.number for start in self.placed if start.node_id == worker.node_id]
+        # 2. The queued start.
+        numbers += [start.number for start in self.queued]
+        # 3. The latest start, if it is closed. It may have had its claim when it was withdrawn.
+        if self._last_number and all(start.number != self._last_number for start in self._open):
+            numbers.append(self._last_number)
+        return next((number for number in numbers if number not in identified), None)
+
+    def settle(self, number: int, now: float) -> bool:
+        """Closes a start whose worker has appeared. Returns False if the start was closed already."""
+        if self.pop(number) is None:
+            return False
+        self._failures.succeeded(None, now)
+        self.forget_searches()
+        self._outbox.add(WithdrawStart(number))
+        return True
 
     def pop(self, number: int) -> StartWorker | None:
         start = next((each for each in self._open if each.number == number), None)
@@ -141,7 +154,7 @@ class Starter:
             self._outbox.add(setback(text) if is_late else SupervisorEvent(text), WithdrawStart(start.number))
 
     def begin(self, node_id: str | None, node: str | None, within: CapacitySearch, now: float) -> None:
-        self.last_number += 1
-        start = StartWorker(self.last_number, node_id, node, within)
+        self._last_number += 1
+        start = StartWorker(self._last_number, node_id, node, within)
         self._open[start] = now
         self._outbox.add(start)

@@ -69,8 +69,8 @@ class ObservedWorker:
     """When this supervisor last stopped it, or learned that its job had failed."""
     is_handed_over: bool = False
     """True if an own start has passed the claim to another process, so that no exception or job reports a failure."""
-    latest_start: int = 0
-    """The number of this supervisor's latest start when the worker appeared; 0 for a worker of another command."""
+    start_number: int | None = None
+    """The number of the start that it came from; None for a worker of another supervisor or command."""
     was_unused: bool = False
     """True if an on-demand worker has been ready without a request."""
     is_used_again: bool = False

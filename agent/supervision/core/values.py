@@ -116,7 +116,6 @@ class WorkersView(NamedTuple):
     stopped still has its claim, to finish its requests. `isolated_on`: the own node, if it hears no other. All are ids.
     `stopping`: the number of actors that are no longer listed, but may keep their claims for a grace period.
     `old_claims`: with `stop_first`, the claims of unlisted workers that are not known to have ended.
-    `start_of_claim`: by claim id, the number of the open start that has made the claim.
     `handovers`: by the number of an open start, the claim that it has made for an actor to adopt.
     `gpus`: by node id and instance, the GPU of each worker's node, if the request prefers fast GPUs.
 
@@ -135,7 +134,6 @@ class WorkersView(NamedTuple):
     is_awaited: bool = False
     stops: Mapping[str, str] = {}
     old_claims: Sequence[WorkerClaim] = ()
-    start_of_claim: Mapping[str, int] = {}
     handovers: Mapping[int, WorkerClaim] = {}
     gpus: Mapping[tuple[str, str], NodeGpu | None] = {}
 

@@ -332,5 +332,5 @@ def _is_failed_load(observed: ObservedWorker, start_number: int, failure: StartF
     """Returns True if the failure of a start is that of this worker, and has not been counted yet."""
     if observed.is_proven or observed.stop_sent_at is not None:
         return False
-    # The result of an earlier start can arrive late, and must not be taken for a failure of the next worker.
-    return observed.latest_start == start_number and failure.node_id in (None, observed.worker.node_id)
+    # The node is compared too, because the worker's start may have been guessed.
+    return observed.start_number == start_number and failure.node_id in (None, observed.worker.node_id)

@@ -15,6 +15,7 @@ from shoal.agent.client.values import Worker
 from shoal.agent.client.worker_labels import DIGEST, HEALTH, NEAR_LIMIT, ON_CPU, OVERDUE, SERVED, SILENT, TROUBLE
 from shoal.agent.supervision.core.decisions import Supervision
 from shoal.agent.supervision.core.events import RevisionProven, SupervisorEvent
+from shoal.agent.supervision.core.origins import Origins
 from shoal.agent.supervision.core.roles import revision_after
 from shoal.agent.supervision.core.values import (
     Cause,
@@ -94,6 +95,8 @@ class Machine:
     supervision: Supervision | None = None
     entry: Worker | None = None
     starts: dict = field(default_factory=dict)
+    origins: Origins | None = None
+    """The claims that the job queue has told the supervisor of."""
     vacating: list = field(default_factory=list)
     others: int = 0
     sleep: tuple = (None, None, 0)
@@ -119,6 +122,7 @@ class World:
 
     The workers are a model, which the nodes numbered `without_gpu` run on the CPU. With `is_off`, no node has booted.
     Supervisors sleep as long as they ask for, unless `sleeps` is false. `gpus`: those of the nodes; by default fast.
+    A start function takes up to `submit_seconds` to submit its job. An old queue does not tell the job's claim.
     """
 
     health_seconds = SILENCE_ENDS
@@ -127,8 +131,10 @@ class World:
 
     def __init__(
         self, seed, *, slots=(2,) * 6, count=3, supervisors=2, load_seconds=(0.5, 5), drain_seconds=1.5, limit=math.inf,
-        without_gpu=(), is_off=False, sleeps=True, gpus=(),
+        without_gpu=(), is_off=False, sleeps=True, gpus=(), submit_seconds=1, has_old_queue=False,
     ):  # fmt: skip
+        self._submit_seconds = submit_seconds
+        self._has_old_queue = has_old_queue
         self.chance, self.now, self.count, self._load_seconds = Random(seed), 0.0, count, load_seconds
         self._drain_seconds, self._limit, self.start_seconds = drain_seconds, limit, max(60, 2 * load_seconds[1])
         self.fewest_serving, self.given_up, self.looks, self._sleeps = math.inf, [], 0, sleeps
@@ -159,6 +165,7 @@ class World:
             me = f"s{next(self._numbers)}"
             machine.lines = machine.lines or [(self._service("first"), None)]
             machine.supervision = Supervision(me, *machine.lines[-1])
+            machine.origins = Origins({}, set())
             labels = machine.supervision.labels(self.now)
             machine.entry = self._worker(machine, me, "ready", self._stamp(machine), labels)
 
@@ -319,7 +326,7 @@ class World:
             self._obey(machine, core.blind("joining"))
         elif self._is_awake(machine, view := self._view(machine)):
             self.looks += 1
-            self._obey(machine, core.observe(view, now))
+            self._obey(machine, core.observe(view, now, Origins() if self._has_old_queue else machine.origins))
             if core.search:
                 orders = core.place(self._free(machine, core.search), now)
                 if core.search.is_for_move:
@@ -383,7 +390,7 @@ class World:
             match order:
                 case StartWorker():
                     self.starts.append((self.now, machine.name, order.node))
-                    machine.starts[order.number] = order, self.now + self.chance.uniform(0, 1)
+                    machine.starts[order.number] = order, self.now + self.chance.uniform(0, self._submit_seconds)
                 case WithdrawStart():
                     machine.starts.pop(order.number, None)
                 case RevisionProven():
@@ -397,10 +404,12 @@ class World:
 
     def _try(self, machine, start):
         """A start in line waits for ever, and one with a node for 3 s."""
+        machine.origins.identified.add(start.number)
         for node in self._candidates(machine, start):
             if self._reaches(machine, node) and not node.draining and node.free:
                 process = self._new_process(machine, node)
                 self._launch(node, process)
+                machine.origins.start_of_claim[None, process.instance] = start.number
                 del machine.starts[start.number]
                 hear = partial(self._hear_of_end, machine, machine.supervision, start, node, process)
                 self.after(self.first_result_seconds, hear)

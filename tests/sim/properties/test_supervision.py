@@ -25,7 +25,8 @@ def story(seed, world):
 def any_cluster(seed):
     chance = Random(seed)
     slots = [chance.randint(1, 3) for _ in range(chance.randint(4, 7))]
-    return {"slots": slots, "count": chance.randint(1, min(5, sum(slots))), "supervisors": chance.randint(1, 3)}
+    count = chance.randint(1, min(5, sum(slots)))
+    return {"slots": slots, "count": count, "supervisors": chance.randint(1, 3), "has_old_queue": seed % 4 == 3}
 
 
 @pytest.mark.parametrize("seeds", SEEDS)

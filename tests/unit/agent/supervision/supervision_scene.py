@@ -3,6 +3,7 @@
 from shoal.agent.client.values import Worker
 from shoal.agent.supervision.core.decisions import Supervision
 from shoal.agent.supervision.core.events import SupervisorEvent
+from shoal.agent.supervision.core.origins import Origins
 from shoal.agent.supervision.core.values import (
     FreeNodes,
     Revision,
@@ -48,6 +49,7 @@ class Scene:
         self.workers, self.free, self.is_busy = list(workers), free, is_busy
         self.supervisors, self.closed, self.vacating, self.isolated_on, self.lines = supervisors, {}, (), None, []
         self.other_users, self.suits, self.warnings, self.starts = (), "abcd", [], []
+        self.origins = Origins()
         self.demand = {}
         """More fields of the view."""
         self.run(0.5)
@@ -57,7 +59,8 @@ class Scene:
         orders = []
         for _ in range(round(seconds / STEP)):
             view = WorkersView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
-            orders += self.core.observe(view._replace(other_users=self.other_users, **self.demand), self.now)
+            view = view._replace(other_users=self.other_users, **self.demand)
+            orders += self.core.observe(view, self.now, self.origins)
             if search := self.core.search:
                 names = {node: node for node in self.free if node not in search.avoid and search.only in (None, node)}
                 clearable = [node for node in search.clearable if self.is_busy and node in self.suits]

@@ -4,6 +4,7 @@ from itertools import pairwise, permutations
 
 import pytest
 from shoal.agent.supervision.core.roles import revision_after
+from shoal.agent.supervision.core.origins import Origins
 from shoal.agent.supervision.core.values import (
     NodeClosure,
     Revision,
@@ -429,7 +430,8 @@ def test_an_actor_that_exits_while_it_loads_is_the_last_failure(state, failures)
     scene.until("start a")
     number = scene.starts[0].number
     claim = WorkerClaim(actor.claim_id, "a", "a")
-    scene.demand = {"start_of_claim": {actor.claim_id: number}, "handovers": {number: claim}}
+    scene.origins = Origins({("a", actor.claim_id): number})
+    scene.demand = {"handovers": {number: claim}}
     scene.show(actor)
     orders = scene.core.observe(WorkersView([], ()), scene.now)
     assert sum("did not finish loading on a" in getattr(each, "failure", "") for each in orders) == failures

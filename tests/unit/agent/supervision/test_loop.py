@@ -56,10 +56,10 @@ def stops(clock, monkeypatch):
     changes = [(0, set(), 0)]
     observe = Supervision.observe
 
-    def observe_and_record(self, view, now):
+    def observe_and_record(self, view, *more):
         if (set(view.vacating), view.stopping) != changes[-1][1:]:
             changes.append((clock.now, set(view.vacating), view.stopping))
-        return observe(self, view, now)
+        return observe(self, view, *more)
 
     monkeypatch.setattr(Supervision, "observe", observe_and_record)
     return changes

@@ -1,0 +1,43 @@
+"""`Origins`: tells from a worker's claim which start the worker came from.
+
+Order and node cannot tell that: starts overtake each other, and workers return from a partition or come from another
+supervisor. An *identified* start is one whose worker is sure to have a known claim, so no other worker can end it.
+
+    the start                                      its claim is known from    it is identified
+    submits a job that publishes the service       the job queue              yes
+    waits for its first claim, or hands one over   the client's call          yes
+    submits another job, or keeps its claim        the same two               no: the worker may have another claim
+    submits to a queue before release 0.14         nowhere                    no
+    runs a process that claims for itself          nowhere                    no
+
+`Starter._guess_start` matches the workers with unknown claims to the starts that are not identified.
+
+This is no part of `WorkersView`, because a program with a proxy may have loaded an older `values` before an upgrade.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from ...client.values import Worker
+
+ClaimKey = tuple[str | None, str]
+"""A node's id and a claim's id. Users may choose the same claim id on each node. A job's is unique, and has no node."""
+
+
+class Origins(NamedTuple):
+    """The claims of a supervisor's open and recent starts. Each start is given by its number."""
+
+    start_of_claim: Mapping[ClaimKey, int] = {}
+    identified: Collection[int] = ()
+    granted: Collection[int] = ()
+    """The starts whose function has itself been granted a claim."""
+
+    def start_of(self, worker: Worker) -> int | None:
+        claim_id = worker.claim_id or ""
+        return self.start_of_claim.get((worker.node_id, claim_id)) or self.start_of_claim.get((None, claim_id))
+
+
+NO_ORIGINS = Origins()
