@@ -89,6 +89,13 @@ class StartRecords:
             for claim in record.claims.handed_over
         }
 
+    def job_or_latest(self, number: int | None) -> Job | None:
+        """Returns the job of this start. If there is none, returns that of the latest start with a job."""
+        jobs = {record.number: record.job for record in self._all() if record.job is not None}
+        if number not in jobs:
+            number = max(jobs, default=0)
+        return jobs.get(number)
+
     def _all(self) -> list[StartRecord]:
         """Returns the open starts last, so that a claim id that is used again stands for the open start."""
         return [*self._closed.copy(), *self._open.copy().values()]

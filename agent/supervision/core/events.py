@@ -16,12 +16,14 @@ class SupervisorEvent:
     """One entry of a supervisor's log. No decision may depend on it. `is_warning`: the user should act on it.
 
     `failure`: what the cluster may see of it as the name's last failure. `job`: the one whose log says more of that.
+    `failed_start`: the number of the start whose worker has failed.
     """
 
     text: str
     is_warning: bool = False
     failure: str = ""
     job: str = ""
+    failed_start: int | None = None
 
 
 class RevisionProven(SupervisorEvent):

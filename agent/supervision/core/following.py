@@ -142,7 +142,7 @@ class Follower:
     def start_failed(self, number: int, failure: StartFailure, now: float) -> None:
         if (start := self._starter.pop(number)) is None:  # its worker's end has counted, but only the start knows why
             if not failure.is_refusal:
-                self._outbox.add(SupervisorEvent(failure.text, failure=failure.reason, job=failure.job))
+                self._outbox.add(_failure_event(failure.text, number, failure))
                 if self._waker.is_on_demand and self._waker.job_failed(number, failure, self.observed.values(), now):
                     self._starter.withdraw(*self._starter.queued)  # its nodes were chosen before this failure
             return
@@ -156,4 +156,10 @@ class Follower:
             if start.node_id is None:  # the wait queue chose the node
                 self._failures.load_failed(failure.node_id, now)
         text = f"{start.title} has failed: {failure.text}"
-        self._outbox.add(SupervisorEvent(text, is_warning=True, failure=failure.reason, job=failure.job))
+        self._outbox.add(_failure_event(text, number, failure, is_warning=True))
+
+
+def _failure_event(text: str, number: int, failure: StartFailure, *, is_warning: bool = False) -> SupervisorEvent:
+    if failure.is_refusal:  # no worker has run
+        return SupervisorEvent(text, is_warning, failure.reason, failure.job)
+    return SupervisorEvent(text, is_warning, failure.reason, failure.job, failed_start=number)

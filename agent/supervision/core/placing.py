@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from .events import ActionOutbox, SupervisorEvent, setback
+from .events import ActionOutbox, SupervisorEvent
 from .failures import FailureMemory
 from .origins import Origins
 from .values import STEADY_SECONDS, CapacitySearch, FreeNodes, NodeClosure, StartWorker, WithdrawStart, WorkerClaim
@@ -151,7 +151,11 @@ class Starter:
         for start in starts:
             del self._open[start]
             text = f"cancels {start.title}: {'no worker appeared within the start time' if is_late else why}"
-            self._outbox.add(setback(text) if is_late else SupervisorEvent(text), WithdrawStart(start.number))
+            if is_late:
+                self._outbox.add(SupervisorEvent(text, failure=text, failed_start=start.number))
+            else:
+                self._outbox.log(text)
+            self._outbox.add(WithdrawStart(start.number))
 
     def begin(self, node_id: str | None, node: str | None, within: CapacitySearch, now: float) -> None:
         self._last_number += 1

@@ -103,7 +103,7 @@ class Stopper:
 
         text = f"{named(observed.worker)}: {_reason(observed, cause)}"
         if cause in _UNWELL or cause is Cause.FAULTY_GPU:  # the cluster sees this as the service's last failure
-            self._outbox.add(SupervisorEvent(f"stops {text}", failure=text))
+            self._outbox.add(SupervisorEvent(f"stops {text}", failure=text, failed_start=observed.start_number))
         else:
             self._outbox.log(f"stops {text}")
         self._outbox.add(StopWorker(observed.worker, cause))
