@@ -1,0 +1,146 @@
+"""Which start a worker came from, with the whole loop in virtual time. The tests play the job queue."""
+
+import math
+from pathlib import Path
+
+import pytest
+from shoal.agent.client.methods.holding import Reserving
+from shoal.agent.client.start_claims import note_claims
+from shoal.agent.errors import Refused, Unreachable, UpdateFailed
+
+
+@pytest.fixture
+def jobs(cluster, tmp_path):
+    """The submitted jobs. Job 1 waits for the claim `claim-1` until the test runs it, and so on."""
+
+    def note(job):
+        Path(job.tie.lock_file(str(tmp_path)).decode()).write_text(f"claim-{job} {cluster.published_by_jobs}\n")
+
+    cluster.on_job = note
+    cluster.published_by_jobs = "web"
+    return cluster.jobs
+
+
+def grant(job, node):
+    job.task |= {"state": "running", "attempt": 1, "node": node, "logs": [{"node_id": f"id-{node}"}]}
+    job.output = f"the output of job {job}"
+
+
+def run(cluster, job, node, state="ready"):
+    grant(job, node)
+    return cluster.add_worker(node, state, job.batch.spec.terms.labels, claim_id=f"claim-{job}")
+
+
+def occupy(cluster):
+    cluster.holding = {f"job{at}": (node, math.inf) for at, node in enumerate("aabb")}
+
+
+def test_a_job_that_overtakes_an_earlier_one_does_not_cancel_it(cluster, clock, jobs):
+    with cluster.supervise(2, command=["serve"], node="a"):
+        assert clock.wait(lambda: len(jobs) == 2, 5)
+        run(cluster, jobs[1], "a")
+        clock.sleep(0.5)
+        assert [job.tie.is_cut for job in jobs] == [False, True]
+
+
+@pytest.mark.parametrize(("published", "keeps_turn"), [("web", True), ("", False), ("sidecar", False)])
+def test_a_worker_with_another_claim_ends_no_job_that_publishes_the_service(
+    cluster, clock, jobs, published, keeps_turn
+):
+    cluster.published_by_jobs = published
+    occupy(cluster)
+    with cluster.supervise(2, command=["serve"]):
+        clock.sleep(5)
+        cluster.add_worker("b")
+        clock.sleep(5)
+        assert jobs[0].tie.is_cut is not keeps_turn
+
+
+@pytest.mark.parametrize(("then", "calls"), [("waits", 1), ("is refused", 2), ("returns", 2), ("keeps its claim", 2)])
+def test_a_worker_with_another_claim_ends_no_start_that_waits_in_reserve(cluster, clock, then, calls):
+    def start(node, **_):
+        nodes.append(node)
+        reserving = Reserving({"wait_s": True}, None)
+        reserving.waiting("next in line")
+        if then == "is refused":
+            reserving.pause_after(Refused("no"), has_connected=True)
+        if then == "keeps its claim":
+            note_claims([{"claim_id": "download", "node_id": "id-a"}])
+        if then != "returns":
+            clock.sleep(100)
+
+    nodes = []
+    occupy(cluster)
+    with cluster.supervise(2, start=start):
+        clock.sleep(5)
+        cluster.add_worker("b")
+        clock.sleep(5)
+    assert nodes == [None] * calls
+
+
+def test_starts_on_two_nodes_may_choose_the_same_claim_id(cluster, clock):
+    def start(node, **_):
+        note_claims([{"claim_id": "actor", "node_id": f"id-{node}"}])
+        clock.sleep(1)
+        if node == "a":
+            cluster.add_worker("a", claim_id="actor")
+        else:
+            clock.sleep(5)
+            raise MemoryError
+
+    with cluster.supervise(2, start=start):
+        cluster.await_line("the start on b has failed: MemoryError", 10)
+
+
+@pytest.fixture
+def on_demand(cluster, clock, jobs):
+    """An on-demand service that has queued a start, to try its command."""
+    cluster.version = "0.8.0"
+    cluster.errors["call claims"] = Unreachable("away")
+    with cluster.supervise(None, command=["serve"], idle="90s", restart=True):
+        assert clock.wait(lambda: jobs, 5)
+        yield
+
+
+@pytest.mark.usefixtures("on_demand")
+def test_the_failed_load_of_a_withdrawn_start_counts_although_a_later_start_is_open(cluster, clock, jobs):
+    grant(jobs[0], "a")
+    other = cluster.add_worker("b", "starting", jobs[0].batch.spec.terms.labels)
+    clock.sleep(1)
+    cluster.remove(other)
+    assert clock.wait(lambda: len(jobs) == 2, 5)
+
+    loading = run(cluster, jobs[0], "a", "starting")
+    clock.sleep(1)
+    cluster.remove(loading)
+    jobs[0].end("exit code 3")
+    clock.sleep(5)
+    assert 'node.id!="id-a"' in jobs[-1].batch.spec.request.get("requirement", "")
+
+
+@pytest.mark.usefixtures("on_demand")
+def test_a_failed_load_is_not_charged_to_another_worker_on_its_node(cluster, clock, jobs):
+    other = cluster.add_worker("a", "starting", jobs[0].batch.spec.terms.labels)
+    loading = run(cluster, jobs[0], "a", "starting")
+    clock.sleep(1)
+    cluster.remove(loading)
+    jobs[0].end("exit code 3")
+    clock.sleep(20)
+    assert (cluster.instances(), len(jobs)) == ([other], 1)
+
+
+def test_a_given_up_update_shows_the_log_of_a_hanging_worker_and_not_of_a_later_job(cluster, clock, jobs):
+    with cluster.supervise(3, command=["serve"], restart=True, start_time=20) as supervisor:
+        assert clock.wait(lambda: len(jobs) == 2, 5)
+        run(cluster, jobs[0], "a", "starting")
+        run(cluster, jobs[1], "b", "starting")
+        assert clock.wait(lambda: len(jobs) == 3, 5)
+        clock.sleep(2)
+        run(cluster, jobs[2], "a", "starting")
+        with pytest.raises(UpdateFailed) as failed:
+            supervisor.wait(60)
+    assert failed.value.message.splitlines()[1:] == [
+        "b1 on b: it did not become ready within the start time",
+        "the log of job 2 ends with:",
+        "  the output of job 2",
+    ]
