@@ -58,9 +58,9 @@ from ..remote import ATTEMPT_LENGTH
 from ..task_arguments import REQUIREMENT, parse
 from .passed_on import node_with_own_claim
 
-# The version in a job's grant. A job queue logs in again if its runner on this node is older than that. So this is the
-# last release that changed how runners or keepers behave, and not the agent's own. A needless login delays the queue's
-# first job, and a supervisor of 0.12.0 then misses one of its workers for minutes.
+# The version in a job's grant. A job queue logs in again if its runner on this node is older than that. Never raise it:
+# the queue of an installed 0.12.0 library would log in again in vain, which delays its first job, and its supervisor
+# then misses a worker for minutes. A changed runner or keeper needs a new field in the grant, which old queues ignore.
 _RUNNER_RELEASE = "0.12.0"
 _NO_CLAIM = Claim(claim_id="", holder="", uid=0, fence=0, ttl=0, expires_at=0)
 _BEFORE_0_3 = dict.fromkeys(("limit_s", "job", "idle_s", "cuda_numbers", "peak_gpu_memory_mb", "stray_gpus")) | {
