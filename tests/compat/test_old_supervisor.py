@@ -13,6 +13,8 @@ from tests.system.conftest import PATIENCE, wait_until
 
 # The last release whose queue logs in again for a runner that it has only just started.
 RENEWS_IN_VAIN = "b95652a1"
+# The last release whose supervisor guesses which job a worker came from.
+GUESSES = "19242b72"
 # A replacement of ssh that counts its logins, each of which finds the older release.
 SSH = """#!/bin/sh
 echo login >>{logins}
@@ -29,17 +31,25 @@ with supervise("web", count=2, command=server, cpus=0.1, node=sys.argv[1]) as su
 """
 
 
-@pytest.mark.parametrize(("node", "logins"), [("desk", 0), pytest.param("box", 1, marks=pytest.mark.long)])
-def test_an_older_supervisor_gets_both_workers_on_one_node(agents, directory, node, logins):
+@pytest.mark.parametrize(
+    ("release", "node", "logins"),
+    [
+        (RENEWS_IN_VAIN, "desk", 0),
+        pytest.param(RENEWS_IN_VAIN, "box", 1, marks=pytest.mark.long),
+        pytest.param(GUESSES, "desk", 0, marks=pytest.mark.big),
+        pytest.param(GUESSES, "box", 1, marks=pytest.mark.big),
+    ],
+)
+def test_an_older_supervisor_gets_both_workers_on_one_node(agents, directory, release, node, logins):
     site = Installation(directory)
-    site.install(RENEWS_IN_VAIN)
+    site.install(release)
     log = directory / "logins"
     log.touch()
     (directory / "ssh").write_text(
-        SSH.format(logins=shlex.quote(str(log)), release=shlex.quote(str(unpacked(RENEWS_IN_VAIN))))
+        SSH.format(logins=shlex.quote(str(log)), release=shlex.quote(str(unpacked(release))))
     )
     desk, _ = scene.start(agents, directory, desk=(TODAY, scene.PLAIN), box=(TODAY, scene.PLAIN))
-    program = [*python(RENEWS_IN_VAIN), "-c", PROGRAM, node, str(PATIENCE)]
+    program = [*python(release), "-c", PROGRAM, node, str(PATIENCE)]
     try:
         subprocess.run(program, env=site.variables | {"SHOAL_API_SOCKET": str(desk.socket)}, cwd=directory, check=True)
         jobs = json.loads(site.shoal(desk, "jobs", "--all", "-o", "json"))["jobs"]

@@ -56,7 +56,7 @@ class NotedTie(Tie):
                     os.close(reader)
 
     def job_claims(self) -> dict[str, str]:
-        """Returns the ids of the claims that the start's jobs have or wait for, each with the name that it publishes."""
+        """Returns the ids of the claims that the start's jobs have or wait for, each with its published name."""
         with self._notes_lock:
             notes = dict(self._final_notes)
             for reader in self._readers:
