@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
 
 from ..errors import NoPermission, Refused, ShoalError
-from .contents import File, installed_paths
+from .contents import DROP_INS, STAY_UP_TARGET, File, installed_paths
 
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = Path("/run/systemd/system")
@@ -28,6 +28,8 @@ _AFTER_INSTALL = (
     ("systemd-sysusers", "/etc/sysusers.d/shoal.conf"),
     ("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/shoal.conf"),
     ("systemctl", "daemon-reload"),
+    # After an upgrade, shoal-shutdown.service may be active without having started the target.
+    ("systemctl", "start", "--job-mode=ignore-dependencies", STAY_UP_TARGET),
 )
 # The label kvm says that /dev/kvm can be opened, and most systems allow that only to this group. A line in
 # shoal.sysusers would create the group where it is missing.
@@ -88,11 +90,13 @@ class Installer:
         existing = [self._root / path for path in installed_paths() if _content(self._root / path) is not None]
         if any(path.name == "shoal.service" for path in existing):
             self._run_all(_BEFORE_REMOVAL)
+        if any(path.name == STAY_UP_TARGET for path in existing):  # releases before 0.14.0 did not install it
+            self._run_all([("systemctl", "stop", STAY_UP_TARGET)])
         for path in existing:
             self._report(f"removed    {path}")
             if not self._dry:
                 path.unlink()
-                if path.parent.name.endswith((".scope.d", ".service.d")):
+                if path.parent.name in DROP_INS:
                     with contextlib.suppress(OSError):  # the folder has other drop-ins
                         path.parent.rmdir()
         self._run_all(_AFTER_REMOVAL)

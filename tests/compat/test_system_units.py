@@ -40,6 +40,11 @@ def test_install_replaces_the_old_files_and_keeps_those_of_the_administrator(tmp
         (upgraded / path).write_text(text)
     install(TODAY, upgraded)
     assert files(upgraded) == files(fresh) | own
+    # 0.13.0 ordered the VPNs directly before the shutdown unit, which then waited for their start.
+    assert "shoal-shutdown" not in files(upgraded)["etc/systemd/system/wg-quick@.service.d/shoal.conf"]
+    system(TODAY, upgraded, "uninstall")
+    assert files(upgraded) == own
+    assert [path.name for path in (upgraded / "etc/systemd/system").iterdir()] == ["shoal-shutdown.service.d"]
 
 
 @pytest.mark.parametrize("release", WITH_DROP_INS)

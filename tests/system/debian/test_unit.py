@@ -234,6 +234,8 @@ def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator
     assert debian.run("systemctl", "is-active", "shoal", check=False) == "inactive\n"
     assert "shoal" not in debian.run("systemctl", "list-unit-files", "--no-pager")
     assert not debian.is_active("shoal-shutdown")
+    assert not debian.is_active("shoal-stay-up.target")
+    assert not (debian.root / "etc/systemd/system/mount.d").exists()
     assert debian.typed("find /etc/systemd -name shoal.conf -o -name 'session-*' -o -name '*@.service.d'") == ""
     assert debian.run("stat", "-c", "%U", "/var/lib/shoal/identity.json") == "shoal\n"
     again = debian.shoal("system", "install")
@@ -270,4 +272,5 @@ def test_an_installation_by_pip_is_upgraded_by_the_manuals_lines(debian_tree, gi
         assert json.loads(debian.shoal("find", "rack=7", "-o", "json"))["nodes"]
         assert debian.is_active("shoal-shutdown")
         assert debian.property("NeedDaemonReload", "shoal-shutdown") == "no"
-        assert "tailscaled.service" in debian.property("After", "shoal-shutdown")
+        assert "tailscaled.service" in debian.property("After", "shoal-stay-up.target")
+        assert debian.is_active("shoal-stay-up.target")

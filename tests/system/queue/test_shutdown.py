@@ -13,6 +13,8 @@ pytestmark = [pytest.mark.root, pytest.mark.big]
 
 WITHOUT_THE_UNIT = "abebb9cd"  # 0.11.0
 FIRST_WITH_THE_UNIT = "b95652a1"  # 0.12.0
+LAST_WITHOUT_THE_TARGET = "19242b72"  # 0.13.0
+TARGET = "shoal-stay-up.target"
 CODE = "/opt/shoal/lib/python3/site-packages/shoal"
 # `train NAME [FILE]` notes its life in NAME.notes. Its save needs its data loader and its output, and waits for FILE.
 TRAINER = """#!/usr/bin/python3 -S
@@ -92,14 +94,14 @@ def shut_down(machine):
 
 def edit_unit(machine, unit, text):
     """Does what `systemctl edit` does."""
-    folder = machine.root / f"etc/systemd/system/{unit}.service.d"
+    folder = machine.root / f"etc/systemd/system/{unit}.d"
     folder.mkdir()
     (folder / "override.conf").write_text(text)
     machine.run("systemctl", "daemon-reload")
 
 
 def override(machine, unit, line):
-    edit_unit(machine, unit, f"[Service]\n{line}\n")
+    edit_unit(machine, f"{unit}.service", f"[Service]\n{line}\n")
 
 
 def move_into_wireguard(alpha, beta):
@@ -211,9 +213,11 @@ def test_a_vpn_stays_up_until_the_other_machine_knows_of_the_save(disk, login_tr
     assert disk.notes() == {"job": SAVED}
 
 
-def test_tailscale_and_autofs_stay_up_while_a_job_saves(disk):
-    units = ("tailscaled.service", "autofs.service")
+def test_tailscale_autofs_docker_and_a_unit_of_the_owner_stay_up_while_a_job_saves(disk):
+    units = ("tailscaled.service", "autofs.service", "docker.service", "zerotier-one.service")
+    (lines,) = pages.left_to(__file__, "docs/reference/service.md")
     with disk.booted() as alpha:
+        edit_unit(alpha, TARGET, lines.text)
         for unit in units:  # only the name of a unit decides its order
             alpha.run("systemd-run", f"--unit={unit}", "sleep", "infinity")
         stay_logged_in(alpha, f"{SUBMIT} -- ./train job go")
@@ -225,27 +229,53 @@ def test_tailscale_and_autofs_stay_up_while_a_job_saves(disk):
         wait_until_off(alpha)
 
 
-def test_a_nofail_disk_stays_mounted_only_with_the_lines_of_the_manual(disk):
-    (lines,) = pages.left_to(__file__, "docs/guides/checkpoints.md")
-    with disk.booted() as alpha:
-        fstab = "".join(f"tmpfs /mnt/{name} tmpfs nofail\n" for name in ("data", "other"))
-        (alpha.root / "etc/fstab").write_text(fstab)
-        edit_unit(alpha, "shoal-shutdown", lines.text)
-        alpha.run("systemctl", "start", "mnt-data.mount", "mnt-other.mount")
+def test_the_owner_manages_mounts_beside_a_job_and_all_stay_while_it_saves(disk, tmp_path):
+    mounts = {
+        "data": "nofail",
+        "named": "nofail",
+        "remote": "_netdev",
+        "optional": "nofail,_netdev",
+        "late": "nofail,x-systemd.after=multi-user.target",
+    }
+    fstab = tmp_path / "fstab"
+    fstab.write_text("".join(f"tmpfs /mnt/{name} tmpfs {options}\n" for name, options in mounts.items()))
+    with disk.booted(releases.TODAY, f"--bind={fstab}:/etc/fstab") as alpha:
+        edit_unit(alpha, "shoal-shutdown.service", "[Unit]\nAfter=mnt-named.mount\n")  # as 0.13.0 advised
+        alpha.run("systemctl", "isolate", "multi-user.target")
         stay_logged_in(alpha, f"{SUBMIT} -- ./train job /mnt/data/go")
         alpha.eventually(disk.notes, "the start")
+        alpha.typed("umount /mnt/data", "systemctl restart mnt-remote.mount mnt-named.mount", "mount /mnt/data")
+        alpha.typed("shoal exec --cpus 0.1 -- true")
+        assert disk.notes() == {"job": ["start"]}
         begin_shutdown(alpha)
         alpha.eventually(lambda: "term" in disk.notes()["job"], "the job's signal")
-        alpha.eventually(lambda: not alpha.is_active("mnt-other.mount"), "the other disk's unmount")
-        assert alpha.is_active("mnt-data.mount")
+        assert [name for name in mounts if not alpha.is_active(f"mnt-{name}.mount")] == []
         (alpha.root / "mnt/data/go").touch()
         wait_until_off(alpha)
     assert disk.notes() == {"job": SAVED}
 
 
-def test_a_job_inside_a_system_service_saves_if_the_unit_names_that_service(disk):
+def test_a_missing_disk_and_a_waiting_vpn_delay_neither_the_start_nor_the_save(disk):
+    waiting = ("wg-quick@wg0.service", "tailscaled.service", "autofs.service", "docker.service")
     with disk.booted() as alpha:
-        edit_unit(alpha, "shoal-shutdown", "[Unit]\nAfter=hub.service\n")
+        for unit in waiting:
+            (alpha.root / "etc/systemd/system" / unit).write_text("[Service]\nType=oneshot\nExecStart=sleep infinity\n")
+        (alpha.root / "etc/fstab").write_text(f"tmpfs /mnt tmpfs nofail,_netdev,x-systemd.requires={waiting[0]}\n")
+        alpha.typed(f"systemctl stop shoal {TARGET}", "systemctl daemon-reload")
+        alpha.run("systemctl", "start", "--no-block", "mnt.mount", *waiting, "shoal")
+        alpha.eventually(lambda: alpha.is_active("shoal-shutdown") and alpha.is_active(TARGET), "the units' start")
+        stay_logged_in(alpha, f"{SUBMIT} -- ./train job")
+        alpha.eventually(disk.notes, "the start")
+        assert {"mnt.mount", *waiting} <= set(alpha.run("systemctl", "list-jobs").split())
+        shut_down(alpha)
+    assert disk.notes() == {"job": SAVED}
+    assert "timed out" not in disk.journal("_PID=1")
+
+
+@pytest.mark.parametrize("unit", [TARGET, "shoal-shutdown.service"])
+def test_a_job_inside_a_system_service_saves_if_the_unit_names_that_service(disk, unit):
+    with disk.booted() as alpha:
+        edit_unit(alpha, unit, "[Unit]\nAfter=hub.service\n")
         script = f"cd; {SUBMIT} -- ./train job; sleep infinity"
         alpha.run("systemd-run", "--unit=hub", "--uid=ann", "sh", "-c", script)
         alpha.eventually(disk.notes, "the start")
@@ -254,21 +284,25 @@ def test_a_job_inside_a_system_service_saves_if_the_unit_names_that_service(disk
     assert disk.notes() == {"job": SAVED}
 
 
-def test_an_upgrade_of_the_installed_units_stops_no_job_which_saves_at_the_shutdown(disk):
+@pytest.mark.parametrize("release", [FIRST_WITH_THE_UNIT, LAST_WITHOUT_THE_TARGET])
+def test_an_upgrade_of_the_installed_units_stops_no_job_which_saves_at_the_shutdown(disk, release):
     install = "shoal system install --program /usr/bin/shoal"
-    with disk.booted(FIRST_WITH_THE_UNIT) as alpha:
+    with disk.booted(release) as alpha:
         # Replace the package's units with those that the old release installs for an administrator.
         alpha.typed(
             "systemctl disable --now shoal",
+            f"systemctl stop {TARGET}",
             "dpkg --listfiles shoal | grep -E '/systemd/.*shoal' | xargs rm",
             install,
             "systemctl enable --now shoal",
         )
         stay_logged_in(alpha, f"{SUBMIT} --ttl 1h -- ./train job")
         alpha.eventually(disk.notes, "the start")
-        alpha.typed(f"umount --lazy {CODE}", install, "systemctl restart shoal", "shoal exec --cpus 0.1 -- true")
+        alpha.typed(f"umount --lazy {CODE}", install)
+        assert alpha.is_active(TARGET), "the order must hold before the agent's restart too"
+        alpha.typed("systemctl restart shoal", "shoal exec --cpus 0.1 -- true")
         alpha.eventually(lambda: alpha.is_active("shoal-shutdown"), "the unit's return")
-        assert "shoal-shutdown.service" in alpha.property("Before", "wg-quick@wg0")
+        assert [unit for unit in alpha.property("Before", "wg-quick@wg0").split() if "shoal" in unit] == [TARGET]
         assert disk.notes() == {"job": ["start"]}
         shut_down(alpha)
     assert disk.notes() == {"job": SAVED}
@@ -326,7 +360,7 @@ def test_a_restart_an_upgrade_and_a_removal_stop_no_job_and_nothing_is_left(disk
             alpha.eventually(lambda: alpha.is_active("shoal-shutdown"), "the unit's return")
         alpha.typed("shoal leave", "apt-get remove -qq shoal")
         assert alpha.run("systemctl", "list-units", "--no-legend", "shoal*") == ""
-        assert alpha.typed("find /usr/lib/systemd -name 'shoal*' -o -name '*.s*e.d' -empty") == ""
+        assert alpha.typed("find /usr/lib/systemd -name 'shoal*' -o -name mount.d -o -name '*.s*e.d' -empty") == ""
         assert disk.notes() == {"job": ["start"]}
 
 

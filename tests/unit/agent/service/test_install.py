@@ -169,6 +169,8 @@ def test_a_package_has_its_files_in_other_places_and_is_no_business_of_this_comm
         "usr/lib/systemd/system/session-.scope.d/shoal.conf",
         "usr/lib/systemd/system/user@.service.d/shoal.conf",
         "usr/lib/systemd/system/wg-quick@.service.d/shoal.conf",
+        "usr/lib/systemd/system/mount.d/shoal.conf",
+        "usr/lib/systemd/system/shoal-stay-up.target",
         "usr/lib/systemd/system/shoal.socket",
         "usr/lib/systemd/user/shoal-queue.service",
         "usr/lib/sysusers.d/shoal.conf",
