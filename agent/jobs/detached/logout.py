@@ -9,23 +9,18 @@ from __future__ import annotations
 import os
 import pwd
 import re
-import shutil
-import subprocess
 
 from .. import processes
+from .systemd_tools import GO_ON, OOM_POLICY, output_of, own_scope
 
 _ASK_LOGIND = (
     "busctl", "--timeout=2", "get-property", "org.freedesktop.login1", "/org/freedesktop/login1",
     "org.freedesktop.login1.Manager", "KillUserProcesses",
 )  # fmt: skip
-_OWN_SCOPE = ("systemd-run", "--user", "--scope", "--quiet", "--collect")
 _NEW_SCOPE = (
     "busctl", "--user", "--timeout=2", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1",
     "org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))",
 )  # fmt: skip
-# By default, systemd stops a scope when the kernel kills one of its processes for want of memory, and so all other jobs
-# in it (systemd.scope(5)). An older systemd does not, and refuses the property.
-_OOM_POLICY, _GO_ON = "OOMPolicy", "continue"
 # systemd refuses the whole list if one of the processes has just ended.
 _MOVE_TRIES = 30
 _ESCAPED = re.compile(rb"/shoal-[0-9a-f]{16}\.scope")
@@ -40,14 +35,14 @@ _ADVICE = "systemd ends your processes at logout; to keep them, run: loginctl en
 def way_to_outlive() -> tuple[list[str], str]:
     """Returns the words to put before a command so that it survives the logout, and a warning if it will not."""
     cgroups = processes.proc_file("self", "cgroup").decode(errors="replace")
-    is_doomed = bool(re.search(_SESSION, cgroups)) and _says(*_ASK_LOGIND) == b"b true\n"
+    is_doomed = bool(re.search(_SESSION, cgroups)) and output_of(*_ASK_LOGIND) == b"b true\n"
     if not is_doomed and "/user@" not in cgroups:
         return [], ""
     if not lingers():
         if re.search(_TERMINAL, cgroups):  # no scope survives the logout, but an own one survives an OOM kill
-            return _own_scope(), _ADVICE
+            return own_scope(), _ADVICE
         return [], _ADVICE
-    if not (words := _own_scope()):
+    if not (words := own_scope()):
         return [], "systemd ends your processes at logout, and systemd-run --user does not work" if is_doomed else ""
     return words, ""
 
@@ -55,11 +50,6 @@ def way_to_outlive() -> tuple[list[str], str]:
 def is_in_login_scope() -> bool:
     """Returns True if systemd sends this process SIGHUP right after SIGTERM at a shutdown."""
     return re.search(_HUNG_UP.encode(), processes.proc_file("self", "cgroup")) is not None
-
-
-def _own_scope() -> list[str]:
-    ways = ([*_OWN_SCOPE, f"--property={_OOM_POLICY}={_GO_ON}"], [*_OWN_SCOPE])
-    return next((words for words in ways if _says(*words, "true") is not None), list[str]())
 
 
 class LateEscape:
@@ -85,8 +75,8 @@ class LateEscape:
 def _move_to_new_scope(pids: list[int]) -> bool:
     name = f"shoal-{os.urandom(8).hex()}.scope"
     members = ("PIDs", "au", *map(str, (len(pids), *pids)))
-    ways = (("2", *members, _OOM_POLICY, "s", _GO_ON), ("1", *members))
-    return any(_says(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in ways)
+    ways = (("2", *members, OOM_POLICY, "s", GO_ON), ("1", *members))
+    return any(output_of(*_NEW_SCOPE, name, "fail", *properties, "0") is not None for properties in ways)
 
 
 def lingers() -> bool:
@@ -94,11 +84,3 @@ def lingers() -> bool:
         return os.path.exists(f"/var/lib/systemd/linger/{pwd.getpwuid(os.getuid()).pw_name}")
     except KeyError:
         return False
-
-
-def _says(*words: str) -> bytes | None:
-    """Returns the output of a program; None if it is missing or fails."""
-    if shutil.which(words[0]) is None:
-        return None
-    done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False)  # noqa: S603 - constants
-    return None if done.returncode else done.stdout

@@ -14,6 +14,7 @@ from ....jobs.compose import compose, script_in
 from ....jobs.gpu_programs import thread_hints
 from ....jobs.queue.batch import LINES_BYTES
 from ....jobs.queue.client import JobQueues
+from ....jobs.queue.process.scope import service_hints
 from ....jobs.submitting import AGENT_SECONDS, ended_at_once, enqueue, log_in
 from ... import output
 from ...command import Subcommand, read_input, text_of
@@ -78,6 +79,8 @@ def _submit(options: argparse.Namespace) -> int:
     output.write_outcome(options.output, {"id": str(job), "tasks": len(tasks or [0])}, str(job))
     sys.stdout.flush()
     output.warn(*ended_at_once(queues.own, batch, job), *log_in(agent, queues.own, batch.spec.request))
+    if sys.stderr and sys.stderr.isatty():  # a script gets no hint, so it must not wait for systemctl
+        output.advise(*service_hints(queues.own.node_id))
     return 0
 
 

@@ -8,11 +8,11 @@ import subprocess
 
 from ....errors import StateInUse, Unreachable, from_wire
 from ... import QUEUE_FLAG, events
-from ...detached import logout
 from ...ssh import own_command
 from ..calls import QueueAnswer
 from ..files import LOG, open_log
 from .inheritance import queue_variables
+from .scope import scope_prefix
 
 # Bytes at the end of the queue's log in which the last line of an error is expected.
 _TAIL_BYTES = 2000
@@ -39,7 +39,7 @@ def launch(directory: str, agent_socket: str, replaces: int = 0) -> bool:
             stack.callback(os.close, errors := open_log(directory))
             logged = os.fstat(errors).st_size
         # The shell ends at once, so that the queue is no child of a program that would never reap it.
-        line = ["/bin/sh", "-c", '"$@" &', "sh", *logout.way_to_outlive()[0]]
+        line = ["/bin/sh", "-c", '"$@" &', "sh", *scope_prefix()]
         process = stack.enter_context(
             subprocess.Popen(  # noqa: S603 - this interpreter
                 [*line, *own_command(*queue_arguments(directory, agent_socket))],

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.errors import Refused, TryAgain
 from shoal.agent.jobs import surroundings
-from shoal.agent.jobs.detached import logout
+from shoal.agent.jobs.detached import logout, systemd_tools
 from shoal.agent.jobs.job import JobTerms
 
 
@@ -39,8 +39,9 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
         made.append(" ".join(words))
         return b""
 
-    monkeypatch.setattr(logout, "_says", systemd)
-    assert " ".join((*logout._own_scope(), "true")) == made[0]
+    for module in (logout, systemd_tools):
+        monkeypatch.setattr(module, "output_of", systemd)
+    assert " ".join((*systemd_tools.own_scope(), "true")) == made[0]
     assert logout._move_to_new_scope([1])
     assert ["OOMPolicy" in line for line in made] == [has_policy] * 2
 
@@ -71,7 +72,7 @@ def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(
 def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(monkeypatch, unit, has_own_scope):
     monkeypatch.setattr(logout.processes, "proc_file", lambda *_: f"0::/user@1000.service/{unit}".encode())
     monkeypatch.setattr(logout, "lingers", lambda: False)
-    monkeypatch.setattr(logout, "_says", lambda *_: b"")
+    monkeypatch.setattr(systemd_tools, "output_of", lambda *_: b"")
     prefix, warning = logout.way_to_outlive()
     assert ("--property=OOMPolicy=continue" in prefix) == has_own_scope
     assert "enable-linger" in warning

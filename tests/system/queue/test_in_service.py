@@ -1,0 +1,93 @@
+"""A job queue that is started inside a service of a real systemd, as by JupyterHub or a timer."""
+
+import logins
+import pages
+import pytest
+from logins import log_in
+
+pytestmark = [pytest.mark.root, pytest.mark.big]
+
+# Prints its cgroup, once the file `go` exists.
+JOB = "until [ -e go ]; do sleep 0.1; done; cat /proc/self/cgroup"
+SUBMIT = f"shoal submit --cpus 0.1 -- sh -c '{JOB}'"
+FROM_PYTHON = f"""/opt/shoal/bin/python - <<END
+from shoal.agent import submit
+print(submit(["sh", "-c", "{JOB}"], cpus=0.1).id)
+END"""
+IN_TERMINAL = "script -qc 'shoal submit --cpus 0.1 -- true' /dev/null"
+OPT_IN = "--setenv=SHOAL_QUEUE_SCOPE=user"
+
+
+@pytest.fixture
+def alpha(login_tree, network, tmp_path):
+    """A machine on which ann lingers."""
+    logins.make_disk(login_tree, tmp_path / "alpha")
+    (tmp_path / "alpha/var/lib/systemd/linger/ann").touch()
+    with logins.booted(login_tree, tmp_path / "alpha", network.host("alpha")) as machine:
+        machine.eventually(lambda: machine.is_active("user@1000"), "ann's own systemd")
+        yield machine
+
+
+def in_hub(machine, script, *options):
+    """Returns the output of ann's script in hub.service, which keeps running. `options`: those of systemd-run."""
+    home = machine.root / "home/ann"
+    (home / "hub.sh").write_text(f"cd; exec >draft 2>&1\n{script}\nmv draft output; sleep infinity")
+    machine.run("systemd-run", "--unit=hub", "--uid=ann", *options, "sh", "/home/ann/hub.sh")
+    machine.eventually((home / "output").exists, "the script's end")
+    return (home / "output").read_text()
+
+
+def cgroup_of(machine, job):
+    """Lets the job finish, which must succeed."""
+    return log_in(machine, f"touch go; shoal wait --job {job}; shoal logs {job}")
+
+
+def test_by_default_jobs_stay_in_the_service_and_only_a_terminal_is_told(alpha):
+    example, _ = pages.left_to(__file__, "docs/behaviour/queue.md")
+    hint = example.text.splitlines()[-1].replace("jupyter-ann", "hub")
+    assert in_hub(alpha, f"{SUBMIT}; {IN_TERMINAL}").splitlines() == ["1", "2", hint]
+    assert log_in(alpha, IN_TERMINAL).splitlines() == ["3", hint]
+    assert "already runs in hub.service" in log_in(alpha, f"SHOAL_QUEUE_SCOPE=user {SUBMIT}")
+    assert "hub.service" in cgroup_of(alpha, 4)
+
+
+@pytest.mark.parametrize("submit", [SUBMIT, FROM_PYTHON], ids=["command", "python"])
+def test_on_request_all_jobs_outlive_the_service(alpha, submit):
+    assert in_hub(alpha, f"{submit}\n{IN_TERMINAL}", OPT_IN).split() == ["1", "2"]
+    log_in(alpha, f"{SUBMIT}; until shoal jobs 3 | grep -q running; do sleep 0.2; done")
+    alpha.run("systemctl", "stop", "hub")
+    assert "user@1000.service" in cgroup_of(alpha, 1)
+    assert "user@1000.service" in cgroup_of(alpha, 3)
+
+
+def test_the_job_of_a_timers_service_runs_with_the_lines_of_the_manual(alpha):
+    _, unit = pages.left_to(__file__, "docs/behaviour/queue.md")
+    home = alpha.root / "home/ann"
+    (alpha.root / "etc/systemd/system/nightly.service").write_text(unit.text)
+    (home / "train.py").write_text(f"import os; os.system('{JOB}; touch trained')")
+    alpha.run("systemctl", "start", "nightly")
+    assert not alpha.is_active("nightly")
+    (home / "go").touch()
+    alpha.eventually((home / "trained").exists, "the job's result, without a further job command")
+
+
+def test_without_lingering_the_job_runs_in_the_service_and_python_warns(alpha):
+    alpha.run("loginctl", "disable-linger", "ann")
+    assert "SHOAL_QUEUE_SCOPE=user has no effect: lingering is off" in in_hub(alpha, FROM_PYTHON, OPT_IN)
+    assert "hub.service" in cgroup_of(alpha, 1)
+
+
+def test_a_service_with_a_private_tmp_keeps_its_queue_so_later_jobs_have_a_tmp(alpha):
+    assert "hub.service has private mounts" in in_hub(alpha, SUBMIT, OPT_IN, "--property=PrivateTmp=yes")
+    alpha.run("systemctl", "stop", "hub")
+    log_in(alpha, "shoal wait --job $(shoal submit --cpus 0.1 -- touch /tmp/result)")
+    assert (alpha.root / "tmp/result").exists()
+
+
+def test_another_value_submits_nothing_and_the_agent_accepts_the_variable(alpha):
+    output = log_in(alpha, f"{SUBMIT}; SHOAL_QUEUE_SCOPE=yes {SUBMIT} || echo exit $?; {SUBMIT}")
+    assert "SHOAL_QUEUE_SCOPE: expected 'user', got 'yes'" in output
+    assert output.endswith("exit 2\n2\n")
+    checked = alpha.typed("SHOAL_QUEUE_SCOPE=user SHOAL_TYPO=1 shoal config check 2>&1 || :")
+    assert "SHOAL_TYPO" in checked
+    assert "SHOAL_QUEUE_SCOPE" not in checked

@@ -1,0 +1,132 @@
+"""The unit in which a job queue starts, and what the user is told. `system/queue/test_in_service.py` uses systemd."""
+
+import os
+
+import pytest
+from shoal.agent.errors import UsageError
+from shoal.agent.jobs import processes
+from shoal.agent.jobs.detached import logout, systemd_tools
+from shoal.agent.jobs.queue.process import scope
+
+QUEUE_PID = 1 << 30
+HUB = "0::/system.slice/hub.service\n"
+OF_USER = "0::/user.slice/user-1000.slice/user@1000.service/app.slice"
+SESSION = "0::/user.slice/user-1000.slice/session-3.scope\n"
+SHARED_MOUNTS = "22 28 0:5 / /dev rw shared:2 - devtmpfs udev rw\n28 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n"
+PRIVATE_MOUNTS = "311 310 8:1 / / rw shared:160 master:1 - ext4 /dev/sda1 rw\n"
+
+
+class Machine:
+    """A lingering user's command and job queue both run in hub.service."""
+
+    def __init__(self):
+        self.queue_cgroup = HUB
+        self.mounts = SHARED_MOUNTS
+        self.mounts_of_init = SHARED_MOUNTS
+        self.lingers = True
+        self.makes_scopes = True
+        self.ran = []
+
+    def proc_file(self, pid, name):
+        if name == "cgroup":
+            return (self.queue_cgroup if pid == QUEUE_PID else HUB).encode()
+        return (self.mounts_of_init if pid == 1 else self.mounts).encode()
+
+    def output_of(self, *words):
+        self.ran.append(words)
+        if "systemd-run" in words:
+            return b"" if self.makes_scopes else None
+        assert ("--user" in words) == self.queue_cgroup.startswith(OF_USER)
+        return b"process\n" if words[-1] in ("cron.service", "shoal-queue.service") else b"control-group\n"
+
+
+@pytest.fixture
+def machine(monkeypatch, tmp_path):
+    machine = Machine()
+    monkeypatch.setenv("SHOAL_QUEUE_SCOPE", "user")
+    monkeypatch.setattr(processes, "proc_file", machine.proc_file)
+    monkeypatch.setattr(logout, "lingers", lambda: machine.lingers)
+    monkeypatch.setattr(scope, "_BOOTED", tmp_path)
+    monkeypatch.setattr(scope, "_queue_pid", lambda _: QUEUE_PID)
+    for module in (scope, systemd_tools):
+        monkeypatch.setattr(module, "output_of", machine.output_of)
+    return machine
+
+
+def test_by_default_the_queue_stays_in_the_service_and_no_tool_runs(machine, monkeypatch):
+    monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
+    assert (scope.scope_prefix(), scope.scope_warnings("node"), machine.ran) == ([], [], [])
+
+
+@pytest.mark.parametrize("mounts_of_init", [SHARED_MOUNTS, ""], ids=["plain", "hidepid"])
+def test_on_request_the_queue_starts_in_a_scope(machine, mounts_of_init):
+    machine.mounts_of_init = mounts_of_init
+    assert f"XDG_RUNTIME_DIR=/run/user/{os.getuid()} systemd-run --user --scope" in " ".join(scope.scope_prefix())
+
+
+def test_another_value_is_an_error_that_names_the_allowed_one(machine, monkeypatch):
+    monkeypatch.setenv("SHOAL_QUEUE_SCOPE", "1")
+    with pytest.raises(UsageError, match="SHOAL_QUEUE_SCOPE: expected 'user', got '1'"):
+        scope.scope_prefix()
+
+
+@pytest.mark.parametrize(
+    ("situation", "reason"),
+    [
+        ({"lingers": False}, "loginctl enable-linger"),
+        ({"mounts": PRIVATE_MOUNTS}, "hub.service has private mounts"),
+        ({"mounts": PRIVATE_MOUNTS, "mounts_of_init": ""}, "hub.service has private mounts"),
+        ({"makes_scopes": False}, "systemd-run --user does not work"),
+    ],
+)
+def test_if_no_scope_is_possible_the_queue_starts_in_place_with_a_warning(machine, situation, reason):
+    vars(machine).update(situation)
+    assert scope.scope_prefix() == []
+    (warning,) = scope.scope_warnings("node")
+    assert reason in warning
+
+
+def test_without_systemd_the_warning_does_not_advise_lingering(machine, tmp_path):
+    tmp_path.rmdir()
+    machine.lingers = False
+    assert scope.scope_warnings("node") == ["SHOAL_QUEUE_SCOPE=user has no effect: systemd does not run here"]
+
+
+@pytest.mark.parametrize("cgroup", [HUB, SESSION, f"{OF_USER}/code.service"])
+def test_a_queue_that_runs_elsewhere_is_reported_with_its_unit(machine, cgroup):
+    machine.queue_cgroup = cgroup
+    (warning,) = scope.scope_warnings("node")
+    assert f"already runs in {cgroup.split('/')[-1].strip()}," in warning
+
+
+@pytest.mark.parametrize("unit", ["run-r1.scope", "shoal-queue.service"])
+def test_a_queue_that_is_safe_causes_no_warning_even_in_a_sandbox(machine, unit):
+    machine.queue_cgroup = f"{OF_USER}/{unit}"
+    machine.mounts = PRIVATE_MOUNTS
+    assert scope.scope_warnings("node") == []
+
+
+@pytest.mark.parametrize(
+    ("situation", "remedy"),
+    [
+        ({}, "set SHOAL_QUEUE_SCOPE=user in that service"),
+        ({"queue_cgroup": "0::/system.slice/hub.service/kernel.scope\n"}, "in that service"),
+        ({"queue_cgroup": "2:cpu:/\n1:name=systemd:/system.slice/hub.service\n0::/\n"}, "in that service"),
+        ({"queue_cgroup": f"1:name=systemd:/\n{HUB}"}, "in that service"),
+        ({"lingers": False}, "in that service, and run: loginctl enable-linger $USER"),
+        ({"lingers": False, "queue_cgroup": f"{OF_USER}/hub.service"}, "it, run: loginctl enable-linger $USER"),
+        ({"mounts": PRIVATE_MOUNTS}, "over ssh"),
+    ],
+)
+def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monkeypatch, situation, remedy):
+    monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
+    vars(machine).update(situation)
+    (hint,) = scope.service_hints("node")
+    assert "inside hub.service" in hint
+    assert hint.endswith(remedy)
+
+
+@pytest.mark.parametrize("cgroup", ["", "0::/\n", SESSION, "0::/system.slice/cron.service", f"{OF_USER}/run-r1.scope"])
+def test_a_queue_that_stops_with_no_service_causes_no_hint(machine, cgroup):
+    machine.queue_cgroup = cgroup
+    assert scope.service_hints("node") == []
