@@ -1,9 +1,13 @@
 """shoal.agent: the agent of a node, its local API, its clients and its command line.
 
-- `Client` asks a running agent from any program, `aio.Client` from an asyncio program.
-- `open_agent` runs an agent inside a trio program, `run_agent` as a task in a nursery, `AgentThread` in a thread.
-- `AgentProcess` runs it in a child process.
-- `open_local_agent` uses the machine's agent if there is one, otherwise starts one.
+The ways to an agent:
+
+    your program     the machine's agent    your own agent               whichever there is
+    blocking         Client                 AgentProcess, AgentThread
+    asyncio, trio    aio.Client             aio.open_agent               aio.open_local_agent
+
+- `open_agent` runs the agent itself in a program's trio loop, and `run_agent` as a task in a nursery.
+- `open_local_agent` can block that loop, so prefer `aio.open_local_agent`.
 - `submit` queues a command, and returns its `Job`. `supervise` keeps a number of workers placed.
 - `open_proxy` serves workers at one URL. `publish` makes a running server a worker.
 - `install` keeps a supervisor, a proxy or a published server on through reboots, until `uninstall`.
