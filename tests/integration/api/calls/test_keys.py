@@ -55,19 +55,16 @@ async def test_a_key_is_installed_used_and_removed(answer, sealed):
 
 async def test_a_key_installed_by_hand_has_proven_the_waiting_rotation_when_the_call_returns(answer, sealed):
     cluster = Cluster()
-    other = cluster.add(2, OLD)
-    other.install(key_text(NEW), everywhere=False)
-    other.rotate(None, key_id(NEW))
-    other.use(key_id(NEW))
-    other.remove(key_id(OLD))
+    newest = b"\x03" * 32
+    cluster.add(2, NEW).rotate(key_text(newest), None)  # only NEW proves this node's document
     member = cluster.member(2, State.ALIVE)
     sealed.connect(here=lambda: bytes(16), members=lambda: [member], publish=lambda _payload: None)
     sealed.on_report(member)
     await sealed.follow_heard()
-    assert sealed.facts().in_use == key_id(OLD)
+    assert newest not in sealed.ring.keys
 
     await answer("keys_install", key=key_text(NEW), here=True)
-    assert sealed.facts().in_use == key_id(NEW)
+    assert newest in sealed.ring.keys
 
 
 async def test_a_rotation_begins_and_is_resumed(answer, sealed):
