@@ -2,7 +2,8 @@
 
 Pure functions of their arguments: no clock, no I/O, and no randomness except the seed of a call. `find_suitable_nodes`
 answers queries over a `View`, and `place` chooses nodes for a task. `filter_candidates`, `rank_candidates` and
-`select_best_node` do the same without an index, on a list of records or `NodeFacts`.
+`select_best_node` do the same without an index, on a list of nodes. They all take the nodes and tasks that clients
+and agents return. With `client.situation(task)` in place of the task, they apply the agent's rules.
 """
 
 from ..capabilities.values.engines import Engines, ResidentModel
@@ -21,27 +22,34 @@ from .rules.hashing import request_seed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from .experience.scopes import extract_model_name, observation_scope_for_requirements, recording_scope
-    from .explain.explanation import (
-        Explanation,
-        PlacementExplanation,
+    from .border.functions import (
+        compute_fit_score,
+        compute_task_fit_score,
         explain_decision,
         explain_find,
         explain_placement,
+        filter_candidates,
+        find_suitable_nodes,
+        headroom,
+        min_free_ram_for_node,
+        observation_scope_for_requirements,
+        place,
+        rank_candidates,
+        reasons_against,
+        recording_scope,
+        select_best_node,
     )
+    from .experience.scopes import extract_model_name
+    from .explain.explanation import Explanation, PlacementExplanation
     from .explain.feasibility import Verdict
-    from .find import Found, find_suitable_nodes
+    from .find import Found
     from .nodes.derive import facts_of
-    from .placing import place
     from .request.infer_task import Inference, infer_requirements
     from .request.options import AntiAffinity, Options, Pick, Preference, Spread
     from .request.policy import FilterPolicy, Policy, RankPolicy, ScorePolicy
     from .request.task import Task, TaskRequirements
-    from .rules.filter import Filtered, Reason, ReasonKind, filter_candidates, reasons_against
-    from .rules.headroom import headroom, min_free_ram_for_node
-    from .rules.rank import rank_candidates
-    from .rules.score import compute_fit_score, compute_task_fit_score
-    from .rules.select import Decision, PlacementDecision, select_best_node
+    from .rules.filter import Filtered, Reason, ReasonKind
+    from .rules.select import Decision, PlacementDecision
     from .rules.situation import Situation
 
 __all__ = [
@@ -126,15 +134,25 @@ __all__ = [
 
 
 # Every agent keeps a view, but most never get a query. So the query and placement modules are imported at first use.
-_AT_FIRST_USE = (
-    *(".request.options", ".request.task", ".nodes.derive", ".experience.scopes"),
-    *(".request.policy", ".request.infer_task", ".rules.headroom", ".rules.situation", ".rules.filter", ".rules.score"),
-    *(".find", ".rules.rank", ".rules.select", ".placing", ".explain.feasibility", ".explain.explanation"),
+_CLASS_MODULES = (
+    *(".request.options", ".request.task", ".request.policy", ".request.infer_task", ".rules.situation"),
+    *(".rules.filter", ".find", ".rules.select", ".explain.feasibility", ".explain.explanation"),
 )
+_OUTSIDE_BORDER = {
+    "extract_model_name": ".experience.scopes",
+    "facts_of": ".nodes.derive",
+    "infer_requirements": ".request.infer_task",
+}
+
+
+def _modules_of(name: str) -> tuple[str, ...]:
+    if name[0].isupper():
+        return _CLASS_MODULES
+    return (_OUTSIDE_BORDER.get(name, ".border.functions"),)
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
-    __getattr__ = lazy_names(globals(), lambda _: _AT_FIRST_USE)
+    __getattr__ = lazy_names(globals(), _modules_of)
 
 
 def __dir__() -> list[str]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Required, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Required, TypeAlias, TypedDict
 
 from .values import Label, Node
 
 if TYPE_CHECKING:
+    from ...placement import Inference, Options, Policy, Situation, Task
     from .. import AsyncSupervisor, Supervisor
 
 Strategy = Literal["pack", "spread", "strict_pack", "strict_spread"]
@@ -22,6 +23,10 @@ class _Builder(Protocol):
 
 
 AnyRequirement = str | _Builder
+AnyTask: TypeAlias = "str | Mapping[str, Any] | Task | Inference | _Builder"
+AnyPolicy: TypeAlias = "Mapping[str, Any] | Policy"
+AnyFindOptions: TypeAlias = "FindOptions | Options"
+AnyPlaceOptions: TypeAlias = "PlaceOptions | Options"
 
 
 class _AntiAffinityMap(TypedDict, total=False):
@@ -140,10 +145,10 @@ class ReserveKeywords(DemandKeywords, total=False):
     wait: float | bool | None
     on_wait: Callable[[str, float], object] | None
     node: str | Node | Mapping[str, Any] | None
-    task: str | Mapping[str, Any] | None
+    task: AnyTask | None
     model: str | PathLike[str] | None
     context: int | str | None
-    options: PlaceOptions | None
+    options: AnyPlaceOptions | None
     note: str | None
     ttl_s: int | None
     time: float | str | timedelta | None
@@ -170,6 +175,13 @@ class SupervisorBlock(Protocol):
     def __exit__(self, *exception: object) -> None: ...
     async def __aenter__(self) -> AsyncSupervisor: ...
     async def __aexit__(self, *exception: object) -> None: ...
+
+
+class ViewCopy(Protocol):
+    """A `ReplicaState`, which the clients import only at its first use."""
+
+    def take(self, message: Mapping[str, Any]) -> None: ...
+    def situation(self, *args: Any, **keywords: Any) -> Situation: ...
 
 
 class Answers(Protocol):

@@ -98,7 +98,8 @@ def _read_labels(packed: bytes | None) -> _SharedLabels:
     if packed is None:
         return _SharedLabels(MappingProxyType({}), ())
     known = compact_rows.cached_labels(packed)  # a program that also uses plain maps holds the labels only once
-    return _SharedLabels(MappingProxyType(known["labels"] or {}), known.get("devices") or ())
+    devices = list(known["devices"] or ()) if "devices" in known else ()  # see `Node._has_all_labels`
+    return _SharedLabels(MappingProxyType(known["labels"] or {}), devices)
 
 
 class _PlainAnswer(Mapping[str, Any]):

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import attrs
 
-from ...capabilities.values.errors import shown
+from ...capabilities.values.errors import CapabilityError, shown
+from ...placement.border.agent_situation import agent_situation
+from ...placement.border.tasks import task_of
 from ...placement.explain.explanation import DEFAULT_CAP
 from ...placement.explain.warnings import task_warnings, unknown_nodes
 from ...placement.find import find_suitable_nodes
@@ -23,15 +25,18 @@ from ...placement.index.view import ages_of
 from ...placement.index.workers import workers_of
 from ...placement.nodes.facts import NodeFacts
 from ...placement.request.errors import OptionRefused
+from ...placement.request.infer_task import Inference
 from ...placement.request.options import NO_OPTIONS, Options
 from ...placement.request.policy import Policy
 from ...placement.request.task import Task, user_of
 from ...placement.resources.demand import Demand
 from ...placement.rules.select import Decision as Placed
+from ...placement.rules.situation import Situation
+from ...placement.wire.objects import task_with_demand
 from ...placement.wire.replies import need_map
 from ...placement.wire.served import served_map
 from ..api.answer_forms import SEED_BITS
-from ..api.arguments import refuse
+from ..api.arguments import Argument, bad_requirement, refuse
 from ..api.calls.snapshot import EXPLANATION_LIMIT, Snapshot, placement_options, query_options, with_default_pick
 from ..api.node_maps import NODE, WORKER_KEY, WORKER_NAME, WORKER_STABLE, with_node_ids
 from ..api.task_arguments import (
@@ -51,7 +56,7 @@ from .arguments import call_options, demand_on, find_options, label_selection, p
 from .node_values import node_values
 
 if TYPE_CHECKING:
-    from ..client.hints import AnyRequirement, DemandKeywords, FindOptions, PlaceOptions
+    from ..client.hints import AnyFindOptions, AnyPlaceOptions, AnyPolicy, AnyRequirement, AnyTask, DemandKeywords
     from ..client.requests import AnyNode, LabelSelection
 
 # Placement would import these modules lazily, when the host program may have no free descriptor, or be forking.
@@ -59,11 +64,13 @@ import_module("difflib")
 import_module("shoal.capabilities.requirement.contradictions")
 import_module("shoal.capabilities.requirement.format")
 
+_TASK_WITH_DEMAND = Argument("task", task_with_demand)
+
 
 class ViewQueries(ABC):
-    """Implements `find`, `place`, `explain` and `workers` of `Queries` from memory.
+    """Implements `find`, `place`, `explain`, `situation` and `workers` from memory.
 
-    They also accept objects instead of text and maps: `PlacementRequirement`, `Task`, `Options`, `Policy`.
+    They take every field of a `Task`, `Options` or `Policy`, also those that the socket cannot carry.
     """
 
     @abstractmethod
@@ -81,7 +88,7 @@ class ViewQueries(ABC):
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: FindOptions | Options | None = None,
+        options: AnyFindOptions | None = None,
         explain: bool = False,
         review: bool = False,
         require: AnyRequirement | None = None,
@@ -113,7 +120,7 @@ class ViewQueries(ABC):
         self,
         requirement: AnyRequirement = "",
         limit: int | None = None,
-        options: FindOptions | Options | None = None,
+        options: AnyFindOptions | None = None,
         *,
         require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]:
@@ -123,9 +130,9 @@ class ViewQueries(ABC):
 
     def place(  # noqa: PLR0913 - the arguments of the call, each with a default
         self,
-        task: str | Mapping[str, Any] | Task = "",
-        options: PlaceOptions | Options | None = None,
-        policy: Mapping[str, Any] | Policy | None = None,
+        task: AnyTask = "",
+        options: AnyPlaceOptions | None = None,
+        policy: AnyPolicy | None = None,
         *,
         key: str | None = None,
         seed: int | None = None,
@@ -134,7 +141,7 @@ class ViewQueries(ABC):
         claim: bool | Mapping[str, Any] = False,
         **demand: Unpack[DemandKeywords],
     ) -> Decision:
-        """Chooses nodes for a task (see `Queries.place`). With `claim`, the arguments must be text and maps."""
+        """Chooses nodes for a task (see `Queries.place`)."""
         if claim is not False:
             asking: Any = super()  # calls `Queries`, the next base class of every agent and replica
             return asking.place(
@@ -172,9 +179,9 @@ class ViewQueries(ABC):
         self,
         requirement: AnyRequirement | Decision = "",
         *,
-        task: str | Mapping[str, Any] | Task | None = None,
+        task: AnyTask | None = None,
         node: AnyNode | None = None,
-        options: PlaceOptions | Options | None = None,
+        options: AnyPlaceOptions | None = None,
         limit: int | None = None,
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
@@ -201,6 +208,23 @@ class ViewQueries(ABC):
             reasons = snapshot.explain_decision(placed, node_id, cap)
         return Explanation.of(reasons, _picture(snapshot))
 
+    def situation(
+        self,
+        task: AnyTask = "",
+        options: AnyPlaceOptions | None = None,
+        policy: AnyPolicy | None = None,
+        *,
+        key: str | None = None,
+        seed: int | None = None,
+        **demand: Unpack[DemandKeywords],
+    ) -> Situation:
+        """Returns the task with this view, history, clock and order (see `Client.situation`)."""
+        snapshot = self._snapshot()
+        rules = policy_of(policy)
+        work = _as_own(_task(task, demand_on(snapshot.view, demand)))
+        chosen = self._place_options(snapshot, work, call_options(options, key=key, seed=seed), rules)
+        return agent_situation(snapshot.view, work, snapshot.state(), rules, now=snapshot.now, options=chosen)
+
     def workers(
         self, name: str | None = None, *, key: str | None = None, user: str | None = None, stable: bool = False
     ) -> Workers:
@@ -222,14 +246,30 @@ class ViewQueries(ABC):
         return of_user(found, user)
 
     def _decide(self, snapshot: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Placed:
-        task = attrs.evolve(task, user=user_of(os.geteuid()))
-        asked = with_default_pick(asked, task, policy)
-        return snapshot.place(task, policy, placement_options(snapshot.view, asked, self._next_seed))
+        return snapshot.place(_as_own(task), policy, self._place_options(snapshot, task, asked, policy))
+
+    def _place_options(self, snapshot: Snapshot, task: Task, asked: CallOptions, policy: Policy) -> Options:
+        return placement_options(snapshot.view, with_default_pick(asked, task, policy), self._next_seed)
 
 
-def _task(task: str | Mapping[str, Any] | Task, demand: Demand | None) -> Task:
-    parsed = task if isinstance(task, Task) else TASK.parse(requests.plain(task))
+def _as_own(task: Task) -> Task:
+    return attrs.evolve(task, user=user_of(os.geteuid()))
+
+
+def _task(task: AnyTask, demand: Demand | None) -> Task:
+    parsed = _parsed_task(task)
     return parsed if demand is None else attrs.evolve(parsed, demand=demand)
+
+
+def _parsed_task(task: AnyTask) -> Task:
+    if isinstance(task, (Task, Inference)):
+        try:
+            return task_of(task)
+        except CapabilityError as error:
+            raise bad_requirement(error, "task") from error
+    fields = requests.plain(task)
+    has_demand = type(fields) is dict and "demand" in fields  # as the `task` of a decision may have
+    return (_TASK_WITH_DEMAND if has_demand else TASK).parse(cast("object", fields))
 
 
 def _picture(snapshot: Snapshot) -> Picture:

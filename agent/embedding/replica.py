@@ -107,6 +107,14 @@ class AsyncReplica(AsyncClient):
             args.setdefault("task", None)  # a question omits None, which `place` must refuse
         return getattr(self._state, call)(**args)
 
+    def _query_arguments(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        return arguments  # the copy takes the library's values with all their fields
+
+    async def _copy_of_view(self) -> ReplicaState:
+        self._must_be_open()
+        await self._wait_for_copy()
+        return self._state
+
     async def _wait_for_copy(self) -> None:
         """Starts the replication task if this event loop has none. Returns once a copy of the view exists."""
         loop = running_loop()

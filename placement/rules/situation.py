@@ -186,7 +186,7 @@ class Situation:
 
 
 def as_situation(given: Situation | Task) -> Situation:
-    """Lets the public functions take a task alone. It gets the defaults of `place`, and no history."""
+    """Gives a task the defaults of `place`. The rules need this only for the reason that `as_facts` states."""
     return given if isinstance(given, Situation) else Situation(given, policy=Policy.banded, now=0.0)
 
 

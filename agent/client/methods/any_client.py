@@ -13,10 +13,12 @@ from ..requests import AnyNode, LabelSelection
 
 if TYPE_CHECKING:
     from ..hints import (
+        AnyFindOptions,
+        AnyPlaceOptions,
+        AnyPolicy,
         AnyRequirement,
+        AnyTask,
         DemandKeywords,
-        FindOptions,
-        PlaceOptions,
         PublishKeywords,
     )
     from ..values import Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
@@ -37,7 +39,7 @@ class AnyClient(Protocol):
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: FindOptions | None = None,
+        options: AnyFindOptions | None = None,
         explain: bool = False,
         review: bool = False,
         require: AnyRequirement | None = None,
@@ -47,15 +49,15 @@ class AnyClient(Protocol):
         self,
         requirement: AnyRequirement = "",
         limit: int | None = None,
-        options: FindOptions | None = None,
+        options: AnyFindOptions | None = None,
         *,
         require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]: ...
     def place(
         self,
-        task: str | Mapping[str, Any] = "",
-        options: PlaceOptions | None = None,
-        policy: Mapping[str, Any] | None = None,
+        task: AnyTask = "",
+        options: AnyPlaceOptions | None = None,
+        policy: AnyPolicy | None = None,
         *,
         key: str | None = None,
         seed: int | None = None,
@@ -68,9 +70,9 @@ class AnyClient(Protocol):
         self,
         requirement: AnyRequirement = "",
         *,
-        task: str | Mapping[str, Any] | None = None,
+        task: AnyTask | None = None,
         node: AnyNode | None = None,
-        options: PlaceOptions | None = None,
+        options: AnyPlaceOptions | None = None,
         limit: int | None = None,
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
@@ -93,16 +95,10 @@ class AnyClient(Protocol):
     ) -> list[dict[str, Any]]: ...
     def set_labels(self, labels: Mapping[str, Label]) -> None: ...
     def unset_labels(self, keys: str | Iterable[str]) -> list[str]: ...
-    def observe(
-        self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
-    ) -> dict[str, Any]: ...
-    def observe_own(
-        self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
-    ) -> dict[str, Any]: ...
-    def fail(
-        self, node: AnyNode, failure: str, task: str | Mapping[str, Any] | None = None, **scope: str
-    ) -> dict[str, Any]: ...
-    def override(self, node: AnyNode, task: str | Mapping[str, Any] | None = None) -> list[dict[str, Any]]: ...
+    def observe(self, node: AnyNode, task: AnyTask, *, success: bool = True, **measures: int) -> dict[str, Any]: ...
+    def observe_own(self, node: AnyNode, task: AnyTask, *, success: bool = True, **measures: int) -> dict[str, Any]: ...
+    def fail(self, node: AnyNode, failure: str, task: AnyTask | None = None, **scope: str) -> dict[str, Any]: ...
+    def override(self, node: AnyNode, task: AnyTask | None = None) -> list[dict[str, Any]]: ...
     def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]: ...
     def cordon(
         self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None

@@ -11,6 +11,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, NamedTuple, ParamSpec
 
+from ....capabilities.values.overridable import overridable_property
 from ...errors import BadFrame, UsageError
 from ..late_imports import imported
 from .old_names import OPTIONAL_OF_NODE, ReadsAsMap, node_map
@@ -41,8 +42,8 @@ def _restored(kind: Callable[..., Any], fields: dict[str, Any], maps: tuple[str,
     later: dict[str, Any] = task.pop(LATER_FIELDS, {}) | task.pop(LATEST_FIELDS, {})
     fields |= later
     value = kind(**fields | {name: MappingProxyType(fields[name]) for name in (*maps, *later)})
-    if devices := getattr(kind, "node_devices", None):
-        value._devices = devices  # noqa: SLF001
+    if isinstance(value, Node):
+        value._devices = getattr(kind, "node_devices", ())  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     return value
 
 
@@ -158,7 +159,7 @@ class Node(ReadsAsMap):
     def __init__(self, *fields: Any, **named: Any) -> None:
         self._source: Any = NodeFields(*fields, **named)
         # They are no field, because earlier releases could not unpickle the node.
-        self._devices: Sequence[Mapping[str, Any]] = ()
+        self._devices: Sequence[Mapping[str, Any]] = []
 
     @property
     def node_id(self) -> str:
@@ -269,6 +270,15 @@ class Node(ReadsAsMap):
     def _device_maps(self) -> Sequence[Mapping[str, Any]]:
         return self._devices
 
+    @property
+    def _has_all_labels(self) -> bool:
+        """False if the query asked for only some labels, or for none. `shoal.placement` refuses to judge such a node.
+
+        Devices come only with all labels. They are a list then, even if it is empty, and otherwise an empty tuple.
+        Copies and pickles keep that difference, and older releases ignore it.
+        """
+        return isinstance(self._device_maps(), list)
+
     def _reduced(self, kind: type[Node], **more: Any) -> tuple[Any, ...]:
         # Earlier releases would refuse the devices as a field, but they ignore an attribute of the constructor.
         make = partial(kind)
@@ -295,6 +305,11 @@ class Node(ReadsAsMap):
         """`addr` as (host, port); None when unknown. Calls with addresses accept both forms."""
         host, _, port = self.addr.rpartition(":")
         return (host.strip("[]"), int(port)) if port.isdecimal() else None
+
+    @overridable_property
+    def host(self) -> str:
+        """The node's IP address, as in a `Claim`; empty when unknown."""
+        return self.addr.rpartition(":")[0].strip("[]")
 
     @property
     def token(self) -> tuple[str, int]:
@@ -337,7 +352,7 @@ class Node(ReadsAsMap):
         """Reads a node's map. Raises BadFrame when it has no id."""
         # Positional arguments are faster: Python would pass this many keywords through a dict.
         node = cls(*fields_in(row))
-        node._devices = row.get("devices") or ()
+        node._devices = list(row["devices"] or ()) if "devices" in row else ()
         return node
 
 

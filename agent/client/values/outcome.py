@@ -71,8 +71,10 @@ class ShownNode(Node, OfPicture):
     @classmethod
     def of_answer(cls, answer: Mapping[str, Any]) -> ShownNode:
         """Reads the answer of the `show` call."""
-        shown = cls(**Node.of(answer["node"])._asdict(), picture=_picture_of(answer))
-        shown._details, shown._devices = answer["node"], answer["node"].get("devices") or ()
+        node = Node.of(answer["node"])
+        shown = cls(**node._asdict(), picture=_picture_of(answer))
+        shown._details = answer["node"]
+        shown._devices = node._devices  # noqa: SLF001
         return shown
 
 

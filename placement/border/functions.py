@@ -1,0 +1,327 @@
+"""The public functions that take nodes or tasks: first the nodes, then the task, then the state.
+
+Each one converts its arguments, and calls the rules behind the border, which the agent calls directly. A wrong kind
+of argument raises TypeError.
+
+Those modules must keep their functions of the same names: after an upgrade in place, a loaded package of release 0.13
+looks its public names up there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+
+from ...capabilities.requirement.requirement import PlacementRequirement
+from .. import find, placing
+from ..experience import scopes
+from ..experience.cluster_state import ClusterState
+from ..experience.observations import ObservationScope
+from ..explain import explanation
+from ..explain.explanation import DEFAULT_CAP, Explanation
+from ..index.view import View
+from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
+from ..request.options import NO_OPTIONS, Options
+from ..request.policy import Policy, ScorePolicy
+from ..request.task import Task
+from ..resources.demand import Demand
+from ..rules import filter as filtering
+from ..rules import headroom as memory
+from ..rules import rank, score, select
+from ..rules.filter import Filtered, Reason
+from ..rules.select import Decision
+from ..rules.situation import Situation
+from .agent_situation import AgentSituation, rank_as_agent, select_as_agent, with_gpu_rules
+from .client_nodes import SummaryRecord
+from .kinds import acts_as, expect
+from .nodes import NodeLike, NodesLike, each_node, facts_of_all, facts_of_one, key_of, view_of
+from .tasks import TaskLike, policy_of, recorded_task, requirement_of, situation_of, state_of, task_of
+
+_ANY_TASK = Task()
+
+
+def filter_candidates(nodes: NodesLike, situation: TaskLike, state: ClusterState | None = None) -> Filtered:
+    """Splits the nodes into eligible and excluded. Each excluded node comes with all reasons for its exclusion."""
+    asked = with_gpu_rules(situation_of(situation, state))
+    return filtering.filter_candidates(facts_of_all(nodes, asked), asked)
+
+
+def reasons_against(node: NodeLike, situation: TaskLike) -> tuple[Reason, ...]:
+    """Returns all reasons why the node cannot take the task; empty when it can."""
+    asked = with_gpu_rules(situation_of(situation))
+    return filtering.reasons_against(facts_of_one(node, asked), asked)
+
+
+def rank_candidates(
+    candidates: NodesLike, situation: TaskLike, state: ClusterState | None = None
+) -> tuple[NodeFacts, ...]:
+    """Sorts the nodes, best first. It does not filter out ineligible nodes."""
+    asked = situation_of(situation, state)
+    facts = facts_of_all(candidates, asked)
+    if isinstance(asked, AgentSituation):
+        return rank_as_agent(facts, asked)
+    return rank.rank_candidates(facts, asked)
+
+
+def select_best_node(nodes: NodesLike, situation: TaskLike, state: ClusterState | None = None) -> Decision:
+    """Filters and ranks the nodes, and chooses the best for the task. If no node fits, `ok` is False.
+
+    `situation`: a task, or `client.situation(task)` to choose by the agent's rules, claims and history.
+
+    When no node fits, the fallback requirements are tried in order. If none can be met, the decision is about the first
+    requirement.
+
+    Raises:
+        PlacementError: the answer depends on what a client's nodes lack. Pass the agent's situation then.
+    """
+    asked = situation_of(situation, state)
+    facts = facts_of_all(nodes, asked)
+    if isinstance(asked, AgentSituation):
+        return select_as_agent(facts, asked)
+    return select.select_best_node(facts, asked)
+
+
+def place(  # noqa: PLR0913 - these are the independent inputs of a placement
+    view: View | NodesLike,
+    task: TaskLike,
+    state: ClusterState | None = None,
+    policy: Policy | None = None,
+    *,
+    now: float | None = None,
+    options: Options = NO_OPTIONS,
+    cluster: View | None = None,
+    in_flight: Mapping[str, Mapping[str, int]] | None = None,
+) -> Decision:
+    """Chooses the node or nodes for the task by the index of a `View`, which needs `now`.
+
+    With other nodes, or with a situation, this is `select_best_node`. The default `policy` is `Policy.banded`; an agent
+    passes `Policy.agent`. A suspect node can be chosen unless `options.strict` is set.
+
+    `cluster`: the whole view, if `view` is a part of it. Names of nodes, GPUs and models are looked up there.
+    `in_flight`: see `Situation`.
+    """
+    if acts_as(view, View) and not isinstance(task, Situation):
+        return placing.place(
+            view,
+            task_of(task),
+            state_of(state),
+            policy_of(policy),
+            now=_time_of_view(now),
+            options=expect(options, Options, "options"),
+            cluster=cluster,
+            in_flight=in_flight,
+        )
+    if cluster is not None or in_flight is not None:
+        raise TypeError("cluster and in_flight need a View and a task, not a list of nodes or a situation")
+    return select_best_node(view, situation_of(task, state, policy, now, options))
+
+
+def _time_of_view(now: float | None) -> float:
+    """Requires the time for a view, whose clock only the caller knows."""
+    if now is None:
+        raise TypeError("a View needs the keyword argument 'now': the time on the clock of its records' vitals_at")
+    return now
+
+
+def explain_placement(  # noqa: PLR0913 - the arguments of `place`, plus `node` and `cap`
+    view: View | NodesLike,
+    task: TaskLike,
+    state: ClusterState | None = None,
+    policy: Policy | None = None,
+    *,
+    now: float | None = None,
+    options: Options = NO_OPTIONS,
+    node: NodeLike | str | None = None,
+    cap: int = DEFAULT_CAP,
+) -> Explanation:
+    """Chooses nodes for the task, and explains the choice. `node`: also explain this node."""
+    if not isinstance(task, Situation):
+        view = _indexed_if_records(view)
+        if isinstance(view, View):
+            return explanation.explain_placement(
+                view,
+                task_of(task),
+                state_of(state),
+                policy_of(policy),
+                now=now or 0.0,
+                options=expect(options, Options, "options"),
+                node=None if node is None else _name_of(node),
+                cap=cap,
+            )
+    decision = select_best_node(view, situation_of(task, state, policy, now, options))
+    return explain_decision(decision, node=node, cap=cap)
+
+
+def _indexed_if_records(nodes: View | NodesLike) -> View | NodesLike:
+    """Returns a view if all nodes are whole records. Other nodes hold facts, or lack some, that a view would hide."""
+    if isinstance(nodes, View):
+        return nodes
+    listed = list(each_node(nodes))
+    records = [node for node in listed if acts_as(node, NodeRecord) and not isinstance(node, SummaryRecord)]
+    if len(records) == len(listed):
+        return View.of(records)
+    return listed
+
+
+def explain_decision(
+    decision: Decision,
+    view: View | NodesLike | None = None,
+    *,
+    node: NodeLike | str | None = None,
+    cap: int = DEFAULT_CAP,
+) -> Explanation:
+    """Explains a decision of `select_best_node` or `place`. `view`: the view on which it was made, if there is one."""
+    decision = expect(decision, Decision, "decision")
+    wanted = None if node is None else _name_of(node)
+    if acts_as(view, View):
+        return explanation.explain_decision(decision, view, node=wanted, cap=cap)
+    situation = decision.situation
+    cluster = situation.view if isinstance(situation, AgentSituation) else view_of(decision.nodes)
+    explained = explanation.explain_decision(decision, cluster, cap=cap)
+    if wanted is None:
+        return explained
+    return attrs.evolve(explained, why_not=_why_not(decision, wanted))
+
+
+def _why_not(decision: Decision, wanted: str) -> explanation.WhyNot:
+    """Judges one node by the facts that the decision used. Raises UnknownNode if the node was not considered."""
+    key = view_of(decision.nodes).named(wanted).node_id
+    facts = next(node for node in decision.nodes if node.key == key)
+    position = next((at for at, node in enumerate(decision.eligible, 1) if node.key == key), None)
+    return explanation.WhyNot(node=facts, rank=position, reasons=filtering.reasons_against(facts, decision.situation))
+
+
+def _name_of(node: NodeLike | str) -> str:
+    if isinstance(node, str):
+        return node
+    return key_of(node)
+
+
+def find_suitable_nodes(  # noqa: PLR0913 - these are the independent inputs of a query
+    view: View | NodesLike,
+    requirement: PlacementRequirement | str,
+    limit: int | None = None,
+    *,
+    now: float | None = None,
+    options: Options = NO_OPTIONS,
+    demand: Demand | None = None,
+) -> find.Found:
+    """Finds the nodes that take new work and satisfy the requirement, least loaded first. A `View` needs `now`.
+
+    The result's `nodes` are records. With a `demand`, they are only those that have it free. With a `count` above 1 or
+    a spread in the `options`, they are exactly `count` nodes or none, and `limit` is ignored.
+
+    Raises:
+        OptionRefused: the limit is not a whole number of at least 1.
+    """
+    # A repeated query is answered from a cache, in less time than the conversions would take.
+    if type(view) is View and type(requirement) is PlacementRequirement:  # noqa: SIM102 - the kinds, then the rest
+        if now is not None and options is NO_OPTIONS and demand is None:
+            return find.find_suitable_nodes(view, requirement, limit, now=now)
+    wanted = requirement_of(requirement)
+    indexed, now = _view_and_time(view, wanted, now, options, demand)
+    return find.find_suitable_nodes(indexed, wanted, limit, now=now, options=options, demand=demand)
+
+
+def explain_find(  # noqa: PLR0913 - the arguments of a find, plus `node` and `cap`
+    view: View | NodesLike,
+    requirement: PlacementRequirement | str,
+    *,
+    now: float | None = None,
+    options: Options = NO_OPTIONS,
+    node: NodeLike | str | None = None,
+    cap: int = DEFAULT_CAP,
+    demand: Demand | None = None,
+) -> Explanation:
+    """Explains the answer of `find_suitable_nodes` for this requirement, without fallbacks and chance."""
+    wanted = requirement_of(requirement)
+    indexed, now = _view_and_time(view, wanted, now, options, demand)
+    name = None if node is None else _name_of(node)
+    return explanation.explain_find(indexed, wanted, now=now, options=options, node=name, cap=cap, demand=demand)
+
+
+def _view_and_time(
+    nodes: View | NodesLike, wanted: PlacementRequirement, now: float | None, options: Options, demand: Demand | None
+) -> tuple[View, float]:
+    """Checks the arguments of a query, and returns the view to search with the time on its clock."""
+    expect(options, Options, "options")
+    if demand:
+        expect(demand, Demand, "demand")
+    if acts_as(nodes, View):
+        return nodes, _time_of_view(now)
+    asked = situation_of(Task(requirement=wanted, demand=demand), now=now, options=options)
+    return view_of(facts_of_all(nodes, asked)), asked.now
+
+
+def compute_fit_score(node: NodeLike, policy: ScorePolicy = ScorePolicy.documented) -> int:
+    """Returns the fit score of the node without a particular task."""
+    return compute_task_fit_score(node, _ANY_TASK, policy=policy)
+
+
+def compute_task_fit_score(
+    node: NodeLike,
+    task: TaskLike,
+    state: ClusterState | None = None,
+    *,
+    policy: ScorePolicy | None = None,
+    now: float | None = None,
+) -> int:
+    """Returns the fit score of the node for the task. A node without resources scores 0.
+
+    The default `policy` is `ScorePolicy.documented`. A situation gives the score by which it ranks.
+    """
+    if policy is not None:
+        expect(policy, ScorePolicy, "policy")
+    asked = situation_of(task, state, now=now)
+    facts = facts_of_one(node, asked)
+    if not isinstance(task, Situation):
+        return score.Scorer(asked, policy or ScorePolicy.documented).score(facts)
+    if not asked.policy.rank.is_by_need:
+        return score.Scorer(asked, policy or asked.policy.score).score(facts)
+    # The order by need compares a node's run time with that of the other eligible nodes.
+    asked = with_gpu_rules(asked)
+    rivals = [facts]
+    if isinstance(task, AgentSituation):
+        rivals += filter_candidates(filter(None, map(task.view.get, asked.observed)), task, state).eligible
+    return rank.Ranking(rivals, asked).scorer.score(facts)
+
+
+def headroom(node: NodeLike, task: TaskLike, reserved_total_mb: int) -> int:
+    """Returns the free MiB beyond the task's need, minus a penalty for the node's share of all reservations.
+
+    The need is the task's minimum, or the typical peak of its class. Returns -1 when the node has less.
+    """
+    work = task_of(task)
+    return memory.headroom(_facts_for_memory(node, task), work, reserved_total_mb)
+
+
+def min_free_ram_for_node(node: NodeLike, task: TaskLike) -> int:
+    """Returns the free MiB that the task needs on this node; less if it can use verified TurboQuant there."""
+    work = task_of(task)
+    if work.min_free_ram_mb <= 0 or not work.prefers_turboquant:  # the node does not matter, so it may lack labels
+        return max(0, work.min_free_ram_mb)
+    return memory.min_free_ram_for_node(_facts_for_memory(node, task), work)
+
+
+def _facts_for_memory(node: NodeLike, task: TaskLike) -> NodeFacts:
+    """Converts a node for the rules on memory. They need no situation, so none is built for a node's facts."""
+    if acts_as(node, NodeFacts) and not isinstance(task, AgentSituation):
+        return node
+    return facts_of_one(node, situation_of(task))
+
+
+def observation_scope_for_requirements(
+    node: NodeLike | str, task: TaskLike, selected_tool: str = ""
+) -> ObservationScope:
+    """Returns the scope under which placement looks up runs of this task on the node.
+
+    To record a run, use `recording_scope`; otherwise the recorded run may not be found.
+    """
+    return scopes.observation_scope_for_requirements(_name_of(node), recorded_task(task), selected_tool)
+
+
+def recording_scope(node: NodeLike | str, task: TaskLike) -> ObservationScope:
+    """Returns the scope for recording a run: the one that placement looks up, whatever tool the run used."""
+    return scopes.recording_scope(_name_of(node), recorded_task(task))

@@ -1,0 +1,98 @@
+"""Converts every kind of node to `NodeFacts`, and every collection of nodes to a tuple of facts or a `View`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Protocol, TypeAlias
+
+from ..find import Found
+from ..index.view import View
+from ..nodes.derive import facts_of
+from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
+from ..rules.situation import Situation
+from .agent_situation import AgentSituation
+from .client_nodes import SummaryRecord, is_client_node, record_of, refuse_to_guess
+from .kinds import acts_as, wrong_kind
+
+_NODE_KINDS = "a Node, NodeRecord or NodeFacts"
+
+
+class NodeLike(Protocol):
+    """A `NodeRecord`, `NodeFacts`, or the `Node` of a client or an agent."""
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def name(self) -> str: ...
+
+
+NodesLike: TypeAlias = Iterable[NodeLike] | Found
+
+
+def facts_of_all(nodes: NodesLike, situation: Situation) -> tuple[NodeFacts, ...]:
+    facts = [facts_of_one(node, situation) for node in each_node(nodes)]
+    if isinstance(situation, AgentSituation):  # the answers of two queries may overlap
+        return tuple({node.key: node for node in facts}.values())
+    return tuple(facts)
+
+
+def each_node(nodes: NodesLike) -> Iterator[NodeLike]:
+    if isinstance(nodes, Found):
+        return iter(nodes.nodes)
+    try:
+        return iter(nodes)
+    except TypeError:
+        raise wrong_kind("nodes", "a list of nodes, such as the result of find", nodes) from None
+
+
+def facts_of_one(node: NodeLike, situation: Situation) -> NodeFacts:
+    """Returns the facts by which to judge the node. Raises PlacementError if it lacks some that the task needs."""
+    if isinstance(situation, AgentSituation):
+        return _facts_in(situation.view, node)
+    if isinstance(node, NodeFacts):
+        facts = node
+    elif acts_as(node, NodeRecord):
+        facts = facts_of(node, "")
+    elif acts_as(node, NodeFacts):
+        return node
+    elif is_client_node(node):
+        facts = facts_of(record_of(node, situation.now), node.node_id if node.here else "")
+    else:
+        raise wrong_kind("node", _NODE_KINDS, node)
+    if type(facts.record) is SummaryRecord:
+        refuse_to_guess(facts, situation)
+    return facts
+
+
+def _facts_in(view: View, node: NodeLike) -> NodeFacts:
+    """Looks the node up by its id. If the view lacks it, the rules exclude it like any node without a record."""
+    node_id = key_of(node)
+    record = view.get(node_id) or NodeRecord(node_id=node_id, name=node.name)
+    return facts_of(record, view.here)
+
+
+def key_of(node: NodeLike) -> str:
+    """Returns `NodeFacts.key` for any kind of node."""
+    if is_client_node(node) or acts_as(node, NodeRecord) or acts_as(node, NodeFacts):
+        return node.node_id or node.name
+    raise wrong_kind("node", _NODE_KINDS, node)
+
+
+def view_of(nodes: Sequence[NodeFacts]) -> View:
+    """Returns a view of the nodes. Facts that a program has built by hand become nodes without capabilities."""
+    here = next((node.key for node in nodes if node.is_local), "")
+    return View.of(map(_record_behind, nodes), here)
+
+
+def _record_behind(node: NodeFacts) -> NodeRecord:
+    if node.record is not None:
+        return node.record
+    return NodeRecord(
+        node_id=node.key,
+        name=node.name,
+        state=node.state,
+        schedulable=node.schedulable,
+        weight=node.weight,
+        unreachable=node.unreachable,
+    )

@@ -1,0 +1,132 @@
+"""Converts tasks, options and policies to the plain maps that `requests` parses, so that clients can send them.
+
+A field that the maps lack raises `UnsendableField`. If it were dropped, work could be placed where it must not go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+import attrs
+
+from ...capabilities.values.checks import by_text, checked, fields
+from ..models.model import Model
+from ..request.errors import PlacementError
+from ..request.infer_task import Inference, infer_requirements
+from ..request.options import NO_OPTIONS, Options
+from ..request.policy import Policy, RankPolicy
+from ..request.task import Task
+from ..resources.demand import Demand
+from .demands import FIELDS, demand_map, demand_of
+from .model_fields import model_from_plain, model_map
+from .requests import options_from_map, task_from_map
+
+_NO_TASK = Task()
+_TASK_FIELDS = frozenset((*task_from_map.schema["properties"], "demand"))
+_DEMAND = fields({name: check for name, (_, check) in FIELDS.items()})
+# These two have every switch on that their band allows, so that `without` can make any other policy of them.
+_RANK_OF_BAND = {RankPolicy.exact.band_mb: "exact", RankPolicy.need.band_mb: "need"}
+
+
+class UnsendableField(PlacementError):
+    """The field at `path` has a value that no map can express."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.path = path
+
+
+def argument_map(name: str, value: object) -> dict[str, object] | None:
+    """Returns the map for the argument `task`, `options` or `policy`; None if the value is of another kind."""
+    if name == "task" and isinstance(value, Inference):
+        return _task_map(stated_task(value))
+    if name == "task" and isinstance(value, Task):
+        return _task_map(value) | {"infer": False}
+    if name == "options" and isinstance(value, Options):
+        return _options_map(value)
+    if name == "policy" and isinstance(value, Policy):
+        return _policy_map(value)
+    return None
+
+
+def stated_task(inference: Inference) -> Task:
+    """Returns the task without the guesses of `infer_requirements`: its text, and what the caller has changed.
+
+    An agent reads more from the text, such as the size of a model. It would take a guess for the caller's own demand.
+    """
+    task = inference.task
+    guessed = infer_requirements(task.description).task
+    stated: dict[str, object] = {"description": task.description}
+    if guessed.workload_class != task.workload_class:  # a classifier has chosen the class
+        guessed = infer_requirements(task.description, lambda _: task.workload_class).task
+        stated["workload_class"] = task.workload_class
+    return attrs.evolve(_NO_TASK, **stated | _changed(task, guessed))
+
+
+@checked({"type": "object"})
+def task_with_demand(value: object, path: str) -> Task:
+    """Parses the map of a task that may have a `demand`, as the `task` of an agent's decision does."""
+    given = dict(by_text(value, path))
+    amounts = _DEMAND(given.pop("demand", None) or {}, f"{path}.demand")
+    return attrs.evolve(task_from_map(given, path), demand=demand_of(amounts))
+
+
+def _changed(value: object, usual: attrs.AttrsInstance) -> dict[str, object]:
+    """Returns the fields in which the value differs from the usual one. The fields of a subclass do not count."""
+    names = attrs.fields_dict(type(usual))
+    return {name: getattr(value, name) for name in names if getattr(value, name) != getattr(usual, name)}
+
+
+def _sendable_fields(value: object, usual: attrs.AttrsInstance, known: Container[str], path: str) -> dict[str, object]:
+    changed = _changed(value, usual)
+    for name in changed:
+        if name not in known:
+            raise UnsendableField(f"{path}.{name}")
+    return changed
+
+
+def _task_map(task: Task) -> dict[str, object]:
+    sent = _sendable_fields(task, _NO_TASK, _TASK_FIELDS, "task")
+    # The agent checks a value of any other kind.
+    if isinstance(task.model, Model):
+        sent["model"] = _model_map(task.model, task.context_tokens)
+    if isinstance(task.demand, Demand):
+        sent["demand"] = _demand_map(task.demand)
+    return sent
+
+
+def _model_map(model: Model, context: int) -> dict[str, object]:
+    sent = model_map(model)
+    received: Model = attrs.evolve(model_from_plain(sent, "task.model"), context=context)
+    _sendable_fields(model, received, (), "task.model")
+    return sent
+
+
+def _demand_map(demand: Demand) -> dict[str, object]:
+    if demand.named_gpus:
+        raise UnsendableField("task.demand.named_gpus")
+    sent = demand_map(demand)
+    if demand.gpu_memory_shown:
+        sent["gpu_memory"] = demand.gpu_memory_shown
+    return sent
+
+
+def _options_map(options: Options) -> dict[str, object]:
+    sent = _sendable_fields(options, NO_OPTIONS, options_from_map.schema["properties"], "options")
+    if options.spread is not None:
+        sent["spread"] = attrs.asdict(options.spread, recurse=False)
+    if options.anti_affinity is not None:
+        sent["anti_affinity"] = attrs.asdict(options.anti_affinity, recurse=False)
+    if options.prefer:
+        sent["prefer"] = [attrs.asdict(preference, recurse=False) for preference in options.prefer]
+    return sent
+
+
+def _policy_map(policy: Policy) -> dict[str, object]:
+    rank = _RANK_OF_BAND.get(policy.rank.band_mb)
+    if rank is None or (rank == "exact" and policy.rank.by_score):
+        raise UnsendableField("policy.rank.band_mb")
+    usual = Policy.contract if rank == "exact" else Policy.agent
+    changed = _changed(policy.filter, usual.filter) | _changed(policy.score, usual.score)
+    changed |= _changed(policy.rank, usual.rank)
+    return {"rank": rank, "without": [name for name, is_on in changed.items() if not is_on]}
