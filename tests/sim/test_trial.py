@@ -16,7 +16,7 @@ def report():
     return trial.run(PLAN)
 
 
-def test_the_summary_is_plain_data(report):
+def test_the_summary_is_valid_json_and_counts_all_crashes_as_detected(report):
     found = trial.summary(report)
     assert json.loads(json.dumps(found)) == found
     assert found["unnoticed"] == found["falsely_dead"] == 0
@@ -24,7 +24,7 @@ def test_the_summary_is_plain_data(report):
     assert found["first_suspected_p50_s"] < found["noticed_p50_s"] <= found["all_noticed_last_s"]
 
 
-def test_curves_rise_to_all(report):
+def test_each_curve_rises_monotonically_to_100_percent(report):
     for points in trial.curves(report).values():
         shares = [share for _, share in points]
         assert shares == sorted(shares)
@@ -44,7 +44,7 @@ def test_progress_names_the_phases_in_order():
     assert [seconds for _, seconds in told] == sorted(seconds for _, seconds in told)
 
 
-def test_big_clusters_begin_at_rest():
+def test_a_trial_of_a_large_cluster_skips_the_join_phase():
     report = trial.run(trial.Trial(nodes=trial.MAX_STARTED + 1, settings=Settings.local(), crashes=1, seed=1))
     assert report.complete_after is None
     assert report.unnoticed == report.false_failures == 0

@@ -186,7 +186,7 @@ async def test_an_earlier_timer_set_while_sleeping_wakes_earlier(start, node, au
     assert node.woken()[2:] == [(100.0, 1)]
 
 
-async def test_the_first_timer_of_all_may_come_long_after_the_start(start, node, autojump_clock):
+async def test_a_first_timer_that_is_set_long_after_the_start_fires_on_time(start, node, autojump_clock):
     driver = await start()
     await trio.sleep(1000)
     node.script["set_vitals"] = [Wake(token(1), 0.5)]
@@ -195,7 +195,7 @@ async def test_the_first_timer_of_all_may_come_long_after_the_start(start, node,
     assert node.woken() == [(1000.5, 1)]
 
 
-async def test_a_timer_sets_the_next(start, node, autojump_clock):
+async def test_a_timer_that_is_set_by_another_timer_fires_on_time(start, node, autojump_clock):
     node.script["wake"] = lambda woken: [Wake(token(woken.number + 1), 1.0)] if woken.number < 4 else []
     await start(Wake(token(1), 1.0))
     await trio.sleep(10)
@@ -241,7 +241,7 @@ async def test_timers_that_always_fire_do_not_block_datagrams(start, make, node,
 # Pauses of this process
 
 
-async def test_late_timers_after_a_stall_are_told_once_and_first(start, node, mock_clock):
+async def test_a_stall_is_reported_to_the_node_once_and_before_the_late_timers(start, node, mock_clock):
     await start(*(Wake(token(number), float(number)) for number in (1, 2, 3)))
     await trio.testing.wait_all_tasks_blocked()
     mock_clock.jump(7.5)
@@ -249,7 +249,7 @@ async def test_late_timers_after_a_stall_are_told_once_and_first(start, node, mo
     assert node.log[1:] == [("lagged", 6.5), ("wake", token(1)), ("wake", token(2)), ("wake", token(3))]
 
 
-async def test_a_datagram_after_a_stall_is_heard_after_the_node_knows_of_the_gap(start, make, node, peer, mock_clock):
+async def test_a_stall_is_reported_to_the_node_before_the_waiting_datagrams(start, make, node, peer, mock_clock):
     await start(Wake(token(1), 1.0))
     await trio.testing.wait_all_tasks_blocked()
     peer.sock.sendto(b"news", make.address)
@@ -273,7 +273,7 @@ async def test_packets_that_waited_during_a_long_pause_are_dropped(start, make, 
     assert node.inputs("receive") == [("receive", b"news", peer.address)]
 
 
-async def test_each_stall_is_told(start, node, mock_clock):
+async def test_each_of_two_stalls_is_reported_to_the_node(start, node, mock_clock):
     node.script["wake"] = lambda woken: [Wake(woken, 1.0)]
     await start(Wake(token(1), 1.0))
     for _ in range(2):
@@ -286,7 +286,7 @@ async def test_each_stall_is_told(start, node, mock_clock):
     assert node.inputs("lagged") == [("lagged", 3.0)] * 2
 
 
-async def test_a_little_late_is_no_gap(start, node, mock_clock):
+async def test_a_slightly_late_timer_is_not_reported_as_a_stall(start, node, mock_clock):
     await start(Wake(token(1), 1.0))
     await trio.testing.wait_all_tasks_blocked()
     mock_clock.jump(1.0 + 0.9 * LAG_SECONDS)
@@ -294,7 +294,7 @@ async def test_a_little_late_is_no_gap(start, node, mock_clock):
     assert node.log[1:] == [("wake", token(1))]
 
 
-async def test_a_long_quiet_time_is_no_gap(start, make, node, peer, autojump_clock):
+async def test_a_long_idle_time_is_not_reported_as_a_stall(start, make, node, peer, autojump_clock):
     await start(Wake(token(1), 3600.0))
     await trio.sleep(1000)
     peer.sock.sendto(b"hello", make.address)
@@ -302,7 +302,7 @@ async def test_a_long_quiet_time_is_no_gap(start, make, node, peer, autojump_clo
     assert [entry[0] for entry in node.log[1:]] == ["receive", "wake"]
 
 
-async def test_a_suspend_is_told_once_by_its_length(start, node, autojump_clock, monkeypatch):
+async def test_a_suspend_is_reported_to_the_node_once_with_its_duration(start, node, autojump_clock, monkeypatch):
     """CLOCK_MONOTONIC, which the timers use, stops during a suspend, so no timer is late."""
     ahead = [100.0]
     monkeypatch.setattr(driver_module, "suspended_seconds", lambda: ahead[0])
@@ -315,7 +315,9 @@ async def test_a_suspend_is_told_once_by_its_length(start, node, autojump_clock,
     assert [entry[0] for entry in node.log[1:]] == ["wake", "resumed", "wake", "wake"]
 
 
-async def test_a_suspend_that_also_made_timers_late_is_told_as_one_gap(start, node, mock_clock, monkeypatch):
+async def test_a_suspend_that_also_made_timers_late_is_not_reported_as_a_stall_too(
+    start, node, mock_clock, monkeypatch
+):
     ahead = [0.0]
     monkeypatch.setattr(driver_module, "suspended_seconds", lambda: ahead[0])
     driver = await start(Wake(token(1), 1.0), Wake(token(2), 2.0))
@@ -327,7 +329,7 @@ async def test_a_suspend_that_also_made_timers_late_is_told_as_one_gap(start, no
     assert node.log[1:] == [("resumed", 50.0), ("wake", token(1)), ("wake", token(2))]
 
 
-def test_without_such_a_clock_nothing_is_ever_suspended(monkeypatch):
+def test_without_clock_boottime_no_suspend_is_detected(monkeypatch):
     monkeypatch.delattr("time.CLOCK_BOOTTIME", raising=False)
     assert driver_module.suspended_seconds() == 0.0
 
@@ -363,7 +365,9 @@ async def test_first_packets_are_out_when_the_driver_is_ready(start, peer):
     assert peer.heard() == [b"first"]
 
 
-async def test_a_failed_send_is_told_after_what_was_due_already(start, node, peer, autojump_clock):
+async def test_a_send_error_is_reported_to_the_node_and_its_effects_run_after_the_pending_ones(
+    start, node, peer, autojump_clock
+):
     node.script["send_failed"] = [Send(b"after all", peer.address)]
     await start(Send(b"lost", NOWHERE), Send(b"good", peer.address), Wake(token(1), 1.0))
     assert node.log[1:] == [("send_failed", NOWHERE)]
@@ -379,7 +383,7 @@ async def test_an_identity_is_stored_before_packets_that_carry_it(start, node, o
     assert peer.heard() == [b"new"]
 
 
-async def test_what_the_node_shows_is_told_in_order(start, observer):
+async def test_the_nodes_events_reach_the_observer_in_order(start, observer):
     changed = Changed(bytes(16), ChangeKind.JOINED)
     conflict = Conflict(bytes(16), None, None)
     await start(changed, Isolation(isolated=True), Isolation(isolated=False), conflict, changed)
@@ -392,7 +396,7 @@ async def test_what_the_node_shows_is_told_in_order(start, observer):
     ]
 
 
-async def test_notes_are_logged_as_they_are(start):
+async def test_a_note_is_logged_as_a_warning_with_its_fields(start):
     with capture_logs() as logs:
         await start(Note("packet.refused", {"source": "10.0.0.7:7931", "reason": "magic"}))
     assert logs == [
@@ -434,13 +438,13 @@ async def answering(nursery):
     return made
 
 
-async def test_an_ask_is_answered_with_the_reply_and_its_token(start, node, answering, eventually):
+async def test_the_reply_to_a_tcp_request_reaches_the_node_with_its_token(start, node, answering, eventually):
     await start(Ask(token(4, Purpose.SYNC), answering.address, b"sync", 5.0))
     await eventually(lambda: len(node.log) == 2)
     assert node.log[1] == ("answered", token(4, Purpose.SYNC), b"re:sync")
 
 
-async def test_an_ask_that_is_refused_says_so(start, node, eventually):
+async def test_a_tcp_request_to_a_closed_port_is_reported_as_refused(start, node, eventually):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = free.getsockname()
@@ -449,7 +453,9 @@ async def test_an_ask_that_is_refused_says_so(start, node, eventually):
     assert node.log[1] == ("answered", token(4), ConnectionRefused(closed=True))
 
 
-async def test_asks_end_on_their_own_and_in_their_time(start, node, answering, autojump_clock):
+async def test_an_unanswered_tcp_request_times_out_without_delaying_timers_or_other_requests(
+    start, node, answering, autojump_clock
+):
     """A peer that does not answer delays neither timers nor other requests."""
     answering.reply = lambda payload: None if payload == b"silent" else payload
     await start(
@@ -464,7 +470,7 @@ async def test_asks_end_on_their_own_and_in_their_time(start, node, answering, a
     assert node.times[-1] == pytest.approx(3.0, abs=0.1)
 
 
-async def test_what_an_answer_causes_is_obeyed(start, node, answering, peer, eventually):
+async def test_the_effects_of_a_tcp_reply_are_executed(start, node, answering, peer, eventually):
     node.script["answered"] = [Send(b"thanks", peer.address)]
     await start(Ask(token(1), answering.address, b"sync", 5.0))
     await eventually(lambda: peer.heard() == [b"thanks"])
@@ -480,7 +486,9 @@ async def test_requests_of_others_are_served_by_the_node(start, make, node, peer
     assert peer.heard() == [b"news"]
 
 
-async def test_what_the_streams_refuse_is_counted_and_the_node_is_told_from_where(start, make, node, eventually):
+async def test_a_stream_without_a_valid_frame_is_counted_and_reported_to_the_node_with_its_source(
+    start, make, node, eventually
+):
     node.script["serve"] = (None, [])
     driver = await start()
     async with await trio.open_tcp_stream(*make.address) as stream:
@@ -516,7 +524,7 @@ async def test_seeds_are_joined_at_the_start_and_looked_up_when_asked(start, nod
     assert [(entry["event"], entry["seed"]) for entry in logs] == [("seed.unresolved", "gone:7931")]
 
 
-async def test_without_seeds_nobody_is_joined(start, node):
+async def test_without_seeds_the_driver_starts_no_join(start, node):
     await start()
     assert node.log == [("start",)]
 
@@ -564,7 +572,7 @@ async def test_a_seed_that_does_not_resolve_is_logged_at_once_and_then_once_a_mi
     assert len(logs) == 4, "a seed that fails again is logged again"
 
 
-async def test_seeds_that_give_nothing_are_told_too(start, node, eventually):
+async def test_the_node_gets_an_empty_list_if_no_seed_resolves(start, node, eventually):
     trio.socket.set_custom_hostname_resolver(Names({}))
     await start(ResolveSeeds(), seeds=[("gone", 7931)])
     await eventually(lambda: node.inputs("resolved") == [("resolved", [])])
@@ -573,7 +581,7 @@ async def test_seeds_that_give_nothing_are_told_too(start, node, eventually):
 # Commands, and the end of the driver
 
 
-async def test_a_section_too_large_is_told_to_the_caller(start, node):
+async def test_publishing_an_oversized_section_raises_in_the_caller(start, node):
     driver = await start()
 
     def refuse(kind, payload):
@@ -584,7 +592,7 @@ async def test_a_section_too_large_is_told_to_the_caller(start, node):
         driver.publish(1, bytes(20_000))
 
 
-async def test_commands_before_the_start_are_obeyed(make, node, nursery, autojump_clock):
+async def test_the_effects_of_a_command_before_the_start_are_executed(make, node, nursery, autojump_clock):
     """The agent publishes its record before the start, so that its first packets contain it."""
     driver = make()
     node.script["publish"] = [Wake(token(1), 1.0)]
@@ -594,7 +602,7 @@ async def test_commands_before_the_start_are_obeyed(make, node, nursery, autojum
     assert node.log == [("publish", 1, b"record"), ("start",), ("wake", token(1))]
 
 
-async def test_leaving_ends_when_the_node_says_so(start, node, autojump_clock):
+async def test_leave_returns_when_the_node_reports_that_it_has_left(start, node, autojump_clock):
     node.script["leave"] = [Wake(token(1, Purpose.LEAVE), 2.0)]
     node.script["wake"] = [Left()]
     driver = await start()
@@ -605,14 +613,14 @@ async def test_leaving_ends_when_the_node_says_so(start, node, autojump_clock):
     assert trio.current_time() == 2.0, "a second leave returns at once"
 
 
-async def test_leaving_has_the_deadline_of_the_caller(start, autojump_clock):
+async def test_leave_is_cancelled_by_the_callers_deadline(start, autojump_clock):
     driver = await start()
     with trio.move_on_after(4) as scope:
         await driver.leave()
     assert scope.cancelled_caught
 
 
-async def test_when_it_ends_the_port_is_free_and_nothing_is_asked_any_more(make, node, answering):
+async def test_cancelling_the_driver_frees_the_port_and_drops_open_requests_and_timers(make, node, answering):
     node.script["start"] = [Ask(token(1), answering.address, b"silent", 60.0), Wake(token(2), 60.0)]
     answering.reply = lambda _payload: None
     driver = make()
@@ -625,7 +633,7 @@ async def test_when_it_ends_the_port_is_free_and_nothing_is_asked_any_more(make,
     driver.close()
 
 
-async def test_a_fault_of_the_node_ends_the_driver(make, node):
+async def test_an_exception_of_the_node_propagates_out_of_the_driver(make, node):
     def fail(_woken):
         raise ZeroDivisionError
 

@@ -35,7 +35,7 @@ def peer_of(udp):
 
 
 @linux
-async def test_a_closed_port_is_told_with_its_address(udp):
+async def test_a_datagram_to_a_closed_port_is_reported_with_its_address(udp):
     host = peer_of(udp)
     to = (host, free_port(host))
     assert udp.send(b"anybody?", to)
@@ -50,7 +50,7 @@ async def test_a_closed_port_is_told_with_its_address(udp):
 
 
 @linux
-async def test_an_old_error_fails_no_send_to_another(udp):
+async def test_a_queued_icmp_error_does_not_fail_a_send_to_another_address(udp):
     host = peer_of(udp)
     other, listener = bind_pair(host, 0)
     for _ in range(3):
@@ -67,7 +67,7 @@ async def test_an_old_error_fails_no_send_to_another(udp):
 
 
 @linux
-async def test_a_flood_of_them_is_read_in_turns(udp):
+async def test_a_flood_of_icmp_errors_is_read_in_bounded_batches(udp):
     host = peer_of(udp)
     port = free_port(host)
     for _ in range(3 * error_queue.MAX_RETURNED):
@@ -100,7 +100,7 @@ def inet(host: str) -> bytes:
         (("fd00::2", 7931, 0, 0), errno.ECONNREFUSED, inet("fd00::2")[:20], False),
     ],
 )
-def test_only_a_closed_port_reported_by_the_target_itself_counts(to, code, offender, closed):
+def test_a_port_counts_as_closed_only_if_the_target_itself_reports_it(to, code, offender, closed):
     origin = 3 if ":" in to[0] and "ffff" not in to[0] else 2
     found = error_queue._parsed(extended(code, origin, offender), to)
     assert found is not None
@@ -113,7 +113,7 @@ def test_errors_that_are_not_from_the_network_are_ignored(data):
     assert error_queue._parsed(data, ("10.0.0.2", 7931)) is None
 
 
-async def test_without_such_a_queue_nothing_is_told(monkeypatch):
+async def test_without_an_error_queue_no_icmp_errors_are_reported(monkeypatch):
     monkeypatch.delattr(socket, "MSG_ERRQUEUE", raising=False)
     udp, tcp = bind_pair("127.0.0.1", 0)
     udp.send(b"anybody?", ("127.0.0.1", free_port("127.0.0.1")))

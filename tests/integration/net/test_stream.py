@@ -77,7 +77,7 @@ async def rest(stream, within=5.0):
 # Server
 
 
-async def test_one_frame_in_one_frame_out(served, connect):
+async def test_a_request_frame_gets_one_reply_frame(served, connect):
     async with connect() as stream:
         await stream.send_all(frame(b"question"))
         assert await stream.receive_some() == frame(b"re:question")
@@ -96,12 +96,12 @@ async def test_a_frame_may_come_byte_by_byte(served, connect):
 
 
 @pytest.mark.parametrize("size", [0, 1, 1 << 16, (1 << 16) + 1, FRAME_BYTES - 3])
-async def test_frames_of_every_size(served, size):
+async def test_a_request_of_any_allowed_size_is_answered(served, size):
     payload = bytes(size)
     assert await ask(served.address, payload, 30) == b"re:" + payload
 
 
-async def test_no_reply_closes_without_a_word(served, connect):
+async def test_the_server_closes_the_connection_if_the_node_has_no_reply(served, connect):
     served.reply = lambda _payload: None
     async with connect() as stream:
         await stream.send_all(frame(b"question"))
@@ -118,7 +118,7 @@ async def test_no_reply_closes_without_a_word(served, connect):
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(100),  # a TLS hello
     ],
 )
-async def test_what_is_no_frame_ends_the_connection_at_once_and_is_counted(served, connect, junk, autojump_clock):
+async def test_an_invalid_frame_closes_the_connection_at_once_and_is_counted(served, connect, junk, autojump_clock):
     async with connect() as stream:
         with contextlib.suppress(trio.BrokenResourceError):
             await stream.send_all(junk)
@@ -228,7 +228,7 @@ async def test_a_connection_that_waits_for_its_reply_is_not_closed(served, crowd
     assert served.counted == ["streams: made way"]
 
 
-async def test_one_more_than_are_being_answered_is_closed_at_once(served, crowd, monkeypatch):
+async def test_a_new_connection_is_closed_at_once_if_all_slots_are_sending_replies(served, crowd, monkeypatch):
     monkeypatch.setattr(stream_module, "SERVED_AT_ONCE", 1)
     served.reply_more_than_the_kernel_holds()
     (reader,) = await crowd(1)
@@ -238,7 +238,7 @@ async def test_one_more_than_are_being_answered_is_closed_at_once(served, crowd,
     assert served.counted == ["streams: too many"]
 
 
-async def test_all_connections_together_hold_a_bounded_amount(served, crowd, monkeypatch):
+async def test_above_the_total_buffer_limit_the_connection_that_holds_most_is_closed(served, crowd, monkeypatch):
     """Each connection is within its limit, but all together exceed theirs. The one that holds the most is closed."""
     monkeypatch.setattr(stream_module, "HELD_BYTES", 250_000)
     first, second, third = await crowd(3)
@@ -254,7 +254,7 @@ async def test_all_connections_together_hold_a_bounded_amount(served, crowd, mon
     assert 125_000 < served.server.held < 126_000
 
 
-async def test_out_of_descriptors_nobody_is_accepted_for_a_moment(served, monkeypatch):
+async def test_the_server_accepts_again_after_running_out_of_file_descriptors(served, monkeypatch):
     accept = trio.SocketListener.accept
     failures = [OSError(errno.EMFILE, "Too many open files")] * 3
 
@@ -269,7 +269,7 @@ async def test_out_of_descriptors_nobody_is_accepted_for_a_moment(served, monkey
     assert set(served.counted) == {"streams: no descriptors left"}
 
 
-async def test_a_claimed_length_allocates_nothing(served, connect):
+async def test_the_length_prefix_of_a_frame_allocates_no_memory(served, connect):
     async with connect() as stream:
         await stream.send_all(struct.pack("<I", FRAME_BYTES) + b"x")
         await trio.testing.wait_all_tasks_blocked()
@@ -294,7 +294,7 @@ async def peer(nursery):
     return made
 
 
-async def test_nobody_there_is_a_refusal():
+async def test_a_request_to_a_closed_port_returns_connection_refused():
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = free.getsockname()
@@ -307,7 +307,7 @@ def reset(stream):
 
 
 @pytest.mark.parametrize("said", [b"", b"\1", frame(b"whole")[:-1], struct.pack("<I", FRAME_BYTES + 1), HTTP])
-async def test_an_answer_that_is_no_frame_is_a_refusal(peer, said):
+async def test_an_invalid_reply_frame_returns_connection_refused(peer, said):
     async def treat(stream):
         await stream.receive_some()
         await stream.send_all(said)
@@ -317,7 +317,7 @@ async def test_an_answer_that_is_no_frame_is_a_refusal(peer, said):
     assert await ask(peer.address, b"question", 5) == ConnectionRefused()
 
 
-async def test_a_reset_is_a_refusal(peer):
+async def test_a_reset_after_the_request_returns_connection_refused(peer):
     async def treat(stream):
         await stream.receive_some()
         reset(stream)
@@ -327,7 +327,7 @@ async def test_a_reset_is_a_refusal(peer):
 
 
 @pytest.mark.parametrize("said", [b"", frame(b"whole")[:-1]])
-async def test_silence_is_a_time_out(peer, said, autojump_clock):
+async def test_a_request_without_a_complete_reply_times_out(peer, said, autojump_clock):
     async def treat(stream):
         await stream.send_all(said)
         await trio.sleep_forever()
@@ -338,7 +338,7 @@ async def test_silence_is_a_time_out(peer, said, autojump_clock):
     assert trio.current_time() - started == pytest.approx(3, abs=0.1)
 
 
-async def test_one_that_does_not_read_is_a_time_out(peer, autojump_clock):
+async def test_a_request_to_a_peer_that_does_not_read_times_out(peer, autojump_clock):
     async def treat(_stream):
         await trio.sleep_forever()
 
@@ -347,11 +347,11 @@ async def test_one_that_does_not_read_is_a_time_out(peer, autojump_clock):
 
 
 @pytest.mark.parametrize("address", [("255.255.255.255", 7931), ("224.0.0.1", 7931), ("127.0.0.1", 0)])
-async def test_where_no_connection_can_be_made_is_no_answer(address):
+async def test_a_request_to_an_unusable_address_returns_a_failure_instead_of_raising(address):
     assert isinstance(await ask(address, b"question", 2), TimedOut | ConnectionRefused)
 
 
-async def test_an_empty_reply_is_a_reply(peer):
+async def test_an_empty_reply_frame_returns_empty_bytes(peer):
     async def treat(stream):
         await stream.receive_some()
         await stream.send_all(frame(b""))
@@ -360,7 +360,7 @@ async def test_an_empty_reply_is_a_reply(peer):
     assert await ask(peer.address, b"question", 5) == b""
 
 
-async def test_asking_leaves_no_descriptor(peer):
+async def test_failed_requests_leak_no_file_descriptor(peer):
     peer.treat = trio.aclose_forcefully
     process = psutil.Process()
     before = process.num_fds()
@@ -393,7 +393,7 @@ async def kept(nursery):
     return made
 
 
-async def test_requests_share_a_kept_connection_for_longer_than_one_may_take(served, kept, mock_clock):
+async def test_a_kept_connection_is_reused_beyond_the_deadline_of_a_single_request(served, kept, mock_clock):
     for number in range(int(2 * SERVE_SECONDS)):
         assert await ask(served.address, b"%d" % number, 5, kept=kept) == b"re:%d" % number
         mock_clock.jump(1)

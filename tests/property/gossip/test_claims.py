@@ -42,7 +42,9 @@ def joined(one: LivenessClaim, other: LivenessClaim) -> LivenessClaim:
 
 
 @given(claims(), claims(), claims())
-def test_laws(a: LivenessClaim, b: LivenessClaim, c: LivenessClaim):
+def test_merging_member_statuses_is_idempotent_commutative_and_associative(
+    a: LivenessClaim, b: LivenessClaim, c: LivenessClaim
+):
     assert joined(a, a) is a
     assert joined(a, b) == joined(b, a)
     assert joined(joined(a, b), c) == joined(a, joined(b, c))
@@ -52,7 +54,7 @@ def test_laws(a: LivenessClaim, b: LivenessClaim, c: LivenessClaim):
 
 
 @given(st.lists(claims(), min_size=2, max_size=5))
-def test_all_orders_give_one_claim(heard: list[LivenessClaim]):
+def test_merging_member_statuses_in_any_order_gives_the_same_status(heard: list[LivenessClaim]):
     assert len({reduce(joined, order) for order in permutations(heard)}) == 1
 
 
@@ -65,7 +67,9 @@ def holder() -> Node:
 
 
 @given(st.lists(claims(), min_size=1, max_size=4), st.randoms(use_true_random=False))
-def test_nodes_that_hear_the_same_in_any_order_hold_the_same(heard: list[LivenessClaim], chance: Random):
+def test_nodes_that_get_the_same_gossip_reordered_and_duplicated_hold_the_same_status(
+    heard: list[LivenessClaim], chance: Random
+):
     packets = [FRAMES.wrap(wire.message(wire.GOSSIP, TELLER, (pack_row(Row(claim)),))) for claim in heard]
     one, other = holder(), holder()
     for packet in packets:

@@ -54,7 +54,7 @@ news = st.lists(st.lists(rows, max_size=3), min_size=1, max_size=6)
 @given(
     st.one_of(st.binary(max_size=400), st.builds(bytes.__add__, st.just(b"\xb6\x5a\x01\x00"), st.binary(max_size=400)))
 )
-def test_junk_never_opens(data: bytes):
+def test_random_bytes_fail_decryption_and_get_no_answer(data: bytes):
     with pytest.raises(FrameRefused):
         seal(1).unwrap(data)
     node = sealed_node()
@@ -64,7 +64,7 @@ def test_junk_never_opens(data: bytes):
 
 
 @given(st.binary(max_size=300), st.data())
-def test_no_flipped_bit_opens(payload: bytes, data: st.DataObject):
+def test_an_encrypted_frame_with_any_flipped_bit_is_refused(payload: bytes, data: st.DataObject):
     frame = bytearray(seal(1).wrap(payload))
     bit = data.draw(st.integers(0, 8 * len(frame) - 1))
     frame[bit // 8] ^= 1 << bit % 8
@@ -87,7 +87,7 @@ def test_repeated_packets_change_nothing(told: list[list[Row]], chance: Random):
 
 
 @given(news, st.randoms(use_true_random=False))
-def test_the_order_of_packets_changes_no_claim(told: list[list[Row]], chance: Random):
+def test_reordered_encrypted_packets_give_the_same_member_statuses(told: list[list[Row]], chance: Random):
     def held(order: list[int]) -> dict[bytes, object]:
         sender, node = seal(1), sealed_node()
         frames = [
@@ -103,7 +103,7 @@ def test_the_order_of_packets_changes_no_claim(told: list[list[Row]], chance: Ra
 
 
 @given(st.lists(st.integers(0, 3 * WINDOW), max_size=60))
-def test_a_window_opens_each_counter_once_and_none_beyond_its_reach(counters: list[int]):
+def test_the_replay_window_accepts_each_counter_once_and_none_that_is_too_old(counters: list[int]):
     windows, seen, highest = ReplayWindows(), set[int](), -1
     for counter in counters:
         expected = counter not in seen and counter > highest - WINDOW
@@ -113,6 +113,6 @@ def test_a_window_opens_each_counter_once_and_none_beyond_its_reach(counters: li
 
 
 @given(st.text(max_size=60))
-def test_no_text_breaks_the_parser_of_keys(text: str):
+def test_any_text_parses_to_a_32_byte_key_or_is_refused(text: str):
     with contextlib.suppress(KeyRefused):
         assert len(parse_key(text)) == 32

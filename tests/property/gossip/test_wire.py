@@ -75,7 +75,7 @@ def test_wants_round_trip(want: Want):
 
 
 @given(st.binary(min_size=30, max_size=30))
-def test_every_thirty_bytes_are_vitals(data: bytes):
+def test_any_30_bytes_round_trip_as_vitals(data: bytes):
     assert Vitals.unpack(data).pack() == data
 
 
@@ -96,7 +96,7 @@ def test_junk_gives_a_typed_error_or_a_message(data: bytes):
 
 
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=200))
-def test_junk_behind_a_good_header_too(kind: int, flags: int, data: bytes):
+def test_junk_after_a_valid_header_gives_a_typed_error_or_a_message(kind: int, flags: int, data: bytes):
     head = wire.message(kind, SenderClaim(b"x" * 16, 1, 0), flags=flags)
     with contextlib.suppress(WireError):
         wire.decode(head + data)
@@ -110,7 +110,7 @@ def probing_node() -> Node:
 @given(
     st.one_of(st.binary(max_size=400), st.builds(bytes.__add__, st.just(b"\xb6\x5a\x01\x00"), st.binary(max_size=400)))
 )
-def test_a_node_takes_any_bytes_on_both_ports(data: bytes):
+def test_random_bytes_over_udp_or_tcp_raise_nothing_and_add_no_member(data: bytes):
     node = probing_node()
     node.receive(data, ("10.2.0.1", 1), 0.0)
     reply, _ = node.serve(data, ("10.2.0.1", 1), 0.0)
@@ -119,7 +119,7 @@ def test_a_node_takes_any_bytes_on_both_ports(data: bytes):
 
 
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=300))
-def test_a_node_takes_any_well_framed_message(kind: int, flags: int, data: bytes):
+def test_a_valid_frame_with_a_random_body_never_makes_a_node_raise(kind: int, flags: int, data: bytes):
     node = probing_node()
     frame = PlainFrames("shoal").wrap(wire.message(kind, SenderClaim(b"x" * 16, 1, 0), flags=flags) + data)
     try:
@@ -130,7 +130,7 @@ def test_a_node_takes_any_well_framed_message(kind: int, flags: int, data: bytes
 
 
 @given(st.lists(rows(), max_size=3), st.data())
-def test_no_flipped_bit_passes(carried: list[Row], data: st.DataObject):
+def test_a_plain_frame_with_any_flipped_bit_is_refused(carried: list[Row], data: st.DataObject):
     frames = PlainFrames("blue")
     frame = frames.wrap(wire.message(wire.GOSSIP, SenderClaim(b"x" * 16, 1, 0), map(items.pack_row, carried)))
     bit = data.draw(st.integers(0, 8 * len(frame) - 1))

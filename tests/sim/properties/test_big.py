@@ -14,7 +14,7 @@ MAX_MIB = 8 * 1024
 
 
 @pytest.mark.big
-def test_10000_nodes_for_60_s_with_10_crashes():
+def test_10_crashes_among_10000_nodes_are_detected_by_all_without_false_positives():
     cluster = checks.rest(10_000, 1)
     cluster.recorded = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
     cluster.run(5.0)

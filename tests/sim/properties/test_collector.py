@@ -31,7 +31,7 @@ def by_id(cluster):
 
 @pytest.mark.usefixtures("always_collected")
 @pytest.mark.parametrize("fault", FAULTS)
-def test_p20_owners_go_on_without_their_collector(fault):
+def test_p20_updates_still_arrive_within_3_s_when_the_collector_fails(fault):
     collector, *others = by_id(rest(COUNT, 1))
     busy = BusyCluster(COUNT, 1, rate=10, owners=others)
     busy.observers.remove(collector)

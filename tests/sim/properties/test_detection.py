@@ -10,22 +10,22 @@ from shoal.gossip.simulator.cluster import Network
 
 
 @pytest.mark.parametrize(("count", "runs"), [(3, 120), (10, 100), pytest.param(100, 40, marks=pytest.mark.big)])
-def test_p1_first_ping_of_a_crashed_node(count, runs):
+def test_p1_a_crashed_node_is_pinged_soon(count, runs):
     probing.first_ping_comes_soon(0, count=count, runs=runs)
 
 
 @pytest.mark.big
-def test_p1_first_ping_among_1000():
+def test_p1_a_crashed_node_among_1000_is_pinged_soon():
     probing.first_ping_comes_soon(0, count=1000, runs=30)
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_p2_everybody_is_probed_within_two_rounds_less_one_period(seed):
+def test_p2_each_of_n_members_is_probed_within_2n_minus_1_intervals(seed):
     probing.everybody_is_probed(seed)
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_p2_a_crashed_one_is_probed_or_known_by_all_within_two_rounds(seed):
+def test_p2_a_crashed_node_among_n_is_probed_or_suspected_by_all_within_2n_minus_1_intervals(seed):
     count = 16
     cluster = checks.rest(count, seed)
     cluster.run(20.0)
@@ -40,25 +40,25 @@ def test_p2_a_crashed_one_is_probed_or_known_by_all_within_two_rounds(seed):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=6))
-def test_p14_45_of_50_dead_at_once_are_all_declared(seed):
+def test_p14_45_of_50_nodes_that_crash_at_once_are_all_declared_dead(seed):
     checks.crash_is_noticed(seed, count=50, victims=45, within=65.0)
 
 
 @pytest.mark.big
-def test_p14_40_percent_of_200_dead_at_once_are_all_declared():
+def test_p14_80_of_200_nodes_that_crash_at_once_are_all_declared_dead():
     checks.crash_is_noticed(1, count=200, victims=80, within=65.0)
 
 
-def test_p14_under_loss():
+def test_p14_20_of_50_nodes_that_crash_at_once_are_all_declared_dead_despite_loss():
     checks.crash_is_noticed(2, count=50, victims=20, within=65.0, network=Network(loss=0.1))
 
 
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(10, 40))
-def test_p14_many_times(seed):
+def test_p14_45_of_50_nodes_that_crash_at_once_are_all_declared_dead_with_more_seeds(seed):
     checks.crash_is_noticed(seed, count=50, victims=45, within=65.0)
 
 
 @pytest.mark.big
-def test_p14_400_of_1000_dead_at_once():
+def test_p14_400_of_1000_nodes_that_crash_at_once_are_all_declared_dead():
     checks.crash_is_noticed(1, count=1000, victims=400, within=65.0)

@@ -6,7 +6,7 @@ import sim_hostile as hostile
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_p17_one_hostile_member(seed):
+def test_p17_the_forgeries_of_a_hostile_member_have_no_lasting_effect(seed):
     liar = hostile.a_liar_changes_nothing_for_long(seed)
     assert len(liar.told) == 10, "every kind of false statement was sent"
 
@@ -17,5 +17,5 @@ def test_p17_a_real_node_joins_a_table_that_is_full_of_invented_ones(seed):
 
 
 @pytest.mark.parametrize("count", [2, 3])
-def test_p17_few_nodes_find_out_hundreds_of_invented_ones_within_a_minute(count):
+def test_p17_a_few_nodes_declare_hundreds_of_fake_members_dead_within_a_minute(count):
     hostile.invented_members_are_found_out(0, count=count)

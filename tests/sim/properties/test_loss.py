@@ -44,13 +44,13 @@ def p5(monkeypatch, count, seconds, seed):
     return probes, accusations
 
 
-def test_the_formula_at_10_percent_loss():
+def test_the_formula_predicts_64_suspicions_in_10000_probes_at_10_percent_loss():
     assert suspicions_per_probe(0.1) == pytest.approx(6.4e-3, rel=0.01)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("count", [40, *(pytest.param(count, marks=pytest.mark.big) for count in (200, 1000))])
-def test_p5_10_minutes_at_10_percent(monkeypatch, count):
+def test_p5_suspicions_at_10_percent_loss_are_as_rare_as_the_formula_predicts(monkeypatch, count):
     probes, accusations = p5(monkeypatch, count, 600.0, 5)
     print(probes, accusations)
     assert probes[False] > 0.8 * count * 600
@@ -62,12 +62,12 @@ def test_p5_10_minutes_at_10_percent(monkeypatch, count):
 @pytest.mark.parametrize(
     "profile", [Settings.lan, *(pytest.param(each, marks=pytest.mark.long) for each in (Settings.local, Settings.wan))]
 )
-def test_p5_nobody_dies_of_loss_in_any_profile(profile):
+def test_p5_packet_loss_gets_no_node_declared_dead_in_any_profile(profile):
     checks.loss_makes_no_node_dead(3, settings=profile(), seconds=300.0)
 
 
 @pytest.mark.parametrize("count", [4, 32, 256])
-def test_p6_idle_traffic_is_the_same_in_every_size(count):
+def test_p6_the_idle_traffic_of_a_node_does_not_depend_on_the_cluster_size(count):
     cluster = checks.rest(count, 1)
     cluster.run(5.0)
     rates = sim_traffic.traffic(cluster, 20.0)
@@ -83,5 +83,5 @@ def test_p6_idle_traffic_is_the_same_in_every_size(count):
     [*sim_traffic.FAULTS[:2], *(pytest.param(fault, marks=pytest.mark.long) for fault in sim_traffic.FAULTS[2:])],
     ids=lambda fault: fault.__name__,
 )
-def test_p6_bytes_are_bounded_in_every_fault_and_fall_to_rest_after_it(fault):
+def test_p6_traffic_is_bounded_during_each_fault_and_returns_to_idle_afterwards(fault):
     sim_traffic.is_bounded(6, fault=fault)

@@ -17,7 +17,7 @@ def big(*values):
 @pytest.mark.parametrize(
     ("scene", "count", "within"), [(scenes.split, 40, 9.5), big(scenes.split, 100, 14), big(scenes.power_off, 1000, 25)]
 )
-def test_p14_the_loss_of_half_of_the_nodes_is_known_soon(scene, count, within):
+def test_p14_when_half_of_the_nodes_are_lost_they_are_soon_declared_dead(scene, count, within):
     figures = scene(scenes.at_rest(count, 0))
     assert figures.seconds <= within
     assert figures.false_verdicts == 0
@@ -25,7 +25,7 @@ def test_p14_the_loss_of_half_of_the_nodes_is_known_soon(scene, count, within):
 
 
 @pytest.mark.parametrize(("count", "seconds"), [(40, 6), big(100, 2), big(100, 4), big(100, 6)])
-def test_p18_a_short_split_makes_no_node_dead(count, seconds):
+def test_p18_a_short_partition_gets_no_node_declared_dead(count, seconds):
     figures = scenes.short_split(scenes.at_rest(count, 0), seconds)
     assert figures.false_verdicts == 0
     assert figures.seconds <= seconds + 4
@@ -34,7 +34,7 @@ def test_p18_a_short_split_makes_no_node_dead(count, seconds):
 @pytest.mark.big
 @pytest.mark.parametrize("scene", [scenes.short_split, scenes.stalls, scenes.loss])
 @pytest.mark.parametrize("count", [100, 300])
-def test_living_nodes_get_no_more_verdicts_than_without_the_roll_call(scene, count):
+def test_the_roll_call_causes_no_more_false_positives_than_the_release_without_it(scene, count):
     released = scenes.released_tables()
     before, now, mixed = (
         scene(scenes.at_rest(count, 0, releases=releases))
@@ -44,7 +44,7 @@ def test_living_nodes_get_no_more_verdicts_than_without_the_roll_call(scene, cou
     assert max(now.peak_bytes, mixed.peak_bytes) <= (MAX_BYTES if count <= 100 else MAX_BYTES_OF_LONG_QUEUE)
 
 
-def test_news_crosses_an_idle_cluster_before_the_first_tick():
+def test_an_update_crosses_an_idle_cluster_before_the_first_gossip_tick():
     cluster = checks.rest(100, 0)
     cluster.run(2.0)
     cluster.publish(7, b"news", SectionKind.SCHEDULE)

@@ -353,18 +353,18 @@ def name_of(checker):
     [pytest.param(m, c, marks=[pytest.mark.big] if c in LONG else []) for m, c in [*CAUGHT, *PROPERTIES]],
     ids=[f"{m.__name__}-{name_of(c)}" for m, c in [*CAUGHT, *PROPERTIES]],
 )
-def test_a_mutated_core_is_caught(mutation, checker, monkeypatch):
+def test_removing_a_protocol_rule_makes_its_check_fail(mutation, checker, monkeypatch):
     mutation(monkeypatch.setattr)
     assert any(breaks(checker, seed) for seed in range(SEEDS)), f"{mutation.__name__} passes {name_of(checker)}"
 
 
 @pytest.mark.parametrize("checker", dict.fromkeys(c for _, c in CAUGHT), ids=name_of)
 @pytest.mark.parametrize("seed", checks.seeds(1, big=SEEDS))
-def test_the_core_as_it_is_passes(checker, seed):
+def test_the_unmutated_protocol_passes_each_check(checker, seed):
     checker(seed)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("checker", dict.fromkeys(c for _, c in PROPERTIES if c not in LONG), ids=name_of)
-def test_the_core_as_it_is_has_the_properties_at_these_sizes_too(checker):
+def test_the_unmutated_protocol_has_each_property_at_the_sizes_of_the_mutation_tests(checker):
     checker(0)

@@ -28,7 +28,7 @@ def unreachable_to(cluster, subject):
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize("count", [2, 3, 16, pytest.param(64, marks=pytest.mark.long)])
 @pytest.mark.parametrize("profile", [Settings.lan, Settings.local])
-def test_p16_a_wrong_address_is_known_everywhere_within_60_s(seed, count, profile):
+def test_p16_a_node_with_a_wrong_address_is_shown_as_unreachable_by_all_within_60_s(seed, count, profile):
     cluster = with_a_wrong_address(count, seed, settings=profile())
     everybody = set(range(count))
     assert cluster.run_until(lambda: unreachable_to(cluster, count - 1) == everybody, 60.0)
@@ -39,7 +39,7 @@ def test_p16_a_wrong_address_is_known_everywhere_within_60_s(seed, count, profil
     assert {index for _, index, _ in cluster.reachability} == {count - 1}
 
 
-def test_p16_under_loss_too():
+def test_p16_a_node_with_a_wrong_address_is_shown_as_unreachable_by_all_despite_loss():
     cluster = with_a_wrong_address(16, 5, loss=0.1)
     assert cluster.run_until(lambda: len(unreachable_to(cluster, 15)) == 16, 60.0)
 
@@ -57,7 +57,7 @@ def test_a_node_is_reachable_again_when_packets_pass(seed, count):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_a_filter_that_comes_later_is_noticed_and_told(seed):
+def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable_and_not_dead(seed):
     """From some time on, a filter lets only answers in. It forgets at once to whom the node has sent packets."""
     cluster = checks.rest(16, seed)
     cluster.run(30.0)

@@ -12,13 +12,13 @@ from shoal.gossip.simulator.cluster import Network
 
 
 @pytest.mark.long
-def test_p15_a_killed_agent_is_known_everywhere_soon():
+def test_p15_a_killed_agent_is_declared_dead_by_all_within_6_s():
     times = [each for seed in range(5) for each in refusal.crash_times(seed)]
     assert statistics.median(last for _, last in times) <= 4.5
     assert max(last for _, last in times) <= 6.0
 
 
-def test_p15_without_evidence_it_takes_as_long_as_silence():
+def test_p15_with_a_refused_timeout_of_0_a_killed_agent_gets_the_normal_suspicion_timeout():
     times = refusal.crash_times(1, settings=Settings.lan(refused_timeout=0.0))
     assert min(last - first for first, last in times) > 5.0
 
@@ -37,19 +37,19 @@ def test_p15_an_agent_that_is_back_within_2_s_is_never_shown_dead(seed, away):
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize("count", [8, 32, pytest.param(64, marks=pytest.mark.long)])
 @pytest.mark.parametrize("share", [0.0, 0.25, 1.0], ids=["one peer", "a quarter", "all"])
-def test_p15_filters_that_reject_what_comes_in_kill_nobody(seed, count, share):
+def test_p15_firewalls_that_reject_incoming_packets_get_no_node_declared_dead(seed, count, share):
     refusal.filters_make_no_node_dead(seed, count=count, share=share, seconds=150.0)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 @pytest.mark.parametrize("share", [0.0, 0.25], ids=["one peer", "a quarter"])
 @pytest.mark.parametrize("tracking", [True, False])
-def test_p15_filters_that_reject_both_ways_kill_nobody(seed, share, tracking):
+def test_p15_firewalls_that_reject_in_both_directions_get_no_node_declared_dead(seed, share, tracking):
     refusal.filters_make_no_node_dead(seed, count=32, share=share, both=True, tracking=tracking, seconds=200.0)
 
 
 @pytest.mark.parametrize("closed", [True, False])
-def test_p15_forged_messages_make_no_node_dead_and_hide_no_death(closed):
+def test_p15_forged_icmp_errors_make_no_node_dead_and_hide_no_death(closed):
     """Every machine gets a forged ICMP message about each member ten times a second.
 
     Packet loss makes some probes fail.
@@ -72,12 +72,12 @@ def test_p15_forged_messages_make_no_node_dead_and_hide_no_death(closed):
 
 
 @pytest.mark.parametrize("loss", [pytest.param(0.05, marks=pytest.mark.long), 0.1])
-def test_p15_loss_with_evidence_on_kills_nobody(loss):
+def test_p15_packet_loss_with_the_refused_timeout_on_gets_no_node_declared_dead(loss):
     checks.loss_makes_no_node_dead(7, seconds=300.0, loss=loss)
 
 
 @pytest.mark.big
-def test_p15_1000_nodes_10_minutes_at_10_percent():
+def test_p15_none_of_1000_nodes_is_declared_dead_in_10_minutes_at_10_percent_loss():
     cluster = checks.rest(1000, 15, network=Network(loss=0.1))
     cluster.run(600.0)
     assert not cluster.of(ChangeKind.FAILED)

@@ -8,19 +8,19 @@ from shoal.gossip import ChangeKind, SectionKind
 
 
 @pytest.mark.parametrize("loss", [pytest.param(0.0, marks=pytest.mark.long), 0.1])
-def test_p3_a_row_reaches_200_within_its_ticks(loss):
+def test_p3_an_update_reaches_200_nodes_within_the_predicted_gossip_ticks(loss):
     checks.spread_is_quick(1, loss=loss)
 
 
 @pytest.mark.big
 @pytest.mark.parametrize("loss", [0.0, 0.1])
-def test_p3_a_row_reaches_1000_within_seven_ticks(loss):
+def test_p3_an_update_reaches_1000_nodes_within_seven_gossip_ticks(loss):
     assert checks.spread_is_quick(1, count=1000, loss=loss, news=20) <= 7 + (loss > 0)
 
 
 @pytest.mark.big
 @pytest.mark.parametrize("loss", [0.0, 0.1])
-def test_p3_a_row_reaches_10000_within_nine_ticks(loss):
+def test_p3_an_update_reaches_10000_nodes_within_nine_gossip_ticks(loss):
     assert checks.spread_is_quick(1, count=10_000, loss=loss, news=1) <= 9 + (loss > 0)
 
 
@@ -35,18 +35,18 @@ def test_a_section_too_large_for_a_packet_spreads_by_pulls(count, seconds, seed)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(4, big=30))
-def test_p4_and_p7_no_hole_stays_and_no_claim_falls_after_random_faults(seed):
+def test_p4_and_p7_tables_converge_after_random_faults_and_no_member_status_goes_back(seed):
     checks.tables_become_equal(seed)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_p4_at_lan_timings(seed):
+def test_p4_tables_converge_after_random_faults_with_the_lan_profile(seed):
     checks.tables_become_equal(seed, settings=checks.Settings.lan(), count=24)
 
 
 @pytest.mark.big
 @pytest.mark.parametrize("seed", range(1000, 1600))
-def test_p4_many_times(seed):
+def test_p4_tables_converge_after_random_faults_with_more_seeds(seed):
     checks.tables_become_equal(seed)
 
 

@@ -39,7 +39,7 @@ async def pinged(lab, seconds):
 
 @pytest.mark.parametrize("days", [0, 3, 30])
 @scene
-async def test_a_machine_that_has_left_is_sought_only_after_a_move(lab, days):
+async def test_an_agent_pings_a_machine_that_has_left_only_after_its_own_address_has_changed(lab, days):
     desk, box = await lab.add("desk", "box")
     await box.shut_down()
     await lab.skip(days * DAY)
@@ -54,7 +54,7 @@ async def test_a_machine_that_has_left_is_sought_only_after_a_move(lab, days):
 
 
 @scene
-async def test_an_agent_without_a_key_does_not_search(lab):
+async def test_an_agent_without_a_key_does_not_ping_a_machine_that_has_left(lab):
     lab.key = None
     desk, _, box = await lab.add("desk", "other", "box")
     await box.shut_down()
@@ -74,7 +74,7 @@ async def test_an_agent_without_a_key_keeps_the_address_of_its_last_peer(lab):
 
 @pytest.mark.long
 @scene
-async def test_about_two_members_of_a_larger_cluster_search(lab):
+async def test_only_about_two_of_nine_members_keep_pinging_a_long_dead_machine(lab):
     *_, box = await lab.add(*"abcdefghij")
     await box.lose_power()
     await trio.sleep(MINUTE)
@@ -111,7 +111,7 @@ async def test_many_ipv6_addresses_of_a_name_do_not_hide_its_ipv4_address(lab):
 
 
 @scene
-async def test_names_are_looked_up_only_alone_after_a_move_and_ever_more_rarely(lab):
+async def test_only_a_lone_agent_that_has_moved_looks_up_its_peers_names_with_a_backoff(lab):
     desk, box = await lab.add("desk", "box")
     await box.lose_power()
     await trio.sleep(2 * MINUTE)
@@ -131,7 +131,7 @@ async def test_names_are_looked_up_only_alone_after_a_move_and_ever_more_rarely(
 
 
 @scene
-async def test_a_rotation_finds_the_machine_for_which_it_waits(lab):
+async def test_a_key_rotation_waits_for_an_absent_machine_until_it_returns(lab):
     desk, box = await lab.add("desk", "box")
     await box.shut_down()
     await desk.shut_down()
@@ -170,7 +170,7 @@ async def test_a_machine_with_another_key_in_its_file_does_not_return_to_its_old
 
 
 @scene
-async def test_a_rotation_gives_the_address_of_a_machine_that_it_has_never_met(lab):
+async def test_a_key_rotation_lists_a_locked_out_machine_by_address_if_its_name_is_unknown(lab):
     _, box = await lab.add("desk", "box")
     await box.shut_down()
     (new,) = await lab.add("new")
@@ -196,7 +196,7 @@ async def test_a_new_id_replaces_a_machine_only_at_the_same_address(lab, restart
 
 
 @scene
-async def test_an_hour_alone_erases_no_dead_machine(lab):
+async def test_an_agent_that_was_alone_for_hours_still_remembers_a_dead_machine(lab):
     desk, other, box = await lab.add("desk", "other", "box")
     await other.lose_power()
     await box.lose_power()
@@ -211,7 +211,7 @@ async def test_an_hour_alone_erases_no_dead_machine(lab):
 
 
 @scene
-async def test_restarts_do_not_renew_the_week(lab):
+async def test_restarts_do_not_extend_the_week_for_which_a_dead_machine_is_awaited(lab):
     desk, sold = await lab.add("desk", "sold")
     await sold.lose_power()
     for missed in (["sold"], ["sold"], []):
@@ -254,7 +254,7 @@ async def test_a_forget_is_on_all_disks_within_seconds(lab, state):
 
 @pytest.mark.parametrize("seconds", [DAY + 10, 3 * DAY])
 @scene
-async def test_the_report_of_an_old_shutdown_ends_the_waiting_but_keeps_the_row(lab, seconds):
+async def test_a_key_rotation_names_but_does_not_await_a_machine_reported_to_have_left_long_ago(lab, seconds):
     _, laptop, box = await lab.add("desk", "laptop", "box")
     await laptop.shut_down()
     await box.shut_down()
@@ -293,7 +293,7 @@ async def come_and_go(desk, sections, numbers, end):
 
 @pytest.mark.long
 @scene
-async def test_5000_machines_come_and_go(lab):
+async def test_stored_peers_disk_writes_and_pings_stay_bounded_when_5000_machines_come_and_go(lab):
     desk, spot = await lab.add("desk", "spot")
     sections, writes = spot.agent.parts.node.me.sections, desk.agent.parts.state.writes
     await spot.shut_down()

@@ -57,7 +57,7 @@ def test_the_other_seeds_are_looked_up_again_by_a_node_that_is_a_seed(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_name_that_stands_for_another_machine_by_now_is_looked_up_again(seed):
+def test_a_seed_name_that_now_resolves_to_another_machine_is_joined(seed):
     cluster = Cluster(4, Settings.lan(), seed=seed)
     cluster.seeds = [0]
     cluster.start([0, 1], within=1.0)
@@ -70,7 +70,7 @@ def test_a_name_that_stands_for_another_machine_by_now_is_looked_up_again(seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("lookup", [0.0, 0.1, 1.0])
-def test_seeds_that_are_down_are_asked_again_beside_old_addresses_that_are_down_too(seed, lookup):
+def test_a_seed_is_retried_while_it_and_all_remembered_peers_are_down(seed, lookup):
     """The name server answers before or after the old addresses have refused the connection."""
     cluster = settled(4, seed)
     answer = cluster._resolved
@@ -84,7 +84,7 @@ def test_seeds_that_are_down_are_asked_again_beside_old_addresses_that_are_down_
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_join_between_two_attempts_does_not_end_the_attempts(seed):
+def test_a_join_command_during_the_backoff_does_not_stop_the_retries(seed):
     cluster = Cluster(2, Settings.lan(), seed=seed)
     cluster.start([1])
     cluster.crash(0)
@@ -98,7 +98,7 @@ def test_a_join_between_two_attempts_does_not_end_the_attempts(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_came_up_alone_are_one_cluster_after_the_next_outage(seed):
+def test_halves_that_ran_at_different_times_merge_when_all_nodes_start_together(seed):
     cluster = settled(4, seed)
     down(cluster, range(4))
     for half in ([0, 1], [2, 3]):
@@ -111,7 +111,7 @@ def test_halves_that_came_up_alone_are_one_cluster_after_the_next_outage(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_came_up_behind_a_cut_are_one_cluster_after_it(seed):
+def test_halves_that_start_during_a_partition_merge_when_it_heals(seed):
     cluster = settled(8, seed)
     down(cluster, range(8))
     cluster.partition(range(4), range(4, 8))
@@ -123,7 +123,7 @@ def test_halves_that_came_up_behind_a_cut_are_one_cluster_after_it(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_halves_that_were_apart_for_longer_than_the_dead_are_shown_are_one_cluster_again(seed):
+def test_halves_that_have_reaped_each_other_merge_when_the_partition_heals(seed):
     """Without seeds, the nodes know only addresses of dead members, whose rows have already been removed."""
     settings = Settings.lan(reap_after=120.0, forget_after=3600.0)
     cluster = Cluster.established(8, settings, seed=seed, record=b"record")

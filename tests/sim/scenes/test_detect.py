@@ -20,7 +20,7 @@ def grown(count: int, seed: int, *, loss: float = 0.0, settings: Settings | None
 
 
 @pytest.mark.big
-def test_200_nodes_5_percent_loss_20_crashes():
+def test_20_crashes_among_200_nodes_at_5_percent_loss_are_detected_without_false_positives():
     report = trial.run(trial.Trial(nodes=200, settings=Settings.lan(), loss=0.05, crashes=20, seed=7))
     assert report.complete_after is not None
     assert len(report.last_failed) == 20
@@ -37,7 +37,7 @@ def test_the_same_seed_gives_the_same_run():
     assert once(11) != once(12)
 
 
-def test_a_kill_among_64_is_known_to_the_last_survivor_in_time():
+def test_a_crashed_node_among_64_is_declared_dead_by_all_within_14_s():
     cluster, took = grown(64, 1), []
     for victim in range(1, 8):
         at = cluster.now
@@ -52,7 +52,7 @@ def test_a_kill_among_64_is_known_to_the_last_survivor_in_time():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_restart_is_one_replacement_for_everybody(seed):
+def test_every_member_reports_a_quick_restart_as_one_replacement(seed):
     cluster = grown(16, seed)
     cluster.shown_changes.clear()
     cluster.crash(5)
@@ -86,7 +86,7 @@ def test_a_pause_of_three_seconds_makes_no_node_dead(seed):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_partition_heals(seed):
+def test_halves_of_a_partition_declare_each_other_dead_and_merge_when_it_heals(seed):
     cluster = grown(16, seed)
     cluster.partition(range(8), range(8, 16))
     cluster.run(60.0)
@@ -104,7 +104,7 @@ def test_packet_loss_alone_makes_no_node_dead(loss):
 
 
 @pytest.mark.big
-def test_1000_nodes_5_percent_loss_10_crashes():
+def test_10_crashes_among_1000_nodes_at_5_percent_loss_are_detected_without_false_positives():
     report = trial.run(trial.Trial(nodes=1000, settings=Settings.lan(), loss=0.05, crashes=10, seed=7))
     assert len(report.last_failed) == 10
     assert report.false_failures == 0

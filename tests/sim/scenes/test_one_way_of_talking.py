@@ -28,7 +28,7 @@ def grown(count, seed, **settings):
 
 @pytest.mark.parametrize("loss", [0.0, 0.1])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_many_started_at_once_by_datagrams_alone(seed, loss):
+def test_nodes_that_start_together_without_tcp_converge(seed, loss):
     cluster = built(16, seed, loss=loss)
     cluster.start(within=0.5)
     assert cluster.run_until(cluster.complete, 20.0), [m.node.alive for m in cluster.machines]
@@ -74,7 +74,7 @@ def test_a_reinstalled_node_is_found_at_its_old_address(seed, streams):
 
 @pytest.mark.parametrize("both", [False, True], ids=["in", "in and out"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_node_without_udp_knows_and_is_known(seed, both):
+def test_a_node_without_udp_stays_alive_and_exchanges_updates_over_tcp(seed, both):
     """Reported as serf#216, here for longer. The node gets no gossip, but must learn of deaths and labels by syncs."""
     cluster = checks.rest(12, seed, record=b"record")
     cluster.run(10.0)

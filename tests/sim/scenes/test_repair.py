@@ -16,7 +16,7 @@ RUNTIMES = SectionKind.RUNTIMES
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("count", [3, 12])
-def test_an_update_that_a_link_gap_lost_arrives_although_other_nodes_keep_changing(count, seed):
+def test_an_update_lost_in_a_link_gap_arrives_although_other_nodes_keep_changing(count, seed):
     cluster = Cluster.established(count, Settings.lan(), seed=seed)
     for step in range(80):
         cluster.after(step / 4, cluster.publish_directly, 2, bytes([step]), RUNTIMES)
@@ -47,11 +47,11 @@ def seconds_to_heal(seed, deaths, age):
     return cluster.now - began
 
 
-def test_earlier_deaths_hardly_delay_the_end_of_a_partition():
+def test_a_partition_heals_soon_despite_many_earlier_dead_members():
     assert statistics.median(seconds_to_heal(seed, 250, age=3600) for seed in range(3)) <= 20
 
 
-def test_later_deaths_do_not_hide_the_other_side_of_a_partition():
+def test_a_partition_heals_although_other_members_have_died_since_it_began():
     assert seconds_to_heal(1, 8, age=0) <= 400
 
 

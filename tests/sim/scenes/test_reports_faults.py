@@ -15,12 +15,12 @@ from shoal.gossip.simulator.cluster import Network
 
 @pytest.mark.parametrize("noticed", [pytest.param(True, marks=pytest.mark.long), False])
 @pytest.mark.parametrize("seed", range(1))
-def test_consul_1212_alertmanager_1909_four_of_64_stall(seed, noticed):
+def test_consul_1212_alertmanager_1909_four_stalling_nodes_of_64_get_no_healthy_node_declared_dead(seed, noticed):
     checks.stalls_make_no_node_dead(seed, count=64, stalled=4, seconds=90.0, noticed=noticed)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
-def test_serf_216_udp_to_one_is_blocked(seed):
+def test_serf_216_a_node_whose_udp_is_blocked_stays_alive_and_is_flagged_udp_broken(seed):
     cluster = checks.rest(12, seed)
     cluster.run(5.0)
     cluster.cuts.block(range(12), [4], streams=False)
@@ -40,12 +40,12 @@ def test_serf_216_udp_to_one_is_blocked(seed):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
-def test_consul_733_killed_and_back_at_once_on_a_new_address(seed):
+def test_consul_733_a_quick_restart_at_a_new_address_is_reported_as_one_replacement(seed):
     assert scenes.restart_is_one_replacement(seed, count=64) <= 1.2
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=6))
-def test_antrea_4491_one_node_cut_off_for_60_s(seed):
+def test_antrea_4491_a_node_that_is_cut_off_for_60_s_is_declared_dead_and_rejoins(seed):
     cluster = checks.rest(16, seed)
     cluster.run(5.0)
     cluster.partition([i for i in range(16) if i != 9])
@@ -56,12 +56,12 @@ def test_antrea_4491_one_node_cut_off_for_60_s(seed):
     assert back, checks.holes(cluster)
 
 
-def test_memberlist_222_foca_15_halves_for_10_minutes():
+def test_memberlist_222_foca_15_halves_merge_after_a_partition_of_10_minutes():
     checks.partition_heals(7, count=20)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_ringpop_37_clock_a_day_back_then_restart(seed):
+def test_ringpop_37_a_restart_with_the_clock_a_day_back_still_raises_the_generation(seed):
     cluster = checks.rest(12, seed)
     cluster.run(5.0)
     before = cluster.machines[3].identity.generation
@@ -76,7 +76,7 @@ def test_ringpop_37_clock_a_day_back_then_restart(seed):
 
 
 @pytest.mark.parametrize("order", [(0.0, 0.05), (0.05, 0.0)])
-def test_consul_7960_two_leaves_of_one_node(order):
+def test_consul_7960_two_leaves_of_one_node_are_not_gossiped_for_ever(order):
     cluster = checks.rest(100, 1)
     cluster.run(3.0)
     sender = scenes.claim_of(cluster, 5)
@@ -90,7 +90,7 @@ def test_consul_7960_two_leaves_of_one_node(order):
 
 
 @pytest.mark.parametrize("seed", range(1))
-def test_serf_78_isolated_for_an_hour_with_churn(seed):
+def test_serf_78_a_node_that_is_isolated_for_an_hour_of_churn_keeps_bounded_state_and_rejoins(seed):
     settings = Settings.lan(probe_interval=5.0, probe_timeout=1.0, gossip_tick=1.0, sync_interval=60.0)
     cluster = checks.rest(10, seed, settings=settings)
     cluster.seeds = [0]
@@ -111,7 +111,7 @@ def test_serf_78_isolated_for_an_hour_with_churn(seed):
     assert cluster.run_until(lambda: checks.meshed(cluster), 120.0), checks.holes(cluster)
 
 
-def test_consul_3706_leave_under_10_percent_loss():
+def test_consul_3706_a_leave_spreads_despite_10_percent_loss():
     checks.leave_is_known(5, count=200, loss=0.1)
 
 
@@ -155,7 +155,7 @@ def test_foca_31_many_restarts_of_one_node_are_one_row(restarts):
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 @pytest.mark.parametrize("stop", ["freeze", "suspend"])
-def test_akka_30335_frozen_for_30_s(seed, stop):
+def test_akka_30335_a_node_that_was_frozen_for_30_s_refutes_and_suspects_nobody(seed, stop):
     cluster = checks.rest(16, seed)
     cluster.run(5.0)
     getattr(cluster, stop)(6, 30.0)
@@ -168,7 +168,7 @@ def test_akka_30335_frozen_for_30_s(seed, stop):
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
-def test_serf_64_started_at_once_under_loss(seed):
+def test_serf_64_nodes_that_start_together_under_loss_converge_within_5_s(seed):
     cluster = checks.Cluster(64, Settings.lan(), seed=seed, network=Network(loss=0.1))
     cluster.start(within=0.2)
     assert cluster.run_until(cluster.complete, 5.0)

@@ -33,7 +33,7 @@ def calm(cluster):
     return not [h for h in cluster.shown_changes if h.what is not ChangeKind.VITALS] and checks.meshed(cluster)
 
 
-def test_serf_336_every_single_bit_of_frames_flipped():
+def test_serf_336_a_frame_with_any_flipped_bit_is_refused_and_changes_no_table():
     cluster = checks.rest(4, 1, record=bytes(40))
     seen = recorded(cluster)
     cluster.run(1.5)
@@ -59,14 +59,14 @@ def test_serf_336_every_single_bit_of_frames_flipped():
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_memberlist_358_values_at_the_end_of_their_range(seed):
+def test_memberlist_358_values_at_the_end_of_their_range_are_refused(seed):
     scenes.limits_are_refused(seed)
 
 
 @pytest.mark.parametrize(
     "order", list(permutations([(1, Rank.ALIVE), (1, Rank.DEAD), (10, Rank.DEAD), (2, Rank.ALIVE)]))
 )
-def test_al8n_197_all_orders_give_one_claim(order):
+def test_al8n_197_member_statuses_in_any_order_merge_to_the_same_status(order):
     cluster = checks.rest(6, 1)
     cluster.run(5.0)
     cluster.crash(4)
@@ -83,7 +83,7 @@ def test_al8n_197_all_orders_give_one_claim(order):
 
 
 @pytest.mark.parametrize("step", [32, pytest.param(1, marks=pytest.mark.big)])
-def test_alertmanager_1340_a_section_of_every_size(step):
+def test_alertmanager_1340_a_section_of_any_size_up_to_the_limit_reaches_all_members(step):
     """`step` applies above the size of two packets, where all sections travel in the same way."""
     cluster = checks.rest(3, 1)
     cluster.run(2.0)
@@ -103,7 +103,7 @@ def test_alertmanager_1340_a_section_of_every_size(step):
     assert not any(len(m.node._parts.broadcast) for m in cluster.machines)
 
 
-def test_mimir_6187_a_node_of_another_cluster_on_an_old_address():
+def test_mimir_6187_a_node_of_another_cluster_at_a_dead_members_address_is_refused():
     cluster = checks.rest(6, 1)
     cluster.run(5.0)
     cluster.crash(4)
@@ -121,7 +121,7 @@ def test_mimir_6187_a_node_of_another_cluster_on_an_old_address():
     assert 0 < sum(cluster.notes.values()) <= 3 * (len(ours) + 1)
 
 
-def test_serf_579_key_rotated_while_one_node_was_off():
+def test_serf_579_a_node_that_was_off_during_a_key_rotation_rejoins_with_the_new_key():
     old, new = b"o" * 32, b"n" * 32
     cluster = Cluster(0, Settings.lan(), seed=1)
     for number in range(5):
@@ -150,7 +150,7 @@ def test_memberlist_371_a_spoofed_flood_is_not_amplified(seed, unknown_senders):
     scenes.spoofed_flood_is_not_amplified(seed, unknown_senders=unknown_senders)
 
 
-def test_memberlist_236_http_and_random_bytes_on_the_port():
+def test_memberlist_236_http_and_random_bytes_on_the_port_are_only_counted_and_logged():
     cluster = checks.rest(4, 1)
     cluster.run(5.0)
     chance = Random(1)
@@ -166,16 +166,16 @@ def test_memberlist_236_http_and_random_bytes_on_the_port():
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_daos_15894_the_dead_are_not_believed(seed):
+def test_daos_15894_gossip_from_a_dead_member_is_ignored(seed):
     scenes.claims_of_dead_nodes_are_ignored(seed)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=6))
-def test_a_copied_state_directory(seed):
+def test_a_copied_state_directory_makes_one_of_the_two_nodes_take_a_new_id(seed):
     scenes.duplicate_takes_a_new_id(seed)
 
 
-def test_alertmanager_1661_seeds_that_cannot_be_resolved_then_wrong_then_right():
+def test_alertmanager_1661_a_node_joins_once_its_seed_resolves_to_the_right_address():
     cluster = checks.rest(4, 1)
     late = cluster.add()
     responder = [([], 60.0), ([("10.77.7.7", 7931)], 30.0), ([cluster.machines[0].address], 60.0)]
@@ -188,7 +188,7 @@ def test_alertmanager_1661_seeds_that_cannot_be_resolved_then_wrong_then_right()
     assert cluster.run_until(cluster.complete, responder[0][1])
 
 
-def test_consul_529_one_id_and_one_address_whatever_the_family():
+def test_consul_529_ipv4_mapped_and_ipv6_seeds_give_each_member_one_row_and_one_address():
     cluster = checks.rest(3, 1)
     mapped = cluster.add(address=("10.0.0.200", 7931))
     six = cluster.add(address=("fd00::7", 7931))
@@ -204,7 +204,7 @@ def test_consul_529_one_id_and_one_address_whatever_the_family():
 
 
 @pytest.mark.parametrize("count", [pytest.param(150, id="150"), pytest.param(2000, id="2000", marks=pytest.mark.big)])
-def test_memberlist_158_many_joiners_at_one_seed(count):
+def test_memberlist_158_many_nodes_join_through_one_seed_whose_state_stays_bounded(count):
     cluster = Cluster(count, Settings.lan(), seed=1)
     cluster.recorded = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
     joined, held = {}, Counter()

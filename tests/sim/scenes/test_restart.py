@@ -7,7 +7,7 @@ from shoal.gossip.values.member import SectionKind
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_a_quick_restart_is_not_suspected_for_the_silence_of_the_run_before(count):
+def test_a_restarted_node_is_not_suspected_for_a_failed_probe_of_its_previous_generation(count):
     for seed in range(40):
         cluster = Cluster(count, Settings.lan(), seed=seed)
         cluster.start(within=1.0)
@@ -51,7 +51,7 @@ def restarted_with(kinds, seed, *, is_cut_off=False):
     return cluster, shown
 
 
-def test_no_section_is_hidden_while_the_news_of_a_restart_arrives_in_parts():
+def test_no_section_is_hidden_while_the_updates_of_a_restart_arrive_in_parts():
     for seed in range(60):
         cluster, shown = restarted_with(OUTLIVING, seed)
         assert not cluster.run_until(lambda shown=shown: shown() != OUTLIVING, 15.0), f"seed {seed}"
@@ -59,7 +59,7 @@ def test_no_section_is_hidden_while_the_news_of_a_restart_arrives_in_parts():
 
 
 @pytest.mark.parametrize(("is_cut_off", "seconds"), [(False, 15.0), (True, 45.0)])
-def test_sections_that_the_next_run_lacks_are_given_up(is_cut_off, seconds):
+def test_sections_that_a_restarted_node_no_longer_publishes_are_dropped(is_cut_off, seconds):
     for seed in range(10):
         cluster, shown = restarted_with((), seed, is_cut_off=is_cut_off)
         assert cluster.run_until(lambda shown=shown: not shown(), seconds), f"seed {seed}"
@@ -86,7 +86,7 @@ def test_of_many_that_leave_at_once_all_are_known_to_have_left(loss):
         assert {cluster.shown(0, index) for index in range(1, 20)} == {State.LEFT}, f"seed {seed}"
 
 
-def test_the_last_node_after_a_crash_of_the_other_machine_is_isolated_first():
+def test_a_node_whose_only_peer_loses_power_becomes_isolated():
     cluster = Cluster(2, Settings.lan(), seed=1)
     cluster.start(within=1.0)
     cluster.run(5.0)
@@ -94,7 +94,7 @@ def test_the_last_node_after_a_crash_of_the_other_machine_is_isolated_first():
     assert cluster.run_until(lambda: cluster.machines[0].node.isolated, 10.0)
 
 
-def test_a_join_that_does_not_succeed_is_noted_again_and_again():
+def test_a_join_that_keeps_failing_is_logged_repeatedly():
     cluster = Cluster(2, Settings.lan(), seed=1)
     cluster.crash(0)
     cluster.start([1])

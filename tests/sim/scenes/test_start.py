@@ -21,20 +21,20 @@ def records(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize("seed", checks.seeds(3, big=10))
-def test_64_at_once_are_complete_within_three_seconds(seed):
+def test_64_nodes_that_start_together_converge_within_three_seconds(seed):
     cluster = started(64, seed)
     assert cluster.run_until(cluster.complete, 3.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
     assert cluster.run_until(lambda: records(cluster) == 64 * 64, 3.5 - cluster.now + 1.0), f"seed {seed}"
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
-def test_128_at_once_are_complete_within_ten_seconds_under_loss(seed):
+def test_128_nodes_that_start_together_under_loss_converge_within_ten_seconds(seed):
     cluster = started(128, seed, loss=0.05)
     assert cluster.run_until(cluster.complete, 10.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_equal_tables_cost_nothing_and_idle_nodes_stay_within_their_bytes(seed):
+def test_an_idle_cluster_starts_no_syncs_and_stays_within_its_traffic_budget(seed):
     cluster = started(32, seed)
     cluster.run(60.0)
     machines = cluster.machines
@@ -70,7 +70,7 @@ def test_a_cluster_that_went_down_comes_up_without_seeds():
 
 
 @pytest.mark.big
-def test_1000_at_once_under_loss():
+def test_1000_nodes_that_start_together_under_loss_converge_within_30_seconds():
     cluster = started(1000, 1, loss=0.05)
     assert cluster.run_until(cluster.complete, 30.0), sorted(m.node.alive for m in cluster.machines)[:10]
 

@@ -25,7 +25,7 @@ def start_transient(cluster, seconds=3):
 
 @pytest.mark.parametrize("count", [1, 4])
 @pytest.mark.parametrize("end", ["leave", "crash", "power_off"])
-def test_all_hear_of_the_end_and_then_drop_the_node(count, end):
+def test_all_members_forget_a_transient_node_soon_after_it_leaves_or_dies(count, end):
     cluster = lasting(count)
     program = start_transient(cluster)
     getattr(cluster, end)(program)
@@ -39,7 +39,7 @@ def test_all_hear_of_the_end_and_then_drop_the_node(count, end):
         assert cluster.machines[program].address not in machine.node.snapshot()
 
 
-def test_a_node_that_also_lost_a_lasting_peer_stays_isolated():
+def test_a_node_that_is_cut_off_from_a_transient_and_a_permanent_peer_stays_isolated():
     cluster = lasting(2)
     cluster.partition([0], [1, start_transient(cluster)])
     cluster.run(120)
@@ -64,7 +64,7 @@ def test_a_node_that_was_cut_off_returns_with_its_sections(seconds, has_seed):
     assert cluster.section(one, other).payload == cluster.section(other, one).payload == b"its record"
 
 
-def test_a_forged_mark_does_not_last():
+def test_a_dead_node_that_withdrew_a_forged_transient_mark_is_not_forgotten_early():
     cluster = lasting(2)
     cluster.publish(1, b"", SectionKind.TRANSIENT)  # the answer of a node to a section that it never published
     cluster.run(3)
@@ -76,7 +76,7 @@ def test_a_forged_mark_does_not_last():
 @pytest.mark.parametrize(
     ("runs", "limit"), [(80, 16), pytest.param(1000, transients.MAX_TOMBSTONES, marks=pytest.mark.big)]
 )
-def test_after_many_runs_the_lists_are_as_before_and_the_tables_are_bounded(runs, limit, monkeypatch):
+def test_many_short_lived_transient_nodes_leave_no_members_and_a_bounded_table(runs, limit, monkeypatch):
     monkeypatch.setattr(transients, "MAX_TOMBSTONES", limit)
     cluster = lasting(3)
     for run in range(runs):

@@ -42,7 +42,7 @@ def test_machines_with_a_bridge_and_two_networks_meet_by_one_configuration(netwo
     eventually(lambda: len(agents[1].rows()) == 2, "both agents to know each other")
 
 
-def test_the_address_of_an_interface_is_told_of_a_socket_that_is_bound_to_all(network, on_host):
+def test_an_agent_bound_to_all_addresses_advertises_that_of_the_configured_interface(network, on_host):
     one = on_host("one")
     host = network.hosts["one"]
     add_interface(host, "eth1", "192.168.7.7/24")
@@ -52,7 +52,7 @@ def test_the_address_of_an_interface_is_told_of_a_socket_that_is_bound_to_all(ne
     assert one.status()["address_why"] == "the address for interface eth1"
 
 
-def test_a_machine_with_ipv6_only(network, on_host):
+def test_an_agent_bound_to_an_interface_without_ipv4_uses_its_ipv6_address(network, on_host):
     host = network.host("one", v4=False, v6=True)
     one = on_host("one")
     one.configure(rules(bind="eth0"))
@@ -80,7 +80,7 @@ def test_a_misspelt_interface_is_corrected_by_a_reload(network, on_host, eventua
     assert "needs_restart=()" in one.output()
 
 
-def test_with_another_lease_gossip_is_bound_again_and_the_others_know(network, on_host, eventually):
+def test_after_a_new_dhcp_lease_an_agent_rebinds_and_the_others_learn_its_address(network, on_host, eventually):
     agents = [on_host(name) for name in ("one", "two", "three")]
     for agent in agents:
         agent.configure(rules(bind="eth0", seeds=[network.hosts["one"].address, network.hosts["two"].address]))

@@ -37,7 +37,7 @@ def test_records_cross_a_tunnel_that_silently_drops_packets_above_1280_bytes(net
     assert network.dropped == 0
 
 
-def test_blocked_tcp_and_the_record_that_it_holds_back_are_named(spread_out, network):
+def test_the_doctor_reports_blocked_tcp_and_the_record_that_cannot_be_pulled(spread_out, network):
     one, two = spread_out("one", "two")
     network.drop_where("meta l4proto tcp counter drop")
     two.call("labels_set", {"labels": LARGE})
@@ -48,7 +48,7 @@ def test_blocked_tcp_and_the_record_that_it_holds_back_are_named(spread_out, net
     assert all(f"two at {two.address}" in what for what in found.values())
 
 
-def test_a_node_on_loopback_blames_its_bind_and_not_the_key(network, on_host):
+def test_the_doctor_of_an_agent_on_loopback_blames_the_bind_address_and_not_the_key(network, on_host):
     seed = on_host("seed").start()
     lost = on_host("lost", gossip={"bind": "127.0.0.1:0", "seeds": [network.hosts["seed"].address]}).start()
     seed.ready()
@@ -57,14 +57,14 @@ def test_a_node_on_loopback_blames_its_bind_and_not_the_key(network, on_host):
     assert "gossip.bind" in found["membership"]
 
 
-def test_a_state_directory_that_vanished_is_found_before_the_next_write(on_host):
+def test_the_doctor_reports_a_deleted_state_directory_before_the_next_write(on_host):
     agent = on_host("one").start().ready()
     assert troubles(agent) == {}
     shutil.rmtree(agent.state)
     assert "No such file or directory" in troubles(agent)["state"]
 
 
-def test_a_driver_that_broke_a_moment_ago_is_named(on_host, directory):
+def test_the_doctor_reports_a_gpu_driver_that_has_just_broken(on_host, directory):
     driver = FakeDriver(directory / "driver", gpu("GPU-a"))
     agent = on_host("one", detect={"enabled": True}).start(**driver.environment).ready()
     assert troubles(agent) == {}

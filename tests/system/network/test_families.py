@@ -12,7 +12,7 @@ pytestmark = pytest.mark.root
 ANY = f"[::]:{PORT}"
 
 
-def test_a_cluster_over_ipv6(network, on_host, settled):
+def test_agents_with_only_ipv6_form_a_cluster(network, on_host, settled):
     names = ("one", "two", "three", "four")
     hosts = {name: network.host(name, v4=False, v6=True) for name in names}
     gossip = {"seeds": [hosts["one"].address6]}
@@ -33,7 +33,7 @@ def test_an_ipv6_only_lan_without_a_default_route_needs_no_address_in_the_config
     settled(agents, {name: host.address6 for name, host in hosts.items()})
 
 
-def test_a_cluster_over_link_local_addresses(network, on_host, settled):
+def test_agents_with_link_local_addresses_form_a_cluster(network, on_host, settled):
     """A link-local address is valid only with its interface: the kernel refuses to bind without the scope."""
     local = {name: f"fe80::7{number}" for number, name in enumerate(("one", "two", "three"))}
     for name, address in local.items():

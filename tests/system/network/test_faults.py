@@ -65,7 +65,9 @@ def test_packet_loss_alone_makes_no_node_fail(spread_out, network, watch, throug
     assert told(watching, "failed") == told(watching, "left") == []
 
 
-def test_a_node_that_udp_does_not_reach_lives_and_is_flagged(spread_out, network, watch, throughout, eventually):
+def test_a_node_that_udp_does_not_reach_stays_alive_and_is_flagged_udp_broken(
+    spread_out, network, watch, throughout, eventually
+):
     """Reported as serf#216."""
     agents = one, *_ = spread_out("one", "two", "three", "four")
     others, two = [agent for agent in agents if agent.name != "two"], ids(agents)["two"]
@@ -101,7 +103,9 @@ def test_packets_blocked_in_one_direction_make_no_node_fail(spread_out, network,
     eventually(lambda: all_alive(agents) and same_everywhere(agents), "the same view on all agents")
 
 
-def test_nodes_that_cannot_send_or_receive_fail_alone_and_return(spread_out, network, watch, throughout, eventually):
+def test_only_the_nodes_that_cannot_send_or_receive_are_declared_dead_and_they_rejoin(
+    spread_out, network, watch, throughout, eventually
+):
     """Reported as antrea#4491.
 
     The three nodes cannot refute, so the others declare them dead. Their own accusations of the others must have no
@@ -134,7 +138,7 @@ def test_nodes_that_cannot_send_or_receive_fail_alone_and_return(spread_out, net
     assert not any(agent.status()["isolated"] for agent in agents)
 
 
-def test_two_halves_become_one_cluster_again(spread_out, network, watch, throughout, eventually):
+def test_two_halves_of_a_partition_merge_within_30_s_after_it_heals(spread_out, network, watch, throughout, eventually):
     """Reported as memberlist#222 and foca#15."""
     left, right = ["one", "two", "three"], ["four", "five", "six"]
     agents = spread_out(*left, *right)

@@ -139,7 +139,7 @@ def test_a_user_s_second_machine_with_the_same_home_is_a_second_node(machine, us
     assert ".config/shoal/shoal.toml" in alpha.shoal("config", "check", user=user, HOME=str(home))
 
 
-def test_nothing_is_replaced_without_force_and_nothing_is_lost_with_it(machine, network):
+def test_init_replaces_a_cluster_only_with_force_and_keeps_the_old_key_and_the_configuration(machine, network):
     alpha = machine("alpha")
     assert "on a new machine: `shoal init`" in alpha.shoal("members", code=69)
     network.drop_where("ip saddr 10.79.0.0/16 counter drop", "ether type arp counter drop")
@@ -180,7 +180,7 @@ def test_a_join_that_fails_says_why_and_can_be_corrected(machine):
     assert len(json.loads(beta.shoal("keys", "list", "-o", "json"))["keys"]) == 1
 
 
-def test_the_address_is_chosen_only_where_it_is_clear(machine):
+def test_init_chooses_an_address_only_if_it_is_unambiguous(machine):
     alpha = machine("alpha", v4=False)
     assert "no address" in alpha.shoal("init", code=2)
     alpha.run("ip", "address", "add", "169.254.7.7/16", "dev", "eth0", "scope", "link")
@@ -202,7 +202,7 @@ def behind_nat(machine, address):
     return pair
 
 
-def test_virtual_machines_join_over_the_network_that_they_share_and_hear_of_their_same_name(machine):
+def test_virtual_machines_join_over_their_shared_network_and_are_warned_of_their_equal_names(machine):
     alpha, beta = behind_nat(machine, "10.0.2")
     token = token_in(alpha.shoal("init", "--name", "ubuntu"))
     printed = beta.run("sh", "-c", f"{sys.executable} -m shoal.agent.cli init --name ubuntu --join {token} 2>&1")
@@ -248,7 +248,7 @@ def test_invite_refuses_a_link_local_ipv6_address_by_name(machine):
     assert "fe80::1: it is link-local" in alpha.shoal("invite", "--uses", "1", code=5)
 
 
-def test_of_four_simultaneous_joiners_one_gets_the_key(machine):
+def test_a_single_use_token_gives_the_key_to_one_of_four_simultaneous_joiners(machine):
     alpha, *joiners = map(machine, ("alpha", "beta", "gamma", "delta", "epsilon"))
     alpha.shoal("init")
     line = f"shoal init --no-start --join {token_in(alpha.shoal('invite', '--uses', '1'))} >&2; echo $?"
@@ -262,7 +262,7 @@ def test_of_four_simultaneous_joiners_one_gets_the_key(machine):
 
 
 @pytest.mark.long
-def test_a_local_refusal_costs_no_use_and_a_refused_token_stops_no_agent(machine, user):
+def test_a_join_that_fails_locally_does_not_use_up_the_token_and_an_expired_token_stops_no_agent(machine, user):
     alpha, beta = machine("alpha"), machine("beta")
     alpha.shoal("init")
     beta.shoal("init")
@@ -302,7 +302,7 @@ def test_a_change_of_the_key_and_a_restart_revoke_invitations(machine, user):
     assert "has restarted" in beta.shoal("init", "--join", token, code=5)
 
 
-def test_a_forced_join_over_a_vpn_takes_its_address_unless_somebody_has_said_otherwise(machine):
+def test_a_forced_join_over_a_vpn_binds_to_the_vpn_unless_the_user_has_configured_an_address(machine):
     alpha, beta = machine("alpha"), machine("beta")
     on_lan = token_in(alpha.shoal("init", "--no-start"))
     beta.shoal("init", "--no-start", "--join", on_lan, "--bind", "10.79.0.0/16:7941")

@@ -78,7 +78,7 @@ def test_the_address_towards_a_named_seed_is_used_without_a_default_route(networ
     eventually(lambda: two.states() == {"one": "alive", "two": "alive"}, "the agent to join")
 
 
-def test_a_link_local_address_outlives_its_interface(network, on_host, eventually):
+def test_an_agent_rebinds_its_link_local_address_when_the_interface_is_recreated(network, on_host, eventually):
     """After a network adapter is replugged, its interface has the same name and address but another index."""
     one = on_host("one")
     host = network.hosts["one"]

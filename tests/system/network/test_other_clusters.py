@@ -97,7 +97,9 @@ def rotate(shoal, key_file):
     return lambda agent: shoal("keys", "rotate", key_file("new.key", NEW), agent=agent)
 
 
-def test_a_key_is_rotated_while_packets_get_lost(sealed, network, rotate, watch, eventually):
+def test_a_key_rotation_under_packet_loss_completes_and_gets_no_node_declared_dead(
+    sealed, network, rotate, watch, eventually
+):
     names = ("one", "two", "three", "four", "five")
     agents = sealed(*names)
     watching = [watch(agent) for agent in agents]

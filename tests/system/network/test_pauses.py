@@ -17,7 +17,7 @@ def told(watching, kind):
     return {event["node"]["name"] for seen in watching for event in seen.events if event["event"] == kind}
 
 
-def test_a_pause_of_three_seconds_fails_nobody_and_one_of_thirty_accuses_nobody(
+def test_an_agent_paused_for_3_s_is_not_declared_dead_and_after_30_s_it_refutes_and_suspects_nobody(
     spread_out, watch, throughout, eventually
 ):
     agents = *others, frozen = spread_out("one", "two", "three", "four", "frozen")

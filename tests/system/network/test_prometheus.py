@@ -93,7 +93,7 @@ def test_prometheus_scrapes_three_nodes_from_one_address(network, on_host, prome
     assert fetch(hosts["two"], f"{url}/targets")[1].count('"targets"') == 3
 
 
-def test_the_port_serves_only_documents_and_changes_nothing(network, on_host):
+def test_the_metrics_port_is_read_only_and_serves_no_api_call(network, on_host):
     agent = on_host("one", api={"metrics": "7933"}).start().ready()
     other, url = network.host("other"), f"http://{network.hosts['one'].v4}:7933"
     assert agent.status()["metrics"] == "0.0.0.0:7933"

@@ -37,7 +37,7 @@ def test_a_killed_agent_is_dead_after_the_short_suspicion(lan, watch, eventually
     assert min(suspicions(watching, node_id)) > REFUSED - 0.1
 
 
-def test_one_that_its_supervisor_starts_again_is_never_dead(lan, watch, throughout, eventually):
+def test_a_killed_agent_that_restarts_after_a_second_is_never_declared_dead(lan, watch, throughout, eventually):
     *others, victim = lan
     node_id = victim.node_id
     watching = [watch(agent) for agent in others]
@@ -105,7 +105,7 @@ print(trio.run(ask, (sys.argv[1], int(sys.argv[2])), b"question", 5))
 
 
 @pytest.mark.parametrize(("icmp", "closed"), [(False, True), (True, False)])
-def test_a_reset_counts_and_an_icmp_message_to_a_connection_does_not(network, icmp, closed):
+def test_a_connection_counts_as_closed_after_a_tcp_reset_but_not_after_an_icmp_error(network, icmp, closed):
     here, there = network.host("here"), network.host("there")
     network.reject(there, ["here"], icmp=icmp)
     command = [*here.within, sys.executable, "-c", ASK, there.v4, str(PORT)]

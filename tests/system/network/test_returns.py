@@ -26,7 +26,9 @@ def remembered(agent):
     return len(json.loads(peers.read_text())["value"]) if peers.exists() else 0
 
 
-def test_a_restart_on_another_address_is_one_event_everywhere(spread_out, network, watch, throughout, eventually):
+def test_every_member_reports_a_restart_at_another_address_as_one_replacement(
+    spread_out, network, watch, throughout, eventually
+):
     """Uses the `wan` profile, because a restart may take seconds on a busy machine."""
     agents = *others, mover = spread_out("one", "two", "three", "four", "five", "mover", gossip={"profile": "wan"})
     before = mover.status()

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.root
 NOBODYS = f"10.79.9.9:{PORT}"
 
 
-def test_a_wrong_advertised_address_is_told_by_the_node_and_seen_by_all(
+def test_a_node_with_a_wrong_advertised_address_reports_it_and_is_shown_as_unreachable_by_all(
     spread_out, network, on_host, shoal, eventually
 ):
     others = spread_out("one", "two", "three", gossip={"profile": "lan"})
@@ -30,7 +30,9 @@ def test_a_wrong_advertised_address_is_told_by_the_node_and_seen_by_all(
     assert others[0].status()["unreachable"] is None
 
 
-def test_it_ends_when_the_address_is_there(spread_out, network, on_host, eventually):
+def test_an_unreachable_node_becomes_reachable_when_it_gets_its_advertised_address(
+    spread_out, network, on_host, eventually
+):
     others = spread_out("one", "two", "three", gossip={"profile": "lan"})
     seeds = [network.hosts["one"].address]
     lost = on_host("lost", gossip={"profile": "lan", "seeds": seeds, "bind": f"0.0.0.0:{PORT}", "advertise": NOBODYS})

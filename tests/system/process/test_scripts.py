@@ -161,7 +161,7 @@ def test_the_fuzzer_runs_for_a_second():
 
 @pytest.mark.big
 def test_the_big_simulations_are_collected_and_one_of_them_runs():
-    assert "1 passed" in run(*PYTEST, "-m", "big", "tests/sim", "-k", "test_p14_many_times and 10")
+    assert "1 passed" in run(*PYTEST, "-m", "big", "tests/sim", "-k", "p14 and with_more_seeds and 10")
 
 
 @pytest.mark.big

@@ -17,7 +17,7 @@ def routes(monkeypatch):
     return known
 
 
-def test_the_configured_address_wins(routes):
+def test_a_configured_address_is_advertised_instead_of_the_bound_one(routes):
     assert advertised(("203.0.113.5", 17931), ("0.0.0.0", 7931), [])[0] == ("203.0.113.5", 17931)
 
 
@@ -31,12 +31,12 @@ def test_the_own_broadcast_address_is_refused(routes, monkeypatch):
 
 
 @pytest.mark.parametrize("host", ["10.0.0.7", "127.0.0.1", "2001:db8::7"])
-def test_a_bound_address_is_what_others_are_told(routes, host):
+def test_a_specific_bound_address_is_advertised(routes, host):
     assert advertised(None, (host, 7931), [("10.0.0.8", 7931)])[0] == (host, 7931)
 
 
 @pytest.mark.parametrize("everything", ["0.0.0.0", "::"])
-def test_of_all_addresses_the_one_on_the_way_to_the_seeds(routes, everything):
+def test_a_wildcard_bind_advertises_the_address_on_the_route_to_the_seeds(routes, everything):
     routes |= {"10.0.0.8": "10.0.0.7", "192.0.2.1": "198.51.100.2"}
     assert advertised(None, (everything, 7931), [("seed.example", 1), ("10.0.0.8", 2)])[0] == ("10.0.0.7", 7931)
     assert advertised(None, (everything, 7931), [("seed.example", 1)])[0] == ("198.51.100.2", 7931)
@@ -50,7 +50,7 @@ def test_a_self_assigned_address_comes_last_unless_the_seed_has_one(routes):
     assert advertised(None, ("0.0.0.0", 7931), [("169.254.1.1", 7931)])[0] == ("169.254.7.7", 7931)
 
 
-def test_without_any_route_it_must_be_said(routes):
+def test_several_addresses_without_a_route_raise_an_error_that_asks_for_gossip_advertise(routes):
     routes["own"] = ["10.0.0.7", "192.168.1.7"]
     with pytest.raises(BadConfiguration, match=r"bound to 0\.0\.0\.0") as caught:
         advertised(None, ("0.0.0.0", 7931), [("10.0.0.8", 7931)])
@@ -58,13 +58,13 @@ def test_without_any_route_it_must_be_said(routes):
     assert caught.value.is_temporary, "the error is temporary, because a route may appear later"
 
 
-def test_without_any_route_the_only_address_is_meant(routes):
+def test_without_a_route_the_machines_only_address_is_advertised(routes):
     routes |= {"own": ["10.0.0.7"], "own6": ["2001:db8::7"]}
     assert advertised(None, ("0.0.0.0", 7931), [])[0] == ("10.0.0.7", 7931)
     assert advertised(None, ("::", 7931), [])[0] == ("2001:db8::7", 7931)
 
 
-def test_of_several_addresses_without_a_route_the_one_on_the_way_to_a_known_node(routes):
+def test_without_a_default_route_the_address_towards_a_known_node_is_advertised(routes):
     routes |= {"own": ["172.17.0.1", "10.0.0.7"], "10.0.0.8": "10.0.0.7", "127.0.0.1": "127.0.0.1"}
     known = [("127.0.0.1", 7932), ("10.0.0.8", 7931)]
     assert advertised(None, ("0.0.0.0", 7931), [], known)[0] == ("10.0.0.7", 7931)
@@ -78,7 +78,7 @@ def test_a_socket_without_ipv6_is_not_announced_with_ipv6(routes):
     assert advertised(None, ("::", 7931), [])[0] == ("2001:db8::7", 7931)
 
 
-def test_a_link_local_address_is_only_for_nodes_that_have_one_too(routes):
+def test_a_link_local_address_is_advertised_only_if_the_seed_is_link_local(routes):
     """The kernel uses the link-local address as the source while it still checks the new global one."""
     routes |= {"fd00::8": "fe80::7", "fe80::8%eth0": "fe80::7"}
     with pytest.raises(NoRoute):
@@ -86,14 +86,14 @@ def test_a_link_local_address_is_only_for_nodes_that_have_one_too(routes):
     assert advertised(None, ("::", 7931), [("fe80::8%eth0", 7931)])[0] == ("fe80::7", 7931)
 
 
-def test_the_addresses_of_this_machine_are_those_that_others_could_reach():
+def test_own_addresses_exclude_loopback_link_local_and_multicast():
     for found in map(ipaddress.ip_address, own_addresses(v6=True)):
         kinds = (found.is_loopback, found.is_link_local, found.is_multicast)
         assert not any(kinds)
     assert all(":" not in host for host in own_addresses(v6=False))
 
 
-def test_loopback_seeds_lead_to_loopback():
+def test_with_a_seed_on_loopback_the_loopback_address_is_advertised():
     assert advertised(None, ("0.0.0.0", 7931), [("127.0.0.1", 7932)])[0] == ("127.0.0.1", 7931)
 
 
@@ -108,11 +108,11 @@ def test_loopback_seeds_lead_to_loopback():
         (("203.0.113.5", 1), OwnAddress("eth0", port=1), True),
     ],
 )
-def test_only_what_a_rule_or_the_routing_table_said_can_change(configured, bound, found):
+def test_an_advertised_address_can_change_only_if_a_rule_or_a_route_chose_it(configured, bound, found):
     assert can_change(configured, bound) is found
 
 
-def test_it_is_told_why_the_address_is_this_one(routes, monkeypatch):
+def test_the_advertised_address_comes_with_the_reason_for_its_choice(routes, monkeypatch):
     routes |= {"10.0.0.8": "10.0.0.7", "own": ["10.0.0.9"]}
     assert advertised(None, ("0.0.0.0", 1), [("10.0.0.8", 2)])[1] == "the address on the route to 10.0.0.8"
     assert advertised(None, ("0.0.0.0", 1), [])[1] == "the only address of this machine"

@@ -42,7 +42,7 @@ MACHINE = [
         ("usb0", "fe80::8%usb0", "the address for interface usb0"),
     ],
 )
-def test_the_address_that_is_meant(rule, host, why):
+def test_a_bind_rule_chooses_the_matching_address_and_gives_the_reason(rule, host, why):
     assert choose(bind_setting(rule), MACHINE) == Choice(host, why)
 
 
@@ -53,7 +53,7 @@ def test_the_address_that_is_meant(rule, host, why):
         ("203.0.113.0/24", "no address in this network now; it has 127.0.0.1, 172.17.0.1"),
     ],
 )
-def test_an_address_that_is_not_there_may_come(rule, says):
+def test_a_bind_rule_that_matches_no_address_raises_a_temporary_error(rule, says):
     with pytest.raises(AddressUnusable, match=says) as caught:
         choose(bind_setting(rule), MACHINE)
     assert caught.value.is_temporary
@@ -68,7 +68,7 @@ def test_a_machine_without_any_address_says_so():
 
 
 @pytest.mark.skipif(not hasattr(socket, "AF_NETLINK"), reason="Linux tells by netlink")
-def test_the_kernel_tells_the_loopback_address():
+def test_the_local_addresses_include_loopback():
     found = {(str(each.host), each.interface) for each in local_addresses()}
     assert ("127.0.0.1", "lo") in found
 
@@ -85,7 +85,7 @@ HERE, PEER, ALL = (socket.inet_aton(host) for host in ("10.0.0.7", "10.0.0.8", "
 
 
 @pytest.mark.skipif(not hasattr(socket, "AF_NETLINK"), reason="Linux tells by netlink")
-def test_of_a_point_to_point_link_the_own_end_counts():
+def test_a_point_to_point_link_gives_its_local_address_and_not_the_peers():
     found = _parsed(message((1, PEER), (2, HERE), (4, ALL)), {1: "tun0"})
     assert found == at("10.0.0.7", "tun0", broadcast=ipaddress.ip_address("10.0.0.255"))
 
@@ -103,5 +103,5 @@ def test_of_a_point_to_point_link_the_own_end_counts():
         bytes(8) + b"\1\0\0\0",
     ],
 )
-def test_what_is_no_usable_address_is_left_out(told):
+def test_a_netlink_message_without_a_usable_address_is_skipped(told):
     assert _parsed(told, {1: "eth0"}) is None

@@ -32,7 +32,9 @@ def found(host="10.0.0.7"):
     return Endpoint(None, None, Choice(host), (host, 7931), "")
 
 
-async def test_another_address_is_told_and_a_lost_route_changes_nothing(nursery, autojump_clock, monkeypatch):
+async def test_a_changed_address_is_passed_to_the_driver_and_a_lost_route_changes_nothing(
+    nursery, autojump_clock, monkeypatch
+):
     hosts, driver = ["10.0.0.7"], Driver("0.0.0.0")
 
     def advertised(_configured, _bound, _seeds, _known):
@@ -97,7 +99,9 @@ async def test_a_link_local_address_is_bound_again_when_its_interface_was_made_a
     assert (driver.bound, driver.zone) == (("fe80::7%eth0", 7931), 8)
 
 
-async def test_a_seed_with_a_name_and_a_node_of_the_last_run_show_the_way(autojump_clock, monkeypatch):
+async def test_without_a_default_route_resolved_seeds_and_remembered_peers_are_tried_for_a_route(
+    autojump_clock, monkeypatch
+):
     tried = []
 
     def opened(_gossip, known):
@@ -135,7 +139,7 @@ async def test_a_missing_address_is_waited_for(autojump_clock, monkeypatch):
     assert (driver.bound, driver.moves) == (("10.0.0.7", 7931), [("10.0.0.7", 7931)])
 
 
-def test_only_the_address_is_corrected_and_only_while_there_is_none():
+def test_a_reload_corrects_only_the_bind_address_and_only_while_the_agent_has_none():
     wrong, right = (GossipConfig(bind=bind_setting(name)) for name in ("eht0", "eth0"))
     assert AddressWatch(wrong, Driver(), NoRoute("::")).correct(right) == right
     assert AddressWatch(wrong, Driver(), found()).correct(right) == wrong
@@ -143,7 +147,7 @@ def test_only_the_address_is_corrected_and_only_while_there_is_none():
     assert AddressWatch(wrong, Driver(), NoRoute("::")).correct(with_key) == wrong, "the configured key is not in use"
 
 
-async def test_without_an_address_for_others_nothing_stays_bound(monkeypatch):
+async def test_the_sockets_are_closed_if_there_is_no_address_to_advertise(monkeypatch):
     bound = []
 
     def pair(host, port):

@@ -72,7 +72,7 @@ async def test_simultaneous_joiners_are_counted_exactly(inviter, uses, admitted)
     assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, uses), 4) == admitted
 
 
-async def test_the_last_use_goes_to_one_of_several_finished_handshakes(inviter):
+async def test_a_single_use_invitation_admits_one_of_two_clients_that_have_finished_the_handshake(inviter):
     voucher = inviter.invitations.add(KEY, 60, 1)
     async with inviter.greeted() as first, inviter.greeted() as second:
         clients = [tls_client(first), tls_client(second)]
@@ -90,7 +90,7 @@ async def test_more_joiners_than_slots_are_paced_and_all_admitted(inviter, monke
     assert "streams: made way" in inviter.failures
 
 
-async def test_a_crowd_leaves_slots_free_and_a_busy_host_locks_nobody_out(autojump_clock):
+async def test_waiting_joiners_are_limited_in_total_and_for_each_host(autojump_clock):
     server, answered = Invitations(trio.current_time), []
 
     async def join(host):
@@ -158,7 +158,7 @@ async def test_a_silent_client_is_cut_off(inviter, monkeypatch):
     assert inviter.failures == ["streams: too slow"]
 
 
-async def test_a_silent_agent_is_named(inviter):
+async def test_fetching_the_key_from_a_silent_agent_times_out_with_its_address(inviter):
     async def stay_silent(_stream, _source):
         await trio.sleep_forever()
 

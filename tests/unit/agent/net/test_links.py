@@ -30,12 +30,12 @@ def found(machine):
     return Links()
 
 
-def test_without_tunnels_and_cables_nothing_is_asked(machine, found):
+def test_without_tunnels_and_cables_no_route_is_looked_up(machine, found):
     assert found.to("10.0.0.8") == PLAIN
     assert machine.asked == []
 
 
-async def test_the_route_decides_and_is_looked_up_once(machine, found):
+async def test_the_link_type_of_a_peer_follows_its_route_and_is_cached(machine, found):
     machine.special = {"100.64.0.1": VPN, "169.254.7.1": CABLE}
     machine.ways = {"100.64.0.9": "100.64.0.1", "169.254.7.2": "169.254.7.1", "10.0.0.8": "10.0.0.7"}
     changes = []
@@ -52,7 +52,7 @@ async def test_the_route_decides_and_is_looked_up_once(machine, found):
     assert changes == [VPN, PLAIN]
 
 
-async def test_the_same_interfaces_with_another_way_are_a_change(machine, found):
+async def test_a_changed_route_over_the_same_interfaces_is_reported(machine, found):
     machine.special = {"100.64.0.1": VPN}
     machine.ways = {"10.0.0.8": "10.0.0.7"}
     changes = []
@@ -68,7 +68,7 @@ async def test_the_same_interfaces_with_another_way_are_a_change(machine, found)
     assert changes == [PLAIN, VPN]
 
 
-async def test_it_looks_again_and_again(found, nursery, autojump_clock, monkeypatch):
+async def test_the_watch_checks_the_interfaces_periodically(found, nursery, autojump_clock, monkeypatch):
     looks, looked = trio.open_memory_channel(0)
     monkeypatch.setattr(links, "special_addresses", lambda: trio.from_thread.run(looks.send, None) or {})
     nursery.start_soon(found.watch, lambda: None)
@@ -76,7 +76,7 @@ async def test_it_looks_again_and_again(found, nursery, autojump_clock, monkeypa
         await looked.receive()
 
 
-def test_an_interface_is_what_the_kernel_says(tmp_path, monkeypatch):
+def test_interfaces_are_classified_as_vpn_or_cable_by_hardware_type_and_driver(tmp_path, monkeypatch):
     kinds = {"eth0": 1, "wg0": 65534, "ppp0": 512, "thunderbolt0": 1, "ztabc": 1}
     (tmp_path / "thunderbolt0" / "device").mkdir(parents=True)
     (tmp_path / "thunderbolt0" / "device" / "driver").symlink_to("/sys/bus/thunderbolt/drivers/thunderbolt-net")

@@ -69,7 +69,7 @@ def server(monkeypatch):
     made.close()
 
 
-async def test_the_targets_of_a_record_are_seeds_with_their_ports(server):
+async def test_the_targets_of_an_srv_record_are_seeds_with_their_ports(server):
     server.records[NAME] = ["20 0 7000 10.0.0.3.", "10 1 7931 10.0.0.1.", "10 9 7931 10.0.0.2."]
     assert seeds.srv_targets(NAME, 5.0) == [("10.0.0.2", 7931), ("10.0.0.1", 7931), ("10.0.0.3", 7000)]
     found, failures = await resolve_seeds([SrvSeed(NAME), ("10.0.0.1", 7931)])
@@ -88,7 +88,7 @@ async def test_the_targets_of_a_record_are_seeds_with_their_ports(server):
         (["0 0 0 10.0.0.1."], "not offered"),
     ],
 )
-async def test_a_record_that_names_nobody_says_why(server, records, says):
+async def test_an_srv_record_without_targets_is_reported_with_the_reason(server, records, says):
     if records is not None:
         server.records[NAME] = records
     found, failures = await resolve_seeds([SrvSeed(NAME), ("10.0.0.1", 7931)])
@@ -96,18 +96,18 @@ async def test_a_record_that_names_nobody_says_why(server, records, says):
     assert says in failures[f"srv:{NAME}"]
 
 
-async def test_a_record_of_very_many_is_cut(server):
+async def test_an_srv_record_with_too_many_targets_is_truncated(server):
     server.records[NAME] = [f"0 0 {port} 10.0.0.1." for port in range(1, 40)]
     assert len(seeds.srv_targets(NAME, 5.0)) == seeds.MAX_TARGETS
 
 
-def test_a_name_server_that_sends_junk_is_no_fault_of_ours(server):
+def test_junk_from_the_name_server_counts_as_a_missing_record(server):
     server.junk = b"\xff" * 40
     with pytest.raises(seeds.NoRecord):
         seeds.srv_targets(NAME, 0.5)
 
 
-def test_without_the_library_the_configuration_says_what_to_install(monkeypatch):
+def test_an_srv_seed_without_dnspython_raises_an_error_that_says_what_to_install(monkeypatch):
     def missing():
         raise ImportError("dns")
 
@@ -118,7 +118,7 @@ def test_without_the_library_the_configuration_says_what_to_install(monkeypatch)
     assert caught.value.hint.endswith("-m pip install dnspython")
 
 
-async def test_a_file_of_seeds_is_read_again_and_a_wrong_line_takes_no_other_along(tmp_path):
+async def test_a_seed_file_is_read_at_each_lookup_and_only_its_invalid_lines_are_skipped(tmp_path):
     file = tmp_path / "seeds"
     file.write_text("\ufeff# ours\n10.0.0.1\n\n10.0.0.256  # a slip\n[2001:db8::1]:7000\n10.0.0.1:7931\nsrv:x\n")
     found, failures = await resolve_seeds([FileSeed(str(file))])
@@ -129,7 +129,7 @@ async def test_a_file_of_seeds_is_read_again_and_a_wrong_line_takes_no_other_alo
     assert await resolve_seeds([FileSeed(str(file))]) == ([("10.0.0.2", 7931)], {})
 
 
-def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):
+def test_an_unreadable_seed_file_is_reported_with_the_reason_and_does_not_block(tmp_path):
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "large").write_bytes(b"#" * (MAX_FILE_BYTES + 1))
     (tmp_path / "binary").write_bytes(b"10.0.0.1\n\0\n")
@@ -146,14 +146,14 @@ def test_a_file_that_is_none_is_told_and_waits_for_nobody(tmp_path):
         assert why in failures[f"file:{tmp_path / name}"], name
 
 
-def test_latin_1_spoils_only_its_own_line(tmp_path):
+def test_latin_1_in_a_seed_file_invalidates_only_its_own_line(tmp_path):
     (tmp_path / "seeds").write_bytes(b"10.0.0.1  # f\xfcr alle\n\xe4\n")
     found, failures = read_seeds(str(tmp_path / "seeds"))
     assert len(found) == 1
     assert list(failures) == [f"file:{tmp_path / 'seeds'}:2"]
 
 
-def test_a_file_of_very_many_seeds_is_cut_and_says_where(tmp_path):
+def test_a_seed_file_with_too_many_seeds_is_truncated_and_the_line_is_reported(tmp_path):
     (tmp_path / "seeds").write_text("".join(f"10.0.{n // 250}.{n % 250 + 1}\n" for n in range(1000)))
     found, failures = read_seeds(str(tmp_path / "seeds"))
     assert len(found) == MAX_FILE_SEEDS

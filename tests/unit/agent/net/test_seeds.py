@@ -48,14 +48,14 @@ async def test_an_address_needs_no_lookup(resolver):
     assert (sorted(found), failures) == ([("10.0.0.7", 7931), ("2001:db8::1", 7000)], {})
 
 
-async def test_a_name_gives_all_its_addresses_of_both_kinds_once(resolver):
+async def test_seed_names_resolve_to_all_their_ipv4_and_ipv6_addresses_without_duplicates(resolver):
     resolver(a=["10.0.0.7", "2001:db8::7", "::ffff:10.0.0.7"], b=["10.0.0.7", "10.0.0.8"])
     found, failures = await resolve_seeds([("a.example", 7931), ("b.example", 7931), ("10.0.0.8", 7931)])
     assert sorted(found) == [("10.0.0.7", 7931), ("10.0.0.8", 7931), ("2001:db8::7", 7931)]
     assert failures == {}
 
 
-async def test_each_failing_seed_is_named_and_costs_no_other(resolver):
+async def test_each_failing_seed_is_reported_and_the_others_still_resolve(resolver):
     resolver(
         gone=socket.gaierror(-2, "Name or service not known"), odd=UnicodeError("label too long"), good=["10.0.0.9"]
     )
@@ -88,11 +88,11 @@ async def test_a_name_is_looked_up_at_every_try(resolver):
     assert made.asked == ["seed"] * 3
 
 
-async def test_no_seeds_are_no_addresses():
+async def test_an_empty_list_of_seeds_resolves_to_no_addresses_and_no_failures():
     assert await resolve_seeds([]) == ([], {})
 
 
-async def test_a_name_that_hangs_in_a_seed_file_costs_no_other_line(resolver, tmp_path, monkeypatch):
+async def test_a_lookup_that_hangs_does_not_lose_the_other_lines_of_a_seed_file(resolver, tmp_path, monkeypatch):
     monkeypatch.setattr("shoal.agent.net.seeds.LOOKUP_SECONDS", 1.0)  # real time, because a thread reads the file
     resolver()
     (tmp_path / "seeds").write_text("hangs.example\n10.0.0.9\n")

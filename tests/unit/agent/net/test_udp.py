@@ -50,14 +50,14 @@ def waiting(udp):
         (("::1", 7931, 0, 0), ("::1", 7931)),
     ],
 )
-def test_one_host_has_one_spelling(sockaddr, address):
+def test_a_socket_address_is_converted_to_its_canonical_form(sockaddr, address):
     assert address_of(sockaddr) == address
 
 
 # UDP and TCP on one port
 
 
-def test_udp_and_tcp_have_one_port(pairs):
+def test_udp_and_tcp_are_bound_to_the_same_port(pairs):
     udp, tcp = pairs()
     assert tcp.getsockname() == udp.sock.getsockname()
     assert udp.address == ("127.0.0.1", tcp.getsockname()[1])
@@ -66,7 +66,7 @@ def test_udp_and_tcp_have_one_port(pairs):
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-def test_a_port_that_another_has_is_in_use(kind, pairs):
+def test_binding_a_port_that_is_taken_for_udp_or_tcp_raises_address_in_use(kind, pairs):
     udp, tcp = pairs()  # a port that the kernel chose for only one protocol may be in use for the other
     port = udp.address[1]
     held, freed = (udp.sock, tcp) if kind == socket.SOCK_DGRAM else (tcp, udp.sock)
@@ -78,7 +78,7 @@ def test_a_port_that_another_has_is_in_use(kind, pairs):
     pairs(port=port)
 
 
-def test_a_free_port_is_free_for_both(monkeypatch, pairs):
+def test_binding_port_0_retries_until_a_port_is_free_for_udp_and_tcp(monkeypatch, pairs):
     """The first port that is free for UDP is in use for TCP. So another one is tried, and the first is released."""
     freed, other = pairs()
     freed.sock.close()
@@ -104,7 +104,7 @@ def test_an_address_of_another_machine_is_unusable():
 
 
 @pytest.mark.parametrize("step", [socket.SOCK_STREAM, "listen"])
-def test_a_pair_that_fails_halfway_holds_nothing(monkeypatch, step):
+def test_a_bind_that_fails_halfway_closes_both_sockets(monkeypatch, step):
     real = socket.socket.bind
 
     def bind(sock, address):
@@ -147,7 +147,7 @@ def test_a_restart_gets_its_port_back_at_once(pairs):
 # Datagrams
 
 
-def test_what_is_sent_arrives_with_its_source(pairs):
+def test_a_datagram_arrives_with_its_source_address(pairs):
     one, two = pairs()[0], pairs()[0]
     assert one.send(b"hello", two.address)
     assert waiting(two) == [(b"hello", one.address)]
@@ -161,7 +161,7 @@ def test_a_flood_is_taken_in_bounded_bursts(pairs):
     assert [len(list(two.drain())) for _ in range(4)] == [DRAIN, DRAIN, 5, 0]
 
 
-def test_empty_and_oversized_datagrams_are_datagrams(pairs):
+def test_an_empty_datagram_is_received_and_an_oversized_one_is_truncated(pairs):
     one, two = pairs()[0], pairs()[0]
     assert one.send(b"", two.address)
     assert one.send(b"x" * 60_000, two.address)
@@ -197,16 +197,16 @@ def test_a_pending_socket_error_is_ignored(pairs, monkeypatch):
 
 
 @pytest.mark.parametrize("to", [("2001:db8::1", 7931), ("255.255.255.255", 7931), ("127.0.0.1", 0)])
-def test_what_this_machine_refuses_is_told(pairs, to):
+def test_send_returns_false_if_the_kernel_refuses_the_destination(pairs, to):
     assert pairs()[0].send(b"hello", to) is False
 
 
-def test_a_datagram_larger_than_any_is_refused_here(pairs):
+def test_send_returns_false_for_a_datagram_above_the_udp_limit(pairs):
     one, two = pairs()[0], pairs()[0]
     assert one.send(b"x" * 70_000, two.address) is False
 
 
-def test_dual_stack_speaks_to_both_and_shows_one_address(ipv6, pairs):
+def test_a_dual_stack_socket_talks_to_ipv4_and_ipv6_and_shows_no_mapped_addresses(ipv6, pairs):
     wide, four, six = pairs("::")[0], pairs("127.0.0.1")[0], pairs("::1")[0]
     port = wide.address[1]
     assert four.send(b"4", ("127.0.0.1", port))
@@ -218,7 +218,7 @@ def test_dual_stack_speaks_to_both_and_shows_one_address(ipv6, pairs):
     assert waiting(six) == [(b"to 6", ("::1", port))]
 
 
-def test_an_interface_that_is_not_there_may_come(pairs):
+def test_binding_to_a_missing_interface_raises_a_temporary_error(pairs):
     with pytest.raises(AddressUnusable, match="no interface nowhere0") as caught:
         pairs("fe80::1%nowhere0")
     assert caught.value.is_temporary

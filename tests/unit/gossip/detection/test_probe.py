@@ -28,7 +28,7 @@ def test_a_round_fails_early_only_when_all_relays_and_tcp_have_failed(relays, na
     assert probe(relays=set(relays), nacks=set(nacks), tcp=tcp).has_failed(tcp_asked=tcp_asked) is has_failed
 
 
-def test_a_reset_is_a_refusal_if_the_ping_was_sent_and_nothing_came_after_it():
+def test_a_tcp_reset_counts_as_refused_only_if_the_ping_was_sent_and_the_target_stayed_silent():
     assert probe(tcp=RESET).is_refused(last_contact=10.0)
     assert not probe(tcp=RESET).is_refused(last_contact=10.1)
     assert not probe(tcp=RESET, send_failed=True).is_refused(last_contact=0.0)

@@ -27,7 +27,7 @@ def drawn(order, count, now=1.0):
     return [target[0] for _ in range(count) if (target := order.next(now)) is not None]
 
 
-def test_each_second_probe_is_of_the_neighbour_and_the_others_have_their_turns(ordered):
+def test_every_second_probe_goes_to_the_ring_neighbour_and_the_rest_go_round_robin(ordered):
     _, order = ordered(5, 2, 3, 7, 8, 9)
     targets = drawn(order, 16)
     assert targets[::2] == [7] * 8
@@ -40,7 +40,7 @@ def test_the_smallest_id_is_the_neighbour_of_the_largest(ordered):
     assert drawn(order, 1) == [2]
 
 
-def test_a_suspect_is_skipped_as_neighbour_and_keeps_its_turn(kit, told, ordered):
+def test_a_suspect_is_skipped_as_ring_neighbour_but_still_probed_round_robin(kit, told, ordered):
     node, order = ordered(1, 2, 3, 4)
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3,)), sender=3)
     targets = drawn(order, 8)
@@ -48,7 +48,7 @@ def test_a_suspect_is_skipped_as_neighbour_and_keeps_its_turn(kit, told, ordered
     assert sorted(targets[1::2]) == [2, 2, 4, 4]
 
 
-def test_a_newcomer_has_its_turn_within_a_round(kit, told, ordered):
+def test_a_new_member_is_probed_within_one_round_robin_cycle(kit, told, ordered):
     node, order = ordered(1, 2, 3, 4, 5)
     drawn(order, 3)
     told(node, kit.row(6), sender=6)

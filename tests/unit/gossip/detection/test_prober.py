@@ -68,7 +68,7 @@ def after(effects, purpose: Purpose) -> float:
     return next(e.after for e in effects if isinstance(e, Wake) and e.token.purpose is purpose)
 
 
-def test_everybody_is_pinged_once_a_round_and_a_silent_one_delays_nobody(bench):
+def test_a_missing_ack_does_not_delay_the_probes_of_the_other_members(bench):
     five = bench(5)
     targets = []
     for now in range(4):
@@ -77,7 +77,7 @@ def test_everybody_is_pinged_once_a_round_and_a_silent_one_delays_nobody(bench):
     assert sorted(targets) == [2, 3, 4, 5]
 
 
-def test_the_ping_says_for_whom_it_is_and_how_the_target_is_seen(kit, bench, told):
+def test_a_ping_carries_the_id_generation_rank_and_incarnation_of_its_target(kit, bench, told):
     two = bench(2)
     told(two.node, kit.row(2, Rank.SUSPECT, accusers=(7,), incarnation=3), sender=2)
     ping, effects = two.probe(1.0)
@@ -86,7 +86,7 @@ def test_the_ping_says_for_whom_it_is_and_how_the_target_is_seen(kit, bench, tol
     assert after(effects, Purpose.PROBE) == 1.0
 
 
-def test_an_ack_ends_the_round(bench):
+def test_a_direct_ack_ends_the_round_without_an_indirect_probe(bench):
     three = bench(3)
     ping, effects = three.probe(1.0)
     (deadline,) = [e.token for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.DIRECT]
@@ -97,7 +97,7 @@ def test_an_ack_ends_the_round(bench):
     assert three.fire(effects, Purpose.DIRECT, 1.5) == []
 
 
-def test_without_an_ack_relays_and_tcp_are_asked(kit, bench):
+def test_without_a_direct_ack_three_relays_get_a_ping_request_and_tcp_is_tried(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     assert after(effects, Purpose.DIRECT) == 0.5
@@ -111,7 +111,7 @@ def test_without_an_ack_relays_and_tcp_are_asked(kit, bench):
 
 
 @pytest.mark.parametrize("generation", [1000, 2000])
-def test_an_ack_by_a_relay_and_a_newer_life_satisfy_too(kit, bench, generation):
+def test_a_relayed_ack_of_the_same_or_a_later_generation_keeps_the_target_alive(kit, bench, generation):
     five = bench(5)
     ping, effects = five.probe(1.0)
     five.fire(effects, Purpose.DIRECT, 1.5)
@@ -143,7 +143,7 @@ def accused(bench: Bench):
     ("outcome", "refused"),
     [(ConnectionRefused(closed=True), True), (ConnectionRefused(), False), (TimedOut(), False), (None, False)],
 )
-def test_only_a_reset_by_its_tcp_makes_a_round_refused(kit, bench, outcome, refused):
+def test_an_accusation_is_marked_as_refused_only_after_a_tcp_reset(kit, bench, outcome, refused):
     five = bench(5)
     fail(five, nacks=3, tcp=outcome)
     claim = accused(five)
@@ -151,7 +151,7 @@ def test_only_a_reset_by_its_tcp_makes_a_round_refused(kit, bench, outcome, refu
     assert claim.refused == (claim.accusers if refused else ())
 
 
-def test_what_contradicts_a_reset(kit, bench, told):
+def test_a_reset_is_no_refusal_after_another_icmp_error_a_packet_of_the_target_or_a_not_me(kit, bench, told):
     """Repeats the same round, each time with one additional event."""
 
     def refused_with(happens):
@@ -187,7 +187,7 @@ def test_what_contradicts_a_reset(kit, bench, told):
     assert not refused_with(another), "another node has the address"
 
 
-def test_a_returned_datagram_is_counted_and_asks_nothing(kit, bench):
+def test_an_icmp_error_is_counted_and_does_not_make_the_target_a_suspect(kit, bench):
     five = bench(5)
     five.probe(1.0)
     for closed in (True, False):
@@ -206,7 +206,7 @@ def test_a_round_asks_relays_and_tcp_once(kit, bench):
     assert five.fire(effects, Purpose.DIRECT, 1.5) == []
 
 
-def test_with_a_witness_a_failed_round_is_an_accusation(kit, bench):
+def test_a_failed_round_with_a_nack_makes_the_target_a_suspect(kit, bench):
     five = bench(5)
     effects = fail(five, nacks=1)
     assert Changed(kit.id(five.target), ChangeKind.SUSPECTED) in effects
@@ -214,20 +214,20 @@ def test_with_a_witness_a_failed_round_is_an_accusation(kit, bench):
     assert row.claim.accusers == (kit.id(1)[:8],)
 
 
-def test_without_a_witness_a_failed_round_is_no_accusation(bench):
+def test_a_failed_round_without_a_nack_leaves_the_target_alive(bench):
     five = bench(5)
     fail(five, nacks=0)
     assert five.shown() is State.ALIVE
     assert five.node.counters["accusations without witness withheld"] == 1
 
 
-def test_with_no_other_node_a_failed_round_is_an_accusation(bench):
+def test_in_a_cluster_of_two_a_failed_round_makes_the_target_a_suspect_without_a_nack(bench):
     two = bench(2)
     fail(two, nacks=0)
     assert two.shown() is State.SUSPECT
 
 
-def test_once_everyone_has_said_no_the_round_ends_early(bench):
+def test_the_target_is_suspected_before_the_deadline_when_all_relays_nack_and_tcp_is_refused(bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -239,7 +239,7 @@ def test_once_everyone_has_said_no_the_round_ends_early(bench):
     assert five.shown() is State.SUSPECT
 
 
-def test_when_tcp_answers_the_node_lives_and_its_udp_is_broken(kit, bench):
+def test_a_target_that_acks_only_over_tcp_stays_alive_and_is_flagged_udp_broken(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -254,7 +254,7 @@ def test_when_tcp_answers_the_node_lives_and_its_udp_is_broken(kit, bench):
     assert Changed(kit.id(five.target), ChangeKind.UDP_WORKS) in late
 
 
-def test_a_restart_between_the_two_pings_is_no_broken_udp(kit, bench):
+def test_a_target_that_restarts_between_the_udp_and_tcp_pings_is_not_flagged_udp_broken(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -267,7 +267,7 @@ def test_a_restart_between_the_two_pings_is_no_broken_udp(kit, bench):
     assert not five.node.member(kit.id(five.target)).udp_broken
 
 
-def test_an_ack_over_tcp_tells_vitals_and_that_tables_differ_as_any_other(kit, bench):
+def test_an_ack_over_tcp_delivers_vitals_and_starts_a_sync_if_the_table_hashes_differ(kit, bench):
     """A node without UDP receives no gossip. It learns what it missed only from the state that streams report."""
     five = bench(5)
     _, effects = five.probe(1.0)
@@ -281,7 +281,7 @@ def test_an_ack_over_tcp_tells_vitals_and_that_tables_differ_as_any_other(kit, b
     assert [e for e in told if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_a_ping_over_tcp_that_shows_other_tables_is_a_reason_to_sync(kit, bench):
+def test_a_ping_over_tcp_with_a_different_table_hash_starts_a_sync(kit, bench):
     five = bench(5)
     header = wire.pack_header(wire.PING, 5, kit.speaker(2), Flag.YOUNG, Summary(0, bytes(8), 77, 0, 0))
     ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + pack_address(kit.address(2)))
@@ -289,7 +289,7 @@ def test_a_ping_over_tcp_that_shows_other_tables_is_a_reason_to_sync(kit, bench)
     assert [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_an_ack_of_somebody_else_or_over_tcp_of_anything_is_none(kit, bench):
+def test_another_nodes_ack_or_junk_over_tcp_does_not_prevent_the_suspicion(kit, bench):
     five = bench(5)
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
@@ -302,14 +302,14 @@ def test_an_ack_of_somebody_else_or_over_tcp_of_anything_is_none(kit, bench):
     assert five.shown() is State.SUSPECT
 
 
-def test_not_me_sends_the_round_to_the_relays_at_once(kit, bench):
+def test_a_not_me_answer_starts_the_indirect_probe_at_once(kit, bench):
     five = bench(5)
     ping, _ = five.probe(1.0)
     asked = five.say(wire.NOT_ME, 77, ping.request, 1.1)
     assert len(kit.opened(asked, PingRequest)) == 3
 
 
-def test_missing_nacks_cost_health_and_stretch_the_schedule(bench):
+def test_missing_nacks_worsen_the_local_health_and_lengthen_probe_interval_and_timeout(bench):
     five = bench(5)
     fail(five, nacks=1)
     assert five.node.health == 1  # two nacks are missing
@@ -320,14 +320,14 @@ def test_missing_nacks_cost_health_and_stretch_the_schedule(bench):
     assert five.node.health == 0
 
 
-def test_all_nacks_cost_nothing(bench):
+def test_a_failed_round_in_which_all_relays_nack_does_not_worsen_the_local_health(bench):
     five = bench(5)
     fail(five, nacks=3, tcp=TimedOut())
     assert five.node.health == 0
     assert five.shown() is State.SUSPECT
 
 
-def test_the_deadline_follows_the_round_trip(bench):
+def test_the_ack_timeout_adapts_to_the_measured_round_trip_time(bench):
     two = bench(2)
     ping, _ = two.probe(1.0)
     two.ack(ping, 1.001)
@@ -340,7 +340,7 @@ def test_the_deadline_follows_the_round_trip(bench):
     assert after(effects, Purpose.DIRECT) == pytest.approx(0.75)
 
 
-def test_a_local_send_error_accuses_nobody(kit, bench):
+def test_a_ping_that_could_not_be_sent_makes_no_suspect_without_a_relay(kit, bench):
     two = bench(2)
     _, effects = two.probe(1.0)
     two.node.send_failed(kit.address(2), 1.0)
@@ -361,14 +361,14 @@ def test_a_relay_that_could_not_be_asked_does_not_count_as_silent(kit, bench):
     assert five.node.health == 0
 
 
-def test_a_ping_request_tells_nothing_of_its_senders_address(kit, bench):
+def test_a_ping_request_from_another_source_does_not_change_its_senders_address(kit, bench):
     three = bench(3)
     request = wire.ping_request(42, kit.speaker(2, incarnation=5), (kit.id(3), 1000, 400), kit.address(3))
     three.node.receive(kit.frames.wrap(request), ("192.0.2.1", 1), 1.0)
     assert three.node.member(kit.id(2)).address == kit.address(2)
 
 
-def test_relaying_for_others(kit, bench):
+def test_a_relay_pings_the_target_nacks_at_its_deadline_and_forwards_a_late_ack(kit, bench):
     three = bench(3)
     request = wire.ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3))
     effects = three.node.receive(kit.frames.wrap(request), kit.address(2), 1.0)
@@ -392,7 +392,7 @@ def test_a_relay_works_again_after_a_burst_of_requests(kit, bench):
     assert kit.opened(three.node.receive(request, kit.address(2), 20.0), Ping)
 
 
-def test_only_members_are_pinged_for_others(kit, bench):
+def test_a_ping_request_for_an_unknown_target_gets_only_a_nack(kit, bench):
     two = bench(2)
     request = wire.ping_request(42, kit.speaker(2), (kit.id(66), 1000, 400), kit.address(66))
     effects = two.node.receive(kit.frames.wrap(request), kit.address(2), 1.0)
@@ -406,7 +406,7 @@ def ping_to(kit, target: int, generation: int = 1000, rank: Rank = Rank.ALIVE, i
     return kit.frames.wrap(header + wire.pack_target(kit.id(target), generation, rank, incarnation))
 
 
-def test_a_ping_is_answered_with_no_more_than_it_brought(kit, bench):
+def test_the_ack_to_an_unproven_address_is_no_longer_than_the_ping(kit, bench):
     sole_exception = bench(1)
     ping = ping_to(kit, 1)
     ((ack, to),) = kit.opened(sole_exception.node.receive(ping, kit.address(2), 1.0), Ack)
@@ -415,13 +415,13 @@ def test_a_ping_is_answered_with_no_more_than_it_brought(kit, bench):
     assert all(len(data) <= len(ping) for data in sent)
 
 
-def test_a_ping_for_another_id_is_told_so(kit, bench):
+def test_a_ping_for_another_node_id_is_answered_with_not_me(kit, bench):
     ((answer, _),) = kit.opened(bench(1).node.receive(ping_to(kit, 50), kit.address(2), 1.0))
     assert isinstance(answer, NotMe)
     assert answer.sender.node_id == kit.id(1)
 
 
-def test_a_suspected_node_refutes_in_the_very_ack(kit, bench):
+def test_a_node_that_is_pinged_as_a_suspect_refutes_in_its_ack(kit, bench):
     sole_exception = bench(1)
     effects = sole_exception.node.receive(ping_to(kit, 1, rank=Rank.SUSPECT), kit.address(2), 1.0)
     acks = kit.opened(effects, Ack)
@@ -429,7 +429,7 @@ def test_a_suspected_node_refutes_in_the_very_ack(kit, bench):
 
 
 @pytest.mark.parametrize("refused", [(), (3,)])
-def test_an_ack_without_room_for_the_row_says_how_its_receiver_is_seen(kit, told, refused):
+def test_a_suspect_learns_of_the_suspicion_from_an_ack_that_is_too_short_for_its_row(kit, told, refused):
     """The suspected node learns of the suspicion from the answer to its ping. A filter may block all other packets."""
     two, one = kit.node(2), kit.node(1)
     told(one, kit.row(2), sender=2)
@@ -447,7 +447,7 @@ def test_an_ack_without_room_for_the_row_says_how_its_receiver_is_seen(kit, told
     assert two.health == (0 if refused else 1), "the health does not change because of a filter"
 
 
-def test_a_ping_that_names_a_greater_generation_makes_it_greater_still(kit, bench):
+def test_a_node_that_is_pinged_with_a_later_generation_raises_its_own_above_it(kit, bench):
     sole_exception = bench(1)
     effects = sole_exception.node.receive(ping_to(kit, 1, generation=2000), kit.address(2), 1.0)
     assert kit.opened(effects, Ack)[0][0].sender.generation == 2001

@@ -37,7 +37,7 @@ def test_an_ack_has_vitals_as_soon_as_they_fit(rig):
     assert answer(rig, rig.ping(2), wire.ACK_BYTES + VITALS_BYTES - 1).vitals == b""
 
 
-def test_an_ack_stays_within_its_room_however_much_there_is_to_tell(kit, rig):
+def test_an_ack_stays_within_its_byte_limit_however_many_updates_are_queued(kit, rig):
     for number in range(10, 40):
         rig.hear_of(number)
         rig.parts.vitals.merge(VitalsItem(kit.id(number), 1000, 0.0, Vitals(counter=1).pack()), 0.0)
@@ -46,7 +46,7 @@ def test_an_ack_stays_within_its_room_however_much_there_is_to_tell(kit, rig):
     assert (ack.items.observed, ack.items.rows[:2]) == (kit.address(66), (kit.row(3), kit.row(4)))
 
 
-def test_a_leaving_node_says_so_in_every_ack(kit, rig):
+def test_a_leaving_node_piggybacks_its_left_status_on_its_acks(kit, rig):
     assert answer(rig, rig.ping(2)).items.rows == ()
     rig.parts.leave.begin(1.0, is_joining=False)
     rig.clear()
@@ -57,7 +57,7 @@ def test_a_leaving_node_says_so_in_every_ack(kit, rig):
     ("rank", "incarnation", "lacking_bytes", "is_told"),
     [(Rank.SUSPECT, 0, 1, True), (Rank.SUSPECT, 0, 0, False), (Rank.SUSPECT, 1, 1, False), (Rank.ALIVE, 0, 1, False)],
 )
-def test_the_short_form_is_only_for_a_current_suspicion_whose_row_does_not_fit(
+def test_an_ack_has_a_short_suspicion_notice_only_if_the_suspects_current_row_does_not_fit(
     rig, rank, incarnation, lacking_bytes, is_told
 ):
     rig.hear_of(2, rank, incarnation=incarnation)
@@ -66,7 +66,7 @@ def test_the_short_form_is_only_for_a_current_suspicion_whose_row_does_not_fit(
 
 
 @pytest.mark.parametrize("target", [3, 7, 8], ids=["left", "without an address", "unknown"])
-def test_a_target_that_cannot_be_pinged_gets_a_nack_at_once(rig, target):
+def test_a_relay_nacks_at_once_if_it_cannot_ping_the_target(rig, target):
     rig.hear_of(3, Rank.LEFT)
     rig.add_without_address(7)
     ask_to_ping(rig, target)
@@ -74,13 +74,13 @@ def test_a_target_that_cannot_be_pinged_gets_a_nack_at_once(rig, target):
 
 
 @pytest.mark.parametrize(("wait_ms", "seconds"), [(400, 0.4), (5000, 0.5)])
-def test_a_relay_sends_a_bare_ping_and_waits_no_longer_than_for_its_own(rig, wait_ms, seconds):
+def test_a_relay_pings_without_vitals_and_waits_at_most_its_own_ack_timeout(rig, wait_ms, seconds):
     ask_to_ping(rig, 3, wait_ms=wait_ms)
     assert ([ping.vitals for ping in rig.sent(Ping)], rig.delays(Purpose.RELAY)) == ([b""], [seconds])
 
 
 @pytest.mark.parametrize(("sender", "reply"), [(3, Ack), (4, Nack)])
-def test_only_the_targets_ack_is_forwarded_and_saves_the_nack(rig, sender, reply):
+def test_a_relay_forwards_only_the_targets_ack_and_otherwise_sends_a_nack(rig, sender, reply):
     ask_to_ping(rig, 3)
     (ping,) = rig.sent()
     rig.clear()
@@ -90,12 +90,12 @@ def test_only_the_targets_ack_is_forwarded_and_saves_the_nack(rig, sender, reply
     assert [(type(message), message.request) for message in rig.sent()] == [(reply, REQUEST)]
 
 
-def test_a_node_relays_256_pings_in_ten_seconds(rig):
+def test_a_relay_nacks_ping_requests_beyond_256_in_ten_seconds(rig):
     for now in [100.0] * 256 + [109.5, 110.0]:
         ask_to_ping(rig, 3, now)
     assert list(map(type, rig.sent())) == [Ping] * 256 + [Nack, Ping]
 
 
-def test_the_boot_id_is_only_for_a_sender_with_this_nodes_id(rig):
+def test_an_ack_carries_the_boot_id_only_if_the_ping_came_from_the_same_node_id(rig):
     assert answer(rig, rig.ping(1)).items.boot_id == rig.node.identity.boot_id
     assert answer(rig, rig.ping(66)).items.boot_id == b""

@@ -57,14 +57,14 @@ def test_relays_get_four_fifths_of_the_time_that_is_left(rig, health, asked_at, 
     assert [request.wait_ms for request in rig.sent(PingRequest)] == [800 * left] * 3
 
 
-def test_the_time_of_a_relay_is_cut_to_what_the_request_can_hold(kit):
+def test_the_timeout_in_a_ping_request_is_capped_at_16_bits(kit):
     rig = Rounds(kit, probe_interval=60.0, probe_timeout=20.0)
     rig.core.health.worsen(8)
     rig.prober.start_indirect(rig.begin().request, 2.0)
     assert rig.sent(PingRequest)[0].wait_ms == 0xFFFF
 
 
-def test_relays_are_alive_and_those_heard_last_come_first(kit):
+def test_relays_are_chosen_among_alive_members_and_the_recently_heard_are_preferred(kit):
     rig = Rounds(kit, range(2, 30))
     for number, heard_at in {2: 20.0, 9: 20.0, 8: 19.5, 7: 18.5, 6: 10.5, 5: 9.5}.items():
         rig.hear_from(number, heard_at)
@@ -81,7 +81,7 @@ def test_members_that_were_never_heard_serve_as_relays_if_there_are_no_others(ki
     assert sorted(rig.receivers(PingRequest)) == [3, 4, 5]
 
 
-def test_news_fills_pings_and_requests_up_to_one_datagram(kit, rig):
+def test_piggybacked_updates_fill_pings_and_ping_requests_up_to_one_datagram(kit, rig):
     rig.core.record_observed(kit.address(66))
     rig.node.set_vitals(Vitals(), 0.0)
     for number in range(10, 60):
@@ -112,7 +112,7 @@ def test_a_round_ends_if_its_target_is_removed(kit, rig):
 @pytest.mark.parametrize(
     ("sender", "generation", "ends"), [(2, 1000, True), (2, 1001, True), (2, 999, False), (3, 1000, False)]
 )
-def test_only_an_ack_of_the_probed_run_or_a_later_one_ends_a_round(kit, rig, sender, generation, ends):
+def test_only_an_ack_of_the_probed_generation_or_a_later_one_ends_a_round(kit, rig, sender, generation, ends):
     probe = rig.begin()
     rig.prober.on_ack(rig.ack(sender, probe.request, generation=generation), kit.address(2), 1.1)
     assert probe.done is ends
@@ -144,7 +144,7 @@ def test_a_late_ack_is_measured_for_ten_seconds_or_longer_on_a_slow_node(kit, ri
     assert rig.entry(2).rtt == ((delay, delay / 2) if is_measured else None)
 
 
-def test_the_nack_of_a_node_that_was_not_asked_is_no_witness(rig):
+def test_a_nack_from_a_node_that_got_no_ping_request_leads_to_no_accusation(rig):
     probe = rig.begin()
     rig.nack(probe, 7, 1.2)
     rig.fail(probe, witnesses=0)
@@ -175,7 +175,7 @@ def test_an_isolated_node_accuses_only_after_twice_the_shortest_suspicion(kit, s
 
 
 @pytest.mark.parametrize(("suspects", "accusations"), [((), 0), ((2,), 0), ((3,), 1), ((2, 3), 1)])
-def test_a_witness_is_needed_as_long_as_a_third_node_is_alive(kit, suspects, accusations):
+def test_an_accusation_needs_a_nack_as_long_as_a_third_node_is_alive(kit, suspects, accusations):
     rig = Rounds(kit, [2, 3])
     for number in suspects:
         rig.hear_of(number, Rank.SUSPECT)
@@ -193,7 +193,9 @@ def test_a_witness_is_needed_as_long_as_a_third_node_is_alive(kit, suspects, acc
         pytest.param(5, Rank.ALIVE, True, 0, 0, id="a sweep without a witness"),
     ],
 )
-def test_a_node_has_few_suspicions_that_nobody_shares(rig, unconfirmed, rank, is_sweeping, witnesses, accusations):
+def test_at_the_limit_of_unconfirmed_suspicions_a_node_accuses_only_to_confirm_or_in_a_sweep(
+    rig, unconfirmed, rank, is_sweeping, witnesses, accusations
+):
     for number in range(10, 10 + unconfirmed):
         rig.hear_of(number, Rank.SUSPECT, accusers=(1,))
     rig.hear_of(2, rank)
@@ -204,7 +206,7 @@ def test_a_node_has_few_suspicions_that_nobody_shares(rig, unconfirmed, rank, is
 
 
 @pytest.mark.parametrize(("is_called", "heard_at", "accusations"), [(True, 1.1, 0), (True, 1.0, 1), (False, 1.1, 1)])
-def test_only_in_a_roll_call_does_any_later_packet_spare_the_target(rig, is_called, heard_at, accusations):
+def test_any_packet_of_the_target_prevents_the_accusation_only_in_a_roll_call(rig, is_called, heard_at, accusations):
     probe = rig.begin()
     probe.is_called = is_called
     rig.hear_from(2, heard_at)
@@ -213,7 +215,9 @@ def test_only_in_a_roll_call_does_any_later_packet_spare_the_target(rig, is_call
 
 
 @pytest.mark.parametrize(("is_called", "nack_at", "accusations"), [(True, 6.5, 1), (True, 7.0, 0), (False, 3.0, 0)])
-def test_only_a_roll_call_waits_three_intervals_for_its_witness(kit, is_called, nack_at, accusations):
+def test_a_nack_up_to_three_intervals_late_leads_to_an_accusation_only_in_a_roll_call(
+    kit, is_called, nack_at, accusations
+):
     rig = Rounds(kit, probe_interval=2.0)
     probe = rig.begin()
     probe.is_called = is_called
@@ -226,7 +230,7 @@ def test_only_a_roll_call_waits_three_intervals_for_its_witness(kit, is_called, 
 @pytest.mark.parametrize(
     ("is_called", "rank", "calls"), [(True, Rank.SUSPECT, 1), (True, Rank.ALIVE, 0), (False, Rank.SUSPECT, 0)]
 )
-def test_a_roll_call_is_repeated_if_a_suspect_had_no_witness(rig, is_called, rank, calls):
+def test_a_roll_call_is_repeated_if_its_probe_of_a_suspect_got_no_nack(rig, is_called, rank, calls):
     rig.hear_of(2, rank)
     probe = rig.begin()
     probe.is_called = is_called
@@ -243,7 +247,7 @@ def test_missing_nacks_worsen_the_local_health_unless_nothing_was_heard(rig, wit
     assert rig.node.health == 4 + change
 
 
-def test_a_silent_relay_counts_once_until_it_is_heard_again(rig):
+def test_a_silent_relay_worsens_the_local_health_only_once_until_it_is_heard_again(rig):
     for now, health in [(1.0, 3), (3.0, 4)]:
         probe = rig.begin(now=now)
         rig.hear_from(3, now + 0.1)
@@ -251,7 +255,7 @@ def test_a_silent_relay_counts_once_until_it_is_heard_again(rig):
         assert rig.node.health == health
 
 
-def test_a_relay_that_is_suspected_meanwhile_owes_no_nack(rig):
+def test_the_missing_nack_of_a_relay_that_became_a_suspect_does_not_worsen_the_local_health(rig):
     probe = rig.begin()
     rig.prober.start_indirect(probe.request, 1.5)
     rig.hear_of(5, Rank.SUSPECT)
@@ -260,7 +264,7 @@ def test_a_relay_that_is_suspected_meanwhile_owes_no_nack(rig):
 
 
 @pytest.mark.parametrize(("now", "witnesses", "is_sweeping"), [(30.5, 1, True), (30.0, 1, False), (30.5, 0, False)])
-def test_nine_witnessed_failures_of_long_silent_members_start_a_sweep(rig, now, witnesses, is_sweeping):
+def test_nine_failed_probes_of_long_silent_members_start_a_sweep_if_relays_nack(rig, now, witnesses, is_sweeping):
     for _ in range(9):
         assert not rig.prober._sweep.is_running
         rig.fail(rig.begin(now=now), witnesses=witnesses)
@@ -278,7 +282,7 @@ def test_only_the_answer_of_a_long_silent_member_slows_a_sweep(kit, rig, now, go
 @pytest.mark.parametrize(
     ("is_sweeping", "now", "rows", "relays"), [(True, 40.0, 0, 1), (True, 1.0, 1, 3), (False, 40.0, 1, 3)]
 )
-def test_a_swept_member_gets_no_news_and_only_one_relay(rig, is_sweeping, now, rows, relays):
+def test_a_probe_of_a_sweep_piggybacks_no_updates_and_uses_only_one_relay(rig, is_sweeping, now, rows, relays):
     if is_sweeping:
         rig.start_sweep()
     rig.hear_of(7)
@@ -291,7 +295,7 @@ def test_a_nack_for_no_known_round_is_ignored(kit, rig):
     assert rig.core.take_effects() == []
 
 
-def test_a_node_that_never_got_a_packet_keeps_its_health(kit):
+def test_missing_nacks_do_not_worsen_the_local_health_of_a_node_that_never_got_a_packet(kit):
     rig = Rounds(kit, ())
     for number in (2, 3):
         rig.hear_of(number)
@@ -299,7 +303,7 @@ def test_a_node_that_never_got_a_packet_keeps_its_health(kit):
     assert rig.node.health == 0
 
 
-def test_a_late_ack_ends_the_wait_for_a_witness(kit, rig):
+def test_in_a_roll_call_a_late_nack_after_a_late_ack_leads_to_no_accusation(kit, rig):
     probe = rig.begin()
     probe.is_called = True
     rig.fail(probe, witnesses=0)
@@ -308,7 +312,7 @@ def test_a_late_ack_ends_the_wait_for_a_witness(kit, rig):
     assert rig.accusations == 0
 
 
-def test_a_send_error_excuses_only_that_relay(kit, rig):
+def test_after_a_send_error_to_one_relay_nacks_are_expected_only_from_the_others(kit, rig):
     probe = rig.begin()
     rig.prober.start_indirect(probe.request, 1.5)
     rig.prober.on_send_error(kit.address(3))

@@ -25,40 +25,40 @@ def after(node, failures):
 
 
 @pytest.mark.parametrize(("failures", "probes"), [(FAILURES, 0), (FAILURES + 3, 3), (1000, MAX_PROBES)])
-def test_more_failures_bring_more_probes_up_to_a_limit(node, failures, probes):
+def test_a_sweep_sends_more_probes_after_more_failed_rounds_up_to_a_limit(node, failures, probes):
     assert len(after(node, failures).targets(1.0)) == probes
 
 
-def test_each_member_that_was_never_heard_has_its_turn_and_no_other(kit, node):
+def test_a_sweep_probes_each_silent_member_in_turn_and_no_other_member(kit, node):
     sweep = after(node, 1000)
     assert sweep.targets(1.0) + sweep.targets(1.0) == [kit.id(number) for number in UNHEARD]
 
 
-def test_two_answers_end_it(node):
+def test_two_acks_of_silent_members_stop_a_sweep(node):
     sweep = after(node, 1000)
     sweep.on_answer()
     sweep.on_answer()
     assert sweep.targets(1.0) == []
 
 
-def test_it_ends_when_all_are_suspected(kit, told, node):
+def test_a_sweep_stops_when_all_silent_members_are_suspects(kit, told, node):
     sweep = after(node, 1000)
     for number in UNHEARD:
         told(node, kit.row(number, Rank.SUSPECT, accusers=(9,)))
     assert (sweep.targets(1.0), sweep.is_running) == ([], False)
 
 
-def test_one_packet_does_not_protect_a_member_for_ever(kit, node):
+def test_a_sweep_probes_a_member_whose_last_packet_is_30_s_old(kit, node):
     assert kit.id(9) in after(node, 1000).targets(1.0 + SILENT_SECONDS)
 
 
-def test_one_answer_halves_the_count_of_failures(node):
+def test_an_ack_halves_the_failure_count_of_a_sweep(node):
     sweep = after(node, 2 * (FAILURES + 3))
     sweep.on_answer()
     assert len(sweep.targets(1.0)) == 3
 
 
-def test_it_goes_on_while_each_turn_of_the_ring_finds_one_silent_member(kit):
+def test_a_sweep_continues_while_one_silent_member_remains(kit):
     rig = Rig(kit, [3, 4, 5])
     rig.hear_of(2)
     sweep = after(rig.node, 1000)

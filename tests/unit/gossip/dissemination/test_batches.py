@@ -86,7 +86,7 @@ def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
     ("end", "arcs"),
     [(6, []), (8, [(6, 7), (7, 8)]), (3, [(6, 8), (8, 1), (1, 3)]), (5, [(4, None), (6, 9), (9, 3), (3, 5)])],
 )
-def test_a_relay_divides_its_arc_once(kit, batch, hear, end, arcs):
+def test_a_relay_forwards_a_batch_once_and_splits_its_arc_of_the_ring_among_the_receivers(kit, batch, hear, end, arcs):
     parts = batch(1), items.pack_item(items.ARC, kit.id(end))
     sent = [(to, message.items.arc) for message, to in kit.opened(hear(4, *parts))]
     assert sent == [(kit.address(first), last and kit.id(last)) for first, last in arcs]
@@ -98,7 +98,7 @@ def test_an_arc_of_one_member_gets_the_batch(kit, batch, hear):
     assert (message.items.batch.number, to) == (1, kit.address(6))
 
 
-def test_a_suspect_is_no_relay(kit, node, batch, hear, told):
+def test_a_suspect_is_not_chosen_to_relay_a_batch(kit, node, batch, hear, told):
     told(node, kit.row(6, Rank.SUSPECT, accusers=(2,)), sender=2)
     sent = kit.opened(hear(4, batch(1), items.pack_item(items.ARC, kit.id(9))))
     assert [to for _, to in sent] == [kit.address(7), kit.address(8)]
@@ -111,7 +111,7 @@ def collected(kit, hear, owner, size, now):
     return [effect for effect in effects if isinstance(effect, Wake)]
 
 
-def test_a_suspect_is_no_root_of_a_tree(kit, node, hear, told):
+def test_a_collector_does_not_choose_a_suspect_as_the_root_of_its_broadcast_tree(kit, node, hear, told):
     for number in (1, 3, 4, 6, 7, 8, 9):
         told(node, kit.row(number, Rank.SUSPECT, accusers=(2,)), sender=2)
     for now in (1.0, 1.5, 2.0):
@@ -134,7 +134,7 @@ def test_an_offer_is_retried_although_its_timer_comes_a_moment_early(kit, node, 
 
 
 @pytest.mark.parametrize(("waited", "offers"), [(0.25, 1), (0.35, 0)])
-def test_an_offer_gets_more_time_only_behind_a_long_queue(kit, node, hear, waited, offers):
+def test_the_retry_of_an_offer_is_delayed_only_if_the_collector_reports_a_long_queue(kit, node, hear, waited, offers):
     node._parts.updates._offers.offer(delta_of(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0)
     (timer,) = (effect for effect in node._core.take_effects() if isinstance(effect, Wake))
     other = delta_of(kit.id(2), RUNTIMES, None, kit.section(b"web"))
@@ -174,7 +174,7 @@ def test_a_batch_is_repeated_only_to_an_address_that_knows_its_cookie(kit, batch
     assert (repeated.items.batch.number, repeated.items.arc, to) == (1, None, kit.address(3))
 
 
-def test_any_node_collects_but_only_the_deltas_of_their_sender(kit, node, hear):
+def test_any_node_batches_offered_deltas_but_only_those_offered_by_their_owner(kit, node, hear):
     deltas = {number: delta_of(kit.id(number), RUNTIMES, None, kit.section(b"web")) for number in (2, 3, 4)}
     effects = []
     for sender, owner in ((2, 2), (3, 3), (3, 4)):

@@ -16,7 +16,7 @@ def sized(size):
     return lambda key: key.to_bytes(1, "big") * size
 
 
-def test_least_sent_comes_first():
+def test_the_least_transmitted_update_is_sent_first():
     queue = Queue()
     for key in (1, 2, 3):
         queue.push(key)
@@ -24,7 +24,7 @@ def test_least_sent_comes_first():
     assert queue.take(sized(50), 100, 9) == [b"\x03" * 50, b"\x01" * 50]
 
 
-def test_after_the_limit_it_is_done():
+def test_an_update_leaves_the_queue_at_the_retransmit_limit():
     queue = Queue()
     queue.push(1)
     for _ in range(3):
@@ -33,7 +33,7 @@ def test_after_the_limit_it_is_done():
     assert queue.take(sized(50), 100, 3) == []
 
 
-def test_news_about_a_queued_subject_starts_its_count_again():
+def test_a_new_update_about_a_queued_member_resets_its_transmit_count():
     queue = Queue()
     queue.push(1)
     queue.take(sized(50), 100, 2)
@@ -42,14 +42,14 @@ def test_news_about_a_queued_subject_starts_its_count_again():
     assert 1 in queue
 
 
-def test_urgent_news_overtakes():
+def test_an_urgent_update_is_sent_before_older_updates():
     queue = Queue()
     queue.push(1)
     queue.push(2, first=True)
     assert queue.take(sized(50), 50, 9) == [b"\x02" * 50]
 
 
-def test_packing_is_by_bytes_and_passes_over_what_does_not_fit():
+def test_an_update_that_does_not_fit_the_packet_is_skipped_and_stays_queued():
     queue = Queue()
     sizes = {1: 90, 2: 40, 3: 40}
     for key in sizes:
@@ -58,14 +58,14 @@ def test_packing_is_by_bytes_and_passes_over_what_does_not_fit():
     assert 1 in queue
 
 
-def test_what_has_nothing_to_say_any_more_is_dropped():
+def test_an_update_whose_content_is_gone_is_dropped_from_the_queue():
     queue = Queue()
     queue.push(1)
     assert queue.take(lambda _: None, 100, 9) == []
     assert not len(queue)
 
 
-def test_a_refutation_goes_first(kit, told):
+def test_the_refutation_of_another_member_goes_to_the_front_of_the_queue(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=9)
     told(node, kit.row(2, Rank.SUSPECT, accusers=(5,)), sender=9)
@@ -90,7 +90,7 @@ def tick_after(effects):
     return timer.after
 
 
-def test_the_first_news_goes_at_once_also_to_the_successor_and_the_next_waits_for_a_tick(kit, told):
+def test_an_idle_node_gossips_an_update_at_once_also_to_its_successor_and_then_at_each_tick(kit, told):
     node = with_members(kit, told, 60)
     assert tick_after(told(node, kit.row(30, incarnation=1), now=110.0)) == 0
     effects = node.wake(TICK, 110.0)
@@ -113,7 +113,7 @@ def gossiped_heads(kit, node):
         (Head(SectionKind.TRANSIENT, 1, digest_of(TRANSIENT_MARK)), {"rank": Rank.LEFT}, True),
     ],
 )
-def test_a_gossiped_row_names_no_sections_if_only_its_claim_is_news(kit, told, head, claim, is_named):
+def test_a_gossiped_row_omits_its_section_versions_if_only_the_member_status_changed(kit, told, head, claim, is_named):
     node = with_members(kit, told, 9, (head,))
     told(node, kit.row(2, heads=(head,), **claim), now=110.0)
     assert gossiped_heads(kit, node) == ((head,) if is_named else ())
@@ -127,7 +127,7 @@ def test_a_suspicion_does_not_hide_a_new_section_that_is_still_queued(kit, told)
 
 
 @pytest.mark.parametrize(("rows", "receivers"), [(100, 3), (200, 6)])
-def test_only_a_very_long_queue_gets_more_receivers(kit, told, rows, receivers):
+def test_the_gossip_fanout_grows_only_for_a_very_long_queue(kit, told, rows, receivers):
     node = with_members(kit, told, rows + 1)
     for number in range(2, rows + 2):
         told(node, kit.row(number, incarnation=1), now=110.0)

@@ -64,7 +64,7 @@ def test_changes_in_quick_succession_show_here_at_once_and_go_out_together(kit, 
     ]
 
 
-def test_an_owner_joins_the_batch_of_the_update_that_it_has_just_heard(kit, among):
+def test_an_owner_that_just_heard_a_direct_update_holds_its_own_until_the_end_of_that_tick(kit, among):
     node = among(2)
     node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
@@ -80,7 +80,7 @@ def test_an_update_just_before_the_end_of_a_tick_begins_the_next_tick(kit, among
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.25)) == pytest.approx(wait)
 
 
-def test_a_change_of_workers_waits_for_no_batch_and_takes_the_claims_along(kit, among):
+def test_a_change_of_workers_is_sent_at_once_together_with_the_held_claims(kit, among):
     node = among(1)
     node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert sent(kit, node.publish_directly(CLAIMS, b"mine", 1.05)) == []
@@ -89,7 +89,7 @@ def test_a_change_of_workers_waits_for_no_batch_and_takes_the_claims_along(kit, 
     assert node.wake(DUE, 1.2) == []
 
 
-def test_sections_that_do_not_fit_one_datagram_take_turns(kit, among):
+def test_sections_that_together_exceed_a_datagram_are_sent_one_after_the_other(kit, among):
     node = among(1)
     node.publish_directly(CLAIMS, b"first", 1.0)
     for kind in (RUNTIMES, CLAIMS):
@@ -110,7 +110,7 @@ def test_an_unsent_update_overwrites_no_later_section_and_survives_a_new_generat
     assert {kind: held.payload for kind, held in node._core.me.sections.items()} == {CLAIMS: b"one", RUNTIMES: b"web"}
 
 
-def test_a_fan_out_goes_in_slices(kit, among):
+def test_a_direct_update_is_sent_to_32_members_at_a_time(kit, among):
     node = among(70)
     slices = [node.publish_directly(CLAIMS, b"one", 1.0), node.wake(DUE, 1.02), node.wake(DUE, 1.04)]
     assert [len(sent(kit, effects)) for effects in slices] == [32, 32, 6]
@@ -145,7 +145,9 @@ def test_invented_members_at_one_address_get_one_datagram(kit, among):
     ],
     ids=["alone", "largest", "too many", "compressible", "too long", "incompressible"],
 )
-def test_what_cannot_go_directly_goes_by_gossip(kit, among, others, payload, is_direct):
+def test_a_section_is_published_without_a_direct_update_if_it_or_the_cluster_is_too_large(
+    kit, among, others, payload, is_direct
+):
     node = kit.node(1)
     for number in range(others):
         node.meet(

@@ -28,7 +28,7 @@ def node(kit, told) -> Node:
     return node
 
 
-def test_what_is_published_is_told_at_once_with_its_row(kit, node):
+def test_a_published_section_is_gossiped_at_once_with_its_owners_row(kit, node):
     effects = node.publish(RECORD, b"labels", 1.0)
     assert Changed(kit.id(1), ChangeKind.SECTION, RECORD) in effects
     for message, _ in kit.opened(effects, Gossip):
@@ -41,14 +41,14 @@ def test_what_is_published_is_told_at_once_with_its_row(kit, node):
 
 
 @pytest.mark.parametrize("size", [0, 1, LARGEST_SPREAD, LARGEST_SPREAD + 1, SECTION_LIMIT])
-def test_every_size_up_to_the_limit_is_taken_and_the_queue_drains(node, size):
+def test_a_section_of_any_size_up_to_the_limit_is_accepted_and_leaves_the_gossip_queue(node, size):
     node.publish(RECORD, bytes(size), 1.0)
     for number in range(40):
         node._parts.broadcast.burst(2.0 + number, 3)
     assert len(node._parts.broadcast) == 0
 
 
-def test_over_the_limit_is_an_error_and_changes_nothing(node):
+def test_publishing_a_section_over_the_size_limit_raises_and_stores_nothing(node):
     with pytest.raises(SectionTooLarge, match="16385"):
         node.publish(RECORD, bytes(SECTION_LIMIT + 1), 1.0)
     assert RECORD not in node.me.sections
@@ -58,25 +58,25 @@ def arrive(kit, node, held: Section, number: int = 2, now: float = 1.0):
     return node.receive(kit.gossip(9, items.pack_section(kit.id(number), RECORD, held)), kit.address(9), now)
 
 
-def test_a_newer_section_is_held_shown_and_passed_on(kit, node):
+def test_a_newer_section_is_stored_reported_and_gossiped_and_an_older_one_is_ignored(kit, node):
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in arrive(kit, node, section(b"new", 2))
     assert (kit.id(2), RECORD) in node._parts.broadcast.sections
     assert arrive(kit, node, section(b"old", 1)) == []
     assert node.member(kit.id(2)).sections[RECORD].payload == b"new"
 
 
-def test_a_section_of_a_life_that_is_not_known_yet_waits_for_the_row(kit, node):
+def test_a_section_of_an_unknown_generation_is_ignored(kit, node):
     assert arrive(kit, node, section(b"new", generation=2000)) == []
     assert not node.member(kit.id(2)).sections
 
 
-def test_kinds_without_a_meaning_here_are_kept(kit, node):
+def test_a_section_of_an_unknown_kind_is_stored(kit, node):
     data = items.pack_section(kit.id(2), 12, section(b"future"))
     node.receive(kit.gossip(9, data), kit.address(9), 1.0)
     assert node.member(kit.id(2)).sections[12].payload == b"future"
 
 
-def test_a_section_that_came_without_a_row_is_named_in_the_next_one(kit, node):
+def test_a_section_that_arrives_without_a_row_is_listed_in_its_owners_row(kit, node):
     """So its owner hears of a forged one. It once stayed in the views of those that the forger told."""
     lie = section(b"cordoned", 3)
     node.receive(kit.gossip(9, items.pack_section(kit.id(2), 2, lie)), kit.address(9), 1.0)
@@ -91,7 +91,7 @@ def pull_timers(effects):
     return [(e.token, e.after) for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.PULL]
 
 
-def test_many_invented_sections_cost_one_timer_and_few_looks(kit, node):
+def test_hundreds_of_missing_sections_need_only_a_few_pull_timers(kit, node):
     """One timer for each, which looked at all of them, took an agent 20 s after a push of 7 KB."""
     heads = tuple(Head(kind, 1, bytes([kind]) * 8) for kind in range(1, 16))
     rows = [items.pack_row(kit.row(number, heads=heads)) for number in range(20, 60)]
@@ -105,7 +105,7 @@ def test_many_invented_sections_cost_one_timer_and_few_looks(kit, node):
     assert looks <= 40
 
 
-def test_what_gossip_missed_is_pulled_from_who_named_it_then_from_others(kit, node, told):
+def test_a_missing_section_is_pulled_from_the_sender_of_its_row_and_then_from_other_members(kit, node, told):
     wanted = section(b"payload", 4)
     ((token, wait),) = pull_timers(told(node, kit.row(2, heads=(head(wanted),)), sender=9, now=1.0))
     assert 0.4 <= wait <= 0.8 + 0.1
@@ -125,7 +125,7 @@ def test_what_gossip_missed_is_pulled_from_who_named_it_then_from_others(kit, no
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in effects
 
 
-def test_news_of_another_section_does_not_put_a_pull_off(kit, node, told):
+def test_updates_of_another_section_do_not_postpone_a_pull(kit, node, told):
     """For a node that changes often, a restarted wait would delay the missing section again and again."""
     wanted = section(b"payload", 4)
     ((token, wait),) = pull_timers(told(node, kit.row(2, heads=(head(wanted),)), now=1.0))
@@ -136,14 +136,14 @@ def test_news_of_another_section_does_not_put_a_pull_off(kit, node, told):
     assert Want(kit.id(2), 1000, RECORD, 4) in wire.decode(kit.frames.unwrap(ask.payload)).items.wants
 
 
-def test_what_gossip_brings_meanwhile_is_not_pulled(kit, node, told):
+def test_a_missing_section_that_arrives_by_gossip_is_not_pulled(kit, node, told):
     wanted = section(b"payload", 4)
     ((token, wait),) = pull_timers(told(node, kit.row(2, heads=(head(wanted),)), now=1.0))
     arrive(kit, node, wanted)
     assert [e for e in node.wake(token, 1.0 + wait) if isinstance(e, Ask)] == []
 
 
-def test_the_same_bytes_in_a_new_life_are_not_fetched_again(kit, node, told):
+def test_a_section_with_the_same_digest_in_a_new_generation_is_not_pulled(kit, node, told):
     told(node, kit.row(2, heads=(head(section(b"same")),)))
     arrive(kit, node, section(b"same"))
     again = section(b"same", 1, generation=2000)
@@ -153,7 +153,7 @@ def test_the_same_bytes_in_a_new_life_are_not_fetched_again(kit, node, told):
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["named by the row", "on its way"])
-def test_what_a_new_life_says_again_is_told_though_it_is_the_same(kit, node, told, whole):
+def test_an_unchanged_section_is_reported_again_in_a_new_generation(kit, node, told, whole):
     """Before that, the new run may be known only by a ping, and the sections of the run before no longer count."""
     arrive(kit, node, section(b"same"))
     again = section(b"same", 1, generation=2000)
@@ -163,7 +163,7 @@ def test_what_a_new_life_says_again_is_told_though_it_is_the_same(kit, node, tol
     assert node.member(kit.id(2)).sections[RECORD] == again
 
 
-def test_the_section_of_a_tombstone_is_held_and_nobody_is_told(kit, node, told):
+def test_the_section_of_a_tombstone_is_stored_without_a_change_event(kit, node, told):
     told(node, kit.row(5, Rank.DEAD))
     assert not [e for e in arrive(kit, node, section(b"labels"), 5) if isinstance(e, Changed)]
     effects = told(node, kit.row(5, incarnation=1))
@@ -171,7 +171,7 @@ def test_the_section_of_a_tombstone_is_held_and_nobody_is_told(kit, node, told):
     assert node.member(kit.id(5)).sections[RECORD].payload == b"labels"
 
 
-def test_who_comes_back_after_its_sections_were_dropped_is_asked_for_them_again(kit, node, told):
+def test_the_sections_of_a_reaped_member_are_pulled_again_when_it_returns(kit, node, told):
     held = section(b"labels")
     told(node, kit.row(2, heads=(head(held),)))
     arrive(kit, node, held)
@@ -183,7 +183,7 @@ def test_who_comes_back_after_its_sections_were_dropped_is_asked_for_them_again(
     assert pull_timers(told(node, kit.row(2, incarnation=1, heads=(head(held),)), now=91.0))
 
 
-def test_pulls_are_served_up_to_a_limit_a_second(kit, node):
+def test_a_node_serves_at_most_32_pulls_a_second(kit, node):
     node.publish(RECORD, b"labels", 1.0)
     wants = (items.pack_want(Want(kit.id(1), 1000, RECORD, 1)), items.pack_want(Want(kit.id(50), 1000, RECORD, 1)))
     request = kit.frames.wrap(wire.message(wire.PULL, kit.speaker(2), wants))

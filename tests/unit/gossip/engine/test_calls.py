@@ -29,7 +29,7 @@ def test_a_call_comes_with_its_sender_and_its_answer_goes_back(kit, pair):
     assert one.called(kit.id(2), number, two.reply(number, b"answer", kit.address(1))) == b"answer"
 
 
-def test_what_is_no_answer_to_the_call_is_none(kit, pair):
+def test_a_failure_junk_or_a_mismatched_reply_gives_a_call_no_result(kit, pair):
     one, two = pair
     _, _, number = one.call(kit.id(2), b"question")
     for outcome in (ConnectionRefused(), TimedOut(), b"junk", two.reply(number + 1, b"answer", kit.address(1))):
@@ -45,13 +45,13 @@ def test_a_call_of_an_unknown_sender_is_refused(kit):
     assert node.counters["calls of strangers"] == 1
 
 
-def test_a_member_that_calls_from_elsewhere_is_not_believed(kit, pair):
+def test_a_call_with_a_members_id_from_another_host_is_ignored(kit, pair):
     _, two = pair
     call = kit.frames.wrap(wire.message(wire.CALL, kit.speaker(1), [pack_body(b"x"), pack_address(kit.address(7))]))
     assert answers(two.serve(call, kit.address(6), 1.0)[1]) == []
 
 
-def test_an_empty_call_and_one_to_nobody(kit, pair):
+def test_a_call_without_a_body_is_ignored_and_a_call_to_an_unknown_node_raises(kit, pair):
     one, two = pair
     call = kit.frames.wrap(wire.message(wire.CALL, kit.speaker(1), [pack_address(kit.address(1))]))
     assert answers(two.serve(call, kit.address(1), 1.0)[1]) == []

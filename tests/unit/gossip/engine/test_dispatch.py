@@ -21,7 +21,7 @@ def ping(kit, sender: int, *, target: int = 1, extra: bytes = b"", rank: Rank = 
     return kit.frames.wrap(header + wire.pack_target(kit.id(target), 1000, rank, 0) + extra)
 
 
-def test_a_burst_of_refused_packets_is_one_second(kit):
+def test_a_burst_of_refused_packets_counts_as_one_second_with_refusals(kit):
     node = kit.node(1)
     for turn in range(300):
         node.receive(b"\0", kit.address(9), 5.0 + turn / 1000)
@@ -29,13 +29,13 @@ def test_a_burst_of_refused_packets_is_one_second(kit):
     assert (node.refused_seconds(0.0), node.refused_seconds(8.0)) == (2, 1)
 
 
-def test_an_allowance_is_for_a_second():
+def test_an_exhausted_rate_limit_resets_after_a_second():
     allowance = RateLimit(2)
     assert [allowance.take(5.0), allowance.take(5.5), allowance.take(5.9)] == [True, True, False]
     assert allowance.take(6.0)
 
 
-def test_a_flood_costs_only_its_own_source():
+def test_a_flood_exhausts_only_the_rate_limit_of_its_source():
     limit = SourceLimit()
     assert all(limit.take(("10.0.0.1", 1), 1.0) for _ in range(PACKETS_A_SECOND))
     assert not limit.take(("10.0.0.1", 1), 1.5)
@@ -43,14 +43,14 @@ def test_a_flood_costs_only_its_own_source():
     assert limit.take(("10.0.0.1", 1), 2.0)
 
 
-def test_sources_are_counted_within_a_bound():
+def test_the_rate_limiter_remembers_a_bounded_number_of_sources():
     limit = SourceLimit()
     for number in range(3 * _MAX_SOURCES):
         limit.take(("10.0.0.1", number), 1.0)
     assert len(limit._counts) <= _MAX_SOURCES
 
 
-def test_packets_over_the_limit_are_counted_and_teach_nothing(kit):
+def test_packets_over_the_rate_limit_are_counted_and_dropped(kit):
     node = kit.node(1)
     for _ in range(PACKETS_A_SECOND):
         node.receive(kit.gossip(9), kit.address(9), 1.0)
@@ -67,7 +67,7 @@ def test_junk_from_a_members_address_does_not_block_the_member(kit):
     assert node.member(kit.id(3)) is not None
 
 
-def test_not_me_is_no_longer_than_its_request_and_bounded(kit):
+def test_not_me_answers_are_rate_limited_and_no_longer_than_the_ping(kit):
     node = kit.node(1)
     request = ping(kit, 9, target=5)
     responder = []
@@ -78,14 +78,14 @@ def test_not_me_is_no_longer_than_its_request_and_bounded(kit):
     assert isinstance(wire.decode(kit.frames.unwrap(responder[0].data)), NotMe)
 
 
-def test_one_reason_does_not_hide_another(kit):
+def test_packets_that_are_refused_for_different_reasons_are_logged_separately(kit):
     node = kit.node(1)
     assert node.receive(b"GET / HTTP/1.1", kit.address(7), 1.0)
     (note,) = node.receive(PlainFrames("other").wrap(b"x"), kit.address(8), 1.0)
     assert note.fields["source"] == "10.0.0.8:7931"
 
 
-def test_who_else_was_refused_is_named_with_the_next_note_within_a_bound(kit):
+def test_the_next_log_line_about_refused_packets_lists_up_to_eight_other_sources(kit):
     node = kit.node(1)
     junk = PlainFrames("other").wrap(b"x")
     (first,) = node.receive(junk, kit.address(7), 1.0)
@@ -104,7 +104,7 @@ def test_who_else_was_refused_is_named_with_the_next_note_within_a_bound(kit):
 # The source address differs from the address that the sender states
 
 
-def test_a_sender_with_another_source_address_is_told_so(kit, told):
+def test_an_ack_reports_the_source_of_a_ping_that_came_from_an_unexpected_address(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
     ((ack, to),) = kit.opened(node.receive(ping(kit, 2), ("192.0.2.7", 4000), 1.0), Ack)
@@ -125,7 +125,7 @@ def test_a_sender_with_another_source_address_is_told_so(kit, told):
         (("fd79::2", 7931), ("10.0.0.2", 7931), "held"),
     ],
 )
-def test_a_member_that_was_met_by_its_other_family_is_shown_where_it_says(kit, held, own, shown):
+def test_a_member_known_by_its_other_ip_family_is_updated_or_told_when_it_states_its_address(kit, held, own, shown):
     """Both addresses have the same version, so the tables' hashes are equal. Only the member's own statement decides.
 
     When all nodes would keep the other address, the member is told so and takes a new version.
@@ -163,7 +163,7 @@ def test_the_old_address_of_a_member_that_moved_is_no_longer_trusted(kit):
     assert len(ack.data) <= len(ping(kit, 2))
 
 
-def test_the_address_in_a_ping_request_is_not_its_senders(kit):
+def test_the_target_address_in_a_ping_request_is_not_taken_for_the_senders_address(kit):
     node = kit.node(1)
     node.receive(ping(kit, 2), kit.address(2), 1.0)
     node.receive(ping(kit, 3), kit.address(3), 1.0)
@@ -179,7 +179,7 @@ def probed(kit, node: Node, now: float):
 
 
 @pytest.mark.parametrize("seen", [("192.0.2.1", 4000), ("10.0.0.1", 7931)], ids=["another", "its own"])
-def test_once_told_it_says_its_address_in_all_it_sends(kit, told, seen):
+def test_after_an_ack_reports_its_source_address_a_node_states_its_address_in_every_packet(kit, told, seen):
     """A peer that sees the node at its own address, but reports that, has stored a wrong one.
 
     Nothing else reveals this.
@@ -199,7 +199,7 @@ def test_once_told_it_says_its_address_in_all_it_sends(kit, told, seen):
     assert all(message.items.address == kit.address(1) for message, _ in sent)
 
 
-def test_a_wrong_address_that_wins_every_comparison_ends_by_the_members_own_word(kit, told):
+def test_a_member_corrects_a_wrong_address_for_itself_that_wins_the_tie_break(kit, told):
     """A third node, reached by IPv6, told `one` the packet's source as the address of `two`, which does not know it."""
     one, two, wrong = kit.node(1), kit.node(2), ("fd79::2", 7931)
     row = kit.row(2)
@@ -219,7 +219,7 @@ def test_a_wrong_address_that_wins_every_comparison_ends_by_the_members_own_word
     assert one.member(kit.id(2)).address == kit.address(2)
 
 
-def test_an_unasked_report_of_our_address_is_ignored(kit, told):
+def test_the_observed_address_in_an_unsolicited_ack_is_ignored(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
     header = wire.pack_header(wire.ACK, 77, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
@@ -227,7 +227,7 @@ def test_an_unasked_report_of_our_address_is_ignored(kit, told):
     assert not node._core.sends_address
 
 
-def test_a_joiner_learns_it_from_the_stream(kit):
+def test_a_joiner_behind_nat_starts_to_state_its_address_and_is_admitted_after_its_ack(kit):
     seed, joiner = kit.node(1), kit.node(2)
     joiner.join(1.0)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
@@ -314,7 +314,7 @@ def test_a_correction_is_no_longer_than_what_it_corrects_until_the_address_is_pr
     assert wire.decode(kit.frames.unwrap(sent.data)).items.rows == (kit.row(3, incarnation=5, heads=heads),)
 
 
-def test_a_flood_from_forged_sources_never_gets_more_than_it_sends(kit, told):
+def test_a_flood_from_forged_sources_is_not_amplified(kit, told):
     node = kit.node(1)
     for number in range(2, 30):
         told(node, kit.row(number), sender=number)

@@ -19,7 +19,7 @@ def node(kit, told) -> Node:
     return node
 
 
-def test_leaving_is_told_at_once_and_again_answered_as_left_and_done_after_two_seconds(kit, node):
+def test_a_leaving_node_gossips_and_acks_its_left_status_for_two_seconds(kit, node):
     effects = node.leave(1.0)
     assert Changed(kit.id(1), ChangeKind.LEFT) in effects
     told = kit.opened(effects, Gossip)
@@ -53,7 +53,7 @@ def test_forgetting_an_unknown_node_or_ourselves_is_refused(kit, node):
 
 
 @pytest.mark.parametrize("junk", [b"", b"\x00" * 40, b"GET / HTTP/1.1\r\n\r\n", PlainFrames("other").wrap(b"x" * 50)])
-def test_what_is_not_ours_is_counted_noted_once_a_minute_and_nothing_else(kit, node, junk):
+def test_a_foreign_packet_is_counted_logged_once_a_minute_and_changes_no_member(kit, node, junk):
     before = [*node.members()]
     (note,) = node.receive(junk, ("192.0.2.1", 99), 1.0)
     assert isinstance(note, Note)
@@ -64,7 +64,7 @@ def test_what_is_not_ours_is_counted_noted_once_a_minute_and_nothing_else(kit, n
     assert [*node.members()] == before
 
 
-def test_a_frame_of_ours_with_junk_inside_is_counted_and_told(kit, node):
+def test_a_valid_frame_with_a_malformed_message_is_counted_and_logged(kit, node):
     """Only a member or somebody with the key can make a valid frame, so an administrator must learn of it."""
     (note,) = node.receive(kit.frames.wrap(b"\x01" * 60), kit.address(2), 1.0)
     assert (note.event, note.fields["source"]) == ("packet.refused", "10.0.0.2:7931")
@@ -74,12 +74,12 @@ def test_a_frame_of_ours_with_junk_inside_is_counted_and_told(kit, node):
     assert node.serve(kit.frames.wrap(b"junk"), kit.address(2), 1.0)[0] is None
 
 
-def test_a_stream_request_that_makes_no_sense_is_closed(kit, node):
+def test_a_stream_request_with_the_type_of_a_reply_gets_no_answer(kit, node):
     data = kit.frames.wrap(wire.message(wire.PULLED, kit.speaker(2)))
     assert node.serve(data, kit.address(2), 1.0) == (None, [])
 
 
-def test_no_datagram_is_bigger_than_any_path_carries(kit, told, node):
+def test_no_datagram_exceeds_1200_bytes_however_long_the_gossip_queue(kit, told, node):
     node.publish(1, bytes(440), 0.0)
     for number in range(10, 200):
         told(node, kit.row(number, heads=(items.Head(1, 1, bytes(8)),)), sender=number)
@@ -103,7 +103,7 @@ def test_gossip_ticks_only_while_something_is_queued(kit, told):
     assert 0 < ticks < 20
 
 
-def test_a_row_about_the_receiver_goes_first_if_it_may_deny_it(kit, told, node):
+def test_gossip_to_a_suspect_begins_with_its_own_row(kit, told, node):
     told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)))
     told(node, kit.row(10), sender=10)
     sent = []
@@ -115,7 +115,7 @@ def test_a_row_about_the_receiver_goes_first_if_it_may_deny_it(kit, told, node):
     assert all(message.items.rows[0].claim.node_id == kit.id(2) for message in sent)
 
 
-def test_own_vitals_ride_in_pings_and_change_by_quanta(kit, node):
+def test_own_vitals_are_renewed_only_after_a_significant_change_or_when_they_are_old(kit, node):
     assert Changed(kit.id(1), ChangeKind.VITALS) in node.set_vitals(Vitals(ram_available_mb=1000), 1.0)
     assert node.set_vitals(Vitals(ram_available_mb=5000), 1.5) == []
     assert node.set_vitals(Vitals(ram_available_mb=1001), 10.0) == []
@@ -149,7 +149,7 @@ def arrives(kit, node, counter, age, now, *, generation=1000):
     return node.member(kit.id(2)).began_at
 
 
-def test_vitals_tell_the_clock_of_their_owner_by_the_row_that_came_fastest(kit, node):
+def test_a_members_clock_is_estimated_from_its_least_delayed_vitals(kit, node):
     assert arrives(kit, node, 100, 2.0, 30.0) == 18.0
     assert arrives(kit, node, 100, 0.0, 45.0) == 18.0, "the same row again, forwarded 15 s later"
     assert arrives(kit, node, 400, 0.0, 56.5) == 16.5
@@ -163,7 +163,7 @@ def test_a_forged_age_of_vitals_changes_the_clock_of_their_owner_only_until_its_
     assert arrives(kit, node, 115, 0.0, 31.5) == 20.0
 
 
-def test_a_new_generation_counts_from_its_own_beginning(kit, told, node):
+def test_the_estimate_of_a_members_clock_is_reset_by_a_new_generation(kit, told, node):
     assert arrives(kit, node, 100, 0.0, 30.0) == 20.0
     told(node, kit.row(2, generation=1001), now=40.0)
     assert node.member(kit.id(2)).began_at is None, "counters of an earlier run do not count"
@@ -178,7 +178,7 @@ def test_a_suspended_machine_still_reads_the_clocks_of_others_correctly(kit, nod
     assert node.clock(30.0) == clock + 3600.0
 
 
-def test_after_a_gap_suspects_get_their_time_again_and_nobody_is_accused_until_a_sync(kit, told, node):
+def test_after_a_suspend_suspicion_timeouts_restart_and_nobody_is_accused_until_a_sync(kit, told, node):
     told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)), now=1.0)
     effects = node.resumed(3600.0, 100.0)
     assert [e.after for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SUSPICION] == [24.0]
@@ -200,7 +200,7 @@ def test_the_snapshot_has_the_addresses_of_live_members(kit, told, node):
     assert set(node.snapshot()) == {kit.address(2), kit.address(9)}
 
 
-def test_the_snapshot_ends_with_some_lost_members(kit, told):
+def test_the_snapshot_lists_the_eight_latest_dead_members_after_the_living(kit, told):
     node = kit.node(1, remembered=[kit.address(1), kit.address(2), kit.address(40)])
     for number in range(20, 33):
         told(node, kit.row(number, Rank.DEAD, incarnation=1), age=0, now=float(number))

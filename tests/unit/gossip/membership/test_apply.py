@@ -23,7 +23,7 @@ def merge(rig, sender=2, **contents):
     return rig.parts.apply.merge_message(message, rig.kit.address(sender), 1.0)
 
 
-def test_a_message_without_items_has_no_news(kit, rig):
+def test_merging_a_message_without_items_reports_no_update(kit, rig):
     message = wire.decode(wire.message(wire.GOSSIP, kit.speaker(2)))
     assert rig.parts.apply.merge_message(message, kit.address(2), 1.0) == (False, ())
 
@@ -33,7 +33,7 @@ def test_a_message_without_items_has_no_news(kit, rig):
     [([3], [3], False), ([7, 3], [3], True), ([3], [4, 3], True)],
     ids=["all known", "a new row", "a new section"],
 )
-def test_one_new_item_among_known_ones_is_news(kit, rig, rows, sections, has_news):
+def test_merging_reports_an_update_if_at_least_one_item_is_new(kit, rig, rows, sections, has_news):
     def record(number):
         return SectionItem(kit.id(number), RECORD, kit.section(b"labels"))
 
@@ -54,7 +54,7 @@ def test_a_dead_senders_row_about_itself_counts_even_after_an_ignored_row(kit, r
     assert (rig.entry(2).shown, rig.entry(3).shown) == (State.ALIVE, State.ALIVE)
 
 
-def test_items_count_if_the_table_has_no_entry_for_their_sender(kit, rig):
+def test_items_are_merged_even_if_their_sender_is_not_in_the_table(kit, rig):
     assert rig.parts.apply.merge_items(Items(rows=(kit.row(7),)), kit.id(8), 1.0).has_news
 
 
@@ -83,7 +83,7 @@ def test_a_forged_version_of_an_own_section_is_noticed_in_a_batch(kit, rig):
 
 
 @pytest.mark.parametrize("version", [{"generation": 1001}, {"incarnation": 1}])
-def test_a_senders_new_version_counts_only_with_an_address(kit, rig, version):
+def test_a_senders_new_generation_or_incarnation_is_merged_only_with_an_address(kit, rig, version):
     sender = kit.speaker(2, **version)
     assert rig.parts.apply.merge_sender(sender, None, 1.0) is RowVerdict.IGNORED
     assert rig.parts.apply.merge_sender(sender, kit.address(2), 1.0) is RowVerdict.NEWER
@@ -106,7 +106,9 @@ def test_of_two_addresses_for_one_version_the_greater_is_kept(kit, rig, claimed,
 @pytest.mark.parametrize(
     ("generation", "version", "is_taken"), [(1000, 6, True), (1000, 5, False), (1000, 4, False), (999, 6, False)]
 )
-def test_an_ack_announces_only_a_newer_record_of_the_current_run(rig, generation, version, is_taken):
+def test_the_record_version_in_an_ack_is_merged_only_if_newer_and_of_the_current_generation(
+    rig, generation, version, is_taken
+):
     rig.hear_of(2, heads=(Head(RECORD, 5, b"a" * 8),))
     summary = NO_SUMMARY._replace(record_version=version, record_digest=b"b" * 8)
     rig.parts.apply.merge_summary(rig.ack(2, generation=generation)._replace(summary=summary), 1.0)

@@ -24,7 +24,7 @@ def test_slices_are_merged_in_the_order_of_arrival_with_one_immediate_timer_each
     assert rig.delays(Purpose.BACKLOG) == [0.0] * 3
 
 
-def test_8_mib_may_wait_and_a_refused_message_takes_no_room(rig):
+def test_the_backlog_holds_8_mib_and_a_refused_message_uses_none_of_it(rig):
     backlog = rig.parts.apply.backlog
     for size, is_full, refused in [((8 << 20) - 1, False, 0), (2, False, 1), (1, True, 1)]:
         backlog.add((bytes(size),), NewsSource.GOSSIP, lambda *_: None)

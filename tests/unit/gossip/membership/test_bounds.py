@@ -52,7 +52,7 @@ def noted(effects):
     return [effect.fields for effect in effects if isinstance(effect, Note) and effect.event == "members.refused"]
 
 
-def test_a_push_of_forged_rows_brings_few_and_is_told_once_a_minute(kit, told):
+def test_a_push_of_20000_forged_members_is_rate_limited_and_logged_once(kit, told):
     node = kit.node(1)
     told(node, kit.row(2))
     _, effects = node.serve(push(kit, rows(20_000)), kit.address(9), 5.0)
@@ -78,7 +78,7 @@ def test_rows_with_many_kinds_of_sections_do_not_stop_a_node(kit, told, subject)
     assert item_parser.parse(node._core.table.packed(entry), 0).rows == (entry.row,)
 
 
-def test_the_sections_of_invented_nodes_have_a_bound_and_those_of_real_ones_arrive(kit, told):
+def test_stored_sections_of_fake_members_are_bounded_and_those_of_real_members_still_arrive(kit, told):
     """Without the limit, one member made every node store 12 MB a second."""
     node = kit.node(1, Settings.lan(max_members=50))
     for number in (2, *range(10, 50)):
@@ -99,7 +99,7 @@ def test_the_sections_of_invented_nodes_have_a_bound_and_those_of_real_ones_arri
     assert node.member(kit.id(2)).sections[SectionKind.RECORD].payload == b"n" * 16_000
 
 
-def test_many_senders_together_have_a_bound_too():
+def test_new_members_are_rate_limited_across_all_senders():
     newcomers = NewMemberLimits(10**6)
     taken = [newcomers.refusal(10, bytes([sender]) * 16, 1.0) for sender in range(100) for _ in range(60)]
     assert taken.count(None) == NEW_IDS_A_SECOND
@@ -116,7 +116,7 @@ def test_a_full_table_accepts_no_new_member(origin):
     assert newcomers.refusal(50, b"x" * 16, 1.0, answered=True) == "table full"
 
 
-def test_a_full_table_still_hears_those_that_it_knows_and_answers_others(kit, told):
+def test_a_node_with_a_full_table_still_updates_known_members_and_answers_unknown_senders(kit, told):
     node = kit.node(1, Settings.lan(max_members=16))
     for number in range(20, 40):
         told(node, kit.row(number))
@@ -129,7 +129,7 @@ def test_a_full_table_still_hears_those_that_it_knows_and_answers_others(kit, to
     assert node.member(kit.id(77)) is None
 
 
-def test_a_join_to_a_big_cluster_meets_no_bound(kit):
+def test_a_joiner_learns_5000_members_without_hitting_a_rate_limit(kit):
     """Transfers 5000 members by one sync, in slices. None is refused or spread again as news."""
     seed, joiner = kit.node(1), kit.node(2)
     seed._core.admission.origin = NewsSource.JOIN
@@ -160,7 +160,7 @@ def test_a_join_to_a_big_cluster_meets_no_bound(kit):
     assert len(joiner._parts.broadcast) == 1, "only its own row is news"
 
 
-def test_what_waits_is_bounded(kit, told, monkeypatch):
+def test_long_messages_are_refused_while_the_backlog_is_full(kit, told, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_WAITING_BYTES", 100_000)
     node = kit.node(1)
     told(node, kit.row(2))
@@ -170,7 +170,7 @@ def test_what_waits_is_bounded(kit, told, monkeypatch):
     assert node._parts.apply.backlog._bytes <= 100_000
 
 
-def test_a_malformed_slice_ends_its_message(kit, told):
+def test_a_malformed_slice_discards_the_rest_of_its_message(kit, told):
     node = kit.node(1)
     told(node, kit.row(2))
     bad = items.pack_item(items.ROW, b"\0" * 20)
@@ -183,18 +183,18 @@ def test_a_malformed_slice_ends_its_message(kit, told):
 
 
 @pytest.mark.parametrize("kind", [wire.GOSSIP, wire.PULLED, wire.BUSY])
-def test_other_messages_have_few_items(kit, kind):
+def test_an_ordinary_message_with_too_many_items_is_refused(kit, kind):
     wire.decode(wire.message(kind, kit.speaker(2), rows(100)))
     with pytest.raises(WireError, match="items"):
         wire.decode(wire.message(kind, kit.speaker(2), rows(item_parser.MAX_ITEMS + 1)))
 
 
-def test_a_long_message_has_a_bound_on_its_items(kit):
+def test_a_push_with_too_many_items_is_refused(kit):
     with pytest.raises(WireError, match="items"):
         wire.decode(wire.message(wire.PUSH, kit.speaker(2), [b"\x63\0\0"] * (item_parser.MAX_STREAM_ITEMS + 1)))
 
 
-def test_slices_hold_all_that_the_message_held(kit):
+def test_a_long_message_is_split_into_slices_without_losing_a_row(kit):
     packed = rows(2000)
     message = wire.decode(wire.message(wire.PUSH, kit.speaker(2), [items.pack_address(("10.0.0.2", 1)), *packed]))
     assert message.items.address == ("10.0.0.2", 1)
@@ -204,7 +204,9 @@ def test_slices_hold_all_that_the_message_held(kit):
 
 
 @pytest.mark.parametrize(("invented", "unreachable"), [(5, True), (100, False)])
-def test_missing_pings_prove_nothing_while_invented_members_attract_them(kit, told, invented, unreachable):
+def test_a_node_that_gets_no_pings_is_not_unreachable_while_fake_members_crowd_its_table(
+    kit, told, invented, unreachable
+):
     node = kit.node(1)
     for number in range(20, 20 + invented):
         told(node, kit.row(number))

@@ -36,7 +36,7 @@ def begin_check(rig, rank=Rank.ALIVE, *, at=66, **claim):
         ({"generation": 1005}, True, (1006, 0)),
     ],
 )
-def test_a_greater_claim_without_an_address_is_superseded_at_once(kit, rig, claim, is_answered, after):
+def test_a_node_supersedes_a_higher_status_of_itself_at_once_if_it_has_no_address(kit, rig, claim, is_answered, after):
     rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT), 0.0)
     assert rig.parts.refutation.about_me(kit.claim(1, **claim)._replace(address=None), 1.0) is is_answered
     assert version(rig) == after
@@ -45,13 +45,15 @@ def test_a_greater_claim_without_an_address_is_superseded_at_once(kit, rig, clai
 @pytest.mark.parametrize(
     ("incarnation", "generation", "notes"), [(INCARNATION_RENEWAL - 2, 1000, 0), (INCARNATION_RENEWAL - 1, 1001, 1)]
 )
-def test_the_last_incarnation_is_logged_and_ends_the_generation(kit, rig, incarnation, generation, notes):
+def test_a_suspicion_at_the_incarnation_limit_is_logged_and_starts_a_new_generation(
+    kit, rig, incarnation, generation, notes
+):
     rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT, incarnation=incarnation), 1.0)
     assert (rig.node.me.generation, len(rig.emitted(Note))) == (generation, notes)
 
 
 @pytest.mark.parametrize("forged", [{"rank": Rank.LEFT}, {"rank": Rank.DEAD, "incarnation": INCARNATION_RENEWAL}])
-def test_forged_claims_cost_at_most_four_generations_a_second(rig, forged):
+def test_forged_statuses_start_at_most_four_new_generations_a_second(rig, forged):
     answers = [rig.parts.refutation.about_me(rig.core.me.claim._replace(address=None, **forged), 1.0) for _ in range(5)]
     assert (answers, len(rig.emitted(Persist))) == ([True] * 4 + [False], 4)
 
@@ -59,7 +61,7 @@ def test_forged_claims_cost_at_most_four_generations_a_second(rig, forged):
 @pytest.mark.parametrize(
     ("target", "rank", "is_accused"), [(1, Rank.SUSPECT, True), (1, Rank.ALIVE, False), (3, Rank.SUSPECT, False)]
 )
-def test_a_ping_accuses_only_its_target(rig, target, rank, is_accused):
+def test_a_node_refutes_the_suspicion_in_a_ping_only_if_it_is_the_target(rig, target, rank, is_accused):
     ping = rig.ping(2, target=target, rank=rank)
     assert rig.parts.refutation.is_accused_by(ping) is is_accused
     rig.parts.refutation.check_ping(ping, 1.0)
@@ -75,18 +77,20 @@ def test_a_ping_accuses_only_its_target(rig, target, rank, is_accused):
         (1001, Rank.SUSPECT, False, 0, 0),
     ],
 )
-def test_an_ack_can_report_a_suspicion_but_not_another_run(rig, generation, rank, refused, incarnation, health):
+def test_a_suspicion_in_an_ack_is_refuted_only_if_it_concerns_the_current_generation(
+    rig, generation, rank, refused, incarnation, health
+):
     rig.parts.refutation.check_ack(rig.ack(2, receiver_claim=ReceiverClaim(generation, 0, rank, refused)), 1.0)
     assert (version(rig), rig.node.health) == ((1000, incarnation), health)
 
 
-def test_one_check_runs_at_a_time_and_repeats_its_ping_twice(kit, rig):
+def test_one_identity_check_runs_at_a_time_and_repeats_its_ping_twice(kit, rig):
     assert rig.parts.refutation.about_me(kit.claim(1, generation=1001), 1.0)
     assert not rig.parts.refutation.about_me(kit.claim(1, generation=1002), 1.0)
     assert (rig.delays(Purpose.IDENTITY_PING), rig.delays(Purpose.IDENTITY_CHECK)) == ([0.25, 0.5], [1.0])
 
 
-def test_timers_and_acks_count_only_for_their_own_check_while_it_runs(rig):
+def test_timers_and_acks_of_another_or_a_finished_identity_check_are_ignored(rig):
     refutation = rig.parts.refutation
 
     def assert_ignored(request):
@@ -112,7 +116,9 @@ def test_timers_and_acks_count_only_for_their_own_check_while_it_runs(rig):
         pytest.param(2, b"\xff" * 8, 0, True, id="another node"),
     ],
 )
-def test_any_answer_ends_the_check_but_only_a_clone_is_a_conflict(kit, rig, sender, boot_id, conflicts, keeps_id):
+def test_any_ack_ends_the_identity_check_but_only_a_clones_ack_reports_a_conflict(
+    kit, rig, sender, boot_id, conflicts, keeps_id
+):
     assert rig.parts.refutation.on_ack(rig.ack(sender, begin_check(rig), boot_id=boot_id), 1.1)
     assert (len(rig.emitted(Conflict)), rig.node.me.node_id == kit.id(1)) == (conflicts, keeps_id)
     assert not rig.core.checking_identity
@@ -122,7 +128,9 @@ def test_any_answer_ends_the_check_but_only_a_clone_is_a_conflict(kit, rig, send
     ("claim", "sends_address"),
     [({}, True), ({"at": 1, "incarnation": 5}, False), ({"generation": 1001}, False), ({"rank": Rank.LEFT}, False)],
 )
-def test_only_a_wrong_address_for_this_run_makes_a_node_send_its_own_until_it_moves(kit, rig, claim, sends_address):
+def test_a_node_whose_generation_is_known_at_a_wrong_address_states_its_address_until_it_moves(
+    kit, rig, claim, sends_address
+):
     rig.parts.refutation.on_no_answer(begin_check(rig, **claim), 2.0)
     assert bool(rig.core.address_item()) is sends_address
     rig.parts.refutation.move(kit.address(77), 3.0)
@@ -130,7 +138,7 @@ def test_only_a_wrong_address_for_this_run_makes_a_node_send_its_own_until_it_mo
 
 
 @pytest.mark.parametrize(("refuted", "after"), [(9, (1000, 10)), (INCARNATION_RENEWAL, (1001, 0))])
-def test_a_claim_that_was_overtaken_during_its_check_changes_nothing(kit, rig, refuted, after):
+def test_a_status_that_a_refutation_superseded_during_the_identity_check_changes_nothing(kit, rig, refuted, after):
     request = begin_check(rig, incarnation=5)
     rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT, incarnation=refuted), 1.5)
     rig.parts.refutation.on_no_answer(request, 2.0)
@@ -138,13 +146,13 @@ def test_a_claim_that_was_overtaken_during_its_check_changes_nothing(kit, rig, r
 
 
 @pytest.mark.parametrize(("before", "after"), [(GENERATION_LIMIT - 2, GENERATION_LIMIT - 2), (GENERATION_LIMIT - 1, 1)])
-def test_a_new_id_keeps_the_generation_unless_no_restart_could_raise_it(rig, before, after):
+def test_a_node_that_takes_a_new_id_keeps_its_generation_unless_that_is_at_the_limit(rig, before, after):
     rig.parts.refutation.renew(before, 1.0)
     rig.parts.refutation.take_new_id(2.0)
     assert (version(rig), rig.changes()) == ((after, 0), [])
 
 
-def test_a_refutation_is_gossiped_before_other_news(kit, rig):
+def test_a_refutation_is_gossiped_before_other_updates(kit, rig):
     rig.hear_of(7)
     rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT), 1.0)
     assert rig.sent()[0].items.rows == (kit.row(1, incarnation=1), kit.row(7))

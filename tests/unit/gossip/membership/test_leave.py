@@ -31,7 +31,7 @@ def test_a_node_that_ran_for_long_is_shown_as_left_not_forgotten_when_others_syn
     assert staying.member(kit.id(1)).state is State.LEFT
 
 
-def test_the_message_is_repeated_three_times_to_nine_members_within_two_seconds(kit):
+def test_a_leave_is_gossiped_three_more_times_to_nine_members_within_two_seconds(kit):
     rig = Rig(kit, range(2, 20))
     rig.parts.leave.begin(1.0, is_joining=False)
     for receivers in (9, 9, 9, 0):
@@ -44,7 +44,7 @@ def test_the_message_is_repeated_three_times_to_nine_members_within_two_seconds(
 
 
 @pytest.mark.parametrize(("is_joining", "delay"), [(False, 0.0), (True, 0.5)])
-def test_a_lone_node_waits_only_for_the_reply_of_its_seed(kit, is_joining, delay):
+def test_a_lone_node_delays_its_leave_only_while_it_is_joining(kit, is_joining, delay):
     rig = Rig(kit, ())
     rig.parts.leave.begin(1.0, is_joining=is_joining)
     rig.parts.leave.repeat(rig.emitted(Wake)[-1].token.number)

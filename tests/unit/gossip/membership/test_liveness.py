@@ -35,7 +35,7 @@ def shown(kit, node: Node, number: int = 2) -> State | None:
     return None if member is None else member.state
 
 
-def test_a_new_member_joins(kit, told):
+def test_an_alive_row_of_an_unknown_node_adds_a_member_and_reports_a_join(kit, told):
     node = kit.node(1)
     effects = told(node, kit.row(2))
     assert events(effects) == [ChangeKind.JOINED, ChangeKind.JOINED]  # the sender and the member in the row
@@ -52,7 +52,7 @@ def test_a_suspicion_that_is_not_refuted_ends_in_death(kit, told, node):
     assert node.member(kit.id(2)).since == 1.0 + SHORTEST
 
 
-def test_a_refutation_in_time_ends_it(kit, told, node):
+def test_a_refutation_before_the_suspicion_timeout_keeps_the_member_alive(kit, told, node):
     suspected = told(node, kit.row(2, Rank.SUSPECT, accusers=(9,)), now=1.0)
     assert events(told(node, kit.row(2, incarnation=1), now=2.0)) == [ChangeKind.REFUTED]
     assert fire(node, suspected, Purpose.SUSPICION, 9.0) == []
@@ -91,14 +91,14 @@ def test_a_reported_death_is_not_spread_before_it_is_shown(kit, told, node):
     assert kit.id(2) in node._parts.broadcast.rows
 
 
-def test_leaving_is_shown_at_once_and_beats_death(kit, told, node):
+def test_a_left_status_is_shown_at_once_and_overrides_a_dead_status(kit, told, node):
     assert events(told(node, kit.row(2, Rank.LEFT), now=1.0)) == [ChangeKind.LEFT]
     assert events(told(node, kit.row(2, Rank.DEAD, incarnation=7), now=1.0)) == []
     assert shown(kit, node) is State.LEFT
 
 
 @pytest.mark.parametrize("end", [Rank.ALIVE, Rank.SUSPECT, Rank.DEAD, Rank.LEFT])
-def test_a_restart_is_one_event_whatever_was_shown(kit, told, node, end):
+def test_a_new_generation_is_reported_as_one_replacement_whatever_the_previous_state(kit, told, node, end):
     effects = told(node, kit.row(2, end, accusers=(9,) if end is Rank.SUSPECT else ()), now=1.0)
     fire(node, effects, Purpose.SUSPICION, 9.0)
     assert events(told(node, kit.row(2, generation=2000), now=10.0)) == [ChangeKind.REPLACED]
@@ -138,7 +138,7 @@ def test_rows_from_a_dead_node_count_only_about_itself_and_the_receiver(kit, tol
     assert events(told(node, kit.row(9, incarnation=1), sender=9, now=93.0)) == [ChangeKind.REFUTED]
 
 
-def test_an_older_claim_is_answered_with_the_newer_one_but_not_at_once_again(kit, told, node):
+def test_the_sender_of_an_outdated_status_gets_the_newer_one_at_most_once_a_second(kit, told, node):
     told(node, kit.row(2, incarnation=3))
     responder = [m for m, to in kit.opened(told(node, kit.row(2), now=5.0), Gossip) if to == kit.address(9)]
     assert responder[0].items.rows == (kit.row(2, incarnation=3),)
@@ -146,7 +146,7 @@ def test_an_older_claim_is_answered_with_the_newer_one_but_not_at_once_again(kit
     assert kit.opened(told(node, kit.row(2), now=6.5), Gossip)
 
 
-def test_a_changed_address_is_told(kit, told, node):
+def test_a_new_incarnation_with_another_address_reports_an_address_change(kit, told, node):
     moved = kit.row(2, incarnation=1)
     moved = moved._replace(claim=moved.claim._replace(address=("10.0.0.200", 1)))
     assert events(told(node, moved)) == [ChangeKind.ADDRESS]
@@ -164,7 +164,7 @@ def test_dead_members_are_removed_and_later_forgotten_and_never_return_by_themse
     assert node._core.table.get(kit.id(2)) is None
 
 
-def test_a_week_that_passes_at_once_is_told_as_a_day_is(kit, told, node):
+def test_a_member_that_left_is_reported_as_forgotten_even_if_the_clock_jumps_a_week(kit, told, node):
     """After a machine was suspended, a member that is forgotten must not be shown any longer."""
     told(node, kit.row(2, Rank.LEFT), now=1.0)
     (probe,) = [e.token for e in kit.node(3).start(0.0) if isinstance(e, Wake)]
@@ -180,7 +180,7 @@ def test_only_a_node_that_died_over_a_day_ago_is_long_dead_until_it_is_forgotten
     assert node.long_dead() == {}
 
 
-def test_ages_merge_by_maximum(kit, told, node):
+def test_of_several_reported_ages_of_a_leave_the_greatest_is_kept(kit, told, node):
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=10)
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=50)
     told(node, kit.row(2, Rank.LEFT), now=100.0, age=20)
@@ -190,7 +190,7 @@ def test_ages_merge_by_maximum(kit, told, node):
     assert node._core.table.get(kit.id(7)) is None
 
 
-def test_forgetting_is_at_once_and_travels(kit, told, node):
+def test_forget_removes_a_member_at_once_and_spreads_by_gossip(kit, told, node):
     effects = node.forget(kit.id(2), 5.0)
     assert events(effects) == [ChangeKind.LEFT, ChangeKind.FORGOTTEN]
     other = kit.node(3)

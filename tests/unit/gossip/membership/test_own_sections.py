@@ -67,7 +67,7 @@ def test_a_section_that_was_never_published_is_withdrawn(kit, told, node):
     assert held(node, SCHEDULE)[1:] == (8, b"")
 
 
-def test_what_we_said_ourselves_and_what_is_of_another_run_is_no_forgery(kit, told, node):
+def test_a_nodes_true_sections_and_those_of_an_earlier_generation_are_not_taken_for_forgeries(kit, told, node):
     ours = node.me.sections[RECORD]
     for row in (
         kit.row(1, heads=(Head(RECORD, ours.version, ours.digest),)),
@@ -78,7 +78,7 @@ def test_what_we_said_ourselves_and_what_is_of_another_run_is_no_forgery(kit, to
         assert node.me.sections[RECORD] == ours
 
 
-def test_forgeries_are_answered_a_few_times_a_second_and_noted_once_a_minute(kit, told, node):
+def test_forged_sections_are_corrected_a_few_times_a_second_and_logged_once_a_minute(kit, told, node):
     noted = 0
     for turn in range(100):
         version = node.me.sections[RECORD].version + 1
@@ -88,7 +88,7 @@ def test_forgeries_are_answered_a_few_times_a_second_and_noted_once_a_minute(kit
 
 
 @pytest.mark.parametrize("counter", [2, 1000, COUNTER_RENEWAL - 1, COUNTER_RENEWAL, 0xFFFFFFFE, 0xFFFFFFFF])
-def test_a_forged_counter_of_vitals_is_counted_over(kit, node, counter):
+def test_forged_vitals_are_superseded_by_true_vitals_with_a_higher_counter(kit, node, counter):
     node.set_vitals(Vitals(load1_centi=50), 2.0)
     generation = node.identity.generation
     lie = pack_vitals(kit.id(1), generation, 0.0, Vitals(counter=counter, load1_centi=0).pack())
@@ -100,7 +100,7 @@ def test_a_forged_counter_of_vitals_is_counted_over(kit, node, counter):
     assert notes(effects) == ["vitals.forged"]
 
 
-def test_an_ack_tells_a_sender_what_is_held_above_its_own_counter(kit, told):
+def test_a_node_learns_of_its_forged_vitals_from_an_ack_and_supersedes_them(kit, told):
     """Hashes do not include vitals, so the owner learns of the forgery only in this way."""
     owner, other = kit.node(1), kit.node(2)
     told(other, kit.row(1))
@@ -118,7 +118,7 @@ def test_an_ack_tells_a_sender_what_is_held_above_its_own_counter(kit, told):
     assert owner.me.vitals.counter == 78
 
 
-def test_vitals_of_a_generation_that_nobody_claimed_are_refused(kit, told, node):
+def test_vitals_of_an_unknown_generation_are_refused(kit, told, node):
     lie = pack_vitals(kit.id(2), (1 << 63) - 1, 0.0, Vitals(counter=1, load1_centi=0).pack())
     node.receive(kit.gossip(9, lie), kit.address(9), 5.0)
     assert node.member(kit.id(2)).vitals is None
@@ -141,7 +141,7 @@ def forge_vitals(rig, counter, generation=1000):
 
 
 @pytest.mark.parametrize(("is_leaving", "generation"), [(True, 1000), (False, 999)])
-def test_forgeries_are_left_alone_if_their_run_is_ending_or_over(rig, is_leaving, generation):
+def test_forgeries_are_ignored_while_leaving_or_if_they_concern_an_earlier_generation(rig, is_leaving, generation):
     before, rig.core.leaving = rig.node.me, is_leaving
     assert not forge_record(rig, 50, generation=generation)
     forge_vitals(rig, 50, generation)
@@ -153,14 +153,14 @@ def test_a_nodes_true_vitals_are_no_forgery(rig):
     assert rig.emitted(Note) == []
 
 
-def test_four_forged_counters_a_second_move_the_clock_of_the_vitals(rig):
+def test_at_most_four_forged_vitals_a_second_are_superseded(rig):
     for counter in (100, 200, 300, 400, 500):
         forge_vitals(rig, counter)
     assert (rig.node.me.vitals.counter, rig.node.clock(1.0)) == (401, pytest.approx(40.1))
 
 
 @pytest.mark.parametrize(("forge", "value"), [(forge_record, SECTION_RENEWAL), (forge_vitals, COUNTER_RENEWAL)])
-def test_a_forgery_at_half_the_range_restarts_all_counts_in_the_next_generation(rig, forge, value):
+def test_a_forged_version_at_half_its_range_starts_a_new_generation_with_version_1(rig, forge, value):
     forge(rig, value)
     me = rig.node.me
     assert (me.generation, me.sections[SectionKind.RECORD].version, me.vitals.counter) == (1001, 1, 1)

@@ -63,7 +63,7 @@ def test_an_unreachable_node_repeats_its_section_every_five_intervals(kit):
     assert gossiped_at == [40, 50, 60]
 
 
-def test_a_node_expects_no_pings_while_it_is_alone_isolated_or_suspects_somebody(kit):
+def test_missing_pings_do_not_mean_unreachable_while_a_node_is_alone_isolated_or_has_a_suspect(kit):
     alone, isolated, suspecting = Rig(kit, ()), Rig(kit), Rig(kit)
     isolated.core.health.isolated = True
     suspecting.hear_of(2, Rank.SUSPECT)
@@ -73,7 +73,7 @@ def test_a_node_expects_no_pings_while_it_is_alone_isolated_or_suspects_somebody
 
 
 @pytest.mark.parametrize(("health", "step", "is_unreachable"), [(0, 2, True), (0, 3, False), (1, 4, True)])
-def test_a_node_whose_own_timer_is_late_does_not_blame_its_address(rig, health, step, is_unreachable):
+def test_missing_pings_do_not_mean_unreachable_while_the_nodes_own_timer_is_late(rig, health, step, is_unreachable):
     rig.core.health.worsen(health)
     check(rig, range(0, 40, step))
     assert rig.node.unreachable is is_unreachable

@@ -31,7 +31,7 @@ def shown_after(node, effects, now):
     return node.member(bytes([2]) * 16).state
 
 
-def test_two_refused_accusers_end_it_after_the_short_time(kit, told, node):
+def test_a_suspect_that_refused_two_accusers_is_declared_dead_after_the_refused_timeout(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3,), refused=(3,)), now=10.0)
     effects += told(node, kit.row(2, Rank.SUSPECT, accusers=(4,), refused=(4,)), now=11.0)
     assert shown_after(node, effects, 12.9) is State.SUSPECT
@@ -41,12 +41,12 @@ def test_two_refused_accusers_end_it_after_the_short_time(kit, told, node):
 
 
 @pytest.mark.parametrize("refused", [(), (3,)])
-def test_one_or_none_leaves_the_time_as_it_was(kit, told, node, refused):
+def test_fewer_than_two_refused_accusers_do_not_shorten_the_suspicion(kit, told, node, refused):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=refused), now=10.0)
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) > 3.5
 
 
-def test_a_refutation_takes_the_evidence_with_it(kit, told, node):
+def test_a_refutation_discards_the_earlier_refusals(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=(3, 4)), now=10.0)
     told(node, kit.row(2, incarnation=1), now=11.0)
     assert shown_after(node, effects, 13.0) is State.ALIVE
@@ -55,7 +55,7 @@ def test_a_refutation_takes_the_evidence_with_it(kit, told, node):
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) == pytest.approx(3.0)
 
 
-def test_nothing_shortens_it_where_the_setting_is_off(kit, told):
+def test_refusals_do_not_shorten_a_suspicion_if_the_refused_timeout_is_0(kit, told):
     node = kit.node(1, Settings.lan(refused_timeout=0.0))
     for number in range(2, MANY + 1):
         told(node, kit.row(number), sender=number)
@@ -63,14 +63,14 @@ def test_nothing_shortens_it_where_the_setting_is_off(kit, told):
     assert min(wake.after for wake in wakes(effects, Purpose.SUSPICION)) > 3.5
 
 
-def test_a_death_told_by_another_does_not_lengthen_it(kit, told, node):
+def test_a_reported_death_does_not_extend_the_refused_timeout(kit, told, node):
     effects = told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=(3, 4)), now=10.0)
     effects += told(node, kit.row(2, Rank.DEAD), now=12.5)
     assert shown_after(node, effects, 12.9) is State.SUSPECT
     assert shown_after(node, effects, 13.0) is State.DEAD
 
 
-def test_after_a_pause_it_gets_its_full_time_again(kit, told, node):
+def test_the_refused_timeout_restarts_after_a_pause_of_this_node(kit, told, node):
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3, 4), refused=(3, 4)), now=10.0)
     effects = node.lagged(5.0, 12.0)
     assert shown_after(node, effects, 14.9) is State.SUSPECT
@@ -78,11 +78,11 @@ def test_after_a_pause_it_gets_its_full_time_again(kit, told, node):
 
 
 @pytest.mark.parametrize(("settings", "seconds"), [(Settings.lan(), 3), (Settings.local(), 3), (Settings.wan(), 15)])
-def test_the_time_is_three_intervals_at_least(settings, seconds):
+def test_the_refused_timeout_is_at_least_three_probe_intervals(settings, seconds):
     assert refused_timeout(settings) == seconds
 
 
-def test_how_many_refused_accusers_suffice(kit):
+def test_two_refused_accusers_are_needed_unless_fewer_than_four_members_are_alive(kit):
     one, two = (kit.claim(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
     assert not has_enough_refusals(kit.claim(2, Rank.SUSPECT, accusers=(3, 4)), 2)
     assert [has_enough_refusals(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]

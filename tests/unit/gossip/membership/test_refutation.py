@@ -24,7 +24,7 @@ def of(effects, kind):
 
 @pytest.mark.parametrize("rank", [Rank.SUSPECT, Rank.DEAD])
 @pytest.mark.parametrize("claimed", [0, 7])
-def test_an_accusation_is_refuted_in_one_step_and_told_at_once(kit, told, node, rank, claimed):
+def test_an_accused_node_refutes_with_the_next_incarnation_and_gossips_it_at_once(kit, told, node, rank, claimed):
     effects = told(node, kit.row(1, rank, incarnation=claimed), now=5.0)
     assert node.me.incarnation == claimed + 1
     gossip = kit.opened(effects, Gossip)
@@ -34,7 +34,7 @@ def test_an_accusation_is_refuted_in_one_step_and_told_at_once(kit, told, node, 
     assert node.health == 1
 
 
-def test_a_sender_with_an_old_claim_is_corrected_at_most_once_a_second(kit, told, node):
+def test_the_sender_of_a_refuted_suspicion_is_corrected_at_most_once_a_second(kit, told, node):
     told(node, kit.row(1, Rank.SUSPECT, incarnation=4), now=1.0)
     old = kit.row(1, Rank.SUSPECT, incarnation=2)
     for now, responder in ((2.5, 1), (2.6, 0), (3.6, 1)):
@@ -43,7 +43,7 @@ def test_a_sender_with_an_old_claim_is_corrected_at_most_once_a_second(kit, told
         assert all(kit.row(1, incarnation=5) in m.items.rows for m, _ in sent)
 
 
-def test_refutations_are_told_at_once_only_a_few_times_a_second(kit, told, node):
+def test_the_immediate_gossip_of_refutations_is_rate_limited(kit, told, node):
     bursts = [
         len(kit.opened(told(node, kit.row(1, Rank.DEAD, incarnation=incarnation), now=5.0), Gossip))
         for incarnation in range(10)
@@ -52,7 +52,7 @@ def test_refutations_are_told_at_once_only_a_few_times_a_second(kit, told, node)
     assert sum(bursts) <= 4 * 3 + 1
 
 
-def test_nothing_is_passed_on_while_our_identity_is_in_doubt(kit, told, node):
+def test_a_node_gossips_nothing_during_its_identity_check(kit, told, node):
     told(node, kit.row(5), now=5.0)
     assert len(node._parts.broadcast)
     told(node, kit.row(1, incarnation=3)._replace(heads=()), now=5.0)
@@ -61,7 +61,7 @@ def test_nothing_is_passed_on_while_our_identity_is_in_doubt(kit, told, node):
     assert not kit.opened(node.publish(1, b"record", 5.1), Gossip)
 
 
-def test_a_move_is_a_new_incarnation_with_the_address(kit, node):
+def test_a_node_that_changes_its_address_gossips_a_new_incarnation(kit, node):
     effects = node.move(("::ffff:10.0.0.77", 9000), 5.0)
     assert node.me.address == ("10.0.0.77", 9000)
     assert node.me.incarnation == 1
@@ -69,20 +69,20 @@ def test_a_move_is_a_new_incarnation_with_the_address(kit, node):
     assert node.move(("10.0.0.77", 9000), 6.0) == []
 
 
-def test_a_new_incarnation_of_ours_is_shown_here_too(kit, told, node):
+def test_a_node_reports_its_own_refutation_and_address_change_as_events(kit, told, node):
     changes = [effect.what for effect in told(node, kit.row(1, Rank.SUSPECT)) if isinstance(effect, Changed)]
     changes += [effect.what for effect in node.move(("10.0.0.77", 9000), 5.0) if isinstance(effect, Changed)]
     assert changes == [ChangeKind.REFUTED, ChangeKind.ADDRESS]
 
 
-def test_an_accusation_of_an_older_incarnation_or_life_is_nothing(kit, told, node):
+def test_an_accusation_of_an_older_incarnation_or_generation_is_ignored(kit, told, node):
     told(node, kit.row(1, Rank.DEAD, incarnation=4))
     assert told(node, kit.row(1, Rank.DEAD, incarnation=4)) == []
     assert told(node, kit.row(1, Rank.DEAD, generation=999, incarnation=50)) == []
     assert node.me.incarnation == 5
 
 
-def test_an_incarnation_driven_far_up_starts_a_new_generation(kit, told, node):
+def test_an_accusation_at_the_incarnation_limit_starts_and_stores_a_new_generation(kit, told, node):
     effects = told(node, kit.row(1, Rank.SUSPECT, incarnation=(1 << 31) - 1))
     assert of(effects, Persist)[0].identity.generation == 1001
     assert [note.event for note in of(effects, Note)] == ["identity.challenged"]
@@ -98,7 +98,7 @@ def test_an_incarnation_driven_far_up_starts_a_new_generation(kit, told, node):
         {"rank": Rank.DEAD, "generation": 1007},
     ],
 )
-def test_what_only_an_owner_can_have_claimed_is_checked_at_its_address(kit, told, node, claim):
+def test_a_node_that_hears_of_its_own_id_at_another_address_pings_that_address(kit, told, node, claim):
     elsewhere = kit.row(1, **claim)
     elsewhere = elsewhere._replace(claim=elsewhere.claim._replace(address=("10.0.0.77", 7931)))
     effects = told(node, elsewhere, now=5.0)
@@ -130,7 +130,7 @@ ECHOES = [
 
 
 @pytest.mark.parametrize(("claim", "version"), ECHOES)
-def test_an_old_claim_of_the_node_is_replaced_when_nobody_answers_at_its_address(kit, told, node, claim, version):
+def test_a_node_supersedes_its_status_at_another_address_if_nobody_acks_there(kit, told, node, claim, version):
     ping = check(kit, told, node, **claim)
     effects = node.wake(Token(Purpose.IDENTITY_CHECK, number=ping.request), 6.0)
     assert (node.me.generation, node.me.incarnation) == version
@@ -138,7 +138,9 @@ def test_an_old_claim_of_the_node_is_replaced_when_nobody_answers_at_its_address
 
 
 @pytest.mark.parametrize(("claim", "version"), ECHOES)
-def test_an_old_claim_of_the_node_is_replaced_when_the_node_itself_answers(kit, told, node, claim, version):
+def test_a_node_supersedes_its_status_at_another_address_if_it_gets_its_own_ack_from_there(
+    kit, told, node, claim, version
+):
     ping = check(kit, told, node, **claim)
     node.receive(reply(kit, ping, kit.identity(1).boot_id, 1000), ("10.0.0.77", 7931), 5.1)
     assert (node.me.generation, node.me.incarnation) == version
@@ -173,7 +175,7 @@ def test_of_two_nodes_with_one_id_the_higher_one_keeps_it_and_reports_the_confli
     assert node.me.incarnation == 4
 
 
-def test_a_ping_in_our_own_name_is_answered_with_the_boot_id(kit, node):
+def test_a_ping_from_the_same_node_id_is_acked_with_the_boot_id(kit, node):
     other = kit.node(1, generation=1007)
     other._core.identity = Identity(node_id=kit.id(1), generation=1007, boot_id=b"othertwo")
     header = node._core.header(wire.PING, 5, 0.0)
@@ -183,7 +185,7 @@ def test_a_ping_in_our_own_name_is_answered_with_the_boot_id(kit, node):
 
 
 @pytest.mark.parametrize("rank", [Rank.LEFT, Rank.SUSPECT])
-def test_many_forged_claims_cause_few_writes_and_the_last_is_still_refuted(kit, told, node, rank):
+def test_many_forged_statuses_cause_few_disk_writes_and_the_last_is_still_refuted(kit, told, node, rank):
     """Each new generation is written to disk. A push of 8000 such rows once blocked an agent for half a minute."""
     effects = []
     for turn in range(1000):
@@ -194,7 +196,7 @@ def test_many_forged_claims_cause_few_writes_and_the_last_is_still_refuted(kit, 
     assert node.identity.generation > forged.generation
 
 
-def test_at_the_cap_of_generations_it_becomes_another_node(kit, told, node):
+def test_a_node_that_hears_of_itself_at_the_highest_generation_takes_a_new_id(kit, told, node):
     echo = kit.row(1, generation=(1 << 63) - 1)
     echo = echo._replace(claim=echo.claim._replace(address=None))
     told(node, echo)

@@ -40,32 +40,34 @@ def test_after_30_seconds_a_section_that_no_row_names_is_reported_once_as_gone(k
         pytest.param(2, 2, 1001, (), False, id="only the claim"),
     ],
 )
-def test_a_row_is_whole_on_its_owners_word(kit, rig, sender, subject, generation, heads, is_whole):
+def test_a_restarted_members_list_of_sections_is_complete_if_the_member_itself_sent_it(
+    kit, rig, sender, subject, generation, heads, is_whole
+):
     row = kit.row(subject, generation=generation, heads=heads)
     rig.parts.apply.merge_items(Items(rows=(row,)), kit.id(sender), 11.0)
     assert (ENGINES not in rig.entry(2).awaited()) is is_whole
 
 
 @pytest.mark.parametrize(("difference", "awaited"), [(0, (RECORD,)), (1, (RECORD, ENGINES))])
-def test_a_row_is_whole_if_its_owner_has_the_same_table(rig, difference, awaited):
+def test_a_restarted_members_list_of_sections_is_complete_if_its_ack_has_the_same_table_hash(rig, difference, awaited):
     summary = NO_SUMMARY._replace(table_hash=rig.core.table.hash + difference)
     rig.parts.apply.merge_summary(rig.ack(2, generation=1001)._replace(summary=summary), 11.0)
     assert rig.entry(2).awaited() == awaited
 
 
-def test_nothing_is_reported_of_a_member_that_was_removed_meanwhile(kit, rig):
+def test_no_section_is_reported_as_gone_if_the_restarted_member_was_removed(kit, rig):
     rig.core.table.remove(kit.id(2), 11.0)
     rig.parts.liveness.confirm_old_restarts(50.0)
     assert rig.changes() == []
 
 
-def test_broken_udp_is_not_held_against_the_next_run(rig):
+def test_a_new_generation_clears_the_udp_broken_flag(rig):
     rig.entry(3).udp_broken = True
     rig.hear_of(3, generation=1001)
     assert not rig.entry(3).udp_broken
 
 
-def test_nothing_is_reported_of_a_run_that_was_never_shown(kit, rig):
+def test_no_section_is_reported_as_gone_for_a_tombstone(kit, rig):
     rig.hear_of(7, Rank.LEFT)
     rig.parts.sections.merge(SectionItem(kit.id(7), ENGINES, kit.section(b"old")), 0.0, relay=False)
     rig.hear_of(7, Rank.LEFT, generation=1001)

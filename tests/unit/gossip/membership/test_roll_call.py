@@ -60,13 +60,13 @@ def receive_nack(kit, node, request, relay, now):
     node.receive(kit.frames.wrap(nack), relay, now)
 
 
-def test_news_of_any_suspect_makes_a_node_probe_its_three_successors_at_once(kit, node, suspect):
+def test_hearing_of_any_suspect_makes_a_node_probe_its_three_successors_at_once(kit, node, suspect):
     (timer,) = wakes(suspect(40, 10.0), Purpose.ROLL_CALL)
     assert timer.after == 0
     assert pinged(kit, node.wake(timer.token, 10.0)) == [2, 3, 4]
 
 
-def test_each_silent_successor_makes_room_for_the_next_up_to_a_limit(kit, node, suspect):
+def test_a_roll_call_probes_one_more_successor_for_each_missing_ack_up_to_a_limit(kit, node, suspect):
     suspect(40, 10.0)
     effects = call(node, 10.0)
     for effect in effects:  # the list grows
@@ -89,7 +89,7 @@ def test_a_successor_that_answers_the_second_ping_is_not_accused(kit, node, susp
     assert node._core.rtt is None, "its ack is no round trip of 0.6 s"
 
 
-def test_a_suspect_that_needs_no_accusation_of_this_node_is_skipped(kit, node, told, suspect):
+def test_a_roll_call_skips_suspects_that_are_confirmed_or_already_accused_by_this_node(kit, node, told, suspect):
     suspect(2, 10.0, OTHERS)
     suspect(3, 10.0, (1,))
     told(node, kit.row(4, Rank.DEAD), now=10.0)
@@ -97,14 +97,14 @@ def test_a_suspect_that_needs_no_accusation_of_this_node_is_skipped(kit, node, t
     assert pinged(kit, call(node, 10.0)) == [5, 6, 7]
 
 
-def test_many_suspicions_share_one_call_after_the_pause(node, suspect):
+def test_suspicions_soon_after_a_roll_call_share_one_later_roll_call(node, suspect):
     suspect(40, 10.0)
     call(node, 10.0)
     timers = wakes([*suspect(41, 10.5), *suspect(42, 10.6)], Purpose.ROLL_CALL)
     assert [timer.after for timer in timers] == [1.5]
 
 
-def test_the_verdicts_that_the_end_of_a_split_brings_start_no_call(kit, node, told):
+def test_a_reported_death_without_accusers_starts_no_roll_call(kit, node, told):
     assert not wakes(told(node, kit.row(40, Rank.DEAD), now=10.0), Purpose.ROLL_CALL)
 
 
@@ -119,14 +119,16 @@ def test_while_suspicions_are_refuted_only_near_suspects_are_probed(kit, node, t
     assert pinged(kit, call(node, 12.0)) == [3]
 
 
-def test_a_node_that_was_paused_calls_nobody(kit, node, suspect):
+def test_a_roll_call_just_after_a_pause_of_this_node_probes_nobody(kit, node, suspect):
     suspect(40, 10.0)
     node.lagged(3.0, 13.0)
     assert not pinged(kit, call(node, 13.0))
 
 
 @pytest.mark.parametrize(("accusers", "is_held"), [(OTHERS, True), (OTHERS[:2], False)])
-def test_a_verdict_waits_after_the_refutation_of_a_confirmed_suspicion(kit, node, told, suspect, accusers, is_held):
+def test_a_suspect_is_declared_dead_later_if_another_refutes_a_confirmed_suspicion(
+    kit, node, told, suspect, accusers, is_held
+):
     (timer,) = wakes(suspect(40, 0.0, OTHERS), Purpose.SUSPICION)
     suspect(41, 0.0, accusers)
     told(node, kit.row(41, incarnation=1), now=timer.after - 0.5)
@@ -137,7 +139,7 @@ def test_a_verdict_waits_after_the_refutation_of_a_confirmed_suspicion(kit, node
     assert state(kit, node, 40) is State.DEAD
 
 
-def test_endless_refutations_hold_a_verdict_only_as_long_as_one_accuser_would(kit, node, told, suspect):
+def test_refutations_of_others_extend_a_suspicion_at_most_to_the_timeout_for_one_accuser(kit, node, told, suspect):
     (timer,) = wakes(suspect(40, 0.0, OTHERS), Purpose.SUSPICION)
     second = 0
     while state(kit, node, 40) is State.SUSPECT and second < 100:
@@ -148,7 +150,7 @@ def test_endless_refutations_hold_a_verdict_only_as_long_as_one_accuser_would(ki
     assert second == pytest.approx(timeout(node.settings, COUNT, 0), abs=1)
 
 
-def test_the_verdict_on_a_killed_agent_is_not_held(kit, node, told, suspect):
+def test_refutations_of_others_do_not_extend_the_refused_timeout(kit, node, told, suspect):
     (timer,) = wakes(suspect(40, 0.0, OTHERS, refused=OTHERS), Purpose.SUSPICION)
     suspect(41, 0.0, OTHERS)
     told(node, kit.row(41, incarnation=1), now=timer.after - 0.5)
@@ -156,7 +158,7 @@ def test_the_verdict_on_a_killed_agent_is_not_held(kit, node, told, suspect):
     assert state(kit, node, 40) is State.DEAD
 
 
-def test_when_a_split_ends_a_node_warns_those_that_it_has_accused(kit, node, told, suspect):
+def test_when_a_confirmed_suspicion_is_refuted_a_node_notifies_the_suspects_that_it_accused(kit, node, told, suspect):
     for number, accusers in ((2, (1, 51, 52)), (3, (1,)), (4, OTHERS), (40, OTHERS), (41, OTHERS)):
         suspect(number, 0.0, accusers)
     warnings = kit.opened(told(node, kit.row(40, incarnation=1), now=5.0), Gossip)
@@ -170,7 +172,9 @@ def test_when_a_split_ends_a_node_warns_those_that_it_has_accused(kit, node, tol
     ("nack_at", "is_acked", "shown"),
     [(11.5, False, State.SUSPECT), (11.5, True, State.ALIVE), (13.5, False, State.ALIVE)],
 )
-def test_a_nack_that_comes_a_little_late_is_still_a_witness(kit, node, suspect, nack_at, is_acked, shown):
+def test_a_slightly_late_nack_in_a_roll_call_still_makes_the_target_a_suspect(
+    kit, node, suspect, nack_at, is_acked, shown
+):
     suspect(40, 10.0)
     request = wakes(call(node, 10.0), Purpose.DIRECT)[0].token.number
     _, relay = kit.opened(node.wake(Token(Purpose.DIRECT, number=request), 10.5), PingRequest)[0]
@@ -187,7 +191,7 @@ def called(roll_call, now):
     return [node_id[0] for node_id in roll_call.uncalled]
 
 
-def test_the_pause_grows_with_the_probe_interval_and_the_local_health(kit):
+def test_the_time_between_roll_calls_grows_with_the_probe_interval_and_the_local_health(kit):
     rig = Rig(kit, probe_interval=3.0)
     rig.core.health.worsen()
     rig.parts.prober.call_roll(10.0)
@@ -196,7 +200,7 @@ def test_the_pause_grows_with_the_probe_interval_and_the_local_health(kit):
 
 
 @pytest.mark.parametrize(("refutations", "now", "first_called"), [(2, 13.5, 3), (1, 13.5, 2), (2, 14.0, 2)])
-def test_a_network_is_lossy_if_a_quarter_of_the_suspects_refuted_since_a_recent_call(
+def test_a_roll_call_probes_only_suspects_if_a_quarter_of_them_refuted_since_a_recent_call(
     kit, refutations, now, first_called
 ):
     rig = Rig(kit)
@@ -209,7 +213,7 @@ def test_a_network_is_lossy_if_a_quarter_of_the_suspects_refuted_since_a_recent_
     assert called(roll_call, now)[0] == first_called
 
 
-def test_a_node_calls_nobody_while_it_is_isolated_leaves_or_checks_its_identity(kit):
+def test_a_roll_call_probes_nobody_while_the_node_is_isolated_leaves_or_checks_its_identity(kit):
     rigs = resumed, isolated, leaving, checking = [Rig(kit) for _ in range(4)]
     resumed.core.accuse_after = 1.0
     isolated.core.health.isolated = leaving.core.leaving = checking.core.checking_identity = True

@@ -60,7 +60,7 @@ def test_a_stranger_whose_port_is_closed_changes_nothing_by_either_transport(kit
 
 @every_kind
 @pytest.mark.parametrize("lie", [(3, None), (3, 3), (3, 66), (1, None), (1, 1), (1, 66)])
-def test_the_id_of_a_member_does_not_help_on_another_host(kit, node, say_left, kind, lie):
+def test_a_stream_with_a_members_id_from_another_host_changes_nothing(kit, node, say_left, kind, lie):
     sender, claimed = lie
     before = node._core.table.hash
     say_left(kind, kit.speaker(sender, incarnation=1), claimed)
@@ -69,7 +69,9 @@ def test_the_id_of_a_member_does_not_help_on_another_host(kit, node, say_left, k
 
 @every_kind
 @pytest.mark.parametrize("sender", [3, 66])
-def test_a_third_address_in_the_senders_own_row_gets_nothing(kit, node, say_left, kind, sender):
+def test_a_stream_whose_sender_row_names_a_third_address_causes_no_packet_and_no_change(
+    kit, node, say_left, kind, sender
+):
     before = node._core.table.hash
     row = items.pack_row(Row(kit.claim(sender, incarnation=1)._replace(address=("203.0.113.9", 53))))
     effects = say_left(kind, kit.speaker(sender), sender, row, source=sender)
@@ -78,13 +80,13 @@ def test_a_third_address_in_the_senders_own_row_gets_nothing(kit, node, say_left
 
 
 @every_kind
-def test_a_member_on_its_own_host_is_believed_at_once(kit, node, say_left, kind):
+def test_a_stream_from_a_members_known_host_is_merged_at_once(kit, node, say_left, kind):
     say_left(kind, kit.speaker(3), 3, source=3)
     assert node.member(kit.id(2)).state is State.LEFT
 
 
 @every_kind
-def test_only_the_senders_answer_to_that_very_ping_counts(kit, node, say_left, kind):
+def test_an_unknown_senders_stream_is_merged_only_after_its_own_ack_to_the_right_ping(kit, node, say_left, kind):
     effects = say_left(kind, kit.speaker(66), 66)
     ((ping, to),) = kit.opened(effects, Ping)
     node.receive(ack(kit, 66, ping.request + 1), to, 1.1)
@@ -114,7 +116,7 @@ def test_a_joining_node_appears_with_its_record_after_its_answer(kit, node, udp_
 
 
 @pytest.mark.parametrize("padding", [10, 60_000])
-def test_the_waiting_requests_are_bounded_and_one_of_another_host_stays(kit, node, say_left, padding):
+def test_unproven_streams_are_bounded_and_a_flood_does_not_evict_that_of_another_host(kit, node, say_left, padding):
     ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(7), 7, source=7), Ping)
     for number in range(1, 301):
         stranger = SenderClaim(number.to_bytes(16, "big"), 1, 0)
@@ -137,13 +139,13 @@ def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
     assert asked(200)
 
 
-def test_a_restarted_member_behind_a_proxy_is_learnt_by_its_ack_alone(kit, node, say_left):
+def test_a_restarted_member_behind_a_proxy_has_its_ack_merged_but_not_its_stream(kit, node, say_left):
     (ask,) = repeated_by_tcp(node, say_left(wire.SYNC, kit.speaker(3, generation=2000), 3))
     node.answered(ask.token, kit.node(3, generation=2000).serve(ask.payload, node.address, 1.5)[0], 1.6)
     assert (node.member(kit.id(3)).generation, node.member(kit.id(2)).state) == (2000, State.ALIVE)
 
 
-def test_this_nodes_own_answer_at_another_address_proves_nothing(kit, node, say_left):
+def test_a_stream_with_this_nodes_id_is_not_merged_after_this_nodes_own_ack(kit, node, say_left):
     (ask,) = repeated_by_tcp(node, say_left(wire.PUSH, kit.speaker(1), 66))
     node.answered(ask.token, node.serve(ask.payload, node.address, 1.5)[0], 1.6)
     assert node.member(kit.id(2)).state is State.ALIVE
@@ -166,7 +168,7 @@ def push(rig, sender, claimed, source, size=0, **version):
         pytest.param(66, 1, 1, [], id="a stranger with this node's address"),
     ],
 )
-def test_a_doubtful_sender_is_pinged_only_if_its_answer_could_bring_news(kit, sender, claimed, source, pinged):
+def test_an_unproven_sender_is_pinged_only_if_its_ack_could_bring_an_update(kit, sender, claimed, source, pinged):
     rig = Rig(kit)
     assert (push(rig, sender, claimed, source), rig.receivers(Ping)) == ([], pinged)
 

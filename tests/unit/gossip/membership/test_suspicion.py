@@ -26,7 +26,7 @@ def test_a_suspect_is_dead_at_its_deadline_and_not_before(kit, rig, accusers, se
     assert rig.entry(2).shown is State.DEAD
 
 
-def test_news_that_does_not_shorten_a_suspicion_sets_no_further_timer(rig):
+def test_an_update_that_does_not_shorten_a_suspicion_sets_no_further_timer(rig):
     rig.hear_of(2, **CONFIRMED)
     rig.hear_of(2, Rank.DEAD, now=1.0)
     assert (rig.delays(Purpose.SUSPICION), rig.changes()) == ([4.0], [ChangeKind.SUSPECTED])
@@ -73,7 +73,9 @@ def test_a_member_that_is_dead_or_unconfirmed_gets_no_time_to_refute_a_death(rig
         pytest.param(CONFIRMED, {"rank": Rank.DEAD}, False, id="is declared dead"),
     ],
 )
-def test_a_verdict_waits_two_intervals_if_another_suspect(kit, before, after, is_held):
+def test_a_suspicion_is_extended_by_two_intervals_only_if_another_confirmed_suspect_refutes(
+    kit, before, after, is_held
+):
     rig = Rig(kit, probe_interval=2.0)
     rig.hear_of(2, **CONFIRMED)
     rig.hear_of(3, **before)
@@ -85,7 +87,7 @@ def test_a_verdict_waits_two_intervals_if_another_suspect(kit, before, after, is
     assert rig.entry(2).shown is State.DEAD
 
 
-def test_the_return_of_a_dead_member_holds_no_verdict(kit, rig):
+def test_the_return_of_a_dead_member_extends_no_other_suspicion(kit, rig):
     rig.let_die(3, 0.0)
     rig.hear_of(2, **CONFIRMED)
     rig.hear_of(3, incarnation=1, now=3.5)
@@ -112,7 +114,7 @@ def test_a_member_without_an_address_is_not_warned(rig):
     assert (rig.entry(7).shown, rig.sent()) == (State.SUSPECT, [])
 
 
-def test_suspicions_and_verdicts_are_gossiped_without_the_versions_of_sections(kit, rig):
+def test_suspicions_and_deaths_are_gossiped_without_the_versions_of_sections(kit, rig):
     heads = (Head(SectionKind.RECORD, 1, bytes(8)),)
     rig.hear_of(2, heads=heads)
     assert rig.next_gossip().rows == (kit.row(2, heads=heads),)

@@ -41,7 +41,7 @@ def test_a_tombstone_that_this_node_would_drop_is_not_taken_from_others(rig, hea
     assert (rig.entry(7) is not None) is is_kept
 
 
-def test_an_end_without_an_age_has_just_happened(rig):
+def test_a_leave_that_is_reported_without_an_age_is_dated_now(rig):
     rig.hear_of(7, Rank.LEFT, now=100.0)
     assert rig.entry(7).ended_at == 100.0
 
@@ -58,7 +58,7 @@ def test_a_forgotten_member_counts_as_a_day_old_but_not_as_timed_out(kit, rig):
     assert (rig.entry(2).ended_at, rig.entry(2).has_timed_out) == (100.0 - DAY, False)
 
 
-def test_a_tombstone_that_returns_joins_as_a_whole_member(rig):
+def test_a_tombstone_with_a_new_incarnation_rejoins_as_an_ordinary_member(rig):
     rig.hear_of(7, Rank.DEAD, age=DAY)
     rig.hear_of(7, incarnation=1)
     assert (rig.changes(), rig.entry(7).reaped, rig.entry(7).is_tombstone) == ([ChangeKind.JOINED], False, False)
@@ -76,7 +76,7 @@ def test_a_transient_member_is_forgotten_five_intervals_after_its_end_and_others
     assert (rig.next_gossip().ages, rig.entry(2).ended_at) == (((kit.id(2), DAY),), 110.0 - DAY)
 
 
-def test_above_the_limit_the_oldest_transients_go_but_one_that_may_be_cut_off_stays(kit, monkeypatch):
+def test_above_the_limit_the_oldest_transient_tombstones_are_dropped_unless_possibly_partitioned(kit, monkeypatch):
     monkeypatch.setattr(transients, "MAX_TOMBSTONES", 2)
     rig = Rig(kit, ())
     rig.let_die(2, 1.0, heads=TRANSIENT)
@@ -98,7 +98,7 @@ def test_above_the_limit_the_oldest_transients_go_but_one_that_may_be_cut_off_st
         ([(Rank.LEFT, ())], False),
     ],
 )
-def test_a_node_whose_last_peers_were_transient_expects_no_more_packets(kit, peers, is_alone, was_isolated):
+def test_a_node_whose_last_peers_were_transient_is_not_isolated(kit, peers, is_alone, was_isolated):
     rig = Rig(kit, ())
     for number, (rank, heads) in enumerate(peers, start=2):
         rig.hear_of(number, rank, heads=heads)
@@ -109,7 +109,7 @@ def test_a_node_whose_last_peers_were_transient_expects_no_more_packets(kit, pee
     assert (Isolation(isolated=False) in rig.emitted(Isolation)) is (was_isolated and is_alone)
 
 
-def test_forgetting_a_member_is_gossiped_before_other_news(kit, rig):
+def test_forgetting_a_member_is_gossiped_before_other_updates(kit, rig):
     rig.hear_of(7)
     rig.parts.liveness.forget(kit.id(2), 1.0)
     assert rig.next_gossip().rows == (kit.row(2, Rank.LEFT), kit.row(7))

@@ -76,7 +76,7 @@ def test_a_ping_of_an_unknown_sender_is_answered(kit, node):
 
 
 @pytest.mark.parametrize("view", [(1000, Rank.LEFT, 0), (1001, Rank.ALIVE, 0), (1000, Rank.SUSPECT, 1 << 31)])
-def test_a_ping_costs_a_generation_only_after_its_sender_answered(kit, node, view):
+def test_the_ping_of_an_unknown_sender_raises_the_generation_only_after_that_sender_has_acked(kit, node, view):
     data = kit.frames.wrap(
         wire.pack_header(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.pack_target(kit.id(1), *view)
     )
@@ -87,7 +87,7 @@ def test_a_ping_costs_a_generation_only_after_its_sender_answered(kit, node, vie
     assert node.me.generation > 1000
 
 
-def test_the_suspicion_of_an_unknown_sender_is_not_refuted(kit, node):
+def test_a_suspicion_from_an_unknown_sender_is_not_refuted(kit, node):
     """A refutation goes to all members, and worsens the local health."""
     data = wire.pack_header(wire.PING, 5, kit.speaker(9), 0, NOTHING) + wire.pack_target(
         kit.id(1), 1000, Rank.SUSPECT, 0
@@ -96,7 +96,7 @@ def test_the_suspicion_of_an_unknown_sender_is_not_refuted(kit, node):
     assert (node.me.incarnation, node.health) == (0, 0)
 
 
-def test_one_ping_proves_one_id(kit, node):
+def test_acks_from_many_ids_to_one_ping_admit_only_one_member(kit, node):
     ((asked, to),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
     for sender in range(9, 20):
         node.receive(ack(kit, sender, asked.request), to, 1.1)
@@ -112,20 +112,20 @@ def test_an_unknown_sender_becomes_a_member_when_it_proves_its_address(kit, node
     assert node.member(kit.id(30)) is not None
 
 
-def test_an_answer_proves_the_place_that_was_asked_wherever_it_seems_to_come_from(kit, node):
+def test_an_ack_from_another_source_admits_its_sender_at_the_pinged_address(kit, node):
     """A machine with several addresses may answer from another one than the one that was asked."""
     ((asked, _),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
     node.receive(ack(kit, 9, asked.request), VICTIM, 1.1)
     assert node.member(kit.id(9)).address == kit.address(9)
 
 
-def test_an_answer_without_a_request_proves_nothing(kit, node):
+def test_an_ack_with_a_wrong_request_id_admits_no_member(kit, node):
     ((asked, _),) = kit.opened(node.receive(much(kit), kit.address(9), 1.0), Ping)
     node.receive(ack(kit, 9, asked.request + 1), kit.address(9), 1.1)
     assert node.alive == 1
 
 
-def test_a_seed_with_several_addresses_is_met_and_then_known_by_its_own(kit, node):
+def test_a_seed_is_admitted_at_the_pinged_address_and_later_listed_at_its_advertised_address(kit, node):
     node.join(0.0)
     node._parts.joiner.mark_joined()
     node._parts.seed_search.begin()
@@ -138,7 +138,7 @@ def test_a_seed_with_several_addresses_is_met_and_then_known_by_its_own(kit, nod
     assert node.member(kit.id(9)).address == kit.address(9)
 
 
-def test_another_node_at_the_claimed_address_ends_the_check_though_unknown(kit, node):
+def test_a_not_me_from_an_unknown_node_ends_the_identity_check(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
     claim = LivenessClaim(kit.id(1), 1000, 3, Rank.ALIVE, kit.address(9))
     effects = node.receive(kit.gossip(2, items.pack_row(Row(claim))), kit.address(2), 1.0)
@@ -150,7 +150,7 @@ def test_another_node_at_the_claimed_address_ends_the_check_though_unknown(kit, 
     assert (node.me.incarnation, node.alive) == (4, 2)
 
 
-def test_whoever_lives_at_a_members_old_address_is_met_by_its_answer(kit, node):
+def test_a_new_node_at_a_members_old_address_is_admitted_by_its_not_me(kit, node):
     node.meet(kit.speaker(2), kit.address(2))
     node._parts.prober.ping_lost(node._core.table.get(kit.id(2)), 1.0)
     ((asked, _),) = kit.opened(node._core.take_effects(), Ping)
@@ -159,13 +159,13 @@ def test_whoever_lives_at_a_members_old_address_is_met_by_its_answer(kit, node):
     assert node.member(kit.id(9)).address == kit.address(2)
 
 
-def test_only_so_many_are_asked_in_a_second(kit, node):
+def test_at_most_50_unknown_senders_a_second_are_pinged(kit, node):
     sources = [(f"192.0.2.{number % 250 + 1}", number + 1) for number in range(2000)]
     sent = [e for source in sources for e in node.receive(much(kit), source, 1.0)]
     assert 0 < len(sent) <= 50
 
 
-def test_a_new_version_without_an_address_waits_for_its_row(kit, node):
+def test_a_new_generation_in_a_stream_without_an_address_is_ignored_until_its_row_arrives(kit, node):
     """A member restarted at another address. Its first message comes over a stream and does not contain the address."""
     node.meet(kit.speaker(2), kit.address(2))
     reborn, source = kit.speaker(2, generation=2000), ("10.0.0.77", 40_000)
@@ -177,13 +177,13 @@ def test_a_new_version_without_an_address_waits_for_its_row(kit, node):
     assert (node.member(kit.id(2)).generation, node.member(kit.id(2)).address) == (2000, kit.address(77))
 
 
-def test_every_stream_says_where_its_sender_is(kit, node):
+def test_a_reply_over_tcp_carries_the_address_of_its_sender(kit, node):
     reply, _ = node.serve(ping(kit, 2), kit.address(2), 0.0)
     assert wire.decode(kit.frames.unwrap(reply)).items.address == kit.address(1)
 
 
 @pytest.mark.parametrize("source", [("10.0.0.2", 0), ("0.0.0.0", 7931), ("::", 7931)])
-def test_a_source_that_no_row_may_hold_does_not_become_an_address(kit, source):
+def test_an_invalid_source_address_does_not_replace_a_members_address(kit, source):
     """Other nodes would refuse each message with that row, including the reply to a join."""
     node = kit.node(1)
     node.meet(kit.speaker(2), kit.address(2))
@@ -193,7 +193,7 @@ def test_a_source_that_no_row_may_hold_does_not_become_an_address(kit, source):
 
 
 @pytest.mark.parametrize("padding", [0, 20, 60, 100, 150, 400])
-def test_a_short_page_and_its_proof_together_stay_within_the_request(kit, node, padding):
+def test_all_answers_to_an_unknown_senders_page_request_are_together_no_longer_than_it(kit, node, padding):
     body = (items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), items.pack_padding(padding))
     request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(9), body, request=7))
     sent = [effect.data for effect in node.receive(request, VICTIM, 1.0) if isinstance(effect, Send)]
@@ -208,7 +208,9 @@ def test_a_short_page_and_its_proof_together_stay_within_the_request(kit, node, 
         pytest.param(2, 60, 61, 61, id="a member names its own"),
     ],
 )
-def test_the_address_of_a_node_that_answers_a_ping_to_host_50(kit, sender, source, claimed, believed):
+def test_the_address_in_an_ack_is_believed_only_from_a_member_or_from_the_pinged_address(
+    kit, sender, source, claimed, believed
+):
     rig = Rig(kit)
     senders = rig.parts.unknown_senders
     answer = rig.ack(sender, senders.ping(kit.address(50), 1.0), address=kit.address(claimed))
@@ -222,12 +224,12 @@ def test_ping_requests_and_relayed_acks_do_not_show_where_their_sender_is(kit):
         assert rig.parts.unknown_senders.sender_address(message, kit.address(4)) is None
 
 
-def test_a_message_that_is_no_answer_proves_nothing_even_with_the_right_request_id(kit):
+def test_gossip_with_the_request_id_of_a_ping_does_not_prove_its_sender(kit):
     senders = Rig(kit).parts.unknown_senders
     assert not senders.is_trusted(Gossip(senders.ping(kit.address(7), 1.0), kit.speaker(7), 0, Items()))
 
 
-def test_the_ping_for_a_proof_stays_within_its_room_on_a_node_with_vitals_behind_nat(kit):
+def test_the_ping_to_an_unknown_sender_keeps_its_byte_limit_on_a_node_with_vitals_behind_nat(kit):
     rig = Rig(kit)
     rig.node.set_vitals(Vitals(), 0.0)
     rig.core.record_observed(kit.address(66))

@@ -9,7 +9,7 @@ from shoal.gossip.state.table import Table
 from shoal.gossip.values.member import Rank, Section
 
 
-def test_a_ring_returns_each_member_once_from_the_next_on():
+def test_the_ring_yields_each_id_once_starting_at_the_successor():
     ring = IdRing()
     for number in (3, 1, 4, 1, 5):
         ring.add(bytes([number]))
@@ -19,7 +19,7 @@ def test_a_ring_returns_each_member_once_from_the_next_on():
     assert next(ring.after(b"\x09")) == b"\x01"
 
 
-def test_one_that_went_is_on_no_ring():
+def test_a_discarded_id_is_neither_listed_nor_sampled():
     ring = IdRing()
     for number in range(4):
         ring.add(bytes([number]))
@@ -29,7 +29,7 @@ def test_one_that_went_is_on_no_ring():
     assert (b"\x02" in ring, b"\x03" in ring, len(ring)) == (False, True, 3)
 
 
-def test_an_empty_ring_gives_nothing():
+def test_an_empty_ring_has_no_successor():
     assert list(IdRing().after(b"\x01")) == []
 
 
@@ -47,7 +47,7 @@ def test_equal_tables_have_equal_hashes_whatever_the_order(kit):
     assert one.hash != filled(kit, [1, 2]).hash
 
 
-def test_the_hash_sees_versions_death_and_sections_but_not_suspicion(kit):
+def test_the_table_hash_changes_with_incarnation_death_and_sections_but_not_with_suspicion(kit):
     table = filled(kit, [1, 2])
     start = table.hash
     entry = table.edit(kit.id(2))
@@ -68,7 +68,7 @@ def test_the_hash_sees_versions_death_and_sections_but_not_suspicion(kit):
     assert changed()
 
 
-def test_only_a_change_ends_quiet(kit):
+def test_the_time_of_the_last_change_advances_only_when_the_table_hash_changes(kit):
     table = filled(kit, [1, 2])
     table.touch(table.edit(kit.id(2)), 9.0)
     assert table.changed_at == 2.0

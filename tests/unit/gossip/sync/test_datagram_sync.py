@@ -76,7 +76,7 @@ def begun(kit, node: Node, seed: int, now: float):
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.3])
-def test_a_join_without_tcp_brings_everything_both_ways(kit, told, loss):
+def test_a_join_without_tcp_exchanges_rows_sections_and_vitals(kit, told, loss):
     seed, joiner = filled(kit, told, 1, range(3, 90)), kit.node(2)
     joiner.publish(SectionKind.RECORD, b"of the joiner", 0.0)
     joiner.publish(SectionKind.SCHEDULE, b"cordoned", 0.0)
@@ -101,7 +101,7 @@ def test_a_reply_is_never_longer_than_its_request(kit, told):
 
 
 @pytest.mark.parametrize("padding", [0, 20, 100, 400])
-def test_whoever_asks_briefly_is_answered_briefly(kit, told, padding):
+def test_a_short_page_request_gets_a_reply_that_is_no_longer(kit, told, padding):
     node = filled(kit, told, 1, range(3, 90))
     body = [items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), bytes(0), items.pack_padding(padding)]
     request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(200), body, request=7))
@@ -109,7 +109,7 @@ def test_whoever_asks_briefly_is_answered_briefly(kit, told, padding):
     assert len(sent.data) <= len(request)
 
 
-def test_two_full_tables_become_equal(kit, told):
+def test_a_sync_that_times_out_over_tcp_makes_the_tables_equal_by_datagrams(kit, told):
     one, other = filled(kit, told, 1, range(3, 40)), filled(kit, told, 2, range(30, 80))
     told(one, kit.row(2), sender=2)
     told(other, kit.row(1), sender=1)
@@ -128,7 +128,7 @@ def test_two_full_tables_become_equal(kit, told):
     assert one._parts.stream_sync._partner is None
 
 
-def test_a_section_over_a_page_waits_for_tcp_and_holds_up_nothing(kit, told):
+def test_a_section_larger_than_a_page_is_left_out_and_the_join_completes(kit, told):
     seed, joiner = filled(kit, told, 1, range(3, 20)), kit.node(2)
     seed.publish(SectionKind.HISTORY, bytes(5000), 1.0)
     Datagrams(kit, seed, joiner).run(2, begun(kit, joiner, 1, 10.0))
@@ -137,7 +137,7 @@ def test_a_section_over_a_page_waits_for_tcp_and_holds_up_nothing(kit, told):
     assert SectionKind.HISTORY not in joiner.member(kit.id(1)).sections
 
 
-def test_silence_is_given_up_and_tried_again_later(kit):
+def test_an_unanswered_join_by_datagrams_is_abandoned_and_can_be_retried(kit):
     joiner, nobody = kit.node(2), kit.node(1)
     wires = Datagrams(kit, nobody, joiner, loss=1.0)
     wires.run(2, begun(kit, joiner, 1, 10.0))
@@ -147,7 +147,7 @@ def test_silence_is_given_up_and_tried_again_later(kit):
     assert any(isinstance(e, Send) for e in again)
 
 
-def test_a_busy_seed_names_others_by_datagram_too(kit, told):
+def test_a_busy_seed_redirects_a_join_by_datagrams_to_other_members(kit, told):
     seed = filled(kit, told, 1, range(3, 30))
     replies = []
     for number in range(100, 118):
@@ -169,7 +169,7 @@ def test_a_busy_seed_names_others_by_datagram_too(kit, told):
     assert ask.to == kit.address(4)
 
 
-def test_an_answer_without_a_request_is_ignored(kit):
+def test_an_unsolicited_page_is_ignored(kit):
     node = kit.node(1)
     answer = wire.message(wire.PAGED, kit.speaker(9), (items.pack_row(kit.row(4)),), request=12)
     node.receive(kit.frames.wrap(answer), kit.address(9), 1.0)
@@ -177,7 +177,7 @@ def test_an_answer_without_a_request_is_ignored(kit):
     assert node.counters["replies refused"] == 1
 
 
-def test_a_partner_that_seems_dead_is_not_asked_by_pages(kit, told):
+def test_a_sync_with_a_suspect_does_not_fall_back_to_datagrams(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
     node._parts.stream_sync.schedule(kit.id(2), 0.0)

@@ -70,7 +70,7 @@ def join_timers(effects):
     return [effect for effect in effects if isinstance(effect, Wake) and effect.token.purpose is Purpose.JOIN]
 
 
-def test_an_attempt_asks_three_seeds_at_a_time_and_fails_with_the_last(kit):
+def test_a_join_asks_three_seeds_at_a_time_and_is_retried_after_the_last_has_failed(kit):
     node, seeds = kit.node(2), [kit.address(number) for number in (3, 4, 5, 6)]
     first = asks(node.resolved(seeds, 0.0))
     at_5_s = [effect for ask in first for effect in node.answered(ask.token, TimedOut(), 5.0)]
@@ -95,7 +95,7 @@ def test_failed_attempts_back_off_and_every_sixth_is_logged(kit, draw, factor):
     assert notes == [(2, "no seed has an address"), (8, "no seed has an address")]
 
 
-def test_an_attempt_that_fails_during_a_pause_sets_no_second_timer(kit):
+def test_a_join_that_fails_during_the_backoff_sets_no_second_timer(kit):
     node = kit.node(2)
     assert [len(join_timers(node.resolved([], NOW))) for _ in range(2)] == [1, 0]
 
@@ -113,7 +113,7 @@ def test_an_attempt_asks_three_remembered_addresses_after_the_seeds(kit):
     assert (asked[0], len({*asked})) == (kit.address(1), 4)
 
 
-def test_a_node_that_has_joined_asks_only_the_seeds_where_it_knows_nobody(kit):
+def test_a_node_that_has_joined_asks_only_the_seeds_that_are_not_members(kit):
     seed, node = kit.node(1), kit.node(2)
     Wire(kit, node, seed).run()
     node.join(NOW)

@@ -36,19 +36,19 @@ def reply(kit, sender: int, hashes, *rows, flags: int = 0) -> bytes:
     return kit.frames.wrap(wire.message(wire.SYNCED, kit.speaker(sender), body, flags=flags))
 
 
-def test_after_a_gap_a_sync_begins_and_its_end_allows_accusing(kit, node):
+def test_after_a_pause_a_node_starts_a_sync_and_accuses_nobody_until_it_completes(kit, node):
     ask = sync(kit, node, node.lagged(5.0, 10.0), 10.0)
     assert node._core.accuse_after > 10.0
     node.answered(ask.token, reply(kit, 2, node._core.table.buckets), 10.1)
     assert node._core.accuse_after < 10.1
 
 
-def test_where_no_sync_succeeds_accusing_begins_again_after_a_sync_interval(kit, node):
+def test_after_a_pause_without_a_successful_sync_a_node_accuses_again_after_one_sync_interval(kit, node):
     node.lagged(5.0, 10.0)
     assert node._core.accuse_after == 10.0 + node.settings.sync_interval
 
 
-def test_it_goes_on_asking_until_a_sync_succeeds(kit, node):
+def test_a_failed_sync_after_a_pause_is_retried(kit, node):
     ask = sync(kit, node, node.lagged(5.0, 10.0), 10.0)
     node.answered(ask.token, b"junk", 11.0)
     effects = node.wake(_probe(), 12.0)
@@ -61,12 +61,12 @@ def _probe():
     return Token(Purpose.PROBE)
 
 
-def test_a_short_gap_doubts_nothing(kit, node):
+def test_a_pause_of_less_than_an_hour_does_not_make_the_table_stale(kit, node):
     node.lagged(HOUR - 1, 4000.0)
     assert not node._core.stale
 
 
-def test_after_an_hour_it_tells_only_of_itself(kit, told, node):
+def test_after_a_pause_of_an_hour_a_node_gossips_and_syncs_only_its_own_row(kit, told, node):
     effects = node.resumed(HOUR, 10.0)
     assert node._core.stale
     assert any(isinstance(e, Note) and e.event == "members.stale" for e in effects)
@@ -81,7 +81,7 @@ def test_after_an_hour_it_tells_only_of_itself(kit, told, node):
     assert [row.claim.node_id for row in answer.items.rows] == [kit.id(1)]
 
 
-def test_the_sync_confirms_some_rows_and_drops_the_others(kit, told, node):
+def test_the_sync_after_a_long_pause_drops_the_members_that_nobody_confirms(kit, told, node):
     told(node, kit.row(6), sender=6)
     told(node, kit.row(7), sender=7)
     ask = sync(kit, node, node.resumed(HOUR, 10.0), 10.0)
@@ -97,14 +97,14 @@ def test_the_sync_confirms_some_rows_and_drops_the_others(kit, told, node):
     assert kit.id(6) not in node._core.table.living
 
 
-def test_a_sync_with_another_paused_node_confirms_nothing(kit, node):
+def test_a_sync_with_another_stale_node_leaves_the_table_stale(kit, node):
     ask = sync(kit, node, node.resumed(HOUR, 10.0), 10.0)
     node.answered(ask.token, reply(kit, 2, node._core.table.buckets, flags=Flag.STALE), 11.0)
     assert node._core.stale
     assert node._core.accuse_after < 11.0
 
 
-def test_when_all_nodes_were_paused_their_rows_count_again_later(kit, node):
+def test_a_stale_table_that_no_sync_confirms_is_trusted_again_after_a_sync_interval(kit, node):
     node.resumed(HOUR, 10.0)
     now = 10.0
     while node._core.stale:
@@ -116,7 +116,7 @@ def test_when_all_nodes_were_paused_their_rows_count_again_later(kit, node):
     assert node.alive == 4
 
 
-def test_an_hour_without_contact_is_the_same(kit, node):
+def test_an_hour_without_any_packet_makes_the_table_stale(kit, node):
     node.receive(kit.gossip(2), kit.address(2), 1.0)
     node.wake(_probe(), 1.0 + HOUR - 1)
     assert not node._core.stale

@@ -103,7 +103,7 @@ def test_a_refusing_seed_is_asked_again_after_a_pause(kit):
     assert node.wake(wake.token, 3.0) == [ResolveSeeds()]
 
 
-def test_a_busy_seed_names_members_and_one_is_asked_soon(kit, told):
+def test_a_busy_seed_redirects_the_joiner_to_another_member(kit, told):
     seed, joiner = kit.node(1), kit.node(2)
     for number in range(3, 9):
         told(seed, kit.row(number), sender=number)
@@ -135,7 +135,7 @@ def ping_from(kit, node: Node, now: float):
     return kit.frames.wrap(header + wire.pack_target(ANYONE, 0, Rank.ALIVE, 0) + (node._core.me.vitals or b""))
 
 
-def test_equal_tables_start_nothing(kit, pair):
+def test_a_ping_with_an_equal_table_hash_starts_no_sync(kit, pair):
     seed, joiner, _ = joined(kit, pair)
     for now in range(2, 200, 7):
         effects = seed.receive(ping_from(kit, joiner, float(now)), kit.address(2), float(now))
@@ -143,7 +143,7 @@ def test_equal_tables_start_nothing(kit, pair):
 
 
 @pytest.mark.parametrize("knows", ["pinger", "pinged"])
-def test_a_quiet_difference_is_exchanged_and_both_become_equal(kit, pair, told, knows):
+def test_tables_that_still_differ_after_gossip_has_settled_are_made_equal_by_a_sync(kit, pair, told, knows):
     seed, joiner, _ = joined(kit, pair)
     learned = joiner if knows == "pinger" else seed
     told(learned, kit.row(30), sender=30, now=2.0)
@@ -157,7 +157,7 @@ def test_a_quiet_difference_is_exchanged_and_both_become_equal(kit, pair, told, 
     assert kit.id(30) in (seed if learned is joiner else joiner)._parts.broadcast.rows
 
 
-def test_a_fresh_difference_waits_for_gossip(kit, pair, told):
+def test_a_table_difference_that_gossip_may_still_deliver_starts_no_sync(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     now = 60.0
     told(joiner, kit.row(30, Rank.LEFT), sender=1, now=now - 0.1)
@@ -165,7 +165,7 @@ def test_a_fresh_difference_waits_for_gossip(kit, pair, told):
     assert not [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_a_young_table_is_compared_at_once_but_at_most_once_a_second(kit, pair, told):
+def test_after_a_recent_join_a_table_difference_starts_a_sync_at_once_but_only_once_a_second(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=20.0)
 
@@ -181,7 +181,7 @@ def sync_timers(effects):
     return [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
 
-def test_a_table_that_is_never_quiet_syncs_with_a_backoff_that_equal_hashes_undo(kit, pair, told):
+def test_a_table_that_keeps_changing_syncs_with_a_backoff_that_equal_hashes_reset(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
 
     def starts_sync(now):
@@ -198,7 +198,7 @@ def test_a_table_that_is_never_quiet_syncs_with_a_backoff_that_equal_hashes_undo
     assert list(filter(starts_sync, range(160, 164))) == [161, 163]
 
 
-def test_a_sync_that_taught_nothing_delays_no_repair_once_the_hashes_have_agreed(kit, pair, told):
+def test_a_sync_without_updates_does_not_delay_the_next_once_the_hashes_have_agreed(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=2.0)
     effects = seed.receive(ping_from(kit, joiner, 60.0), kit.address(2), 60.0)
@@ -209,7 +209,7 @@ def test_a_sync_that_taught_nothing_delays_no_repair_once_the_hashes_have_agreed
     assert sync_timers(seed.receive(ping_from(kit, joiner, 80.0), kit.address(2), 80.0))
 
 
-def test_a_sync_that_taught_nothing_is_not_repeated_for_an_interval(kit, pair, told):
+def test_a_sync_without_updates_is_not_repeated_for_a_sync_interval(kit, pair, told):
     seed, joiner, _ = joined(kit, pair)
     told(joiner, kit.row(30), sender=30, now=2.0)
     ping = ping_from(kit, joiner, 60.0)
@@ -222,7 +222,7 @@ def test_a_sync_that_taught_nothing_is_not_repeated_for_an_interval(kit, pair, t
         assert len([e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]) == expected
 
 
-def test_a_big_table_comes_in_pages(kit, pair, told, monkeypatch):
+def test_a_joiner_receives_a_large_table_in_several_pages(kit, pair, told, monkeypatch):
     monkeypatch.setattr("shoal.gossip.sync.sync_server._ROWS_BYTES", 400)
     seed, joiner = kit.node(1), kit.node(2)
     for number in range(3, 60):
@@ -233,14 +233,14 @@ def test_a_big_table_comes_in_pages(kit, pair, told, monkeypatch):
     assert "Push" not in pair.kinds()
 
 
-def test_ages_of_the_dead_travel_with_a_sync(kit, pair, told):
+def test_a_sync_tells_how_long_ago_a_member_left(kit, pair, told):
     seed, joiner = kit.node(1), kit.node(2)
     told(seed, kit.row(30, Rank.LEFT), sender=3, now=10.0)
     pair.carry(joiner, seed, joiner.resolved([kit.address(1)], 100.0), 100.0)
     assert joiner._core.table.get(kit.id(30)).ended_at == 10.0
 
 
-def test_a_joiner_with_members_compares_instead_of_taking_everything(kit, pair, told):
+def test_a_joiner_that_already_has_members_requests_an_ordinary_sync(kit, pair, told):
     joiner = kit.node(2)
     told(joiner, kit.row(30), sender=30)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
@@ -249,7 +249,7 @@ def test_a_joiner_with_members_compares_instead_of_taking_everything(kit, pair, 
     assert not request.flags & Flag.JOINING
 
 
-def test_differing_buckets():
+def test_comparing_bucket_hashes_returns_the_indexes_that_differ():
     ours, theirs = [0] * items.BUCKETS, [0] * items.BUCKETS
     theirs[3] = theirs[63] = 9
     assert differing_buckets(ours, theirs) == {3, 63}

@@ -14,17 +14,17 @@ from shoal.gossip.values.errors import WireError
         ("fe80::1%eth0", "fe80::1"),
     ],
 )
-def test_one_text_for_one_address(written, canonical):
+def test_different_spellings_of_an_address_have_one_canonical_form(written, canonical):
     assert address.canonical(written) == canonical
 
 
-def test_a_name_is_no_address():
+def test_a_host_name_is_refused_as_an_address():
     with pytest.raises(ValueError, match="seed"):
         address.canonical("seed.example")
 
 
 @pytest.mark.parametrize("place", [("127.0.0.1", 1), ("192.0.2.7", 65535), ("2001:db8::7", 7931)])
-def test_round_trip(place):
+def test_a_packed_address_unpacks_unchanged(place):
     family, data = address.pack(place)
     assert len(data) == address.SIZES[family]
     assert address.unpack(data) == place
@@ -48,6 +48,6 @@ def test_a_mapped_address_arrives_as_ipv4():
         b"\xff\x02" + bytes(14) + b"\x01\x01",
     ],
 )
-def test_where_no_node_can_be_is_refused(data):
+def test_unpacking_an_address_that_no_node_can_have_raises(data):
     with pytest.raises(WireError):
         address.unpack(data)

@@ -2,7 +2,7 @@ import pytest
 from shoal.gossip.values.histogram import SECONDS, Histogram
 
 
-def test_values_are_counted_up_to_their_bound():
+def test_a_value_is_counted_in_the_first_bucket_whose_bound_it_does_not_exceed():
     seen = Histogram((1.0, 2.0))
     for value in (0.0, 1.0, 1.5, 2.0, 2.1, 99.0):
         seen.observe(value)
@@ -10,6 +10,6 @@ def test_values_are_counted_up_to_their_bound():
     assert seen.total == pytest.approx(105.6)
 
 
-def test_the_usual_bounds_rise():
+def test_the_default_bucket_bounds_increase_strictly():
     assert sorted(set(SECONDS)) == list(SECONDS)
     assert len(Histogram().counts) == len(SECONDS) + 1

@@ -18,31 +18,31 @@ MOST = 3
         ({"rank": Rank.LEFT, "incarnation": 3}, {"rank": Rank.LEFT, "incarnation": 4}),
     ],
 )
-def test_the_greater_claim_is_held_whatever_comes_first(kit, less, more):
+def test_the_higher_member_status_wins_in_either_order(kit, less, more):
     less, more = kit.claim(2, **less), kit.claim(2, **more)
     assert join(less, more, MOST) == more
     assert join(more, less, MOST) is more
 
 
-def test_accusers_of_equal_suspicions_unite_and_the_lowest_are_kept(kit):
+def test_merging_equal_suspicions_combines_their_accusers_and_keeps_the_lowest_ids(kit):
     one = kit.claim(2, Rank.SUSPECT, accusers=(3, 7))
     other = kit.claim(2, Rank.SUSPECT, accusers=(5, 4))
     assert join(one, other, MOST).accusers == kit.claim(2, Rank.SUSPECT, accusers=(3, 4, 5)).accusers
 
 
-def test_nothing_new_gives_back_the_very_same_claim(kit):
+def test_merging_a_status_with_nothing_new_returns_the_held_object(kit):
     held = kit.claim(2, Rank.SUSPECT, accusers=(3, 4))
     assert join(held, kit.claim(2, Rank.SUSPECT, accusers=(4,)), MOST) is held
     assert join(held, kit.claim(2), MOST) is held
 
 
-def test_an_address_is_filled_in_at_the_same_version_only(kit):
+def test_a_missing_address_is_filled_in_only_from_a_status_of_the_same_incarnation(kit):
     held = kit.claim(2, Rank.SUSPECT)._replace(address=None)
     assert join(held, kit.claim(2), MOST).address == kit.address(2)
     assert join(held, kit.claim(2, incarnation=1)._replace(address=None), MOST).address is None
 
 
-def test_outdated_is_about_versions_not_about_ranks(kit):
+def test_a_status_is_outdated_by_its_generation_and_incarnation_but_not_by_its_rank(kit):
     held = kit.claim(2, Rank.DEAD, incarnation=4)
     assert is_outdated(kit.claim(2, Rank.DEAD, incarnation=3), held)
     assert not is_outdated(kit.claim(2, incarnation=4), held)

@@ -29,6 +29,6 @@ def test_single_values_can_be_set_on_a_profile():
         {"cluster": "x" * 256},
     ],
 )
-def test_a_value_out_of_range_is_named(wrong):
+def test_a_setting_out_of_range_is_refused_by_name(wrong):
     with pytest.raises(SettingsRefused, match=next(iter(wrong))):
         Settings.lan(**wrong)

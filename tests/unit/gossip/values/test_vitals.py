@@ -24,28 +24,28 @@ FULL = Vitals(
 )
 
 
-def test_a_row_is_thirty_bytes_and_comes_back():
+def test_vitals_pack_into_30_bytes_and_unpack_unchanged():
     assert len(FULL.pack()) == PACKED_BYTES == 30
     assert Vitals.unpack(FULL.pack()) == FULL
 
 
-def test_all_ones_means_unknown():
+def test_a_field_with_all_bits_set_means_unknown():
     assert Vitals.unpack(b"\xff" * 30) == Vitals(counter=2**32 - 1)
     assert Vitals(counter=2**32 - 1).pack() == b"\xff" * 30
 
 
-def test_zero_is_a_value():
+def test_a_field_of_zero_unpacks_as_zero_and_not_as_unknown():
     assert Vitals.unpack(bytes(30)).ram_available_mb == 0
 
 
 @pytest.mark.parametrize("field", [f.name for f in attrs.fields(Vitals) if f.name != "counter"])
-def test_a_value_out_of_range_is_sent_as_the_nearest(field):
+def test_a_value_out_of_range_is_clamped(field):
     assert getattr(Vitals.unpack(Vitals(**{field: 1 << 40}).pack()), field) > 0
     assert getattr(Vitals.unpack(Vitals(**{field: -5}).pack()), field) == 0
 
 
 @pytest.mark.parametrize("size", [0, 29, 31])
-def test_another_length_is_refused(size):
+def test_vitals_that_are_not_30_bytes_long_are_refused(size):
     with pytest.raises(WireError, match="30 bytes"):
         Vitals.unpack(bytes(size))
 
@@ -64,5 +64,5 @@ def test_another_length_is_refused(size):
         ({"power_source": 0}, True),
     ],
 )
-def test_only_a_quantum_is_worth_a_new_row(change, worth):
+def test_a_change_of_vitals_is_significant_only_from_a_threshold(change, worth):
     assert is_significant(FULL, attrs.evolve(FULL, **change)) is worth

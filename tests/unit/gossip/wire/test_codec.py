@@ -22,7 +22,7 @@ def test_a_ping_has_88_bytes_and_an_ack_59(kit):
     assert (found.target_rank, found.target_incarnation) == (Rank.SUSPECT, 3)
 
 
-def test_vitals_and_news_ride_behind(kit):
+def test_vitals_and_updates_that_are_piggybacked_on_an_ack_are_decoded(kit):
     header = wire.pack_header(wire.ACK, 9, kit.speaker(1), Flag.VITALS, SUMMARY)
     found = wire.decode(header + bytes(30) + items.pack_row(kit.row(3)))
     assert isinstance(found, Ack)
@@ -39,7 +39,7 @@ def test_a_ping_request_names_its_target(kit):
         wire.decode(data[: wire.REQUEST_BYTES] + items.pack_padding(200))
 
 
-def test_a_ping_request_pays_for_all_that_it_makes_a_relay_send(kit):
+def test_a_ping_request_must_be_as_long_as_the_ping_and_ack_that_the_relay_sends(kit):
     data = wire.ping_request(5, kit.speaker(1), (kit.id(2), 1000, 400), kit.address(2))
     headers, frame = 28, 8
     sent = wire.PING_BYTES + frame + headers + wire.ACK_BYTES + frame + headers
@@ -51,7 +51,7 @@ def test_a_ping_request_pays_for_all_that_it_makes_a_relay_send(kit):
 @pytest.mark.parametrize(
     ("kind", "expected"), [(wire.NACK, Nack), (wire.NOT_ME, NotMe), (wire.GOSSIP, Gossip), (wire.SYNC, Sync)]
 )
-def test_the_others_are_header_and_items(kit, kind, expected):
+def test_a_message_of_only_header_and_items_decodes_to_its_type(kit, kind, expected):
     found = wire.decode(wire.message(kind, kit.speaker(1), (items.pack_hashes(range(64)),), request=77))
     assert isinstance(found, expected)
     assert getattr(found, "request", 77) == 77
@@ -70,7 +70,7 @@ def test_the_others_are_header_and_items(kit, kind, expected):
         lambda data: data + b"\x01\xff\xff",
     ],
 )
-def test_what_is_out_of_range_is_refused(kit, spoiled):
+def test_a_ping_with_a_field_out_of_range_is_refused(kit, spoiled):
     header = wire.pack_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
     data = header + wire.pack_target(kit.id(2), 1000, Rank.ALIVE, 0)
     wire.decode(data)

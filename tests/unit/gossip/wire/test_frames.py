@@ -5,14 +5,14 @@ from shoal.gossip.values.errors import FrameRefused
 from shoal.gossip.wire.frames import PlainFrames
 
 
-def test_round_trip():
+def test_a_plain_frame_adds_8_bytes_and_unwraps_to_its_payload():
     frames = PlainFrames("blue")
     assert frames.unwrap(frames.wrap(b"news")) == b"news"
     assert frames.unwrap(frames.wrap(b"")) == b""
     assert len(frames.wrap(b"")) == 8
 
 
-def test_another_cluster_does_not_open_it():
+def test_a_frame_of_another_cluster_is_refused():
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
         PlainFrames("green").unwrap(PlainFrames("blue").wrap(b"news"))
 
@@ -28,7 +28,7 @@ def test_another_cluster_does_not_open_it():
         (b"\xb6\x5a\x01\x00abc", "wrong key or cluster"),
     ],
 )
-def test_what_is_no_frame_of_ours_says_why(frame, place):
+def test_an_invalid_frame_is_refused_with_the_reason(frame, place):
     with pytest.raises(FrameRefused) as refused:
         PlainFrames("blue").unwrap(frame)
     assert refused.value.path == place

@@ -12,17 +12,17 @@ def only_row(data: bytes) -> Row:
     return row
 
 
-def test_a_row_with_everything_comes_back(kit):
+def test_a_row_with_accusers_and_section_versions_parses_unchanged(kit):
     heads = (Head(1, 4, b"12345678"), Head(9, 1, b"abcdefgh"))
     row = Row(kit.claim(2, Rank.SUSPECT, incarnation=7, accusers=(3, 4)), heads)
     assert only_row(items.pack_row(row)) == row
 
 
-def test_a_plain_row_is_small(kit):
+def test_an_alive_row_with_one_section_takes_52_bytes(kit):
     assert len(items.pack_row(kit.row(2, heads=(Head(1, 1, bytes(8)),)))) == 52
 
 
-def test_an_age_rides_beside_the_row(kit):
+def test_a_dead_members_row_is_parsed_with_its_age(kit):
     row = kit.row(2, Rank.DEAD)
     found = item_parser.parse(items.pack_row(row, 3600), 0)
     assert found.rows == (row,)
@@ -34,14 +34,14 @@ def test_a_tombstone_may_have_no_address(kit):
     assert only_row(items.pack_row(row)) == row
 
 
-def test_accusers_are_sorted_and_only_on_suspicions(kit):
+def test_parsing_sorts_the_accusers_and_keeps_them_only_for_a_suspect(kit):
     shuffled = kit.claim(2, Rank.SUSPECT)._replace(accusers=(b"b" * 8, b"a" * 8, b"b" * 8))
     assert only_row(items.pack_row(Row(shuffled))).claim.accusers == (b"a" * 8, b"b" * 8)
     dead = kit.claim(2, Rank.DEAD)._replace(accusers=(b"a" * 8,))
     assert only_row(items.pack_row(Row(dead))).claim.accusers == ()
 
 
-def test_which_accusers_were_refused_stands_behind_what_older_nodes_read(kit):
+def test_refused_accusers_are_packed_at_the_end_of_the_row_where_older_nodes_skip_them(kit):
     heads = (Head(1, 4, b"12345678"),)
     row = Row(kit.claim(2, Rank.SUSPECT, accusers=(3, 4, 5), refused=(3, 5)), heads)
     packed = items.pack_row(row)
@@ -62,13 +62,13 @@ def test_which_accusers_were_refused_stands_behind_what_older_nodes_read(kit):
 
 
 @pytest.mark.parametrize(("generation", "incarnation"), [(0, 0), (1 << 63, 0), ((1 << 64) - 1, 0), (1, (1 << 32) - 1)])
-def test_a_version_at_the_end_of_its_type_is_refused(kit, generation, incarnation):
+def test_a_generation_or_incarnation_at_the_end_of_its_range_is_refused(kit, generation, incarnation):
     claim = kit.claim(2, generation=generation, incarnation=incarnation)
     with pytest.raises(WireError):
         item_parser.parse(items.pack_row(Row(claim)), 0)
 
 
-def test_a_view_says_how_somebody_is_seen(kit):
+def test_the_status_of_an_acks_receiver_packs_into_16_bytes_and_parses_unchanged(kit):
     claim = kit.claim(2, Rank.SUSPECT, incarnation=7, accusers=(3,), refused=(3,))
     for seen in (claim, claim._replace(refused=()), kit.claim(2, Rank.DEAD)):
         packed = items.pack_receiver_claim(seen)
@@ -95,7 +95,7 @@ def test_a_section_over_the_limit_is_refused(kit):
 
 
 @pytest.mark.parametrize("kind", [0, 16, 200, 255])
-def test_a_section_of_a_kind_that_no_row_can_count_is_refused(kit, kind):
+def test_a_section_kind_outside_1_to_15_is_refused(kit, kind):
     section = pack_of_kind(kit, kind)
     row = items.pack_row(kit.row(2, heads=(Head(kind, 1, bytes(8)),)))
     for packed in (section, row):
@@ -108,7 +108,7 @@ def pack_of_kind(kit, kind):
     return items.pack_section(kit.id(2), kind, Section(1000, 3, items.digest_of(b"x"), b"x"))
 
 
-def test_the_other_items_come_back(kit):
+def test_vitals_wants_hashes_address_boot_id_and_cursor_are_parsed_from_one_message(kit):
     want = Want(kit.id(3), 1000, 2, 5)
     data = b"".join(
         (
@@ -136,6 +136,6 @@ def test_unknown_items_and_longer_bodies_of_a_later_version_are_skipped(kit):
 
 
 @pytest.mark.parametrize("cut", [1, 2, 10, 38])
-def test_a_cut_item_is_refused(kit, cut):
+def test_a_truncated_item_is_refused(kit, cut):
     with pytest.raises(WireError):
         item_parser.parse(items.pack_row(kit.row(2))[:-cut], 0)

@@ -18,14 +18,14 @@ def seal(*keys, cluster="shoal", seed=1):
     return Seal(KeyRing.of(keys), cluster, Random(seed))
 
 
-def test_a_payload_comes_back_and_costs_what_the_budget_says():
+def test_encryption_adds_28_bytes_and_decrypts_to_the_payload():
     one, other = seal(OLD), seal(OLD, seed=2)
     frame = one.wrap(b"news")
     assert other.unwrap(frame) == b"news"
     assert len(frame) - 4 - len(b"news") == SEAL_BYTES == 28
 
 
-def test_an_idle_ping_and_ack_sealed_fit_the_idle_budget():
+def test_an_encrypted_idle_ping_and_its_ack_take_at_most_269_bytes():
     headers = 28
     assert sum(headers + 4 + SEAL_BYTES + size for size in (wire.PING_BYTES, wire.ACK_BYTES)) <= 269
 
@@ -36,7 +36,7 @@ def test_another_key_and_another_cluster_are_refused_alike(alien):
         seal(OLD).unwrap(alien.wrap(b"news"))
 
 
-def test_sealed_and_plain_refuse_each_other():
+def test_encrypted_and_plain_nodes_refuse_each_others_frames():
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
         seal(OLD).unwrap(PlainFrames("shoal").wrap(b"news"))
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
@@ -53,7 +53,7 @@ def test_every_flipped_bit_is_refused():
             other.unwrap(bytes(flipped))
 
 
-def test_a_repeated_packet_is_refused_and_an_overtaken_one_is_not():
+def test_a_replayed_packet_is_refused_and_a_reordered_one_is_accepted():
     one, other = seal(OLD), seal(OLD, seed=2)
     first, second = one.wrap(b"first"), one.wrap(b"second")
     assert other.unwrap(second) == b"second"
@@ -63,7 +63,7 @@ def test_a_repeated_packet_is_refused_and_an_overtaken_one_is_not():
             other.unwrap(frame)
 
 
-def test_a_forged_counter_moves_no_window():
+def test_a_forged_counter_does_not_advance_the_replay_window():
     one, other = seal(OLD), seal(OLD, seed=2)
     frame = one.wrap(b"news")
     with pytest.raises(FrameRefused):
@@ -71,7 +71,7 @@ def test_a_forged_counter_moves_no_window():
     assert other.unwrap(frame) == b"news"
 
 
-def test_the_window_reaches_back_1024_packets():
+def test_the_replay_window_reaches_back_1024_packets():
     windows = ReplayWindows()
     assert windows.fresh(b"salt", 5000)
     assert windows.fresh(b"salt", 5000 - WINDOW + 1)
@@ -100,7 +100,7 @@ def test_nonces_never_repeat_over_renewal_and_wrap(monkeypatch):
     assert len({nonce[:8] for nonce in nonces}) == 5
 
 
-def test_streams_count_apart_so_that_a_slow_one_still_arrives():
+def test_streams_have_their_own_replay_window_so_that_a_slow_one_is_accepted():
     one, other = seal(OLD), seal(OLD, seed=2)
     slow = one.wrap_stream(b"table")
     for _ in range(WINDOW + 1):
@@ -108,7 +108,7 @@ def test_streams_count_apart_so_that_a_slow_one_still_arrives():
     assert other.unwrap(slow) == b"table"
 
 
-def test_a_ring_is_changed_by_install_use_and_remove():
+def test_a_key_ring_installs_uses_and_removes_a_key():
     ring = KeyRing.of([OLD])
     ring = ring.install(NEW)
     assert ring.ids == (key_id(OLD), key_id(NEW))
@@ -131,7 +131,7 @@ def test_a_ring_is_changed_by_install_use_and_remove():
         (lambda: KeyRing.of([OLD, NEW]).remove(key_id(OLD)), "switch to another key before"),
     ],
 )
-def test_what_a_ring_cannot_do_it_says(act, says):
+def test_an_invalid_change_of_the_key_ring_is_refused_with_the_reason(act, says):
     with pytest.raises(KeyRefused, match=says):
         act()
 
@@ -150,18 +150,18 @@ def test_a_key_is_read_back_from_its_text():
 @pytest.mark.parametrize(
     "text", ["", "é", "AAAA", "not base64!", key_text(OLD)[:-1], key_text(OLD) + "A", "_" + key_text(OLD)[1:]]
 )
-def test_anything_else_is_no_key(text):
+def test_malformed_key_text_is_refused(text):
     with pytest.raises(KeyRefused):
         parse_key(text)
 
 
-def test_two_bits_that_nobody_reads_are_refused_too():
+def test_a_key_in_non_canonical_base64_is_refused():
     text = key_text(OLD)
     with pytest.raises(KeyRefused, match="canonical"):
         parse_key(text[:-2] + chr(ord(text[-2]) + 1) + "=")
 
 
-def test_keys_change_while_it_runs():
+def test_a_change_of_the_key_ring_applies_to_the_next_frame():
     one, other = seal(OLD), seal(OLD, seed=2)
     other.ring = other.ring.install(NEW)
     one.ring = one.ring.install(NEW).use(key_id(NEW))
@@ -190,7 +190,7 @@ def test_keys_with_one_id_on_the_wire_are_both_tried():
     assert both.unwrap(seal(twin, seed=2).wrap(b"news")) == b"news"
 
 
-def test_a_node_takes_sealed_news_and_counts_the_rest_with_the_address_once_a_minute(kit):
+def test_a_node_with_a_key_merges_encrypted_gossip_and_refuses_replayed_and_plain_packets(kit):
     node, sender = kit.node(seal=seal(OLD)), seal(OLD, seed=2)
     node.meet(kit.speaker(9), kit.address(9), 1.0)
     frame = sender.wrap(wire.message(wire.GOSSIP, kit.speaker(9), (pack_row(kit.row(3)),)))
@@ -204,7 +204,7 @@ def test_a_node_takes_sealed_news_and_counts_the_rest_with_the_address_once_a_mi
     assert not any(isinstance(e, Send) for e in effects)
 
 
-def test_a_gap_renews_the_nonces(kit):
+def test_a_node_takes_a_new_nonce_salt_after_a_suspend(kit):
     sealed = seal(OLD)
     node = kit.node(seal=sealed)
     salt = sealed.wrap(b"")[4:12]
@@ -212,7 +212,7 @@ def test_a_gap_renews_the_nonces(kit):
     assert sealed.wrap(b"")[4:12] != salt
 
 
-def test_sealed_nodes_talk_over_streams(kit):
+def test_nodes_with_the_same_key_join_over_encrypted_streams(kit):
     one, other = kit.node(1, seal=seal(OLD)), kit.node(2, seal=seal(OLD, seed=2))
     (ask,) = one.resolved([kit.address(2)], 1.0)
     reply, proof = other.serve(ask.payload, ("10.0.0.1", 40_000), 1.0)
@@ -222,7 +222,7 @@ def test_sealed_nodes_talk_over_streams(kit):
     assert other.member(kit.id(1)) is not None
 
 
-def test_gossip_between_the_two_is_read(kit):
+def test_encrypted_gossip_can_be_decoded_with_the_same_key(kit):
     reader = seal(OLD, seed=9)
     node = kit.node(seal=seal(OLD))
     node.meet(kit.speaker(9), kit.address(9), 1.0)
@@ -247,7 +247,7 @@ def in_new_key(frame):
     return seal(NEW).unwrap(frame) is not None
 
 
-def test_two_that_are_known_to_have_the_new_key_do_not_keep_each_other_on_the_old_one():
+def test_two_nodes_that_know_each_other_to_have_the_new_key_both_use_it():
     one, two = changed_over_apart()
     one.holders, two.holders = frozenset([THERE]), frozenset([HERE])
     for _ in range(3):
@@ -259,7 +259,7 @@ def test_two_that_are_known_to_have_the_new_key_do_not_keep_each_other_on_the_ol
         assert in_new_key(ack)
 
 
-def test_a_late_packet_in_the_old_key_does_not_bring_a_holder_back_to_it():
+def test_a_late_packet_in_the_old_key_is_answered_in_the_new_key_if_its_sender_has_that():
     one, two = changed_over_apart()
     late = two.wrap(b"late", HERE)
     one.holders = frozenset([THERE])
@@ -267,7 +267,7 @@ def test_a_late_packet_in_the_old_key_does_not_bring_a_holder_back_to_it():
     assert in_new_key(one.wrap(b"ack", THERE))
 
 
-def test_who_is_not_known_to_have_the_new_key_is_answered_in_its_own():
+def test_a_node_that_is_not_known_to_have_the_new_key_is_answered_in_the_old_key():
     one = Seal(KeyRing.of([NEW, OLD]), "shoal", Random(1))
     one.holders = frozenset([HERE])
     sleeper = seal(OLD, seed=2)

@@ -51,7 +51,7 @@ def take(request):
 
 
 @pytest.mark.parametrize("kind", STRANGE)
-def test_it_is_counted_and_noted_once_a_minute_with_the_address(kit, take, kind):
+def test_a_foreign_packet_is_counted_and_logged_once_a_minute_with_its_source(kit, take, kind):
     make, place = STRANGE[kind]
     node = kit.node(1)
     before = (list(node.members()), node.isolated, node.joined)
@@ -69,7 +69,7 @@ def test_it_is_counted_and_noted_once_a_minute_with_the_address(kit, take, kind)
 
 
 @pytest.mark.parametrize("kind", ["http", "random", "another cluster", "plain"])
-def test_a_sealed_node_does_the_same(kit, take, kind):
+def test_a_node_with_a_key_counts_foreign_and_plain_packets_and_logs_them_once_a_minute(kit, take, kind):
     make = {"plain": lambda kit: kit.frames.wrap(said(kit)), **{name: made for name, (made, _) in STRANGE.items()}}[
         kind
     ]
@@ -81,12 +81,12 @@ def test_a_sealed_node_does_the_same(kit, take, kind):
     assert len(list(node.members())) == 1
 
 
-def test_an_ipv6_source_is_told_as_people_write_it(kit):
+def test_an_ipv6_source_is_logged_in_brackets(kit):
     (note,) = kit.node(1).receive(HTTP, ("fd00::7", 7931), 1.0)
     assert note.fields["source"] == "[fd00::7]:7931"
 
 
-def test_one_that_is_refused_on_both_ways_is_noted_once(kit):
+def test_a_source_that_is_refused_over_udp_and_tcp_is_logged_once(kit):
     node = kit.node(1)
     assert node.receive(HTTP, kit.address(9), 1.0)
     assert node.serve(HTTP, kit.address(9), 2.0) == (None, [])
