@@ -75,6 +75,35 @@ def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):
     assert [line for line in told.splitlines() if "error:" in line and not any(each in line for each in foreign)] == []
 
 
+OPENINGS = ("Client", "AgentProcess", "AgentThread", "aio.Client", "aio.open_agent", "aio.open_local_agent")
+PROGRAM = """# pyright: strict
+from shoal.agent import {name}
+
+async def main() -> None:
+    async with {opening}() as shoal:
+        await shoal.joined(5)
+        print([node.name for node in await shoal.find("gpu_nvidia")])
+        async with shoal.reserve(cpus=1) as claim, shoal.published("web", "one", claim.host):
+            await claim.lost.wait()
+        async for change in shoal.watch():
+            print(change.kind)
+        claim.typo = 1
+"""
+
+
+def test_a_program_for_each_way_to_an_agent_passes_but_for_its_typo(tmp_path):
+    files = []
+    for number, opening in enumerate(OPENINGS):
+        name = opening.partition(".")[0]
+        program = PROGRAM.format(name=name, opening=opening)
+        if name != "aio":
+            program = re.sub("async |await ", "", program)
+        files.append(f"program{number}.py")
+        (tmp_path / files[-1]).write_text(program)
+    told = pyright(tmp_path, *files).stdout
+    assert told.count('error: Cannot assign to attribute "typo"') == told.count("error:") == len(OPENINGS), told
+
+
 MISTAKES = (
     'change.kind == "dead"',
     'node.state == "Alive"',

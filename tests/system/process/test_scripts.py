@@ -22,6 +22,7 @@ SMALL_CLUSTER = ["--nodes", "3", "--kills", "1", "--leaves", "1", "--labels", "1
 # its own test, for the soak, which `hostile/test_clients` runs, and for the failover, which waits a minute for Ray.
 SMALL = {
     "actors.py": None,  # minutes
+    "async_calls.py": ["--rounds", "1"],
     "balancing.py": ["--seed", "1"],
     "beside_release.py": None,  # it needs another release, and prints lines
     "claim_cycle.py": ["--cycles", "8"],
