@@ -53,4 +53,7 @@ def expect(value: object, kind: type[_Kind], argument: str) -> _Kind:
 
 
 def wrong_kind(argument: str, expected: str, value: object) -> TypeError:
-    return TypeError(f"{argument}: expected {expected}, got {type(value).__name__}")
+    got = type(value).__name__
+    if expected.endswith(f".{got}"):  # clients have a `Decision` too
+        got = f"{type(value).__module__}.{got}"
+    return TypeError(f"{argument}: expected {expected}, got {got}")

@@ -31,10 +31,11 @@ NodesLike: TypeAlias = Iterable[NodeLike] | Found
 
 
 def facts_of_all(nodes: NodesLike, situation: Situation) -> tuple[NodeFacts, ...]:
-    facts = [facts_of_one(node, situation) for node in each_node(nodes)]
-    if isinstance(situation, AgentSituation):  # the answers of two queries may overlap
-        return tuple({node.key: node for node in facts}.values())
-    return tuple(facts)
+    given = each_node(nodes)
+    if isinstance(situation, AgentSituation):
+        known = (_facts_in(situation.view, node) for node in given)
+        return tuple({node.key: node for node in known}.values())  # the answers of two queries may overlap
+    return tuple([_own_facts(node, situation) for node in given])
 
 
 def each_node(nodes: NodesLike) -> Iterator[NodeLike]:
@@ -50,6 +51,10 @@ def facts_of_one(node: NodeLike, situation: Situation) -> NodeFacts:
     """Returns the facts by which to judge the node. Raises PlacementError if it lacks some that the task needs."""
     if isinstance(situation, AgentSituation):
         return _facts_in(situation.view, node)
+    return _own_facts(node, situation)
+
+
+def _own_facts(node: NodeLike, situation: Situation) -> NodeFacts:
     if isinstance(node, NodeFacts):
         facts = node
     elif acts_as(node, NodeRecord):

@@ -82,6 +82,8 @@ class Situation:
             self._resolve_names()
         if self.query:
             return
+        if not hasattr(self.task, "reading"):  # a program may pass its own stand-in for a task
+            raise TypeError(f"task: expected a Task, got {type(self.task).__name__}; client.situation takes any kind")
         state, then = self.state, self.now + self.state.epoch
         if state.observations:
             self._scope = scope = self._scope or observation_scope_for_requirements("", self.task)
