@@ -9,6 +9,7 @@ import pytest
 import scene
 from releases import RELEASES, TODAY, facts_of, marks_of, python
 from shoal.agent.client.frames import REQUEST_BYTES, decode, encode
+from shoal.placement import Demand, Options, Policy, Task, infer_requirements, select_best_node
 
 from tests.system.conftest import PATIENCE, environment
 
@@ -68,6 +69,27 @@ def test_only_a_request_in_the_form_of_the_first_release_gets_its_answers(agent_
         with plain.makefile("rb") as stream:
             _, reply = (decode(stream.read(int.from_bytes(stream.read(4), "little"))) for _ in range(2))
     assert ("error" in reply["ok"]["nodes"][0]) is has_nulls
+
+
+def test_a_situation_and_the_librarys_values_work_against_an_agent_of_the_last_release(agents, directory):
+    (agent,) = scene.start(agents, directory, box=(RELEASES[-1], scene.GPU_BOX))
+    with agent.client() as shoal:
+        nodes = shoal.find()
+
+        def choice(task):
+            placed = shoal.place(task, Options(seed=7), Policy.agent)
+            selected = select_best_node(nodes, shoal.situation(task, seed=7))
+            assert [node.name for node in selected.chosen] == [node.name for node in placed.nodes]
+            return placed.node
+
+        assert choice(infer_requirements("run a 7b model"))
+        box = choice(Task(demand=Demand(gpu_milli=1000)))
+        all_gpus = Task(workload_class="all-gpus", demand=Demand(gpu_milli=1000 * box.get("gpu_count")))
+        with shoal.reserve(task=all_gpus):
+            assert not choice(all_gpus)
+        assert choice(all_gpus)
+        shoal.fail(box, "exec-crash", all_gpus)
+        assert not choice(all_gpus)
 
 
 def test_values_are_pickled_for_the_last_release(agent_of):

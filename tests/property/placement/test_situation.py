@@ -1,0 +1,134 @@
+"""In random clusters with claims, models and failures, the library answers as the agent does, or refuses to guess."""
+
+import collections
+import pickle
+import random
+
+import attrs
+import pytest
+from shoal import placement
+from shoal.agent.api.calls.replicate import Difference
+from shoal.agent.api.calls.snapshot import Snapshot
+from shoal.agent.client.frames import REPLY_BYTES, decode, encode
+from shoal.agent.embedding.queries import ViewQueries
+from shoal.agent.embedding.replica_state import ReplicaState
+from shoal.capabilities import DeviceGroup, NodeCapabilities
+from shoal.capabilities.values.devices import DISPLAY_ONLY
+from shoal.placement import FailureScope, NodeState, PlacementError, Schedulable, View
+from shoal.placement.resources.packing import SAMPLE
+from shoal.placement.wire.requests import task_from_map
+
+from tests.property.placement.test_need import NOW, REQUIREMENTS, WORDS, history, node
+
+TEXTS = (*WORDS, "", "", "vllm serve m-3b", "vllm serve unsized", "train on a V100", "run m:1b")
+DEMANDS = ({}, {}, {}, {"cpus": 3}, {"gpus": 1}, {"gpus": 2}, {"gpus": 0.5, "memory": "9GiB"})
+OPTIONS = (
+    *({}, {}, {"count": 3}, {"key": "actor-7"}, {"avoid": ["n1", "n2"]}, {"strict": True}, {"prefer_local": 20}),
+    *({"pick": pick} for pick in ("two_choices", "spread", "pack")),
+    {"fallbacks": [""]},
+    {"count": 2, "spread": {"label": "cpu_count", "placed": ["n3"]}},
+    {"prefer": [{"requirement": "cpu_count<=16"}]},
+)
+POLICIES = (None, None, None, {"rank": "banded"}, {"rank": "exact"})
+NEEDS = ({}, {}, {"min_free_ram_mb": 12000}, {"memory_request_mb": 12000}, {"model": "m:14b"}, {"demand": {"gpus": 1}})
+# The rules for this hardware depend on the other nodes of the cluster.
+GRAPHICS = NodeCapabilities(
+    {"cpu_count": 16, "ram_mb": 65536, "tool_ollama": True, DISPLAY_ONLY: True},
+    [DeviceGroup(kind="gpu", vendor="amd", unified=True, memory_mb=32000)],
+)
+OLD_CARD = NodeCapabilities(
+    {"cpu_count": 16, "ram_mb": 65536},
+    [DeviceGroup(kind="gpu", vendor="nvidia", model="v100", vram_mb=32000, compute=60)],
+)
+ODDITIES = (
+    *({"capabilities": have, "usage": None} for have in (GRAPHICS, OLD_CARD)),
+    *({"state": state} for state in (NodeState.SUSPECT, NodeState.DEAD)),
+    {"schedulable": Schedulable.CORDONED},
+    *[{}] * 10,
+)
+
+
+@attrs.frozen
+class FrozenAgent(ViewQueries):
+    view: View
+    state: placement.ClusterState
+
+    def _snapshot(self):
+        return Snapshot(self.view, NOW, "token", lambda: self.state)
+
+    def copy_in_client(self):
+        """Returns what a client makes of the first message of `replicate`."""
+        sent = Difference()
+        message = {"event": "snapshot", "token": "token", "now": NOW, "here": self.view.here, "isolated": False}
+        message |= {"nodes": list(sent.rows(self.view)), **sent.history(self.state)}
+        copy = ReplicaState(clock=lambda: 0.0)
+        copy.take(decode(encode(message, REPLY_BYTES)[4:]))
+        return copy
+
+
+def random_node(chance, number):
+    record = attrs.evolve(node(chance, number), name=f"n{number}", **chance.choice(ODDITIES))
+    claimed_mb = dict(record.usage.claimed).get("memory", 0) if record.usage else 0
+    return attrs.evolve(record, vitals=attrs.evolve(record.vitals, reserved_mb=claimed_mb))
+
+
+def random_case(chance):
+    """Returns an agent and a task. The cluster is no larger than a sample, so `place` compares all nodes."""
+    view = View.of((random_node(chance, number) for number in range(chance.choice((4, SAMPLE)))), "n0")
+    task = {"description": chance.choice(TEXTS), "requirement": chance.choice((*REQUIREMENTS, "model(mine)"))}
+    state = history(chance, task_from_map(task))
+    crash = FailureScope(node=f"n{chance.randrange(8)}", workload_class=task_from_map(task).recorded_class)
+    return FrozenAgent(view, attrs.evolve(state, failures=state.failures.recorded(crash, "exec-crash", NOW))), task
+
+
+def names(nodes):
+    return [each.name for each in nodes]
+
+
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.big) for seed in range(3, 40))])
+def test_with_the_agents_situation_the_library_chooses_ranks_and_explains_as_place_does(seed):
+    chance = random.Random(seed)
+    outcomes = set()
+    for _ in range(40):
+        agent, task = random_case(chance)
+        asked = {"options": chance.choice(OPTIONS), "policy": chance.choice(POLICIES), **chance.choice(DEMANDS)}
+        asked["seed"] = chance.getrandbits(32)
+        placed = agent.place(task, explain="always", **asked)
+        outcomes.add(placed.ok)
+        situation = chance.choice((agent, agent.copy_in_client())).situation(task, **asked)
+        nodes = list(agent.find(labels=False))
+        chance.shuffle(nodes)
+
+        decision = placement.select_best_node(nodes, situation)
+        assert (names(decision.chosen), decision.fallback) == (names(placed.nodes), placed.fallback)
+        # Leaving out the nodes that do not fit changes nothing.
+        assert placement.select_best_node(decision.eligible, situation).chosen == decision.chosen
+        explained = placement.explain_placement(agent.view, situation)
+        assert explained.verdict == placed.explanation.verdict
+        assert sorted(names(placement.rank_candidates(nodes, situation))) == sorted(names(nodes))
+        if placed.fallback is None:
+            eligible = placement.filter_candidates(nodes, situation).eligible
+            assert placement.rank_candidates(eligible, situation) == decision.eligible
+            assert names(decision.eligible) == names(placed.ranking.sorted())
+            for each in decision.chosen:
+                assert placement.compute_task_fit_score(each, situation) == placed.ranking.scorer.score(each)
+    assert outcomes == {True, False}
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_clients_nodes_with_a_bare_task_are_filtered_like_whole_records_or_refused(seed):
+    chance = random.Random(seed)
+    outcomes = collections.Counter()
+    for _ in range(60):
+        agent, task = random_case(chance)
+        task |= chance.choice(NEEDS)
+        whole = agent.find(labels=chance.choice((True, True, True, False, ["cpu_count"]))).nodes
+        summaries = pickle.loads(pickle.dumps(whole))
+        try:
+            eligible = placement.filter_candidates(summaries, task).eligible
+        except PlacementError as error:
+            outcomes["names situation" if "situation(task)" in str(error) else str(error)] += 1
+        else:
+            outcomes["answered"] += 1
+            assert names(eligible) == names(placement.filter_candidates(whole, task).eligible)
+    assert set(outcomes) == {"answered", "names situation"}

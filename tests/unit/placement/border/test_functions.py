@@ -1,0 +1,184 @@
+"""The conversions of the public functions: a client's nodes, a program's own classes, and an agent's situation."""
+
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import attrs
+import pytest
+from shoal import placement
+from shoal.agent.client.values import Node, Runtime, Vitals
+from shoal.capabilities import parse_requirement
+from shoal.placement import (
+    ClusterState,
+    Demand,
+    Failures,
+    FailureScope,
+    NodeFacts,
+    Options,
+    PlacementError,
+    Policy,
+    Situation,
+    Task,
+    View,
+    explain_placement,
+    filter_candidates,
+    rank_candidates,
+    select_best_node,
+)
+from shoal.placement.border.agent_situation import agent_situation
+
+
+def client_node(name, cpus=8, **fields):
+    usual = {"age_s": 1.0, "vitals": Vitals(ram_available_mb=8000)}
+    return Node(name, name, labels={"cpu_count": cpus, "ram_mb": 16000}, **usual | fields)
+
+
+def situation_in(records, now):
+    return agent_situation(View.of(records), Task(), ClusterState(), Policy.agent, now=now, options=Options())
+
+
+def names(nodes):
+    return [each.name for each in nodes]
+
+
+class Wrapper:
+    def __init__(self, value):
+        self._value = value
+
+    def __getattr__(self, name):
+        return getattr(self._value, name)
+
+
+@pytest.mark.parametrize(
+    ("task", "lacking"),
+    [
+        (Task(demand=Demand(cpus_milli=1)), "claims"),
+        (Task(memory_request_mb=1), "claims"),
+        (Task(min_free_ram_mb=1), "claims"),
+        ({"model": "llama3:8b"}, "claims"),
+        (Situation(Task(), policy=Policy.agent, now=0.0), "claims"),
+        (parse_requirement("model(llama3:8b)"), "engines"),
+        (Task(required_tools=["llama-server"]), "engines"),
+        (Situation(Task(), now=0.0, options=Options(fallbacks=(parse_requirement("model(a)"),))), "engines"),
+        (Situation(Task(), now=0.0, options=Options(time_s=5.0)), "limits"),
+    ],
+)
+def test_a_task_that_needs_what_a_clients_node_lacks_is_refused_even_after_another_function(task, lacking):
+    nodes = [client_node("a", vitals=Vitals(ram_available_mb=8000, reserved_mb=100))]
+    for given in (nodes, filter_candidates(nodes, "").eligible, placement.find_suitable_nodes(nodes, "")):
+        for function in (select_best_node, explain_placement):
+            with pytest.raises(PlacementError, match=rf"{lacking}.*situation\(task\)"):
+                function(given, task)
+
+
+def test_a_clients_node_keeps_its_age_cordon_runtimes_and_locality():
+    ray = Runtime("ray", "1", "handle")
+    nodes = [
+        client_node("stale", cpus=64, age_s=500.0, runtimes=(ray,)),
+        client_node("fresh", here=True, runtimes=(ray,)),
+        client_node("cordoned", schedulable="cordoned", schedule_reason="fan", schedule_deadline_s=60, runtimes=(ray,)),
+        client_node("without ray"),
+    ]
+    decision = select_best_node(nodes, Situation(Task(requirement=parse_requirement("runtime(ray)")), now=9000.0))
+    assert names(decision.eligible) == ["fresh", "stale"]
+    assert decision.is_local
+    assert placement.reasons_against(nodes[2], "")[0][:3] == ("cordoned", 60, "fan")
+
+
+def test_a_state_applies_to_a_task_and_replaces_that_of_a_situation(node, now):
+    nodes = [node("a", {"cpu_usable_milli": 8000}), node("b", {"cpu_usable_milli": 6000})]
+
+    def failed(kind):
+        return ClusterState(failures=Failures().recorded(FailureScope(node=nodes[0].node_id), kind, now))
+
+    for task in (Task(), situation_in(nodes, now)):
+        assert select_best_node(nodes, task).node.name == "a"
+        assert select_best_node(nodes, task, failed("exec-crash")).node.name == "b"
+        assert names(filter_candidates(nodes, task, failed("exec-crash")).eligible) == ["b"]
+        assert names(rank_candidates(nodes, task, failed("timeout"))) == ["b", "a"]
+
+
+def test_a_situation_excludes_a_node_that_its_view_lacks_and_counts_a_repeated_node_once(node, now):
+    known = node("known", {})
+    situation = situation_in([known, node("not given", {})], now)
+    explained = explain_placement([known, known, client_node("new")], situation, node="new")
+    assert (names(explained.chosen), explained.eligible_count) == (["known"], 1)
+    assert [reason.kind for reason in explained.why_not.reasons] == ["status"]
+    with pytest.raises(placement.UnknownNode):
+        explain_placement([known], situation, node="not given")
+
+
+@pytest.mark.parametrize("keyword", [{"policy": Policy.banded}, {"now": 0.0}, {"options": Options(count=2)}])
+def test_an_argument_that_a_situation_would_override_is_refused(keyword, node, now):
+    with pytest.raises(TypeError, match="a situation has its own"):
+        explain_placement([node("a", {})], situation_in([], now), **keyword)
+
+
+@pytest.mark.parametrize("function", [placement.place, placement.find_suitable_nodes, placement.explain_find])
+def test_a_view_without_the_time_on_its_clock_is_a_type_error(function):
+    with pytest.raises(TypeError, match="'now'"):
+        function(View.of(), parse_requirement(""))
+
+
+@pytest.mark.parametrize("task", ["go build", placement.infer_requirements("go build")])
+def test_a_situation_built_by_hand_of_something_else_than_a_task_is_a_type_error(task):
+    with pytest.raises(TypeError, match="expected a Task"):
+        Situation(task, now=0.0)
+
+
+def test_facts_built_by_hand_are_explained_by_their_own_fields():
+    nodes = [NodeFacts("with git", tools=("git",)), NodeFacts("bare")]
+    explained = explain_placement(nodes, Task(required_tools=["git"]), node=nodes[0])
+    assert (names(explained.chosen), explained.why_not.rank, explained.why_not.reasons) == (["with git"], 1, ())
+
+
+def test_a_programs_stand_ins_for_our_classes_are_accepted(node, now):
+    record = node("a", {})
+    facts = placement.facts_of(record, "")
+    task = Task(min_free_ram_mb=1000)
+    assert select_best_node([Wrapper(record)], Wrapper(task)).ok
+    assert placement.headroom(Wrapper(facts), task, 0) == placement.headroom(facts, task, 0)
+    assert placement.reasons_against(Wrapper(facts), Wrapper(Situation(task, now=now))) == ()
+    assert placement.find_suitable_nodes(Wrapper(View.of([record])), parse_requirement(""), now=now).nodes == (record,)
+    assert placement.min_free_ram_for_node(None, SimpleNamespace(min_free_ram_mb=5, prefers_turboquant=False)) == 5
+
+
+@pytest.mark.parametrize(("addr", "host"), [("10.0.0.7:7946", "10.0.0.7"), ("[fd00::7]:7946", "fd00::7"), ("", "")])
+def test_host_is_the_address_without_its_port_and_no_key_of_the_map(addr, host):
+    given = client_node("a", addr=addr)
+    assert given.host == select_best_node([given], "").node.host == host
+    assert "host" not in dict(given)
+
+
+def test_a_subclass_of_a_node_can_have_its_own_host():
+    class Machine(Node):
+        def __init__(self):
+            super().__init__("id")
+            self.host = "mine"
+
+    @attrs.frozen(slots=False)
+    class MachineFacts(NodeFacts):
+        host: str = ""
+
+    assert Machine().host == MachineFacts("a", host="mine").host == "mine"
+
+
+def test_a_decision_prints_its_choice_and_is_true_even_when_empty(node):
+    assert repr(select_best_node([node("a", {})], "")) == "Decision(ok=True, chosen=['a'], eligible=1)"
+    assert select_best_node([], "")
+
+
+def test_a_client_builds_its_requests_without_importing_the_library():
+    program = """
+import sys, types
+from shoal.agent import Client, Node, aio
+
+class Offline(Client):
+    def call(self, *_):
+        return {"ok": False, "nodes": []}
+
+Offline("none").place(types.MappingProxyType({"demand": {"cpus": 1}}), {"avoid": [Node("id")]})
+print([name for name in sys.modules if name.startswith(("shoal.placement", "attr"))])
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
