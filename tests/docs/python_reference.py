@@ -30,7 +30,10 @@ SECTIONS = (
     (Supervising, "All clients and embedded agents can also [supervise workers](#supervision)."),
     (
         SocketCalls,
-        "All clients and `AgentThread` have these methods. An `EmbeddedAgent` has `published`, `watch` and `joined`.",
+        (
+            "All clients and `AgentThread` have these methods. "
+            "An `EmbeddedAgent` has `situation`, `published`, `watch` and `joined`."
+        ),
     ),
 )
 
@@ -137,5 +140,5 @@ def library_reference():
         others = ", ".join(call for call, _, meaning in rows if not meaning)
         parts += [f"### {kind.__name__}", _paragraphs(kind), described, f"Other methods: {others}."]
     functions = [(f"`{name}`", _summary(getattr(placement, name))) for name in PLACEMENT.split()]
-    about = "These functions of `shoal.placement` take a list of node records and a task, and need no agent."
+    about = "These functions of `shoal.placement` take [any nodes and tasks](placement.md#in-python)."
     return "\n\n".join((*parts, "### Placement", about, table(("function", "meaning"), functions)))

@@ -18,7 +18,7 @@ import manual_lab
 import pages
 
 # These pages start their own agents, or need none.
-WITHOUT_CLUSTER = ("docs/start/tutorial.md", "docs/guides/libraries.md", "docs/reference/swactor-axis.md")
+WITHOUT_CLUSTER = ("docs/start/tutorial.md", "docs/reference/swactor-axis.md")
 # A reader types more slowly than this script. So a command that only looks is repeated until the cluster has caught up.
 LOOKS = re.compile(
     r"(sudo )?(shoal (jobs|logs|gpus|claims|workers|members|find|explain|place|show|doctor|keys$)|curl|cat)"

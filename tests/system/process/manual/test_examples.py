@@ -17,10 +17,10 @@ PAGES = [page for page in pages.PAGES if not page.startswith(UNTESTED) and any(e
 # A cluster costs more than most pages do, so they share one. A page that changes the nodes comes after those that would
 # show it.
 LABS = {
-    "alone": ("start/tutorial", "guides/libraries", "reference/swactor-axis"),
+    "alone": ("start/tutorial", "reference/swactor-axis"),
     "queries": (
         *("guides/select-nodes", "reference/output", "reference/requirements", "behaviour/claims", "guides/models"),
-        *("guides/clients", "reference/settings", "reference/labels", "reference/placement"),
+        *("guides/libraries", "guides/clients", "reference/settings", "reference/labels", "reference/placement"),
         *("behaviour/models", "behaviour/gpus", "behaviour/line"),
         *("start/install", "behaviour/ranking", "guides/embed"),
     ),
