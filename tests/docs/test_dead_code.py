@@ -90,6 +90,7 @@ EXCEPTIONS = {
     "stream_bytes_out": "count of a scene",
     "block_streams": "scene",
     "deafen": "scene",
+    **dict.fromkeys(("withdraw_routes", "fill_buffers"), "faults of the simulator, for scenes"),
     "inject": "scene",
 }
 
