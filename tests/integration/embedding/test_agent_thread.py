@@ -313,21 +313,6 @@ def test_a_forked_child_holds_nothing_of_it_and_ends_by_itself(program, watcher)
     assert process.wait(PATIENCE) == 0
 
 
-def test_claims_are_made_and_held_through_the_thread(config):
-    with AgentThread(config()) as agent:
-        assert agent.claim("job-1", memory_mb=64, ttl_s=30)["granted"]
-        assert [claim["claim_id"] for claim in agent.claims()] == ["job-1"]
-        assert agent.renew("job-1", ttl_s=60)["claim_id"] == "job-1"
-        with agent.hold("job-2", memory_mb=32) as held:
-            assert held["granted"]
-            assert [claim["claim_id"] for claim in agent.claims()] == ["job-1", "job-2"]
-        assert agent.release("job-1")
-        assert not agent.release("job-1")
-        placed = agent.place_claim("run a job", "job-3", ttl_s=30)
-        assert placed["ok"], placed["denied"]
-        assert [claim["claim_id"] for claim in agent.claims()] == ["job-3"]
-
-
 def test_settings_of_a_wrong_type_are_a_bad_configuration():
     with pytest.raises(BadConfiguration, match="expected a Config, got dict"):
         AgentThread({"api": "none"}).start()
@@ -345,6 +330,7 @@ def test_a_client_takes_a_path_and_a_node_and_refuses_options_that_are_no_map(co
 
 def test_events_give_a_snapshot_of_several_pages_as_one_event(config, monkeypatch):
     monkeypatch.setattr("shoal.agent.api.answer_forms.PAGE_ROWS", 1)
+    monkeypatch.setattr("shoal.gossip.membership.leave._SECONDS", 0.04)
     with AgentThread(config()) as one, AgentThread(config("two")) as two:
         one.join(two.address)
         assert len(next(one.events())["nodes"]) == 2

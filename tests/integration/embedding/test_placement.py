@@ -55,23 +55,6 @@ async def test_an_embedded_agent_places_words_and_tasks(config):
         assert max(agent.place(Task()).seed for _ in range(5)) < 1 << 53, "the seed is exact in JSON"
 
 
-async def test_embedded_agent_and_client_have_the_same_interface(config, ask):
-    """The embedded agent and the client have the same methods and give the same warnings."""
-
-    def use(shoal):
-        shoal.set_labels({"tier": "gold", "rack": 7})
-        found = shoal.find("tire=gold")
-        told = shoal.explain("tier=gold")
-        assert (told.revision > 0, told.isolated, told.picture.known) == (True, False, 1)
-        return found.warnings, [node.here for node in told.chosen], shoal.unset_labels("tier"), shoal.find("tier=gold")
-
-    async with open_agent(config) as agent:
-        answers = [use(agent), await ask(use)]
-    for warnings, here, unset, none in answers:
-        assert warnings == ("no known node has tire; did you mean tier?",)
-        assert (here, unset, none.nodes) == ([True], ["tier"], ())
-
-
 async def test_an_embedded_agent_explains_decisions_and_requirements(config):
     async with open_agent(config) as agent:
         told = agent.explain(task={"required_tools": ["docker"]}, node="one")

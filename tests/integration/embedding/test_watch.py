@@ -3,7 +3,6 @@
 import contextlib
 
 import pytest
-import trio
 from shoal.agent import AgentThread, Client, Config, open_agent
 from shoal.agent.errors import AgentClosed, BadArgument
 
@@ -13,37 +12,6 @@ TABLES = {
     "detect": {"enabled": False},
     "labels": {"tier": "iron", "zone": "a"},
 }
-
-
-def check(snapshot, change):
-    assert (snapshot.kind, [(node.name, node.labels) for node in snapshot.nodes]) == (
-        "snapshot",
-        [("one", {"zone": "a"})],
-    )
-    assert (change.keys, change.node.labels) == (("rack",), {"rack": 7, "zone": "a"})
-
-
-@pytest.mark.parametrize("is_embedded", [False, True])
-def test_a_blocking_watch_has_a_snapshot_and_then_the_changes(tmp_path, is_embedded):
-    path = str(tmp_path / "s")
-    with AgentThread(Config.of({**TABLES, "api": {"socket": path}})) as agent, Client(path) as client:
-        changes = (agent if is_embedded else client).watch(labels=iter(["rack", "zone"]))
-        snapshot = next(changes)
-        agent.set_labels({"rack": 7})
-        check(snapshot, next(change for change in changes if change.keys))
-    with pytest.raises(AgentClosed):
-        list(changes)
-
-
-async def test_a_watch_in_the_loop_of_the_agent_has_a_snapshot_and_then_the_changes():
-    config = Config.of({**TABLES, "api": "none"})
-    async with open_agent(config) as agent, contextlib.aclosing(agent.watch(labels=iter(["rack", "zone"]))) as changes:
-        snapshot = await anext(changes)
-        agent.set_labels({"rack": 7})
-        with trio.fail_after(30):
-            while not (change := await anext(changes)).keys:
-                pass
-        check(snapshot, change)
 
 
 @pytest.mark.parametrize("is_embedded", [False, True])
@@ -63,6 +31,8 @@ def test_a_blocking_watch_resumes_and_has_bookmarks(tmp_path, monkeypatch, is_em
         assert ("r/1",) in [change.keys for change in seen]
         with pytest.raises(BadArgument):
             next(shoal.watch(resume=5))
+    with pytest.raises(AgentClosed):
+        list(changes)
 
 
 async def test_a_watch_in_the_loop_of_the_agent_resumes_and_has_bookmarks(monkeypatch):

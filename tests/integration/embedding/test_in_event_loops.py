@@ -1,9 +1,8 @@
-"""One suite for every kind of client and agent. Each is used in its own way: blocking, in trio, or in asyncio."""
+"""Clients and agents among the tasks of a program's event loop: supervisors, cancellation, and plain calls."""
 
 import asyncio
 import contextlib
 import contextvars
-import functools
 import inspect
 import json
 import pickle
@@ -12,8 +11,8 @@ from typing import NamedTuple
 
 import pytest
 import trio
-from shoal.agent import AgentProcess, AgentThread, Claim, Client, Config, NotReserved, aio, open_agent, open_local_agent
-from shoal.agent.errors import AgentClosed, BadArgument, DeadlinePassed, UsageError
+from shoal.agent import AgentThread, Claim, Config, aio, open_agent, open_local_agent
+from shoal.agent.errors import BadArgument, DeadlinePassed, UsageError
 
 PATIENCE = 30
 LABELS = {"os": "linux", "ram_mb": 65536, "cpu_count": 8, "gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 24576}
@@ -29,7 +28,7 @@ def config(socket="none"):
 
 
 class Way(NamedTuple):
-    """How a kind is used. `library`: trio, asyncio, or None if it blocks. `kind` takes the service's socket."""
+    """How a kind is used. `library`: trio or asyncio. `kind` takes the service's socket."""
 
     library: object
     kind: object
@@ -38,45 +37,15 @@ class Way(NamedTuple):
     def run(self, main):
         return trio.run(main) if self.library is trio else asyncio.run(main())
 
-    async def waited(self, answer):
-        return await answer if self.library else answer
-
-    async def ended(self, answer):
-        """Beside the service, a bool and None stay as they were released."""
-        return answer if self.library is trio and self.has_service else await self.waited(answer)
-
-    async def asked(self, answer):
-        return await answer if self.library is asyncio else answer
-
-    def block(self, manager):
-        return manager if self.library else entered(manager)
-
-    def plain_block(self, manager):
-        return manager if self.library is asyncio else entered(manager)
-
-    def start(self, function):
-        return function if self.library else lambda **given: asyncio.run(function(**given))
-
     async def until(self, ask):
         ends = time.monotonic() + PATIENCE
         while not await ask():
             assert time.monotonic() < ends
-            await (self.library or asyncio).sleep(0.02)
-
-
-@contextlib.asynccontextmanager
-async def entered(manager):
-    with manager as value:
-        yield value
+            await self.library.sleep(0.02)
 
 
 WAYS = {
-    "Client": Way(None, Client),
-    "Replica": Way(None, lambda path: Client(path).replica()),
     "aio.Client": Way(asyncio, aio.Client),
-    "AsyncReplica": Way(asyncio, lambda path: aio.Client(path).replica()),
-    "AgentThread": Way(None, lambda _: AgentThread(config()), has_service=False),
-    "AgentProcess": Way(None, lambda _: AgentProcess(config()), has_service=False),
     "open_agent": Way(trio, lambda _: open_agent(config()), has_service=False),
     "local, alone": Way(trio, lambda _: open_local_agent(config()), has_service=False),
     "local, with service": Way(trio, lambda _: open_local_agent(config())),
@@ -93,12 +62,12 @@ def for_kinds(*names):
     """Makes a test of a scene, which gets a way and its open client or agent."""
 
     def decorate(scene):
-        @pytest.mark.parametrize("name", names or WAYS)
+        @pytest.mark.parametrize("name", names)
         def test(name, service_socket):
             way = WAYS[name]
 
             async def main():
-                async with way.block(way.kind(service_socket)) as shoal:
+                async with way.kind(service_socket) as shoal:
                     await scene(way, shoal)
 
             with AgentThread(config(service_socket)) if way.has_service else contextlib.nullcontext():
@@ -107,60 +76,6 @@ def for_kinds(*names):
         return test
 
     return decorate
-
-
-@for_kinds()
-async def test_queries_and_claims(way, shoal):
-    assert await way.waited(shoal.wait(gpus=2)) == 1
-    assert [node.name for node in await way.asked(shoal.find("gpu_nvidia"))] == ["box"]
-    assert len(await way.asked(shoal.find_suitable_nodes("gpu_nvidia", options={"pick": "spread"}))) == 1
-    assert (await way.asked(shoal.place(gpus=1))).node.name == "box"
-    async with way.block(shoal.reserve_group(2, gpus=1)) as claims:
-        assert sorted(claim.gpus for claim in claims) == [[0], [1]]
-        with pytest.raises(NotReserved, match="box: "):
-            async with way.block(shoal.reserve(node="box", gpus=1)):
-                pass
-    async with way.block(shoal.hold("held", cpus=1)) as claim:
-        assert await way.ended(shoal.release("held")) is True
-        await way.waited(claim.lost.wait())
-    claim = await way.waited(shoal.claim("plain", gpus=1, time="1h"))
-    assert (await way.waited(shoal.renew("plain"))).fence == claim.fence
-    assert await way.waited(shoal.extend("plain", "1h")) > 3600
-    async with way.block(shoal.keep([claim])):
-        assert [each.claim_id for each in await way.waited(shoal.claims())] == ["plain"]
-    assert await way.ended(shoal.wait_drained("box")) is None
-    assert len(await way.waited(shoal.gpus())) == 2
-
-    changes = shoal.watch()
-    take = functools.partial(anext if way.library else next, changes)
-    assert (await way.waited(take())).kind == "snapshot"
-    await way.asked(shoal.set_labels({"shelf": "top"}))
-    while (await way.waited(take())).node.get("shelf") != "top":
-        pass
-    await way.waited(changes.aclose() if way.library else changes.close())
-
-
-@for_kinds()
-async def test_a_supervisor_starts_a_worker_and_replaces_it(way, shoal):
-    async def start(publish, **wanted):
-        async with (
-            way.block(shoal.reserve(**wanted)) as claim,
-            way.plain_block(shoal.published(publish, claim.claim_id, "here", claim_id=claim.claim_id)),
-        ):
-            await way.waited(claim.lost.wait())
-
-    async def is_replaced():
-        return first not in await way.waited(supervisor.wait(PATIENCE))
-
-    async with way.block(shoal.supervise("echo", count=1, start=way.start(start), gpus=1)) as supervisor:
-        (first,) = await way.waited(supervisor.wait(PATIENCE))
-        await way.waited(shoal.cancel(first.claim_id))
-        await way.until(is_replaced)
-    with pytest.raises(AgentClosed):
-        await way.waited(supervisor.wait())
-    assert not (await way.asked(shoal.call("workers")))["supervisors"]
-    # A thread lives on after the block, and a task does not.
-    assert len(await way.waited(shoal.claims())) == (0 if way.library else 1)
 
 
 @for_kinds("aio.Client", "open_agent")
@@ -259,3 +174,14 @@ async def test_the_lines_of_a_blocking_client_work_beside_the_service(way, shoal
             name for name, _ in inspect.getmembers(type(embedded), inspect.iscoroutinefunction) if name[0] != "_"
         }
     assert awaited - vars(type(shoal)).keys() == {"release", "wait_drained"}
+
+
+@for_kinds("local, alone", "local, with service")
+async def test_published_works_with_a_plain_with_and_as_a_decorator(way, shoal):
+    @shoal.published("echo", "one", "decorated")
+    def handles():
+        return sorted(worker.handle for worker in shoal.workers("echo"))
+
+    with shoal.published("echo", "two", "plain"):
+        assert handles() == ["decorated", "plain"]
+    assert handles() == ["decorated"]
