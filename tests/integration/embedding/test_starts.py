@@ -65,6 +65,24 @@ def test_a_withdrawn_blocking_start_leaves_the_wait_queue_without_a_failure(shoa
     assert not any("failed" in line for line in lines)
 
 
+def test_a_start_that_is_still_needed_keeps_its_turn_when_another_worker_appears(shoal):
+    def start(publish, **wanted):
+        calls.append(publish)
+        number = len(calls)
+        with shoal.reserve(wait=True, on_wait=lambda *_: is_waiting.set(), **wanted):
+            granted.append(number)
+
+    calls, granted, lines = [], [], []
+    is_waiting = threading.Event()
+    shoal.claim("all", gpus=2, ttl_s=600)
+    with shoal.supervise("echo", count=2, start=start, gpus=1, report=lines.append):
+        assert is_waiting.wait(PATIENCE)
+        with shoal.hold("other", cpus=1), shoal.published("echo", "other", "here", claim_id="other"):
+            until(lambda: any("is ready" in line for line in lines))
+            shoal.release("all")
+            until(lambda: 1 in granted)
+
+
 @pytest.mark.parametrize("library", [asyncio, trio])
 def test_a_withdrawal_spares_later_calls_and_spawned_tasks(shoal, library):
     async def scene(client, spawn, in_thread):
