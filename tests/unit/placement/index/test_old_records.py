@@ -1,6 +1,7 @@
 """No cache may keep the node records of an old view for each question that was asked of that view."""
 
 import gc
+import random
 
 from shoal.capabilities import parse_requirement
 from shoal.capabilities.values.devices import DeviceGroup
@@ -50,3 +51,21 @@ def test_a_repeated_question_tests_only_the_nodes_that_differ_even_between_sibli
     assert tested_and_idle(parent.replace(node("b", {}, load=100))) == (["b"], ["a"])
     assert tested_and_idle(parent.replace(node("b", {}, load=0))) == (["b"], ["a", "b"])
     assert tested_and_idle(parent.remove("b").replace(node("c", {}, load=100))) == (["c"], ["a"])
+
+
+def test_cached_answers_equal_a_scan_when_old_and_new_views_are_asked_in_any_order(node):
+    chance = random.Random(1)
+    views = [View.of(node(f"n{number}", {}) for number in range(62))]  # further nodes begin a new block of slots
+    for _ in range(300):
+        view = chance.choice(views)
+        name = f"n{chance.randrange(58, 70)}"
+        views.append(chance.choice([view.remove(name), *(view.replace(node(name, {}, load=n)) for n in range(3))]))
+        index = chance.choice(views).index
+        load = chance.randrange(3)
+
+        def has_load(record, load=load):
+            return record.vitals.load1_centi == load
+
+        scanned = sum(1 << index.slot_of[record.node_id] for record in filter(has_load, index.records()))
+        assert index.where(index.present, load, has_load) == scanned
+        assert index.grouped(index.present, load, has_load).get(True, 0) & index.present == scanned
