@@ -335,3 +335,11 @@ def test_a_situation_waits_for_a_restarting_agent_like_any_query(tmp_path, monke
         situation = thread.submit(client.situation)
         with agent_thread(tmp_path, "desk"):
             assert placement.select_best_node(nodes, situation.result()).nodes[0].is_local
+
+
+@pytest.mark.parametrize("handle", HANDLES)
+def test_the_keywords_key_and_seed_count_beside_an_options_object(handle, idle):
+    shoal = getattr(idle, handle)
+    assert shoal.place("", Options(strict=True), seed=5).seed == 5
+    for key in "abcdef":
+        assert names(shoal.find(key=key, options=Options(strict=True))) == names(idle.client.find(key=key))
