@@ -16,6 +16,7 @@ from ..request.infer_task import Inference, infer_requirements
 from ..request.options import NO_OPTIONS, Options
 from ..request.policy import Policy, RankPolicy
 from ..request.task import Task
+from ..request.words import as_requirement
 from ..resources.demand import Demand
 from .demands import FIELDS, demand_map, demand_of
 from .model_fields import model_from_plain, model_map
@@ -47,6 +48,16 @@ def argument_map(name: str, value: object) -> dict[str, object] | None:
     if name == "policy" and isinstance(value, Policy):
         return _policy_map(value)
     return None
+
+
+def requirement_task(text: str) -> dict[str, object]:
+    """Returns the map of a task that a caller has given as a `PlacementRequirement` with this text.
+
+    The text stays the description, under which runs are recorded. But there, a term such as `ssd` is a mere word.
+    """
+    if text and as_requirement(text) is None:
+        return {"description": text, "requirement": text}
+    return {"description": text}
 
 
 def stated_task(inference: Inference) -> Task:
