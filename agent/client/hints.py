@@ -23,10 +23,6 @@ class _Builder(Protocol):
 
 
 AnyRequirement = str | _Builder
-AnyTask: TypeAlias = "str | Mapping[str, Any] | Task | Inference | _Builder"
-AnyPolicy: TypeAlias = "Mapping[str, Any] | Policy"
-AnyFindOptions: TypeAlias = "FindOptions | Options"
-AnyPlaceOptions: TypeAlias = "PlaceOptions | Options"
 
 
 class _AntiAffinityMap(TypedDict, total=False):
@@ -68,6 +64,13 @@ class PlaceOptions(_ChoiceOptions, total=False):
     """The `options` of `place`, `explain` and `reserve`."""
 
     pick: Literal["best", "two_choices", "spread", "pack"]
+
+
+if TYPE_CHECKING:
+    AnyTask: TypeAlias = str | Mapping[str, Any] | Task | Inference | _Builder
+    AnyPolicy: TypeAlias = Mapping[str, Any] | Policy
+    AnyFindOptions: TypeAlias = FindOptions | Options
+    AnyPlaceOptions: TypeAlias = PlaceOptions | Options
 
 
 class PublishKeywords(TypedDict, total=False):
