@@ -20,7 +20,7 @@ BLOCKS = {"reserve", "reserve_group", "hold", "keep", "actor", "published", "sup
 ITERATORS = {"watch", "events", "stream"}
 
 OF_CLIENT = methods_of(Client)
-OF_AIO = OF_CLIENT - {"labels_set", "labels_unset"} | {"joined"}
+OF_AIO = OF_CLIENT - {"labels_set", "labels_unset"}
 OF_THREAD = OF_AIO - {"close"} | {"changes", "on_change"}
 AWAITED_IN_TRIO = methods_of(ClaimCalls) | {"published", "watch", "supervise", "joined"}
 OF_EMBEDDED = methods_of(Queries) | AWAITED_IN_TRIO | {"replica", "changes", "situation"}
@@ -41,7 +41,7 @@ KINDS = [
     Kind("Client", lambda config: Client(config.api.socket), OF_CLIENT, has_service=True),
     Kind("Replica", lambda config: Client(config.api.socket).replica(), OF_CLIENT, has_service=True),
     Kind("AgentThread", AgentThread, OF_THREAD),
-    Kind("AgentProcess", AgentProcess, OF_CLIENT | {"joined"}),
+    Kind("AgentProcess", AgentProcess, OF_CLIENT),
     Kind("aio.Client", lambda config: aio.Client(config.api.socket), OF_AIO, OF_AIO, has_service=True),
     Kind("AsyncReplica", lambda config: aio.Client(config.api.socket).replica(), OF_AIO, OF_AIO, has_service=True),
     Kind("aio.open_agent", aio.open_agent, OF_AIO, OF_AIO),

@@ -267,8 +267,7 @@ async def another_node_joins_and_leaves(shoal):
     peer = await shoal.in_thread(thread.start)
     try:
         assert await shoal.join(peer.address) == 1
-        if "joined" in shoal.kind.methods:
-            await shoal.joined()
+        await shoal.joined()
         await until(shoal, shoal.members, lambda nodes: names(nodes) == ["box", "peer"])
     finally:
         await shoal.in_thread(thread.stop)
