@@ -13,12 +13,10 @@ from ..requests import AnyNode, LabelSelection
 
 if TYPE_CHECKING:
     from ..hints import (
-        AnyFindOptions,
-        AnyPlaceOptions,
-        AnyPolicy,
         AnyRequirement,
-        AnyTask,
         DemandKeywords,
+        FindOptions,
+        PlaceOptions,
         PublishKeywords,
     )
     from ..values import Decision, Explanation, Found, Label, Members, Node, ShownNode, Workers
@@ -39,7 +37,7 @@ class AnyClient(Protocol):
         *,
         labels: LabelSelection = True,
         key: str | None = None,
-        options: AnyFindOptions | None = None,
+        options: FindOptions | None = None,
         explain: bool = False,
         review: bool = False,
         require: AnyRequirement | None = None,
@@ -49,15 +47,15 @@ class AnyClient(Protocol):
         self,
         requirement: AnyRequirement = "",
         limit: int | None = None,
-        options: AnyFindOptions | None = None,
+        options: FindOptions | None = None,
         *,
         require: AnyRequirement | None = None,
     ) -> tuple[Node, ...]: ...
     def place(
         self,
-        task: AnyTask = "",
-        options: AnyPlaceOptions | None = None,
-        policy: AnyPolicy | None = None,
+        task: str | Mapping[str, Any] = "",
+        options: PlaceOptions | None = None,
+        policy: Mapping[str, Any] | None = None,
         *,
         key: str | None = None,
         seed: int | None = None,
@@ -70,9 +68,9 @@ class AnyClient(Protocol):
         self,
         requirement: AnyRequirement = "",
         *,
-        task: AnyTask | None = None,
+        task: str | Mapping[str, Any] | None = None,
         node: AnyNode | None = None,
-        options: AnyPlaceOptions | None = None,
+        options: PlaceOptions | None = None,
         limit: int | None = None,
         require: AnyRequirement | None = None,
         **demand: Unpack[DemandKeywords],
@@ -95,10 +93,16 @@ class AnyClient(Protocol):
     ) -> list[dict[str, Any]]: ...
     def set_labels(self, labels: Mapping[str, Label]) -> None: ...
     def unset_labels(self, keys: str | Iterable[str]) -> list[str]: ...
-    def observe(self, node: AnyNode, task: AnyTask, *, success: bool = True, **measures: int) -> dict[str, Any]: ...
-    def observe_own(self, node: AnyNode, task: AnyTask, *, success: bool = True, **measures: int) -> dict[str, Any]: ...
-    def fail(self, node: AnyNode, failure: str, task: AnyTask | None = None, **scope: str) -> dict[str, Any]: ...
-    def override(self, node: AnyNode, task: AnyTask | None = None) -> list[dict[str, Any]]: ...
+    def observe(
+        self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
+    ) -> dict[str, Any]: ...
+    def observe_own(
+        self, node: AnyNode, task: str | Mapping[str, Any], *, success: bool = True, **measures: int
+    ) -> dict[str, Any]: ...
+    def fail(
+        self, node: AnyNode, failure: str, task: str | Mapping[str, Any] | None = None, **scope: str
+    ) -> dict[str, Any]: ...
+    def override(self, node: AnyNode, task: str | Mapping[str, Any] | None = None) -> list[dict[str, Any]]: ...
     def history(self, node: AnyNode | None = None) -> list[dict[str, Any]]: ...
     def cordon(
         self, node: AnyNode | None = None, *, reason: str | None = None, deadline_s: int | None = None
