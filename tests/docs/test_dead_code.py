@@ -28,7 +28,7 @@ EXCEPTIONS = {
     "maxstring": "reprlib reads it",
     "debug": "structlog calls it by name",
     "critical": "structlog calls it by name",
-    **dict.fromkeys(("connection_made", "data_received", "connection_lost", "exc"), "asyncio calls it by name"),
+    "exc": "asyncio gives the parameter this name",
     **dict.fromkeys(("idempotent", "teardown", "receiveMessage"), "Dask or Thespian uses it by name"),
     **dict.fromkeys(
         (
