@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Required, TypeAlias, T
 from .values import Label, Node
 
 if TYPE_CHECKING:
-    from ...placement import Inference, Options, Policy, Situation, Task
+    from ...placement import AntiAffinity, Inference, Options, Policy, Preference, Situation, Spread, Task
     from .. import AsyncSupervisor, Supervisor
 
 Strategy = Literal["pack", "spread", "strict_pack", "strict_spread"]
@@ -45,9 +45,9 @@ class _ChoiceOptions(TypedDict, total=False):
     count: int
     strict: bool
     avoid: Collection[str | Node]
-    anti_affinity: _AntiAffinityMap
-    spread: _SpreadMap
-    prefer: Sequence[_PreferenceMap]
+    anti_affinity: _AntiAffinityMap | AntiAffinity
+    spread: _SpreadMap | Spread
+    prefer: Sequence[_PreferenceMap | Preference]
     prefer_local: int
     fallbacks: Sequence[AnyRequirement]
     key: str

@@ -13,7 +13,7 @@ from ...capabilities.values.checks import by_text, checked, fields
 from ..models.model import Model
 from ..request.errors import PlacementError
 from ..request.infer_task import Inference, infer_requirements
-from ..request.options import NO_OPTIONS, Options
+from ..request.options import NO_OPTIONS, AntiAffinity, Options, Preference, Spread
 from ..request.policy import Policy, RankPolicy
 from ..request.task import Task
 from ..request.words import as_requirement
@@ -48,6 +48,13 @@ def argument_map(name: str, value: object) -> dict[str, object] | None:
     if name == "policy" and isinstance(value, Policy):
         return _policy_map(value)
     return None
+
+
+def option_map(value: object) -> object:
+    """Returns the map for the value of one option, such as a `Spread`. Any other value stays as it is."""
+    if isinstance(value, (AntiAffinity, Preference, Spread)):
+        return attrs.asdict(value, recurse=False)
+    return value
 
 
 def requirement_task(text: str) -> dict[str, object]:
@@ -125,11 +132,11 @@ def _demand_map(demand: Demand) -> dict[str, object]:
 def _options_map(options: Options) -> dict[str, object]:
     sent = _sendable_fields(options, NO_OPTIONS, options_from_map.schema["properties"], "options")
     if options.spread is not None:
-        sent["spread"] = attrs.asdict(options.spread, recurse=False)
+        sent["spread"] = option_map(options.spread)
     if options.anti_affinity is not None:
-        sent["anti_affinity"] = attrs.asdict(options.anti_affinity, recurse=False)
+        sent["anti_affinity"] = option_map(options.anti_affinity)
     if options.prefer:
-        sent["prefer"] = [attrs.asdict(preference, recurse=False) for preference in options.prefer]
+        sent["prefer"] = [option_map(preference) for preference in options.prefer]
     return sent
 
 

@@ -241,7 +241,7 @@ OBJECTS = {
         (infer_requirements(TEXT), TEXT),
         (Task(workload_class="w", demand=Demand(gpu_milli=500)), {"workload_class": "w", "demand": {"gpus": 0.5}}),
     ),
-    "options": ((SET_OPTIONS, SET),),
+    "options": ((SET_OPTIONS, SET), (SET | {"spread": SET_OPTIONS.spread, "prefer": SET_OPTIONS.prefer}, SET)),
     "policy": ((Policy.banded, {"rank": "banded"}),),
 }
 METHODS = [
