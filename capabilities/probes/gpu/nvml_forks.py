@@ -7,6 +7,7 @@ an agent and fork GPU workers. Sessions do not wait for each other here, so a hu
 
 import contextlib
 import os
+import signal
 import sys
 import threading
 import time
@@ -15,6 +16,8 @@ from collections.abc import Generator
 # Limit in seconds for a fork's wait. Opening an idle card takes 1 to 3 s. The fork may block the agent's own loop,
 # and other nodes declare a node dead after about 6 s of silence.
 WAIT_SECONDS = 5.0
+# Seconds after which a fork has run the other modules' hooks too.
+_HOOKS_SECONDS = 0.1
 
 
 class _Sessions:
@@ -30,6 +33,8 @@ class _Sessions:
         self._open: set[threading.Event] = set()
         self._hung: threading.Event | None = None
         """The last session that outlasted a fork's wait. No fork waits while it stays open."""
+        self._is_interrupted = False
+        """True from a Ctrl-C during a fork's wait until the end of that fork."""
 
     @contextlib.contextmanager
     def opened(self) -> Generator[None]:
@@ -44,6 +49,12 @@ class _Sessions:
             closed.set()
 
     def before_fork(self) -> None:
+        try:
+            self._wait_until_closed()
+        except KeyboardInterrupt:
+            self._is_interrupted = True
+
+    def _wait_until_closed(self) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
         if not self._forking.acquire(timeout=WAIT_SECONDS) or self._hung in self._open:
             return
@@ -53,6 +64,9 @@ class _Sessions:
                 return
 
     def after_fork(self) -> None:
+        if self._is_interrupted:  # Python ignores an exception in a fork's hook, so the Ctrl-C is repeated afterwards
+            self._is_interrupted = False
+            threading.Timer(_HOOKS_SECONDS, signal.pthread_kill, (threading.main_thread().ident, signal.SIGINT)).start()
         with contextlib.suppress(RuntimeError):  # the lock's wait timed out, or this hook was added during the fork
             self._forking.release()
 
