@@ -51,6 +51,9 @@ log: Log = Log("shoal.agent")
 _STOP_SECONDS = 10.0
 # Seconds between two checks whether the host program has ended.
 _POLL_SECONDS = 1.0
+# Seconds for which a writer waits for the callbacks that it has delayed. Otherwise they would coincide with its next
+# call, around which it may hold their lock. The wait is limited, because the writer may hold that lock already.
+_CATCH_UP_SECONDS = 0.05
 _THREAD_NAME = "shoal-agent"
 
 
@@ -158,17 +161,14 @@ class ThreadedAgent(InThreads, EmbeddedAgent, SocketCalls, Streams, AsyncClaimCa
         return lambda: self._in_loop(scope.cancel)
 
     def _write_for_thread(self, command: Command, args: Mapping[str, Any]) -> Answer:
-        """Runs a command that stores a change. No callback runs until the caller has its answer (see `callbacks`)."""
+        """Runs a command that stores a change. Callbacks wait meanwhile (see `callbacks`)."""
         answer: Future[Answer] = Future()
+        caught_up = threading.Event()
 
         def begin() -> None:
             self._must_run()
-            if self._callbacks.are_delayed:
-                # Overlapping writes could delay the callbacks for ever, so this write blocks the loop instead.
-                answer.set_result(self._run_at_once(command, args))
-            else:
-                trio.lowlevel.spawn_system_task(write, context=contextvars.copy_context())
-                self._callbacks.begin_write()
+            trio.lowlevel.spawn_system_task(write, context=contextvars.copy_context())
+            self._callbacks.begin_write(answer)
 
         async def write() -> None:
             try:
@@ -178,9 +178,12 @@ class ThreadedAgent(InThreads, EmbeddedAgent, SocketCalls, Streams, AsyncClaimCa
             finally:
                 if not answer.done():
                     answer.set_exception(AgentClosed("this agent has ended"))
-                self._callbacks.end_write()
+                self._callbacks.end_write(answer)
+                caught_up.set()
 
         self._in_loop(begin)
+        answer.exception()  # waits for the write
+        caught_up.wait(_CATCH_UP_SECONDS)
         return answer.result()
 
 

@@ -1,4 +1,4 @@
-"""Runs the callbacks of `on_change`, but never while one of the program's threads waits for a write to the disk.
+"""Runs the callbacks of `on_change`, and delays them while one of the program's threads waits for a write to the disk.
 
 A program may hold a lock around `set_labels`, and take the same lock in its callback. The callback runs in the agent's
 thread, which the write needs too, so a callback during the write would be a deadlock. Blocking the loop for each write
@@ -24,22 +24,19 @@ class Callbacks:
 
     def __init__(self, change_of: Callable[[NodeEvent | Missed], Change]) -> None:
         self._change_of = change_of
-        self._writes = 0
-        """The number of writes for which a thread of the program waits."""
+        self._writes: set[object] = set()
+        """The running writes that delay the callbacks."""
         self._delayed: list[Callable[[], None]] = []
         """For each callback that waits for these writes, the function that passes it its changes."""
 
-    @property
-    def are_delayed(self) -> bool:
-        """True if a callback has a change, and waits for a write."""
-        return bool(self._delayed)
+    def begin_write(self, write: object) -> None:
+        """Delays the callbacks, unless one waits already: overlapping writes could otherwise delay it for ever."""
+        if not self._delayed:
+            self._writes.add(write)
 
-    def begin_write(self) -> None:
-        self._writes += 1
-
-    def end_write(self) -> None:
+    def end_write(self, write: object) -> None:
         """After the last write, runs the delayed callbacks at once, so that the next write cannot overtake them."""
-        self._writes -= 1
+        self._writes.discard(write)
         while self._delayed and not self._writes:
             catch_up = self._delayed.pop(0)
             catch_up()

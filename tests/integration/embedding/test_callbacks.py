@@ -3,10 +3,12 @@
 import os
 import queue
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from shoal.agent import AgentThread, Config
+from shoal.agent.embedding import agent_thread
 from shoal.agent.errors import BadArgument
 
 from tests.deadlines import PATIENCE
@@ -27,9 +29,10 @@ def agent(tmp_path):
 @pytest.fixture
 def during_write(agent, monkeypatch):
     """Returns a function that sets a label, and runs `work` in another thread while the label's write is stalled."""
-    replace = os.replace
 
     def during_write(work):
+        replace = os.replace
+
         def slow_replace(draft, name, **directories):
             if name == "labels.json":
                 pool.submit(work).result(PATIENCE)
@@ -83,20 +86,40 @@ def test_a_callback_that_is_unsubscribed_during_a_write_gets_no_delayed_change(a
     assert "runtimes" not in kinds
 
 
-def test_a_second_write_blocks_the_loop_instead_of_delaying_the_callbacks_further(agent, during_write, monkeypatch):
-    kinds = queue.Queue()
-    flushing_threads = set()
-    agent.on_change(lambda change: kinds.put(change.kind))
-    monkeypatch.setattr(os, "fsync", lambda _: flushing_threads.add(threading.current_thread().name))
+def test_a_second_write_neither_blocks_the_loop_nor_delays_the_callbacks_further(agent, during_write, monkeypatch):
+    is_called = threading.Event()
+    agent.on_change(lambda change: change.kind == "runtimes" and is_called.set())
+    replace = os.replace
+    called_in_time = []
+
+    def replace_after_callback(draft, name, **directories):
+        if name == "schedule.json":
+            called_in_time.append(is_called.wait(PATIENCE))
+        replace(draft, name, **directories)
 
     def work():
         change_the_node(agent)
-        assert "shoal-agent" not in flushing_threads
-        agent.cordon()
-        assert "shoal-agent" in flushing_threads
+        second.start()
+        agent.wait(1)
 
+    monkeypatch.setattr(os, "replace", replace_after_callback)
+    second = threading.Thread(target=agent.cordon)
     during_write(work)
-    assert "runtimes" in kinds_until(kinds, "schedule")
+    second.join()
+    assert called_in_time == [True]
+
+
+def test_a_writer_without_a_lock_returns_after_the_callbacks_that_it_has_delayed(agent, during_write, monkeypatch):
+    monkeypatch.setattr(agent_thread, "_CATCH_UP_SECONDS", PATIENCE)
+    kinds = []
+
+    def note_slowly(change):
+        time.sleep(0.02)
+        kinds.append(change.kind)
+
+    agent.on_change(note_slowly)
+    during_write(lambda: change_the_node(agent))
+    assert "runtimes" in kinds
 
 
 def test_callbacks_go_on_after_a_refused_write(agent):
