@@ -67,7 +67,7 @@ class PlaceOptions(_ChoiceOptions, total=False):
 
 
 if TYPE_CHECKING:
-    AnyTask: TypeAlias = str | Mapping[str, Any] | Task | Inference | _Builder
+    AnyTask: TypeAlias = str | Mapping[str, Any] | Task | Inference
     AnyPolicy: TypeAlias = Mapping[str, Any] | Policy
     AnyFindOptions: TypeAlias = FindOptions | Options
     AnyPlaceOptions: TypeAlias = PlaceOptions | Options

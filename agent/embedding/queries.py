@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import attrs
 
-from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.errors import CapabilityError, shown
 from ...placement.border.agent_situation import agent_situation
 from ...placement.border.tasks import task_of
@@ -33,7 +32,7 @@ from ...placement.request.task import Task, user_of
 from ...placement.resources.demand import Demand
 from ...placement.rules.select import Decision as Placed
 from ...placement.rules.situation import Situation
-from ...placement.wire.objects import requirement_task, task_with_demand
+from ...placement.wire.objects import task_with_demand
 from ...placement.wire.replies import need_map
 from ...placement.wire.served import served_map
 from ..api.answer_forms import SEED_BITS
@@ -268,8 +267,6 @@ def _parsed_task(task: AnyTask) -> Task:
             return task_of(task)
         except CapabilityError as error:
             raise bad_requirement(error, "task") from error
-    if isinstance(task, PlacementRequirement):
-        return TASK.parse(requirement_task(str(task)))
     fields = requests.plain(task)
     has_demand = type(fields) is dict and "demand" in fields  # as the `task` of a decision may have
     return (_TASK_WITH_DEMAND if has_demand else TASK).parse(cast("object", fields))

@@ -16,7 +16,6 @@ from ..request.infer_task import Inference, infer_requirements
 from ..request.options import NO_OPTIONS, AntiAffinity, Options, Preference, Spread
 from ..request.policy import Policy, RankPolicy
 from ..request.task import Task
-from ..request.words import as_requirement
 from ..resources.demand import Demand
 from .demands import FIELDS, demand_map, demand_of
 from .model_fields import model_from_plain, model_map
@@ -55,16 +54,6 @@ def option_map(value: object) -> object:
     if isinstance(value, (AntiAffinity, Preference, Spread)):
         return attrs.asdict(value, recurse=False)
     return value
-
-
-def requirement_task(text: str) -> dict[str, object]:
-    """Returns the map of a task that a caller has given as a `PlacementRequirement` with this text.
-
-    The text stays the description, under which runs are recorded. But there, a term such as `ssd` is a mere word.
-    """
-    if text and as_requirement(text) is None:
-        return {"description": text, "requirement": text}
-    return {"description": text}
 
 
 def stated_task(inference: Inference) -> Task:

@@ -343,13 +343,3 @@ def test_the_keywords_key_and_seed_count_beside_an_options_object(handle, idle):
     assert shoal.place("", Options(strict=True), seed=5).seed == 5
     for key in "abcdef":
         assert names(shoal.find(key=key, options=Options(strict=True))) == names(idle.client.find(key=key))
-
-
-@pytest.mark.parametrize("handle", HANDLES)
-def test_a_requirement_as_the_task_holds_even_if_its_text_looks_like_plain_words(handle, idle):
-    shoal = getattr(idle, handle)
-    for text in ("ssd", "has(rack)", "!spot", "!spot, gpu[vram_mb>=8000]", "zone=b", ""):
-        wanted = parse_requirement(text)
-        fitting = len(shoal.find(wanted))
-        assert shoal.place(wanted).eligible == fitting, text
-        assert len(placement.filter_candidates(idle.agent.view, shoal.situation(wanted)).eligible) == fitting, text
