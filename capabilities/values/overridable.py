@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -20,9 +21,21 @@ else:
             self._read = read
             self.__doc__ = read.__doc__
 
-        def __get__(self, instance: object, owner: type | None = None) -> object:
+        def __set_name__(self, home: type, name: str) -> None:
+            self._home = home
+            self._name = name
+
+        def __get__(self, instance: object, owner: type) -> object:
             if instance is None:
+                if self._name in owner.__annotations__:  # a dataclass would take this property for the field's default
+                    raise AttributeError(self._name)
                 return self
+            if owner is not self._home:
+                # A subclass may get its own attribute from a later base class, or from `__getattr__`.
+                with contextlib.suppress(AttributeError):
+                    return getattr(super(self._home, instance), self._name)
+                with contextlib.suppress(AttributeError, KeyError):
+                    return owner.__getattr__(instance, self._name)
             return self._read(instance)
 
 

@@ -1,5 +1,6 @@
 """The conversions of the public functions: a client's nodes, a program's own classes, and an agent's situation."""
 
+import dataclasses
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -149,6 +150,24 @@ def test_host_is_the_address_without_its_port_and_no_key_of_the_map(addr, host):
     given = client_node("a", addr=addr)
     assert given.host == select_best_node([given], "").node.host == host
     assert "host" not in dict(given)
+
+
+def test_the_host_of_a_mixin_of_getattr_or_of_a_dataclass_is_not_hidden():
+    class Ssh:
+        host = "a.lab"
+
+    class Mixed(NodeFacts, Ssh): ...
+
+    class Labelled(NodeFacts):
+        def __getattr__(self, name):
+            return {"host": "a.lab"}[name]
+
+    @dataclasses.dataclass
+    class Endpoint(Node):
+        host: str
+        port: int
+
+    assert Mixed(name="a").host == Labelled(name="a").host == Endpoint("a.lab", 22).host == "a.lab"
 
 
 def test_a_subclass_of_a_node_can_have_its_own_host():
