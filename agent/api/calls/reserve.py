@@ -134,7 +134,7 @@ async def answer_to_reserve(request: Request, progress: Progress | None = None, 
 
     answer |= await search.decide(explain)
     if answer["verdict"] == Verdict.BUSY:
-        conflicts = [f"{node.name}: {why}" for node, why in outcome.refusals if why in ID_CONFLICTS]
+        conflicts = [f"refused by {node.name}: {why}" for node, why in outcome.refusals if why in ID_CONFLICTS]
         if conflicts:  # the node may well have the capacity
             answer["reason"] = conflicts[0]
         elif hint := await search.time_limit_hint():

@@ -4,6 +4,7 @@ import argparse
 import functools
 
 import pytest
+from shoal.agent import NotReserved
 import trio
 from shoal.agent.api.claims import owners, search
 from shoal.agent.cli.commands.resources.reserving import report_refusal
@@ -71,6 +72,7 @@ async def test_an_id_that_is_reused_for_other_amounts_is_not_blamed_on_capacity(
         await lab.call("desk", first_call, claim_id="notebook", gpus=1, **group)
         answer = await lab.call("desk", "reserve", claim_id="notebook", gpus=2, **group)
     assert answer["verdict"] == "busy"
-    assert answer["reason"].startswith("desk: this claim id is used for ")
+    assert answer["reason"].startswith("refused by desk: this claim id is used for ")
+    assert str(NotReserved.of(answer)).count("this claim id") == 1
     assert report_refusal(answer, argparse.Namespace(output="table", wait=0)) == 3
     assert "--wait" not in capsys.readouterr().err
