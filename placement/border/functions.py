@@ -9,7 +9,8 @@ looks its public names up there.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import TypeVar
 
 import attrs
 
@@ -40,20 +41,30 @@ from .nodes import NodeLike, NodesLike, each_node, facts_of_all, facts_of_one, k
 from .tasks import TaskLike, policy_of, recorded_task, requirement_of, situation_of, state_of, task_of
 
 _ANY_TASK = Task()
+_Function = TypeVar("_Function", bound=Callable[..., object])
 
 
+def _exported(function: _Function) -> _Function:
+    """Makes a function pickle by its public name, so that a worker with an older release can load it."""
+    function.__module__ = "shoal.placement"
+    return function
+
+
+@_exported
 def filter_candidates(nodes: NodesLike, situation: TaskLike, state: ClusterState | None = None) -> Filtered:
     """Splits the nodes into eligible and excluded. Each excluded node comes with all reasons for its exclusion."""
     asked = with_gpu_rules(situation_of(situation, state))
     return filtering.filter_candidates(facts_of_all(nodes, asked), asked)
 
 
+@_exported
 def reasons_against(node: NodeLike, situation: TaskLike) -> tuple[Reason, ...]:
     """Returns all reasons why the node cannot take the task; empty when it can."""
     asked = with_gpu_rules(situation_of(situation))
     return filtering.reasons_against(facts_of_one(node, asked), asked)
 
 
+@_exported
 def rank_candidates(
     candidates: NodesLike, situation: TaskLike, state: ClusterState | None = None
 ) -> tuple[NodeFacts, ...]:
@@ -65,6 +76,7 @@ def rank_candidates(
     return rank.rank_candidates(facts, asked)
 
 
+@_exported
 def select_best_node(nodes: NodesLike, situation: TaskLike, state: ClusterState | None = None) -> Decision:
     """Filters and ranks the nodes, and chooses the best for the task. If no node fits, `ok` is False.
 
@@ -83,6 +95,7 @@ def select_best_node(nodes: NodesLike, situation: TaskLike, state: ClusterState 
     return select.select_best_node(facts, asked)
 
 
+@_exported
 def place(  # noqa: PLR0913 - these are the independent inputs of a placement
     view: View | NodesLike,
     task: TaskLike,
@@ -125,6 +138,7 @@ def _time_of_view(now: float | None) -> float:
     return now
 
 
+@_exported
 def explain_placement(  # noqa: PLR0913 - the arguments of `place`, plus `node` and `cap`
     view: View | NodesLike,
     task: TaskLike,
@@ -165,6 +179,7 @@ def _indexed_if_records(nodes: View | NodesLike) -> View | NodesLike:
     return listed
 
 
+@_exported
 def explain_decision(
     decision: Decision,
     view: View | NodesLike | None = None,
@@ -199,6 +214,7 @@ def _name_of(node: NodeLike | str) -> str:
     return key_of(node)
 
 
+@_exported
 def find_suitable_nodes(  # noqa: PLR0913 - these are the independent inputs of a query
     view: View | NodesLike,
     requirement: PlacementRequirement | str,
@@ -225,6 +241,7 @@ def find_suitable_nodes(  # noqa: PLR0913 - these are the independent inputs of 
     return find.find_suitable_nodes(indexed, wanted, limit, now=now, options=options, demand=demand)
 
 
+@_exported
 def explain_find(  # noqa: PLR0913 - the arguments of a find, plus `node` and `cap`
     view: View | NodesLike,
     requirement: PlacementRequirement | str,
@@ -255,11 +272,13 @@ def _view_and_time(
     return view_of(facts_of_all(nodes, asked)), asked.now
 
 
+@_exported
 def compute_fit_score(node: NodeLike, policy: ScorePolicy = ScorePolicy.documented) -> int:
     """Returns the fit score of the node without a particular task."""
     return compute_task_fit_score(node, _ANY_TASK, policy=policy)
 
 
+@_exported
 def compute_task_fit_score(
     node: NodeLike,
     task: TaskLike,
@@ -288,6 +307,7 @@ def compute_task_fit_score(
     return rank.Ranking(rivals, asked).scorer.score(facts)
 
 
+@_exported
 def headroom(node: NodeLike, task: TaskLike, reserved_total_mb: int) -> int:
     """Returns the free MiB beyond the task's need, minus a penalty for the node's share of all reservations.
 
@@ -297,6 +317,7 @@ def headroom(node: NodeLike, task: TaskLike, reserved_total_mb: int) -> int:
     return memory.headroom(_facts_for_memory(node, task), work, reserved_total_mb)
 
 
+@_exported
 def min_free_ram_for_node(node: NodeLike, task: TaskLike) -> int:
     """Returns the free MiB that the task needs on this node; less if it can use verified TurboQuant there."""
     work = task_of(task)
@@ -312,6 +333,7 @@ def _facts_for_memory(node: NodeLike, task: TaskLike) -> NodeFacts:
     return facts_of_one(node, situation_of(task))
 
 
+@_exported
 def observation_scope_for_requirements(
     node: NodeLike | str, task: TaskLike, selected_tool: str = ""
 ) -> ObservationScope:
@@ -322,6 +344,7 @@ def observation_scope_for_requirements(
     return scopes.observation_scope_for_requirements(_name_of(node), recorded_task(task), selected_tool)
 
 
+@_exported
 def recording_scope(node: NodeLike | str, task: TaskLike) -> ObservationScope:
     """Returns the scope for recording a run: the one that placement looks up, whatever tool the run used."""
     return scopes.recording_scope(_name_of(node), recorded_task(task))

@@ -4,8 +4,8 @@ import argparse
 import functools
 
 import pytest
-from shoal.agent import NotReserved
 import trio
+from shoal.agent import NotReserved
 from shoal.agent.api.claims import owners, search
 from shoal.agent.cli.commands.resources.reserving import report_refusal
 from shoal.agent.errors import StateUnusable

@@ -1,6 +1,7 @@
 """The conversions of the public functions: a client's nodes, a program's own classes, and an agent's situation."""
 
 import dataclasses
+import pickle
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -201,3 +202,7 @@ Offline("none").place(types.MappingProxyType({"demand": {"cpus": 1}}), {"avoid":
 print([name for name in sys.modules if name.startswith(("shoal.placement", "attr"))])
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
+
+
+def test_no_public_name_is_pickled_by_a_module_that_older_releases_lack():
+    assert [name for name in placement.__all__ if b".border." in pickle.dumps(getattr(placement, name))] == []
