@@ -70,16 +70,20 @@ class StartRecords:
         start_of_claim: dict[ClaimKey, int] = {}
         identified: set[int] = set()
         granted: set[int] = set()
+        presumed: set[int] = set()
         for record in self._all():
             job_claims = record.tie.job_claims()
-            if record.claims_for_worker or self._name in job_claims.values():
+            if self._name in job_claims.values():
                 identified.add(record.number)
+            elif record.claims_for_worker:
+                identified.add(record.number)
+                presumed.add(record.number)
             for claim_id in job_claims:
                 start_of_claim[None, claim_id] = record.number
             for key in record.own_claims:
                 start_of_claim[key] = record.number
                 granted.add(record.number)
-        return Origins(start_of_claim, identified, granted)
+        return Origins(start_of_claim, identified, granted, presumed)
 
     def handovers(self) -> dict[int, WorkerClaim]:
         """Returns the last claim that each open start has made for an actor to adopt."""

@@ -5,6 +5,7 @@ It reports that outcome to the other parts of `decisions`, and never starts or s
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,9 @@ from .waking import Waker
 if TYPE_CHECKING:
     from ...client.values import Worker
 
+# Limit of the vanished workers that are remembered. A forgotten worker that returns is taken for a new one.
+_VANISHED_WORKERS = 1024
+
 
 @dataclass
 class Follower:
@@ -36,6 +40,8 @@ class Follower:
     _waker: Waker
     _start_seconds: float
     observed: dict[tuple[str, str], ObservedWorker] = field(default_factory=dict[tuple[str, str], ObservedWorker])
+    _vanished: deque[object] = field(default_factory=lambda: deque(maxlen=_VANISHED_WORKERS))
+    """The `_life_of` the workers that have left the view. Those behind a partition may return."""
 
     def sets(self, now: float) -> WorkerSets:
         return WorkerSets.of(self.observed.values(), self._role, self._start_seconds, now)
@@ -43,6 +49,7 @@ class Follower:
     def follow_workers(self, view: WorkersView, origins: Origins, now: float) -> None:
         listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
         for key in [key for key in self.observed if key not in listed]:
+            self._vanished.append(_life_of(self.observed[key].worker))
             self._note_gone(self.observed.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
         for key, worker in listed.items():
             if (observed := self.observed.get(key)) is None:
@@ -64,7 +71,7 @@ class Follower:
 
     def _note_new(self, worker: Worker, view: WorkersView, origins: Origins, now: float) -> ObservedWorker:
         observed = ObservedWorker(worker, Revision.of(worker), now)
-        number = self._starter.start_of(worker, origins)
+        number = self._starter.start_of(worker, origins, has_returned=_life_of(worker) in self._vanished)
         if number is None:
             return observed
         was_open = self._starter.settle(number, now)
@@ -157,6 +164,11 @@ class Follower:
                 self._failures.load_failed(failure.node_id, now)
         text = f"{start.title} has failed: {failure.text}"
         self._outbox.add(_failure_event(text, number, failure, is_warning=True))
+
+
+def _life_of(worker: Worker) -> object:
+    """Returns a value that differs for a worker that was started again under the same instance."""
+    return worker.node_id, worker.instance, worker.started
 
 
 def _failure_event(text: str, number: int, failure: StartFailure, *, is_warning: bool = False) -> SupervisorEvent:

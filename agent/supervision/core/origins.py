@@ -1,16 +1,17 @@
 """`Origins`: tells from a worker's claim which start the worker came from.
 
 Order and node cannot tell that: starts overtake each other, and workers return from a partition or come from another
-supervisor. An *identified* start is one whose worker is sure to have a known claim, so no other worker can end it.
+supervisor. An *identified* start is one whose worker will have a known claim, so other workers do not end it.
 
     the start                                      its claim is known from    it is identified
     submits a job that publishes the service       the job queue              yes
-    waits for its first claim, or hands one over   the client's call          yes
+    waits for its first claim, or hands one over   the client's call          presumably
     submits another job, or keeps its claim        the same two               no: the worker may have another claim
     submits to a queue before release 0.14         nowhere                    no
     runs a process that claims for itself          nowhere                    no
 
-`Starter._guess_start` matches the workers with unknown claims to the starts that are not identified.
+`Starter._guess_start` matches the workers with unknown claims to the starts that are not identified. If there is
+none, a new worker ends a presumably identified start on its own node, but never a queued start.
 
 This is no part of `WorkersView`, because a program with a proxy may have loaded an older `values` before an upgrade.
 """
@@ -34,6 +35,8 @@ class Origins(NamedTuple):
     identified: Collection[int] = ()
     granted: Collection[int] = ()
     """The starts whose function has itself been granted a claim."""
+    presumed: Collection[int] = ()
+    """The identified starts whose known claim could also be that of a helper, such as a cache."""
 
     def start_of(self, worker: Worker) -> int | None:
         claim_id = worker.claim_id or ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .events import ActionOutbox, SupervisorEvent
@@ -112,24 +112,40 @@ class Starter:
         loading = len(starts) - len(revocable)
         self.withdraw(*revocable[max(0, needed - loading) :])
 
-    def start_of(self, worker: Worker, origins: Origins) -> int | None:
-        """Returns the number of the start that a new worker came from. That start may have been withdrawn."""
-        return origins.start_of(worker) or self._guess_start(worker, origins.identified)
+    def start_of(self, worker: Worker, origins: Origins, *, has_returned: bool) -> int | None:
+        """Returns the number of the start that a newly listed worker came from. That start may have been withdrawn."""
+        known = origins.start_of(worker)
+        guessed = self._guess_start(worker, origins, has_returned=has_returned)
+        # A function may keep a claim for a later start: in a pool, or to restart an actor on the same claim.
+        is_passed_on = known in origins.granted and not self._is_open(known) and not has_returned
+        if known is None or (is_passed_on and self._is_open(guessed)):
+            return guessed
+        return known
 
-    def _guess_start(self, worker: Worker, identified: Collection[int]) -> int | None:
-        """Guesses the start of a worker whose claim is unknown, among the starts that are not identified.
+    def _is_open(self, number: int | None) -> bool:
+        return any(start.number == number for start in self._open)
+
+    def _guess_start(self, worker: Worker, origins: Origins, *, has_returned: bool) -> int | None:
+        """Guesses the start of a worker whose claim does not tell it.
 
         A wrong guess usually causes a surplus. But if a later job has overtaken the guessed job, the guessed job is
         cancelled, and a worker is missing until the later start's time is over.
         """
-        # 1. The oldest start on the worker's node.
-        numbers = [start.number for start in self.placed if start.node_id == worker.node_id]
-        # 2. The queued start.
-        numbers += [start.number for start in self.queued]
+        on_node = [start.number for start in self.placed if start.node_id == worker.node_id]
+        # 1. Among the starts that are not identified: the oldest on the worker's node, or else the queued one.
+        for number in (*on_node, *(start.number for start in self.queued)):
+            if number not in origins.identified:
+                return number
+        # 2. A start on that node whose own claim may be a helper's, while its worker has claimed for itself.
+        if not has_returned and origins.start_of(worker) is None:
+            for number in on_node:
+                if number in origins.presumed:
+                    return number
         # 3. The latest start, if it is closed. It may have had its claim when it was withdrawn.
-        if self._last_number and all(start.number != self._last_number for start in self._open):
-            numbers.append(self._last_number)
-        return next((number for number in numbers if number not in identified), None)
+        latest = self._last_number
+        if latest and not self._is_open(latest) and latest not in origins.identified:
+            return latest
+        return None
 
     def settle(self, number: int, now: float) -> bool:
         """Closes a start whose worker has appeared. Returns False if the start was closed already."""

@@ -92,6 +92,36 @@ def test_starts_on_two_nodes_may_choose_the_same_claim_id(cluster, clock):
         cluster.await_line("the start on b has failed: MemoryError", 10)
 
 
+def test_a_worker_on_the_claim_of_an_earlier_start_ends_the_open_start(cluster, clock):
+    def start(**_):
+        if not pool:
+            pool.extend(["first", "second", "third"])
+            note_claims([{"claim_id": claim_id, "node_id": "id-a"} for claim_id in pool])
+        cluster.add_worker("a", claim_id=pool.pop())
+
+    pool = []
+    lines = []
+    with cluster.supervise(2, start=start, node="a", report=lines.append):
+        clock.sleep(20)
+    assert len(cluster.instances()) == 2
+    assert [line for line in lines if "cancels" in line] == []
+
+
+def test_a_worker_that_claims_for_itself_is_replaced_although_its_start_handed_a_claim_to_a_helper(
+    cluster, clock, monkeypatch
+):
+    def start(node, **_):
+        note_claims([{"claim_id": "cache", "node_id": f"id-{node}", "name": node}], is_handover=True)
+        workers.append(cluster.add_worker(node))
+
+    monkeypatch.setattr("shoal.agent.supervision.loop.follow_handover", lambda *_: None)  # the helper lives on
+    workers = []
+    with cluster.supervise(1, start=start):
+        clock.sleep(20)
+        cluster.remove(workers[0])
+        assert clock.wait(lambda: len(workers) == 2, 20)
+
+
 @pytest.fixture
 def on_demand(cluster, clock, jobs):
     """An on-demand service that has queued a start, to try its command."""
