@@ -35,7 +35,16 @@ def facts_of_all(nodes: NodesLike, situation: Situation) -> tuple[NodeFacts, ...
     if isinstance(situation, AgentSituation):
         known = (_facts_in(situation.view, node) for node in given)
         return tuple({node.key: node for node in known}.values())  # the answers of two queries may overlap
-    return tuple([_own_facts(node, situation) for node in given])
+    facts: list[NodeFacts] = []
+    for node in given:
+        # The two usual kinds need no check. A call for each would slow a filter down by some percent.
+        if type(node) is NodeFacts and type(node.record) is not SummaryRecord:
+            facts.append(node)
+        elif type(node) is NodeRecord:
+            facts.append(facts_of(node, ""))
+        else:
+            facts.append(_own_facts(node, situation))
+    return tuple(facts)
 
 
 def each_node(nodes: NodesLike) -> Iterator[NodeLike]:
