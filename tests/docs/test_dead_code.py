@@ -14,7 +14,6 @@ FLOORS = ("agent", "gossip", "capabilities", "placement")
 # Maps names to reasons. vulture does not know that Python or a library uses dunder methods and some attributes.
 EXCEPTIONS = {
     # Called or read by Python or a library.
-    "__getattr__": "lazy exports of a package",
     "after_task_step": "trio calls it on an instrument",
     "__dir__": "the names that a package offers",
     **dict.fromkeys(("__spec__", "create_module", "has_location"), "used by the import system"),

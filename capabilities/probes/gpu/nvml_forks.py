@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 # Limit in seconds for a fork's wait. Opening an idle card takes 1 to 3 s. The fork may block the agent's own loop,
 # and other nodes declare a node dead after about 6 s of silence.
@@ -72,7 +72,7 @@ class _Sessions:
 
 
 _sessions = _Sessions()
-forks_delayed = _sessions.opened
+forks_delayed: Callable[[], contextlib.AbstractContextManager[None]] = _sessions.opened
 
 if sys.platform != "win32":
     os.register_at_fork(
