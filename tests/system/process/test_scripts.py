@@ -57,6 +57,7 @@ SMALL = {
     "routers.py": None,  # a module of the next two
     "routing.py": None,  # as for the proxy
     "routing_llama.py": None,  # needs a model
+    "release_turns.py": None,  # a child process of beside_release.py
     "replica.py": ["5", "5"],
     "scale.py": None,  # it needs root, and minutes for its faults
     "serf.py": [*SMALL_CLUSTER, "--profile", "local"],
@@ -69,6 +70,7 @@ SMALL = {
     "start/client_start.py": ["1"],
     "stops.py": None,  # as for the proxy
     "supervisors.py": None,  # minutes
+    "varied_demands.py": None,  # minutes
     "workers.py": ["20"],
 }
 SECONDS = 240
