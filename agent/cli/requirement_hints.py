@@ -1,10 +1,17 @@
-"""Hints on a requirement about GPUs. They are only for a command's standard error, never for Python."""
+"""Hints on the requirement of a job or claim. They are only for a command's standard error, never for Python."""
 
 from __future__ import annotations
 
 import re
+import sys
+from collections.abc import Container
+from typing import TYPE_CHECKING
 
+from ..errors import ShoalError
 from .output import TableRow
+
+if TYPE_CHECKING:
+    from ..client.client import Client
 
 
 def job_hints(request: TableRow) -> list[str]:
@@ -18,3 +25,19 @@ def requirement_hints(text: str | None, *, has_no_gpu: bool = False) -> list[str
     from ..jobs.cards import hints_on  # slow to import
 
     return hints_on(text, has_no_gpu=has_no_gpu)
+
+
+def find_warnings(agent: Client, text: str | None, warned: Container[str]) -> list[str]:
+    """Returns the warnings that `shoal find` gives for the requirement, except those in `warned`.
+
+    Only a person at a terminal gets them, because a script may read stderr as the job's output.
+    """
+    if not text or not (sys.stderr and sys.stderr.isatty()):
+        return []
+    try:
+        found = agent.call("find", {"requirement": text, "labels": False, "limit": 1, "review": True})
+    except ShoalError:  # the reservation reports the error, or waits for the agent
+        return []
+    if not found["nodes"]:  # the refusal has the same warnings
+        return []
+    return [warning for warning in found["warnings"] if warning not in warned]

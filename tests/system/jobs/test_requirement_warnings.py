@@ -1,0 +1,41 @@
+"""Commands that start work tell a person at a terminal if the requirement does not mean what it seems to."""
+
+import pytest
+
+MISREAD = "gpu_name!=T4"
+WARNING = "warning: gpu_name!=T4 compares the whole name, such as 'Tesla T4'"
+
+
+@pytest.fixture(scope="module")
+def lab(make_lab):
+    """A cluster of its own, because the tests leave a label and claims."""
+    with make_lab() as lab:
+        assert lab.run("set", "gpu_name=Tesla T4", command="labels")[0] == 0
+        yield lab
+
+
+@pytest.mark.parametrize("line", ["exec {} -- true", "submit {} -- true", "claim --anywhere {}"])
+def test_a_command_warns_of_a_short_name_and_still_succeeds(shell, line):
+    options = f"--gpus 0.1 --require '{MISREAD}'"
+    shown = shell.type(f"shoal {line.format(options)}; echo code=$?\n", r"code=\d")
+    assert shown.count(WARNING) == 1
+    assert shown.endswith("code=0")
+
+
+def test_a_supervisor_warns_of_a_short_name(shell):
+    assert shell.type(f"shoal supervise web --count 1 --gpus 0.1 --require '{MISREAD}' -- sleep 60\n", WARNING)
+    shell.type("\x03", shell.PROMPT)
+
+
+@pytest.mark.parametrize(
+    ("requirement", "words", "code"),
+    [("gpu_name=T4", "compares the whole name", 3), ("gpu_name>=", "^", 2), ("gpu_nvidia | cuda>=130", "1.30", 0)],
+)
+def test_a_mistake_that_the_command_reports_anyway_is_shown_once(shell, requirement, words, code):
+    shown = shell.type(f"shoal exec --gpus 0.1 --require '{requirement}' -- true; echo code=$?\n", r"code=\d")
+    assert shown.count(words) == 1
+    assert shown.endswith(f"code={code}")
+
+
+def test_a_script_gets_only_the_output_of_its_job(lab):
+    assert lab.run("--gpus", "0.1", "--require", MISREAD, "--", "echo", "ran") == (0, b"ran\n", b"")
