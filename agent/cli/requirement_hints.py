@@ -13,6 +13,10 @@ from .output import TableRow
 if TYPE_CHECKING:
     from ..client.client import Client
 
+_REVIEW_SECONDS = 2.0
+# How the warning about an absent label begins. If nodes match nonetheless, as with `!maintenance`, that is no mistake.
+_ABSENT_LABEL = "no known node has "
+
 
 def job_hints(request: TableRow) -> list[str]:
     has_no_gpu = {"gpus", "gpu_memory"}.isdisjoint(request) and {"model", "command"}.isdisjoint(request.get("task", ()))
@@ -32,12 +36,17 @@ def find_warnings(agent: Client, text: str | None, warned: Container[str]) -> li
 
     Only a person at a terminal gets them, because a script may read stderr as the job's output.
     """
-    if not text or not (sys.stderr and sys.stderr.isatty()):
+    if not text or not _is_terminal():
         return []
     try:
-        found = agent.call("find", {"requirement": text, "labels": False, "limit": 1, "review": True})
+        found = agent.call("find", {"requirement": text, "labels": False, "limit": 1, "review": True}, _REVIEW_SECONDS)
     except ShoalError:  # the reservation reports the error, or waits for the agent
         return []
     if not found["nodes"]:  # the refusal has the same warnings
         return []
-    return [warning for warning in found["warnings"] if warning not in warned]
+    return [warning for warning in found["warnings"] if warning not in warned and not warning.startswith(_ABSENT_LABEL)]
+
+
+def _is_terminal() -> bool:
+    # A program that calls `main` may have replaced stderr with an object that can only write.
+    return hasattr(sys.stderr, "isatty") and sys.stderr.isatty()

@@ -1,6 +1,10 @@
 """Commands that start work tell a person at a terminal if the requirement does not mean what it seems to."""
 
+import contextlib
+from types import SimpleNamespace
+
 import pytest
+from shoal.agent.cli import main
 
 MISREAD = "gpu_name!=T4"
 WARNING = "warning: gpu_name!=T4 compares the whole name, such as 'Tesla T4'"
@@ -39,3 +43,18 @@ def test_a_mistake_that_the_command_reports_anyway_is_shown_once(shell, requirem
 
 def test_a_script_gets_only_the_output_of_its_job(lab):
     assert lab.run("--gpus", "0.1", "--require", MISREAD, "--", "echo", "ran") == (0, b"ran\n", b"")
+
+
+@pytest.mark.parametrize("requirement", ["!maintenance", "!gpu_amd", "gpu_nvidia | tpu"])
+def test_a_label_that_no_node_has_gets_no_warning_if_nodes_match(shell, requirement):
+    shown = shell.type(f"shoal exec --gpus 0.1 --require '{requirement}' -- true; echo code=$?\n", r"code=\d")
+    assert "warning" not in shown
+    assert shown.endswith("code=0")
+
+
+def test_a_program_whose_stderr_can_only_write_gets_its_claim(lab, monkeypatch):
+    monkeypatch.setenv("SHOAL_API_SOCKET", str(lab.home.socket))
+    written = []
+    with contextlib.redirect_stderr(SimpleNamespace(write=written.append, flush=lambda: None)):
+        assert main(["claim", "--anywhere", "--cpus", "1", "--require", MISREAD]) == 0
+    assert written == []
