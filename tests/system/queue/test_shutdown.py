@@ -245,6 +245,8 @@ def test_the_owner_manages_mounts_beside_a_job_and_all_stay_while_it_saves(disk,
         stay_logged_in(alpha, f"{SUBMIT} -- ./train job /mnt/data/go")
         alpha.eventually(disk.notes, "the start")
         alpha.typed("umount /mnt/data", "systemctl restart mnt-remote.mount mnt-named.mount", "mount /mnt/data")
+        # After several changes in a row, systemd notices a mount late, and would leave it out of the shutdown.
+        alpha.eventually(lambda: alpha.is_active("mnt-data.mount"), "the unit of the new mount")
         alpha.typed("shoal exec --cpus 0.1 -- true")
         assert disk.notes() == {"job": ["start"]}
         begin_shutdown(alpha)

@@ -57,5 +57,6 @@ def test_two_ranks_under_torchrun_and_tee_resume_at_the_step_where_the_time_limi
         steps, attempts, _, sizes = zip(*rows, strict=True)
         assert ([int(step) for step in steps], set(sizes)) == (list(range(1, 31)), {"2"}), logs
         assert attempts[0] != attempts[-1]
-        assert len(re.findall(rf"saved at step {attempts.count(attempts[0])}\b", logs)) == 2, logs
+        # The ranks share a log, so both messages can be on one line.
+        assert len(re.findall(rf"saved at step {attempts.count(attempts[0])}(?!\d)", logs)) == 2, logs
     assert ranks[0][0][2] != ranks[1][0][2], "the ranks ran on one node"
