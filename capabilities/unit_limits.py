@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 from pathlib import PurePosixPath
+from typing import NamedTuple
 
-from .probes.access.findings import DetectWarning
 from .probes.access.machine import Facades, system_facades
 from .probes.access.probe import ProbeRun
 from .probes.access.reader import MIB, Reader, SystemReader
@@ -12,8 +12,11 @@ from .values.phrases import short_amount
 from .values.values import CapValue
 
 
-class UnitLimit(DetectWarning):
-    """A limit of the unit in `source`. It is no fault, because some administrators size a node in this way."""
+class UnitLimit(NamedTuple):
+    """A limit of a systemd unit. It is no fault, because some administrators size a node in this way."""
+
+    unit: str
+    effect: str
 
 
 def unit_limits(
@@ -52,4 +55,4 @@ def _of_unit(path: str, text: str) -> UnitLimit | None:
     group = PurePosixPath(path).parent
     if group.suffix not in (".service", ".slice"):
         return None
-    return UnitLimit("cgroup", group.name, text)
+    return UnitLimit(group.name, text)

@@ -13,8 +13,12 @@ from ..client.protocol import field
 from ..config.addresses import seed
 from ..config.config import Config
 from ..config.seed_sources import seed_text
+from ..daemon.logs import prepare_for_host
 from ..errors import BadConfiguration, Unreachable
+from ..log import Log
 from ..node.keys.source import ring_of
+
+log: Log = Log("shoal.agent")
 
 # Limit in seconds for the machine's agent to answer, so that a hung agent does not block the host program.
 _ANSWER_SECONDS = 2.0
@@ -55,6 +59,13 @@ def local_agent(client: Client, config: Config) -> LocalAgent | None:
         return LocalAgent(field(status, "node_id", str), status, _difference(client, status, config))
     except Unreachable:
         return None
+
+
+def warn_of_other_cluster(found: LocalAgent, config: Config) -> None:
+    if found.difference:
+        prepare_for_host(config.log.level, config.log.format)
+        hint = "set this machine's agent up with shoal init, or use open_agent"
+        log.warning("agent.other_cluster", agent=found.status["name"], why=found.difference, hint=hint)
 
 
 def _difference(client: Client, status: Mapping[str, Any], config: Config) -> str:

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ..client.start_claims import StartClaims
-from ..jobs.queue.process.tie_notes import NotedTie
+from ..jobs.queue.process.tie import Tie
 from ..jobs.submitting import Job
 from .core.origins import ClaimKey, Origins
 from .core.values import WorkerClaim
@@ -20,7 +20,7 @@ class StartRecord:
     """One start. Its own thread fills the record."""
 
     number: int
-    tie: NotedTie = field(default_factory=NotedTie)
+    tie: Tie = field(default_factory=Tie)
     claims: StartClaims = field(default_factory=StartClaims)
     job: Job | None = None
     """The job that `start` has returned."""

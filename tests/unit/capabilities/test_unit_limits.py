@@ -29,4 +29,4 @@ CPUS = "CPUQuota=50% limits this node to 0.5 of the machine's 8 CPUs"
 )
 def test_a_unit_is_named_only_if_its_own_limit_shrinks_the_node(pretend, files, named):
     machine = pretend({"/proc/self/cgroup": "0::/system.slice/shoal.service\n", **files})
-    assert [(limit.source, limit.reason) for limit in unit_limits(LABELS, machine.reader, machine.facades)] == named
+    assert unit_limits(LABELS, machine.reader, machine.facades) == named

@@ -7,12 +7,12 @@ import psutil
 import pytest
 from shoal.agent.jobs.queue.batch import Batch
 from shoal.agent.jobs.queue.dispatch import requests
-from shoal.agent.jobs.queue.process.tie_notes import NotedTie, write_note
+from shoal.agent.jobs.queue.process.tie import Tie, write_note
 
 
 @pytest.fixture
 def tie(monkeypatch):
-    tie = NotedTie()
+    tie = Tie()
     monkeypatch.setattr(requests, "is_cut", lambda _: tie.is_cut)  # a process cannot see its own lock
     yield tie
     tie.cut()
