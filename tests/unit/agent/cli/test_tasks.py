@@ -7,6 +7,7 @@ import pytest
 from shoal.agent.cli import tasks as cli_tasks
 from shoal.agent.cli.parser import Parser
 from shoal.agent.cli.tasks import RANKING, WORK, option_arguments, selection, task_arguments, task_from, work_argument
+from shoal.agent.client import rule_forms
 from shoal.agent.errors import UsageError
 from shoal.placement.request.options import MAX_WEIGHT, Pick
 from shoal.placement.request.task import BACKENDS
@@ -228,7 +229,7 @@ def test_work_is_told_by_what_distinguishes_it(tmp_path):
 
 def test_what_a_command_repeats_of_placement_is_what_stands_there():
     """The command line repeats these values, because importing placement would slow its start."""
-    repeated = (cli_tasks.BACKENDS, cli_tasks._MAX_WEIGHT, cli_tasks._MAX_SKEW)
+    repeated = (cli_tasks.BACKENDS, rule_forms._MAX_WEIGHT, rule_forms._MAX_SKEW)
     assert repeated == (BACKENDS, MAX_WEIGHT, MAX_LIST)
     assert tuple(Pick) == cli_tasks._PICKS
     assert tuple(_SWITCHES) == cli_tasks.RULES
