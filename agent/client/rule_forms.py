@@ -29,6 +29,12 @@ class RuleForm:
         """Returns the text for each use of the flag that gives this value. Defaults are left out."""
         return [str(value)]
 
+    def named_nodes(self, value: Any) -> Sequence[str]:
+        """Returns the nodes in the value's `nodes_field`."""
+        if not self.nodes_field:
+            return ()
+        return value.get(self.nodes_field) or ()
+
 
 class ListForm(RuleForm):
     """A list of texts, one for each use of the flag."""

@@ -19,6 +19,7 @@ from typing import Any, Literal, get_args
 from ....capabilities.values.checks import check_name
 from ....capabilities.values.errors import ValueRefused
 from ...client import requests
+from ...client.placement_rules import check_for_workers, read_rules, rules_in
 from ...errors import BadArgument, DeadlinePassed, ShoalError
 from ...jobs.options import job_options, listed
 from ...jobs.ssh import own_command
@@ -111,7 +112,14 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
     if "requirement" in given:
         given["require"] = requests.requirement_text(given.pop("requirement"))
     command = job_options(given.pop("command", ())).command if kind == "supervise" else ()
-    return [*words, *_flags(kind, given), *(["--", *command] if command else [])]
+    rules = _rule_flags(given.pop("options", None)) if kind == "supervise" else ()
+    return [*words, *_flags(kind, given), *rules, *(["--", *command] if command else [])]
+
+
+def _rule_flags(options: object) -> list[str]:
+    rules = read_rules(options)
+    check_for_workers(rules)
+    return [f"{rule.flag}={text}" for rule in rules_in(rules) for text in rule.form.texts(rules[rule.keyword])]
 
 
 def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
