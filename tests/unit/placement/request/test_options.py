@@ -1,8 +1,9 @@
-"""Invalid options are refused."""
+"""Invalid options are refused, and one text or node stands for a list of one."""
 
 import pytest
+from shoal.agent import Node
 from shoal.capabilities import PlacementRequirement
-from shoal.placement import OptionRefused, Options, Preference, Spread
+from shoal.placement import AntiAffinity, NodeFacts, NodeRecord, OptionRefused, Options, Preference, Spread, Task
 
 ANY = PlacementRequirement()
 
@@ -22,3 +23,21 @@ def test_a_preference_needs_a_weight():
         Preference(requirement=ANY, weight=0)
     with pytest.raises(OptionRefused):
         Spread(label="zone", max_skew=0)
+
+
+@pytest.mark.parametrize("given", ["pi", Node("pi"), NodeFacts("pi"), [NodeRecord(node_id="pi", name="other")]])
+def test_one_text_or_a_node_names_one_node(given):
+    assert Options(avoid=given).avoid == ("pi",)
+    assert Spread(label="rack", placed=given).placed == ("pi",)
+    assert AntiAffinity(label="rack", apart_from=given).apart_from == ("pi",)
+
+
+def test_a_programs_own_set_of_names_stays_in_the_options():
+    for failed in (set(), {"pi"}):
+        assert Options(avoid=failed).avoid is failed
+
+
+def test_one_text_is_one_tool_one_backend_or_a_whole_command():
+    task = Task(required_tools="ollama", preferred_backends="mlx", command="ollama run 'my model'")
+    assert task == Task(required_tools=["ollama"], preferred_backends=["mlx"], command=["ollama", "run", "my model"])
+    assert Task(required_tools="", command="echo it's") == Task(command=["echo", "it's"])
