@@ -18,9 +18,7 @@ from ..index.gpu_owners import with_owners_gpus
 from ..index.suited import stored_in
 from ..index.view import View
 from ..nodes.facts import NodeFacts
-
-# After an upgrade in place, the `placing` of release 0.13 may be loaded, which has these steps only by private names.
-from ..placing import _on_usable_cards, _sparing_graphics, as_meant  # pyright: ignore[reportPrivateUsage]
+from ..placing import as_meant, on_suitable_gpus
 from ..request.options import Options
 from ..request.policy import Policy
 from ..request.task import Task
@@ -65,7 +63,7 @@ def with_gpu_rules(situation: Situation) -> Situation:
     """Keeps the task of an agent's situation off old cards and integrated graphics, as `place` does."""
     if not isinstance(situation, AgentSituation):
         return situation
-    return _sparing_graphics(situation.view, _on_usable_cards(situation.view, situation))
+    return on_suitable_gpus(situation.view, situation, situation.view)
 
 
 def select_as_agent(nodes: Sequence[NodeFacts], situation: AgentSituation) -> Decision:
