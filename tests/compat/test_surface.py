@@ -36,6 +36,7 @@ EXCEPTED = {
     "abebb9cd": (),
     "b95652a1": (),
     "19242b72": (),
+    "4f49efde": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

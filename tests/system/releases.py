@@ -33,6 +33,7 @@ RELEASES = (
     "abebb9cd",
     "b95652a1",
     "19242b72",
+    "4f49efde",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
