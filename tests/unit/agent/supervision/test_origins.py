@@ -122,6 +122,48 @@ def test_a_worker_that_claims_for_itself_is_replaced_although_its_start_handed_a
         assert clock.wait(lambda: len(workers) == 2, 20)
 
 
+@pytest.mark.parametrize("claim_ids", [("first", "second"), ("actor", "actor")])
+def test_a_queued_start_ends_with_its_worker_although_the_owner_of_the_gpu_has_granted_the_claim(
+    cluster, clock, monkeypatch, claim_ids
+):
+    def start(**_):
+        claim_id, node = unused.pop()
+        owner = f"beside-{node}"
+        cluster.add_node(owner, slots=0)
+        note_claims([{"claim_id": claim_id, "node_id": f"id-{owner}", "name": owner}], is_handover=True)
+        clock.sleep(2)
+        cluster.add_worker(node, claim_id=claim_id)
+
+    monkeypatch.setattr("shoal.agent.supervision.loop.follow_handover", lambda *_: None)
+    unused = list(zip(claim_ids, "ab", strict=True))
+    occupy(cluster)
+    with cluster.supervise(2, start=start) as supervisor:
+        first, _ = supervisor.wait(20)
+        unused.append((first.claim_id, first.node))
+        cluster.remove(first.instance)
+        assert clock.wait(lambda: len(cluster.instances()) == 2, 20)
+
+
+def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(cluster, clock, monkeypatch):
+    def start(node, **_):
+        nodes.append(node)
+        note_claims([{"claim_id": f"new-{len(nodes)}", "node_id": "id-a", "name": "a"}], is_handover=True)
+
+    monkeypatch.setattr("shoal.agent.supervision.loop.follow_handover", lambda *_: None)
+    nodes = []
+    cluster.add_worker("a")
+    with cluster.supervise(2, start=start, node="a"):
+        clock.sleep(15)
+        away = cluster.rows.pop()
+        clock.sleep(0.1)
+        cluster.rows.append(away)
+        clock.sleep(5)
+        assert nodes == ["a", "a"]
+        cluster.rows.pop()  # both actors are still loading, so they fill the count
+        clock.sleep(10)
+    assert nodes == ["a", "a"]
+
+
 @pytest.fixture
 def on_demand(cluster, clock, jobs):
     """An on-demand service that has queued a start, to try its command."""
