@@ -25,18 +25,10 @@ class StartRecord:
     job: Job | None = None
     """The job that `start` has returned."""
 
-    # A program that was upgraded in place has an older `StartClaims`, without `granted` and `is_waiting`.
-
-    @property
-    def own_claims(self) -> list[ClaimKey]:
-        """The claims that `start` has made itself."""
-        on_any_node = [(None, claim_id) for claim_id in self.claims.ids]
-        return list(getattr(self.claims, "granted", on_any_node))
-
     @property
     def claims_for_worker(self) -> bool:
         """True if `start` waits for its first claim, or has handed a claim over."""
-        return getattr(self.claims, "is_waiting", False) or bool(self.claims.handed_over)
+        return self.claims.is_waiting or bool(self.claims.handed_over)
 
 
 class StartRecords:
@@ -80,7 +72,7 @@ class StartRecords:
                 presumed.add(record.number)
             for claim_id in job_claims:
                 start_of_claim[None, claim_id] = record.number
-            for key in record.own_claims:
+            for key in record.claims.granted:
                 start_of_claim[key] = record.number
                 granted.add(record.number)
         return Origins(start_of_claim, identified, granted, presumed)
