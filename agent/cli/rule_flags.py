@@ -6,14 +6,14 @@ import argparse
 from typing import Any
 
 from ..client.placement_rules import JOB_RULES, RULES, Rule
-from .parser import Argument, option
+from .parser import Argument, condition, option
 
 
 def rule_flag(rule: Rule, preface: str = "") -> Argument:
     """Declares the flag of a rule. `preface` goes before its help text."""
     if rule.form.is_repeatable:
         return option(rule.usage, preface + rule.about, dest=rule.keyword, action="append")
-    return option(rule.usage, preface + rule.about, dest=rule.keyword)
+    return condition(rule.usage, preface + rule.about, dest=rule.keyword)
 
 
 JOB_RULE_FLAGS = tuple(map(rule_flag, JOB_RULES))

@@ -10,7 +10,7 @@ from ...errors import BadRequirement, NoMatch, Refused
 from .. import output
 from ..command import client, command
 from ..output import TableRow
-from ..parser import option, positional
+from ..parser import condition, positional
 from ..requirement_hints import requirement_hints
 
 _TO_OPEN = {"ollama": "OLLAMA_HOST=0.0.0.0", "llama-server": "--host 0.0.0.0", "vllm": "--host 0.0.0.0"}
@@ -19,7 +19,7 @@ _NONE_HINT = "agents look every 30 s, and believe only engines of root, of their
 
 @command(
     positional("name", "only the models whose name contains this [default: all]", nargs="?", default=""),
-    option("--require REQ", "only the nodes that satisfy this requirement"),
+    condition("--require REQ", "only the nodes that satisfy this requirement"),
     formats=("table", "wide", "json", "jsonl"),
 )
 def models(options: argparse.Namespace) -> int:

@@ -273,3 +273,17 @@ def test_words_and_a_file_are_two_tasks(placing, tmp_path):
     file.write_text('description = "x"')
     with pytest.raises(UsageError, match="given twice"):
         placing("run it", "--file", str(file))
+
+
+def test_each_value_of_a_file_that_a_flag_replaces_is_named(placing, tmp_path, capsys):
+    rules = {"avoid": ["a"], "spread": {"label": "rack", "placed": ["b"]}, "count": 2}
+    file = tmp_path / "task.json"
+    file.write_text(json.dumps({"requirement": "zone=a", "required_tools": "git", "options": rules}))
+    kept = placing(str(file), "--tool", "go", "--avoid", "a,c", "--spread", "rack", "--placed", "b", "--count", "2")
+    assert (kept["task"]["required_tools"], capsys.readouterr().err) == (["git", "go"], "")
+    placing(str(file), "--require", "zone=b", "--avoid", "c", "--spread", "rack")
+    assert [line.partition(" of the task file")[0] for line in capsys.readouterr().err.splitlines()] == [
+        "warning: requirement = 'zone=a'",
+        "warning: options.avoid = ['a']",
+        "warning: options.spread.placed = ['b']",
+    ]
