@@ -43,13 +43,13 @@ def test_a_damaged_file_is_an_error_for_a_question_but_stops_no_job(tmp_path):
 
 def test_a_job_is_told_the_url_and_that_it_has_no_gpu():
     answer = {"claims": [{"gpus": []}], "need": {"way": "one_gpu"}, "served": SERVED}
-    where, without = job_notes(answer)
+    where, without = job_notes(answer, {})
     assert (URL in where, "no GPU is claimed" in without) == (True, True)
-    assert job_notes(answer | {"claims": [{"gpus": [0]}]}) == [where]
+    assert job_notes(answer | {"claims": [{"gpus": [0]}]}, {}) == [where]
     assert job_variables(answer) == {"SHOAL_MODEL_URL": URL, "SHOAL_MODEL_NAME": "m"}
     assert job_variables({"served": SERVED | {"url": None}}) == job_variables({}) == {}
-    assert job_notes({"claims": [{"gpus": []}]}) == []
-    assert job_notes({"claims": [{"gpus": [0]}], "need": {"way": "one_gpu", "advice": "pass -c 8192"}}) == [
+    assert job_notes({"claims": [{"gpus": []}]}, {}) == []
+    assert job_notes({"claims": [{"gpus": [0]}], "need": {"way": "one_gpu", "advice": "pass -c 8192"}}, {}) == [
         "pass -c 8192"
     ]
 
@@ -71,3 +71,9 @@ def test_a_command_is_read_with_the_directory_and_the_variables_of_its_job(tmp_p
         for command in (["vllm", "serve", "./mine"], ["llama-server", "-m", "a.gguf"])
     )
     assert (vllm["model"]["weights_mb"], llama["command"]) == (2, ["llama-server", "-np=2", "-m=a.gguf"])
+
+
+def test_a_warning_brings_the_advice_to_claim_a_gpu_only_for_a_model():
+    answer = {"claims": [{"gpus": []}], "warnings": ["a warning"]}
+    assert job_notes(answer, {"copies": 3, "task": {"workload_class": "build"}}) == ["a warning"]
+    assert job_notes(answer, {"task": {"model": "mine"}})[-1].endswith("add --gpus 1")
