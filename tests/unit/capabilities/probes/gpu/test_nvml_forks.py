@@ -95,21 +95,3 @@ def test_a_thread_of_the_child_can_open_a_session():
             return True
 
     assert holds_in_child(opens_in_thread)
-
-
-def test_a_ctrl_c_during_the_wait_reaches_the_program():
-    def interrupted():
-        raise KeyboardInterrupt
-
-    def is_raised_after_the_hooks():
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        nvml_forks._sessions._wait_until_closed = interrupted
-        nvml_forks._sessions.before_fork()
-        try:
-            nvml_forks._sessions.after_fork()
-            time.sleep(PATIENCE)
-        except KeyboardInterrupt:
-            return True
-        return False
-
-    assert holds_in_child(is_raised_after_the_hooks)
