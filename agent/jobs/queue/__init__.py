@@ -1,9 +1,12 @@
-"""The queue of one user on one node: it stores submitted jobs, waits in line for them, and has runners start them.
+"""The job queue of one user on one node: it stores submitted jobs, requests their claims, and has them started.
 
     client ── server ── answers ─┬─ store
                         dispatch ┴─ waiters ── the local agent
                                  └─ links ── ssh ~~ runner
 
+A *job* has one *task*, or many if it is an array. An *attempt* is one try of a task, with a *copy* for each claim. The
+*runner* is the queue's process on a node, the *link* is the connection to it, and a *keeper* runs one copy there.
+
 An attempt is stored before it is told to start, and its keeper notes the start on disk before it happens. So after any
-crash, the node can say whether it began. Only an attempt that never began goes back to waiting.
+crash, the node can say whether the attempt began. Only an attempt that never began goes back to waiting.
 """

@@ -48,7 +48,7 @@ class KindFaults:
         self._tried_for: dict[str, int] = {}
         """For each of those nodes, the job that last failed to start there."""
         self._peaks_until = math.inf
-        """The time from which earlier peaks exclude no node. It is infinite from a timely grant to the next request."""
+        """The time from which earlier peaks exclude no node. A grant before that time resets it to infinity."""
 
     def heeds_peaks(self, now: float) -> bool:
         return now < self._peaks_until
@@ -57,7 +57,7 @@ class KindFaults:
         self._peaks_until = -math.inf
 
     def waits(self, now: float) -> None:
-        """Notes that the kind wants a grant. The time for which it heeds peaks begins, unless it is running already."""
+        """Notes that the kind waits for a grant. Starts the timer of `_PEAK_SECONDS`, unless it is running."""
         self._peaks_until = min(self._peaks_until, now + _PEAK_SECONDS)
 
     def granted(self, now: float) -> None:
@@ -117,7 +117,8 @@ class JobFaults:
     def no_other_node_fits(self, kind: KindFaults, avoided: Sequence[str], asked_at: float) -> None:
         """Stops skipping the `foreign` nodes if no node can run the program. The user then gets a log and an exit code.
 
-        A node that is avoided for a passing fault may run it. So may one that has done so, and is away for a reboot.
+        The job keeps waiting while some node might run the program: a node that is avoided only for a temporary fault,
+        or a node that has run it before and may be rebooting.
         """
         without_files = (node_id for node_id, fault in kind.left_out.at(asked_at).items() if fault.lacks_files)
         unfit = {*self.foreign, *without_files}

@@ -20,7 +20,8 @@ from .stores import home_stores
 
 # Seconds for which a queue counts on from its last number, without a look at the folder.
 _FRESH_SECONDS = 60.0
-# Seconds by which a file must be older than the highest one to be removed. No queue has so old a view of the folder.
+# A number's file is removed once it is this many seconds older than the highest number's. Every queue has listed the
+# folder again by then, so none can take that number a second time.
 _KEPT_SECONDS = 86400.0
 
 
@@ -54,7 +55,7 @@ class JobNumbers:
         return True
 
     def _highest_taken(self) -> int:
-        """Also removes old files. Their ages are by the file server's clock alone."""
+        """Returns the highest number in the folder, and removes old files. Ages use only the file server's clock."""
         places.make_private(self._folder)
         numbers = sorted(int(name) for name in os.listdir(self._folder) if name.isascii() and name.isdigit())
         paths = [os.path.join(self._folder, str(number)) for number in numbers]
@@ -67,7 +68,10 @@ class JobNumbers:
         return max(numbers, default=0)
 
     def _highest_of_earlier_releases(self) -> int:
-        """Their queues take no files, so their stores are read. One that cannot be read must not stop a submit."""
+        """Returns the highest job id in the home's stores of release 0.3, which creates no files for its ids.
+
+        A store that cannot be read is skipped, so that it does not block `submit`.
+        """
         highest = 0
         for store in home_stores(os.path.dirname(self._directory)):
             if store.directory != self._directory and not store.shares_ids:
