@@ -1,0 +1,32 @@
+"""The reasons why a whole view may mislead, and what an answer says about them. Agents and replicas share this."""
+
+import enum
+
+# Seconds after its start in which an agent may not know all nodes yet.
+STARTING_SECONDS = 15.0
+# Seconds without a message after which a replica's copy is outdated. A restart of the agent takes far less.
+OUTDATED_SECONDS = 30.0
+
+NOT_JOINED = "this agent has not joined its cluster"
+NOT_JOINED_WARNING = f"{NOT_JOINED}, so other nodes may be missing; check its seeds and cluster name with shoal doctor"
+OUTDATED_WARNING = f"this replica has not heard from its agent for over {OUTDATED_SECONDS:g} s, so any node may be down"
+
+
+class Doubt(enum.Enum):
+    """A reason to distrust a view."""
+
+    JOINING = enum.auto()
+    """The agent has just started, and no seed has answered yet. No query is called infeasible."""
+    UNJOINED = enum.auto()
+    """Still no seed has answered. A first node may stay alone for good, so the impossible is infeasible again."""
+    OUTDATED = enum.auto()
+    """The view is the copy of a replica that has lost its agent."""
+
+
+def doubt_of_agent(unjoined_s: float | None) -> Doubt | None:
+    """Returns the doubt about the view of an agent with this `AgentHandle.unjoined_s`."""
+    if unjoined_s is None:
+        return None
+    if unjoined_s < STARTING_SECONDS:
+        return Doubt.JOINING
+    return Doubt.UNJOINED

@@ -1,0 +1,59 @@
+"""An agent whose seeds have never answered names that as the likely cause of each empty answer."""
+
+import pytest
+from shoal.agent import AgentThread, Client, Config
+from shoal.agent.api.doubts import NOT_JOINED_WARNING
+
+from tests.deadlines import PATIENCE
+
+STARTING = "shoal.agent.api.doubts.STARTING_SECONDS"
+
+
+@pytest.fixture
+def agent(tmp_path):
+    def agent(name, **gossip):
+        tables = {
+            "node": {"name": name},
+            "gossip": {"bind": "127.0.0.1:0", "profile": "local", **gossip},
+            "api": {"socket": str(tmp_path / f"{name}.sock")},
+            "detect": {"enabled": False},
+            "labels": {"cpu_count": 4, "ram_mb": 8192, "zone": name},
+        }
+        return AgentThread(Config.of(tables))
+
+    return agent
+
+
+@pytest.fixture
+def stray(agent):
+    """An agent with a mistyped cluster name."""
+    with agent("seed", cluster="lab") as seed, agent("stray", cluster="lba", seeds=[seed.status()["addr"]]) as stray:
+        yield stray
+
+
+@pytest.mark.parametrize(("starting_s", "verdict"), [(3600, "unknown"), (0, "infeasible")])
+def test_only_empty_answers_name_the_cause(stray, tmp_path, monkeypatch, starting_s, verdict):
+    monkeypatch.setattr(STARTING, starting_s)
+    with Client(str(tmp_path / "stray.sock")) as client, client.replica() as replica:
+        for shoal in (stray, client, replica):
+            found = shoal.find("zone=seed", explain=True)
+            placed = shoal.place({"requirement": "zone=seed"}, explain="failure")
+            assert found.warnings == placed.warnings == (NOT_JOINED_WARNING,)
+            assert not found.isolated
+            for explanation in (found.explanation, placed.explanation, shoal.explain("zone=seed")):
+                assert (explanation.verdict, explanation.hints) == (verdict, (NOT_JOINED_WARNING,))
+            assert shoal.find("zone=stray", review=True).warnings == ()
+            assert shoal.place({"requirement": "zone=stray"}).warnings == ()
+            assert shoal.explain("zone=stray").hints == ()
+        assert client.call("members", {"requirement": "zone=seed"})["warnings"] == [NOT_JOINED_WARNING]
+        assert client.call("members", {})["warnings"] == []
+
+
+def test_the_doubt_ends_with_the_join_and_an_agent_without_seeds_has_none(stray, agent):
+    with agent("other", cluster="lba") as other:
+        assert other.find("zone=none").warnings == ()
+        other.join([stray.status()["addr"]])
+        stray.joined(PATIENCE)
+        stray.wait(1, PATIENCE, requirement="zone=other")
+        explanation = stray.explain("zone=none")
+        assert (explanation.verdict, explanation.hints) == ("infeasible", ())
