@@ -1,5 +1,7 @@
 """A replica's copy, fed with the messages of an agent."""
 
+import pytest
+from shoal.agent.api.doubts import OUTDATED_WARNING
 from shoal.agent.cluster.record_maps import record_to_map
 from shoal.agent.embedding.replica_state import ReplicaState
 from shoal.capabilities.values.labels import LABELS
@@ -29,3 +31,59 @@ def test_an_agent_that_is_connected_but_silent_for_three_seconds_counts_as_cut_o
     assert replica.find("").picture.cut_off_s == 3.5
     replica.take(message("changed"))
     assert replica.find("").picture.cut_off_s is None
+
+
+STRICT = {"strict": True}
+
+
+class Program:
+    """A program with a replica, whose agent sent its last message at the time 0."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.replica = ReplicaState(lambda: self.now)
+        self.replica.take(message())
+
+    def query_at(self, now):
+        """Does what a replica does before a query. Returns the seconds that the query has waited."""
+        self.now = now
+        while not self.replica.judge_silence():
+            self.now += 0.05
+        return self.now - now
+
+
+def test_after_30_silent_seconds_answers_warn_and_only_strict_ones_change(caplog):
+    program = Program()
+    replica = program.replica
+    program.query_at(29.9)
+    assert (len(replica.find(options=STRICT)), replica.find().warnings) == (1, ())
+    for now in (30, 60):
+        program.query_at(now)
+        for ask in (replica.find, replica.place):
+            plain, strict = ask(), ask(options=STRICT)
+            assert ([node.state for node in plain.nodes], strict.nodes) == (["alive"], ())
+            assert plain.warnings[-1] == strict.warnings[-1] == OUTDATED_WARNING
+        explanation = replica.explain(options=STRICT)
+        assert (explanation.eligible_count, explanation.hints) == (0, (OUTDATED_WARNING,))
+        assert replica.situation(options=STRICT).view.get("box").state == "suspect"
+    assert caplog.messages == [OUTDATED_WARNING]
+
+    replica.take(message("changed"))
+    assert (len(replica.find(options=STRICT)), replica.find().warnings) == (1, ())
+    program.query_at(100)
+    assert caplog.messages == [OUTDATED_WARNING] * 2
+
+
+def test_a_program_that_was_blocked_reads_its_messages_before_it_doubts(caplog):
+    program = Program()
+    for program.now in (40, 50):  # another task blocks the loop again
+        assert not any(program.replica.judge_silence() for _ in range(100))
+    program.replica.take(message("changed"))
+    assert (program.query_at(50), program.replica.find().warnings, caplog.messages) == (0, (), [])
+
+
+def test_a_busy_router_never_waits_and_a_rare_query_waits_once():
+    router, rare = Program(), Program()
+    assert not any(router.query_at(tenths / 10) for tenths in range(301))
+    assert router.replica.find().warnings == (OUTDATED_WARNING,)
+    assert (rare.query_at(40), rare.query_at(50)) == (pytest.approx(1, abs=0.1), 0)
