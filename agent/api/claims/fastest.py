@@ -10,7 +10,7 @@ from itertools import islice
 
 import attrs
 
-from ....placement.claiming import looking_full, most_copies, room_if_idle, room_now
+from ....placement.claiming import looking_full, room_if_idle, room_now
 from ....placement.index.view import View
 from ....placement.models.ways import Speed
 from ....placement.nodes.node_record import NodeRecord
@@ -36,7 +36,7 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         if request.copies == 1:
             return decision.ok or (waits and any(looking_full(decision, view)))
         room = room_if_idle(decision, view, request.copies) if waits else room_now(decision, request.copies, {})
-        return most_copies(room, request.strategy) >= request.copies
+        return request.shape.holds(room)
 
     asked: set[str] = set()
 

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import attrs
 
-from ....placement.claiming import CandidateNode, Part
+from ....placement.claiming import CandidateNode
+from ....placement.groups.parts import Part
 from ...node.claims.line import TURN_SECONDS
 from ...node.claims.tickets import (
     LONGEST_TICKET_SECONDS,

@@ -18,7 +18,8 @@ import attrs
 import trio
 
 from ....capabilities.requirement.requirement import PlacementRequirement
-from ....placement.claiming import Part, Strategy, most_copies
+from ....placement.groups.parts import Part
+from ....placement.groups.shape import ONE_COPY, GroupShape
 from ....placement.nodes.stocks import stock_of
 from ....placement.resources.binding import binding_of
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE
@@ -54,8 +55,7 @@ class WantedCapacity(NamedTuple):
 
     parts: Sequence[Part]
     requirement: PlacementRequirement | None
-    copies: int = 1
-    strategy: Strategy = Strategy.PACK
+    shape: GroupShape = ONE_COPY
 
     def blockers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
         """Returns the stopping workers that are worth a wait; none if the request would not fit even without them."""
@@ -64,11 +64,11 @@ class WantedCapacity(NamedTuple):
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
             stock = _without(stock_of(part.node), (stop.claim for stop in here))
             binding = binding_of(self.requirement, part.node.capabilities)
-            copies, _ = copies_that_fit(stock, part.demand, binding, self.copies)
+            copies, _ = copies_that_fit(stock, part.demand, binding, self.shape.copies)
             if copies:
                 room.append(part._replace(copies=copies))
                 blockers += here
-        return blockers if most_copies(room, self.strategy) >= self.copies else []
+        return blockers if self.shape.holds(room) else []
 
 
 class OwnStops:

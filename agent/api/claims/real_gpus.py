@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import attrs
 
-from ....placement.claiming import most_copies, room_if_idle
+from ....placement.claiming import room_if_idle
 from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
@@ -26,7 +26,7 @@ async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequ
     if copies == 1 or not request.task.avoids_graphics:
         return request
     idle = await Search(owners, request).decide(lambda decision, view: room_if_idle(decision, view, copies))
-    if most_copies(idle, request.strategy) >= copies:
+    if request.shape.holds(idle):
         return request
     return attrs.evolve(request, task=attrs.evolve(request.task, avoids_graphics=False))
 
@@ -56,17 +56,17 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
 async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
     if request.named_node or not (request.ignores_graphics or may_get_graphics(owners.agent.view, request.task)):
         return False
-    copies, strategy = request.copies, request.strategy
+    copies = request.copies
     idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
     # Gossip does not say which GPUs a worker has. Until its node has told, it may have all.
     serving = [part.node for part in idle if worker_claims(part.node)]
     held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
-    if fits_beside_workers(idle, held, copies, strategy):
+    if fits_beside_workers(idle, held, request.shape):
         return True
     asked = serving[:REFRESHED]
     told = await for_each(asked, lambda node: _held_by_workers(owners, node, request.caller))
     held |= {node.node_id: gpus for node, gpus in zip(asked, told, strict=True) if not isinstance(gpus, ShoalError)}
-    return fits_beside_workers(idle, held, copies, strategy)
+    return fits_beside_workers(idle, held, request.shape)
 
 
 async def _held_by_workers(owners: Owners, node: NodeRecord, caller: Caller) -> list[int]:

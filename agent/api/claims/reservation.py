@@ -16,7 +16,8 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ....placement.claiming import Part, Strategy, lay_out, most_copies
+from ....placement.groups.parts import Part
+from ....placement.groups.shape import GroupShape
 from ...node.claims.tickets import Start
 
 # Seconds by which a start must be earlier to be worth a move.
@@ -49,10 +50,10 @@ class Outlook(NamedTuple):
 
 
 class BackfillReservation:
-    """The `layout` for which a wait group of `size` copies reserves, and another one on `trial`."""
+    """The `layout` for which a wait group reserves, and another one on `trial`."""
 
-    def __init__(self, size: int, strategy: Strategy) -> None:
-        self._size, self._strategy = size, strategy
+    def __init__(self, shape: GroupShape) -> None:
+        self._shape = shape
         self.layout: Layout = {}
         self.trial: Layout = {}
         self._stay = 0.0
@@ -97,11 +98,11 @@ class BackfillReservation:
         times = sorted({max(now, start.at) for node in nodes for start in node.starts})
 
         def has_room(time: float) -> bool:
-            return most_copies([node.room_at(time) for node in nodes], self._strategy) >= self._size
+            return self._shape.holds([node.room_at(time) for node in nodes])
 
         if (first := bisect_left(times, True, key=has_room)) == len(times):
             return {}
-        parts = lay_out([node.room_at(times[first]) for node in nodes], self._size, self._strategy, now)
+        parts = self._shape.lay_out([node.room_at(times[first]) for node in nodes], now)
         return {part.node.node_id: part.copies for part in parts}
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import trio
 
-from ....placement.claiming import Part
+from ....placement.groups.parts import Part
 from ..caller import Caller
 from .owners import Owners, for_each
 

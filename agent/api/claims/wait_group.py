@@ -41,7 +41,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ....placement.claiming import CandidateNode, Part, Strategy, lay_out, with_fewest_graphics
+from ....placement.claiming import CandidateNode, with_fewest_graphics
+from ....placement.groups.parts import Part
+from ....placement.groups.shape import ONE_COPY, GroupShape
 from ...node.claims.fairness import ClusterShare
 from ...node.claims.tickets import TICKET_SECONDS, Blocker, Standing, Start, WaitGroupSummary
 from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
@@ -84,15 +86,17 @@ Effect = Renew | Withdraw | Acquire
 
 
 class WaitGroup:
-    """Waiters that each need `size` copies. `to_unix`: the seconds to add to a time to get the wall clock."""
+    """Waiters that each need a group of this `shape`. `to_unix`: the seconds to add to a time to get the wall clock."""
 
-    def __init__(self, size: int = 1, strategy: Strategy = Strategy.PACK, to_unix: float = 0.0) -> None:
+    def __init__(self, shape: GroupShape = ONE_COPY, to_unix: float = 0.0) -> None:
         self.waiters: Waiters = Waiters()
         self.wake_at: float = math.inf
         """The time for the next `step`, if no input comes before."""
-        self._size, self._strategy, self._to_unix = size, strategy, to_unix
+        self._shape = shape
+        self._size = shape.copies
+        self._to_unix = to_unix
         self._lines: dict[str, NodeLine] = {}
-        self._reservation = BackfillReservation(size, strategy)
+        self._reservation = BackfillReservation(shape)
         self._acquiring: dict[Waiter, tuple[float, Sequence[NodeLine]]] = {}
         self._withdrawn: list[Effect] = []
         self._serial = 0
@@ -325,8 +329,8 @@ class WaitGroup:
         if any(line.candidate.is_last_resort for line in self._lines.values()):
             if self._awaits_real_gpu(now):
                 return None, []
-            room = with_fewest_graphics(room, self._size, self._strategy)
-        parts = lay_out(room, self._size, self._strategy, now)
+            room = with_fewest_graphics(room, self._shape)
+        parts = self._shape.lay_out(room, now)
         if not parts or any(line.outlook is None and self._awaits(line, now) for line in self._lines.values()):
             return None, []
         lines = [self._lines[part.node.node_id] for part in parts]

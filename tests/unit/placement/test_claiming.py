@@ -4,7 +4,10 @@ import itertools
 
 import pytest
 from shoal.placement import Demand
-from shoal.placement.claiming import Part, Strategy, after_refusals, lay_out, most_copies
+from shoal.placement.claiming import after_refusals
+from shoal.placement.groups.parts import Part
+from shoal.placement.groups.shape import GroupShape
+from shoal.placement.groups.strategies import Strategy
 from shoal.placement.request.options import MAX_NAMED, Options
 
 
@@ -13,8 +16,9 @@ def laid_out(node, now):
     def laid_out(strategy, copies, old="", **sizes):
         demand = Demand(cpus_milli=1000)
         room = [Part(node(name, {}, age=9999 if name == old else 1), demand, size) for name, size in sizes.items()]
-        parts = lay_out(room, copies, Strategy(strategy), now)
-        assert bool(parts) == (most_copies(room, Strategy(strategy)) >= copies)
+        shape = GroupShape(copies, Strategy(strategy))
+        parts = shape.lay_out(room, now)
+        assert bool(parts) == shape.holds(room)
         return {part.node.name: part.copies for part in parts}
 
     return laid_out

@@ -14,6 +14,7 @@ from shoal.agent.api.claims.refresher import NODES_A_SECOND
 from shoal.agent.api.claims.request import ReserveRequest
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Task, View
+from shoal.placement.groups.shape import GroupShape
 from shoal.placement.placing import NO_STATE
 from shoal.placement.resources.usage import Usage
 
@@ -69,13 +70,14 @@ class Cluster:
             self.view = self.view.replace(self.record(name))
         return {"granted": is_granted, "reason": "full", "node_id": name, "claim_id": "a", "expires_s": 60}
 
-    async def reserve(self, pick=Pick.PACK, **fields):
+    async def reserve(self, pick=Pick.PACK, copies=1, **fields):
         request = ReserveRequest(
             claim_id="a",
             caller=Caller(0, frozenset(), Level.WRITE),
             task=Task(demand=Demand(cpus_milli=1000)),
             options=Options(pick=pick, seed=self.chance.getrandbits(53)),
             terms={},
+            shape=GroupShape(copies),
         )
         return await search.Search(self.owners, attrs.evolve(request, **fields)).run()
 

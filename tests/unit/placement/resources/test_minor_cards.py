@@ -4,7 +4,9 @@ import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.capabilities.values.devices import minor_cards
 from shoal.placement import Demand, Options, Pick, Policy, Task, View, place
-from shoal.placement.claiming import Strategy, lay_out, room_now, with_fewest_minor
+from shoal.placement.claiming import room_now, with_fewest_minor
+from shoal.placement.groups.shape import GroupShape
+from shoal.placement.groups.strategies import Strategy
 from shoal.placement.nodes.stocks import fit_on
 
 DISPLAY = DeviceGroup(kind="gpu", vendor="nvidia", model="dgx-display", vram_mb=4096)
@@ -84,11 +86,9 @@ def test_no_pick_takes_a_minor_card_while_any_node_has_another(dgx, now, options
      ("strict_pack", 4, 0), ("strict_pack", 5, 1)],
 )  # fmt: skip
 def test_a_group_takes_as_few_as_it_can(dgx, now, strategy, copies, minor):
-    large, strategy = {"a": 4, "b": 1, "c": 0}, Strategy(strategy)
+    large, shape = {"a": 4, "b": 1, "c": 0}, GroupShape(copies, Strategy(strategy))
     view = View.of([dgx(name, 4 - free) for name, free in large.items()])
     decision = place(view, Task(demand=Demand(gpu_milli=1000)), policy=Policy.agent, now=now)
-    parts = lay_out(
-        with_fewest_minor(decision, room_now(decision, copies, {}), copies, strategy), copies, strategy, now
-    )
+    parts = shape.lay_out(with_fewest_minor(decision, room_now(decision, copies, {}), shape), now)
     assert sum(part.copies for part in parts) == copies
     assert sum(max(0, part.copies - large[part.node.name]) for part in parts) == minor

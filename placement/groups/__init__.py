@@ -1,0 +1,1 @@
+"""Lays the copies of a group of claims out over nodes."""

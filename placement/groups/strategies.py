@@ -1,0 +1,66 @@
+"""The strategies, which pack or spread copies over nodes without regard to their labels."""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from ...capabilities.record.node_gpus import node_gpu
+from ...capabilities.values.speeds import SpeedClass
+from .parts import Part
+
+
+class Strategy(enum.StrEnum):
+    """Ways to lay the copies of a group out over nodes. They mean the same as in Ray's placement groups."""
+
+    PACK = "pack"
+    """On as few nodes as possible, but on faster hardware first."""
+    SPREAD = "spread"
+    """On as many nodes as possible, evenly."""
+    STRICT_PACK = "strict_pack"
+    """All on one node."""
+    STRICT_SPREAD = "strict_spread"
+    """Each on a node of its own."""
+
+
+def laid_out(room: Sequence[Part], copies: int, strategy: Strategy) -> list[Part]:
+    if strategy in (Strategy.PACK, Strategy.STRICT_PACK):
+        return list(_packed(room, copies))
+    return list(_spread(room, copies))
+
+
+def capacity(room: Sequence[Part], strategy: Strategy) -> int:
+    """Returns the size of the largest group that the strategy can lay out."""
+    sizes = [part.copies for part in room if part.copies]
+    if strategy is Strategy.STRICT_PACK:
+        return max(sizes, default=0)
+    return len(sizes) if strategy is Strategy.STRICT_SPREAD else sum(sizes)
+
+
+def _packed(room: Sequence[Part], copies: int) -> Iterator[Part]:
+    """Fills the roomiest nodes, and gives the rest to the best node that has room for it.
+
+    No node is taken that is slower than the best node left, which is itself slow if the caller prefers it.
+    """
+    left = list(room)
+    speeds = {part.node.node_id: _speed_class(part) for part in room}
+    while copies:
+        least = speeds[left[0].node.node_id]
+        fast = [part for part in left if speeds[part.node.node_id] >= least]
+        part = next((part for part in fast if part.copies >= copies), None) or max(fast, key=lambda part: part.copies)
+        left.remove(part)
+        yield part._replace(copies=min(copies, part.copies))
+        copies -= min(copies, part.copies)
+
+
+def _speed_class(part: Part) -> SpeedClass:
+    if part.way is None and not part.demand.gpu_count:
+        return SpeedClass.CPU
+    return SpeedClass.of(None if part.way is None else part.way.kind.value, node_gpu(part.node.capabilities))
+
+
+def _spread(room: Sequence[Part], copies: int) -> Iterator[Part]:
+    rounds = (at for turn in range(copies) for at, part in enumerate(room) if part.copies > turn)
+    return (room[at]._replace(copies=taken) for at, taken in Counter(islice(rounds, copies)).items())
