@@ -21,7 +21,7 @@ def reasons() -> str:
         "constraint": "a term of the requirement does not hold; the failing terms are named",
         "avoided": "the caller named it under `avoid`",
         "anti_affinity": "a node that is already placed has the same value of the label",
-        "label_needed": "it lacks the label that spread or anti-affinity compares",
+        "label_needed": "it lacks the label that `same`, spread or anti-affinity compares",
         "pressure_psi_full": f"memory stalls all work more than {PSI_FULL_LIMIT:g} % of the time, for heavy tasks",
         "pressure_linux_stall": f"memory stalls some work at least {STALL_LIMIT:g} % of the time, for heavy tasks",
         "pressure_darwin_high": "macOS reports high memory pressure, for heavy tasks",
