@@ -1,10 +1,11 @@
-"""Lets one test run under asyncio and under trio, each with its own way to cancel."""
+"""Lets one test run under asyncio, trio, and anyio on asyncio, each with its own way to cancel."""
 
 import asyncio
 import functools
 import inspect
 import time
 
+import anyio
 import pytest
 import trio
 
@@ -69,10 +70,25 @@ class Trio(Loop):
         return scope.cancelled_caught
 
 
-def in_both_loops(test):
-    """Runs an async test once in each loop, which it gets as the argument `loop`."""
+class Anyio(Asyncio):
+    async def cancel(self, work, after):
+        scope = anyio.CancelScope()
 
-    @pytest.mark.parametrize("loop", [Asyncio(), Trio()], ids=["asyncio", "trio"])
+        async def run():
+            with scope:
+                await work()
+
+        async with anyio.create_task_group() as group:
+            group.start_soon(run)
+            await after()
+            scope.cancel()
+        return scope.cancelled_caught
+
+
+def in_both_loops(test):
+    """Runs an async test in each loop, which it gets as the argument `loop`. asyncio runs with and without anyio."""
+
+    @pytest.mark.parametrize("loop", [Asyncio(), Trio(), Anyio()], ids=["asyncio", "trio", "anyio"])
     @functools.wraps(test)
     def run(**arguments):
         arguments["loop"].run(functools.partial(test, **arguments))

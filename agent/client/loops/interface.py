@@ -1,7 +1,7 @@
 """`EventLoop`: all that the async clients need from asyncio or trio.
 
 The two libraries differ most in cancellation. asyncio raises it once, so the cleanup of a cancelled task can wait. trio
-raises it at every wait, so such cleanup needs a `shield`.
+raises it at every wait, so such cleanup needs a `shield`. anyio, which FastAPI uses, does the same on asyncio.
 """
 
 from __future__ import annotations
