@@ -1,0 +1,17 @@
+"""The sorted index of a label with many decimal values agrees with the terms themselves."""
+
+from shoal.capabilities import NodeCapabilities, Not
+from shoal.capabilities.requirement.numbers import NUMBER_TERMS
+from shoal.placement.index.label_facet import Facet
+
+
+def test_it_finds_the_same_nodes_also_after_changes():
+    prices = [*(f"{cents / 100}" for cents in range(-50, 250)), 0, 1, 2, "1.00", "free", True]
+    facet = Facet.of("price", ((slot, NodeCapabilities({"price": price})) for slot, price in enumerate(prices)))
+    terms = [kind("price", number) for kind in NUMBER_TERMS.values() for number in (-1, 0.455, 1)]
+    for changed, new in enumerate([1, "none", "0.4550", "-7"]):
+        facet = facet.moved(changed, prices[changed], new)
+        prices[changed] = new
+        for term in (*terms, *map(Not, terms)):
+            expected = sum(1 << slot for slot, price in enumerate(prices) if term.fault({"price": price}) is None)
+            assert facet.satisfying(term, facet.has) == expected
