@@ -1,0 +1,179 @@
+"""The library's filter for the amounts, the model and the GPU names in a task's text or command.
+
+The order by need merges these into the task. For the library's default order, that would change the ranking, and would
+drop every record that only lacks a label. So here they are a filter beside the task. It excludes a node that falls
+short even at best, and `unchecked_on` says what a remaining node does not show (see `nodes.shown`).
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+
+import attrs
+
+from ...capabilities.requirement.requirement import PlacementRequirement
+from ...capabilities.values.devices import DeviceGroup
+from ..models.load import Load
+from ..models.model import Model
+from ..models.ways import best_way, room_mb
+from ..nodes.derive import facts_of
+from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
+from ..nodes.shown import stock_at_best, stock_for_sure
+from ..request.gpu_names import NamedGpus, gpus_named_in
+from ..request.model_words import only_moves_files
+from ..request.task import Reading, Task
+from ..request.words import MAX_READ
+from ..resources.binding import Binding, binding_of
+from ..resources.demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib
+from ..resources.fit import Shortage, fit
+from ..resources.stock import GpuPool, Stock
+from . import apple_turboquant
+from .running import NoRoom, load_of, loaded_on, ready_key, stored_on, with_stored_figures
+
+# Limit of cached needs. Programs repeat a few tasks.
+_MAX_CACHED = 256
+_NOT_SHOWN = {CPUS: "its number of CPUs", MEMORY: "its free memory", GPUS: "the count, size or name of its GPUs"}
+
+
+@attrs.frozen(eq=False)
+class StatedNeeds:
+    """The needs in the words of a task. Equal words give the same object, so caches compare its identity."""
+
+    task: Task
+    """Has the demand and the model that the words state."""
+    gpus: NamedGpus | None
+    load: Load | None
+    """None without a model of known size."""
+
+    def __str__(self) -> str:
+        parts: list[str] = []
+        if self.task.demand:
+            parts.append(str(self.task.demand))
+        if self.gpus is not None:
+            parts.append(f"the GPU model {' or '.join(self.gpus.words)}")
+        if self.task.model is not None:
+            size = "the memory" if self.load is None else gib(self.load.total_mb)
+            parts.append(f"{size} for the model {self.task.model.name}")
+        return ", ".join(parts)
+
+    def admits(self, requirement: PlacementRequirement | None, record: NodeRecord) -> bool:
+        return self.lack_of(requirement, record) is None
+
+    def lack_of(self, requirement: PlacementRequirement | None, record: NodeRecord) -> Shortage | NoRoom | None:
+        """Returns what the node certainly lacks, or None. `requirement`: the task's, which may rule out some GPUs."""
+        if record.capabilities is None:
+            return None
+        last: tuple[object, object, Shortage | NoRoom | None] | None = record.derived.get(StatedNeeds)
+        if last is not None and last[0] is self and last[1] is requirement:
+            return last[2]
+        stock = stock_at_best(record, self.task.demand.gpu_count if self.task.demand else 0)
+        lack = self._lack(record, stock, binding_of(requirement, record.capabilities))
+        record.derived[StatedNeeds] = self, requirement, lack
+        return lack
+
+    def unchecked_on(self, node: NodeFacts) -> str:
+        """Returns what an admitted node would have to show to prove that it meets the needs; "" if nothing."""
+        record = node.record
+        if record is None or record.capabilities is None:
+            return "a record with labels"
+        stock = stock_for_sure(record)
+        if self.gpus is not None:
+            stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.group.model))
+        lack = self._lack(record, stock, None)
+        if isinstance(lack, Shortage):
+            return " or ".join(_NOT_SHOWN[pool] for pool in lack.pools)
+        if lack is not None:
+            return "how much memory it has for a model"
+        return ""
+
+    def _lack(self, record: NodeRecord, stock: Stock, binding: Binding | None) -> Shortage | NoRoom | None:
+        demand = self.task.demand
+        misnamed = tuple(gpu.number for gpu in stock.gpus if self._is_misnamed(gpu))
+        if demand:
+            measured = _with_measured_use(stock, record) if demand.gpu_memory_mb else stock
+            taken = fit(measured, demand, (binding or Binding())._replace(without=misnamed) if misnamed else binding)
+            if isinstance(taken, Shortage):
+                return taken
+        load = self._load_on(record)
+        if load is None:
+            return None
+        stock = stock._replace(gpus=tuple(gpu for gpu in stock.gpus if gpu.number not in misnamed))
+        if best_way(load, stock, binding) is not None:
+            return None
+        idle = stock.idle()
+        is_lasting = best_way(load, idle, binding) is None
+        room = room_mb(load, idle if is_lasting else stock, binding)
+        return NoRoom(load.total_mb, *room, is_lasting, needs_gpus=not load.may_use_cpu)
+
+    def _is_misnamed(self, gpu: GpuPool) -> bool:
+        model = gpu.group.model
+        return self.gpus is not None and model is not None and not self.gpus.include(model)
+
+    def _load_on(self, record: NodeRecord) -> Load | None:
+        """Returns the model's load on this node. None if its size is unknown, or if it needs no further memory."""
+        task = self.task
+        load = self.load
+        if task.model is not None and record.engines is not None:
+            needs_own_copy = task.reading is not None and task.reading.starts_server
+            if loaded_on(record, ready_key(task.model)) is not None and not needs_own_copy:
+                return None
+            load = _sized_load(with_stored_figures(task, None, lambda key: filter(None, [stored_on(record, key)])))
+        if load is not None and task.prefers_turboquant:
+            return apple_turboquant.load_on(facts_of(record, ""), task, load)
+        return load
+
+
+def needs_in(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) -> StatedNeeds | None:
+    """Returns the needs in the task's `reading` that its fields lack, or None. `devices`: those of all nodes."""
+    read = task.reading
+    if read is None or not (read.demand or read.model or read.may_name_gpus):
+        return None
+    gpus = gpus_named_in(read.prose, devices()) if read.may_name_gpus else None
+    sentence = "" if task.command else task.description[:MAX_READ]
+    return _needs(read, gpus, sentence, (task.demand, task.model, task.prefers_turboquant))
+
+
+@functools.lru_cache(_MAX_CACHED)
+def _needs(
+    read: Reading, gpus: NamedGpus | None, sentence: str, given: tuple[Demand | None, Model | None, bool]
+) -> StatedNeeds | None:
+    """Builds the needs. `given`: the task's own demand and model, which the filter checks, and `prefers_turboquant`."""
+    own_demand, own_model, prefers_turboquant = given
+    if gpus is not None:
+        demand = gpus.demand
+        if not demand.gpu_count:  # a command may have the count
+            demand = attrs.evolve(demand, gpu_milli=(read.demand or demand).gpu_milli or WHOLE)
+        read = attrs.evolve(read, demand=demand, wants_gpu=True)
+    if only_moves_files(sentence) or (own_model is not None and not read.starts_server):
+        read = attrs.evolve(read, model=None)
+    task = Task(demand=own_demand, prefers_turboquant=prefers_turboquant, reading=read).as_read()
+    if gpus is None and task.model is None and (not task.demand or task.demand == own_demand):
+        return None
+    if task.demand:
+        task = attrs.evolve(task, demand=attrs.evolve(task.demand, counters=()))
+    return StatedNeeds(task, gpus, _sized_load(task))
+
+
+def _sized_load(task: Task) -> Load | None:
+    if task.model is None or not task.model.has_size:
+        return None
+    return load_of(task)
+
+
+def _with_measured_use(stock: Stock, record: NodeRecord) -> Stock:
+    """Limits the free memory of each GPU by the vitals, unless the record has the use of each GPU.
+
+    A model is not judged by this, because that very model may be what fills the GPU.
+    """
+    free_mb = None if record.vitals is None else record.vitals.gpu_vram_free_mb
+    if free_mb is None or record.usage is not None:
+        return stock
+    gpus: list[GpuPool] = []
+    for gpu in stock.gpus:
+        if gpu.memory_mb > free_mb and not gpu.group.unified:
+            gpus.append(gpu._replace(claimed_mb=max(gpu.claimed_mb, gpu.memory_mb - free_mb)))
+        else:
+            gpus.append(gpu)
+    return stock._replace(gpus=tuple(gpus))
