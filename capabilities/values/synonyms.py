@@ -34,8 +34,7 @@ _OTHERS = {
     "state": "node.state", "status": "node.state", "addr": "node.address", "address": "node.address",
     "ip": "node.address", "age": "node.age", "seen": "node.age",
     # Kubernetes
-    "nvidia.com/gpu": "gpu_count", "amd.com/gpu": "gpu_amd_count", "nvidia.com/gpu.product": "gpu_name",
-    "metadata.name": "node.name",
+    "nvidia.com/gpu": "gpu_count", "amd.com/gpu": "gpu_amd_count", "metadata.name": "node.name",
     # Nomad, after `attr.`
     "kernel.name": "os", "kernel.version": "kernel", "cpu.arch": "arch", "cpu.numcores": "cpu_count",
     "cpu.modelname": "cpu_model", "memory.totalbytes": "ram_mb", "os.name": "distro", "os.version": "distro_version",
