@@ -14,6 +14,8 @@ SHORT_UUID = 12
 NOT_UNDERSTOOD = "nothing in the task was understood"
 # A part of the warning for a program for which all cards are too old.
 NEEDS_COMPUTE = "needs compute capability"
+# The end of the reason for a cordon that only free disk space lifts.
+FOR_DISK_RESERVE = "(reserve.disk)"
 # Units of amounts in tables, with their size in MiB. Values below 100 are shown with one decimal.
 _UNITS = ((1 << 20, "T"), (1 << 10, "G"))
 

@@ -150,3 +150,22 @@ def test_a_drain_keeps_its_times_when_the_clock_is_put_right_between_two_runs(st
 )
 def test_a_note_that_makes_no_sense_costs_the_note_only(fields, read):
     assert SchedulePayload.decode(msgpack.packb(fields)) == read
+
+
+def test_the_cordon_for_a_disk_is_published_once_and_never_stored(state, told, clock, time):
+    schedule = BlockingSchedule(state, told.append, clock)
+    for reason in ("", "full", "full"):
+        schedule.cordon_for_disk(reason)
+        time.passed += 5
+    assert [SchedulePayload.decode(each).reason for each in told] == ["full"]
+    schedule.change(Schedulable.YES, weight=50)
+    assert (schedule.current.schedulable, schedule.current.weight) == (Schedulable.CORDONED, 50)
+    assert BlockingSchedule(state, told.append, clock).current.schedulable is Schedulable.YES
+
+
+def test_an_operators_cordon_outlives_that_for_a_disk(state, told, clock):
+    schedule = BlockingSchedule(state, told.append, clock)
+    schedule.cordon_for_disk("full")
+    schedule.change(Schedulable.CORDONED, reason="repair")
+    schedule.cordon_for_disk("")
+    assert [SchedulePayload.decode(each).reason for each in told] == ["full", "repair"]
