@@ -276,7 +276,8 @@ class Refutation:
         me.row = me.row._replace(heads=heads)
         if me.vitals is not None:
             self._count_from(1, me.vitals, now)
-        self._publish_claim(me.claim._replace(generation=generation, incarnation=0, rank=Rank.ALIVE), now)
+        first = self._core.first_incarnation
+        self._publish_claim(me.claim._replace(generation=generation, incarnation=first, rank=Rank.ALIVE), now)
 
     def _count_from(self, counter: int, held: bytes, now: float) -> None:
         """Sets the counter of this node's vitals.

@@ -128,6 +128,8 @@ class Core:
         """
         self.seen_at: Address | None = None
         """The source address that a peer last saw on this node's packets, if it is not the advertised address."""
+        self.first_incarnation: int = 0
+        """The incarnation at which each generation of this node begins."""
         self._shared_addresses = SharedAddresses()
         self._out: list[Effect] = []
         self._bucket = rng.randrange(items.BUCKETS)

@@ -11,6 +11,7 @@ from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.terms import Equals
 from ..nodes.node_labels import meets
 from ..nodes.node_record import NodeRecord
+from ..nodes.only_for import is_asked_for
 from ..nodes.stocks import stock_of
 from ..request.task import Task
 from ..resources.demand import Demand
@@ -89,6 +90,9 @@ def _selected_without_owner(view: View, task: Task, now: float) -> Iterator[tupl
     sharing = index.where(index.present, "gpu_owners", lambda record: bool(record.gpu_owners))
     for node in (each.record for each in index.indexed_nodes.chosen(sharing) if meets(each.record, wanted, now)):
         owner = granting_node_of_task(view, node, task)
+        # To ask for a node with `only_for` is to ask for its machine's GPUs. An open node opens no owner.
+        if not is_asked_for(node if node.only_for else owner, wanted, now):
+            continue
         alone = (PlacementRequirement((term,)) for term in wanted.constraints)
         lacked = [term for term in alone if not meets(owner, term, now)]
         if (
@@ -116,9 +120,10 @@ def admitting_owners(view: View, task: Task, now: float) -> Task:
     ids, terms = sorted(free_first[:_MAX_LISTED]), task.requirement.constraints
     met = [term for term in terms if all(meets(owners[each], PlacementRequirement((term,)), now) for each in ids)]
     rest = PlacementRequirement(term for term in terms if term not in met)
-    return attrs.evolve(
-        task, requirement=PlacementRequirement(met).any_of(rest, PlacementRequirement().one_of("node.id", ids))
-    )
+    listed = PlacementRequirement().one_of("node.id", ids)
+    if any(owners[each].only_for for each in ids):  # an id does not ask for such a node
+        listed = listed.one_of("node.name", [owners[each].name for each in ids])
+    return attrs.evolve(task, requirement=PlacementRequirement(met).any_of(rest, listed))
 
 
 def awaits_handover(view: View, task: Task, now: float) -> bool:

@@ -19,6 +19,7 @@ def reasons() -> str:
         "weight_zero": "an operator gave it the weight 0",
         "suspect": "it is suspected of having failed, and the request sets `strict`",
         "constraint": "a term of the requirement does not hold; the failing terms are named",
+        "only_for": "it has `node.only_for`, and the work does not ask for it",
         "avoided": "the caller named it under `avoid`",
         "anti_affinity": "a node that is already placed has the same value of the label",
         "label_needed": "it lacks the label that `same`, spread or anti-affinity compares",

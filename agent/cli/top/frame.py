@@ -20,7 +20,7 @@ _DROPPED = (
     *("address", "ram", "since", "gpu", "cpus", "free", "note", "mem", "cpu", "model"),
     *("load", "use", "who", "mem-free", "cpus-free"),
 )
-_MAX_WIDTHS = {"name": 24, "node": 24, "gpu": 56, "model": 20, "note": 30}
+_MAX_WIDTHS = {"name": 24, "node": 24, "state": 24, "gpu": 56, "model": 20, "note": 30}
 _MIN_NAME_WIDTH, _MIN_WHO_WIDTH = 8, 14
 # Terminals with fewer lines show one total instead of three.
 _TALL = 16
