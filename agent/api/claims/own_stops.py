@@ -21,7 +21,6 @@ from ....capabilities.requirement.requirement import PlacementRequirement
 from ....placement.groups.parts import Part
 from ....placement.groups.shape import ONE_COPY, GroupShape
 from ....placement.nodes.stocks import stock_of
-from ....placement.resources.binding import binding_of
 from ....placement.resources.demand import CPUS, MEMORY, WHOLE
 from ....placement.resources.fit import copies_that_fit
 from ....placement.resources.stock import Allocation, Stock
@@ -63,7 +62,7 @@ class WantedCapacity(NamedTuple):
         for part in self.parts:
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
             stock = _without(stock_of(part.node), (stop.claim for stop in here))
-            binding = binding_of(self.requirement, part.node.capabilities)
+            binding = part.binding(self.requirement)
             copies, _ = copies_that_fit(stock, part.demand, binding, self.shape.copies)
             if copies:
                 room.append(part._replace(copies=copies))

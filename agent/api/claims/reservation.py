@@ -69,7 +69,7 @@ class BackfillReservation:
     def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
         """Takes the next step towards the earliest start. `outlooks`: by node id, the better of equal nodes first."""
         start = _start_of(self.layout, outlooks)
-        if start is None:
+        if start is None or not self._is_valid(outlooks):
             self.layout, self.trial = self._soonest(outlooks, now), {}
         elif not self.trial:
             soonest = self._soonest(outlooks, now)
@@ -83,6 +83,10 @@ class BackfillReservation:
                 )
                 self._stay_until = now + self._stay
             self.trial = {}
+
+    def _is_valid(self, outlooks: Mapping[str, Outlook]) -> bool:
+        """Returns False if a changed label has made the layout break a rule."""
+        return self._shape.holds([outlooks[node].part._replace(copies=copies) for node, copies in self.layout.items()])
 
     def _is_earlier(self, new: Start | None, old: Start, now: float) -> bool:
         if new is None:

@@ -44,6 +44,7 @@ from typing import NamedTuple
 from ....placement.claiming import CandidateNode, with_fewest_graphics
 from ....placement.groups.parts import Part
 from ....placement.groups.shape import ONE_COPY, GroupShape
+from ....placement.groups.skew import skew_warning
 from ...node.claims.fairness import ClusterShare
 from ...node.claims.tickets import TICKET_SECONDS, Blocker, Standing, Start, WaitGroupSummary
 from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
@@ -55,6 +56,8 @@ from .waiters import Waiter, Waiters
 _ANSWER_SECONDS = 0.05
 # The same before it evicts, or takes graphics. A reservation in the wrong place is cheap to move, but these are not.
 _LONG_ANSWER_SECONDS = 0.5
+# Seconds for which a group waits for the answers of further domains, before it exceeds the skew of its spread.
+_SKEW_SECONDS = 0.2
 # A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
 _OLD_START_PART = 0.25
 
@@ -101,6 +104,8 @@ class WaitGroup:
         self._withdrawn: list[Effect] = []
         self._serial = 0
         self._must_judge = False
+        self._skewed_since = math.inf
+        """The time at which the oldest waiter could first have started beyond the skew of its spread."""
 
     @property
     def tickets(self) -> int:
@@ -139,6 +144,7 @@ class WaitGroup:
             old = line.candidate
             is_changed = (old.part.node.generation, old.part.demand) != (node.generation, candidate.part.demand)
             is_changed |= old.part.spares_minor != candidate.part.spares_minor
+            is_changed |= (old.part.domains, old.part.fallback) != (candidate.part.domains, candidate.part.fallback)
             if is_changed or (candidate.room > old.room and not line.standing.room):
                 line.renew_at = now
             line.candidate = candidate
@@ -215,6 +221,7 @@ class WaitGroup:
         self.waiters.remove(waiter)
         self.waiters.expect_after(waiter, now)
         self._reservation.served()
+        self._skewed_since = math.inf
 
     def refused(self, waiter: Waiter, reasons: Mapping[str, str], now: float) -> None:
         """Notes that the waiter got nothing. `reasons`: by the id of the node that refused."""
@@ -331,11 +338,22 @@ class WaitGroup:
                 return None, []
             room = with_fewest_graphics(room, self._shape)
         parts = self._shape.lay_out(room, now)
-        if not parts or any(line.outlook is None and self._awaits(line, now) for line in self._lines.values()):
+        if not parts or self._awaits_better_layout(parts, now):
             return None, []
         lines = [self._lines[part.node.node_id] for part in parts]
         within, refusals = min(line.within(now) for line in lines), max(line.refusals for line in lines)
         return self.waiters.oldest(within, (), max(0, refusals - 1)), parts
+
+    def _awaits_better_layout(self, parts: Sequence[Part], now: float) -> bool:
+        """Returns True if a node is about to give its first answer, or if a spread may become more even at once."""
+        if any(line.outlook is None and self._awaits(line, now) for line in self._lines.values()):
+            return True
+        spread = self._shape.spread
+        if spread is None or not skew_warning(parts, list(self.parts.values()), spread):
+            return False
+        # When a spread group ends, its domains become free together. The first answer must not win all copies.
+        self._skewed_since = min(self._skewed_since, now)
+        return not self._is_due(self._skewed_since + _SKEW_SECONDS, now)
 
     def _awaits_real_gpu(self, now: float) -> bool:
         """Returns True if a real GPU that looks free is about to answer. Until then, its line offers no room."""

@@ -28,10 +28,11 @@ class Lab:
     def __getitem__(self, name):
         return self._agents[name]
 
-    async def add(self, name, gpus=0, *, known=True, **tables):
+    async def add(self, name, gpus=0, *, known=True, rack=None, **tables):
         """Starts a node with 8 CPUs, 64 GiB and GPUs of 24 GiB. `known`: waits until all nodes know each other."""
         labels = {"os": "linux", "ram_mb": 65536, "cpu_count": 8, "cpu_usable_milli": 8000}
         labels |= {"gpu_nvidia": True, "gpu_count": gpus, "gpu_vram_mb": 24576} if gpus else {}
+        labels |= {} if rack is None else {"rack": rack}
         self._tables[name] = {"labels": labels, **tables}
         return await self.start(name, known=known)
 
