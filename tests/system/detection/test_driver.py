@@ -83,6 +83,18 @@ def test_a_reserved_card_is_out_of_service_with_its_slices_and_without_a_warning
     assert [each["level"] for each in agent.call("doctor")["findings"] if each["check"] == "gpus"] == ["ok"]
 
 
+def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventually):
+    agent, driver = machine(gpu(0), gpu(1, mig=[]))
+
+    def remarks():
+        return [(each["level"], each["what"]) for each in agent.call("doctor")["findings"] if "MIG" in each["what"]]
+
+    what = "1 GPU usable on this machine; no work can use 1 card in MIG mode without instances (1 in nvidia-smi)"
+    assert remarks() == [("ok", what)]
+    driver.set(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
+    eventually(lambda: not remarks(), "the new instance")
+
+
 def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, eventually, shoal):
     cards = [gpu(number, links=[number ^ 1] * 12) for number in range(6)]
     cards[0] |= {"used": 500, "utilisation": 95, "processes": [[1, 500]]}

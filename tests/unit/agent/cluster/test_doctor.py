@@ -62,6 +62,13 @@ def test_a_hung_library_needs_a_restart_of_the_agent(problem):
     assert "restart the agent" in finding.todo
 
 
+def test_mig_cards_without_instances_are_named_in_a_remark():
+    (remark,) = (each for each in diagnose(attrs.evolve(WELL, empty_mig_cards=(0, 2))) if each.check == "gpus")
+    assert remark.level == OK
+    assert "2 cards in MIG mode without instances" in remark.what
+    assert "nvidia-smi -i 0,2 -mig 0" in remark.todo
+
+
 def test_a_full_member_table_is_a_problem():
     assert wrong(is_full=True) == (
         [("membership", PROBLEM)],
