@@ -10,12 +10,14 @@ from types import MappingProxyType
 
 import attrs
 
+from ...capabilities.values.pickling import picklable
 from .failures import Failures
 from .observations import Observations
 
 _NOTHING: Mapping[str, int] = MappingProxyType({})
 
 
+@picklable
 @attrs.frozen(kw_only=True)
 class ClusterState:
     """Reservations in MiB per node (by `NodeFacts.key`), observations, and failures.

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.pickling import picklable
 from ..nodes.naming import NodeNames, nearest_name
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord
 from ..request.errors import UnknownNode
@@ -23,6 +24,7 @@ from .sorted_blocks import Block
 _MAX_DERIVED = 64
 
 
+@picklable
 @attrs.frozen(eq=False)
 class View:
     """A snapshot of the known nodes. `here`: id of the local node. `isolated`: that node hears no other node.

@@ -11,6 +11,7 @@ from types import MappingProxyType
 import attrs
 
 from ...capabilities.requirement.runtime_keys import read_runtime_key
+from ...capabilities.values.pickling import picklable
 from ...capabilities.values.values import CapValue
 
 # Seconds that an agent gets for a restart before its workers count as gone, and that they get to publish again.
@@ -19,6 +20,7 @@ RESTART_SECONDS = 10.0
 _NO_LABELS: Mapping[str, CapValue] = MappingProxyType({})
 
 
+@picklable
 @attrs.frozen(kw_only=True)
 class Runtime:
     """One instance of an actor runtime. `handle` is the address or id by which its clients reach it.

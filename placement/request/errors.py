@@ -5,11 +5,18 @@ Queries and the checks of their arguments raise them; the agent and programs tha
 
 from __future__ import annotations
 
+import copyreg
+from typing import Any
+
 from ...capabilities.values.errors import shown
 
 
 class PlacementError(ValueError):
     """Base of all errors of this package. The text is written for operators."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Skips the constructor, whose arguments differ from `args` in some subclasses."""
+        return copyreg.__newobj__, (type(self), *self.args), vars(self)  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType, reportUnknownVariableType]
 
 
 class TaskRefused(PlacementError):
