@@ -80,7 +80,7 @@ int nvmlDeviceGetRetiredPagesPendingStatus(Gpu gpu, unsigned *to) { CHECK(gpu); 
 
 int nvmlDeviceGetMigMode(Gpu gpu, unsigned *now, unsigned *next) {
     CHECK(gpu);
-    return *now = *next = number(gpu, "slices") > 0, 0;
+    return *now = *next = number(gpu, "mig"), 0;
 }
 
 int nvmlDeviceGetMigDeviceHandleByIndex(Gpu gpu, unsigned at, Gpu *to) {
@@ -95,7 +95,7 @@ typedef struct { unsigned version; Bytes total, reserved, free, used; } Memory;
 int nvmlDeviceGetMemoryInfo_v2(Gpu gpu, Memory *to) {
     CHECK(gpu);
     if (to->version != (2 << 24 | sizeof *to)) return 25;
-    if (number(gpu, "slices")) return FORBIDDEN;
+    if (number(gpu, "mig")) return FORBIDDEN;
     to->total = number(gpu, "mb") << 20, to->reserved = number(gpu, "reserved") << 20;
     to->used = number(gpu, "used") << 20, to->free = to->total - to->reserved - to->used;
     return 0;

@@ -46,6 +46,7 @@ def _library(version):
 def _lines(owner, facts):
     for key, value in facts.items():
         if key == "mig":
+            yield f"{owner}.mig 1"
             yield f"{owner}.slices {len(value)}"
             for at, part in enumerate(value):
                 yield from _lines(100 * owner + at, part)
