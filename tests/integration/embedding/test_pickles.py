@@ -12,7 +12,7 @@ from types import MappingProxyType
 import attrs
 import pytest
 from shoal import capabilities, gossip, placement
-from shoal.agent import AgentThread, AsyncClaim, Client, Config, Job, NotReserved
+from shoal.agent import AgentThread, AsyncClaim, Client, Config, Job, Node, NotReserved
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.gossip.values.effects import Purpose
 from shoal.placement import NodeRecord, NodeVitals, Options, Policy, Task, View
@@ -24,7 +24,7 @@ agent.AgentProcess agent.AgentThread agent.AnyClient agent.AsyncReplica agent.As
 agent.EmbeddedAgent agent.Proxy agent.Replica agent.Supervisor agent.ThreadedAgent agent.aio.Client agent.client.Client
 gossip.Node gossip.Seal
 """
-TERMS = """a, !b, has(c), lacks(d), e=1, f!=2, g in (1, 2), h not in (3, 4), i>=1, j<=2, k=x*, (l or m), not (n, o),
+TERMS = """a, !b, has(c), lacks(d), e=1, f!=2, g in (1, 2), h not in (3, 4), i>=1, j<=2, k=x*, (l or m), n!=x*,
 gpu[vram_mb>=1], p>=v1.2, q<=v1.2, r>v1.2, s<v1.2"""
 WORK = "ollama run llama3:8b"
 LABELS = {
@@ -96,7 +96,7 @@ def of_libraries():
         prefer=(placement.Preference(requirement=parse_requirement("rack=b")),),
     )
     for among in (view, nodes):
-        for task in (inference.task, Task(demand=placement.Demand(gpus=1)), Task(requirement=wanted)):
+        for task in (inference.task, Task(demand=placement.Demand(gpu_milli=1000)), Task(requirement=wanted)):
             yield placement.place(among, task, policy=Policy.agent, now=0.0, options=options)
             yield placement.select_best_node(among, task)
             yield placement.explain_placement(among, task, node="c")
@@ -104,7 +104,7 @@ def of_libraries():
     yield from (capabilities.detect(), wanted.check(nodes[0].capabilities))
     yield capabilities.review(parse_requirement("arch=x86_64"), [nodes[0].capabilities])
     yield from (placement.AppleModel(), placement.TurboQuant(), placement.History())
-    yield placement.Engines(models=(placement.ResidentModel(name="llama3:8b", runtime="ollama"),))
+    yield placement.Engines(models=(placement.ResidentModel(name="llama3:8b", engine="ollama"),))
 
 
 def of_agent(shoal):
@@ -130,13 +130,15 @@ def parts(value):
         return [value.here, *value]
     if isinstance(value, Exception):
         return [type(value), str(value), value.args, vars(value)]
+    if isinstance(value, Node):
+        return [value._asdict(), value.capabilities]
     if isinstance(value, Job):
         return [value.id]
     if attrs.has(type(value)):
         given = (getattr(value, field.name) for field in attrs.fields(type(value)) if field.init)
         return [each for each in given if not callable(each)]
     if dataclasses.is_dataclass(value):
-        return [getattr(value, field.name) for field in dataclasses.fields(value)]
+        return [getattr(value, field.name.lstrip("_"), None) for field in dataclasses.fields(value)]
     if isinstance(value, Mapping):
         return [isinstance(value, MappingProxyType), *value.items()]
     if isinstance(value, list | tuple | placement.Observations | placement.Failures):
@@ -189,3 +191,14 @@ def test_a_copied_view_and_situation_choose_the_same_nodes(samples, copied):
             given = View.of(each.record for each in decision.nodes), decision.situation
             again = placement.select_best_node(*map(copied, given))
             assert again.eligible == placement.select_best_node(*given).eligible
+
+
+@each_way
+def test_a_copied_decision_still_ranks_minor_cards_and_graphics_last(copied):
+    chip = DeviceGroup(kind="gpu", vendor="amd", unified=True, memory_mb=8192)
+    graphics = NodeCapabilities({"cpu_count": 8, "ram_mb": 65536, "gpu_display_only": True}, [chip])
+    nodes = [attrs.evolve(node("a"), capabilities=graphics), attrs.evolve(node("b", 2048, 24564), gpus_taken=(1,))]
+    task = Task(demand=placement.Demand(gpu_milli=1000), avoids_graphics=False)
+    decision = placement.place([*nodes, node("c", 24564)], task, options=Options(count=3))
+    assert [each.name for each in copied(decision).eligible] == ["c", "b", "a"]
+    assert [key.name for key in copied(decision).ranking.keys[:2]] == ["real_gpu", "minor_card"]
