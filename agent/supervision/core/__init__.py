@@ -9,6 +9,7 @@ for your question:
     Which start did a worker come from?                               origins
     When is a worker stopped?                                         stops, stop_first
     Where does a worker start, and what if no node is free?           planners, placing, failures
+    Which node is best, and how do workers stay in different racks?   node_order, domains
     How does an update proceed, and when is it given up?              rollout
     How does a worker get, or keep, a fast GPU?                       fallback, moves
     When and where does an on-demand model load?                      waking, tries

@@ -240,7 +240,8 @@ class Rollout:
         is_short = len(sets.serving) < self._role.count
         if is_short and self._gap.is_open:  # the previous step has not brought its worker back yet
             return None
-        (observed,) = first_to_stop(candidates, self._role, 1)
+        others = [observed for observed in sets.counted if observed not in candidates]
+        (observed,) = first_to_stop(candidates, self._role, 1, beside=others)
         patience = STEADY_SECONDS
         if is_short and observed.serves:
             patience = _SHORTFALL_SECONDS

@@ -1,0 +1,93 @@
+"""`Sites`: reads what a service's placement rules say of each node, and writes domains into requirements."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ..client.placement_rules import Rules, check_for_workers
+from ..errors import BadArgument, NoMatch
+from .core.values import CapacitySearch, NodeSite
+
+if TYPE_CHECKING:
+    from ..client.methods.any_client import AnyClient
+
+# Limit of the domains of one rule that a requirement leaves out. A whole requirement lists at most 512 values.
+MAX_DOMAINS = 200
+# Limit of the nodes that one call of `members` names.
+_NODES_PER_CALL = 1000
+# The facts that work as labels, each with its field in a node's row.
+_FACTS = {"node.name": "name", "node.id": "node_id"}
+
+
+def check_rules(rules: Rules, count: int) -> None:
+    """Raises BadArgument for rules that a supervisor of `count` workers cannot keep."""
+    check_for_workers(rules)
+    if rules.get("anti_affinity") and count > MAX_DOMAINS:
+        text = f"argument count: anti-affinity is for at most {MAX_DOMAINS} workers, got {count}"
+        raise BadArgument(text, hint="spread the workers over that label instead", path="count")
+    if any(not isinstance(each["requirement"], str) for each in rules.get("prefer", ())):
+        raise BadArgument("argument options.prefer: a supervisor needs each requirement as text", path="options.prefer")
+
+
+class Sites:
+    """The sites of nodes under these rules. Without rules, it asks the agent nothing."""
+
+    def __init__(self, shoal: AnyClient, rules: Rules) -> None:
+        self._shoal = shoal
+        self.spread_label: str = rules.get("spread", {}).get("label", "")
+        self.max_skew: int = rules.get("spread", {}).get("max_skew") or 1
+        self.anti_affinity_label: str = rules.get("anti_affinity", {}).get("label", "")
+        self.labels: list[str] = sorted({self.spread_label, self.anti_affinity_label} - {""})
+        self._preferences: Sequence[Mapping[str, Any]] = rules.get("prefer", ())
+        self.has_rules: bool = bool(self.labels or self._preferences)
+        self.in_use: Mapping[str, NodeSite] = {}
+        """The result of the latest `follow`."""
+        if self.labels:
+            from ...capabilities.requirement.format import write_value  # slow to import
+
+            self._write_value = write_value
+
+    def follow(self, node_ids: Collection[str]) -> Mapping[str, NodeSite]:
+        """Returns the value for `WorkersView.sites`. A restarted agent lists workers before it knows their nodes."""
+        self.in_use = {node: site for node, site in self.in_use.items() if node in node_ids} | self.read(node_ids)
+        return self.in_use
+
+    def read(self, node_ids: Collection[str]) -> dict[str, NodeSite]:
+        """Returns the sites of those nodes that the agent knows, and that have the rules' labels."""
+        if not (self.has_rules and node_ids):
+            return {}
+        points = Counter[str]()
+        for preference in self._preferences:
+            for row in self._members(node_ids, requirement=preference["requirement"], labels=False):
+                points[row["node_id"]] += preference.get("weight") or 1
+        if not self.labels:
+            return {node: NodeSite(preference=points[node]) for node in node_ids}
+        sites: dict[str, NodeSite] = {}
+        for row in self._members(node_ids, labels=self.labels):
+            values: dict[str, Any] = {fact: row[field] for fact, field in _FACTS.items()}
+            values |= row.get("labels") or {}
+            if all(label in values for label in self.labels):
+                domains = {label: self._write_value(label, values[label]) for label in self.labels}
+                sites[row["node_id"]] = NodeSite(
+                    spread=domains.get(self.spread_label, ""),
+                    anti_affinity=domains.get(self.anti_affinity_label, ""),
+                    preference=points[row["node_id"]],
+                )
+        return sites
+
+    def _members(self, node_ids: Collection[str], **asked: object) -> list[dict[str, Any]]:
+        if len(node_ids) <= _NODES_PER_CALL:
+            with contextlib.suppress(NoMatch):  # one unknown node fails the whole call
+                return self._shoal.call("members", {"nodes": list(node_ids), **asked})["nodes"]
+        return [row for row in self._shoal.call("members", asked)["nodes"] if row["node_id"] in node_ids]
+
+    def terms(self, search: CapacitySearch) -> list[str]:
+        """Returns the terms for the search's domains. Unlike options, they reach any `start` and any older node."""
+        terms = [f"has({label})" for label in self.labels if label not in _FACTS]
+        for label, domains in (self.anti_affinity_label, search.taken), (self.spread_label, search.crowded):
+            if domains:
+                terms.append(f"{label} not in ({', '.join(sorted(domains)[:MAX_DOMAINS])})")
+        return terms

@@ -1,0 +1,173 @@
+"""Supervisors with rules on racks, under seeded deaths, updates and takeovers by standbys."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+from shoal.capabilities.values.speeds import NodeGpu
+from sim_racks import RackWorld
+from sim_supervision import FAULTS, random_faults
+
+SEEDS = [range(12), pytest.param(range(12, 300), marks=pytest.mark.big)]
+RULES = "spread", "anti_affinity"
+
+
+def story(world):
+    return "\n".join([str([(world.rack_of[each.name], each.slots) for each in world.machines]), *world.log])
+
+
+def quiet(world, seconds=45):
+    for _ in range(40):
+        before = len(world.log)
+        world.run(seconds)
+        if len(world.log) == before:
+            return world
+    pytest.fail(story(world))
+
+
+def any_world(seed, rule, **how):
+    """Two to four unequal racks, with up to two standbys."""
+    chance = Random(seed)
+    racks = [rack for rack in "abcd"[: chance.randint(2, 4)] for _ in range(chance.randint(1, 2))]
+    chance.shuffle(racks)
+    slots = [chance.choice((1, 1, 2, 4)) for _ in racks]
+    how = {
+        "count": chance.randint(2, min(sum(slots), 5 if rule == "spread" else len(set(racks)))),
+        "supervisors": chance.randint(1, 3),
+        "drain_seconds": chance.choice((1.5, 40)),
+        "preferred": chance.sample(range(len(racks)), chance.randint(0, 1)),
+    } | how
+    world = RackWorld(seed, racks, rule, slots=slots, **how)
+    world.log.append(f"seed {seed}: {how}")
+    world.run(25)
+    world.fewest_serving = world.count
+    return world
+
+
+def assert_evenest(world):
+    """No worker could move to a rack that has free capacity and two workers fewer."""
+    load = Counter(world.racks())
+    emptiest = min((load[world.rack_of[each.name]] for each in world.machines if each.free), default=world.count)
+    assert len(world.running()) == load.total() == world.count, story(world)
+    assert max(load.values()) <= emptiest + 1, story(world)
+
+
+def update(world, digest):
+    for machine in world.machines:
+        if machine.supervises:
+            world.install(machine, digest)
+            world.run(2)
+    quiet(world)
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_starts_crashes_and_updates_keep_the_evenest_layout(seeds, rule):
+    for seed in seeds:
+        world = any_world(seed, rule, stop_first=seed % 3 == 0)
+        assert_evenest(world)
+        world.crash_worker(world.chance.choice([each for each in world.machines if each.processes]))
+        world.run(25)
+        assert_evenest(world)
+        update(world, "second")
+        assert_evenest(world)
+        assert set(world.digests()) == {"second"}, story(world)
+        assert world.fewest_serving >= world.count - 1, story(world)
+        assert rule == "spread" or world.most_alike == 1, story(world)
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_after_any_faults_the_count_returns_and_an_update_restores_the_spread(seeds, rule):
+    for seed in seeds:
+        world = any_world(seed, rule, drain_seconds=1.5)
+        random_faults(world, 6, (*FAULTS, "update", "update", "compete", world.lose_a_rack, world.lose_a_rack))
+        quiet(world, 70)
+        assert len(world.ready()) == len(world.running()) == world.count, story(world)
+        assert rule == "spread" or len(set(world.racks())) == world.count, story(world)
+        assert not world.wrong_ends, story(world)
+        update(world, "last")
+        assert_evenest(world)
+
+
+@pytest.mark.parametrize(("rule", "during", "after"), [("spread", "bb", "bb"), ("anti_affinity", "b", "ab")])
+def test_a_standby_keeps_the_rule_when_the_active_supervisor_dies_with_its_rack(rule, during, after):
+    world = quiet(RackWorld(0, "abab", rule, slots=[2] * 4, count=2))
+    world.cut_power("a", 60)
+    world.run(25)
+    assert world.racks() == during, story(world)
+    assert quiet(world).racks() == after, story(world)
+
+
+def test_a_lower_count_leaves_the_fullest_rack_and_then_the_least_preferred_node():
+    world = quiet(RackWorld(0, "aaab", "spread", slots=[1, 1, 1, 2], count=5, supervisors=1, preferred=[2]))
+    world.count = 2
+    update(world, "first")
+    assert world.ready() == ["n2", "n3"], story(world)
+
+
+@pytest.mark.parametrize(
+    ("rule", "racks", "after"),
+    [("spread", "aaabc", "abc"), ("anti_affinity", "aaabc", "abc"), ("anti_affinity", "aaab", "ab")],
+)
+def test_an_update_can_bring_the_rule(rule, racks, after):
+    world = quiet(RackWorld(0, racks, rule, slots=[2] * len(racks), count=3, first="plain"))
+    assert world.racks() == "aaa"
+    world.fewest_serving = 3
+    world.install(world.machines[0], "second")
+    assert quiet(world).racks() == after, story(world)
+    assert (set(world.digests()), world.fewest_serving) == ({"second"}, len(after)), story(world)
+
+
+def test_a_service_that_is_short_of_racks_can_be_updated_and_drained():
+    world = quiet(RackWorld(0, "aab", "anti_affinity", slots=[2] * 3, count=3))
+    world.fewest_serving = 2
+    update(world, "second")
+    assert (world.racks(), world.digests()) == ("ab", ["second"] * 2), story(world)
+    drained = next(each for each in world.machines if each.processes)
+    world.drain(drained)
+    assert (quiet(world).racks(), drained.processes, world.fewest_serving) == ("ab", [], 2), story(world)
+
+
+def test_two_workers_that_a_partition_has_put_into_one_rack_become_one():
+    world = quiet(RackWorld(0, "aabb", "anti_affinity", slots=[1] * 4, count=3))
+    world.split({"n0", "n2"})
+    assert quiet(world).racks() == "aabb"
+    world.split(())
+    assert quiet(world).racks() == "ab", story(world)
+
+
+def test_an_update_goes_elsewhere_if_a_job_takes_the_freed_rack():
+    world = quiet(RackWorld(0, "ab", "spread", slots=[3, 1], count=2))
+    world.machines[1].is_taken = True
+    update(world, "second")
+    assert (world.racks(), world.digests()) == ("aa", ["second"] * 2), story(world)
+
+
+def test_a_queued_start_waits_for_another_rack():
+    world = RackWorld(0, "ab", "anti_affinity", slots=[2, 1], count=2)
+    world.compete(world.machines[1], 30)
+    world.run(60)
+    assert ([node for _, _, node in world.starts], world.racks()) == (["n0", None], "ab"), story(world)
+
+
+@pytest.mark.parametrize(
+    ("rule", "small", "after"),
+    [
+        ("spread", NodeGpu.SMALL_APU, "ab"),
+        ("spread", NodeGpu.GRAPHICS, "aa"),
+        ("anti_affinity", NodeGpu.GRAPHICS, "ab"),
+    ],
+)
+def test_only_integrated_graphics_outweigh_a_spread_and_no_move_breaks_a_rule(rule, small, after):
+    world = quiet(RackWorld(0, "aab", rule, slots=[1] * 3, count=2, gpus=[NodeGpu.FAST, NodeGpu.FAST, small]))
+    update(world, "second")
+    assert (world.racks(), world.moves) == (after, []), story(world)
+
+
+@pytest.mark.parametrize("stop_first", [False, True])
+def test_a_model_moves_to_a_gpu_in_its_own_rack(stop_first):
+    world = RackWorld(0, "aba", "anti_affinity", slots=[1, 1, 2], count=2, without_gpu=[0, 1], stop_first=stop_first)
+    world.power_off(world.machines[2])
+    quiet(world).power_on(world.machines[2])
+    assert (quiet(world).ready(), len(world.ended)) == (["n1", "n2"], 1), story(world)
