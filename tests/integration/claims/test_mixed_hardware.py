@@ -20,6 +20,7 @@ from shoal.agent.supervision.command import WorkerCommand
 from shoal.agent.supervision.core.events import ActionOutbox
 from shoal.agent.supervision.core.failures import FailureMemory
 from shoal.agent.supervision.core.placing import Starter
+from shoal.agent.supervision.core.sets import WorkerSets
 from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, CapacitySearch
 from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
@@ -148,7 +149,7 @@ class Cluster:
             failures.blamed(self.agent.show(kind).node_id, 0.0)
         starter = Starter(failures, ActionOutbox())
         starter.searched(free, 0.0)
-        return starter.spread(free, [], count, after) if free.names else []
+        return starter.start_on_best(free, WorkerSets([], [], [], [], []), count, after) if free.names else []
 
     def on(self, kinds, request):
         """Returns the answers of `placed` if the request names each of these nodes, as a supervisor's start does."""

@@ -76,8 +76,15 @@ def test_the_digest_is_that_of_release_0_5_for_the_command_line_and_for_python()
     assert command_digest(line, ["a", "b"]) == command_digest(python, ["b", "a"]) == "c4fe63ff0598"
 
 
+def test_rules_give_the_same_digest_on_the_command_line_and_in_python():
+    rules = {"spread": {"label": "rack"}, "prefer": [{"requirement": "b", "weight": 1}, {"requirement": "a"}]}
+    line = typed("--prefer a --prefer b --spread rack:1 -- run")
+    assert command_digest(line, []) == command_digest(job_options(["run"], options=rules), [])
+
+
 def test_each_part_of_a_line_changes_the_digest():
     flags = ("--cpus 1", "--gpus 1", "--gpus 0", "--require r", "--avoid a", "--health /", "--port 1", "--model m")
+    flags += ("--spread rack", "--spread zone", "--anti-affinity rack", "--prefer rack", "--prefer 2:rack")
     lines = ["a b", "'a b'", *(f"{each} a b" for each in flags)]
     digests = [command_digest(typed(each), []) for each in lines]
     digests += [command_digest(typed("a b"), ["a"]), command_digest(typed("a b"), [], "v2")]

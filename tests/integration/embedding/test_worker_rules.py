@@ -1,0 +1,137 @@
+"""A supervisor's placement rules against a real agent, whose view is filled with simulated nodes."""
+
+import queue
+
+import attrs
+import pytest
+from shoal.agent import AgentThread, Config
+from shoal.agent.errors import BadRequirement
+from shoal.agent.supervision.capacity import CapacityFinder
+from shoal.agent.supervision.core.values import CapacitySearch
+from shoal.agent.supervision.sites import MAX_DOMAINS
+from shoal.agent.supervision.spread import SpreadHint
+from shoal.capabilities import NodeCapabilities
+from shoal.placement import Options, Spread, View
+
+PATIENCE = 60
+HARDWARE = {"ram_mb": 65536, "cpu_count": 8}
+SPREAD = {"spread": {"label": "rack"}}
+APART = {"anti_affinity": {"label": "rack"}}
+
+
+@pytest.fixture(scope="module")
+def agent():
+    settings = {"node": {"name": "desk"}, "gossip": {"bind": "127.0.0.1:0"}, "detect": {"enabled": False}}
+    with AgentThread(Config.of({**settings, "api": "none", "labels": HARDWARE})) as agent:
+        yield agent
+
+
+def id_of(number):
+    return f"{number + 1:032x}"
+
+
+def fill(agent, racks, **fields):
+    """Gives the view the nodes n0, n1 and so on, in these racks. The agent's own node has no rack."""
+    roster = agent._agent.parts.roster
+    own = roster.view.named("desk")
+    nodes = [own]
+    for at, rack in enumerate(racks):
+        labels = NodeCapabilities({**HARDWARE, "rack": rack})
+        nodes.append(attrs.evolve(own, node_id=id_of(at), name=f"n{at}", addr="", capabilities=labels, **fields))
+    agent._in_loop(setattr, roster, "_view", View.of(nodes, own.node_id))
+
+
+def first_starts(agent, count, **keywords):
+    """Returns the nodes of a supervisor's starts. Each must satisfy the requirement that its start gets."""
+
+    def start(publish, node, require, cpus):
+        starts.put((node, require))
+
+    starts = queue.Queue()
+    with agent.supervise("web", count=count, start=start, cpus=1, **keywords):
+        made = [starts.get(timeout=PATIENCE) for _ in range(count)]
+    assert all(node in [each.name for each in agent.find(require or "")] for node, require in made)
+    return sorted(node for node, _ in made)
+
+
+def finder_for(agent, options):
+    return CapacityFinder(agent, {"cpus": 1, "options": options})
+
+
+@pytest.mark.parametrize("rule", [SPREAD, APART])
+def test_a_rule_finds_the_racks_behind_a_long_list_of_preferred_nodes(agent, rule):
+    fill(agent, "bc" + "a" * 100)
+    assert first_starts(agent, 3, options={**rule, "prefer": [{"requirement": "rack=a"}]})[:2] == ["n0", "n1"]
+
+
+def test_preferences_add_up_and_yield_to_a_spread_over_nodes(agent):
+    fill(agent, "abcd")
+    prefer = [{"requirement": "has(rack)", "weight": 2}, {"requirement": "rack in (a, c)", "weight": -1}]
+    assert first_starts(agent, 2, options={"prefer": prefer, "spread": {"label": "node.name"}}) == ["n1", "n3"]
+
+
+def test_the_nodes_to_avoid_come_from_both_keywords(agent):
+    fill(agent, "aabb")
+    options = Options(spread=Spread(label="rack"), avoid=("n0",))
+    assert first_starts(agent, 2, options=options, avoid="n3") == ["n1", "n2"]
+
+
+def test_a_node_that_is_chosen_by_id_is_asked_for(agent):
+    fill(agent, "ab", only_for="rack")
+    assert first_starts(agent, 1, node=id_of(1)) == ["n1"]
+
+
+def test_each_value_of_a_label_is_a_domain_of_its_own(agent):
+    racks = [7, "7", -1, True, "a*", "ab", 'x", y) or (z', "", "ü \\", "not", "1..9"]
+    fill(agent, racks)
+    finder = finder_for(agent, APART)
+    sites = finder.find(CapacitySearch()).sites
+    assert len(sites) == len(racks)
+    for node, site in sites.items():
+        free = finder.find(CapacitySearch(taken=frozenset([site.anti_affinity])))
+        assert free.names.keys() == sites.keys() - {node}, free.why_none
+
+
+def test_a_spread_works_beyond_the_domains_that_a_requirement_can_name(agent):
+    last = 3 * MAX_DOMAINS
+    fill(agent, range(last + 1))
+    finder = finder_for(agent, {**SPREAD, "prefer": [{"requirement": f"rack<{last}"}]})
+    assert id_of(last) in finder.find(CapacitySearch(domain_loads=tuple((str(n), 1) for n in range(last)))).names
+
+
+def test_a_node_that_the_agent_has_lost_keeps_its_rack(agent):
+    fill(agent, "ab")
+    sites = finder_for(agent, SPREAD).sites
+    sites.follow({id_of(0), id_of(1)})
+    fill(agent, "c")
+    assert sorted(site.spread for site in sites.follow({id_of(0), id_of(1)}).values()) == ["b", "c"]
+
+
+def test_a_shortage_names_the_rule_and_a_mistyped_label_is_refused(agent):
+    fill(agent, "aa")
+    free = finder_for(agent, APART).find(CapacitySearch(taken=frozenset("a")))
+    assert free.why_none.startswith("--anti-affinity rack needs another rack")
+    assert not free.is_busy
+    with pytest.raises(BadRequirement, match="rakc"):
+        finder_for(agent, {"spread": {"label": "rakc"}}).check()
+
+
+@pytest.mark.parametrize(
+    ("options", "racks", "workers", "remark"),
+    [
+        (SPREAD, "aab", 2, "2 of 2 workers share rack=a, although n2 could take one"),
+        (SPREAD, "aa", 2, "2 of 2 workers share rack=a; once another rack has free capacity"),
+        (SPREAD, "aaab", 4, "3 of 4 workers share rack=a, although n3 could take one"),
+        (SPREAD, "aab", 3, None),
+        ({"spread": {"label": "rack", "max_skew": 2}}, "aaab", 4, None),
+        (APART, "aab", 2, "2 of 2 workers share rack=a despite --anti-affinity"),
+    ],
+)
+def test_a_lost_spread_gets_a_remark(agent, options, racks, workers, remark):
+    fill(agent, racks)
+    finder = finder_for(agent, options)
+    nodes = [id_of(at) for at in range(workers)]
+    finder.sites.follow(nodes)
+    hint = SpreadHint(finder)
+    hint.follow(nodes, (), 0.0)
+    assert [text.startswith(remark) and "--restart" in text for text in hint.labels.values()] == [True] * bool(remark)
