@@ -39,8 +39,9 @@ class Lab:
     async def start(self, name, *, known=True):
         tables = dict(self._tables[name])
         seeds = [address_text(agent.address) for agent in self._agents.values()]
+        node = {"name": name, "state_dir": str(self.folder / name), "leave_on_stop": False}
         config = {
-            "node": {"name": name, "state_dir": str(self.folder / name), "leave_on_stop": False},
+            "node": node | tables.pop("node", {}),
             "gossip": {"bind": "127.0.0.1:0", "profile": "local", "seeds": seeds, **self._key},
             "api": {"socket": str(self.folder / f"{name}.sock"), "group": "no-such-group", **tables.pop("api", {})},
             "detect": {"enabled": False},

@@ -1,5 +1,7 @@
 """Programs beside the service: one machine's CPUs and memory, the operator's drain, jobs and names."""
 
+import contextlib
+import secrets
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -103,3 +105,32 @@ def test_a_program_heeds_a_service_of_release_0_5_without_gpus(machine, eventual
     assert not app(f"agent.call('claim', {claim})['granted']")
     box.call("cordon")
     eventually(lambda: app("agent.show().schedulable") == "cordoned")
+
+
+def test_a_program_inherits_only_for_from_its_first_packet_on(machine, eventually):
+    box = machine.service(node={"only_for": "owner"}, labels={"owner": "ann"})
+    shoal = machine.shoal
+    with contextlib.closing(shoal.stream("watch", {})) as events:
+        next(events)
+        app = machine.program("app")
+        assert app("[agent.show().only_for, agent.show().get('owner')]") == ["owner", "ann"]
+        app_id = app("agent.show().node_id")
+        for row in (event["node"] for event in events if event.get("node_id") == app_id):
+            assert row.get("only_for")
+            if row["only_for"] == "owner":
+                break
+    assert app("keep(agent.hold('local', cpus=0.1)).node_id") == app_id
+
+    def gets_gpu(**asked):
+        answer = shoal.call("reserve", {"claim_id": secrets.token_hex(8), "gpus": 0.25, **asked})
+        return [claim["name"] for claim in answer["claims"]] == ["box"]
+
+    eventually(lambda: gets_gpu(node="app"), "the GPU of the program's machine")
+    assert not gets_gpu(requirement="app=app")
+    assert gets_gpu(requirement="app=app, owner=ann")
+    assert gets_gpu(requirement="node.name=app")
+
+    box.stop()
+    assert app("agent.show().only_for") == "owner"
+    machine.service()
+    eventually(lambda: app("[agent.show().only_for, agent.show().get('owner')]") == [None, None])

@@ -141,3 +141,23 @@ def check_actors(eventually):
         eventually(lambda: not notes(), "the end of the last claim", within=20)
 
     return check
+
+
+@pytest.fixture
+def check_only_for(eventually):
+    """Restarts the second node with `only_for`, and checks who gets it. The arguments are as for `check_actors`."""
+
+    def check(runtime, evaluate, one, two):
+        assert evaluate("create('running', gpus=1)") is None
+        running = evaluate("where('running')")
+        two.kill()
+        two.start(SHOAL_NODE_ONLY_FOR="backup").ready()
+        eventually(lambda: one.client().find(f"runtime({runtime}), backup"), "the runtime on the closed node")
+        assert evaluate("where('running')") == running
+
+        assert "requires backup" in evaluate("create('refused', gpus=1)")
+        assert evaluate("create('stray', cpus=0.1, options={'prefer': [{'requirement': 'backup'}]})") is None
+        assert evaluate("create('asking', gpus=1, require='backup')") is None
+        assert evaluate("[where('stray')[1], where('asking')[1]]") == ["one", "two"]
+
+    return check

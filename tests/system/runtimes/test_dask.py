@@ -39,7 +39,7 @@ def end(name):
 
 
 @pytest.mark.long
-def test_an_actor_lives_under_its_claim(pair, python, user, free_port, check_actors, eventually):
+def test_an_actor_lives_under_its_claim(pair, python, user, free_port, check_actors, check_only_for, eventually):
     one, two = pair
     local, port = ("--host", "127.0.0.1", "--no-dashboard"), str(free_port())
     python(DASK, "scheduler", *local, "--dashboard-address", "127.0.0.1:0", "--port", port)
@@ -60,3 +60,4 @@ def test_an_actor_lives_under_its_claim(pair, python, user, free_port, check_act
     assert evaluate("create_actor(dask, Counter, gpus=1, wait=20)").startswith("TypeError: Counter.__init__() missing")
     # Sooner than a lease would expire.
     eventually(lambda: two.client().claims() == [], "the end of the claim of an actor that failed to start", within=20)
+    check_only_for("dask", evaluate, one, two)

@@ -70,7 +70,9 @@ def end(name):
 
 
 @pytest.mark.big
-def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_actors, monkeypatch, directory, eventually):
+def test_an_actor_lives_under_its_claim(
+    network, hosts, python, user, check_actors, check_only_for, monkeypatch, directory, eventually
+):
     (directory / "training.py").write_text(TRAINING)
     monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
@@ -107,3 +109,5 @@ def test_an_actor_lives_under_its_claim(network, hosts, python, user, check_acto
         assert two.client().cancel(name) > 20
         with two.client().reserve(gpus=2, wait=19):
             assert saved.read_text() == "1\n", "the actor saves under its claim, and only then are its GPUs granted"
+
+    check_only_for("ray", evaluate, one, two)

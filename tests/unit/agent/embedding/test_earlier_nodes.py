@@ -4,7 +4,7 @@ import attrs
 import pytest
 from shoal.agent.cluster.record_maps import record_to_map
 from shoal.agent.embedding.replica_state import ReplicaState
-from shoal.placement.nodes.node_record import NodeRecord, NodeState, Schedulable
+from shoal.placement.nodes.node_record import ONLY_BY_NAME, NodeRecord, NodeState, Schedulable
 from shoal.placement.nodes.runtimes import RESTART_SECONDS, Runtime
 
 BARE = NodeRecord(node_id="box", addr="10.0.0.2:7946")
@@ -56,3 +56,11 @@ def test_the_time_of_a_node_that_has_left_runs_on():
 
 def test_a_snapshot_of_the_same_run_is_believed():
     assert Following().hears(event="snapshot") == []
+
+
+@pytest.mark.parametrize(("before", "meanwhile"), [("backup", "backup"), ("", ONLY_BY_NAME)])
+def test_a_node_with_only_for_stays_closed_and_keeps_its_name(before, meanwhile):
+    following = Following(attrs.evolve(BOX, only_for=before))
+    following.restarts()
+    following.hears(attrs.evolve(BARE, only_for=ONLY_BY_NAME))
+    assert [node.only_for for node in following.replica.members("node.name=box")] == [meanwhile]

@@ -1,0 +1,80 @@
+"""Which work asks for a node with `only_for`. The index and the rules must agree on each requirement."""
+
+import copy
+import pickle
+
+import attrs
+import pytest
+from shoal.agent.api.node_maps import NodeMaps
+from shoal.agent.client.shared_nodes import read_found
+from shoal.agent.client.values import Node
+from shoal.agent.client.values.outcome import ShownNode
+from shoal.agent.cluster.record_maps import record_of, record_to_map
+from shoal.agent.embedding.node_values import node_value
+from shoal.capabilities import NodeCapabilities, parse_requirement
+from shoal.placement import NodeRecord, Options, Preference, Task, View, filter_candidates, find_suitable_nodes, place
+from shoal.placement.nodes.only_for import is_asked_for, term_to_require
+from shoal.placement.nodes.runtimes import Runtime
+
+DESK = NodeRecord(
+    node_id="d1",
+    name="desk",
+    only_for="owner",
+    capabilities=NodeCapabilities({"owner": "ann", "cpu_count": 8}),
+    runtimes=(Runtime(name="ray", instance="r", handle="h"),),
+    vitals_at=0.0,
+)
+ASKING = (
+    *("owner", "has(owner)", "owner=ann", "owner in (ann, bob)", "node.name=desk", "node.name in (desk, box)"),
+    *("owner | !owner", "(owner, node.age<=60) | cpu_count>=99", "runtime(ray), owner", "((owner)), (cpu_count>=1)"),
+    "(node.id=d1), (has(owner) or lacks(owner))",
+)
+STRAY = (
+    *("", "cpu_count>=8", "owner!=bob", "owner not in (bob)", "owner=a*", "node.name!=box", "node.name=d*"),
+    *("node.id=d1", "runtime(ray)", "owner=bob | cpu_count>=1", "node.name=box | cpu_count>=1"),
+    *("(owner, cpu_count>=99) | cpu_count>=1", "(owner, node.age>=60) | cpu_count>=1"),
+)
+
+
+def offers(node, text, **options):
+    """Returns how many nodes each way of choosing offers."""
+    view, wanted = View.of([node]), parse_requirement(text)
+    given = {"options": Options(**options)} if options else {}
+    found = find_suitable_nodes(view, wanted, now=1.0, **given)
+    return {len(found.nodes), found.matching, len(place(view, Task(requirement=wanted), now=1.0, **given).eligible)}
+
+
+@pytest.mark.parametrize("text", [*ASKING, *STRAY])
+def test_a_node_that_satisfies_a_requirement_is_offered_only_if_that_asks(text):
+    assert offers(attrs.evolve(DESK, only_for=""), text) == {1}
+    expected = int(text in ASKING)
+    assert offers(DESK, text) == offers(DESK, text, key="k") == {expected}
+    assert len(filter_candidates([DESK], Task(requirement=parse_requirement(text))).eligible) == expected
+
+
+def test_a_fallback_asks_and_a_preference_does_not():
+    owner = parse_requirement("owner")
+    assert offers(DESK, "cpu_count>=1", fallbacks=(owner,)) == {1}
+    assert offers(DESK, "cpu_count>=1", prefer=(Preference(requirement=owner),)) == {0}
+
+
+@pytest.mark.parametrize("value", [True, False, 0, 7, "7", "true", "Ann Lee", "a*", ""])
+def test_the_advised_term_asks_for_the_node(value):
+    node = attrs.evolve(DESK, capabilities=NodeCapabilities({"owner": value}))
+    assert is_asked_for(node, parse_requirement(term_to_require(node)), 0.0)
+
+
+def test_the_nodes_of_clients_and_their_copies_keep_the_setting():
+    maps = NodeMaps(labels=True, now=1.0, here="")
+    row = maps.as_map(DESK)
+    (found,) = read_found({"compact": [maps.compact([DESK])], "matching": 1})
+    for node in (Node.of(row), ShownNode.of_answer({"node": row}), found, node_value(DESK, 1.0, "")):
+        for each in (node, node._replace(weight=1), copy.deepcopy(node), pickle.loads(pickle.dumps(node))):
+            assert each.only_for == "owner"
+            assert not filter_candidates([each], Task()).eligible
+            assert filter_candidates([each], Task(requirement=parse_requirement("owner"))).eligible
+
+
+def test_a_replica_gets_the_record_and_an_older_one_a_cordon():
+    plain = record_to_map(DESK, with_capabilities=True)
+    assert (record_of(plain, None), plain["schedulable"]) == (DESK, "cordoned")
