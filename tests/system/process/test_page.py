@@ -86,7 +86,7 @@ def test_it_shows_who_holds_what_and_who_waits(page, cluster):
     reserve(cluster[1], "half", gpus=0.5)
     shows(page, ".gpu.claimed", f"{USER}\ntraining")
     shows(page, ".gpu.shared", f"{USER}\n12 GiB left")
-    shows(page, ".card .pools", "24 of 32 free")
+    shows(page, ".card .pools", "24 of 32 unclaimed")
     shows(page, ".card .pools", "64 GiB claimed")
     shows(page, "#totals", "Unclaimed CPUs")
     shows(page, "#totals", "Free GPUs\n\n0 of 2")
@@ -185,7 +185,7 @@ def test_all_of_it_can_be_done_by_keyboard(page):
     assert page.js(FOCUSED) == "vm"
     assert page.js("getComputedStyle(document.activeElement).outlineStyle") == "solid"
     page.press("Enter")
-    shows(page, "#node", "2 of 2 free")
+    shows(page, "#node", "2 of 2 unclaimed")
     page.press("Escape")
     page.until(f"!document.querySelector('#node').open && {FOCUSED} === 'vm'")
     page.press("Tab", shift=True)
@@ -263,7 +263,7 @@ def test_it_goes_on_when_the_agent_comes_back(page, cluster):
     one.configure({"api": {"http": port}, "labels": {"cpu_count": 8}})
     one.start().ready()
     page.until("document.querySelector('#link').innerText === 'live'")
-    shows(page, "#map", "8 of 8 free")
+    shows(page, "#map", "8 of 8 unclaimed")
 
 
 def test_it_shows_workers_while_there_are_some(page, cluster):
@@ -309,3 +309,16 @@ def test_it_names_the_service_on_a_shared_gpu_and_marks_slow_and_avoided_workers
             shows(page, ".card", "chat: avoided")
             open_details(page)
             shows(page, "#facts", "ready, avoided")
+
+
+def test_a_card_shows_only_for_and_clips_no_caption_of_a_large_node(browser, agents):
+    labels = {"cpu_count": 384, "ram_mb": 1 << 20}
+    nas = agents("nas", api={"http": "127.0.0.1:0"}, node={"only_for": "backup"}, labels=labels).start().ready()
+    reserve(nas, "some", cpus=0.25, memory="640GiB", node="nas")
+    browser.open(f"http://{nas.status()['http'][1]}/")
+    shows(browser, ".card", "only for backup")
+    shows(browser, ".card .pools", "640 GiB claimed")
+    clipped = "[...document.querySelectorAll('.pool, .pool span')].filter((e) => e.scrollWidth > e.clientWidth + 1)"
+    for width in (320, 1366, 1440):
+        browser.width(width)
+        assert browser.js(f"{clipped}.map((e) => e.innerText)") == [], width

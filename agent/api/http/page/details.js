@@ -8,26 +8,27 @@ function poolBars(n) {
   const { cpus, memory_mb: memory, ...counters } = stockOf(n).pools,
     load = loadOf(n),
     over = isOverloaded(n);
-  const pool = (title, free, parts, below) =>
-    h("div.pool", pair(h("span.soft.cut", title), h("span", `${free} free`)), bar(parts), below);
+  // The amount has a line of its own, because half a card is too narrow for it and the title.
+  const pool = (title, amount, parts, remark) =>
+    h("div.pool", pair(h("span.soft.cut", title), remark), bar(parts), h("span", amount));
   return h(
     "div.pools",
     cpus &&
       pool(
         "CPUs",
-        `${number(cpus.available)} of ${number(cpus.total)}`,
+        `${number(cpus.available)} of ${number(cpus.total)} unclaimed`,
         over ? overloadedParts(n) : cpuParts(n),
         load != null && h(over ? "strong.bad" : "span.soft", `load ${load.toFixed(1)}${over ? ", overloaded" : ""}`),
       ),
     memory &&
       pool(
         "RAM",
-        sizeOf(memory.available, memory.total),
+        `${sizeOf(memory.available, memory.total)} free`,
         poolParts(memory),
         memory.claimed > 0 && h("span.soft", `${size(memory.claimed)} claimed`),
       ),
     Object.entries(counters).map(([name, counter]) =>
-      pool(name, `${counter.available} of ${counter.total}`, poolParts(counter)),
+      pool(name, `${counter.available} of ${counter.total} free`, poolParts(counter)),
     ),
   );
 }

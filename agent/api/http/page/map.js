@@ -100,7 +100,7 @@ function tile(n) {
     isLiving(n) &&
       (gpus.length
         ? `${free} of ${counted(gpus.length, "GPU")} free`
-        : pools.cpus && `${number(pools.cpus.available)} of ${counted(pools.cpus.total, "CPU")} free`),
+        : pools.cpus && `${number(pools.cpus.available)} of ${counted(pools.cpus.total, "CPU")} unclaimed`),
     usersOf(n).join(", "),
   ]);
   return h(
