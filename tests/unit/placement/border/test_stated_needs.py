@@ -1,0 +1,145 @@
+"""The library obeys the needs in a text, loses no node that may meet them, and says what it could not check."""
+
+import attrs
+import pytest
+from shoal import placement
+from shoal.agent.client.values import Node, Vitals
+from shoal.capabilities import NodeCapabilities
+from shoal.placement import NodeFacts, NodeRecord, NodeVitals, Policy, Task, View, select_best_node
+from shoal.placement.resources.usage import Usage
+
+VLLM = Task(command="vllm serve Qwen/Qwen2.5-7B --api-key secret")
+CARDS = {"gpu_count": 2, "gpu_vram_mb": 24564, "gpu_name": "NVIDIA GeForce RTX 4090"}
+SMALL = {"ram_mb": 8192, "tool_ollama": True}
+
+
+def record(labels, name="own", **fields):
+    return NodeRecord(node_id=name, capabilities=NodeCapabilities(labels), **fields)
+
+
+def verdict(node, task):
+    """Returns how all functions judge the node: it fits, is excluded, or is chosen with an unchecked need."""
+    decision = select_best_node([node], task)
+    assert decision.ok == (not placement.reasons_against(node, task))
+    assert decision.warnings == placement.explain_placement([node], task).hints
+    if not decision.ok:
+        return "excluded"
+    return "unchecked" if any("own does not" in text for text in decision.warnings) else "fits"
+
+
+@pytest.mark.parametrize(
+    ("task", "labels", "expected"),
+    [
+        ("train on 2 GPUs", CARDS, "fits"),
+        ("train on 3 GPUs", CARDS, "excluded"),
+        ("train on 2 GPUs", {"cpu_count": 8}, "excluded"),
+        ("train on a GPU", {"gpu_nvidia": False, "gpu_pci_count": 1}, "excluded"),
+        ("train on a GPU", {"gpu_count": 0, "gpu_name": "Tesla T4"}, "excluded"),
+        ("train on a GPU", {"gpu": True}, "fits"),
+        ("train on 16 GPUs", {"gpu_nvidia": True}, "unchecked"),
+        ("a GPU with 24 GB", CARDS, "fits"),
+        ("a GPU with 40 GB", CARDS, "excluded"),
+        ("a GPU with 40 GB", CARDS | {"gpu_vram_max_mb": 49140}, "fits"),
+        ("a GPU with 40 GB", {"gpu_count": 1}, "unchecked"),
+        ("a GPU with 40 GB", {"gpu_memory_unified": True, "ram_mb": 65536}, "fits"),
+        ("train on two 4090s", CARDS, "fits"),
+        ("train on three 4090s", CARDS, "excluded"),
+        ("train on an RTX 4090", {"gpu_name": "RTX4090"}, "fits"),
+        ("train on an A100", CARDS, "excluded"),
+        ("train on an A10", {"gpu_name": "A100"}, "excluded"),
+        ("train on an A100", CARDS | {"gpu_models": "a100,geforce-rtx-4090"}, "fits"),
+        ("train on an A100", {"gpu_nvidia": True}, "unchecked"),
+        ("compile on 8 cores", {"cpu_count": 8}, "fits"),
+        ("compile on 9 cores", {"cpu_count": 8}, "excluded"),
+        ("compile on 9 cores", SMALL, "unchecked"),
+        ("needs 8 GiB of RAM", SMALL, "fits"),
+        ("needs 9 GiB of RAM", SMALL, "excluded"),
+        ("needs 9 GiB of RAM", CARDS, "unchecked"),
+        ("llama3:70b", SMALL, "excluded"),
+        ("llama3:70b", SMALL | CARDS, "fits"),
+        ("llama3:70b", SMALL | {"gpu_nvidia": True}, "unchecked"),
+        ("llama3:70b", {"cpu_count": 8}, "unchecked"),
+        ("ollama pull llama3:70b", SMALL, "fits"),
+        ("download the fine-tuned Llama-2-70b-chat with huggingface-cli", SMALL, "fits"),
+        ("download llama3:70b and load it", SMALL, "excluded"),
+        ("remove the typos using llama3:70b", SMALL, "excluded"),
+        ("convert it with ffmpeg", SMALL, "unchecked"),
+        (VLLM, CARDS, "fits"),
+        (VLLM, {"ram_mb": 1 << 20}, "excluded"),
+        (VLLM, {"gpu_vram_mb": 8000}, "excluded"),
+        (VLLM, {"gpu_nvidia": True}, "unchecked"),
+        (Task(description="train on 8 GPUs"), SMALL, "fits"),
+        ({"description": "train on 8 GPUs", "infer": False}, SMALL, "fits"),
+    ],
+)
+def test_a_record_is_excluded_only_by_what_it_shows(task, labels, expected):
+    assert verdict(record(labels), task) == expected
+
+
+def test_claimed_cores_count_but_claimed_gpus_and_used_memory_do_not():
+    assert verdict(record({"cpu_count": 8}, usage=Usage(claimed=(("cpus", 8000),))), "needs 8 cores") == "fits"
+    assert verdict(record(CARDS, gpus_taken=(1,)), "train on 2 GPUs") == "excluded"
+    used = record(CARDS | SMALL, vitals=NodeVitals(ram_available_mb=1000, gpu_vram_free_mb=9000))
+    assert verdict(used, "needs 2 GB of RAM") == verdict(used, "a GPU with 10 GB") == "excluded"
+    assert verdict(used, "a GPU with 8 GB") == "fits"
+
+
+@pytest.mark.parametrize(("gib", "expected"), [(4, "fits"), (8, "unchecked"), (9, "excluded")])
+def test_a_clients_node_is_judged_by_its_vitals(gib, expected):
+    node = Node("own", "own", labels={"ram_mb": 16384}, vitals=Vitals(ram_available_mb=8192, reserved_mb=4096))
+    assert verdict(node, f"needs {gib} GiB of RAM") == expected
+
+
+def test_a_model_that_is_loaded_needs_no_more_memory():
+    engines = placement.Engines(models=(placement.ResidentModel(engine="ollama", name="llama3:70b"),))
+    assert verdict(record(SMALL, engines=engines), "llama3:70b") == "fits"
+
+
+def test_facts_built_by_hand_and_a_named_order_ignore_the_words_with_a_warning():
+    assert verdict(NodeFacts("own"), "train on 8 GPUs") == "unchecked"
+    for policy in (Policy.banded, Policy.contract):
+        decision = placement.place([record(SMALL)], "train on 8 H100 GPUs", policy=policy)
+        assert decision.ok
+        assert "ignores 8 GPUs, the GPU model h100" in decision.warnings[0]
+
+
+def test_the_words_change_neither_the_order_nor_the_scores():
+    nodes = [record(CARDS | {"cpu_count": cpus}, f"n{cpus}") for cpus in (4, 64, 8)]
+    text = "train on a GPU with 4 cores"
+    read, named = (placement.place(nodes, text, policy=policy) for policy in (None, Policy.banded))
+    assert (read.eligible, read.fit_score) == (named.eligible, named.fit_score)
+
+
+def test_a_refusal_quotes_the_words_and_names_the_way_out():
+    (warning,) = select_best_node([record(SMALL)], VLLM).warnings
+    assert warning.startswith("'vllm serve --model=Qwen/Qwen2.5-7B' was read as a need for 1 GPU")
+    assert "Task(description=...)" in warning
+    assert not select_best_node([record(CARDS)], attrs.evolve(VLLM, requirement="ssd")).warnings
+
+
+@pytest.mark.parametrize("policy", [None, Policy.agent])
+def test_a_bare_range_counts_only_if_some_node_has_its_label(policy):
+    records = [record({"slots": 6}, "six"), record({"slots": 2}, "two"), record(SMALL)]
+    for nodes in (records, View.of(records)):
+        assert len(placement.place(nodes, "slots 4..8", policy=policy, now=0.0).eligible) == 1
+        assert len(placement.place(nodes, "frames 1..100", policy=policy, now=0.0).eligible) == 3
+
+
+@pytest.mark.parametrize(
+    ("text", "is_warned"),
+    [
+        ("compile zone=b", True),
+        ("compile with build.sh on zone=b", True),
+        ("python train.py lr=0.1", False),
+        ("./render scene=b", False),
+        ("render frames 1..100", False),
+    ],
+)
+def test_a_term_in_a_sentence_gets_a_warning_and_a_setting_of_a_command_none(text, is_warned):
+    decision = select_best_node([record({"zone": "a", "tool_python": True})], text)
+    assert decision.ok
+    assert bool(decision.warnings) is is_warned
+
+
+def test_a_command_leaves_the_scope_of_a_tasks_runs_as_it_is():
+    assert placement.recording_scope("own", VLLM) == placement.recording_scope("own", Task())
