@@ -1,0 +1,114 @@
+"""No entry point chooses a node that a condition of its call excludes, and none misses a node that fits.
+
+`ways` has the conditions, `entries` the entry points, and `judge` the cluster and the verdict. Each entry point gets a
+seeded sample of each way; `SHOAL_TEST_SEEDS=1-20` draws more samples.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import os
+import random
+import time
+from collections import defaultdict
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent import AgentThread, Client, Config, NotReserved, aio
+from shoal.capabilities import PlacementRequirement
+from shoal.placement import select_best_node
+
+from tests.deadlines import PATIENCE
+from tests.integration.conditions.entries import AMOUNTS, ENTRIES
+from tests.integration.conditions.judge import LABELS, MISSED, SETTINGS, fault
+from tests.integration.conditions.ways import CONDITIONS
+
+FIRST_SEED, _, LAST_SEED = os.environ.get("SHOAL_TEST_SEEDS", "1").partition("-")
+
+
+def agent_thread(directory, name, labels, seeds=()):
+    tables = defaultdict(dict, labels=labels, detect={"enabled": False}, node={"name": name, "leave_on_stop": False})
+    tables["gossip"] = {"bind": "127.0.0.1:0", "seeds": [agent.show().addr for agent in seeds]}
+    tables["api"] = {"socket": str(directory / f"{name}.sock"), "group": "no-such-group"}
+    for table, values in SETTINGS.get(name, {}).items():
+        tables[table] |= values
+    return AgentThread(Config.of(dict(tables)))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("c")
+    with contextlib.ExitStack() as stack:
+        agents = []
+        for name, labels in LABELS.items():
+            agents.append(stack.enter_context(agent_thread(directory, name, labels, agents)))
+        for agent in agents:
+            agent.wait(len(LABELS), PATIENCE, requirement="lab, has(node.age)")
+        client = stack.enter_context(Client(agents[0].socket_path, PATIENCE))
+        runner = stack.enter_context(asyncio.Runner())
+        awaiting = aio.Client(client.socket_path, PATIENCE)
+        handles = {"client": client, "replica": client.replica(), "aio": awaiting, "aio replica": awaiting.replica()}
+
+        def finished(result):
+            return runner.run(result) if inspect.iscoroutine(result) else result
+
+        view = agents[0].view
+        yield SimpleNamespace(
+            directory=directory,
+            client=client,
+            handles=handles | {"embedded": agents[0]},
+            nodes={"view": view, "records": view.records, "members": client.members()},
+            finished=finished,
+        )
+        for handle in handles.values():
+            finished(handle.close())
+
+
+def sample_for(entry, seed):
+    """Returns two conditions of each way that the entry point takes: one that can hold, and one that cannot."""
+    kinds = defaultdict(list)
+    for condition in CONDITIONS:
+        is_taken = set(condition.given) <= set(entry.takes) and entry.accepts(condition)
+        if is_taken and any(part in entry.name for part in condition.only):
+            kinds[condition.way, condition.can_hold].append(condition)
+    chance = random.Random(f"{seed} {entry.name}")
+    return [chance.choice(conditions) for conditions in kinds.values()]
+
+
+def fault_at(entry, cluster, condition, deadline):
+    given = condition.given
+    if entry.needs_amount and set(AMOUNTS).isdisjoint(given) and not condition.way.startswith("amount"):
+        given = {**given, "cpus": 0.1}
+    # A view shows a released claim for a moment longer.
+    while (found := fault(condition, entry.call(cluster, given))) == MISSED and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return found
+
+
+@pytest.mark.parametrize("seed", range(int(FIRST_SEED), int(LAST_SEED or FIRST_SEED) + 1))
+@pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry.name.replace(" ", "_"))
+def test_a_condition_is_obeyed_or_named_in_a_warning(entry, seed, cluster):
+    conditions = sample_for(entry, seed)
+    assert conditions
+    for condition in conditions:
+        found = fault_at(entry, cluster, condition, time.monotonic() + PATIENCE)
+        assert found is None, f"{condition.way}: {condition.given}"
+
+
+def test_a_refusal_says_why_and_ends_when_a_suitable_node_joins(tmp_path):
+    hipaa = PlacementRequirement().has("hipaa")
+    text = "train on 8 GPUs with 80 GB"
+    large = LABELS["box"] | {"hipaa": True, "gpu_count": 8, "gpu_vram_mb": 81559}
+    with agent_thread(tmp_path, "desk", LABELS["desk"]) as desk, Client(desk.socket_path, PATIENCE) as shoal:
+        with pytest.raises(NotReserved, match=r"has\(hipaa\)"), shoal.reserve(task=hipaa, cpus=1):
+            pass
+        refusal = select_best_node(shoal.find(), text)
+        assert not refusal.ok
+        assert f"{text!r} was read as a need for 8 GPUs" in refusal.warnings[0]
+
+        with agent_thread(tmp_path, "large", large, [desk]):
+            shoal.wait(1, PATIENCE, require=hipaa)
+            assert select_best_node(shoal.find(), text).node.name == "large"
+            with shoal.reserve(task=hipaa, cpus=1) as claim:
+                assert (claim.node, claim.warnings) == ("large", ())
+                assert "warnings" not in claim

@@ -1,0 +1,135 @@
+"""The ways to state a condition. Most come twice: one node meets the condition, or none does.
+
+To add a rule, yield its `Condition` here. It is then tried at every entry point that takes its arguments.
+"""
+
+from shoal.capabilities import parse_requirement
+from shoal.placement import Demand, Options, Task, infer_requirements
+
+from tests.integration.conditions.judge import LABELS, Condition
+
+
+def at_least(key, amount):
+    return lambda node: node[key] >= amount
+
+
+def equal(key, value):
+    return lambda node: node[key] == value
+
+
+def nobody(_node):
+    return False
+
+
+def distinct(key):
+    return lambda nodes: len({node[key] for node in nodes}) == len(nodes)
+
+
+WORDS = {"audited": equal("audited", 1), "hipaa": nobody}
+TERMS = {
+    "has(audited)": equal("audited", 1),
+    "has(hipaa)": nobody,
+    "!spot": equal("spot", 0),
+    "!lab": nobody,
+    "lacks(lab)": nobody,
+    "rack=b": equal("rack", "b"),
+    "rack=z": nobody,
+    "rack in (b, z)": equal("rack", "b"),
+    "rack notin (a, b, c)": nobody,
+    "bays 5..7": at_least("bays", 5),
+    "bays 8..9": nobody,
+    "has(hipaa) | rack=b": equal("rack", "b"),
+    "runtime(ray)": nobody,
+    "gpu[vendor=amd]": nobody,
+}
+ALWAYS = "hipaa | cpu_count>=1"
+
+
+def requirements():
+    for text, holds in (WORDS | TERMS).items():
+        built = parse_requirement(text)
+        yield Condition("require", {"require": text}, holds)
+        yield Condition("require an object", {"require": built}, holds)
+        yield Condition("requirement as the task", {"task": built}, holds)
+        yield Condition("requirement of a Task", {"task": Task(requirement=built)}, holds)
+        yield Condition("requirement of a map", {"task": {"requirement": text}}, holds)
+        for task in (built, Task(requirement=built), {"requirement": text}):
+            yield Condition("the task's beside require", {"task": task, "require": ALWAYS}, holds)
+        for task in ("compile", infer_requirements("compile"), Task(requirement=ALWAYS), parse_requirement(ALWAYS)):
+            yield Condition("require beside a task", {"task": task, "require": text}, holds)
+    for text, holds in TERMS.items():
+        yield Condition("requirement as text", {"task": text}, holds)
+        yield Condition("requirement as description", {"task": {"description": text}}, holds)
+        yield Condition("term in a sentence", {"task": f"compile it on {text}"}, holds, warning=text.split()[0])
+    yield Condition("selector", {"selector": "rack=b", "require": ALWAYS}, equal("rack", "b"))
+
+
+def amounts():
+    for factor in (1, 32):
+        cpus, gib, gpus = 12 * factor, 20 * factor, 2 * factor
+        stated = (
+            ({"cpus": cpus}, Demand(cpus_milli=cpus * 1000), f"compile on {cpus} cores", at_least("cpu_count", cpus)),
+            ({"memory": f"{gib}GiB"}, Demand(memory_mb=gib << 10), f"{gib} GiB of RAM", at_least("ram_mb", gib << 10)),
+            ({"gpus": gpus}, Demand(gpu_milli=gpus * 1000), f"train on {gpus} GPUs", at_least("gpu_count", gpus)),
+            (
+                {"gpu_memory": f"{gib}GiB"},
+                Demand(gpu_memory_mb=gib << 10),
+                f"a GPU with {gib} GiB",
+                at_least("gpu_vram_mb", gib << 10),
+            ),
+            ({"resources": {"seats": factor}}, Demand(counters={"seats": factor}), "", at_least("seats", factor)),
+        )
+        for keywords, demand, words, holds in stated:
+            (name,) = keywords
+            other = {"memory": "1GiB"} if name == "cpus" else {"cpus": 1}
+            yield Condition(f"amount of {name}", keywords, holds)
+            yield Condition("amount of a Task", {"task": Task(demand=demand)}, holds)
+            yield Condition("replaced amount", {"task": Task(demand=demand), **other}, holds, warning=name)
+            if words:
+                for task in (words, {"description": words}, infer_requirements(words)):
+                    yield Condition(f"amount in a {type(task).__name__}", {"task": task}, holds)
+                yield Condition("amount in words beside a keyword", {"task": words, **other}, holds)
+                yield Condition("named order", {"task": words, "policy": {"rank": "banded"}}, holds, warning="banded")
+        for field in ("min_free_ram_mb", "memory_request_mb"):
+            yield Condition("amount in a field", {"task": Task(**{field: gib << 10})}, at_least("ram_mb", gib << 10))
+        command = f"vllm serve Qwen/Qwen2.5-7B -tp {gpus}"
+        for task in (command, Task(command=command), {"command": command.split()}):
+            yield Condition(
+                f"amount in the command of a {type(task).__name__}", {"task": task}, at_least("gpu_count", gpus)
+            )
+    yield Condition("lowered amount", {"task": "train on 99 GPUs", "gpus": 1}, nobody, warning="99 GPUs")
+
+
+def models_and_tools():
+    for name, holds in (("llama3:70b", at_least("ram_mb", 30 << 10)), ("giant:4000b", nobody)):
+        yield Condition("model", {"model": name}, holds)
+        yield Condition("model of a map", {"task": {"model": name}}, holds)
+        yield Condition("model in words", {"task": f"ollama run {name}"}, holds)
+    for card in ("L40", "H100"):
+        yield Condition("GPU name", {"task": f"train on an {card}"}, equal("gpu_name", f"NVIDIA {card}"))
+    for tool in ("ffmpeg", "podman"):
+        holds = equal(f"tool_{tool}", 1)
+        yield Condition("tool", {"task": Task(required_tools=tool)}, holds)
+        yield Condition("tool in words", {"task": f"convert it with {tool}"}, holds, warning=tool)
+
+
+def nodes():
+    others = [name for name in LABELS if name != "mini"]
+    for avoided, holds in ((others, equal("name", "mini")), (list(LABELS), nobody)):
+        yield Condition("avoid", {"options": {"avoid": avoided}}, holds)
+    yield Condition("avoid one text", {"options": Options(avoid="box"), "require": "audited"}, nobody)
+    yield Condition("node", {"node": "mini"}, equal("name", "mini"))
+    for more in ({"require": "audited"}, {"gpus": 1}, {"task": parse_requirement("audited")}):
+        yield Condition("node beside a condition", {"node": "mini", **more}, nobody)
+
+
+QUERIES = ("find", "place", "explain", "situation")
+
+
+def groups():
+    for copies in (3, 4):
+        given = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
+        yield Condition("anti-affinity", given, together=distinct("rack"), only=QUERIES)
+
+
+CONDITIONS = [*requirements(), *amounts(), *models_and_tools(), *nodes(), *groups()]
