@@ -41,7 +41,8 @@ def test_each_keyword_of_the_function_has_its_flag(kind, function):
     if function is supervise:
         keywords |= WorkerKeywords.__optional_keys__
     for keyword in keywords - {"command", *functions._ONLY_IN_PYTHON, *inspect.signature(install).parameters}:
-        assert functions.command_line(kind, ["chat"], "--install", {keyword: "1"})[3].startswith("--")
+        value = {"spread": {"label": "rack"}} if keyword == "options" else "1"
+        assert functions.command_line(kind, ["chat"], "--install", {keyword: value})[3].startswith("--")
 
 
 @pytest.mark.parametrize(
