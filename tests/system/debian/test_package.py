@@ -57,6 +57,7 @@ def test_installed_it_runs_and_purged_it_has_left_nothing(debian):
     assert debian.run("dpkg", "--verify", "shoal") == ""
     debian.shoal("config", "check")
     debian.run("systemctl", "enable", "shoal.socket", "shoal-online")
+    debian.shoal("system", "install", "--agent-only")
     debian.run("apt-get", "purge", "-qq", "shoal")
     assert files(debian) == before
     assert debian.run("getent", "passwd") + debian.run("getent", "group") == users
@@ -75,6 +76,24 @@ def test_an_upgrade_keeps_the_identity_and_settings_of_the_node(debian):
     debian.run("apt-get", "install", "-qq", "--allow-downgrades", "/packages/shoal.deb")
     assert not debian.is_active(), "a service that an administrator has disabled stays disabled"
     debian.run("systemctl", "enable", "--now", "shoal")
+
+
+def test_agent_only_outlasts_an_upgrade_until_with_jobs(debian):
+    def parts_for_jobs():
+        yield from map(debian.is_active, ("shoal-shutdown", "shoal-stay-up.target"))
+        yield "shoal-stay-up" in debian.property("Before", "packages.mount")
+        yield "shoal-shutdown" in debian.property("Before", "user@0.service")
+
+    install(debian)
+    debian.shoal("system", "install", "--agent-only")
+    assert not any(parts_for_jobs())
+    install(debian, "newer")
+    assert not any(parts_for_jobs())
+    assert debian.run("dpkg", "--verify", "shoal") == ""
+    assert "shoal" not in debian.run("systemctl", "--failed")
+    debian.shoal("doctor")
+    debian.shoal("system", "install", "--with-jobs")
+    debian.eventually(lambda: all(parts_for_jobs()), "the units' start")
 
 
 def test_with_the_socket_unit_clients_wait_for_an_agent_instead_of_being_refused(debian):

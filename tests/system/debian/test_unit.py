@@ -226,6 +226,20 @@ def test_online_waits_for_the_cluster(debian):
 
 
 @pytest.mark.long
+def test_agent_only_and_with_jobs_take_effect_beside_the_running_agent(debian):
+    debian.run("systemctl", "enable", "--now", "shoal")
+    agent = debian.property("MainPID", "shoal")
+    debian.shoal("system", "install", "--agent-only")
+    units = debian.run("systemctl", "list-units", "--all", "shoal*")
+    assert "shoal-shutdown" not in units
+    assert "shoal-stay-up" not in units
+    debian.shoal("system", "install", "--with-jobs")
+    debian.eventually(lambda: debian.is_active("shoal-shutdown"), "the unit's start")
+    assert "given.mount" in debian.property("After", "shoal-stay-up.target")
+    assert debian.property("MainPID", "shoal") == agent
+
+
+@pytest.mark.long
 def test_uninstall_removes_the_services_and_keeps_the_files_of_the_administrator(debian):
     debian.run("systemctl", "enable", "--now", "shoal")
     debian.run("sh", "-c", "printf '[log]\\nlevel = \"debug\"\\n' > /etc/shoal/shoal.toml")

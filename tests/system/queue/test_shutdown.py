@@ -257,6 +257,24 @@ def test_the_owner_manages_mounts_beside_a_job_and_all_stay_while_it_saves(disk,
     assert disk.notes() == {"job": SAVED}
 
 
+def test_a_mount_that_a_service_owns_stays_only_if_the_target_names_that_service(disk):
+    with disk.booted() as alpha:
+        edit_unit(alpha, TARGET, "[Unit]\nAfter=named.service mnt-other.mount\n")
+        for name in ("named", "other"):
+            script = f"mount --mkdir -t tmpfs tmpfs /mnt/{name}; exec sleep infinity"
+            alpha.run("systemd-run", f"--unit={name}", "-p", f"ExecStop=umount /mnt/{name}", "sh", "-c", script)
+        alpha.eventually(lambda: all(map(alpha.is_active, ("mnt-named.mount", "mnt-other.mount"))), "the mounts")
+        stay_logged_in(alpha, f"{SUBMIT} -- ./train job /mnt/named/go")
+        alpha.eventually(disk.notes, "the start")
+        begin_shutdown(alpha)
+        alpha.eventually(lambda: "term" in disk.notes()["job"], "the job's signal")
+        alpha.eventually(lambda: not alpha.is_active("mnt-other.mount"), "the end of the other service")
+        assert alpha.is_active("mnt-named.mount")
+        (alpha.root / "mnt/named/go").touch()
+        wait_until_off(alpha)
+    assert disk.notes() == {"job": SAVED}
+
+
 def test_a_missing_disk_and_a_waiting_vpn_delay_neither_the_start_nor_the_save(disk):
     waiting = ("wg-quick@wg0.service", "tailscaled.service", "autofs.service", "docker.service")
     with disk.booted() as alpha:

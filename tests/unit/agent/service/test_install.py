@@ -1,6 +1,7 @@
 """The files that `shoal system install` writes below a root directory, and those that it does not change."""
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -10,7 +11,7 @@ import pytest
 from shoal.agent.cli import entry
 from shoal.agent.errors import Refused, ShoalError
 from shoal.agent.service import install as installing
-from shoal.agent.service.contents import service_files
+from shoal.agent.service.contents import FOR_JOBS, service_files
 from shoal.agent.service.install import Installer, check_program
 
 DOCUMENTS = {"shoal.1": "page", "shoal.toml.5": "page", "bash": "b", "zsh": "z", "fish": "f"}
@@ -184,3 +185,57 @@ def test_a_package_has_its_files_in_other_places_and_is_no_business_of_this_comm
     for again in (command, ["system", "uninstall", "--root", str(tmp_path)]):
         assert entry.main(again) == 5
         assert "apt remove shoal" in capsys.readouterr().err
+
+
+@pytest.fixture
+def system(tmp_path):
+    """Runs `shoal system` under `tmp_path`. Returns the contents of the administrator's unit files; a mask is empty."""
+    if sys.platform != "linux":
+        pytest.skip("systemd is Linux")
+
+    def system(*words, code=0):
+        assert entry.main(["system", *words, "--root", str(tmp_path)]) == code
+        units = tmp_path / UNITS
+        return {str(path.relative_to(units)): path.read_text() for path in units.rglob("*") if not path.is_dir()}
+
+    return system
+
+
+def test_agent_only_removes_the_files_for_jobs_until_with_jobs_brings_them_back(system, capsys):
+    full = system("install")
+    assert system("install", "--agent-only", "--dry-run") == full
+    assert system("install", "--agent-only", "--with-jobs", code=2) == full
+    lean = system("install", "--agent-only")
+    assert set(lean) == {"shoal.service", "shoal-online.service", "shoal.socket"}
+    assert "\nWants=network-online.target\n" in lean["shoal.service"]
+    capsys.readouterr()
+    assert system("install") == lean
+    assert "killed before they have saved" in capsys.readouterr().out
+    assert system("install", "--with-jobs") == system("install") == full
+    assert "agent only" not in capsys.readouterr().out
+
+
+def test_uninstall_forgets_agent_only(system):
+    system("install", "--agent-only")
+    assert system("uninstall") == {}
+    assert set(FOR_JOBS) < set(system("install"))
+
+
+def test_agent_only_masks_the_files_of_a_package_and_holds_after_a_change_to_pip(system, tmp_path):
+    system("install", "--package")
+    packaged = below(tmp_path)
+    assert system("install", "--agent-only", "--dry-run") == {}
+    assert system("install", "--agent-only") == system("install", "--agent-only") == dict.fromkeys(FOR_JOBS, "")
+    assert system("install", "--with-jobs") == {}
+    assert below(tmp_path) == packaged
+    system("install", "--agent-only")
+    shutil.rmtree(tmp_path / "usr")
+    assert set(system("install")).isdisjoint(FOR_JOBS)
+
+
+def test_an_administrators_copy_of_a_packaged_unit_is_neither_masked_nor_removed(system, tmp_path):
+    system("install", "--package")
+    (tmp_path / UNITS).mkdir(parents=True)
+    (tmp_path / UNITS / "shoal-stay-up.target").write_text("mine")
+    assert system("install", "--agent-only", code=5) == {"shoal-stay-up.target": "mine"}
+    assert system("install", "--with-jobs") == {"shoal-stay-up.target": "mine"}
