@@ -10,7 +10,11 @@ from collections.abc import Iterable
 
 import trio
 
+from ....capabilities.requirement.requirement import PlacementRequirement
 from ....placement.groups.parts import Part
+from ....placement.index.preselect import admitted
+from ....placement.index.view import View
+from ....placement.resources.demand import Demand
 from ..caller import Caller
 from .owners import Owners, for_each
 
@@ -19,6 +23,8 @@ _SPARE_SECONDS = 5.0
 # Seconds by which the answer of `reserve_held` may be later than that of other calls. Its clients wait 30 s.
 HELD_EXTRA_SECONDS = 20.0
 _POLL_SECONDS = 0.2
+_LABEL = "gpu_driver_slow"
+_HAS_SLOW_DRIVER = PlacementRequirement().is_true(_LABEL)
 
 
 class DriverWait:
@@ -52,6 +58,13 @@ class DriverWait:
         return True
 
 
+def longest_wait(view: View, demand: Demand | None, extra_seconds: float) -> float:
+    """Returns the seconds for which a search for this demand may wait for slow drivers; 0 if there are none."""
+    if demand and demand.gpu_count and admitted(view.index, _HAS_SLOW_DRIVER, None)[0]:
+        return _SPARE_SECONDS + extra_seconds
+    return 0.0
+
+
 def _is_slow(part: Part) -> bool:
     have = part.node.capabilities
-    return bool(part.demand.gpu_count) and have is not None and have.get("gpu_driver_slow") is True
+    return bool(part.demand.gpu_count) and have is not None and have.get(_LABEL) is True

@@ -1,0 +1,144 @@
+"""`Burst`: equal requests that may wait, and that overlap at this agent. They search side by side, but finish in order.
+
+A wait group gets one grant for each round trip, on the first node that offers it a turn. That is fair when capacity is
+short, but it is slow on an idle cluster, and ignores the option `pick`. So a request tries a search first:
+
+    1. Admission   Requests start in order of arrival, while the view shows capacity for all that have started.
+                   If there is a wait group, the request joins the group instead, unless the group is running empty.
+    2. Search      Up to `_AT_ONCE` searches run at the same time. `stalls` moves them away from a silent node.
+    3. Commit      A request keeps its result back until all older ones have left the burst. If one of those has
+                   had to queue, the request releases its claim, and queues behind it.
+
+The view may be wrong, so step 1 only makes a release in step 3 rare. Step 3 alone keeps the order.
+
+Example: A, B and C each want a GPU. The view shows three, but only one is free, and B's claim reaches the node first.
+A is refused, and queues. B then releases the GPU and queues, and so does C. The wait group gives the GPU to A.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator
+
+import trio
+
+from .call_queue import REQUESTS_AT_ONCE
+from .owners import Owners
+from .request import Outcome, ReserveRequest
+from .search import Search
+from .stalls import SearchOnce, StallWatch
+from .waitlist import Waitlist
+
+# Limit of the requests between admission and commit. It bounds the claims that one slow search can keep unused.
+_AT_ONCE = 2 * REQUESTS_AT_ONCE
+# Seconds for which a claim may be kept back without a renewal. Its holder takes the lease for a fresh one.
+_FRESH_SECONDS = 0.2
+
+
+class Burst:
+    """The requests of one `ReserveRequest.kind` that are neither answered nor in the wait queue yet."""
+
+    def __init__(self, owners: Owners, waitlist: Waitlist) -> None:
+        self._owners = owners
+        self._waitlist = waitlist
+        self._stalls = StallWatch(owners)
+        self.size: int = 0
+        """The number of requests, admitted or not."""
+        self._entrance = trio.StrictFIFOLock()
+        """Held by the next request to be admitted, so that only this request reads the view."""
+        self._admitted: list[trio.Event] = []
+        """An event for each admitted request, oldest first. It is set when its request is the oldest."""
+        self._left = trio.lowlevel.ParkingLot()
+        """Wakes the holder of `_entrance` when an admitted request leaves."""
+        self._credit = 0
+        """The number of further requests for which the view had capacity when it was last read."""
+
+    async def search(self, request: ReserveRequest, since: float, deadline: float, once: SearchOnce) -> Outcome | None:
+        """Returns the final outcome, or None. The caller then queues the request, with no checkpoint in between.
+
+        `since`: when the request began to wait. `deadline`: when the request gives up, even during its search.
+        """
+        is_follower = self.size > 0
+        outcome: Outcome | None = None
+        kept_s = 0.0
+        with trio.move_on_at(deadline) as patience, self._entered() as is_oldest:
+            if not await self._admit(request, is_oldest):
+                return None
+            outcome = await self._stalls.search(request, deadline, once)
+            if not is_oldest.is_set():
+                found_at = trio.current_time()
+                async with self._owners.unless_delivered(request.caller) as kept:
+                    kept.extend(outcome.claims if outcome else ())
+                    await is_oldest.wait()
+                kept_s = trio.current_time() - found_at
+            if is_follower and outcome and outcome.claims and self._waitlist.has_older(request, since):
+                await self._owners.give_back(outcome.claims, request.caller)
+                return None
+        if patience.cancelled_caught:
+            what = request.task.demand or "a node"
+            waited = trio.current_time() - since
+            return Outcome(reason=f"waited {waited:.0f} s in vain for {what}; {self._stalls.cause_of_delay()}")
+        if outcome and outcome.claims and kept_s > _FRESH_SECONDS:
+            return await self._renewed(request, outcome)
+        return outcome
+
+    @contextlib.contextmanager
+    def _entered(self) -> Generator[trio.Event]:
+        """Counts a request while the block lasts. Yields the request's event for `_admitted`."""
+        is_oldest = trio.Event()
+        self.size += 1
+        self._stalls.note_requests(self.size)
+        try:
+            yield is_oldest
+        finally:
+            self.size -= 1
+            self._stalls.note_requests(self.size)
+            if is_oldest in self._admitted:
+                self._admitted.remove(is_oldest)
+                if self._admitted:
+                    self._admitted[0].set()
+                self._left.unpark()
+
+    async def _admit(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
+        """Waits until the request may search, or else until it may queue. Returns True in the first case."""
+        try:
+            self._entrance.acquire_nowait()  # saves most requests a turn of the event loop
+        except trio.WouldBlock:
+            await self._entrance.acquire()
+        try:
+            while not await self._may_go_on(request):
+                await self._left.park()
+            if self._admitted:
+                self._credit -= 1
+            elif await self._waitlist.has_emptied(request):
+                self._credit = 0
+                is_oldest.set()
+            else:
+                return False
+            self._admitted.append(is_oldest)
+            return True
+        finally:
+            self._entrance.release()
+
+    async def _may_go_on(self, request: ReserveRequest) -> bool:
+        """Returns True if no request is admitted, or if this request may search beside those that are."""
+        ahead = len(self._admitted)
+        if not ahead:
+            return True
+        if ahead >= _AT_ONCE or self._waitlist.has_equal(request):
+            return False
+        if self._credit <= 0:
+            # This costs a placement, so it also counts capacity for the requests that are likely to follow.
+            room = await Search(self._owners, request).count_room(2 * ahead + REQUESTS_AT_ONCE)
+            self._credit = room - ahead
+        return self._credit > 0 or not self._admitted  # the others may have left during the placement
+
+    async def _renewed(self, request: ReserveRequest, outcome: Outcome) -> Outcome | None:
+        """Returns the outcome with a full lease; None if its claim has ended, or its node does not answer."""
+        async with self._owners.unless_delivered(request.caller) as kept:
+            kept.extend(outcome.claims)
+            claims = await Search(self._owners, request).confirmed(outcome.claims, outcome.parts)
+        if not claims:
+            await self._owners.give_back(outcome.claims, request.caller)
+            return None
+        return outcome._replace(claims=tuple(claims))

@@ -1,0 +1,143 @@
+"""`StallWatch`: moves the searches of a `Burst` away from a node that does not answer.
+
+A lone search gives a node 3 s. But the requests of a burst finish in order, so all of them would share that delay. So
+a claim that is unanswered after 0.4 s is abandoned, and its search begins again without that node. Later searches avoid
+the node too, until it answers a probe. A search stays with a node that looks free if no other node does.
+
+The node may only be far away. So the time limit doubles each time that an avoided node answers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import attrs
+import trio
+
+from ....capabilities.values.phrases import and_more
+from ....placement.claiming import avoiding
+from ....placement.index.view import View
+from ....placement.rules.select import Decision
+from ...errors import ShoalError
+from ..claim_watch import ClaimWatch
+from .owners import Owners, insist, is_alive
+from .request import SILENT_SHOWN, Outcome, ReserveRequest
+from .search import Search
+
+# Time is counted in polls, so that a pause of this agent is not blamed on another node.
+_POLL_SECONDS = 0.1
+# Limit of polls for a claim: at first, and at most.
+_FIRST_PATIENCE = 4
+_MAX_PATIENCE = 16
+# Limit of the nodes that one request abandons. Then it joins the wait queue, which asks all nodes at once.
+_MAX_LEFT = 3
+
+SearchOnce = Callable[[ReserveRequest], Awaitable[Outcome | None]]
+"""Searches for a request. Returns the final outcome, or None if the request must queue."""
+
+
+@attrs.frozen(eq=False)
+class _WatchedSearch:
+    """One run of a search. `left`: the ids of the nodes that its request has abandoned in all its runs."""
+
+    request: ReserveRequest
+    left: set[str]
+    watch: ClaimWatch
+
+
+class StallWatch:
+    """The searches of one burst."""
+
+    def __init__(self, owners: Owners) -> None:
+        self._owners = owners
+        self._requests = 0
+        """The size of the burst. A lone request delays no other, so it avoids no node in advance."""
+        self._searches: list[_WatchedSearch] = []
+        self._is_polling = False
+        self._patience = _FIRST_PATIENCE
+        self._avoided: set[str] = set()
+        """The ids of the abandoned nodes that have not answered a probe yet."""
+
+    def note_requests(self, count: int) -> None:
+        self._requests = count
+        if count > 1 and not self._is_polling:
+            self._is_polling = True
+            self._owners.later(self._poll)
+
+    async def search(self, request: ReserveRequest, deadline: float, once: SearchOnce) -> Outcome | None:
+        """Runs `once`, and again after each abandoned claim. The caller cancels this at the `deadline`."""
+        left: set[str] = set()
+        while len(left) < _MAX_LEFT:
+            avoided = left
+            if self._requests > 1:
+                avoided = left | self._avoided
+            watch = ClaimWatch(trio.CancelScope(deadline=deadline))
+            watched = attrs.evolve(
+                request,
+                caller=attrs.evolve(request.caller, watch=watch),
+                options=avoiding(request.options, avoided),
+            )
+            self._searches.append(search := _WatchedSearch(request, left, watch))
+            try:
+                with watch.scope:
+                    return await once(watched)
+            finally:
+                self._searches.remove(search)
+        return None
+
+    def cause_of_delay(self) -> str:
+        """Says why a request of the burst has had no answer."""
+        stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
+        names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
+        if names:
+            return f"{and_more(names[:SILENT_SHOWN], len(names))} did not answer"
+        return "earlier requests for the same were ahead"
+
+    @trio.lowlevel.enable_ki_protection
+    async def _poll(self) -> None:
+        """Runs from the first overlap until the burst is empty."""
+        while self._requests:
+            await trio.sleep(_POLL_SECONDS)
+            claiming = [search for search in self._searches if search.watch.node_id]
+            for search in claiming:
+                watch = search.watch
+                watch.polls += 1
+                watch.is_stalled = watch.polls >= self._patience or watch.node_id in self._avoided
+            stalled = [search for search in claiming if search.watch.is_stalled]
+            if stalled and await self._should_move(stalled):
+                for search in stalled:
+                    if search.watch.is_stalled:  # the answer may have come during the placement
+                        self._abandon(search)
+        self._is_polling = False
+
+    async def _should_move(self, stalled: list[_WatchedSearch]) -> bool:
+        """Returns True if another node looks free, or if none does. The wait queue asks all full nodes at once."""
+        request = stalled[0].request
+        unusable = self._avoided | stalled[0].left | {search.watch.node_id for search in stalled}
+
+        def judge(decision: Decision, _: View) -> bool:
+            if not decision.ok:
+                return True
+            if request.options.key:  # work with a key keeps its node through a pause
+                return False
+            return any(is_alive(node.record) and node.node_id not in unusable for node in decision.ranking.candidates)
+
+        try:
+            return request.named_node is None and await Search(self._owners, request).decide(judge)
+        except ShoalError:  # the search itself reports this
+            return False
+
+    def _abandon(self, search: _WatchedSearch) -> None:
+        node_id = search.watch.node_id
+        search.left.add(node_id)
+        search.watch.scope.cancel()
+        if node_id not in self._avoided:
+            self._avoided.add(node_id)
+            self._owners.later(partial(self._probe, node_id, self._patience))
+
+    @trio.lowlevel.enable_ki_protection
+    async def _probe(self, node_id: str, patience: int) -> None:
+        await insist(partial(self._owners.probe, node_id))
+        self._avoided.remove(node_id)
+        self._patience = min(max(self._patience, 2 * patience), _MAX_PATIENCE)

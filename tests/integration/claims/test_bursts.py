@@ -1,0 +1,198 @@
+"""Equal requests with `wait` that overlap: they search side by side, and still the oldest goes first."""
+
+import contextlib
+from collections import defaultdict
+
+import pytest
+import trio
+from shoal.agent.api.claims import burst, coordinator, owners, stalls, waitlist
+
+PREFER_A = {"prefer": [{"requirement": 'node.name="a"', "weight": 100}]}
+
+
+class Desk:
+    """Makes requests for one GPU each at the node `desk`, and holds back the calls that it makes to other nodes."""
+
+    def __init__(self, lab, nursery, monkeypatch):
+        self._lab, self._nursery = lab, nursery
+        self.coordinator = lab["desk"]._agent.api.coordinator
+        self.answers, self.scopes, self.calls = {}, defaultdict(trio.CancelScope), []
+        self.held_back = set()
+        """Names of nodes, claim ids and calls."""
+        handle = lab["desk"]._handle
+        ask_node = type(handle).ask_node
+
+        async def ask(asker, node, call, arguments, *more):
+            if asker is handle:
+                self.calls.append(about := (call, node.name, arguments.get("claim_id")))
+                await lab.until(lambda: self.held_back.isdisjoint(about))
+            return await ask_node(asker, node, call, arguments, *more)
+
+        monkeypatch.setattr(type(handle), "ask_node", ask)
+
+    async def ask(self, *ids, **more):
+        """Starts a request for each id, once the request before it has arrived."""
+
+        async def reserve(claim_id):
+            with self.scopes[claim_id]:
+                wanted = {"claim_id": claim_id, "gpus": 1, "wait_s": True} | more
+                self.answers[claim_id] = await self._lab.call("desk", "reserve", **wanted)
+
+        for claim_id in ids:
+            self._nursery.start_soon(reserve, claim_id)
+            while claim_id not in (*self.answers, *(key[1] for key in self.coordinator._running)):
+                await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
+
+    def sent(self, call):
+        return [(node, claim_id) for name, node, claim_id in self.calls if name == call]
+
+    async def nodes(self, count):
+        """Waits for this many answers, and returns the node of each."""
+        await self._lab.until(lambda: len(self.answers) >= count)
+        return {claim_id: answer["claims"][0]["name"] for claim_id, answer in self.answers.items()}
+
+
+@pytest.fixture
+def open_desk(open_lab, monkeypatch):
+    """No call times out, so a request that waits for the wrong thing waits for ever."""
+    monkeypatch.setattr(owners, "NODE_SECONDS", 600)
+    monkeypatch.setattr(coordinator, "CALL_SECONDS", 600)
+    monkeypatch.setattr(owners, "_SUSPICION_POLL_SECONDS", 600)
+
+    @contextlib.asynccontextmanager
+    async def open_desk(*, stalls_after=10_000, **nodes):
+        monkeypatch.setattr(stalls, "_FIRST_PATIENCE", stalls_after)
+        async with open_lab(desk=0, **nodes) as lab, trio.open_nursery() as nursery:
+            desk = Desk(lab, nursery, monkeypatch)
+            yield lab, desk
+            desk.held_back.clear()
+            nursery.cancel_scope.cancel()
+
+    return open_desk
+
+
+async def test_with_free_capacity_all_claims_travel_at_once_and_spread(open_desk):
+    async with open_desk(a=4, b=4) as (lab, desk):
+        desk.held_back = {"claim"}
+        await desk.ask(*"123456", options={"pick": "spread"})
+        await lab.until(lambda: len(desk.sent("claim")) == 6)
+        desk.held_back.clear()
+        assert sorted((await desk.nodes(6)).values()) == [*"aaabbb"]
+        assert not desk.sent("ticket")
+        await lab.until(lambda: not desk.coordinator._bursts)
+
+
+async def test_requests_beyond_the_capacity_claim_nothing_and_queue_in_order(open_desk):
+    async with open_desk(a=2) as (lab, desk):
+        desk.held_back = {"1"}
+        await desk.ask(*"12345")
+        await lab.until(lab.held)
+        assert desk.calls == [("claim", "a", "1"), ("claim", "a", "2")]
+        desk.held_back.clear()
+        await lab.until(lambda: lab.waiting() == {*"345"})
+        await desk.nodes(2)
+        for count, claim_id in enumerate("123", 3):
+            await lab.call("desk", "release", claim_id=claim_id)
+            assert sorted(await desk.nodes(count)) == [*"12345"[:count]]
+
+
+async def test_a_request_that_has_overtaken_an_older_one_gives_it_the_last_gpu(open_desk):
+    async with open_desk(a=2) as (lab, desk):
+        desk.held_back = {"old"}
+        await desk.ask("old", "young")
+        await lab.until(lab.held)
+        await lab.call("a", "claim", claim_id="other", gpus=1)
+        desk.held_back.clear()
+        assert await desk.nodes(1) == {"old": "a"}
+        await lab.until(lambda: lab.waiting() == {"young"})
+        await lab.call("a", "release", claim_id="other")
+        assert await desk.nodes(2) == {"old": "a", "young": "a"}
+
+
+@pytest.mark.parametrize(("cancelled", "served"), [("old", "young"), ("young", "old")])
+async def test_a_cancelled_request_leaves_no_claim_and_holds_nobody_up(open_desk, cancelled, served):
+    async with open_desk(a=2) as (lab, desk):
+        desk.held_back = {"old"}
+        await desk.ask("old", "young")
+        await lab.until(lab.held)
+        desk.scopes[cancelled].cancel()
+        await lab.until(lambda: desk.sent("release"))
+        desk.held_back.clear()
+        assert await desk.nodes(1) == {served: "a"}
+        await lab.until(lambda: lab.held() == {"a": [served]})
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_claim_that_was_kept_back_is_renewed_or_replaced(open_desk, monkeypatch, is_lost):
+    monkeypatch.setattr(burst, "_FRESH_SECONDS", 0)
+    async with open_desk(a=2) as (lab, desk):
+        desk.held_back = {"old"}
+        await desk.ask("old", "young")
+        (searches,) = (each._stalls._searches for each in desk.coordinator._bursts.values())
+        await lab.until(lambda: lab.held() and len(searches) == 1)
+        if is_lost:
+            await lab.books("a").release("young", "has expired")
+        desk.held_back.clear()
+        await desk.nodes(2)
+        assert desk.sent("renew") == [("a", "young")]
+        assert desk.answers["young"]["claims"][0]["fence"] == lab.books("a").ledger.get("young").fence
+
+
+async def test_a_burst_leaves_a_silent_node_and_returns_when_it_answers(open_desk):
+    async with open_desk(a=8, b=8, stalls_after=2) as (lab, desk):
+        desk.held_back = {"a", "1"}
+        await desk.ask("1", "2", options=PREFER_A)
+        await lab.until(lab.held)
+        await desk.ask("3", options=PREFER_A)
+        await lab.until(lambda: "3" in lab.held()["b"])
+        assert ("a", "3") not in desk.sent("claim")
+        desk.held_back = {"a"}
+        assert await desk.nodes(3) == dict.fromkeys("123", "b")
+        desk.held_back.clear()
+        await lab.until(lambda: not desk.coordinator._bursts)
+        await desk.ask("4", options=PREFER_A)
+        assert (await desk.nodes(4))["4"] == "a"
+
+
+async def test_a_silent_node_of_a_full_cluster_keeps_no_request_out_of_the_queue(open_desk):
+    async with open_desk(a=1, b=1, stalls_after=2) as (lab, desk):
+        for node in "ab":
+            await lab.call("desk", "claim", node=node, claim_id=f"on-{node}", gpus=1)
+        desk.held_back = {"a"}
+        await desk.ask(*"123")
+        await lab.until(lambda: lab.waiting() == {*"123"})
+        await lab.call("b", "release", claim_id="on-b")
+        assert await desk.nodes(1) == {"1": "b"}
+
+
+async def test_the_only_free_node_is_awaited_and_a_short_wait_ends_meanwhile(open_desk):
+    async with open_desk(a=4, stalls_after=1) as (lab, desk):
+        desk.held_back = {"a"}
+        await desk.ask("1", "2")
+        await lab.until(
+            lambda: any(it._stalls.cause_of_delay().startswith("a ") for it in desk.coordinator._bursts.values())
+        )
+        await desk.ask("short", wait_s=0.1)
+        await lab.until(lambda: desk.answers)
+        assert desk.answers.pop("short")["reason"].endswith("in vain for 1 GPU; a did not answer")
+        desk.held_back.clear()
+        assert await desk.nodes(2) == {"1": "a", "2": "a"}
+        assert not desk.sent("ticket")
+
+
+async def test_a_wait_group_with_capacity_to_spare_runs_empty_before_new_requests_search(open_desk, monkeypatch):
+    monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(waitlist, "_SERVED_SECONDS", 600)
+    async with open_desk(a=8) as (lab, desk):
+        await lab.call("desk", "claim", node="a", claim_id="all", gpus=8)
+        await desk.ask("1", "2")
+        await lab.until(lambda: lab.waiting() == {"1", "2"})
+        desk.held_back = {"2", "3", "4"}
+        await lab.call("desk", "release", claim_id="all")
+        (group,) = desk.coordinator.waitlist.wait_groups.values()
+        await lab.until(lambda: group.is_emptying)
+        await desk.ask("3", "4")
+        desk.held_back = {"3", "4"}
+        await lab.until(lambda: {("a", "3"), ("a", "4")} <= set(desk.sent("claim")))
+        assert not desk.coordinator.waitlist.wait_groups
