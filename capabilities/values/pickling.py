@@ -1,4 +1,4 @@
-"""Pickles and deep copies of attrs classes that hold read-only maps or a cache.
+"""Pickles and deep copies of attrs classes that hold read-only maps or a cache, or that have gained fields.
 
 Python cannot pickle a `MappingProxyType`, and an entry in `copyreg` would change that for the whole host program. So
 such a field travels as a dict. The state keeps the form that attrs gives it, a dict by field name, and names no code.
