@@ -39,11 +39,18 @@ def domains_of(node: NodeRecord, asked: Situation) -> Domains:
     return Domains(same, apart, spread, asked.placed_values.count(spread))
 
 
+class Fallback(NamedTuple):
+    """A requirement that replaces the task's, and its position in `Options.fallbacks`."""
+
+    position: int
+    requirement: PlacementRequirement | None
+
+
 class Part(NamedTuple):
     """The copies of a demand that one node is asked for. `way`: how a model runs with that demand.
 
     `spares_minor`: the view shows enough other cards, so the node must rather refuse than give a minor one.
-    `preference`: the node's points from the option `prefer`. `fallback`: the requirement that replaces the task's.
+    `preference`: the node's points from the option `prefer`.
     """
 
     node: NodeRecord
@@ -53,7 +60,7 @@ class Part(NamedTuple):
     spares_minor: bool = False
     preference: int = 0
     domains: Domains = _NO_DOMAINS
-    fallback: PlacementRequirement | None = None
+    fallback: Fallback | None = None
 
     @property
     def may_get_minor(self) -> bool:
@@ -72,12 +79,12 @@ class Part(NamedTuple):
         if have is not None and len(have.devices) > 1:
             return binding_of(self.narrowed(requirement), have)
         # Narrowing takes longer than the fit itself, and excludes no card if all are equal.
-        return binding_of(requirement if self.fallback is None else self.fallback, have)
+        return binding_of(requirement if self.fallback is None else self.fallback.requirement, have)
 
     def narrowed(self, requirement: PlacementRequirement | None) -> PlacementRequirement | None:
         """Returns the requirement for the node to check. As terms, `same` and `spares_minor` bind older agents too."""
         if self.fallback is not None:
-            requirement = self.fallback
+            requirement = self.fallback.requirement
         for label, (_, value) in self.domains.same:
             # A term on an identity would name the node, and a term on the total would ask for all its cards.
             if value is not None and label not in IDENTITIES and label != TOTAL_VRAM:

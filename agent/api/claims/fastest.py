@@ -10,7 +10,7 @@ from itertools import islice
 
 import attrs
 
-from ....placement.claiming import looking_full, room_if_idle, room_now
+from ....placement.claiming import fallback_of, looking_full, room_if_idle, room_now
 from ....placement.index.view import View
 from ....placement.models.ways import Speed
 from ....placement.nodes.node_record import NodeRecord
@@ -51,9 +51,13 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         await owners.refresh(nodes, request.since)
         return await search.decide(has_room)
 
+    # The order of the requirements comes before speed.
+    fallback = None
+    if request.options.fallbacks:
+        fallback = await Search(owners, request).decide(lambda decision, _: fallback_of(decision))
     for speed in (Speed.GPU, Speed.OFFLOAD):
         faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
-        search = Search(owners, faster)
+        search = Search(owners, faster.with_only(fallback))
         if await search.decide(has_room) or await has_room_after_asking(search):
             return faster if waits or request.copies > 1 else request
     return request

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import attrs
 
 from ....placement.claiming import room_if_idle
+from ....placement.fallbacks import with_each_requirement
 from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
@@ -33,15 +34,20 @@ async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequ
 
 async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
     """Returns the request with which to wait. `settle` lets a restarted agent hear of the nodes with real GPUs."""
-    if not request.named_node and may_get_graphics(owners.agent.view, request.task):
+    if not request.named_node and _may_get_graphics(owners, request):
         await settle()
     return _narrowed(request) if await _should_ignore_graphics(owners, request) else request
+
+
+def _may_get_graphics(owners: Owners, request: ReserveRequest) -> bool:
+    return may_get_graphics(owners.agent.view, request.task, request.options.fallbacks)
 
 
 def _narrowed(request: ReserveRequest) -> ReserveRequest:
     if request.ignores_graphics:
         return request
-    return attrs.evolve(request, task=on_real_gpus(request.task), ignores_graphics=True)
+    task, options = with_each_requirement(request.task, request.options, on_real_gpus)
+    return attrs.evolve(request, task=task, options=options, ignores_graphics=True)
 
 
 async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bool:
@@ -54,7 +60,7 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
 
 
 async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
-    if request.named_node or not (request.ignores_graphics or may_get_graphics(owners.agent.view, request.task)):
+    if request.named_node or not (request.ignores_graphics or _may_get_graphics(owners, request)):
         return False
     copies = request.copies
     idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))

@@ -30,6 +30,10 @@ Waiters with several copies
     group acquires all copies or none when the sum is enough. Two such waiters could each reserve what the other needs;
     `_giving_way` prevents that deadlock.
 
+Fallbacks
+    The tickets are for one requirement. If the view shows room for a later fallback, the oldest waiter tries to claim
+    it without a turn (a *detour*). Moving the tickets instead would give up the reservation for a mere chance.
+
 Only a node grants. Whatever is believed here can cost a refusal, but never gives one GPU to two claims.
 
 Pure: typed answers and the time go in, and `step` returns effects. `waitlist` runs it, and so does a simulator.
@@ -83,6 +87,7 @@ class Acquire(NamedTuple):
     waiter: Waiter
     parts: tuple[Part, ...]
     summaries: Mapping[str, WaitGroupSummary]
+    is_detour: bool = False
 
 
 Effect = Renew | Withdraw | Acquire
@@ -104,6 +109,12 @@ class WaitGroup:
         self._withdrawn: list[Effect] = []
         self._serial = 0
         self._must_judge = False
+        self._detour: Sequence[Part] = ()
+        """The layout for a later fallback that the next `step` may try."""
+        self._last_detour: Sequence[Part] = ()
+        """The layout of the latest detour that was tried."""
+        self.detour_limits: dict[str, int] = {}
+        """The most copies that a detour asks of a node that has refused more, by node id."""
         self._skewed_since = math.inf
         """The time at which the oldest waiter could first have started beyond the skew of its spread."""
 
@@ -152,6 +163,12 @@ class WaitGroup:
                 self._go_by_view(line, now)
         for line in before.values():
             self._withdraw(line)
+
+    def offer_detour(self, parts: Sequence[Part]) -> None:
+        """Takes the layout for a later fallback that has room by the latest view, or no parts."""
+        self._detour = parts
+        if not parts:  # the nodes that have refused get another chance
+            self.detour_limits.clear()
 
     def _go_by_view(self, line: NodeLine, now: float) -> None:
         line.standing = Standing(room=line.candidate.room)
@@ -225,6 +242,9 @@ class WaitGroup:
 
     def refused(self, waiter: Waiter, reasons: Mapping[str, str], now: float) -> None:
         """Notes that the waiter got nothing. `reasons`: by the id of the node that refused."""
+        self.detour_limits |= {
+            it.node.node_id: it.copies // 2 for it in self._last_detour if it.node.node_id in reasons
+        }
         for line in self._acquiring.pop(waiter, (now, ()))[1]:
             line.set_room(0)
             line.renew_at, line.is_asked, line.is_signalled = now, False, False
@@ -238,7 +258,8 @@ class WaitGroup:
         if (first := self.waiters.first) is None:
             return []
         self._judge(now)
-        effects: list[Effect] = [*self._acquire(first, share, pace, now)]
+        effects: list[Effect] = [*(self._acquire(first, share, pace, now) or self._take_detour(now))]
+        self._detour = ()
         giving_way = self._giving_way()
         for line in self._lines.values():
             if not self._needs_ticket(line):
@@ -320,6 +341,13 @@ class WaitGroup:
                 wanted = self._wanted(line, line.told.reserves, share, now)
                 line.told = summaries[line.node_id] = self._summary(line, first, wanted, pace, now)
         return [Acquire(waiter, tuple(parts), summaries)]
+
+    def _take_detour(self, now: float) -> list[Acquire]:
+        if not self._detour or self._acquiring or (waiter := self.waiters.oldest(math.inf, (), 0)) is None:
+            return []
+        self._last_detour = self._detour
+        self._acquiring[waiter] = now, ()
+        return [Acquire(waiter, tuple(self._detour), {}, is_detour=True)]
 
     def _turn(self, now: float) -> tuple[Waiter | None, list[Part]]:
         for line in self._lines.values():

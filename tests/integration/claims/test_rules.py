@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 import trio
+from shoal.agent.api.claims.search import Search
 
 SAME, APART, SPREAD = {"same": "rack"}, {"anti_affinity": {"label": "rack"}}, {"spread": {"label": "rack"}}
 
@@ -43,7 +44,7 @@ async def waiting_for(racks, lab, copies, options, **more):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait)
-        await lab.until(lab.waiting)
+        await lab.until(lambda: "g" in lab.waiting())
         yield
 
 
@@ -92,3 +93,51 @@ async def test_a_waiting_group_holds_back_only_the_rack_that_is_free_soonest(ope
             assert not (await lab.call("a1", "claim", claim_id="late", node="b2", gpus=1))["granted"]
             await fill(lab, "a2")
             await free(lab, "b1")
+
+
+async def test_a_reservation_takes_the_first_requirement_that_holds_all_copies(open_racks):
+    options = {"fallbacks": ["rack=x", "rack=b", "rack=c"]}
+    async with open_racks(a1=1, b1=2, c1=3) as lab:
+        for copies, racks in ((1, "a"), (2, "bb"), (3, "ccc"), (4, "infeasible")):
+            assert (await reserve(lab, copies, options, requirement="rack=a"))[0] == racks
+        assert (await reserve(lab, 1, options, requirement="rack=a", node="c1"))[0] == "c"
+        await fill(lab, "b1", 2)
+        await lab.call("c1", "cordon")
+        await lab.until(lambda: not lab["a1"].view.named("c1").takes_work)
+        assert (await reserve(lab, 3, options, requirement="rack=a"))[0] == "busy"
+        async with waiting_for("bb", lab, 2, options, requirement="rack=a"):
+            await free(lab, "b1")
+
+
+@pytest.mark.parametrize(("copies", "racks"), [(1, "b"), (2, "ab")])
+async def test_a_waiter_takes_a_fallback_that_becomes_free_sooner(open_racks, copies, racks):
+    async with open_racks(a1=copies, b1=1) as lab:
+        await fill(lab, "a1")
+        await fill(lab, "b1")
+        async with waiting_for(racks, lab, copies, {"fallbacks": ["has(rack)"]}, requirement="rack=a"):
+            await lab.until(lambda: reserving(lab, "a1", "b1") == ["a1"])
+            await free(lab, "b1")
+
+
+async def test_a_fallback_takes_nothing_that_is_held_back_for_another_waiter(open_racks):
+    async with open_racks(a1=1, b1=2, c1=1) as lab, trio.open_nursery() as nursery:
+        for node in ("a1", "b1", "c1"):
+            await fill(lab, node)
+        nursery.start_soon(lambda: lab.call("b1", "reserve", claim_id="large", gpus=2, wait_s=True))
+        await lab.until(lambda: reserving(lab, "b1"))
+        async with waiting_for("c", lab, 1, {"fallbacks": ["rack=b", "rack=c"]}, requirement="rack=a"):
+            await free(lab, "c1")
+        await free(lab, "b1")
+
+
+async def test_a_node_checks_its_domain_when_it_grants(open_racks, monkeypatch):
+    async with open_racks(a1=1, a2=1) as lab:
+        acquire = Search.acquire
+
+        async def after_a_move(*arguments):
+            await lab.call("a2", "labels_set", labels={"rack": "b"})
+            return await acquire(*arguments)
+
+        monkeypatch.setattr(Search, "acquire", after_a_move)
+        assert not (await reserve(lab, 2, SAME))[1]["ok"]
+        await lab.until_empty()

@@ -1,0 +1,77 @@
+"""Chooses which requirement a claim uses: the task's own, or one of its fallbacks.
+
+`place` takes the first requirement that one node meets now. A claim needs room for all its copies, and may wait.
+The functions here take a decision for each requirement, in the caller's order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import attrs
+
+from .claiming import room_at_best, room_if_idle, room_now, with_fewest_minor
+from .groups.parts import Part
+from .groups.shape import GroupShape
+from .index.view import View
+from .request.options import Options
+from .request.task import Task
+from .rules.select import Decision
+
+
+def decide_each(place: Callable[[Task, Options], Decision], task: Task, options: Options) -> list[Decision]:
+    """Returns the decision of `place` for each requirement."""
+    if not options.fallbacks:
+        return [place(task, options)]
+    alone = attrs.evolve(options, fallbacks=())
+    decisions = [place(task, alone)]
+    for position, requirement in enumerate(options.fallbacks):
+        decision = place(attrs.evolve(task, requirement=requirement), alone)
+        decision.fallback = position
+        decision.first_task = decisions[0].first_task
+        decisions.append(decision)
+    return decisions
+
+
+def to_claim(decisions: Sequence[Decision], view: View, shape: GroupShape, limits: Mapping[str, int]) -> Decision:
+    """Returns the first decision with room for all copies now, or else the one to wait for. `limits`: by node id."""
+    if len(decisions) > 1:
+        for decision in decisions:
+            if has_room(decision, shape, limits):
+                return decision
+    return to_wait_for(decisions, view, shape)
+
+
+def to_wait_for(decisions: Sequence[Decision], view: View, shape: GroupShape) -> Decision:
+    """Returns the first decision with room on idle nodes, or else with nodes that may return, or else the first."""
+    if len(decisions) > 1:
+        for decision in decisions:
+            if shape.holds(room_if_idle(decision, view, shape.copies)):
+                return decision
+        for decision in decisions:
+            if shape.holds(room_at_best(decision, shape.copies)):
+                return decision
+    return decisions[0]
+
+
+def has_room(decision: Decision, shape: GroupShape, limits: Mapping[str, int]) -> bool:
+    if shape.copies == 1 and not limits:
+        return decision.ok
+    return shape.holds(room_now(decision, shape.copies, limits))
+
+
+def free_layout(decisions: Sequence[Decision], shape: GroupShape, limits: Mapping[str, int]) -> list[Part]:
+    """Returns the layout for the first decision with room now; no parts if none has."""
+    for decision in decisions:
+        room = with_fewest_minor(decision, room_now(decision, shape.copies, limits), shape)
+        if parts := shape.lay_out(room, decision.situation.now):
+            return parts
+    return []
+
+
+def with_each_requirement(task: Task, options: Options, change: Callable[[Task], Task]) -> tuple[Task, Options]:
+    """Applies a change of the task's requirement to its fallbacks too."""
+    if options.fallbacks:
+        changed = (change(attrs.evolve(task, requirement=each)).requirement for each in options.fallbacks)
+        options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
+    return change(task), options
