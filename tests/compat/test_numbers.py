@@ -1,0 +1,40 @@
+"""`number(...)` holds on nodes whose release cannot parse it. An own agent of such a release names the cause."""
+
+import contextlib
+
+import pytest
+import scene
+from releases import TODAY
+from shoal.agent import Client
+from shoal.agent.errors import BadRequirement
+
+from tests.deadlines import PATIENCE
+
+CHEAP = "price<=number(0.5)"
+
+
+@pytest.fixture
+def clients(agents, directory, release):
+    members = {"new": (TODAY, scene.GPU_BOX | {"price": 2}), "old": (release, scene.GPU_BOX | {"price": "0.45"})}
+    new, old = scene.start(agents, directory, **members)
+    with Client(str(new.socket)) as of_new, Client(str(old.socket)) as of_old:
+        yield of_new, of_old
+
+
+@pytest.mark.parametrize("release", ["4f49efde", pytest.param("1004c0c", marks=pytest.mark.long)])
+def test_an_older_node_grants_and_an_older_own_agent_refuses(clients):
+    new, old = clients
+    listed = new.gpus(CHEAP)
+    assert ([gpu["node"] for gpu in listed], listed.unanswered) == (["old", "old"], [])
+
+    refused = new.claim("dear", node="old", gpus=1, require="price>number(0.5)")
+    assert not refused.granted
+    assert "price>number(0.5)" in refused.reason
+    with contextlib.ExitStack() as first:
+        assert first.enter_context(new.hold("first", node="old", gpus=2, require=CHEAP)).granted
+        with new.reserve(gpus=1, require=CHEAP, wait=PATIENCE, on_wait=lambda *_: first.close()) as waited:
+            assert waited.node == "old"
+
+    for ask in (old.find, old.place, lambda text: old.find(options={"fallbacks": [text]})):
+        with pytest.raises(BadRequirement, match=r"upgrade it to 0\.15\.0 for number"):
+            ask(CHEAP)
