@@ -1,6 +1,7 @@
 """The reasons why a whole view may mislead, and what an answer says about them. Agents and replicas share this."""
 
 import enum
+from collections.abc import Sized
 
 # Seconds after its start in which an agent may not know all nodes yet.
 STARTING_SECONDS = 15.0
@@ -30,3 +31,10 @@ def doubt_of_agent(unjoined_s: float | None) -> Doubt | None:
     if unjoined_s < STARTING_SECONDS:
         return Doubt.JOINING
     return Doubt.UNJOINED
+
+
+def listing_warnings(unjoined_s: float | None, rows: Sized) -> dict[str, list[str]]:
+    """Returns the field `warnings` for a listing that may be empty only because the agent has not joined."""
+    if unjoined_s is None or len(rows):
+        return {}
+    return {"warnings": [NOT_JOINED_WARNING]}

@@ -31,6 +31,7 @@ def models(options: argparse.Namespace) -> int:
     except BadRequirement as error:
         raise output.with_caret(error, options.require) from None
     output.warn(*requirement_hints(options.require))
+    output.warn_of(answer)
     rows: list[TableRow] = answer["models"]
     if rows or options.output in output.FOR_PROGRAMS:
         output.write_rows(answer, rows, options.output, _WIDE if options.output == "wide" else _COLUMNS)

@@ -45,7 +45,8 @@ def test_only_empty_answers_name_the_cause(stray, tmp_path, monkeypatch, startin
             assert shoal.find("zone=stray", review=True).warnings == ()
             assert shoal.place({"requirement": "zone=stray"}).warnings == ()
             assert shoal.explain("zone=stray").hints == ()
-        assert client.call("members", {"requirement": "zone=seed"})["warnings"] == [NOT_JOINED_WARNING]
+        for listing in ("members", "gpus", "models"):
+            assert client.call(listing, {"requirement": "zone=seed"})["warnings"] == [NOT_JOINED_WARNING]
         assert client.call("members", {})["warnings"] == []
 
 
