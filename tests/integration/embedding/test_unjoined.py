@@ -1,8 +1,9 @@
 """An agent whose seeds have never answered names that as the likely cause of each empty answer."""
 
 import pytest
-from shoal.agent import AgentThread, Client, Config
-from shoal.agent.api.doubts import NOT_JOINED_WARNING
+from shoal.agent import AgentThread, Client, Config, NotReserved
+from shoal.agent.api.doubts import NOT_JOINED, NOT_JOINED_WARNING
+from shoal.agent.errors import UnknownNode
 
 from tests.deadlines import PATIENCE
 
@@ -47,7 +48,21 @@ def test_only_empty_answers_name_the_cause(stray, tmp_path, monkeypatch, startin
             assert shoal.explain("zone=stray").hints == ()
         for listing in ("members", "gpus", "models"):
             assert client.call(listing, {"requirement": "zone=seed"})["warnings"] == [NOT_JOINED_WARNING]
+        assert client.call("workers", {})["warnings"] == [NOT_JOINED_WARNING]
         assert client.call("members", {})["warnings"] == []
+
+
+def test_a_refusal_names_the_cause_and_keeps_its_verdict(stray, monkeypatch):
+    monkeypatch.setattr(STARTING, 3600)
+    monkeypatch.setattr("shoal.agent.api.claims.coordinator._SETTLE_SECONDS", 0)
+    with pytest.raises(NotReserved, match=NOT_JOINED) as refused, stray.reserve(cpus=1, require="zone=seed"):
+        pass
+    assert refused.value.verdict == refused.value.explanation.verdict == "infeasible"
+    with pytest.raises(UnknownNode) as unknown, stray.reserve(cpus=1, node="seed"):
+        pass
+    assert unknown.value.hint == NOT_JOINED_WARNING
+    with stray.reserve(cpus=1) as claim:
+        assert claim.warnings == ()
 
 
 def test_the_doubt_ends_with_the_join_and_an_agent_without_seeds_has_none(stray, agent):
