@@ -43,7 +43,6 @@ OTHER_OPTIONS = {
     "are set only by shoal": """least_speed waking work user reading avoids_graphics is_plain_vllm possible_requirement
         features job_user""",
     "need nodes in a special state, and have their own tests": "strict time time_s generation gpu named_gpus",
-    "are about groups, and have their own tests": "same spread prefer fallbacks placed strategy",
 }
 
 

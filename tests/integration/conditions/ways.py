@@ -25,6 +25,10 @@ def distinct(key):
     return lambda nodes: len({node[key] for node in nodes}) == len(nodes)
 
 
+def shared(key):
+    return lambda nodes: len({node[key] for node in nodes}) == 1
+
+
 WORDS = {"audited": equal("audited", 1), "hipaa": nobody}
 TERMS = {
     "has(audited)": equal("audited", 1),
@@ -123,13 +127,24 @@ def nodes():
         yield Condition("node beside a condition", {"node": "mini", **more}, nobody)
 
 
-QUERIES = ("find", "place", "explain", "situation")
-
-
 def groups():
     for copies in (3, 4):
         given = {"copies": copies, "options": {"anti_affinity": {"label": "rack"}}}
-        yield Condition("anti-affinity", given, together=distinct("rack"), only=QUERIES)
+        yield Condition("anti-affinity", given, together=distinct("rack"))
+    for label in ("rack", "bays"):
+        given = {"copies": 2, "options": {"same": [label]}}
+        yield Condition("same", given, together=shared(label))
+        yield Condition("same, on several nodes", given | {"strategy": "strict_spread"}, together=shared(label))
+    given = {"copies": 3, "strategy": "strict_spread", "options": {"same": ["rack"]}}
+    yield Condition("same, on several nodes", given, together=shared("rack"))
+    yield Condition("same", {"copies": 2, "options": {"same": ["shelf"]}}, nobody)
+    yield Condition("spread", {"copies": 3, "options": {"spread": {"label": "rack"}}}, together=distinct("rack"))
+    yield Condition("prefer", {"copies": 2, "options": {"prefer": [{"requirement": "bays=2"}]}}, equal("bays", 2))
+    beside = {"spread": {"label": "rack", "placed": ["desk", "box"]}}
+    yield Condition("spread beside placed", {"options": beside}, equal("rack", "b"), only=(" of ", "call "))
+    for rack in "bz":
+        given = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
+        yield Condition("fallback", given, equal("rack", rack))
 
 
 CONDITIONS = [*requirements(), *amounts(), *models_and_tools(), *nodes(), *groups()]
