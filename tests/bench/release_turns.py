@@ -56,6 +56,7 @@ def rules_on_lists():
         "library: filter": partial(filter_candidates, facts, task),
         "library: rank": partial(rank_candidates, facts, task),
         "library: select": partial(select_best_node, facts, task),
+        "library: select by a text": partial(select_best_node, facts, "run llama3:8b"),
         "library: select of records": lambda: select_best_node(records, Situation(task, now=NOW)),
     }
 
@@ -75,6 +76,7 @@ def queries_after_changes():
     return {
         "view: change and find": lambda: find_suitable_nodes(changed_view(), wanted, 1, now=NOW),
         "view: change and place": lambda: place(changed_view(), task, now=NOW),
+        "view: change and place a text": lambda: place(changed_view(), "run llama3:8b", now=NOW),
     }
 
 
