@@ -4,7 +4,7 @@ import attrs
 import pytest
 from shoal import placement
 from shoal.agent.client.values import Node, Vitals
-from shoal.capabilities import NodeCapabilities
+from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import NodeFacts, NodeRecord, NodeVitals, Policy, Task, View, select_best_node
 from shoal.placement.resources.usage import Usage
 
@@ -143,3 +143,12 @@ def test_a_term_in_a_sentence_gets_a_warning_and_a_setting_of_a_command_none(tex
 
 def test_a_command_leaves_the_scope_of_a_tasks_runs_as_it_is():
     assert placement.recording_scope("own", VLLM) == placement.recording_scope("own", Task())
+
+
+@pytest.mark.parametrize("policy", [None, Policy.agent])
+def test_a_probable_gpu_name_that_no_node_confirms_gets_a_warning(policy):
+    (warning,) = placement.place([record(SMALL)], "train on a T4", policy=policy).warnings
+    assert "ignores 't4'" in warning
+    with_t4 = NodeRecord(node_id="t", capabilities=NodeCapabilities({}, [DeviceGroup(kind="gpu", model="tesla-t4")]))
+    decision = placement.place([record(SMALL), with_t4], "train on a T4", policy=policy)
+    assert (len(decision.eligible), decision.warnings) == (1, ())
