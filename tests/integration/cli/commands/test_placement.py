@@ -172,6 +172,7 @@ async def test_a_fallback_that_was_taken_is_told(shoal, cluster):
     code, out, err = await shoal("find", "zone=c", "--fallback", "zone=d", "--fallback", "zone=a", "-o", "name")
     assert (code, out) == (0, "n1\n")
     assert err == "no node satisfies the requirement: fallback 2 (zone=a) was used\n"
+    assert (await shoal("explain", "zone=c", "--fallback", "zone=d", "--fallback", "zone=a"))[2].endswith(err)
 
 
 async def test_a_dead_node_that_would_fit_is_named(shoal, cluster, make_node):
