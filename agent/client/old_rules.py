@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from ...capabilities.record.features import is_older
 from ..errors import from_wire
-from .placement_rules import Rule, rules_beyond
+from .placement_rules import Rule, rules_in
 
 
 def with_rules_named(reply: dict[str, Any], version: str, args: Mapping[str, Any]) -> dict[str, Any]:
     """Takes an error or the reply to a group's reservation, from an agent of this version."""
-    lacking = rules_beyond(version, args["options"])
+    lacking = [rule for rule in rules_in(args["options"]) if is_older(version, rule.since)]
     if lacking and type(reply.get("err")) is dict:
         return {**reply, "err": _with_advice(reply["err"], version, lacking)}
     if lacking and type(reply.get("ok")) is dict and reply["ok"].get("ok"):
