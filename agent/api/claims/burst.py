@@ -108,13 +108,12 @@ class Burst:
         try:
             while not await self._may_go_on(request):
                 await self._left.park()
-            if self._admitted:
-                self._credit -= 1
-            elif await self._waitlist.has_emptied(request):
-                self._credit = 0
+            if not self._admitted:
+                if not await self._waitlist.has_emptied(request):
+                    self._credit = 0
+                    return False
                 is_oldest.set()
-            else:
-                return False
+            self._credit -= 1
             self._admitted.append(is_oldest)
             return True
         finally:

@@ -5,7 +5,7 @@ from collections import defaultdict
 
 import pytest
 import trio
-from shoal.agent.api.claims import burst, coordinator, owners, stalls, waitlist
+from shoal.agent.api.claims import burst, coordinator, owners, slow_drivers, stalls, waitlist
 
 PREFER_A = {"prefer": [{"requirement": 'node.name="a"', "weight": 100}]}
 
@@ -196,3 +196,29 @@ async def test_a_wait_group_with_capacity_to_spare_runs_empty_before_new_request
         desk.held_back = {"3", "4"}
         await lab.until(lambda: {("a", "3"), ("a", "4")} <= set(desk.sent("claim")))
         assert not desk.coordinator.waitlist.wait_groups
+
+
+async def test_a_short_wait_outlasts_a_slow_gpu_driver_also_behind_an_equal_request(open_desk, monkeypatch):
+    monkeypatch.setattr(coordinator, "_LEAST_WAIT_SECONDS", 0)
+    monkeypatch.setattr(slow_drivers, "_SPARE_SECONDS", 600)
+    async with open_desk() as (lab, desk):
+        await lab.add("a", labels={"gpu_nvidia": True, "gpu_count": 2, "gpu_vram_mb": 8192, "gpu_driver_slow": True})
+        desk.held_back = {"ticket"}
+        await desk.ask("1", "2", wait_s=0.01)
+        await trio.sleep(0.05)
+        desk.held_back.clear()
+        assert await desk.nodes(2) == {"1": "a", "2": "a"}
+
+
+async def test_a_request_that_has_waited_before_goes_ahead_of_a_burst(open_desk, monkeypatch):
+    async def believed(_self, _request, began, patience):
+        return began - patience.waited
+
+    monkeypatch.setattr(coordinator.Coordinator, "_since", believed)
+    async with open_desk(a=1) as (lab, desk):
+        desk.held_back = {"new"}
+        await desk.ask("new")
+        await desk.ask("old", waited_s=3600)
+        assert await desk.nodes(1) == {"old": "a"}
+        desk.held_back.clear()
+        await lab.until(lambda: lab.waiting() == {"new"})
