@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ...capabilities.values.errors import ValueRefused
+from ...capabilities.values.values import check_key
 from ..client.placement_rules import Rules, check_for_workers
 from ..errors import BadArgument, NoMatch
 from .core.values import CapacitySearch, NodeSite
@@ -25,6 +27,11 @@ _FACTS = {"node.name": "name", "node.id": "node_id"}
 def check_rules(rules: Rules, count: int) -> None:
     """Raises BadArgument for rules that a supervisor of `count` workers cannot keep."""
     check_for_workers(rules)
+    for keyword in filter(rules.get, ("spread", "anti_affinity")):
+        try:  # the label goes into a requirement, where any other text would be a syntax error, or a term of its own
+            check_key(rules[keyword]["label"], f"options.{keyword}.label")
+        except ValueRefused as error:
+            raise BadArgument(f"argument {error}", path=error.path) from None
     if rules.get("anti_affinity") and count > MAX_DOMAINS:
         text = f"argument count: anti-affinity is for at most {MAX_DOMAINS} workers, got {count}"
         raise BadArgument(text, hint="spread the workers over that label instead", path="count")

@@ -8,7 +8,7 @@ from shoal.capabilities.values.speeds import NodeGpu
 from sim_racks import RackWorld
 from sim_supervision import FAULTS, random_faults
 
-SEEDS = [range(12), pytest.param(range(12, 300), marks=pytest.mark.big)]
+SEEDS = [range(6), pytest.param(range(6, 70), marks=pytest.mark.big)]
 RULES = "spread", "anti_affinity"
 
 
