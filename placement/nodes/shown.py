@@ -39,6 +39,12 @@ def stock_at_best(record: NodeRecord, wanted_gpus: int) -> Stock:
     return Stock(_pools(record, used_by_claims_mb=record.reserved), tuple(gpus))
 
 
+def may_have_memory(record: NodeRecord, wanted_mb: int) -> bool:
+    """Returns True if `stock_at_best` has this much main memory. It is far quicker, because it reads no GPU."""
+    pool = _pools(record, used_by_claims_mb=record.reserved).get(MEMORY)
+    return pool is None or pool.available >= wanted_mb
+
+
 def stock_for_sure(record: NodeRecord) -> Stock:
     """Returns the least that the node has free."""
     pools = {CPUS: Pool(0), MEMORY: Pool(0)} | _pools(record, used_by_claims_mb=0)

@@ -20,7 +20,7 @@ from ..models.ways import best_way, room_mb
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
-from ..nodes.shown import stock_at_best, stock_for_sure
+from ..nodes.shown import may_have_memory, stock_at_best, stock_for_sure
 from ..request.gpu_names import NamedGpus, gpus_named_in
 from ..request.model_words import only_moves_files
 from ..request.task import Reading, Task
@@ -68,10 +68,19 @@ class StatedNeeds:
         last: tuple[object, object, Shortage | NoRoom | None] | None = record.derived.get(StatedNeeds)
         if last is not None and last[0] is self and last[1] is requirement:
             return last[2]
-        stock = stock_at_best(record, self.task.demand.gpu_count if self.task.demand else 0)
-        lack = self._lack(record, stock, binding_of(requirement, record.capabilities))
+        lack = None
+        if not self._fits_main_memory(record):
+            stock = stock_at_best(record, self.task.demand.gpu_count if self.task.demand else 0)
+            lack = self._lack(record, stock, binding_of(requirement, record.capabilities))
         record.derived[StatedNeeds] = self, requirement, lack
         return lack
+
+    def _fits_main_memory(self, record: NodeRecord) -> bool:
+        """Returns True in the usual case: the only need is a model that could run on the node even without GPUs."""
+        if self.task.demand:
+            return False
+        load = self._load_on(record)
+        return load is None or (load.may_use_cpu and may_have_memory(record, load.total_mb))
 
     def unchecked_on(self, node: NodeFacts) -> str:
         """Returns what an admitted node would have to show to prove that it meets the needs; "" if nothing."""
