@@ -19,7 +19,7 @@ _FIRST_CHANCE_SECONDS = OUTDATED_SECONDS - 5.0
 _log = logging.getLogger("shoal.client")
 
 
-class Silence:
+class AgentSilence:
     """The time from one message of the agent to the next. Any thread may use it."""
 
     def __init__(self, since: float) -> None:
