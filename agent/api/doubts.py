@@ -33,8 +33,8 @@ def doubt_of_agent(unjoined_s: float | None) -> Doubt | None:
     return Doubt.UNJOINED
 
 
-def listing_warnings(unjoined_s: float | None, rows: Sized) -> dict[str, list[str]]:
-    """Returns the field `warnings` for a listing that may be empty only because the agent has not joined."""
+def listing_warnings(unjoined_s: float | None, rows: Sized) -> list[str]:
+    """Returns a warning for a listing that may be empty only because the agent has not joined."""
     if unjoined_s is None or len(rows):
-        return {}
-    return {"warnings": [NOT_JOINED_WARNING]}
+        return []
+    return [NOT_JOINED_WARNING]
