@@ -1,5 +1,6 @@
 """Claims on nodes with unequal cards: minor ones, and those that are too old for vLLM."""
 
+import attrs
 import pytest
 import trio
 from shoal.agent.daemon import parts
@@ -98,3 +99,18 @@ async def test_the_doctor_names_a_minor_card_until_it_is_reserved(open_lab):
         assert [row["level"] for row in (*a, *b)] == ["ok", "ok"]
         assert "add 2 to reserve.gpus" in a[0]["what"]
         assert "reserve.gpus" not in b[0]["what"]
+
+
+async def test_the_same_gpu_name_holds_for_each_card(open_lab, monkeypatch):
+    unnamed = layers.devices_in
+    monkeypatch.setattr(
+        layers, "devices_in", lambda *given: tuple(attrs.evolve(it, name=it.group.model) for it in unnamed(*given))
+    )
+    same = {"options": {"same": "gpu_name"}}
+    async with open_lab(desk=0) as lab:
+        for kind in ("old", "mixed"):
+            await lab.add(kind, labels={"kind": kind, "ram_mb": 65536, "gpu_name": "p40"})
+        for too_much in ({"gpus": 1, "copies": 3}, {"gpus": 2}):
+            assert (await lab.call("desk", "reserve", claim_id="big", **too_much, **same))["verdict"] == "infeasible"
+        assert await granted(lab, "pair", copies=2, **same) == [("mixed", 1), ("old", 0)]
+        assert (await lab.call("desk", "reserve", claim_id="more", gpus=1, **same))["verdict"] == "busy"
