@@ -13,7 +13,7 @@ from shoal.agent import Client
 
 with Client(sys.argv[1]) as client, client.replica() as replica:
     print(len(client.find("cpu_count=64")), len(replica.find("cpu_count=64")), len(client.find("backup")))
-    print(replica.members("backup")[0].schedule_reason)
+    print(replica.explain("backup, cpu_count=64"))
 """
 
 
@@ -26,4 +26,5 @@ def test_an_older_agent_and_replica_see_a_cordon_and_an_older_client_can_ask(age
         assert "upgrade" in reason
         assert not client.find("cpu_count=64")
     printed = subprocess.check_output([*python(BEFORE), "-c", PROGRAM, nas.socket], text=True, timeout=PATIENCE)
-    assert printed.splitlines() == ["0 0 1", reason]
+    assert printed.startswith("0 0 1\n")
+    assert reason in printed

@@ -158,7 +158,9 @@ def by_claiming_place(cluster, given):
 
 
 def on_each_node(call, cluster, given):
-    return Outcome([name for node in LABELS for name in call(cluster, {**given, "node": node}).names])
+    """Names each open node in turn. To name the node that has `only_for` would be to ask for it."""
+    nodes = [node for node in LABELS if node != "nas"]
+    return Outcome([name for node in nodes for name in call(cluster, {**given, "node": node}).names])
 
 
 def clients():
@@ -180,7 +182,10 @@ def clients():
             call = functools.partial(by_reserve, method, handle)
             yield Entry(f"method {method} of {handle}", takes, call, needs_amount=True)
     for method, call in (("claim", by_claim), ("hold", by_hold)):
-        yield Entry(f"method {method}", ("require", *AMOUNTS), functools.partial(on_each_node, call), needs_amount=True)
+        on_each = functools.partial(on_each_node, call)
+        yield Entry(
+            f"method {method}", ("require", *AMOUNTS), on_each, needs_amount=True, accepts=lambda it: not it.asks
+        )
     for method, call in (("place_claim", by_place_claim), ("place with claim", by_claiming_place)):
         yield Entry(f"method {method}", ("require", "options", "task", "policy", *AMOUNTS), call)
 

@@ -22,9 +22,11 @@ LABELS = {
     "pc": {**_PC, "rack": "a", "bays": 2},
     "mini": {**_PC, "rack": "b", "bays": 2},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
+    # It is in a rack of its own, and as good as the best node, so it would attract any work that could get it.
+    "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},
 }
 # Further tables of a node's settings.
-SETTINGS = {"box": {"resources": {"seats": 20}}}
+SETTINGS = {"box": {"resources": {"seats": 20}}, "nas": {"node": {"only_for": "backup"}}}
 
 
 def facts(name):
@@ -37,7 +39,8 @@ class Condition(NamedTuple):
 
     `given`: the arguments, named as in `reserve`. `each`: tests the facts of one chosen node. `together`: tests those
     of all copies. `warning`: the condition may be passed over, with a warning that has this text. `only`: parts of the
-    names of the entry points to which it applies, if not to all that take its arguments.
+    names of the entry points to which it applies, if not to all that take its arguments. `asks`: it asks for the
+    node that has `only_for`.
     """
 
     way: str
@@ -46,8 +49,14 @@ class Condition(NamedTuple):
     together: Callable = lambda _nodes: True
     warning: str = ""
     only: Sequence[str] = ("",)
+    asks: bool = False
+
+    def strays(self, names):
+        return "nas" in names and not self.asks
 
     def holds(self, names):
+        if self.strays(names):
+            return False
         nodes = [facts(name) for name in names]
         return all(map(self.each, nodes)) and self.together(nodes)
 
@@ -72,6 +81,8 @@ def fault(condition, outcome):
         return MISSED if condition.can_hold else None
     if condition.holds(outcome.names):
         return None
+    if condition.strays(outcome.names):
+        return "chose a node that the work did not ask for"
     if condition.warning and (outcome.warnings is None or condition.warning in " ".join(outcome.warnings)):
         return None
     return f"chose {outcome.names} with the warnings {outcome.warnings}"

@@ -147,4 +147,16 @@ def groups():
         yield Condition("fallback", given, equal("rack", rack))
 
 
-CONDITIONS = [*requirements(), *amounts(), *models_and_tools(), *nodes(), *groups()]
+def closed_nodes():
+    nas = equal("name", "nas")
+    for text in ("backup", "has(backup)", "node.name=nas", "(backup | !backup), bays>=8"):
+        yield Condition("only_for", {"require": text}, nas, asks=True)
+        yield Condition("only_for and a Task", {"task": Task(requirement=text)}, nas, asks=True)
+    for text in ("rack=n", "node.name=na*", "backup!=false", "(backup, hipaa) | bays>=8"):
+        yield Condition("only_for", {"require": text}, nas)
+        yield Condition("only_for and a Task", {"task": Task(requirement=text)}, nas)
+    yield Condition("only_for and a node", {"node": "nas"}, nas, asks=True)
+    yield Condition("only_for and a preference", {"options": {"prefer": [{"requirement": "backup"}]}})
+
+
+CONDITIONS = [*requirements(), *amounts(), *models_and_tools(), *nodes(), *closed_nodes(), *groups()]

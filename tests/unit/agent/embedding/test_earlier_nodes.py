@@ -63,4 +63,5 @@ def test_a_node_with_only_for_stays_closed_and_keeps_its_name(before, meanwhile)
     following = Following(attrs.evolve(BOX, only_for=before))
     following.restarts()
     following.hears(attrs.evolve(BARE, only_for=ONLY_BY_NAME))
-    assert [node.only_for for node in following.replica.members("node.name=box")] == [meanwhile]
+    box = following.replica.snapshot().view.get("box")
+    assert (box.name, box.only_for) == ("box", meanwhile)
