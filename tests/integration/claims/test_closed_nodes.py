@@ -46,6 +46,18 @@ async def test_only_a_claim_that_asks_is_granted_and_the_others_hear_how(open_la
                 await trio.sleep(0.02)
             nursery.cancel_scope.cancel()
 
+        await lab.call("box", "cordon")
+        texts = []
+        with trio.CancelScope() as waiting:
+
+            def on_wait(text):
+                texts.append(text)
+                waiting.cancel()
+
+            async with lab["box"].reserve(cpus=1, wait=True, on_wait=on_wait):
+                pass
+        assert texts[0].endswith(f"{ADVICE}; no node that could take it is open for work")
+
 
 async def test_the_owner_refuses_the_claim_and_the_ticket_of_a_stale_view(open_lab):
     async with open_lab(box=0) as lab:
