@@ -50,7 +50,7 @@ async def test_only_a_claim_that_asks_is_granted_and_the_others_hear_how(open_la
         texts = []
         with trio.CancelScope() as waiting:
 
-            def on_wait(text):
+            def on_wait(text, _seconds):
                 texts.append(text)
                 waiting.cancel()
 

@@ -14,6 +14,7 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
+import structlog
 from shoal.agent import AgentThread, Client, Config, NotReserved, aio
 from shoal.capabilities import PlacementRequirement
 from shoal.placement import select_best_node
@@ -37,6 +38,7 @@ def agent_thread(directory, name, labels, seeds=()):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
+    structlog.reset_defaults()  # after another test's `capture_logs`, the agents would log into the commands' JSON
     directory = tmp_path_factory.mktemp("c")
     with contextlib.ExitStack() as stack:
         agents = []
