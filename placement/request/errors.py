@@ -14,8 +14,10 @@ from ...capabilities.values.errors import shown
 class PlacementError(ValueError):
     """Base of all errors of this package. The text is written for operators."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> str | tuple[Any, ...]:
         """Skips the constructor, whose arguments differ from `args` in some subclasses."""
+        if not type(self).__module__.startswith("shoal."):  # a program's subclass may need its constructor
+            return super().__reduce__()
         return copyreg.__newobj__, (type(self), *self.args), vars(self)  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType, reportUnknownVariableType]
 
 

@@ -12,10 +12,11 @@ from types import MappingProxyType
 import attrs
 import pytest
 from shoal import capabilities, gossip, placement
-from shoal.agent import AgentThread, AsyncClaim, Client, Config, Job, Node, NotReserved
+from shoal.agent import AgentThread, AsyncClaim, Client, Config, Job, Node, NotReserved, ShoalError
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.gossip.values.effects import Purpose
-from shoal.placement import NodeRecord, NodeVitals, Options, Policy, Task, View
+from shoal.gossip.values.errors import GossipError
+from shoal.placement import NodeRecord, NodeVitals, Options, PlacementError, Policy, Task, View
 
 MODULES = "agent agent.aio agent.client agent.client.values agent.errors capabilities gossip placement"
 # These hold a connection, a thread, a process, a cipher or a running protocol.
@@ -202,3 +203,16 @@ def test_a_copied_decision_still_ranks_minor_cards_and_graphics_last(copied):
     decision = placement.place([*nodes, node("c", 24564)], task, options=Options(count=3))
     assert [each.name for each in copied(decision).eligible] == ["c", "b", "a"]
     assert [key.name for key in copied(decision).ranking.keys[:2]] == ["real_gpu", "minor_card"]
+
+
+@pytest.mark.parametrize("base", [ShoalError, GossipError, PlacementError])
+def test_a_programs_own_errors_keep_their_slots_and_text(base):
+    @attrs.define
+    class FullError(base):
+        node: str
+
+    class LateError(base, TimeoutError):
+        pass
+
+    assert copy.deepcopy(FullError("pi")).node == "pi"
+    assert str(copy.deepcopy(LateError("too late"))) == "too late"
