@@ -14,6 +14,7 @@ from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
 from ...placement.wire.demands import TYPED, demand_of
 from .arguments import Argument, refuse
+from .doubts import UNKNOWN_RESOURCE
 
 DEMAND = tuple(Argument(name, check, default=None) for name, check in TYPED.items())
 
@@ -37,7 +38,7 @@ def check_counters(demand: Demand, view: View) -> None:
     for name, _ in demand.counters:
         if name not in known:
             others = f"the cluster has {', '.join(sorted(known))}" if known else "a node declares one under [resources]"
-            raise refuse(f"resources.{name}", f"no node has the resource {name!r}", close_to(name, known) or others)
+            raise refuse(f"resources.{name}", f"{UNKNOWN_RESOURCE} {name!r}", close_to(name, known) or others)
 
 
 def task_in(arguments: Mapping[str, Any], view: View) -> Task | None:

@@ -3,11 +3,14 @@
 import enum
 from collections.abc import Sized
 
+from ..errors import DeadlinePassed, ShoalError, UnknownNode
+
 # Seconds after its start in which an agent may not know all nodes yet.
 STARTING_SECONDS = 15.0
 # Seconds without a message after which a replica's copy is outdated. A restart of the agent takes far less.
 OUTDATED_SECONDS = 30.0
 
+UNKNOWN_RESOURCE = "no node has the resource"
 NOT_JOINED = "this agent has not joined its cluster"
 NOT_JOINED_WARNING = f"{NOT_JOINED}, so other nodes may be missing; check its seeds and cluster name with shoal doctor"
 OUTDATED_WARNING = f"this replica has not heard from its agent for over {OUTDATED_SECONDS:g} s, so any node may be down"
@@ -38,3 +41,16 @@ def listing_warnings(unjoined_s: float | None, rows: Sized) -> list[str]:
     if unjoined_s is None or len(rows):
         return []
     return [NOT_JOINED_WARNING]
+
+
+def add_join_hint(error: ShoalError, doubt: Doubt | None, call: str = "") -> None:
+    """Says in the error's hint that the agent has not joined, if missing nodes can have caused the error."""
+    if doubt not in (Doubt.JOINING, Doubt.UNJOINED):
+        return
+    is_wait_in_vain = call == "wait" and isinstance(error, DeadlinePassed)
+    if not (is_wait_in_vain or isinstance(error, UnknownNode) or UNKNOWN_RESOURCE in error.message):
+        return
+    if not error.hint:
+        error.hint = NOT_JOINED_WARNING
+    elif NOT_JOINED not in error.hint:
+        error.hint += f" ({NOT_JOINED})"

@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent import AgentThread, Client, Config, NotReserved
 from shoal.agent.api.doubts import NOT_JOINED, NOT_JOINED_WARNING
-from shoal.agent.errors import UnknownNode
+from shoal.agent.errors import BadArgument, DeadlinePassed, UnknownNode
 
 from tests.deadlines import PATIENCE
 
@@ -63,6 +63,32 @@ def test_a_refusal_names_the_cause_and_keeps_its_verdict(stray, monkeypatch):
     assert unknown.value.hint == NOT_JOINED_WARNING
     with stray.reserve(cpus=1) as claim:
         assert claim.warnings == ()
+
+
+def test_errors_about_missing_nodes_name_the_cause(stray, tmp_path):
+    avoiding = {"avoid": ["seed"]}
+    mistakes = [
+        (DeadlinePassed, lambda shoal: shoal.wait(2, 0.01)),
+        (UnknownNode, lambda shoal: shoal.show("seed")),
+        (UnknownNode, lambda shoal: shoal.cordon(node="stray2")),
+        (UnknownNode, lambda shoal: shoal.explain(node="seed")),
+        (UnknownNode, lambda shoal: shoal.explain(options=avoiding)),
+        (UnknownNode, lambda shoal: shoal.find(options=avoiding)),
+        (UnknownNode, lambda shoal: shoal.place(options=avoiding)),
+        (BadArgument, lambda shoal: shoal.find(resources={"licence": 1})),
+    ]
+    with Client(str(tmp_path / "stray.sock")) as client, client.replica() as replica:
+        for shoal in (stray, client, replica):
+            for kind, ask in mistakes:
+                with pytest.raises(kind) as caught:
+                    ask(shoal)
+                assert caught.value.hint.count(NOT_JOINED) == 1
+            with pytest.raises(BadArgument) as caught:
+                shoal.find(cpus="many")
+            assert NOT_JOINED not in str(caught.value.hint)
+    with Client(str(tmp_path / "seed.sock")) as client, pytest.raises(DeadlinePassed) as caught:
+        client.wait(2, 0.01)
+    assert caught.value.hint is None
 
 
 def test_the_doubt_ends_with_the_join_and_an_agent_without_seeds_has_none(stray, agent):
