@@ -3,11 +3,20 @@
 import contextlib
 import linecache
 import signal
+import socket
 import threading
+from types import SimpleNamespace
 
 import pytest
 from shoal.agent import AgentProcess, Config, ShoalError
 from shoal.agent.errors import Unreachable
+from shoal.agent.jobs import events
+from shoal.agent.jobs.queue.batch import JobId
+from shoal.agent.jobs.queue.calls import AwaitJob
+from shoal.agent.jobs.queue.everywhere.connections import FarQueue, OwnQueue
+from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
+from shoal.agent.jobs.queue.everywhere.stores import home_store
+from shoal.agent.jobs.queue.far_end import FarEnd
 
 from tests.deadlines import PATIENCE
 
@@ -19,7 +28,8 @@ def alarm():
 
     def ring(_number, frame):
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
-        if not is_over.is_set() and (".recv(" in line or frame.f_code.co_name == "select") and "PEEK" not in line:
+        is_waiting = ".recv(" in line or "os.read(descriptor" in line or frame.f_code.co_name == "select"
+        if not is_over.is_set() and is_waiting and frame.f_code.co_name != "is_open":
             is_over.set()
             raise error
 
@@ -56,3 +66,35 @@ def test_an_alarm_ends_the_waits_that_outlast_a_silent_agent(agents):
         with alarm() as error, pytest.raises(Unreachable) as caught:
             shoal.wait(2, PATIENCE)
         assert caught.value.__cause__ is error
+
+
+@pytest.fixture(params=["own", "far"])
+def silent_queue(request, monkeypatch, tmp_path):
+    """A queue in the home that takes one request, and never answers."""
+    ours, theirs = socket.socketpair()
+
+    def log_in(far_end, *_):
+        far_end.writing = ours.fileno()
+        far_end.messages = events.messages(ours.fileno())
+
+    monkeypatch.setattr(OwnQueue, "_connect", lambda _: ours)
+    monkeypatch.setattr(FarEnd, "open", log_in)
+    monkeypatch.setattr("shoal.agent.jobs.queue.everywhere.connections._hang_up", lambda *_: None)
+    agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
+    queues = {"own": OwnQueue("s", "here"), "far": FarQueue(agent, "alpha")}
+    monkeypatch.setattr(HomeQueue, "_reach", lambda _: queues[request.param])
+    with ours, theirs:
+        yield HomeQueue("s", "here", home_store(str(tmp_path)), "alpha")
+
+
+def test_an_alarm_is_not_taken_for_an_absent_queue(silent_queue):
+    with alarm() as error, pytest.raises(Unreachable) as caught:
+        silent_queue.ask(AwaitJob(target=JobId(job=1)))
+    assert caught.value.__cause__ is error
+    assert silent_queue.problem is None
+
+
+def test_an_alarm_ends_the_reading_of_a_log_that_is_on_this_machine_too(silent_queue, tmp_path):
+    (path := tmp_path / "job.log").write_text("output")
+    with alarm(), pytest.raises(TimeoutError):
+        next(silent_queue.read_log({"node_id": "a", "node": "alpha", "path": str(path)}))
