@@ -44,7 +44,7 @@ class DomainGuard:
         self._unsuited: set[str] = set()
         """The domains whose outdated workers cannot be replaced in place."""
         self._owed: set[str] = set()
-        """The emptiest owed domains, for which the latest search was narrowed."""
+        """The emptiest owed domains, if the latest search has left out others for them."""
 
     def follow(self, sets: WorkerSets, count: int, closed_nodes: Container[str]) -> None:
         """Takes the workers of one view. `closed_nodes` take no work, so no successor waits for them."""
@@ -73,10 +73,11 @@ class DomainGuard:
             owed |= {observed.site.spread for observed in sets.outdated if observed.site.spread} - self._unsuited
         load = staying.by_spread
         fewest = min((load[domain] for domain in owed), default=load.total())
-        self._owed = {domain for domain in owed if load[domain] == fewest}
+        crowded = frozenset(domain for domain in load if load[domain] > fewest)
+        self._owed = {domain for domain in owed if crowded and load[domain] == fewest}
         return search._replace(
             taken=frozenset(staying.by_anti_affinity),
-            crowded=frozenset(domain for domain in load if load[domain] > fewest),
+            crowded=crowded,
             domain_loads=tuple(sorted(load.items())),
         )
 
