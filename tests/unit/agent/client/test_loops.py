@@ -1,5 +1,9 @@
 """The clean-up of a cancelled task can wait, in each event loop."""
 
+import asyncio
+
+import anyio
+import pytest
 from shoal.agent.client.loops import running_loop
 
 from tests.deadlines import PATIENCE
@@ -53,3 +57,18 @@ async def test_a_cancelled_task_waits_under_a_shield(loop):
 
     await after_cancellation(loop, clean_up)
     assert steps == ["waited"]
+
+
+def test_a_clean_up_that_has_outlived_its_loop_ends_without_an_error():
+    async def clean_up():
+        with running_loop().shield():
+            await asyncio.sleep(0)
+
+    async def begin():
+        await anyio.lowlevel.checkpoint()
+        abandoned.send(None)
+
+    abandoned = clean_up()
+    asyncio.run(begin())
+    with pytest.raises(GeneratorExit):
+        abandoned.throw(GeneratorExit())
