@@ -21,6 +21,7 @@ from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
 from ..nodes.shown import may_have_memory, stock_at_best, stock_for_sure
+from ..request.doubtful import certain_reading
 from ..request.gpu_names import NamedGpus, gpus_named_in
 from ..request.model_words import only_moves_files
 from ..request.task import Reading, Task
@@ -139,6 +140,7 @@ def needs_in(task: Task, devices: Callable[[], Iterable[DeviceGroup]]) -> Stated
     read = task.reading
     if read is None or not (read.demand or read.model or read.may_name_gpus):
         return None
+    read, _ = certain_reading(task, read)
     gpus = gpus_named_in(read.prose, devices()) if read.may_name_gpus else None
     sentence = "" if task.command else task.description[:MAX_READ]
     return _needs(read, gpus, sentence, (task.demand, task.model, task.prefers_turboquant))

@@ -152,3 +152,47 @@ def test_a_probable_gpu_name_that_no_node_confirms_gets_a_warning(policy):
     with_t4 = NodeRecord(node_id="t", capabilities=NodeCapabilities({}, [DeviceGroup(kind="gpu", model="tesla-t4")]))
     decision = placement.place([record(SMALL), with_t4], "train on a T4", policy=policy)
     assert (len(decision.eligible), decision.warnings) == (1, ())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "send 512B packets",
+        "simulate 100 billion particles",
+        "train job 3f2a1c00-123b-41d4-a716-446655440000",
+        "print invoice-500b.pdf",
+        "call llama3:70b through the API",
+        "crawl with 64 threads",
+        "analyze 20 core dumps",
+        "compile with up to sixty-four cores",
+        "compile on 4-16 cores",
+        "use a GPU if available",
+        "train, preferably on an A100",
+        "a GPU or 8 cores",
+        "64 cores across 8 nodes",
+        "a node with 500 GB of scratch",
+        "python fit.py --epochs 100 cpu",
+        'git commit -m "support 8 GPUs"',
+        "run on an N100",
+    ],
+)
+def test_words_that_only_look_like_a_need_lose_no_node_and_get_a_warning(text):
+    decision = select_best_node([record(SMALL | {"cpu_count": 8})], text)
+    assert decision.ok
+    assert any("if that is a need" in warning for warning in decision.warnings)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "compile on 12-16 cores",
+        "compile with 64 threads",
+        "16 cores, and a GPU if available",
+        "Qwen/Qwen2.5-72B with up to 4 cores",
+        "Qwen 72B",
+        "serve a 72b",
+        "a GPU node",
+    ],
+)
+def test_a_need_beside_doubtful_words_or_in_a_clear_context_counts(text):
+    assert verdict(record(SMALL | {"cpu_count": 8}), text) == "excluded"
