@@ -73,8 +73,22 @@ class StatedNeeds:
         if not self._fits_main_memory(record):
             stock = stock_at_best(record, self.task.demand.gpu_count if self.task.demand else 0)
             lack = self._lack(record, stock, binding_of(requirement, record.capabilities))
+            if self._may_be_loaded(record, lack):
+                lack = None
         record.derived[StatedNeeds] = self, requirement, lack
         return lack
+
+    def _may_be_loaded(self, record: NodeRecord, lack: Shortage | NoRoom | None) -> bool:
+        """Returns True if the model itself may be what fills a node that does not show its loaded models."""
+        if not isinstance(lack, NoRoom) or lack.is_lasting or self._needs_own_copy:
+            return False
+        return getattr(record, "hides_engines", False)
+
+    @property
+    def _needs_own_copy(self) -> bool:
+        task = self.task
+        is_tuned = task.model is not None and task.model.tuning is not None
+        return is_tuned or (task.reading is not None and task.reading.starts_server)
 
     def _fits_main_memory(self, record: NodeRecord) -> bool:
         """Returns True in the usual case: the only need is a model that could run on the node even without GPUs."""
@@ -94,6 +108,8 @@ class StatedNeeds:
         lack = self._lack(record, stock, None)
         if isinstance(lack, Shortage):
             return " or ".join(_NOT_SHOWN[pool] for pool in lack.pools)
+        if self._may_be_loaded(record, lack):
+            return "whether the model is loaded, and may have too little free memory to load it"
         if lack is not None:
             return "how much memory it has for a model"
         return ""
@@ -126,8 +142,7 @@ class StatedNeeds:
         task = self.task
         load = self.load
         if task.model is not None and record.engines is not None:
-            needs_own_copy = task.reading is not None and task.reading.starts_server
-            if loaded_on(record, ready_key(task.model)) is not None and not needs_own_copy:
+            if loaded_on(record, ready_key(task.model)) is not None and not self._needs_own_copy:
                 return None
             load = _sized_load(with_stored_figures(task, None, lambda key: filter(None, [stored_on(record, key)])))
         if load is not None and task.prefers_turboquant:

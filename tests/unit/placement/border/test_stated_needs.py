@@ -99,6 +99,14 @@ def test_a_model_that_is_loaded_needs_no_more_memory():
     assert verdict(record(SMALL, engines=engines), "llama3:70b") == "fits"
 
 
+def test_a_clients_full_node_may_have_the_model_loaded():
+    labels = {"ram_mb": 65536, "tool_ollama": True, "tool_llama_server": True}
+    node = Node("own", "own", labels=labels, vitals=Vitals(ram_available_mb=15000))
+    assert verdict(node, "ollama run llama3:70b") == "unchecked"
+    assert verdict(node, "ollama run llama3.1:405b") == "excluded"
+    assert verdict(node, "llama-server -m llama-70b.gguf") == "excluded"
+
+
 def test_facts_built_by_hand_and_a_named_order_ignore_the_words_with_a_warning():
     assert verdict(NodeFacts("own"), "train on 8 GPUs") == "unchecked"
     for policy in (Policy.banded, Policy.contract):
