@@ -208,3 +208,8 @@ def test_words_that_only_look_like_a_need_lose_no_node_and_get_a_warning(text):
 )
 def test_a_need_beside_doubtful_words_or_in_a_clear_context_counts(text):
     assert verdict(record(SMALL | {"cpu_count": 8}), text) == "excluded"
+
+
+def test_a_refusal_names_the_tool_that_the_words_imply():
+    (warning,) = select_best_node([record({"ram_mb": 65536})], "ollama run llama3:8b").warnings
+    assert warning.startswith("'ollama run llama3:8b' was read as a need for the label tool_ollama;")
