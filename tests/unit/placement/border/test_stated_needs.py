@@ -174,6 +174,7 @@ def test_a_probable_gpu_name_that_no_node_confirms_gets_a_warning(policy):
         "train job 3f2a1c00-123b-41d4-a716-446655440000",
         "print invoice-500b.pdf",
         "call llama3:70b through the API",
+        "python ask.py --base-url http://gpu-box:8000/v1 --model Qwen/Qwen2.5-72B",
         "crawl with 64 threads",
         "analyze 20 core dumps",
         "compile with up to sixty-four cores",
