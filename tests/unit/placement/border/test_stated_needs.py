@@ -1,5 +1,7 @@
 """The library obeys the needs in a text, loses no node that may meet them, and says what it could not check."""
 
+from pathlib import Path
+
 import attrs
 import pytest
 from shoal import placement
@@ -68,6 +70,8 @@ def verdict(node, task):
         ("download llama3:70b and load it", SMALL, "excluded"),
         ("remove the typos using llama3:70b", SMALL, "excluded"),
         ("convert it with ffmpeg", SMALL, "unchecked"),
+        (Task(command=[Path("/bin/sleep"), 5]), SMALL, "fits"),
+        (Task(command=["llama-server", "-m", Path("llama-70b.gguf"), "--port", 8000]), SMALL, "excluded"),
         (VLLM, CARDS, "fits"),
         (VLLM, {"ram_mb": 1 << 20}, "excluded"),
         (VLLM, {"gpu_vram_mb": 8000}, "excluded"),
