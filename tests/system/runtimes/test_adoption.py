@@ -7,7 +7,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import psutil
 import pytest
-from shoal.agent.integrations.adoption import await_published
+from shoal.agent import Client, NotReserved
+from shoal.agent.integrations.adoption import await_published, reserved
+from shoal.capabilities import parse_requirement
+from shoal.placement import Options
 
 ACTOR = """
 import signal, time
@@ -128,3 +131,14 @@ def test_a_join_waits_until_its_agent_shows_every_instance(agents, monkeypatch):
         assert not wait([joining], 0.5).done
         with client.published("ray", "b", "b"):
             joining.result(5)  # sooner than it gives up
+
+
+def test_a_fallback_needs_the_runtime_too(agents):
+    elsewhere = parse_requirement("!spare | rack=y")
+    with Client(agents("one").start().ready().socket) as shoal:
+        for options in (Options(fallbacks=(elsewhere,)), {"fallbacks": [elsewhere.to_wire()]}, {"fallbacks": [""]}):
+            wanted = {"cpus": 0.1, "require": "rack=z", "options": options}
+            with pytest.raises(NotReserved), reserved(shoal, "troupe", None, wanted):
+                pass
+            with shoal.published("troupe", "main", "here"), reserved(shoal, "troupe", None, wanted) as (_, handle):
+                assert handle == "here"
