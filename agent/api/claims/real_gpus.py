@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import attrs
 
-from ....placement.claiming import room_if_idle
-from ....placement.fallbacks import with_each_requirement
+from ....placement.claiming import fallback_of, room_if_idle
+from ....placement.fallbacks import to_wait_for, with_each_requirement
 from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
@@ -62,6 +63,9 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
 async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
     if request.named_node or not (request.ignores_graphics or _may_get_graphics(owners, request)):
         return False
+    if request.options.fallbacks:  # the real GPUs of a later requirement are no reason to pass over an earlier one
+        awaited = await Search(owners, request).decide_each(partial(to_wait_for, shape=request.shape))
+        request = request.with_only(fallback_of(awaited))
     copies = request.copies
     idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
     # Gossip does not say which GPUs a worker has. Until its node has told, it may have all.

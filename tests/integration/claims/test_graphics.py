@@ -97,3 +97,10 @@ async def test_a_worker_that_holds_something_else_does_not_count(home, desk, of_
 async def test_a_repeated_request_keeps_the_graphics_that_it_was_granted(home):
     async with home() as (lab, _):
         assert await reserve(lab, wait_s=0) == await reserve(lab) == ["pi"]
+
+
+async def test_a_waiter_is_judged_by_the_first_requirement_that_it_can_meet(home):
+    async with home() as (lab, _):
+        any_node = {"options": {"fallbacks": ["has(kind)"]}, "wait_s": 0.1}
+        assert await reserve(lab, requirement="kind=none", **any_node) == []
+        assert await reserve(lab, requirement="kind!=rtx", **any_node) == ["pi"]
