@@ -19,18 +19,30 @@ from .request.task import Task
 from .rules.select import Decision
 
 
-def decide_each(place: Callable[[Task, Options], Decision], task: Task, options: Options) -> list[Decision]:
+def decide_each(
+    place: Callable[[Task, Options], Decision], task: Task, options: Options, view: View, shape: GroupShape
+) -> list[Decision]:
     """Returns the decision of `place` for each requirement."""
     if not options.fallbacks:
         return [place(task, options)]
     alone = attrs.evolve(options, fallbacks=())
     decisions = [place(task, alone)]
     for position, requirement in enumerate(options.fallbacks):
-        decision = place(attrs.evolve(task, requirement=requirement), alone)
+        other = attrs.evolve(task, requirement=requirement, avoids_graphics=None)
+        decision = place(other, alone)
+        if _needs_graphics(decision, view, shape):
+            decision = place(attrs.evolve(other, avoids_graphics=False), alone)
         decision.fallback = position
         decision.first_task = decisions[0].first_task
         decisions.append(decision)
     return decisions
+
+
+def _needs_graphics(decision: Decision, view: View, shape: GroupShape) -> bool:
+    """Returns True if the decision avoids integrated graphics, but the real GPUs could never hold the group."""
+    if shape.copies == 1 or not decision.situation.task.avoids_graphics:
+        return False
+    return not shape.holds(room_if_idle(decision, view, shape.copies))
 
 
 def to_claim(decisions: Sequence[Decision], view: View, shape: GroupShape, limits: Mapping[str, int]) -> Decision:

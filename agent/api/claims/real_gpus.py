@@ -27,7 +27,8 @@ async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequ
     copies = request.copies
     if copies == 1 or not request.task.avoids_graphics:
         return request
-    idle = await Search(owners, request).decide(lambda decision, view: room_if_idle(decision, view, copies))
+    search = Search(owners, request.with_only(None))
+    idle = await search.decide(lambda decision, view: room_if_idle(decision, view, copies))
     if request.shape.holds(idle):
         return request
     return attrs.evolve(request, task=attrs.evolve(request.task, avoids_graphics=False))

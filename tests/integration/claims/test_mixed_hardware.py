@@ -333,6 +333,24 @@ async def test_plain_vllm_takes_graphics_only_if_no_real_gpu_ever_could_run_it(o
         assert await cluster.tried(vllm) == await cluster.tried(vllm, wait_s=True) == ["raphael"]
 
 
+@pytest.mark.parametrize(("first", "fallback"), [("cpu_count>=1", "rack=z"), ("rack=z", "cpu_count>=1")])
+async def test_a_model_gets_the_same_gpus_with_a_fallback(open_cluster, first, fallback):
+    async with open_cluster("rtx3090", "raphael") as cluster:
+        tried = functools.partial(cluster.tried, requirement=first, options={"fallbacks": [fallback]})
+        vllm = PLAIN_VLLM[0]
+        assert await tried(SMALL) == await tried(SMALL, wait_s=True) == ["rtx3090"]
+        assert await tried(vllm, copies=2) == ["raphael", "rtx3090"]
+        await cluster.reserve({"gpus": 1})
+        assert await tried(SMALL) == ["cpu"]
+        assert await tried(vllm) == await tried(vllm, wait_s=0.1) == await tried(SMALL, wait_s=0.1) == []
+
+
+async def test_a_model_runs_on_a_cpu_rather_than_on_the_gpu_of_a_fallback(open_cluster):
+    async with open_cluster("rtx3090", "server") as cluster:
+        request = {**SMALL, "requirement": "node.name=server", "options": {"fallbacks": ["cpu_count>=1"]}}
+        assert await cluster.tried(request) == await cluster.tried(request, wait_s=True) == ["cpu"]
+
+
 def test_only_an_apu_without_a_card_beside_it_tells_its_compute_units():
     units = {kind: detected(kind).record.get("gpu_compute_units") for kind in REAL}
     assert units == dict.fromkeys(REAL) | {"halo": 40, "radeon780m": 12, "ryzen5600g": 7}
