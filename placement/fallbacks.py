@@ -14,6 +14,7 @@ from .claiming import room_at_best, room_if_idle, room_now, with_fewest_minor
 from .groups.parts import Part
 from .groups.shape import GroupShape
 from .index.view import View
+from .request.implied import with_implied_terms
 from .request.options import Options
 from .request.task import Task
 from .rules.select import Decision
@@ -28,7 +29,7 @@ def decide_each(
     alone = attrs.evolve(options, fallbacks=())
     decisions = [place(task, alone)]
     for position, requirement in enumerate(options.fallbacks):
-        other = attrs.evolve(task, requirement=requirement, avoids_graphics=None)
+        other = attrs.evolve(task, requirement=with_implied_terms(requirement, task), avoids_graphics=None)
         decision = place(other, alone)
         if _needs_graphics(decision, view, shape):
             decision = place(attrs.evolve(other, avoids_graphics=False), alone)
@@ -84,6 +85,9 @@ def free_layout(decisions: Sequence[Decision], shape: GroupShape, limits: Mappin
 def with_each_requirement(task: Task, options: Options, change: Callable[[Task], Task]) -> tuple[Task, Options]:
     """Applies a change of the task's requirement to its fallbacks too."""
     if options.fallbacks:
-        changed = (change(attrs.evolve(task, requirement=each)).requirement for each in options.fallbacks)
+        # Implied terms are settled first, because the terms of the change would pass for the caller's own.
+        fallbacks = [with_implied_terms(each, task) for each in options.fallbacks]
+        task = attrs.evolve(task, implied_terms=())
+        changed = (change(attrs.evolve(task, requirement=each)).requirement for each in fallbacks)
         options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
     return change(task), options

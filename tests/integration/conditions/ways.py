@@ -145,6 +145,9 @@ def groups():
     for rack in "bz":
         given = {"require": "rack=y", "options": {"fallbacks": [f"rack={rack}"]}}
         yield Condition("fallback", given, equal("rack", rack))
+    for words in ("train on an L40", "compile it on arm64"):
+        given = {"task": words, "require": "rack=y", "options": {"fallbacks": ["rack=b", "rack=c"]}}
+        yield Condition(f"fallback beside {words}", given, equal("rack", "c"))
 
 
 def closed_nodes():

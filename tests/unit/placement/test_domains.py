@@ -21,6 +21,7 @@ from shoal.placement.claiming import MAX_LINES, candidates_for, room_now, with_f
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.request.errors import OptionRefused
+from shoal.placement.wire.requests import task_from_map
 
 ANY = parse_requirement("")
 SAME, APART = Options(same="rack"), Options(anti_affinity=AntiAffinity(label="rack"))
@@ -114,3 +115,18 @@ def test_options_from_an_older_pickle_have_no_rule(monkeypatch):
         older.setattr(Options, "__getstate__", lambda _: {"count": 2})
         stored = pickle.dumps(Options())
     assert pickle.loads(stored) == Options(count=2)
+
+
+@pytest.mark.parametrize(
+    ("own", "fallback", "fits"),
+    [
+        ("rack=z", "rack=a", False),
+        ("rack=z, gpu_vram_max_mb>=1GiB", "rack=a, gpu_vram_max_mb>=1GiB", False),
+        ("rack=z", "gpu[model=a100]", True),
+        ("", "rack=a", True),
+    ],
+)
+def test_a_fallback_keeps_the_gpu_of_the_words_unless_it_is_meant_to_replace_it(racked, now, own, fallback, fits):
+    task = task_from_map({"description": "train on an H100", "requirement": own})
+    options = Options(fallbacks=(parse_requirement(fallback),))
+    assert place(View.of([racked("a1")]), task, policy=Policy.agent, now=now, options=options).ok == fits
