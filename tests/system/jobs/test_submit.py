@@ -151,6 +151,13 @@ def test_max_running_and_after_keep_the_order(shoal, lab):
     assert (last.wait(45), last.log()) == (True, "1\n2\n3\n4\n")
 
 
+def test_an_array_with_room_for_all_tasks_gets_its_claims_in_order(shoal, lab, eventually):
+    job = submitted(shoal, "--array 1-4 --on home --cpus 0.1 -- sleep 300")
+    eventually(lambda: [task["state"] for task in job.tasks()] == ["running"] * 4)
+    claims = sorted(lab.claims(), key=lambda claim: claim["fence"])
+    assert [claim["job"].partition("_")[2] for claim in claims] == [*"1234"]
+
+
 def test_copies_have_a_log_each_and_one_that_fails_ends_the_others(shoal):
     script = (
         'echo "$RANK/$WORLD_SIZE $MASTER_PORT"; [ $RANK = 0 ] && exec sleep 300; until [ -s 0.out ]; do :; done; exit 9'
