@@ -20,30 +20,25 @@ from .request.task import Task
 from .rules.select import Decision
 
 
+def fallback_tasks(task: Task, options: Options) -> list[Task]:
+    """Returns the task as it is with each of its fallbacks."""
+    return [attrs.evolve(task, requirement=with_implied_terms(each, task)) for each in options.fallbacks]
+
+
 def decide_each(
-    place: Callable[[Task, Options], Decision], task: Task, options: Options, view: View, shape: GroupShape
+    place: Callable[[Task, Options], Decision], task: Task, options: Options, avoid_graphics: Mapping[int, bool | None]
 ) -> list[Decision]:
-    """Returns the decision of `place` for each requirement."""
+    """Returns the decision of `place` for each requirement. `avoid_graphics`: by the position of a fallback."""
     if not options.fallbacks:
         return [place(task, options)]
     alone = attrs.evolve(options, fallbacks=())
     decisions = [place(task, alone)]
-    for position, requirement in enumerate(options.fallbacks):
-        other = attrs.evolve(task, requirement=with_implied_terms(requirement, task), avoids_graphics=None)
-        decision = place(other, alone)
-        if _needs_graphics(decision, view, shape):
-            decision = place(attrs.evolve(other, avoids_graphics=False), alone)
+    for position, other in enumerate(fallback_tasks(task, options)):
+        decision = place(attrs.evolve(other, avoids_graphics=avoid_graphics.get(position)), alone)
         decision.fallback = position
         decision.first_task = decisions[0].first_task
         decisions.append(decision)
     return decisions
-
-
-def _needs_graphics(decision: Decision, view: View, shape: GroupShape) -> bool:
-    """Returns True if the decision avoids integrated graphics, but the real GPUs could never hold the group."""
-    if shape.copies == 1 or not decision.situation.task.avoids_graphics:
-        return False
-    return not shape.holds(room_if_idle(decision, view, shape.copies))
 
 
 def to_claim(decisions: Sequence[Decision], view: View, shape: GroupShape, limits: Mapping[str, int]) -> Decision:
@@ -85,9 +80,8 @@ def free_layout(decisions: Sequence[Decision], shape: GroupShape, limits: Mappin
 def with_each_requirement(task: Task, options: Options, change: Callable[[Task], Task]) -> tuple[Task, Options]:
     """Applies a change of the task's requirement to its fallbacks too."""
     if options.fallbacks:
-        # Implied terms are settled first, because the terms of the change would pass for the caller's own.
-        fallbacks = [with_implied_terms(each, task) for each in options.fallbacks]
+        changed = [change(each).requirement for each in fallback_tasks(task, options)]
+        # The fallbacks now have their implied terms. Later, the terms of the change would pass for the caller's own.
         task = attrs.evolve(task, implied_terms=())
-        changed = (change(attrs.evolve(task, requirement=each)).requirement for each in fallbacks)
         options = attrs.evolve(options, fallbacks=tuple(each for each in changed if each is not None))
     return change(task), options

@@ -24,14 +24,16 @@ _HELD = "the GPUs of workers"
 
 async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequest:
     """Lets a group of models take graphics last, if it could never run without them."""
-    copies = request.copies
-    if copies == 1 or not request.task.avoids_graphics:
+    shape = request.shape
+    avoids = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
+    if shape.copies == 1 or not any(avoids):
         return request
-    search = Search(owners, request.with_only(None))
-    idle = await search.decide(lambda decision, view: room_if_idle(decision, view, copies))
-    if request.shape.holds(idle):
-        return request
-    return attrs.evolve(request, task=attrs.evolve(request.task, avoids_graphics=False))
+    fits = await Search(owners, request).decide_each(
+        lambda decisions, view: [shape.holds(room_if_idle(each, view, shape.copies)) for each in decisions]
+    )
+    own, *others = (avoided and is_enough for avoided, is_enough in zip(avoids, fits, strict=True))
+    task = attrs.evolve(request.task, avoids_graphics=own)
+    return attrs.evolve(request, task=task, fallbacks_avoid_graphics=dict(enumerate(others)))
 
 
 async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
