@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from shoal.gossip import Changed, ChangeKind, Conflict, Identity, Node, Note, Persist, Rank, Send, State, Token
 from shoal.gossip.values.effects import Purpose
@@ -207,3 +209,14 @@ def test_while_leaving_nothing_is_refuted(kit, told, node):
     node.leave(1.0)
     told(node, kit.row(1, Rank.DEAD, incarnation=9), now=1.1)
     assert (node.me.state, node.me.incarnation) == (State.LEFT, 0)
+
+
+def test_each_generation_begins_at_the_chosen_incarnation(kit, told, node):
+    marked = type(node)(node.identity, node.settings, Random(1), advertise=node.address)
+    marked.begin_at_incarnation(500, 0.0)
+    marked.start(0.0)
+    assert marked.me.incarnation == 500
+    told(marked, kit.row(1, Rank.SUSPECT, incarnation=500))
+    assert marked.me.incarnation == 501
+    told(marked, kit.row(1, Rank.SUSPECT, incarnation=INCARNATION_RENEWAL))
+    assert (marked.me.generation, marked.me.incarnation) == (node.me.generation + 1, 500)
