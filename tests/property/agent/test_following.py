@@ -49,6 +49,7 @@ class Source:
         self.count = 0
 
     wall_step = 0.0
+    unjoined_s = None
 
     def now(self):
         return trio.current_time()

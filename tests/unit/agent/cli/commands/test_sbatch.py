@@ -88,10 +88,10 @@ def script(*directives):
         ),
         ("-w gpu01, -x gpu[02-03,9],login", {"node": "gpu01", "avoid": ["gpu02", "gpu03", "login"]}),
         ("--nodelist=gpu[01-02]", {"node": None, "require": 'node.name in ("gpu01", "gpu02")'}),
-        ("--nodelist=elsewhere --exclude=", {"node": None, "require": None, "avoid": None}),
+        ("--nodelist=elsewhere --exclude=", {"node": None, "require": None, "avoid": ()}),
         ("--exclude=gpu[0-1][1-2]", {"avoid": ["gpu01", "gpu02"]}),
-        ("--exclude=gpu01,gpu[02", {"avoid": None}),
-        ("--exclude=n[1-99999999999999999999]", {"avoid": None}),
+        ("--exclude=gpu01,gpu[02", {"avoid": ()}),
+        ("--exclude=n[1-99999999999999999999]", {"avoid": ()}),
         ("--exclusive -p gpu --time-min=5 -c 2", {"cpus": "2", "time": None}),
     ],
 )
