@@ -1,0 +1,42 @@
+"""A fallback in a `start` function cannot escape the supervisor's requirement."""
+
+import queue
+
+import pytest
+from shoal.agent import AgentThread, Config, NotReserved
+from shoal.capabilities import parse_requirement
+from shoal.placement import Options
+
+PATIENCE = 60
+
+
+@pytest.fixture(scope="module")
+def agent():
+    settings = {"gossip": {"bind": "127.0.0.1:0"}, "detect": {"enabled": False}, "api": "none"}
+    with AgentThread(Config.of({**settings, "labels": {"ram_mb": 65536, "cpu_count": 8}})) as agent:
+        yield agent
+
+
+@pytest.mark.parametrize(
+    ("own", "options", "rack", "is_granted"),
+    [
+        ("{}", {"fallbacks": ["cpu_count>=1"]}, "b", False),
+        ("{}", {"fallbacks": ["rack=b"]}, "b", False),  # a contradiction is no error
+        ("{}", Options(fallbacks=(parse_requirement("cpu_count>=1"),)), "b", False),
+        ("{}, cpu_count>=99", {"fallbacks": ["cpu_count>=1"]}, "a", True),
+        ("cpu_count>=99", {"fallbacks": ["rack=b"]}, "b", True),  # for a helper
+    ],
+)
+def test_a_fallback_keeps_the_requirement_that_a_start_passes_on(agent, own, options, rack, is_granted):
+    def start(publish, node, require, cpus):
+        agent.set_labels({"rack": rack})
+        try:
+            with agent.reserve(require=own.format(require), cpus=cpus, options=options):
+                outcomes.put(True)
+        except NotReserved:
+            outcomes.put(False)
+
+    outcomes = queue.Queue()
+    agent.set_labels({"rack": "a"})
+    with agent.supervise("web", count=1, start=start, cpus=1, require="rack=a"):
+        assert outcomes.get(timeout=PATIENCE) == is_granted
