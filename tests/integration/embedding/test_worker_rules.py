@@ -37,7 +37,8 @@ def fill(agent, racks, **fields):
     nodes = [own]
     for at, rack in enumerate(racks):
         labels = NodeCapabilities({**HARDWARE, "rack": rack})
-        nodes.append(attrs.evolve(own, node_id=id_of(at), name=f"n{at}", addr="", capabilities=labels, **fields))
+        node = attrs.evolve(own, node_id=id_of(at), name=f"n{at}", addr="", capabilities=labels)
+        nodes.append(attrs.evolve(node, **fields))
     agent._in_loop(setattr, roster, "_view", View.of(nodes, own.node_id))
 
 
@@ -79,6 +80,12 @@ def test_the_nodes_to_avoid_come_from_both_keywords(agent):
 def test_a_node_that_is_chosen_by_id_is_asked_for(agent):
     fill(agent, "ab", only_for="rack")
     assert first_starts(agent, 1, node=id_of(1)) == ["n1"]
+
+
+def test_a_chosen_name_that_looks_like_an_id_may_become_ambiguous(agent):
+    fill(agent, "ab", name="ada1")
+    finder = CapacityFinder(agent, {"cpus": 1, "requirement": "node.name=ada1"}, ["ada1"])
+    assert len(finder.find(CapacitySearch()).names) == 2
 
 
 def test_each_value_of_a_label_is_a_domain_of_its_own(agent):
