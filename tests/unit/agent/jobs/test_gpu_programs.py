@@ -22,7 +22,7 @@ class Cluster:
     def members(self, *_requirement, **_options):
         for name, (model, compute) in CARDS.items():
             have = NodeCapabilities({}, [DeviceGroup(kind="gpu", model=model, compute=compute)])
-            yield SimpleNamespace(name=name, node_id="0" * 32, capabilities=have)
+            yield SimpleNamespace(name=name, only_for=None, node_id="0" * 32, capabilities=have)
 
 
 @pytest.fixture

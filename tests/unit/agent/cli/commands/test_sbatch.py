@@ -21,7 +21,7 @@ SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho d
 class Cluster:
     def members(self, *_requirement, **_options):
         return [
-            SimpleNamespace(name=name, node_id="", capabilities=NodeCapabilities())
+            SimpleNamespace(name=name, only_for=None, node_id="", capabilities=NodeCapabilities())
             for name in ("gpu01", "gpu02", "login")
         ]
 

@@ -1,0 +1,29 @@
+"""A job judges by the GPUs of a node with `node.only_for` only if it asks for that node."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent import AgentThread, Config
+from shoal.agent.jobs.cards import with_type
+from shoal.agent.jobs.options import job_options
+from shoal.agent.jobs.specify import may_run_unread
+
+CARD = {"gpu_nvidia": True, "gpu_count": 1, "gpu_vram_mb": 81920, "gpu_name": "NVIDIA A100"}
+
+
+@pytest.fixture(scope="module")
+def agent():
+    settings = {"gossip": {"bind": "127.0.0.1:0"}, "detect": {"enabled": False}, "api": "none", "labels": CARD}
+    with AgentThread(Config.of({**settings, "node": {"name": "desk", "only_for": "render"}})) as agent:
+        agent.call("cordon")  # a job would wait for the node
+        yield agent
+
+
+@pytest.mark.parametrize(
+    ("wanted", "asks"),
+    [({}, False), ({"requirement": "gpu_nvidia"}, False), ({"requirement": "render"}, True), ({"node": "desk"}, True)],
+)
+def test_the_gpus_count_only_for_a_job_that_asks(agent, wanted, asks):
+    assert (with_type(agent, job_options(["true"], **wanted), "a100") is not None) == asks
+    spec = SimpleNamespace(request={"task": {"command": ["vllm", "serve", "org/model"]}, **wanted})
+    assert may_run_unread(agent, spec, has_model=False) != asks
