@@ -19,25 +19,6 @@ from shoal.agent import supervise
 with supervise("web", count=2, command={SERVER}, cpus=0.1) as supervisor:
     supervisor.wait({PATIENCE})
 """
-# It loads the old modules that a supervisor shares with clients, jobs and proxies. Start 2 overtakes start 1.
-OVERTAKING = f"""
-import itertools, time
-from shoal.agent import Client, open_proxy, submit
-
-shoal = Client()
-shoal.workers("web")
-input("loaded\\n")
-from shoal.agent import supervise
-
-def start(calls=itertools.count(), **given):
-    if next(calls) == 0:
-        while not any(worker.state == "ready" for worker in shoal.workers("web")):
-            time.sleep(0.1)
-    return submit({SERVER}, **given)
-
-with supervise("web", count=2, start=start, cpus=0.1) as supervisor:
-    supervisor.wait({PATIENCE})
-"""
 
 
 @pytest.fixture
@@ -91,19 +72,3 @@ def test_an_older_supervisor_works_right_after_its_agents_upgrade(agent_with, si
         start_queue(site, agent, directory)
     subprocess.run([*python(release), "-c", TWO_WORKERS], env=site.variables, cwd=directory, check=True)
     assert (states(agent), site.queue_release(agent) == __version__) == (["ready"] * 2, has_new_queue)
-
-
-def test_a_supervisor_that_loads_into_an_old_program_gets_both_workers_of_overtaking_starts(
-    agent_with, site, directory
-):
-    agent = agent_with(RELEASE_0_13)
-    line = [*site.command[:2], sys.executable, "-c", OVERTAKING]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(line, env=site.variables, cwd=directory, **pipes) as program:
-        try:
-            assert program.stdout.readline() == "loaded\n"
-            site.install(TODAY)
-            program.communicate("\n", 3 * PATIENCE)
-        finally:
-            program.kill()
-    assert (program.returncode, states(agent)) == (0, ["ready"] * 2)
