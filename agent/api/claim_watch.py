@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import attrs
-import trio
+
+if TYPE_CHECKING:  # a replica imports this module, and an asyncio program must not load trio
+    import trio
 
 
 @attrs.define(eq=False)
