@@ -17,18 +17,19 @@ from .parser import positive
 
 SLOT_LABELS = ("gpu_count", "cpu_usable_milli", "cpu_count")
 _PREFIX = "shoal_"
-_HOST_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*")
-_IP_ADDRESS = re.compile(r"[0-9a-f][0-9a-f.:]*|::[0-9a-f.:]*")
-_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_]")
+# The patterns are compiled at their first use, because every command that lists nodes imports this module.
+_HOST_NAME = r"[A-Za-z][A-Za-z0-9_.-]*"
+_IP_ADDRESS = r"[0-9a-f][0-9a-f.:]*|::[0-9a-f.:]*"
+_NOT_IN_NAMES = r"[^A-Za-z0-9_]"
 # Endings of labels whose value differs on nearly every node, so that each group would have one host.
 _NO_GROUPS = ("_mb", "_milli", "hostname")
 # Names that are no host for Open MPI: the keywords of its hostfile, with `-` or `_` between their words.
-_MPI_WORDS = re.compile(
+_MPI_WORDS = (
     r"localhost|(?:cpu|count|slots)(?:_max)?|max_(?:cpu|count|slots)|user_?name|port|rank|slot|boards"
     r"|sockets(?:_per_board)?|cores(?:_per_socket)?"
 )
 # Names of groups. Ansible would take a host of such a name for the group.
-_ANSIBLE_WORDS = re.compile(rf"all|ungrouped|{_PREFIX}\w*")
+_ANSIBLE_WORDS = rf"all|ungrouped|{_PREFIX}\w*"
 
 
 def slots(text: str) -> str | int:
@@ -46,7 +47,7 @@ def hostfile(rows: Sequence[TableRow], per_node: str | int | None, *, by_address
     short_names = Counter(row["name"].partition(".")[0] for row in rows)
     for row, name in zip(rows, _unique_names(rows), strict=True):
         is_clear = (
-            name and short_names[name.partition(".")[0]] == 1 and not _MPI_WORDS.fullmatch(name.replace("-", "_"))
+            name and short_names[name.partition(".")[0]] == 1 and not re.fullmatch(_MPI_WORDS, name.replace("-", "_"))
         )
         host = name if is_clear and not by_address else _address(row)
         if host is not None and (count := _slots(output.labels(row), per_node)):
@@ -68,12 +69,12 @@ def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
     groups: dict[str, dict[str, None]] = {}
     yield from ("all:", "  hosts:" if rows else "  hosts: {}")
     for row, name in zip(rows, _unique_names(rows), strict=True):
-        is_clear = name and not _ANSIBLE_WORDS.fullmatch(name)
-        host = _scalar(name if is_clear else f"node-{_NOT_IN_NAMES.sub('_', row['node_id'])}")
+        is_clear = name and not re.fullmatch(_ANSIBLE_WORDS, name)
+        host = _scalar(name if is_clear else f"node-{re.sub(_NOT_IN_NAMES, '_', row['node_id'])}")
         labels = output.labels(row)
         variables = {"ansible_host": _address(row), f"{_PREFIX}node_id": row["node_id"]}
         # `rack_row` comes before `rack.row`, and keeps the name that both would get.
-        for key in sorted(labels, key=lambda key: (_NOT_IN_NAMES.search(key) is not None, key)):
+        for key in sorted(labels, key=lambda key: (re.search(_NOT_IN_NAMES, key) is not None, key)):
             variables.setdefault(_identifier(key), labels[key])
         yield f"    {host}:"
         yield from (f"      {key}: {_scalar(value)}" for key, value in variables.items() if value is not None)
@@ -86,7 +87,7 @@ def ansible(rows: Sequence[TableRow]) -> Iterator[str]:
 
 
 def _identifier(text: str) -> str:
-    return _PREFIX + _NOT_IN_NAMES.sub("_", text)
+    return _PREFIX + re.sub(_NOT_IN_NAMES, "_", text)
 
 
 def _scalar(value: object) -> str:
@@ -101,9 +102,9 @@ def _scalar(value: object) -> str:
 def _unique_names(rows: Sequence[TableRow]) -> list[str | None]:
     """Returns the name of each node; None if it is no host name, or another node has it too."""
     counts = Counter(row["name"] for row in rows)
-    return [name if counts[name := row["name"]] == 1 and _HOST_NAME.fullmatch(name) else None for row in rows]
+    return [name if counts[name := row["name"]] == 1 and re.fullmatch(_HOST_NAME, name) else None for row in rows]
 
 
 def _address(row: TableRow) -> str | None:
     host = str(row["addr"]).rpartition(":")[0].strip("[]")
-    return host if _IP_ADDRESS.fullmatch(host) else None
+    return host if re.fullmatch(_IP_ADDRESS, host) else None
