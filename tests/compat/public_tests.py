@@ -8,7 +8,7 @@ A statement of a module, or a method, is internal if it, or a program in one of 
   is public, and its import is rewritten;
 - names a private attribute of shoal;
 - stands in a file that names `pyproject.toml` or a script of `deploy/`, and so tests the repository; or
-- uses a fixture, helper, method or script of the tests that is internal, or a bench.
+- uses a fixture, helper, method or script of the tests that is internal, a helper of the unit tests, or a bench.
 
 These are deleted, and what remains is unchanged. A method is known only by its name, so in doubt a test is left out.
 """
@@ -164,6 +164,7 @@ def _own_reasons(part, public, of_tests):
     yield from (path for path in part.paths_of_shoal() if path not in public)
     yield from (f".{name}" for name in part.private_names() - of_tests)
     yield from (text for text in part.strings if text.startswith("bench/"))
+    yield from (source for source, _ in part.imports if source and source.startswith("tests.unit."))
 
 
 def _spread(module, scripts):
