@@ -84,10 +84,11 @@ def test_claims_across_releases(agents, directory, eventually, release, today_as
 @pytest.mark.parametrize("first", ["asker", "owner"])
 def test_held_claims_are_renewed_while_their_agents_are_upgraded_in_turn(agents, directory, eventually, first):
     old = "3e5c7697"  # the last release that renews each claim in a call of its own
+    ttl_s = 60  # a restart may take two thirds of the lease, and takes over 10 s on a loaded machine
     made = scene.start(agents, directory, asker=(old, scene.PLAIN), owner=(old, scene.GPU_BOX))
     asker, owner = made
     with asker.client() as client, contextlib.ExitStack() as stack:
-        held = [stack.enter_context(client.reserve(node="owner", cpus=0.01, ttl_s=15)) for _ in range(12)]
+        held = [stack.enter_context(client.reserve(node="owner", cpus=0.01, ttl_s=ttl_s)) for _ in range(12)]
         for agent in made if first == "asker" else reversed(made):
             agent.stop()
             stopped = time.monotonic()
@@ -95,7 +96,7 @@ def test_held_claims_are_renewed_while_their_agents_are_upgraded_in_turn(agents,
 
             def are_renewed(stopped=stopped):
                 since = time.monotonic() - stopped
-                ages = [15 - row["expires_s"] for row in owner.call("claims")["claims"]]
+                ages = [ttl_s - row["expires_s"] for row in owner.call("claims")["claims"]]
                 return len(ages) == len(held) and max(ages) < since
 
             eventually(are_renewed, "a renewal of each claim")
