@@ -1,5 +1,6 @@
 """The files that `shoal system install` writes below a root directory, and those that it does not change."""
 
+import errno
 import os
 import shutil
 import subprocess
@@ -239,3 +240,18 @@ def test_an_administrators_copy_of_a_packaged_unit_is_neither_masked_nor_removed
     (tmp_path / UNITS / "shoal-stay-up.target").write_text("mine")
     assert system("install", "--agent-only", code=5) == {"shoal-stay-up.target": "mine"}
     assert system("install", "--with-jobs") == {"shoal-stay-up.target": "mine"}
+
+
+def test_with_jobs_is_refused_for_a_package_that_lacks_their_files(system, capsys):
+    system("install", "--package", "--agent-only")
+    system("install", "--with-jobs", code=5)
+    assert "built without --agent-only" in capsys.readouterr().err
+
+
+def test_a_mask_that_is_not_permitted_is_named_in_the_error(tmp_path, monkeypatch):
+    def refuse(link, target):
+        raise PermissionError(errno.EACCES, "Permission denied", target, None, str(link))
+
+    monkeypatch.setattr(Path, "symlink_to", refuse)
+    with pytest.raises(ShoalError, match=r"shoal-shutdown\.service: Permission denied"):
+        Installer(print, root=tmp_path).mask_files_for_jobs()
