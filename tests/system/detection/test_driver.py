@@ -89,10 +89,22 @@ def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventual
     def remarks():
         return [(each["level"], each["what"]) for each in agent.call("doctor")["findings"] if "MIG" in each["what"]]
 
-    what = "1 GPU usable on this machine; no work can use 1 card in MIG mode without instances (1 in nvidia-smi)"
+    what = "no work can use 1 card in MIG mode without instances (1 in nvidia-smi)"
     assert remarks() == [("ok", what)]
     driver.set(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
     eventually(lambda: not remarks(), "the new instance")
+
+
+def test_a_card_that_loses_its_last_mig_instance_is_not_said_to_have_fallen_off_the_bus(machine, eventually):
+    agent, driver = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
+    driver.set(gpu(0), gpu(1, mig=[]))
+
+    def faults():
+        return [each for each in agent.call("doctor")["findings"] if "disappeared" in each["what"]]
+
+    (fault,) = eventually(faults, "the fault")
+    assert "in MIG mode without instances" in fault["what"]
+    assert fault["todo"].startswith("create instances")
 
 
 def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, eventually, shoal):
