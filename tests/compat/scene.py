@@ -35,8 +35,9 @@ _BY_NAME = frozenset({"calls", "labels", "label_sources", "sources", "places", "
 def make(agents, directory, name, release, labels, *, seed=None):
     """Returns an agent of a release with encryption, not yet started."""
     key_file = directory / "gossip.key"
-    key_file.touch(0o600)
-    key_file.write_text(KEY)
+    if not key_file.exists():  # a second write would empty the file while an earlier agent reads it
+        key_file.touch(0o600)
+        key_file.write_text(KEY)
     gossip = {"key_file": str(key_file), "seeds": [] if seed is None else [seed.address]}
     return agents(name, gossip=gossip, labels=labels).of_release(release)
 
