@@ -42,7 +42,7 @@ Pure: typed answers and the time go in, and `step` returns effects. `waitlist` r
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ....placement.claiming import CandidateNode, with_fewest_graphics
@@ -60,8 +60,8 @@ from .waiters import Waiter, Waiters
 _ANSWER_SECONDS = 0.05
 # The same before it evicts, or takes graphics. A reservation in the wrong place is cheap to move, but these are not.
 _LONG_ANSWER_SECONDS = 0.5
-# Seconds for which a group waits for the answers of further domains, before it exceeds the skew of its spread.
-_SKEW_SECONDS = 0.2
+# Seconds for which a group that could start waits for answers that may give it a better layout.
+_LAYOUT_SECONDS = 0.2
 # A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
 _OLD_START_PART = 0.25
 
@@ -115,8 +115,8 @@ class WaitGroup:
         """The layout of the latest detour that was tried."""
         self.detour_limits: dict[str, int] = {}
         """The most copies that a detour asks of a node that has refused more, by node id."""
-        self._skewed_since = math.inf
-        """The time at which the oldest waiter could first have started beyond the skew of its spread."""
+        self._ready_since = math.inf
+        """The time at which the oldest waiter began to wait for a better layout; infinity if it has not."""
 
     @property
     def tickets(self) -> int:
@@ -238,7 +238,7 @@ class WaitGroup:
         self.waiters.remove(waiter)
         self.waiters.expect_after(waiter, now)
         self._reservation.served()
-        self._skewed_since = math.inf
+        self._ready_since = math.inf
 
     def refused(self, waiter: Waiter, reasons: Mapping[str, str], now: float) -> None:
         """Notes that the waiter got nothing. `reasons`: by the id of the node that refused."""
@@ -285,7 +285,7 @@ class WaitGroup:
             self.wake_at = min(self.wake_at, time)
         return time <= now
 
-    def _awaits(self, line: NodeLine, now: float, seconds: float = _ANSWER_SECONDS) -> bool:
+    def _awaits(self, line: NodeLine, now: float, seconds: float) -> bool:
         return line.is_asked and not self._is_due(line.sent_at + seconds, now)
 
     def _judge(self, now: float) -> None:
@@ -351,7 +351,7 @@ class WaitGroup:
 
     def _turn(self, now: float) -> tuple[Waiter | None, list[Part]]:
         for line in self._lines.values():
-            if line.candidate.room and line.outlook is None and self._awaits(line, now):
+            if line.candidate.room and line.outlook is None and self._awaits(line, now, _ANSWER_SECONDS):
                 break  # a better node looks free, and is about to say so
             # The fault of one waiter, such as an id that is in use there, must not stop those behind it.
             skip = max(0, line.refusals - 1)
@@ -360,28 +360,47 @@ class WaitGroup:
         return None, []
 
     def _room_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
-        room = [line.part._replace(copies=line.room(now)) for line in self._lines.values() if line.room(now)]
-        if any(line.candidate.is_last_resort for line in self._lines.values()):
-            if self._awaits_real_gpu(now):
-                return None, []
-            room = with_fewest_graphics(room, self._shape)
-        parts = self._shape.lay_out(room, now)
+        if self._has_last_resort and self._awaits_real_gpu(now):
+            return None, []
+        if self._ready_since < math.inf and not self._shape.holds(_room_of(self._lines.values())):
+            self._ready_since = math.inf
+        parts = self._lay_out((line for line in self._lines.values() if line.room(now)), now)
         if not parts or self._awaits_better_layout(parts, now):
             return None, []
         lines = [self._lines[part.node.node_id] for part in parts]
         within, refusals = min(line.within(now) for line in lines), max(line.refusals for line in lines)
         return self.waiters.oldest(within, (), max(0, refusals - 1)), parts
 
+    @property
+    def _has_last_resort(self) -> bool:
+        return any(line.candidate.is_last_resort for line in self._lines.values())
+
+    def _lay_out(self, lines: Iterable[NodeLine], now: float) -> list[Part]:
+        room = _room_of(lines)
+        if self._has_last_resort:
+            room = with_fewest_graphics(room, self._shape)
+        return self._shape.lay_out(room, now)
+
     def _awaits_better_layout(self, parts: Sequence[Part], now: float) -> bool:
-        """Returns True if a node is about to give its first answer, or if a spread may become more even at once."""
-        if any(line.outlook is None and self._awaits(line, now) for line in self._lines.values()):
+        """Returns True if a node is about to give its first answer, or if the layout may improve at once."""
+        if any(line.outlook is None and self._awaits(line, now, _ANSWER_SECONDS) for line in self._lines.values()):
             return True
-        spread = self._shape.spread
-        if spread is None or not skew_warning(parts, list(self.parts.values()), spread):
-            return False
         # When a spread group ends, its domains become free together. The first answer must not win all copies.
-        self._skewed_since = min(self._skewed_since, now)
-        return not self._is_due(self._skewed_since + _SKEW_SECONDS, now)
+        spread = self._shape.spread
+        is_skewed = spread is not None and skew_warning(parts, list(self.parts.values()), spread)
+        if not is_skewed and not self._awaits_better_node(now):
+            return False
+        self._ready_since = min(self._ready_since, now)
+        return not self._is_due(self._ready_since + _LAYOUT_SECONDS, now)
+
+    def _awaits_better_node(self, now: float) -> bool:
+        """Returns True if the best layout needs a free node that cannot be claimed until it has answered a renewal."""
+        lines = self._lines.values()
+        asked = {line.node_id for line in lines if line.standing.room and self._awaits(line, now, _LAYOUT_SECONDS)}
+        if not asked:
+            return False
+        best = self._lay_out((line for line in lines if line.room(now) or line.node_id in asked), now)
+        return any(part.node.node_id in asked for part in best)
 
     def _awaits_real_gpu(self, now: float) -> bool:
         """Returns True if a real GPU that looks free is about to answer. Until then, its line offers no room."""
@@ -433,3 +452,8 @@ class WaitGroup:
             lines, key=lambda it: (not it.standing.reason, it.node_id not in self._reservation.layout), default=None
         )
         return None if line is None else (line.part, line.standing.ahead, line.standing.reason or line.refusal)
+
+
+def _room_of(lines: Iterable[NodeLine]) -> list[Part]:
+    """Returns the copies that fit on these nodes, by their latest answers."""
+    return [line.part._replace(copies=line.standing.room) for line in lines if line.standing.room]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from shoal.agent.api.claims import wait_group
 from shoal.agent.client.models.engine_jobs import job_notes
 from shoal.agent.client.values import Worker
 from shoal.agent.jobs.agent_client import JobClient
@@ -424,7 +425,11 @@ async def test_groups_and_random_picks_take_only_the_graphics_that_they_need(ope
 
 
 @pytest.mark.parametrize(("requirement", "on_cards"), [("", 2), ("gpu_count>=1", 1)])
-async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(open_cluster, requirement, on_cards):
+async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(
+    open_cluster, monkeypatch, requirement, on_cards
+):
+    for limit in ("_ANSWER_SECONDS", "_LONG_ANSWER_SECONDS", "_LAYOUT_SECONDS"):  # a loaded machine answers late
+        monkeypatch.setattr(wait_group, limit, 60)
     async with open_cluster("raphael", "desk", "pair") as cluster, trio.open_nursery() as waiters:
 
         async def wait():

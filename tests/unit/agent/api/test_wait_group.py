@@ -1,4 +1,4 @@
-"""A queued group with a spread pauses before it exceeds its skew. Each node is a rack that holds both copies."""
+"""A queued group pauses briefly for a better layout. Each node is a rack that holds both copies."""
 
 import pytest
 from shoal.agent.api.claims.node_line import Pace
@@ -10,12 +10,18 @@ from shoal.placement import Demand, NodeRecord, Spread
 from shoal.placement.claiming import CandidateNode
 from shoal.placement.groups.parts import Domains, Part
 from shoal.placement.groups.shape import GroupShape
+from shoal.placement.groups.strategies import Strategy
 from shoal.placement.resources.usage import Usage
 
 
-def full_rack(name):
+def full_rack(name, preference=0):
     node = NodeRecord(node_id=name, name=name, version="0.15.0", usage=Usage())
-    return CandidateNode(Part(node, Demand(cpus_milli=1000), 2, domains=Domains(spread=(str, name))), room=0)
+    part = Part(node, Demand(cpus_milli=1000), 2, domains=Domains(spread=(str, name)), preference=preference)
+    return CandidateNode(part, room=0)
+
+
+def step(group, now):
+    return group.step(now, ClusterShare("cpus", {}, 0, 4000), Pace())
 
 
 def queued(max_skew=1):
@@ -32,7 +38,7 @@ def granted(group, now, free):
     for rack in free:
         group.signalled(rack, now)
     racks = ""
-    while effects := group.step(now, ClusterShare("cpus", {}, 0, 4000), Pace()):
+    while effects := step(group, now):
         for effect in effects:
             if isinstance(effect, Acquire):
                 group.granted(effect.waiter, now)
@@ -58,3 +64,86 @@ def test_each_waiter_exceeds_the_skew_after_its_own_pause():
 
 def test_a_layout_within_the_skew_starts_at_once():
     assert granted(queued(max_skew=2), 10.0, free="a") == "aa"
+
+
+class SlowRacks:
+    """A queued group whose renewals stay open until the test answers them. Rack `a` has room for one copy."""
+
+    def __init__(self, shape, preferred=""):
+        self.group, self.renewals, self.claimed = WaitGroup(shape), {}, ""
+        self.group.waiters.add(Waiter("first", 0.0))
+        self.group.look([full_rack(name, preference=preferred.count(name)) for name in "ab"], 0.0)
+        self.step(0.0)
+        self.answer("a", 1, 0.0)
+        self.answer("b", 0, 0.0)
+
+    def step(self, now):
+        for effect in step(self.group, now):
+            if isinstance(effect, Acquire):
+                self.claimed = "".join(part.node.name * part.copies for part in effect.parts)
+            elif isinstance(effect, Renew):
+                self.renewals[effect.part.node.name] = effect
+
+    def answer(self, rack, room, now):
+        self.group.answered(self.renewals.pop(rack), Standing(room=room), now)
+        self.step(now)
+
+    def ask(self, racks, now):
+        for rack in racks:
+            self.group.signalled(rack, now)
+        self.step(now)
+
+
+ON_MANY_NODES = GroupShape(2, Strategy.SPREAD)
+
+
+@pytest.mark.parametrize(("room", "layout"), [(1, "ab"), (0, "bb")])
+@pytest.mark.parametrize(
+    ("shape", "preferred"),
+    [(ON_MANY_NODES, ""), (GroupShape(2), "a"), (GroupShape(2, spread=Spread(label="rack", max_skew=2)), "")],
+)
+def test_a_free_node_is_not_passed_over_while_its_ticket_is_renewed(shape, preferred, room, layout):
+    racks = SlowRacks(shape, preferred)
+    racks.ask("ab", 10.0)
+    racks.answer("b", 2, 10.0)
+    assert racks.claimed == ""
+    racks.answer("a", room, 10.1)
+    assert racks.claimed == layout
+
+
+def test_a_renewal_at_a_node_that_would_get_no_copy_delays_nothing():
+    racks = SlowRacks(GroupShape(2))
+    racks.ask("ab", 10.0)
+    racks.answer("b", 2, 10.0)
+    assert racks.claimed == "bb"
+
+
+def test_a_silent_node_is_passed_over_soon_after_it_was_asked():
+    racks = SlowRacks(ON_MANY_NODES)
+    racks.ask("ab", 10.0)
+    racks.answer("b", 2, 10.1)
+    assert (racks.claimed, racks.group.wake_at) == ("", pytest.approx(10.2))
+    racks.step(racks.group.wake_at)
+    assert racks.claimed == "bb"
+
+
+def test_renewals_that_overlap_do_not_prolong_the_pause():
+    racks = SlowRacks(ON_MANY_NODES)
+    racks.ask("ab", 10.0)
+    racks.answer("b", 2, 10.0)
+    racks.ask("b", 10.1)
+    racks.answer("a", 1, 10.1)
+    racks.ask("a", 10.15)
+    racks.answer("b", 2, 10.25)
+    assert (racks.claimed, list(racks.renewals)) == ("bb", ["a"])
+
+
+def test_a_group_that_has_lost_its_room_pauses_again():
+    racks = SlowRacks(ON_MANY_NODES)
+    for now in (10.0, 20.0):
+        racks.ask("ab", now)
+        racks.answer("b", 2, now)
+        assert racks.claimed == ""
+        racks.ask("b", now)
+        racks.answer("b", 0, now)
+        racks.answer("a", 1, now)
