@@ -62,6 +62,8 @@ _ANSWER_SECONDS = 0.05
 _LONG_ANSWER_SECONDS = 0.5
 # Seconds for which a group that could start waits for answers that may give it a better layout.
 _LAYOUT_SECONDS = 0.2
+# The last seconds before a waiter's deadline are left for its claims: a soft rule must not cost the grant.
+_CLAIM_SECONDS = 0.5
 # A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
 _OLD_START_PART = 0.25
 
@@ -391,7 +393,8 @@ class WaitGroup:
         if not is_skewed and not self._awaits_better_node(now):
             return False
         self._ready_since = min(self._ready_since, now)
-        return not self._is_due(self._ready_since + _LAYOUT_SECONDS, now)
+        deadline = min((waiter.deadline for waiter in self.waiters), default=math.inf)
+        return not self._is_due(min(self._ready_since + _LAYOUT_SECONDS, deadline - _CLAIM_SECONDS), now)
 
     def _awaits_better_node(self, now: float) -> bool:
         """Returns True if the best layout needs a free node that cannot be claimed until it has answered a renewal."""

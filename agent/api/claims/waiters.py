@@ -22,6 +22,8 @@ class Waiter:
     since: float
     limit: float = math.inf
     tasks: int = 1
+    deadline: float = math.inf
+    """The time at which its caller gives up."""
 
 
 class Waiters:

@@ -147,3 +147,12 @@ def test_a_group_that_has_lost_its_room_pauses_again():
         racks.ask("b", now)
         racks.answer("b", 0, now)
         racks.answer("a", 1, now)
+
+
+@pytest.mark.parametrize("shape", [ON_MANY_NODES, GroupShape(2, spread=Spread(label="rack"))])
+def test_no_pause_lets_a_waiter_miss_its_deadline(shape):
+    racks = SlowRacks(shape)
+    racks.group.waiters.add(Waiter("impatient", 1.0, deadline=10.15))
+    racks.ask("ab", 10.0)
+    racks.answer("b", 2, 10.0)
+    assert racks.claimed == "bb"
