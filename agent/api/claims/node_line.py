@@ -67,6 +67,8 @@ class NodeLine:
     """True while a renewal or a claim is on its way."""
     is_signalled: bool = False
     """True if a signal has come since then. It may be newer than the answer."""
+    signalled_at: float = -math.inf
+    """The time of the latest signal, until the node has answered a call that was sent after it."""
     refusals: int = 0
     refusal: str = ""
     paused_until: float = -math.inf

@@ -42,7 +42,7 @@ Pure: typed answers and the time go in, and `step` returns effects. `waitlist` r
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ....placement.claiming import CandidateNode, with_fewest_graphics
@@ -188,6 +188,7 @@ class WaitGroup:
     def signalled(self, node_id: str, now: float) -> None:
         if (line := self._lines.get(node_id)) is None:
             return
+        line.signalled_at = now
         if line.is_asked:
             line.is_signalled = True
         elif self._size > 1:
@@ -224,6 +225,7 @@ class WaitGroup:
 
     def _settle(self, line: NodeLine, now: float) -> None:
         was_signalled, line.is_asked, line.is_signalled = line.is_signalled, False, False
+        line.signalled_at = -math.inf
         if was_signalled:
             self.signalled(line.node_id, now)
 
@@ -364,9 +366,9 @@ class WaitGroup:
     def _room_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
         if self._has_last_resort and self._awaits_real_gpu(now):
             return None, []
-        if self._ready_since < math.inf and not self._shape.holds(_room_of(self._lines.values())):
+        if self._ready_since < math.inf and not self._shape.holds(self._room(lambda line: line.standing.room)):
             self._ready_since = math.inf
-        parts = self._lay_out((line for line in self._lines.values() if line.room(now)), now)
+        parts = self._lay_out(self._room(lambda line: line.room(now)), now)
         if not parts or self._awaits_better_layout(parts, now):
             return None, []
         lines = [self._lines[part.node.node_id] for part in parts]
@@ -377,8 +379,10 @@ class WaitGroup:
     def _has_last_resort(self) -> bool:
         return any(line.candidate.is_last_resort for line in self._lines.values())
 
-    def _lay_out(self, lines: Iterable[NodeLine], now: float) -> list[Part]:
-        room = _room_of(lines)
+    def _room(self, copies_at: Callable[[NodeLine], int]) -> list[Part]:
+        return [line.part._replace(copies=copies) for line in self._lines.values() if (copies := copies_at(line))]
+
+    def _lay_out(self, room: list[Part], now: float) -> list[Part]:
         if self._has_last_resort:
             room = with_fewest_graphics(room, self._shape)
         return self._shape.lay_out(room, now)
@@ -397,13 +401,18 @@ class WaitGroup:
         return not self._is_due(min(self._ready_since + _LAYOUT_SECONDS, deadline - _CLAIM_SECONDS), now)
 
     def _awaits_better_node(self, now: float) -> bool:
-        """Returns True if the best layout needs a free node that cannot be claimed until it has answered a renewal."""
-        lines = self._lines.values()
-        asked = {line.node_id for line in lines if line.standing.room and self._awaits(line, now, _LAYOUT_SECONDS)}
-        if not asked:
+        """Returns True if the best layout needs a node that seems free, but has yet to answer a renewal."""
+        if all(self._expected_room(line, now) == line.room(now) for line in self._lines.values()):
             return False
-        best = self._lay_out((line for line in lines if line.room(now) or line.node_id in asked), now)
-        return any(part.node.node_id in asked for part in best)
+        best = self._lay_out(self._room(lambda line: self._expected_room(line, now)), now)
+        return any(part.copies > self._lines[part.node.node_id].room(now) for part in best)
+
+    def _expected_room(self, line: NodeLine, now: float) -> int:
+        if not self._is_due(line.signalled_at + _LAYOUT_SECONDS, now):
+            return line.part.copies  # a signal does not say how much has become free
+        if self._awaits(line, now, _LAYOUT_SECONDS):
+            return line.standing.room
+        return line.room(now)
 
     def _awaits_real_gpu(self, now: float) -> bool:
         """Returns True if a real GPU that looks free is about to answer. Until then, its line offers no room."""
@@ -455,8 +464,3 @@ class WaitGroup:
             lines, key=lambda it: (not it.standing.reason, it.node_id not in self._reservation.layout), default=None
         )
         return None if line is None else (line.part, line.standing.ahead, line.standing.reason or line.refusal)
-
-
-def _room_of(lines: Iterable[NodeLine]) -> list[Part]:
-    """Returns the copies that fit on these nodes, by their latest answers."""
-    return [line.part._replace(copies=line.standing.room) for line in lines if line.standing.room]

@@ -88,7 +88,7 @@ class SlowRacks:
         self.group.answered(self.renewals.pop(rack), Standing(room=room), now)
         self.step(now)
 
-    def ask(self, racks, now):
+    def signal(self, racks, now):
         for rack in racks:
             self.group.signalled(rack, now)
         self.step(now)
@@ -104,7 +104,7 @@ ON_MANY_NODES = GroupShape(2, Strategy.SPREAD)
 )
 def test_a_free_node_is_not_passed_over_while_its_ticket_is_renewed(shape, preferred, room, layout):
     racks = SlowRacks(shape, preferred)
-    racks.ask("ab", 10.0)
+    racks.step(10.0)  # both tickets are due
     racks.answer("b", 2, 10.0)
     assert racks.claimed == ""
     racks.answer("a", room, 10.1)
@@ -113,14 +113,14 @@ def test_a_free_node_is_not_passed_over_while_its_ticket_is_renewed(shape, prefe
 
 def test_a_renewal_at_a_node_that_would_get_no_copy_delays_nothing():
     racks = SlowRacks(GroupShape(2))
-    racks.ask("ab", 10.0)
+    racks.step(10.0)
     racks.answer("b", 2, 10.0)
     assert racks.claimed == "bb"
 
 
 def test_a_silent_node_is_passed_over_soon_after_it_was_asked():
     racks = SlowRacks(ON_MANY_NODES)
-    racks.ask("ab", 10.0)
+    racks.step(10.0)
     racks.answer("b", 2, 10.1)
     assert (racks.claimed, racks.group.wake_at) == ("", pytest.approx(10.2))
     racks.step(racks.group.wake_at)
@@ -129,11 +129,11 @@ def test_a_silent_node_is_passed_over_soon_after_it_was_asked():
 
 def test_renewals_that_overlap_do_not_prolong_the_pause():
     racks = SlowRacks(ON_MANY_NODES)
-    racks.ask("ab", 10.0)
+    racks.step(10.0)
     racks.answer("b", 2, 10.0)
-    racks.ask("b", 10.1)
+    racks.signal("b", 10.1)
     racks.answer("a", 1, 10.1)
-    racks.ask("a", 10.15)
+    racks.signal("a", 10.15)
     racks.answer("b", 2, 10.25)
     assert (racks.claimed, list(racks.renewals)) == ("bb", ["a"])
 
@@ -141,10 +141,10 @@ def test_renewals_that_overlap_do_not_prolong_the_pause():
 def test_a_group_that_has_lost_its_room_pauses_again():
     racks = SlowRacks(ON_MANY_NODES)
     for now in (10.0, 20.0):
-        racks.ask("ab", now)
+        racks.step(now)
         racks.answer("b", 2, now)
         assert racks.claimed == ""
-        racks.ask("b", now)
+        racks.signal("b", now)
         racks.answer("b", 0, now)
         racks.answer("a", 1, now)
 
@@ -153,6 +153,18 @@ def test_a_group_that_has_lost_its_room_pauses_again():
 def test_no_pause_lets_a_waiter_miss_its_deadline(shape):
     racks = SlowRacks(shape)
     racks.group.waiters.add(Waiter("impatient", 1.0, deadline=10.15))
-    racks.ask("ab", 10.0)
+    racks.step(10.0)
     racks.answer("b", 2, 10.0)
     assert racks.claimed == "bb"
+
+
+@pytest.mark.parametrize(("room", "layout"), [(2, "aa"), (0, "bb")])
+def test_a_full_node_that_has_signalled_is_heard_first(room, layout):
+    racks = SlowRacks(GroupShape(2), preferred="a")
+    racks.step(10.0)
+    racks.signal("a", 10.0)
+    racks.answer("a", 0, 10.0)  # older than the signal
+    racks.answer("b", 2, 10.0)
+    assert racks.claimed == ""
+    racks.answer("a", room, 10.1)
+    assert racks.claimed == layout
