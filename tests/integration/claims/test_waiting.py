@@ -134,7 +134,10 @@ async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
         assert 8 * 1024 < claim["gpu_memory_mb"] < 16 * 1024
 
 
-async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab):
+async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab, monkeypatch):
+    # Each round waits for renewals, so they come more often. The lease is the usual one.
+    monkeypatch.setattr(waitlist.Waitlist, "pace", pace := node_line.Pace(renew=0.5, news=0.2))
+    monkeypatch.setattr(wait_group, "LEASE_FACTOR", tickets.TICKET_SECONDS / pace.renew)
     names = ["a", "b", "c", "d"]
     async with open_lab(has_key=True, **dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:
         answers, chance = {}, random.Random(1)
@@ -145,6 +148,10 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
             await trio.sleep(0.02)
         assert len(lab.waiting()) == 50
         while len(answers) < 50:
+            # Until its next renewal, a ticket has the age of a waiter that another node has served.
+            await lab.until(
+                lambda: all(it.summary.claim_id not in answers for at in names for it in lab.books(at).line)
+            )
             running = [(name, claim_id) for name, ids in lab.held().items() for claim_id in ids]
             assert len(running) == 8
             ending = chance.sample(running, min(chance.randint(1, 3), 50 - len(answers)))
