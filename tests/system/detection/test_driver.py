@@ -95,6 +95,13 @@ def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventual
     eventually(lambda: not remarks(), "the new instance")
 
 
+@pytest.mark.parametrize("error", [NOT_SUPPORTED, NO_FUNCTION])
+def test_a_mig_card_whose_instances_cannot_be_listed_is_not_called_empty(machine, error):
+    agent, _ = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]), nvmlDeviceGetMigDeviceHandleByIndex=error)
+    assert [row["id"] for row in rows(agent)] == [uuid_of(0)]
+    assert [each for each in agent.call("doctor")["findings"] if "without instances" in each["what"]] == []
+
+
 def test_a_card_that_loses_its_last_mig_instance_is_not_said_to_have_fallen_off_the_bus(machine, eventually):
     agent, driver = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
     driver.set(gpu(0), gpu(1, mig=[]))
