@@ -11,6 +11,7 @@ import pytest
 from fake_nvidia import (
     EXCLUSIVE,
     HANGS,
+    INVALID,
     LOST,
     NEEDS_RESET,
     NO_FUNCTION,
@@ -95,7 +96,7 @@ def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventual
     eventually(lambda: not remarks(), "the new instance")
 
 
-@pytest.mark.parametrize("error", [NOT_SUPPORTED, NO_FUNCTION])
+@pytest.mark.parametrize("error", [INVALID, NOT_SUPPORTED, NO_FUNCTION])
 def test_a_mig_card_whose_instances_cannot_be_listed_is_not_called_empty(machine, error):
     agent, _ = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]), nvmlDeviceGetMigDeviceHandleByIndex=error)
     assert [row["id"] for row in rows(agent)] == [uuid_of(0)]
