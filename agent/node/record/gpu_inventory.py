@@ -199,7 +199,7 @@ class GpuInventory:
             if entry.is_listed or not entry.misses or now - entry.since < MEMORY_SECONDS or loss:
                 is_planned = fault is None and entry.gpu.card in cards
                 if fault is None and not is_planned and not pardon:
-                    loss = _disappearance(look, entry.gpu) if entry.is_listed else entry.loss
+                    loss = _disappearance(look, entry)
                 entries.append(attrs.evolve(entry.missed(fault, now, is_planned=is_planned), loss=loss))
         # A card that failed to say that it is divided looks like a new, whole one.
         unsure = {entry.gpu.card for entry in entries if entry.misses and not entry.is_gone}
@@ -230,11 +230,15 @@ def _loss(look: GpuLook, vendor: str, number: int) -> str:
             return ""
 
 
-def _disappearance(look: GpuLook, gpu: DetectedGpu) -> str:
+def _disappearance(look: GpuLook, entry: _KnownGpu) -> str:
     """Returns the fault of a device that is missing although its driver reports no error."""
-    if gpu.vendor == "nvidia" and gpu.number in look.empty_mig_cards:
+    if not entry.is_listed and not entry.loss:  # as after an operator's reload
+        return ""
+    if entry.gpu.vendor == "nvidia" and entry.gpu.number in look.empty_mig_cards:
         return "has disappeared; its card is in MIG mode without instances"
-    return "has disappeared; it may have fallen off the bus"
+    if entry.is_listed:
+        return "has disappeared; it may have fallen off the bus"
+    return entry.loss
 
 
 def _numbered(entries: Sequence[_KnownGpu], nvidia_cards: int) -> tuple[_KnownGpu, ...]:

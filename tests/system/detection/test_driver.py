@@ -115,6 +115,20 @@ def test_a_card_that_loses_its_last_mig_instance_is_not_said_to_have_fallen_off_
     assert fault["todo"].startswith("create instances")
 
 
+def test_a_mig_card_that_a_reset_has_emptied_needs_no_further_reset(machine, eventually):
+    agent, driver = machine(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
+
+    def faults():
+        return [row["fault"] for row in rows(agent) if row["state"] == "faulty"]
+
+    driver.set(gpu(0), gpu(1, error=NEEDS_RESET))
+    eventually(lambda: faults() == ["needs a reset"], "the fault")
+    driver.set(gpu(0), gpu(1, mig=[]))
+    eventually(lambda: faults() == ["has disappeared; its card is in MIG mode without instances"], "the new cause")
+    agent.call("reload")
+    eventually(lambda: not faults(), "the operator's consent")
+
+
 def test_the_best_cards_are_granted_and_other_nodes_know_why(machine, agents, eventually, shoal):
     cards = [gpu(number, links=[number ^ 1] * 12) for number in range(6)]
     cards[0] |= {"used": 500, "utilisation": 95, "processes": [[1, 500]]}
