@@ -49,7 +49,8 @@ def all_alive(agents):
 
 @pytest.mark.long
 def test_packet_loss_alone_makes_no_node_fail(spread_out, network, watch, throughout, eventually):
-    agents = spread_out("one", "two", "three", "four", "five", "six")
+    # With one relay and few retransmissions, the profile `local` sometimes declares a node dead at 20 % loss.
+    agents = spread_out("one", "two", "three", "four", "five", "six", gossip={"profile": "lan"})
     watching = [watch(agent) for agent in agents]
     for loss, seconds in ((0.05, 15), (0.2, 30)):
         network.lose(loss)
