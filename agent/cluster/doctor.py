@@ -47,7 +47,7 @@ class Finding:
 
 
 def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
-    """Runs all checks, and returns their findings in a fixed order. A check that passes gives an `OK` finding."""
+    """Runs all checks, and returns their findings in a fixed order."""
     if facts.better_bind is not None:  # without an address, the silence of peers says nothing of them or of firewalls
         facts = attrs.evolve(facts, peers=tuple(map(_unasked, facts.peers)), dead=(), missed=(), listening=(), health=0)
     if shared := facts.shared_addresses:  # nor does the silence of a node whose packets another one receives
@@ -56,11 +56,13 @@ def diagnose(facts: DoctorFacts) -> tuple[Finding, ...]:
         peers = tuple(_unasked(peer) if is_here or peer.addr in shared else peer for peer in facts.peers)
         facts = attrs.evolve(facts, health=0, unreachable="", isolated=False) if is_here else facts
         facts = attrs.evolve(facts, peers=peers, dead=tuple(dead for dead in facts.dead if dead[0] not in names))
-    return tuple(
-        Finding(check=name, level=level, what=what, todo=todo)
-        for name, ok_text, find in _CHECKS
-        for level, what, todo in list(find(facts)) or [(OK, ok_text(facts), "")]
-    )
+    findings: list[Finding] = []
+    for name, ok_text, find in _CHECKS:
+        found = list(find(facts))
+        if not found and ok_text is not None:
+            found = [(OK, ok_text(facts), "")]
+        findings += [Finding(check=name, level=level, what=what, todo=todo) for level, what, todo in found]
+    return tuple(findings)
 
 
 def _unasked(peer: PeerFacts) -> PeerFacts:

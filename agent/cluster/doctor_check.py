@@ -21,10 +21,11 @@ OkText = Callable[[DoctorFacts], str]
 _Finder = Callable[[DoctorFacts], Problems]
 
 
-def check(name: str, ok_text: OkText) -> Callable[[_Finder], tuple[str, OkText, _Finder]]:
+def check(name: str, ok_text: OkText | None) -> Callable[[_Finder], tuple[str, OkText | None, _Finder]]:
     """Returns a decorator that turns a generator of (level, what, todo) into an entry of the list of checks.
 
-    `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing.
+    `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing. With None,
+    the check then gives no finding.
     """
     return lambda find: (name, ok_text, find)
 

@@ -90,7 +90,7 @@ def test_the_doctor_names_a_mig_card_while_it_has_no_instances(machine, eventual
     def remarks():
         return [(each["level"], each["what"]) for each in agent.call("doctor")["findings"] if "MIG" in each["what"]]
 
-    what = "1 GPU usable on this machine; no work can use 1 card in MIG mode without instances (1 in nvidia-smi)"
+    what = "no work can use 1 card in MIG mode without instances (1 in nvidia-smi)"
     assert remarks() == [("ok", what)]
     driver.set(gpu(0), gpu(1, mig=[gpu("MIG-a", 40192)]))
     eventually(lambda: not remarks(), "the new instance")

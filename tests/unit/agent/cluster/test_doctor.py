@@ -63,10 +63,17 @@ def test_a_hung_library_needs_a_restart_of_the_agent(problem):
 
 
 def test_mig_cards_without_instances_are_named_in_a_remark():
-    (remark,) = (each for each in diagnose(attrs.evolve(WELL, empty_mig_cards=(0, 2))) if each.check == "gpus")
+    (remark,) = (each for each in diagnose(attrs.evolve(WELL, empty_mig_cards=(0, 2))) if each.check == "mig")
     assert remark.level == OK
     assert "2 cards in MIG mode without instances" in remark.what
     assert "nvidia-smi -i 0,2 -mig 0" in remark.todo
+
+
+@pytest.mark.parametrize("state", [{}, {"gpu_fault": "has fallen off the bus"}, {"has_slow_driver": True}])
+def test_an_empty_mig_card_changes_no_finding_of_another_check(state):
+    facts = attrs.evolve(WELL, **state)
+    found = diagnose(attrs.evolve(facts, empty_mig_cards=(0,)))
+    assert tuple(each for each in found if each.check != "mig") == diagnose(facts)
 
 
 def test_a_full_member_table_is_a_problem():
