@@ -164,6 +164,21 @@ def test_a_worker_that_returns_does_not_end_the_start_that_loads_on_its_node(clu
     assert nodes == ["a", "a"]
 
 
+def test_a_worker_that_returns_on_the_claim_of_an_earlier_start_makes_its_replacement_a_surplus(cluster, clock):
+    def start(**_):
+        if not cluster.rows and not away:  # the later actors are slow, and will claim for themselves
+            note_claims([{"claim_id": "first", "node_id": "id-a"}])
+            cluster.add_worker("a", claim_id="first")
+
+    away = []
+    with cluster.supervise(2, start=start, node="a"):
+        clock.sleep(15)
+        away.append(cluster.rows.pop())
+        clock.sleep(0.1)
+        cluster.rows.extend(away)
+        cluster.await_line("cancels the start on a: it is no longer needed", 5)
+
+
 @pytest.fixture
 def on_demand(cluster, clock, jobs):
     """An on-demand service that has queued a start, to try its command."""
