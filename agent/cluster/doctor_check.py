@@ -24,8 +24,8 @@ _Finder = Callable[[DoctorFacts], Problems]
 def check(name: str, ok_text: OkText | None) -> Callable[[_Finder], tuple[str, OkText | None, _Finder]]:
     """Returns a decorator that turns a generator of (level, what, todo) into an entry of the list of checks.
 
-    `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing. With None,
-    the check then gives no finding.
+    `ok_text`: returns the text of the `OK` finding, which is used if the generator yields nothing. If `ok_text`
+    is None, a check that yields nothing is left out of the report.
     """
     return lambda find: (name, ok_text, find)
 
