@@ -1,0 +1,106 @@
+"""A program exits while one of its threads has been created, but has not begun to run."""
+
+import subprocess
+import sys
+
+import pytest
+from shoal.capabilities.values.thread_starts import EXIT_CAN_CRASH
+
+from tests.deadlines import PATIENCE
+
+pytestmark = pytest.mark.skipif(not EXIT_CAN_CRASH, reason="this Python exits safely while a thread starts")
+
+# As on a busy machine, each thread begins late: only when the exit waits for it.
+LATE_THREADS = """
+import _thread, atexit, os, sys, threading, time
+start, bootstrap = _thread.start_new_thread, threading.Thread._bootstrap
+created, main = threading.Event(), threading.get_ident()
+
+def exit_waits():
+    frame = sys._current_frames().get(main)
+    return frame and frame.f_code.co_qualname == "_ExitWait.__del__"
+
+def late(run, *arguments):
+    created.set()
+    while not exit_waits():
+        time.sleep(0.01)
+    os.write(1, b"began")
+    run(*arguments)
+
+def abandon(work):
+    start(work, ())
+    created.wait()
+
+_thread.start_new_thread = lambda run, arguments: start(late, (run, *arguments))
+threading.Thread._bootstrap = lambda thread: late(bootstrap, thread)
+"""
+STARTS = {
+    "probe": """
+from shoal.capabilities.probes.access.deadline import run_one
+abandon(lambda: run_one("probe", int, 60))
+""",
+    "nvml": """
+from shoal.capabilities.probes.gpu.nvml_optional import optionally
+abandon(lambda: optionally(object(), id))
+""",
+    "held code": """
+from shoal.agent.client.late_imports import load_code_soon
+load_code_soon()
+""",
+    "client": """
+from shoal.agent import Client
+abandon(threading.Thread(daemon=True).start)
+""",
+    "last exit handler": """
+atexit.register(abandon, threading.Thread(daemon=True).start)
+from shoal.agent import Client
+""",
+}
+# With this line, a needless wait fails the test, and a busy machine does not.
+NO_LIMIT = """
+sys.modules["shoal.capabilities.values.thread_starts"]._WAIT_SECONDS = 3600
+"""
+IMPORTS = """
+import _thread, os, sys, time
+from shoal.capabilities.values.thread_starts import start_bare_thread
+"""
+NEVER_BEGINS = """
+_thread.start_new_thread = lambda *_: 0
+start_bare_thread(int)
+"""
+NOT_AWAITED = {
+    "work that hangs": "start_bare_thread(lambda: time.sleep(3600))",
+    "refused thread": """
+def refuse(*_):
+    raise RuntimeError("can't start new thread")
+_thread.start_new_thread = refuse
+try:
+    start_bare_thread(int)
+    sys.exit("the refusal was lost")
+except RuntimeError:
+    pass
+""",
+    "thread of the forking parent": NEVER_BEGINS + "os.fork() and os._exit(os.wait()[1])",
+    "greenlet": NEVER_BEGINS + "_thread.allocate_lock = lambda real=_thread.allocate_lock: real()",
+}
+
+
+def output_of(program):
+    command = [sys.executable, "-c", program]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_the_exit_waits_until_the_thread_has_begun(start):
+    assert output_of(LATE_THREADS + STARTS[start] + NO_LIMIT) == "began"
+
+
+@pytest.mark.parametrize("case", NOT_AWAITED)
+def test_the_exit_waits_for_nothing_else(case):
+    assert output_of(IMPORTS + NO_LIMIT + NOT_AWAITED[case]) == ""
+
+
+def test_the_wait_has_a_limit_and_does_not_enter_a_replaced_sleep():
+    assert output_of(IMPORTS + NEVER_BEGINS + "time.sleep = print") == ""
