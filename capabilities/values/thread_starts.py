@@ -4,7 +4,8 @@ At its exit, Python frees the state of all daemon threads. Before 3.11.6 and in 
 yet run then reads that state, and the process dies of SIGSEGV or SIGABRT (CPython's gh-108987). Debian 12 has 3.11.2.
 It happens on a busy machine, for example when an agent stops while an abandoned detection starts its probes.
 
-Importing this module is enough for the threads of `threading`. Start any other thread with `start_bare_thread`.
+Importing this module is enough for the threads of `threading`. A bare thread is one that `threading` does not know:
+start it with `start_bare_thread`, not with `_thread.start_new_thread`.
 """
 
 from __future__ import annotations
@@ -52,10 +53,12 @@ class _ExitWait:
     """Waits when `atexit` drops it, which is after all exit handlers. Threads may still start while those run."""
 
     def __del__(self) -> None:
-        # With gevent and eventlet, threads are greenlets, which cannot crash. A wait would run the program's others.
+        # gevent and eventlet replace locks and threads. Their greenlets cannot cause the crash, and a wait would run
+        # the program's greenlets after its exit handlers.
         if not isinstance(_thread.allocate_lock, BuiltinFunctionType):
             return
-        pause = _thread.allocate_lock()  # those libraries may also replace `time.sleep` alone
+        # A held lock serves as the sleep, because those libraries may also replace only `time.sleep`.
+        pause = _thread.allocate_lock()
         pause.acquire()
         deadline = time.monotonic() + _WAIT_SECONDS
         while _is_any_starting() and time.monotonic() < deadline:
@@ -63,6 +66,6 @@ class _ExitWait:
 
 
 if EXIT_CAN_CRASH:
-    atexit.register(id, _ExitWait())  # the handler only holds the object
+    atexit.register(id, _ExitWait())  # `id` has no effect; it only makes `atexit` hold the object
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=_starting.clear)
