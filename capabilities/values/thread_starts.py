@@ -57,6 +57,9 @@ class _ExitWait:
         # the program's greenlets after its exit handlers.
         if not isinstance(_thread.allocate_lock, BuiltinFunctionType):
             return
+        # The usual exit reads no clock, which the program may have replaced with a mock.
+        if not _is_any_starting():
+            return
         # A held lock serves as the sleep, because those libraries may also replace only `time.sleep`.
         pause = _thread.allocate_lock()
         pause.acquire()

@@ -104,3 +104,8 @@ def test_the_exit_waits_for_nothing_else(case):
 
 def test_the_wait_has_a_limit_and_does_not_enter_a_replaced_sleep():
     assert output_of(IMPORTS + NEVER_BEGINS + "time.sleep = print") == ""
+
+
+def test_an_exit_without_a_starting_thread_reads_no_clock():
+    """A program's test may leave a mock of the clock behind, whose values are used up."""
+    assert output_of(IMPORTS + "time.monotonic = iter(()).__next__") == ""
