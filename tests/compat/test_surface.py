@@ -37,6 +37,7 @@ EXCEPTED = {
     "b95652a1": (),
     "19242b72": (),
     "4f49efde": (),
+    "fa201070": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

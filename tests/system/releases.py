@@ -34,6 +34,7 @@ RELEASES = (
     "b95652a1",
     "19242b72",
     "4f49efde",
+    "fa201070",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")

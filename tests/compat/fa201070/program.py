@@ -1,0 +1,16 @@
+"""A program written against fa201070. It asks the agent `gpu-box` of `scene.py` at the socket in its argument."""
+
+import pickle
+import sys
+
+from shoal.agent import Client
+from shoal.placement import Options, Task
+
+with Client(sys.argv[1]) as shoal:
+    (node,) = shoal.find_suitable_nodes("gpu_nvidia, number(cpu_count)>=0.5")
+    assert pickle.loads(pickle.dumps(node.capabilities)) == node.capabilities
+    with shoal.reserve(cpus=1, same="node.name") as claim:
+        assert claim.node == "gpu-box"
+
+assert list(Options(avoid="pi").avoid) == ["pi"]
+assert list(Task(required_tools="ollama").required_tools) == ["ollama"]
