@@ -7,9 +7,9 @@ from shoal.agent import Client
 from shoal.placement import Options, Task
 
 with Client(sys.argv[1]) as shoal:
-    (node,) = shoal.find_suitable_nodes("gpu_nvidia, number(cpu_count)>=0.5")
+    (node,) = shoal.find_suitable_nodes("gpu_nvidia, not price<=number(0.5)")
     assert pickle.loads(pickle.dumps(node.capabilities)) == node.capabilities
-    with shoal.reserve(cpus=1, same="node.name") as claim:
+    with shoal.reserve(cpus=1, options={"same": "node.name"}) as claim:
         assert claim.node == "gpu-box"
 
 assert list(Options(avoid="pi").avoid) == ["pi"]
