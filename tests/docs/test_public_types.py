@@ -17,6 +17,8 @@ def pyright(tmp_path, *arguments):
     """Checks a copy, as another project sees it: without this project's configuration and editable install."""
     for each in PACKAGES:
         shutil.copytree(TREE / each, tmp_path / "shoal" / each, ignore=shutil.ignore_patterns("__pycache__"))
+    for file in (tmp_path / "shoal" / "agent" / "top_level").iterdir():
+        file.rename(tmp_path / "shoal" / file.name)
     # Pyright looks for libraries in the first Python on the PATH, and `.venv` may not be activated.
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     return subprocess.run(
@@ -51,10 +53,12 @@ print([name for name in shown if isinstance(getattr(package, name), types.Module
 
 def test_a_type_checker_refuses_misspelled_imports_and_accepts_slices(tmp_path):
     wrong = [f"from shoal.{package} import Clinet" for package in (*PACKAGES, "agent.client")]
+    wrong += ["from shoal import Clinet", "shoal.Client().Clinet", "shoal.aio.Clinet"]
     right = ["from shoal.agent import Client, aio", "aio.Client()", "print(Client().find()[:2][0].name)"]
-    (tmp_path / "program.py").write_text("\n".join(wrong + right))
+    right += ["import shoal", "shoal.__version__.split()", "shoal.PlacementRequirement().equals('zone', 'b')"]
+    (tmp_path / "program.py").write_text("\n".join(right + wrong))
     told = pyright(tmp_path, "program.py").stdout
-    assert told.count('error: "Clinet"') == told.count("error:") == len(wrong), told
+    assert len(re.findall('error: .*"Clinet"', told)) == told.count("error:") == len(wrong), told
 
 
 def test_the_programs_of_the_manual_pass_the_type_checker(tmp_path):

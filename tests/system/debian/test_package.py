@@ -56,6 +56,8 @@ def test_installed_it_runs_and_purged_it_has_left_nothing(debian):
     assert debian.run("systemctl", "is-enabled", "shoal") == "enabled\n"
     assert debian.run("dpkg", "--verify", "shoal") == ""
     debian.shoal("config", "check")
+    version = debian.run("/opt/shoal/bin/python", "-c", "from shoal import Client, __version__; print(__version__)")
+    assert debian.run("/opt/shoal/bin/python", "-m", "shoal", "--version").startswith(f"shoal {version.strip()} ")
     debian.run("systemctl", "enable", "shoal.socket", "shoal-online")
     debian.shoal("system", "install", "--agent-only")
     debian.run("apt-get", "purge", "-qq", "shoal")

@@ -1,4 +1,4 @@
-"""The wheel, built from the tracked files, contains the four packages, Hydra's launcher and nothing else."""
+"""The wheel, built from the tracked files, contains `shoal`, its four packages and Hydra's launcher, and no more."""
 
 import email
 import os
@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import releases
 
 TREE = Path(__file__).parents[3]
 PACKAGES = ("agent", "gossip", "capabilities", "placement")
@@ -52,7 +53,8 @@ def unpacked(wheel, tmp_path):
 
 def in_wheel(name):
     """Returns the path of a tracked file. Hydra looks for launchers only in a namespace of its own."""
-    return f"shoal/{name}".replace("shoal/agent/integrations/hydra_plugins/", "hydra_plugins/")
+    path = f"shoal/{name}".replace("shoal/agent/top_level/", "shoal/")
+    return path.replace("shoal/agent/integrations/hydra_plugins/", "hydra_plugins/")
 
 
 def dist_info(wheel):
@@ -84,6 +86,38 @@ def test_it_runs_by_itself_and_says_its_version(unpacked, wheel):
     where, version = done.stdout.splitlines()
     assert where == str(unpacked / "shoal" / "agent" / "cli" / "__init__.py")
     assert version.startswith(f"shoal {wheel.name.split('-')[1]} ")
+
+
+def python_with(folders, *arguments):
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, folders))}
+    return subprocess.check_output([sys.executable, "-P", *arguments], env=variables, text=True).split()
+
+
+WHICH = "import shoal; print(shoal.__version__, shoal.Client.__init__.__code__.co_filename, shoal.aio.__file__)"
+
+
+def test_its_top_level_package_has_the_client_the_version_and_the_command(unpacked, wheel):
+    version, *files = python_with([unpacked], "-c", WHICH)
+    assert version == wheel.name.split("-")[1]
+    assert all(Path(file).is_relative_to(unpacked) for file in files)
+    assert python_with([unpacked], "-m", "shoal", "--version")[:2] == ["shoal", version]
+
+
+def test_the_release_that_comes_first_on_the_module_path_wins(unpacked):
+    """0.15.0 is a namespace package, which Python would pass over."""
+    older = releases.unpacked("fa201070")
+    version, *files = python_with([older, unpacked], "-c", WHICH)
+    assert version == "0.15.0"
+    assert all(Path(file).is_relative_to(older) for file in files)
+    _, *files = python_with([unpacked, older], "-c", WHICH)
+    assert all(Path(file).is_relative_to(unpacked) for file in files)
+
+
+def test_a_program_keeps_its_own_module_in_the_namespace(unpacked, tmp_path_factory):
+    own = tmp_path_factory.mktemp("own")
+    (own / "shoal").mkdir()
+    (own / "shoal" / "extension.py").write_text("print('found')")
+    assert python_with([unpacked, own], "-c", "import shoal.extension, shoal.agent") == ["found"]
 
 
 def test_its_metadata_says_how_to_run_it_and_on_what(unpacked, wheel):
