@@ -1,10 +1,11 @@
 """An installation of shoal that is upgraded in place, and the queue of its user."""
 
+import shutil
 import subprocess
 import sys
 
 import psutil
-from releases import PACKAGES, ROOT, TODAY, unpacked
+from releases import PACKAGES, ROOT, TODAY, assert_loads, unpacked
 from shoal.agent.jobs import events
 from shoal.agent.jobs.queue.calls import ListJobs, QueueCall
 from shoal.agent.jobs.queue.files import connect, is_listening, pid_at
@@ -24,13 +25,20 @@ class Installation:
         (directory / "ssh").chmod(0o755)
         self.variables = environment(SHOAL_SSH=str(directory / "ssh"), XDG_STATE_HOME=str(directory / "home"))
         self.variables.pop("SSH_AUTH_SOCK", None)
-        self.command = ("env", f"PYTHONPATH={self._site}", sys.executable, "-m", "shoal.agent.cli")
+        self._python = ("env", f"PYTHONPATH={self._site}", sys.executable)
+        self.command = (*self._python, "-m", "shoal.agent.cli")
 
     def install(self, release):
         source = ROOT if release == TODAY else unpacked(release) / "shoal"
         for package in PACKAGES:
             (self._site / "new").symlink_to(source / package)
             (self._site / "new").replace(self._site / "shoal" / package)
+        # Releases up to 0.15.0 have no top-level files.
+        for name in ("__init__.py", "__main__.py"):
+            (self._site / "shoal" / name).unlink(missing_ok=True)
+            if (source / "agent" / "top_level" / name).exists():
+                shutil.copy(source / "agent" / "top_level" / name, self._site / "shoal")
+        assert_loads(self._python, release)
 
     def shoal(self, agent, *words, fails=False, **variables):
         done = subprocess.run(

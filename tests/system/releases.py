@@ -66,11 +66,24 @@ def _replayed(releases, name):
     return facts
 
 
+@functools.cache
 def python(release):
     """Returns the command of an interpreter in which `shoal` is this release."""
     if release == TODAY:
         return (sys.executable,)
-    return ("env", f"PYTHONPATH={unpacked(release)}", sys.executable)
+    command = ("env", f"PYTHONPATH={unpacked(release)}", sys.executable)
+    assert_loads(command, release)
+    return command
+
+
+def assert_loads(interpreter, release):
+    """Fails if the interpreter imports another release. A test would then compare today's code with itself."""
+    source = ROOT
+    if release != TODAY:
+        source = unpacked(release) / "shoal"
+    program = "import shoal.agent; print(shoal.agent.__version__, shoal.agent.__file__)"
+    version, file = subprocess.check_output([*interpreter, "-c", program], text=True).strip().split(" ", 1)
+    assert Path(file).samefile(source / "agent" / "__init__.py"), f"expected {release}, but got {version} from {file}"
 
 
 @functools.cache
