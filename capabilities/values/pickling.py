@@ -5,8 +5,9 @@ such a field travels as a dict. The state keeps the form that attrs gives it, a 
 So other releases read these pickles, and this release reads theirs.
 """
 
+from collections.abc import Callable
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import attrs
 
@@ -18,10 +19,54 @@ _CACHE = "derived"
 
 
 def picklable(kind: _Class) -> _Class:
-    """Decorates an attrs class with slots. A field that an older release's pickle lacks gets its default."""
+    """Decorates an attrs class with slots, so that its read-only maps can be pickled. Includes `fills_new_fields`."""
     setattr(kind, "__getstate__", _state_of)  # noqa: B010 - type checkers refuse to assign a method
     setattr(kind, "__setstate__", _restore)  # noqa: B010
+    return fills_new_fields(kind)
+
+
+def fills_new_fields(kind: _Class) -> _Class:
+    """Decorates an attrs class. A field that an older release's pickle lacks gets its default, also in a subclass."""
+
+    def init_subclass(subclass: Any, **keywords: object) -> None:
+        cast("Any", super)(kind, subclass).__init_subclass__(**keywords)
+        # attrs gives each subclass with slots its own `__setstate__`, which leaves missing fields unset.
+        if "__setstate__" in subclass.__dict__:
+            subclass.__setstate__ = _with_defaults(subclass.__setstate__)
+
+    setattr(kind, "__setstate__", _with_defaults(getattr(kind, "__setstate__", _restore_attributes)))  # noqa: B010
+    setattr(kind, "__init_subclass__", classmethod(init_subclass))  # noqa: B010
     return kind
+
+
+def _restore_attributes(value: object, state: Any) -> None:
+    """Does what pickle does for a class without `__setstate__`. A subclass with slots has a state of two parts."""
+    attributes: Any = state
+    slots: Any = {}
+    if not isinstance(state, dict):
+        attributes, slots = state
+    vars(value).update(attributes or {})
+    for name, field in slots.items():
+        object.__setattr__(value, name, field)
+
+
+def _with_defaults(restore: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
+    def restore_all(value: Any, state: object) -> None:
+        restore(value, state)
+        for field in attrs.fields(value.__class__):
+            if field.default is not attrs.NOTHING and not hasattr(value, field.name):
+                object.__setattr__(value, field.name, _default_of(field, value))
+
+    return restore_all
+
+
+def _default_of(field: Any, value: object) -> object:
+    default = field.default
+    if not hasattr(default, "factory"):
+        return default
+    if default.takes_self:
+        return default.factory(value)
+    return default.factory()
 
 
 def _state_of(value: Any) -> dict[str, Any]:
@@ -38,11 +83,6 @@ def _state_of(value: Any) -> dict[str, Any]:
 def _restore(value: Any, state: dict[str, Any]) -> None:
     for field in attrs.fields(value.__class__):
         if field.name in state.get(_READ_ONLY, ()):
-            restored = MappingProxyType[Any, Any](state[field.name])
+            object.__setattr__(value, field.name, MappingProxyType[Any, Any](state[field.name]))
         elif field.name in state:
-            restored = state[field.name]
-        elif hasattr(field.default, "factory"):
-            restored = field.default.factory()
-        else:
-            restored = field.default
-        object.__setattr__(value, field.name, restored)
+            object.__setattr__(value, field.name, state[field.name])

@@ -3,9 +3,9 @@
 If a check fails:
 
 - JSON: give the tuple field a converter, because JSON restores a list.
-- stored pickle: decorate the class with `picklable`, so that a new field gets its default.
+- stored pickle: decorate the class with `picklable` or `fills_new_fields`, so that a new field gets its default.
 - subclass with a constructor: `attrs.evolve` calls that constructor, so do not use it on the caller's value.
-- array: ask a collection for its length, and not for its truth.
+- array: give the field the converter `array_as_tuple`.
 - a new class lacks arguments: add a sample to `value_samples.py`.
 """
 
@@ -19,14 +19,10 @@ from public_values import OK
 from releases import RELEASES, marks_of, python
 
 # Beginnings of the names of checks that are known to fail.
-KNOWN_FAILURES = (
-    "AntiAffinity: array as apart_from",
-    "Spread: array as placed",
-    *(f"{name}: array as {field}" for name in ("Options", "Options/filled") for field in ("avoid", "same")),
-    *(f"{name}: JSON: is equal" for name in ("Task", "Task/command", "Task/too large")),
-    *(f"{name}: subclass with a constructor" for name in ("Task/command", "Task/too large")),
-    *(f"{name}: stored pickle of subclass" for name in ("Task", "Task/command", "Task/too large")),
-    *(f"{name}: stored pickle of subclass with a field" for name in ("NodeRecord", "Options", "Options/filled")),
+KNOWN_FAILURES = tuple(
+    f"{name}: {form}subclass with a constructor"
+    for name in ("Task/command", "Task/too large")
+    for form in ("", "stored pickle of ")
 )
 
 
@@ -36,7 +32,8 @@ def test_a_check_fails_only_if_it_failed_in_the_release(release, tmp_path):
     before = json.loads(subprocess.check_output([*python(release), public_values.__file__, stored]))
     today = public_values.outcomes(pickle.loads(stored.read_bytes()))
     assert set(before) <= set(today)
-    # A check of a new class or field has no earlier outcome, and must pass.
-    broken = {name: error for name, error in today.items() if error != OK and before.get(name, OK) == OK}
+    # A new check has no earlier outcome, and must pass. So must every check of an array.
+    excused = {name for name, outcome in before.items() if outcome != OK and ": array as " not in name}
+    broken = {name: outcome for name, outcome in today.items() if outcome != OK and name not in excused}
     unknown = [f"{name}: {error}" for name, error in broken.items() if not name.startswith(KNOWN_FAILURES)]
     assert not unknown, "\n".join(unknown)
