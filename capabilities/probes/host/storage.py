@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
-from ..access.deadline import Work, run_all
-from ..access.machine import DiskUsage
+from ..access.deadline import JobOutcome, Work, run_all
+from ..access.machine import DiskUsage, Facades
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from .mounts import Mount, mounts, root_mount
@@ -78,11 +78,17 @@ def detect(probe: ProbeRun) -> None:
     _counts(probe)
 
 
+def ask_usages(facades: Facades, paths: Sequence[str]) -> dict[str, JobOutcome[DiskUsage]]:
+    """Asks the file systems of `paths` in parallel, and returns the unchecked answer or the error for each path."""
+    names = {path: f"statvfs {path}" for path in paths}
+    outcomes = run_all({name: Work(partial(facades.disk_usage, path), USAGE_SECONDS) for path, name in names.items()})
+    return {path: outcomes[name] for path, name in names.items()}
+
+
 def usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
     """Returns size and free bytes of the file systems of `paths`. A path that fails or times out is left out."""
-    works = {f"statvfs {path}": Work(partial(probe.facades.disk_usage, path), USAGE_SECONDS) for path in paths}
     by_path: dict[str, DiskUsage] = {}
-    for path, outcome in zip(paths, run_all(works).values(), strict=True):
+    for path, outcome in ask_usages(probe.facades, paths).items():
         if outcome.answer is not None and 0 <= outcome.answer.free <= outcome.answer.total:
             by_path[path] = outcome.answer
         elif outcome.error_number != errno.ENOENT:

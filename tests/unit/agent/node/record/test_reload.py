@@ -8,6 +8,7 @@ import structlog
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import Refused
 from shoal.agent.node import hardware as machine
+from shoal.agent.node.disks import DiskSpace
 from shoal.agent.node.record import own_record
 from shoal.agent.node.record.layers import CONFIGURED_SHARE
 from shoal.agent.node.sections import RecordPayload
@@ -45,15 +46,15 @@ class Machine:
             seconds={},
         )
 
-    def free_space(self, paths):
-        return {path: self.free.get(path) for path in paths}
+    async def measure_disks(self, paths):
+        return {path: DiskSpace(free_mb=self.free.get(path)) for path in paths}
 
 
 @pytest.fixture
 def found(monkeypatch):
     pretended = Machine()
     monkeypatch.setattr(machine.survey, "detect", pretended.detect)
-    monkeypatch.setattr(machine.survey, "free_space", pretended.free_space)
+    monkeypatch.setattr("shoal.agent.node.record.own_record.measure_disks", pretended.measure_disks)
     monkeypatch.setattr(machine.survey, "sample_vitals", lambda: {"load1_centi": 42})
     return pretended
 
