@@ -5,6 +5,7 @@
 
 from collections.abc import Iterable
 from operator import itemgetter
+from typing import NamedTuple
 
 from ..access.probe import ProbeRun
 from ..access.reader import reason
@@ -81,6 +82,26 @@ def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozense
     if not online or allowed <= online:
         return online
     return allowed if len(allowed) == len(online) else frozenset()
+
+
+class CpuSets(NamedTuple):
+    """Sets of CPUs in the kernel's numbering, which explain how many CPUs this process can use. Empty if unknown.
+
+    `available`: the online CPUs within the cgroup's cpuset. `allowed`: the affinity mask. `isolated`: the CPUs of the
+    boot parameter `isolcpus`, to which the kernel moves no process by itself.
+    """
+
+    available: frozenset[int] = frozenset()
+    allowed: frozenset[int] = frozenset()
+    isolated: frozenset[int] = frozenset()
+
+
+def cpu_sets(probe: ProbeRun) -> CpuSets:
+    allowed = _affinity(probe)
+    online = _kernel_numbers(probe.members(ONLINE) or frozenset(), allowed)
+    in_cgroup, _ = cpuset(probe, locate(probe))
+    available = online & in_cgroup if in_cgroup else online
+    return CpuSets(available, allowed, probe.members(f"{CPU}/isolated") or frozenset())
 
 
 def usable_milli(probe: ProbeRun, groups: Groups) -> int | None:

@@ -68,6 +68,18 @@ async def test_refused_packets_are_reported_with_address_and_likely_reason(
     assert "another key, no key, or another cluster name" in packets.todo
 
 
+async def test_isolated_cpus_are_named_with_the_setting_that_holds_them_back(monkeypatch, tmp_path):
+    cpus = frozenset(range(8))
+    monkeypatch.setattr("shoal.agent.daemon.examine.cpu_sets", lambda: survey.CpuSets(cpus, cpus, frozenset({5, 6, 7})))
+    monkeypatch.setattr(survey, "PROBES", {})
+    settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": str(tmp_path / "api.sock")}}
+    async with open_agent(Config.of({**settings, "labels": {"cpu_count": 8}, "reserve": {"cpus": 1}})) as agent:
+        findings = diagnose(await agent._agent.handle.examine())
+    (remark,) = (finding for finding in findings if finding.check == "cpus")
+    assert "isolated CPUs 5-7" in remark.what
+    assert "reserve.cpus = 3 " in remark.todo
+
+
 async def test_a_memory_limit_of_the_service_is_named_and_fails_no_check(monkeypatch, tmp_path):
     limit = cgroup.MemoryLimit(64 << 20, "/sys/fs/cgroup/system.slice/shoal.service/memory.max", 2)
     monkeypatch.setattr(cgroup, "memory_limits", lambda *_: [limit])

@@ -6,7 +6,7 @@ from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, diagnose
 from shoal.agent.cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket
 from shoal.agent.daemon.examine import refusals, shared_addresses
 from shoal.agent.node.keys.facts import KeyFacts, RingFacts
-from shoal.capabilities.survey import DetectWarning
+from shoal.capabilities.survey import CpuSets, DetectWarning
 from shoal.gossip import Note
 from shoal.placement import NodeRecord, NodeState, View
 
@@ -74,6 +74,38 @@ def test_an_empty_mig_card_changes_no_finding_of_another_check(state):
     facts = attrs.evolve(WELL, **state)
     found = diagnose(attrs.evolve(facts, empty_mig_cards=(0,)))
     assert tuple(each for each in found if each.check != "mig") == diagnose(facts)
+
+
+def cpu_remarks(allowed, isolated=(), usable=None, reserved=0):
+    """Returns the texts of the check `cpus` on a machine with 8 CPUs."""
+    sets = CpuSets(frozenset(range(8)), frozenset(allowed), frozenset(isolated))
+    facts = attrs.evolve(WELL, cpu_sets=sets, usable_cpus=usable or len(sets.allowed), reserved_cpus=reserved)
+    found = [each for each in diagnose(facts) if each.check == "cpus"]
+    assert all(each.level == OK for each in found)
+    return [f"{each.what}: {each.todo}" for each in found]
+
+
+def test_an_affinity_mask_is_named_only_if_it_decides_the_size_of_the_node():
+    (remark,) = cpu_remarks([0])
+    assert "affinity mask limits this node to 1 of 8 CPUs" in remark
+    assert "OMP_PROC_BIND" in remark
+    assert not cpu_remarks(range(8))
+    assert not cpu_remarks([0, 1], usable=0.5)
+    assert not cpu_remarks([0, 1], isolated=range(2, 8))
+
+
+def test_isolated_cpus_are_named_until_the_advised_reserve_is_set():
+    (remark,) = cpu_remarks(range(8), isolated=[2, 3, 4, 7, 9])
+    assert "isolated CPUs 2-4,7 " in remark
+    assert "reserve.cpus = 4 " in remark
+    assert cpu_remarks(range(8), isolated=[2, 3, 4, 7], reserved=3)
+    assert not cpu_remarks(range(8), isolated=[2, 3, 4, 7], reserved=4)
+
+
+def test_the_advised_reserve_follows_a_quota_and_leaves_one_cpu():
+    assert not cpu_remarks(range(8), isolated=[6, 7], usable=6)
+    assert "reserve.cpus = 0.5 " in cpu_remarks(range(8), isolated=[6, 7], usable=6.5)[0]
+    assert "reserve.cpus = 1 " in cpu_remarks([6, 7], isolated=[6, 7])[-1]
 
 
 def test_a_full_member_table_is_a_problem():

@@ -1,4 +1,6 @@
 import pytest
+from shoal.capabilities.probes.access.probe import ProbeRun
+from shoal.capabilities.probes.host.cpu import cpu_sets
 
 ONLINE = "/sys/devices/system/cpu/online"
 CPU = "/sys/devices/system/cpu"
@@ -341,3 +343,27 @@ def test_where_the_online_list_is_refused_the_source_with_most_counts(detected):
     }
     facts = detected(given)
     assert (facts["cpu_count"], facts["cpu_usable_milli"]) == (8, 8000)
+
+
+@pytest.mark.parametrize(
+    ("text", "isolated"),
+    [
+        (None, set()),
+        ("\n", set()),
+        ("3\n", {3}),
+        ("1-3\n", {1, 2, 3}),
+        ("1,4-5,7\n", {1, 4, 5, 7}),
+        ("(null)\n", set()),
+    ],
+)
+def test_the_sets_of_cpus_are_read_as_the_kernel_writes_them(pretend, text, isolated):
+    files = {
+        "/sys/devices/system/cpu/online": "0-7\n",
+        "/proc/self/cgroup": "0::/box\n",
+        "/sys/fs/cgroup/box/cpuset.cpus.effective": "0-3\n",
+        "call:os.sched_getaffinity": [0, 1],
+    }
+    if text is not None:
+        files["/sys/devices/system/cpu/isolated"] = text
+    machine = pretend(files)
+    assert cpu_sets(ProbeRun("cpu", machine.reader, machine.facades)) == ({0, 1, 2, 3}, {0, 1}, isolated)
