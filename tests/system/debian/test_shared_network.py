@@ -12,7 +12,7 @@ import pytest
 
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
-RULES, LOAD, CADDYFILE, SERVE = (block.text for block in pages.left_to(__file__, "docs/guides/operate.md"))
+RULES, LOAD, CADDYFILE, SERVE = (block.text for block in pages.left_to(__file__, "docs/guides/secure.md"))
 KEY = "0123456789abcdef0123"
 CERTIFICATE = (
     "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=alpha -addext subjectAltName=DNS:alpha"
@@ -126,5 +126,5 @@ def test_another_machine_reaches_only_ssh_and_https(machines):
     check_https(alpha, beta, gamma)
     check_new_node(alpha, beta, gamma)
 
-    beta.typed(*re.findall(r"`(sudo nft delete [^`]*)`", pages.read("docs/guides/operate.md")))
+    beta.typed(*re.findall(r"`(sudo nft delete [^`]*)`", pages.read("docs/guides/secure.md")))
     assert port in reachable(gamma, beta, "fd79::2")

@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = [pytest.mark.root, pytest.mark.big]
 
-EXPEL, EXPEL_LINE, REMOVE, REMOVE_LINES = (block.text for block in pages.left_to(__file__, "docs/guides/operate.md"))
+EXPEL, EXPEL_LINE, REMOVE, REMOVE_LINES = (block.text for block in pages.left_to(__file__, "docs/guides/secure.md"))
 # ann is the administrator. bob gets her ssh key, so that the machines need not exchange one.
 ACCOUNTS = """
 echo 'ann ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/ann

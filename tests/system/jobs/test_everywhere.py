@@ -96,7 +96,7 @@ def test_without_a_shared_home_jobs_says_where_the_others_are_and_a_job_means_it
 
 
 def test_the_jobs_of_a_dead_node_are_shown_and_taken_over(make_lab, tmp_path, monkeypatch, capfd, eventually):
-    (example,) = pages.left_to(__file__, "docs/guides/operate.md")
+    (example,) = pages.left_to(__file__, "docs/guides/remove-machines.md")
     look, take_over = (line.removeprefix("shoal ").replace("alpha", "home") for line in example.commands)
     with make_lab() as lab:
         user = User(lab, tmp_path, monkeypatch, capfd)

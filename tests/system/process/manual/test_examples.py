@@ -28,7 +28,10 @@ LABS = {
         *("README", "guides/several-nodes", "guides/slurm", "guides/checkpoints", "guides/workers"),
         "guides/troubleshooting",
     ),
-    "jobs": ("guides/jobs", "guides/sweeps", "guides/operate"),
+    "jobs": (
+        *("guides/jobs", "guides/sweeps"),
+        *("guides/operate", "guides/configure-nodes", "guides/secure", "guides/remove-machines"),
+    ),
     "runtimes": ("guides/runtimes",),
 }
 # These start hundreds of processes, restart agents, or start a cluster of Dask.
