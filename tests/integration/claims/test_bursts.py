@@ -104,8 +104,9 @@ async def test_a_request_that_has_overtaken_an_older_one_gives_it_the_last_gpu(o
         await lab.until(lab.held)
         await lab.call("a", "claim", claim_id="other", gpus=1)
         desk.held_back.clear()
+        await lab.until(lambda: lab.waiting() >= {"young"})
+        assert ("a", "young") in desk.sent("release")  # or else the older request waits until that lease expires
         assert await desk.nodes(1) == {"old": "a"}
-        await lab.until(lambda: lab.waiting() == {"young"})
         await lab.call("a", "release", claim_id="other")
         assert await desk.nodes(2) == {"old": "a", "young": "a"}
 
@@ -121,6 +122,37 @@ async def test_a_cancelled_request_leaves_no_claim_and_holds_nobody_up(open_desk
         desk.held_back.clear()
         assert await desk.nodes(1) == {served: "a"}
         await lab.until(lambda: lab.held() == {"a": [served]})
+
+
+@pytest.mark.parametrize("more", [{}, {"copies": 2}], ids=["single", "group"])
+@pytest.mark.parametrize("cancelled", "123")
+async def test_cancel_finds_a_request_that_has_not_queued_yet(open_desk, cancelled, more):
+    """Of single requests, 1 awaits its node, 2 keeps a claim back, and 3 awaits admission. Groups search apart."""
+    async with open_desk(a=6 if more else 2, has_key=True) as (lab, desk):
+        desk.held_back = {"claim"} if more else {"1"}
+        await desk.ask(*"123", **more)
+        await lab.until(lambda: len(desk.sent("claim")) == 3 if more else lab.held())
+        assert (await lab.call("a", "cancel", claim_id=cancelled))["was"] == "waiter"
+        await lab.until(lambda: desk.answers)
+        assert desk.answers.pop(cancelled)["verdict"] == "cancelled"
+        desk.held_back.clear()
+        others = {*"123"} - {cancelled}
+        assert set(await desk.nodes(2)) == others
+        await lab.until(lambda: {claim_id[0] for claim_id in lab.held()["a"]} == others)
+
+
+async def test_a_request_that_is_cancelled_as_its_search_ends_gives_its_claim_back(open_desk, monkeypatch):
+    search = burst.Burst.search
+
+    async def search_and_cancel(*arguments):
+        outcome = await search(*arguments)
+        desk.coordinator.cancel(*desk.coordinator.cancellable())
+        return outcome
+
+    monkeypatch.setattr(burst.Burst, "search", search_and_cancel)
+    async with open_desk(a=1) as (lab, desk):
+        answer = await lab.call("desk", "reserve", claim_id="late", gpus=1, wait_s=True)
+        assert (answer["verdict"], lab.held()) == ("cancelled", {})
 
 
 @pytest.mark.parametrize("is_lost", [False, True])

@@ -242,3 +242,30 @@ def test_a_worker_that_can_never_fit_blocks_no_other_service():
     embed = Service(lab, "embed", 1, gpus=0.3)
     lab.run(1)
     assert (len(chat.running), len(embed.running)) == (1, 1)
+
+
+@clusters
+def test_every_waiting_request_can_be_cancelled_and_leaves_nothing_behind(nodes, seed):
+    """`integration/claims/test_bursts.py` cancels the requests that have not reached the wait queue yet."""
+    chance, lab = random.Random(seed), pinned(nodes, seed, 2, loss=0.05, delay=0.02)
+    cancelled = []
+
+    def cancel(job):
+        if job.started is not None:
+            return
+        if lab.nodes[job.home].leave(job):
+            cancelled.append(job)
+        else:  # a claim of its wait group is under way
+            lab.after(0.01, cancel, job)
+
+    for _ in range(40):
+        job, at = mixed_job(chance, nodes, 6), chance.uniform(0, 20)
+        lab.after(at, lab.submit, job)
+        lab.after(at + chance.expovariate(0.3), cancel, job)
+    lab.run(21)
+    assert lab.run(60, until=lambda: not lab.waiting())
+    assert lab.run(100, until=lambda: not any(node.line or node.wait_groups for node in lab.nodes))
+    lab.run(30)
+    assert len(cancelled) > 10
+    assert [job for job in cancelled if job.started is not None] == []
+    assert {claim.user for node in lab.nodes for claim in node.ledger} <= {"notebooks"}
