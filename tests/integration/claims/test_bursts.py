@@ -187,6 +187,19 @@ async def test_a_burst_leaves_a_silent_node_and_returns_when_it_answers(open_des
         assert (await desk.nodes(4))["4"] == "a"
 
 
+async def test_a_burst_that_goes_on_uses_a_node_again_once_the_node_answers(open_desk):
+    async with open_desk(a=8, b=8, stalls_after=2) as (lab, desk):
+        desk.held_back = {"a", "1"}  # the first request never gets an answer, so the burst does not end
+        await desk.ask("1", "2", options=PREFER_A)
+        await lab.until(lambda: lab.held() == {"b": ["2"]})
+        (watch,) = (each._stalls for each in desk.coordinator._bursts.values())
+        desk.held_back = {"1"}
+        await lab.until(lambda: watch._patience > 2)  # the probe has been answered
+        await desk.ask("3", options=PREFER_A)
+        await lab.until(lambda: any(claim_id == "3" for _, claim_id in desk.sent("claim")))
+        assert ("a", "3") in desk.sent("claim")
+
+
 async def test_a_silent_node_of_a_full_cluster_keeps_no_request_out_of_the_queue(open_desk):
     async with open_desk(a=1, b=1, stalls_after=2) as (lab, desk):
         for node in "ab":
