@@ -13,6 +13,7 @@ from collections.abc import Sequence
 import attrs
 
 from ...values.saved_text import encoding_of
+from .fork_delays import PROGRAM_STARTS
 from .leftovers import end_writers
 
 # Default limit in seconds: enough for `--version` of a slow interpreter on a loaded machine.
@@ -52,18 +53,19 @@ def run(
     TimeoutError (an OSError) after `seconds`.
     """
     user, group = _nobody() if unprivileged else (None, None)
-    child = subprocess.Popen(  # noqa: S603 - an argv list, never a shell
-        list(argv),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        cwd="/",
-        env=PLAIN_ENVIRONMENT,
-        start_new_session=True,
-        user=user,
-        group=group,
-        extra_groups=[] if user is not None else None,
-    )
+    with PROGRAM_STARTS.step():
+        child = subprocess.Popen(  # noqa: S603 - an argv list, never a shell
+            list(argv),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            cwd="/",
+            env=PLAIN_ENVIRONMENT,
+            start_new_session=True,
+            user=user,
+            group=group,
+            extra_groups=[] if user is not None else None,
+        )
     try:
         return _collect(child, time.monotonic() + seconds, limit)
     except TimeoutError as late:

@@ -69,7 +69,7 @@ def assert_fork_waits_for(function):
 def patient_forks(monkeypatch):
     Library().use()  # loads the modules of a session
     nvml_forks._sessions.reset()  # other tests leave hung sessions behind
-    monkeypatch.setattr(nvml_forks, "WAIT_SECONDS", PATIENCE)
+    monkeypatch.setattr(nvml_forks._sessions, "seconds", PATIENCE)
 
 
 @pytest.mark.parametrize("function", ["nvmlInit", "nvmlShutdown"])
@@ -80,7 +80,7 @@ def test_a_child_does_not_inherit_the_librarys_lock(function):
 def test_a_hung_driver_delays_one_fork_and_forks_wait_again_when_it_has_recovered(monkeypatch):
     with busy_in("nvmlInit") as library:
         with monkeypatch.context() as patch:
-            patch.setattr(nvml_forks, "WAIT_SECONDS", 0.05)
+            patch.setattr(nvml_forks._sessions, "seconds", 0.05)
             assert holds_in_child(library.lock.locked)
         with busy_in("nvmlInit"):
             began = time.monotonic()

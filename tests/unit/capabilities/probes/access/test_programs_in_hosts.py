@@ -1,0 +1,84 @@
+"""Programs that a probe runs inside a host that forks, or that reaps all its children."""
+
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from tests.deadlines import PATIENCE
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the holders of a pipe are found in /proc")
+
+HEAD = f"""
+import os, signal, socket, subprocess, sys, threading, time
+from shoal.capabilities.probes.access import fork_delays, programs
+fork_delays.PROGRAM_STARTS.seconds = PATIENCE = {PATIENCE}
+"""
+
+
+def host(body, *arguments):
+    command = [sys.executable, "-W", "ignore", "-c", HEAD + textwrap.dedent(body), *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * PATIENCE, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+@pytest.mark.parametrize("kind", ["worker", "grandchild", "daemon", "without readers", "inheritable"])
+def test_a_process_of_the_host_that_holds_the_programs_pipes_is_spared(kind):
+    """The fork happens once the pipes exist, as when C code forks without Python's hooks."""
+    body = """
+        ours, theirs = socket.socketpair()
+        execute = subprocess.Popen._execute_child
+
+        def fork_and_execute(program, *arguments):
+            if os.fork() == 0:
+                ours.close()
+                if sys.argv[1] == "daemon":
+                    os.setsid()
+                    os.fork() and os._exit(0)
+                elif sys.argv[1] == "grandchild" and os.fork():
+                    os.wait(), os._exit(0)
+                elif sys.argv[1] == "without readers":
+                    program.stdout.close(), program.stderr.close()
+                elif sys.argv[1] == "inheritable":
+                    for number in os.listdir("/proc/self/fd"):
+                        if os.path.exists(f"/proc/self/fd/{number}"):
+                            os.set_inheritable(int(number), True)
+                theirs.send(b"ready"), theirs.recv(1), theirs.send(b"alive"), os._exit(0)
+            theirs.close(), ours.recv(5)
+            execute(program, *arguments)
+
+        subprocess.Popen._execute_child = fork_and_execute
+        answer = programs.run(["/bin/echo", "a=1"], seconds=PATIENCE)
+        ours.send(b"?")
+        print(answer.code, answer.output.strip(), ours.recv(5).decode())
+    """
+    assert host(body, kind) == "0 a=1 alive\n"
+
+
+def test_a_worker_that_is_forked_during_a_start_does_not_hold_up_the_program():
+    """The start pauses after it has made the pipe on which `Popen` waits for the exec."""
+    body = """
+        is_starting, has_forked, answers = threading.Event(), threading.Event(), []
+        close_ends = subprocess.Popen._close_pipe_fds
+
+        def is_fork_waiting():
+            frame = sys._current_frames()[threading.main_thread().ident]
+            return frame.f_code.co_name == "wait" and frame.f_back.f_back.f_code.co_name == "_before_fork"
+
+        def pause(*arguments):
+            is_starting.set()
+            while not has_forked.wait(0.01) and not is_fork_waiting():
+                pass
+            close_ends(*arguments)
+
+        subprocess.Popen._close_pipe_fds = pause
+        probe = threading.Thread(target=lambda: answers.append(programs.run(["/bin/echo", "a=1"], seconds=PATIENCE)))
+        probe.start(), is_starting.wait()
+        worker = os.fork() or signal.pause()
+        has_forked.set(), probe.join(PATIENCE)
+        print([answer.output for answer in answers])
+        os.kill(worker, signal.SIGKILL)
+    """
+    assert host(body) == "['a=1\\n']\n"
