@@ -1,3 +1,4 @@
+import errno
 import os
 import signal
 import sys
@@ -8,6 +9,11 @@ import pytest
 from shoal.capabilities.probes.access.programs import run
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="programs are run on POSIX systems only")
+
+
+@pytest.fixture(autouse=True, params=[False, True], ids=["direct", "in a shell"])
+def _either_way(request, monkeypatch):
+    monkeypatch.setattr("shoal.capabilities.probes.access.programs._needs_shell", lambda: request.param)
 
 
 def python(code, **limits):
@@ -99,6 +105,26 @@ def test_too_much_output_is_refused():
 def test_a_program_that_is_not_there():
     with pytest.raises(FileNotFoundError):
         run(("/no/such/program",))
+
+
+@pytest.mark.parametrize(
+    ("text", "mode", "number"),
+    [("echo a=1", 0o755, errno.ENOEXEC), ("#!/bin/sh\n", 0o644, errno.EACCES), ("#!/no/shell\n", 0o755, errno.ENOENT)],
+)
+def test_a_file_that_cannot_be_executed(tmp_path, text, mode, number):
+    (path := tmp_path / "hook").write_text(text)
+    path.chmod(mode)
+    with pytest.raises(OSError, match=os.strerror(number)):
+        run((str(path),))
+
+
+def test_a_command_that_the_program_misses_is_the_programs_failure():
+    assert run(("/bin/sh", "-c", "no-such-command")).code == 127
+
+
+def test_a_program_may_signal_its_own_group():
+    assert run(("/bin/sh", "-c", "trap '' TERM; kill 0; exit 4")).code == 4
+    assert run(("/bin/sh", "-c", "kill -KILL 0")).code == -signal.SIGKILL
 
 
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give its privileges away")

@@ -82,3 +82,31 @@ def test_a_worker_that_is_forked_during_a_start_does_not_hold_up_the_program():
         os.kill(worker, signal.SIGKILL)
     """
     assert host(body) == "['a=1\\n']\n"
+
+
+REAPERS = {
+    "ignores": "signal.signal(signal.SIGCHLD, signal.SIG_IGN)",
+    "handler": "signal.signal(signal.SIGCHLD, reap)",
+    "C code": "import ctypes; ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_IGN))",
+    "C code, no waitid": "del os.waitid; import ctypes; ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(1))",
+    "gevent": "from gevent import monkey; monkey.patch_all()",
+}
+
+
+@pytest.mark.parametrize("reaper", REAPERS)
+def test_a_host_that_reaps_all_children_hides_no_status(reaper):
+    body = """
+        def reap(*_):
+            try:
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
+            except ChildProcessError:
+                pass
+
+        exec(sys.argv[1])
+        socket.setdefaulttimeout(0.001)
+        for code in 3, 0, 1:
+            answer = programs.run(["/bin/sh", "-c", f"echo a=1; exit {code}"], seconds=PATIENCE)
+            print(answer.code, answer.output, end="")
+    """
+    assert host(body, REAPERS[reaper]) == "3 a=1\n0 a=1\n1 a=1\n"
