@@ -98,3 +98,16 @@ def test_an_alarm_ends_the_reading_of_a_log_that_is_on_this_machine_too(silent_q
     (path := tmp_path / "job.log").write_text("output")
     with alarm(), pytest.raises(TimeoutError):
         next(silent_queue.read_log({"node_id": "a", "node": "alpha", "path": str(path)}))
+
+
+def test_an_alarm_during_the_sending_of_a_request_ends_the_call(silent_queue, monkeypatch):
+    error = TimeoutError()
+
+    def ring(*_):
+        raise error
+
+    monkeypatch.setattr(events, "write", ring)
+    with pytest.raises((TimeoutError, Unreachable)) as caught:
+        silent_queue.ask(AwaitJob(target=JobId(job=1)))
+    assert error in (caught.value, caught.value.__cause__)
+    assert silent_queue.problem is None
