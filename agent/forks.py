@@ -8,6 +8,7 @@ inherit the descriptors, because Python opens them with O_CLOEXEC.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import os
 import socket
@@ -16,6 +17,8 @@ from collections.abc import Callable, Generator
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 _descriptors: set[int] = set()
+# The descriptors that a thread is passing to a new program, by the thread's id.
+_passed_on: dict[int, tuple[int, ...]] = {}
 _callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 
@@ -46,6 +49,20 @@ def guarded(descriptor: int) -> Generator[None]:
         release(descriptor)
 
 
+@contextlib.contextmanager
+def passed_on(*descriptors: int) -> Generator[None]:
+    """Keeps guarded descriptors open in the children that this thread forks during the block.
+
+    Put it around a `Popen` that gets such descriptors. gevent's `Popen` calls `os.fork`, which runs the fork hooks.
+    """
+    thread = _thread.get_ident()
+    _passed_on[thread] = descriptors
+    try:
+        yield
+    finally:
+        _passed_on.pop(thread, None)
+
+
 def call_in_child(method: Callable[[], None]) -> None:
     """Registers a bound method to be called in each forked child, for as long as the method's object exists."""
     _callbacks[:] = [reference for reference in _callbacks if reference() is not None]
@@ -62,10 +79,13 @@ def _close(sock: socket.socket) -> None:
 def _in_child() -> None:
     # This does not affect the parent: a file or socket is closed with its last descriptor. Nothing is unlinked, and
     # nothing is removed from the parent's epoll set, which the child shares.
+    kept = _passed_on.get(_thread.get_ident(), ())
+    _passed_on.clear()
     for sock in list(_sockets):
         with contextlib.suppress(OSError):
-            _close(sock)
-    for descriptor in _descriptors:
+            if sock.fileno() not in kept:
+                _close(sock)
+    for descriptor in _descriptors.difference(kept):
         with contextlib.suppress(OSError):
             os.close(descriptor)
     _descriptors.clear()

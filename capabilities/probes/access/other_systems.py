@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 
+from ...values.frozen import executable_is_frozen_program
 from ...values.values import CapValue
 from . import programs
 from .reader import MIB, integer
@@ -86,6 +87,8 @@ def metal_memory_mb() -> int | None:
 
 @functools.cache
 def _metal_default_mb() -> int | None:
+    if executable_is_frozen_program():
+        return None
     try:
         answer = programs.run([sys.executable, "-I", str(Path(__file__).with_name("metal.py"))])
     except OSError:

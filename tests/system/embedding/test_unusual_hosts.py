@@ -1,0 +1,133 @@
+"""Hosts that gevent has patched, that are frozen, that ignore SIGCHLD, or whose children close all descriptors."""
+
+import http.client
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import textwrap
+
+import psutil
+import pytest
+from shoal.agent import AgentProcess, Config
+from shoal.agent.errors import UsageError
+
+from tests.deadlines import PATIENCE
+
+SETTINGS = {
+    "node": {"name": "guest"},
+    "gossip": {"bind": "127.0.0.1:0"},
+    "api": "none",
+    "detect": {"enabled": False},
+    "labels": {"cpu_count": 2},
+    "log": {"level": "error"},
+}
+HEAD = f"""
+import json, os, signal, sys, tempfile
+from shoal.agent import AgentProcess, AgentThread, Config, ShoalError
+settings = {SETTINGS}
+config = Config.of(settings)
+"""
+GEVENT = "from gevent import monkey; monkey.patch_all()"
+
+
+def run(body, *arguments, first=""):
+    command = [sys.executable, "-c", first + HEAD + textwrap.dedent(body), *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_a_gevent_worker_of_gunicorn_has_an_agent_process_that_ends_with_it(tmp_path):
+    application = """
+        agent = AgentProcess(config).start()
+        def application(_environment, respond):
+            with agent.reserve(cpus=1) as claim:
+                respond("200 OK", [])
+                return [json.dumps([claim.node, monkey.is_module_patched("socket")]).encode()]
+    """
+    (tmp_path / "web.py").write_text(f"from gevent import monkey{HEAD}{textwrap.dedent(application)}")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "-b", f"fd://{listener.fileno()}", "web"]
+        variables = os.environ | {"HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}  # for gunicorn's own files
+        server = subprocess.Popen(command, cwd=tmp_path, env=variables, pass_fds=[listener.fileno()])
+        browser = http.client.HTTPConnection(*listener.getsockname(), timeout=PATIENCE)
+    try:
+        browser.request("GET", "/")
+        assert json.load(browser.getresponse()) == ["guest", True]
+        _worker, agent = psutil.Process(server.pid).children(recursive=True)
+    finally:
+        browser.close()
+        server.terminate()
+        server.wait(PATIENCE)
+    assert server.returncode == 0
+    assert not agent.is_running()
+
+
+def test_under_gevent_an_agent_thread_names_agent_process():
+    body = """
+        try:
+            AgentThread(config).start()
+        except ShoalError as error:
+            print(error.message, error.hint)
+    """
+    told = run(body, first=GEVENT)
+    assert "gevent" in told
+    assert "AgentProcess" in told
+
+
+def test_under_gevent_a_login_gets_its_pipes():
+    body = """
+        from shoal.agent.jobs import events, ssh
+        ssh.own_command = lambda *_: ["/bin/echo", "hello"]
+        login = ssh.Ssh(ssh.SshCaller(variables={}, directory=b"/"), None, "")
+        print(events.read(login.reading))
+    """
+    assert run(body, first="from gevent import monkey; monkey.patch_all(thread=False, queue=False)") == "b'hello\\n'\n"
+
+
+@pytest.mark.parametrize(("executable", "started_as"), [("app", "app.py"), ("python-tool", "python-tool")])
+def test_a_frozen_program_does_not_start_itself(monkeypatch, tmp_path, executable, started_as):
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / executable))
+    monkeypatch.setattr(sys, "argv", [started_as])
+    with pytest.raises(UsageError, match="frozen program") as caught:
+        AgentProcess(Config.of(SETTINGS)).start()
+    assert "AgentThread" in caught.value.hint
+
+
+def test_a_frozen_program_with_a_real_interpreter_starts_an_agent_process(monkeypatch):
+    monkeypatch.setattr(sys, "frozen", "macosx_app", raising=False)
+    with AgentProcess(Config.of(SETTINGS)) as agent:
+        assert agent.show().name == "guest"
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "from shoal.agent.cli import main; sys.argv[1:] = ['version']; main()",
+        "from shoal.agent.daemon.process import own_the_process; own_the_process(config)",
+    ],
+    ids=["command", "agent"],
+)
+def test_shoals_own_processes_stop_ignoring_sigchld(start):
+    body = f"signal.signal(signal.SIGCHLD, signal.SIG_IGN); {start}; print(int(signal.getsignal(signal.SIGCHLD)))"
+    assert run(body).split()[-1] == str(int(signal.SIG_DFL))
+
+
+def test_a_client_closes_no_file_of_a_child_that_has_closed_all_descriptors():
+    body = """
+        with AgentProcess(config) as agent:
+            agent.show()
+            if not os.fork():
+                os.closerange(3, 1024)
+                files = [tempfile.TemporaryFile() for _ in range(20)]
+                agent.show()
+                print(all(os.path.isfile(f"/dev/fd/{file.fileno()}") for file in files), flush=True)
+                os._exit(0)
+            os.wait()
+            print(agent.show().name)
+    """
+    assert run(body) == "True\nguest\n"
