@@ -1,4 +1,4 @@
-"""Logs that the agent's event loop could not run for seconds, because other nodes may have declared it dead."""
+"""Logs stalls: of the agent's event loop, which other nodes may take for a death, and of a host program's forks."""
 
 import math
 
@@ -37,3 +37,19 @@ class StallLog:
         if seconds >= (2 * self._logged_seconds if is_quiet else _LEAST_SECONDS):
             self._logged_at, self._logged_seconds = now, seconds
             log.warning("agent.stalled", seconds=round(seconds, 1), hint=self._hint)
+
+
+class SlowDriverLog:
+    """Warns once that a slow GPU driver delays the forks of the program that embeds the agent (see `nvml_forks`)."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def note(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "gpu.slow_driver",
+                hint="this program's forks wait whenever the agent opens NVIDIA's driver, which takes a second or more;"
+                " to avoid that, run the agent in a child process with AgentProcess(config)",
+            )

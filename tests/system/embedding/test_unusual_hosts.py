@@ -1,4 +1,4 @@
-"""Hosts that gevent has patched, that are frozen, that ignore SIGCHLD, or whose children close all descriptors."""
+"""Hosts with gevent, a frozen executable, an ignored SIGCHLD, a slow GPU driver, or children that close everything."""
 
 import http.client
 import json
@@ -8,9 +8,11 @@ import socket
 import subprocess
 import sys
 import textwrap
+import uuid
 
 import psutil
 import pytest
+from fake_nvidia import FakeDriver, gpu
 from shoal.agent import AgentProcess, Config
 from shoal.agent.errors import UsageError
 
@@ -33,8 +35,8 @@ config = Config.of(settings)
 GEVENT = "from gevent import monkey; monkey.patch_all()"
 
 
-def run(body, *arguments, first=""):
-    command = [sys.executable, "-c", first + HEAD + textwrap.dedent(body), *arguments]
+def run(body, first=""):
+    command = [sys.executable, "-c", first + HEAD + textwrap.dedent(body)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -131,3 +133,17 @@ def test_a_client_closes_no_file_of_a_child_that_has_closed_all_descriptors():
             print(agent.show().name)
     """
     assert run(body) == "True\nguest\n"
+
+
+def test_an_agent_inside_a_program_warns_once_of_a_slow_driver(directory, monkeypatch):
+    for name, value in FakeDriver(directory / "driver", gpu(f"GPU-{uuid.uuid4()}")).environment.items():
+        monkeypatch.setenv(name, value)
+    body = """
+        from shoal.capabilities.probes.gpu import nvidia
+        nvidia._SLOW_SECONDS, sys.stderr = 0, sys.stdout
+        detect = {"labels_dir": "", "probes_dir": ""}
+        with AgentThread(Config.of(settings | {"detect": detect, "log": {"level": "warning"}})) as agent:
+            agent.call("reload")
+    """
+    (warning,) = (line for line in run(body).splitlines() if "gpu.slow_driver" in line)
+    assert "AgentProcess" in warning
