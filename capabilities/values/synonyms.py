@@ -53,6 +53,12 @@ ARCHITECTURES = {
     "riscv32": "riscv32", "s390x": "s390x", "loongarch64": "loong64", "loong64": "loong64", "mips64": "mips64",
     "mips64el": "mips64le", "mips": "mips", "mipsel": "mipsle", "sparc64": "sparc64",
 }  # fmt: skip
+# Prefixes of NVIDIA's Kubernetes keys -> shoal's label, for hints. NVIDIA splits each version into several keys,
+# such as `nvidia.com/cuda.driver.major` and `nvidia.com/cuda.driver-version.minor`.
+_NVIDIA_VERSIONS = {
+    "nvidia.com/cuda.driver": "nvidia_driver", "nvidia.com/cuda.runtime": "cuda",
+    "nvidia.com/gpu.compute": "gpu_compute_capability",
+}  # fmt: skip
 _SYSTEMS = {"macos": "darwin", "osx": "darwin", "win32": "windows"}
 _SCOPES = ("attr.", "node.", "meta.", "target.", "my.")
 
@@ -61,6 +67,9 @@ def known_as(name: str) -> str | None:
     """Returns shoal's key for a name that another system uses (`ncpus` gives `cpu_count`); None if not listed."""
     if name in KUBERNETES:
         return KUBERNETES[name]
+    for prefix, key in _NVIDIA_VERSIONS.items():
+        if name.startswith(prefix):
+            return key
     plain = unscoped(name.lower())
     return _OTHERS.get(plain) or _OTHERS.get(plain.removesuffix("_mb"))
 

@@ -18,9 +18,9 @@ _GPUS = {"gpu_nvidia": True, "gpu_count": 16, "gpu_vram_mb": 24 << 10, "gpu_name
 _SERVER = {"os": "linux", "arch": "arm64", "cpu_count": 256, "ram_mb": 512 << 10, "tool_ollama": True, "lab": True}
 # All calls go to the agent of the first node.
 LABELS = {
-    "desk": {**_PC, "rack": "a", "bays": 1},
-    "pc": {**_PC, "rack": "a", "bays": 2},
-    "mini": {**_PC, "rack": "b", "bays": 2},
+    "desk": {**_PC, "rack": "a", "bays": 1, "price": "0.9", "kernel": "6.12.3"},
+    "pc": {**_PC, "rack": "a", "bays": 2, "price": 2, "kernel": "6.12.3"},
+    "mini": {**_PC, "rack": "b", "bays": 2, "price": "0.45", "kernel": "6.1.5"},
     "box": {**_SERVER, **_GPUS, "rack": "c", "bays": 6, "audited": True, "tool_ffmpeg": True, "tool_vllm": True},
     # It is in a rack of its own, and as good as the best node, so it would attract any work that could get it.
     "nas": {**_SERVER, **_GPUS, "rack": "n", "bays": 8, "backup": True},

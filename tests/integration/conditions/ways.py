@@ -46,6 +46,16 @@ TERMS = {
     "runtime(ray)": nobody,
     "gpu[vendor=amd]": nobody,
 }
+# Prices and version series. Comparing them by their type would choose another node.
+VALUES = {
+    "price<=0.50": equal("price", "0.45"),
+    "price<0.1": nobody,
+    "price 1.5..3": equal("price", 2),
+    "price in (0.450, 7)": equal("price", "0.45"),
+    "kernel=6.1": equal("kernel", "6.1.5"),
+    "kernel!=6.12": equal("kernel", "6.1.5"),
+    "kernel!=6": nobody,
+}
 ALWAYS = "hipaa | cpu_count>=1"
 
 
@@ -65,6 +75,11 @@ def requirements():
         yield Condition("requirement as text", {"task": text}, holds)
         yield Condition("requirement as description", {"task": {"description": text}}, holds)
         yield Condition("term in a sentence", {"task": f"compile it on {text}"}, holds, warning=text.split()[0])
+    for text, holds in VALUES.items():
+        way = "price" if text.startswith("price") else "series"
+        yield Condition(f"{way} in require", {"require": text}, holds)
+        yield Condition(f"{way} in a Task", {"task": Task(requirement=parse_requirement(text))}, holds)
+    yield Condition("price in a selector", {"selector": "price<0.5", "require": ALWAYS}, equal("price", "0.45"))
     yield Condition("selector", {"selector": "rack=b", "require": ALWAYS}, equal("rack", "b"))
 
 

@@ -28,10 +28,10 @@ from shoal.capabilities.requirement.versions import (
     BelowVersion,
     MaxVersion,
     MinVersion,
-    parse_version,
     version_key,
 )
 from shoal.capabilities.values.errors import RequirementError, ValueRefused
+from shoal.capabilities.values.version_order import parse_version
 
 FACTS = {
     "yes": True,

@@ -2,7 +2,7 @@ import itertools
 
 import pytest
 from shoal.capabilities import NodeCapabilities, parse_requirement
-from shoal.capabilities.requirement.versions import version_key
+from shoal.capabilities.values.version_order import version_key
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_the_repr_shows_only_what_was_asked_for():
 
 
 def test_a_value_is_written_in_the_form_of_its_label():
-    assert (write_value("cuda", 1204), write_value("cuda", 1204, in_device=True)) == ("12.4", "1204")
+    assert (write_value("cuda", 1204), write_value("compute", 809, in_device=True)) == ("12.4", "8.9")
 
 
 def test_a_device_term_asks_for_one_device_by_default():

@@ -1,0 +1,37 @@
+"""Prints a requirement as release 0.15.0 did, for the digest of a supervisor's command.
+
+Another digest replaces the workers, so this text must never change. It is only hashed: parsing it may give other terms.
+"""
+
+import copy
+import re
+from collections.abc import Iterable
+
+from ..values.forms import Form
+from ..values.labels import form_of_key
+from .form_terms import FormTerm
+from .format import write_term
+from .plain_terms import by_type
+from .terms import AnyOf, Constraint, Not
+
+# Quoted text, which stays as it is, or an Int with the mark that a measure has needed since 0.16.
+_QUOTED_OR_INT = re.compile(r'("(?:\\.|[^"\\])*")|int\((-?[0-9]+)\)')
+
+
+def digest_text(constraints: Iterable[Constraint]) -> str:
+    return ", ".join(map(_term_text, constraints))
+
+
+def _term_text(term: Constraint) -> str:
+    match term:
+        case AnyOf():
+            return f"({' | '.join(map(digest_text, term.alternatives))})"
+        case Not():
+            return "not " + _term_text(term.term)
+        case FormTerm():
+            text = write_term(by_type(term))
+        case _:
+            text = write_term(copy.deepcopy(term))  # a copy forgets that a size was typed with its unit
+    if form_of_key(term.key) is Form.DECIMAL:
+        return _QUOTED_OR_INT.sub(lambda found: found[1] or found[2], text)
+    return text

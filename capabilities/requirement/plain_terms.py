@@ -1,0 +1,49 @@
+"""Converts form terms to the terms that releases before 0.16 parse from the same text, where the type decides.
+
+Two things must not change with a release, and use these terms: the `op` and `wanted` of an explanation, and the digest
+of a supervisor's command.
+"""
+
+import contextlib
+
+from ..values.errors import ValueRefused
+from ..values.forms import Form
+from ..values.values import INT, CapValue
+from .form_terms import FormTerm, Item, Unquoted
+from .terms import Equals, MaxInt, MinInt, NotEquals, NotOneOf, OneOf, Scalar
+from .versions import VERSION_BOUNDS
+
+_EQUALITIES = {"=": Equals, "!=": NotEquals}
+_LISTS = {"in": OneOf, "not in": NotOneOf}
+
+
+def int_bound(key: str, sign: str, bound: int) -> MinInt | MaxInt:
+    """Returns the term for a bound on an Int. `<8` becomes `<=7`."""
+    if sign in (">=", ">"):
+        return MinInt(key, bound + (sign == ">"))
+    return MaxInt(key, bound - (sign == "<"))
+
+
+def by_type(term: FormTerm) -> Scalar:
+    """Returns the term that compares the same values by their type; `term` itself if there is none."""
+    values = [_typed(term.form, item) for item in term.items]
+    first = values[0]
+    if term.sign in _EQUALITIES:
+        return _EQUALITIES[term.sign](term.key, first)
+    if term.sign in _LISTS:
+        return _LISTS[term.sign](term.key, values)
+    if not isinstance(first, str):
+        return int_bound(term.key, term.sign, first)
+    with contextlib.suppress(ValueRefused):  # older releases refuse a bound such as `-0.5` or `.5`
+        return VERSION_BOUNDS[term.sign](term.key, first)
+    return term
+
+
+def _typed(form: Form, item: Item) -> CapValue:
+    if not isinstance(item, Unquoted):
+        return item
+    if item.is_widened:
+        return item.text.removesuffix(".0")
+    if form is Form.DECIMAL and INT.fullmatch(item.text):
+        return int(item.text)
+    return item.text
