@@ -222,3 +222,12 @@ def test_a_pause_ends_although_the_wall_clock_is_set_back(queue):
     queue.step = -3600
     queue.wait(2)
     assert list(queue.line()) == ["1"]
+
+
+def test_a_waiting_job_does_not_blame_a_node_that_it_excludes(queue):
+    queue.links.down |= {"a": "no login at a", "b": "no login at b"}
+    queue.submit()
+    queue.line()["1"].ruled_out = frozenset({"a"})
+    assert queue.tasks("reason") == [("waiting; no login at b",)]
+    queue.refuse("1")
+    assert queue.tasks("reason") == [("no login at b",)]

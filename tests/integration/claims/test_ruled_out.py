@@ -1,0 +1,29 @@
+"""A job's queue learns which of its faulty nodes the job could not use anyway, so that it does not blame them."""
+
+import contextlib
+
+import trio
+from shoal.agent.jobs.events import Events
+from shoal.agent.jobs.queue.waiters import QueueWaiter
+
+
+async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):
+    async with open_lab() as lab:
+        for name in ("desk", "left", "right"):
+            await lab.add(name, rack=name)
+        left, right = (lab[name].token[0] for name in ("left", "right"))
+
+        async def ruled_out(*own, **conditions):
+            args = {"claim_id": "c1", "cpus": 1, "wait_s": True, "options": {"avoid": [*own, left, right]}}
+            waiter = QueueWaiter(str(lab.folder / "desk.sock"), Events(), args | conditions)
+            with contextlib.closing(waiter):
+                while waiter.ruled_out is None:  # noqa: ASYNC110 - the waiter's thread has no event for it
+                    await trio.sleep(0.01)
+            return waiter.ruled_out & {left, right}
+
+        assert await ruled_out("desk") == set()
+        for word in ("left", left, left[:8]):
+            assert await ruled_out("desk", word) == {left}
+        assert await ruled_out("desk", "left", "forgotten") == {left}
+        assert await ruled_out(requirement="rack=left") == {right}
+        assert await ruled_out(node="right") == {left}
