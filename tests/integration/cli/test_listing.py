@@ -65,6 +65,9 @@ async def test_what_is_meant_wrongly_is_told(shoal, labelled):
     for options, told in [
         (("--columns", "nam"), "did you mean name?"),
         (("--sort", "label:"), "there is no column 'label:'"),
+        (("--sort", "price"), "write label:price"),
+        (("--sort", "zzz"), "write label:zzz"),
+        (("--sort", "cpus,ram"), "sorted by one key"),
         (("--columns", ",,"), "1 to 64 columns, got 0"),
         (("--columns", "name", "-o", "json"), "--columns works only with -o table, wide, csv, not with json"),
         (("--no-headers", "-q"), "--no-headers works only with"),
@@ -244,3 +247,48 @@ async def test_an_answer_with_a_failure_is_one_json_document(shoal, labelled, ba
     result, out, err = await shoal(*words, "-o", "json")
     assert (result, "error" in json.loads(out), err.startswith("shoal: ")) == (code, False, True)
     assert "no node is dead" not in (await shoal(*words))[1]
+
+
+async def test_a_second_filter_is_not_dropped_in_silence(shoal, labelled):
+    code, out, err = await shoal("members", "--filter", "zone=b", "--filter", "gpu_nvidia", "-o", "name")
+    assert (code, out) == (0, "n2\nn3\n")
+    assert "only --filter gpu_nvidia counts, and not 'zone=b'; for all of them, join them with commas" in err
+
+
+@pytest.mark.parametrize("command", ["find", "members", "top"])
+async def test_sorting_by_a_label_that_no_node_has_warns(shoal, labelled, command):
+    async def warnings(key):
+        code, out, _ = await shoal(command, "--sort", key, "-o", "json")
+        assert code == 0
+        return json.loads(out)["warnings"]
+
+    assert await warnings("label:zone") == []
+    assert await warnings("label:zoen") == [
+        "--sort label:zoen sorts nothing, because no listed node has the label 'zoen'"
+    ]
+    assert "sorted by one key" in (await warnings("label:zone,cpus"))[0]
+
+
+async def test_a_limit_warns_only_if_it_hides_a_node_that_sorts_earlier(shoal, labelled):
+    async def first(*options):
+        code, out, err = await shoal("find", "--limit", "1", *options, "-o", "name")
+        assert code == 0
+        return out.strip(), err
+
+    best, _ = await first()
+    other, towards_best, towards_other = {"n1": ("n3", "", "-"), "n3": ("n1", "-", "")}[best]
+    name, err = await first(f"--sort={towards_other}label:slot")
+    assert (name, f"has left out {other}, which sorts earlier" in err) == (best, True)
+    for quiet in (f"{towards_best}label:slot", "name", "-name", "id", "-id", "-address", "weight", "-weight"):
+        assert await first(f"--sort={quiet}") == (best, ""), quiet
+    assert await first(f"--sort={towards_other}label:slot", "-q") == (best, "")
+
+
+async def test_a_count_warns_like_a_limit(shoal):
+    async def warnings(*options):
+        return json.loads((await shoal("find", *options, "-o", "json"))[1])["warnings"]
+
+    # n3 has the most GPU memory, and is the last in the agent's order.
+    (warning,) = await warnings("--count", "2", "--sort=-vram")
+    assert warning.startswith("--count keeps the best nodes before --sort orders them, and has left out n3")
+    assert await warnings("--count", "1", "--sort=-vram") == await warnings("--count", "3", "--sort=-vram") == []

@@ -3,15 +3,31 @@
 import pytest
 from shoal.agent.cli import main
 from shoal.agent.cli.command import command_of
+from shoal.agent.cli.overridden import repeated_flags
+from shoal.agent.cli.parser import REPEATABLE
 from shoal.agent.cli.table import COMMANDS
 
-CONDITIONS = ("--require", "--selector", "--spread", "--anti-affinity")
+CONDITIONS = ("--require", "--selector", "--spread", "--anti-affinity", "--gpu-memory", "--sort")
+# The flags of commands that select nodes, for which the last value may win in silence: they restrict no nodes.
+NO_CONDITIONS = {
+    "--class", "--columns", "--context", "--copies", "--count", "--file", "--id", "--interval", "--key", "--limit",
+    "--members", "--note", "--output", "--pick", "--prefer-local", "--rank", "--score", "--seed", "--slots", "--socket",
+    "--strategy", "--time", "--timeout", "--ttl",
+}  # fmt: skip
+# These commands warn of every repeated flag.
+JOB_COMMANDS = ("exec", "submit", "supervise")
 
 
-def test_every_command_declares_its_conditions():
-    for name in COMMANDS:
-        parser = command_of(name).parser(name)
-        assert parser.conditions >= parser.options_by_word().keys() & CONDITIONS, name
+@pytest.mark.parametrize("name", [name for name in COMMANDS if name not in JOB_COMMANDS])
+def test_every_flag_that_selects_nodes_warns_when_it_is_repeated(name):
+    parser = command_of(name).parser(name)
+    actions = parser.options_by_word().values()
+    if not any(action.metavar in ("REQ", "SEL") for action in actions):
+        assert not parser.options_by_word().keys() & CONDITIONS
+        return
+    single = (action for action in actions if action.nargs is None and not isinstance(action, REPEATABLE))
+    for flag in {action.option_strings[-1] for action in single} - NO_CONDITIONS:
+        assert list(repeated_flags(parser, [flag, "a", flag, "b"], only_conditions=True)), flag
 
 
 @pytest.mark.parametrize("flag", CONDITIONS)
@@ -22,3 +38,10 @@ def test_the_dropped_value_is_named(flag, capsys, tmp_path):
 
     assert warnings(flag, "a", f"{flag}=b") == [f"warning: only {flag} b counts, and not 'a'"]
     assert warnings(flag, "a", flag, "a", "--avoid", "a", "--avoid", "b", "--count", "1", "--count", "2") == []
+
+
+@pytest.mark.parametrize(("flag", "is_one_a_node"), [("--nodes", True), ("-N", True), ("--ntasks", False)])
+def test_the_hint_for_several_nodes_keeps_the_copies_apart(flag, is_one_a_node, capsys):
+    with pytest.raises(SystemExit):
+        main(["exec", flag, "2", "--", "true"])
+    assert ("--copies N --strategy strict_spread" in capsys.readouterr().err) == is_one_a_node
