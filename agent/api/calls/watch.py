@@ -17,6 +17,7 @@ from ...cluster.subscriptions import VITALS, Missed, NodeEvent, Subscription
 from ..agent_handle import AgentHandle
 from ..answer_forms import in_pages
 from ..arguments import Argument
+from ..mistakes import review_labels
 from ..node_maps import LABELS, WORKER_NAME, NodeMaps, by_name, node_to_map
 from ..registry import Answer, Pages, Request, Send, stream
 
@@ -41,6 +42,7 @@ async def watch(request: Request, send: Send) -> None:
     they bring a change of that name's workers or supervisors.
     """
     agent, token, service = request.agent, request.arguments["resume"], request.arguments["service"]
+    review_labels(request.arguments["labels"])  # only for the log, because events have no warnings
     with agent.subscriptions.subscribe(vitals=request.arguments["vitals"], service=service) as subscription:
         first = subscription.begin_watch(token, all_vitals(agent))
         if first == "resumed":

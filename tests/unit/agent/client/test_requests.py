@@ -26,3 +26,14 @@ def test_a_claim_names_its_node_too():
 def test_one_key_of_a_label_is_not_read_as_its_letters():
     assert requests.unset_arguments("tier") == {"keys": ["tier"]}
     assert requests.unset_arguments(key for key in ("tier", "rack")) == {"keys": ["tier", "rack"]}
+
+
+def test_labels_that_look_like_a_condition_are_logged_once(caplog):
+    requests._log_misread_labels.cache_clear()
+    for keys in (["rack"], {"rack": "b"}.keys(), {}, True):
+        requests.query("members", labels=keys)
+    assert caplog.messages == []
+    for labels in ({"rack": "b"}, {"zone": "a"}, ["rack=b"]):
+        requests.query("members", labels=labels)
+    (message,) = caplog.messages
+    assert "require=" in message

@@ -1,0 +1,45 @@
+"""Warnings for requests that are valid, but put a condition where the agent does not read it.
+
+Refusing such a request would break programs that an earlier release has answered.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+from ..client.conditions import LABELS_SELECT_NO_NODES, labels_warnings
+from ..log import Log
+from .arguments import Signature
+
+log: Log = Log("shoal.api")
+
+# The names that other protocols have for `args`. Any other unknown field may belong to a later release.
+_GUESSES_FOR_ARGS = ("params", "arguments", "kwargs")
+_FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
+
+
+def review_labels(labels: object) -> tuple[str, ...]:
+    """Returns a warning if the argument `labels` has a condition in place of a key. Logs the first such request."""
+    warnings = labels_warnings(labels)
+    if warnings:
+        _log_once()
+    return warnings
+
+
+@functools.cache
+def _log_once() -> None:
+    log.warning("api.labels_misread", hint=LABELS_SELECT_NO_NODES)
+
+
+def misplaced_arguments(message: Mapping[str, Any], call: Signature) -> str:
+    """Returns a warning if a socket request has no `args`, but seems to have arguments elsewhere; otherwise ""."""
+    if message.get("args"):
+        return ""
+    declared = (argument.name for argument in call.arguments if argument.name not in _FRAME_FIELDS)
+    misplaced = [name for name in _GUESSES_FOR_ARGS if message.get(name)]
+    misplaced += (name for name in declared if name in message)
+    if not misplaced:
+        return ""
+    return f"the agent ignores {' and '.join(misplaced)} at the top of a request; put the arguments into the map args"
