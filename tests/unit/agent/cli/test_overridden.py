@@ -45,3 +45,9 @@ def test_the_hint_for_several_nodes_keeps_the_copies_apart(flag, is_one_a_node, 
     with pytest.raises(SystemExit):
         main(["exec", flag, "2", "--", "true"])
     assert ("--copies N --strategy strict_spread" in capsys.readouterr().err) == is_one_a_node
+
+
+def test_the_hint_for_several_nodes_keeps_the_workers_apart(capsys):
+    with pytest.raises(SystemExit):
+        main(["supervise", "web", "--nodes", "2", "--", "true"])
+    assert "--count N --anti-affinity node.name" in capsys.readouterr().err
