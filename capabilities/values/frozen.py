@@ -2,7 +2,8 @@
 
 import os
 import sys
-from pathlib import Path
+
+# ruff: noqa: PTH119 - importing pathlib would slow down the job commands
 
 
 def executable_is_frozen_program() -> bool:
@@ -13,8 +14,8 @@ def executable_is_frozen_program() -> bool:
     """
     if not getattr(sys, "frozen", False):
         return False
-    name = Path(sys.executable).name
-    if sys.argv and name == Path(sys.argv[0]).name:
+    name = os.path.basename(sys.executable)
+    if sys.argv and name == os.path.basename(sys.argv[0]):
         return True
-    names = f"{name} {Path(os.path.realpath(sys.executable)).name}".lower()
+    names = f"{name} {os.path.basename(os.path.realpath(sys.executable))}".lower()
     return "python" not in names and "pypy" not in names

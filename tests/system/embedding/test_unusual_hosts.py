@@ -15,6 +15,7 @@ import pytest
 from fake_nvidia import FakeDriver, gpu
 from shoal.agent import AgentProcess, Config
 from shoal.agent.errors import UsageError
+from shoal.agent.jobs.queue.process.launch import launch
 
 from tests.deadlines import PATIENCE
 
@@ -98,6 +99,8 @@ def test_a_frozen_program_does_not_start_itself(monkeypatch, tmp_path, executabl
     with pytest.raises(UsageError, match="frozen program") as caught:
         AgentProcess(Config.of(SETTINGS)).start()
     assert "AgentThread" in caught.value.hint
+    with pytest.raises(UsageError, match="frozen program"):
+        launch(str(tmp_path), "agent.sock")
 
 
 def test_a_frozen_program_with_a_real_interpreter_starts_an_agent_process(monkeypatch):
