@@ -1,0 +1,29 @@
+"""Looks up the words of a description among the labels and names of the nodes of a view."""
+
+from __future__ import annotations
+
+from ..nodes.node_record import NodeRecord
+from ..request.cluster_words import cluster_words, has_label
+from .view import View
+
+
+def words_of_view(view: View, rest: str) -> tuple[str, ...]:
+    """Returns `cluster_words` for a view. Every placement of a description asks, so the answers are cached."""
+    index = view.index
+
+    def any_has_label(key: str, word: str) -> bool:
+        # Words that are no key must not each cost a pass over all nodes, and a place in the index's cache.
+        if not any(key in keys for keys in key_sets):
+            return False
+        return bool(index.where(index.present, ("spelled", key, word), lambda node: has_label(node, key, word)))
+
+    words: tuple[str, ...] | None = view.derived.get((cluster_words, rest))
+    if words is None:
+        key_sets = index.grouped(index.present, "label_keys", _label_keys)
+        words = cluster_words(rest, any_has_label, lambda name: index.names.has_lower(name, index.records))
+        view.remember((cluster_words, rest), words)
+    return words
+
+
+def _label_keys(node: NodeRecord) -> frozenset[str]:
+    return frozenset(() if node.capabilities is None else node.capabilities.labels)

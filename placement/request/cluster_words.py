@@ -1,0 +1,78 @@
+"""Finds the labels and nodes that a description names, as in `in rack a` and `on box`. The answer quotes these words.
+
+Only the cluster can tell `rack a` from `rack server`. The words are not obeyed, because they may still be prose.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Sequence
+
+import attrs
+
+from ...capabilities.values.values import CapValue
+from ..nodes.facts import NodeFacts
+from ..nodes.node_record import NodeRecord
+from .numerals import with_digits
+from .task import Task, task_with
+
+# Limit of cached texts. Programs repeat a few.
+_MAX_CACHED = 256
+
+_WORD = r"\w(?:[\w./-]*\w)?"
+_PAIR = re.compile(rf"(?<![\w./:=-])(?=(({_WORD}):? ({_WORD})))")
+_ON_NAME = re.compile(rf"(?<!\S)on (?:(?:node|host|machine) |(?!(?:an?|the|gpus?)(?![\w-])))({_WORD})")
+
+
+def is_spelled(value: CapValue | None, word: str) -> bool:
+    """Returns True if a word of a description, which is in lower case and has digits for numerals, means the value."""
+    if value is None:
+        return False
+    text = str(value).lower()
+    return word == text or (word[-1].isdecimal() and word == with_digits(text))
+
+
+def has_label(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
+    """Returns True if the word means the node's value of this label."""
+    return node.capabilities is not None and is_spelled(node.capabilities.get(key), word)
+
+
+def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Callable[[str], bool]) -> tuple[str, ...]:
+    """Returns each label key before one of its values, and each `on` before a node's name. `rest`: `Reading.rest`."""
+    labels, nodes = _candidates(rest)
+    return (
+        *(words for words, key, value in labels if is_label(key, value)),
+        *(words for words, name in nodes if is_node(name)),
+    )
+
+
+@functools.lru_cache(_MAX_CACHED)
+def _candidates(rest: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
+    """Returns the words that could be a label, with key and value, and those that could be a node, with its name."""
+    return _PAIR.findall(rest), [(found[0], found[1]) for found in _ON_NAME.finditer(rest)]
+
+
+def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
+    """Returns `cluster_words` for a list of nodes."""
+    keys: set[str] = set()
+    for node in nodes:
+        if node.capabilities is not None:
+            keys.update(node.capabilities.labels)
+
+    def any_has_label(key: str, word: str) -> bool:
+        return key in keys and any(has_label(node, key, word) for node in nodes if node.state.is_living)
+
+    return cluster_words(rest, any_has_label, lambda name: any(node.name.lower() == name for node in nodes))
+
+
+def with_cluster_words(task: Task, find: Callable[[str], tuple[str, ...]]) -> Task:
+    """Adds to the task's left-over words those that name a label or a node. `find`: `cluster_words` for a cluster."""
+    read = getattr(task, "reading", None)  # a program's stand-in for a task may lack it
+    if read is None or not read.rest:
+        return task
+    words = find(read.rest)
+    if not words:
+        return task
+    left_over = tuple(dict.fromkeys((*read.left_over, *words)))
+    return task_with(task, reading=attrs.evolve(read, left_over=left_over, rest=""))

@@ -1,0 +1,58 @@
+"""The first line of a refusal leads to its cause, and a grant quotes only the words that the call does not obey."""
+
+from shoal.agent.cli.explanation import reason_lines
+
+
+async def refusal(lab, **wanted):
+    answer = await lab.call("a1", "reserve", claim_id="x", **wanted)
+    return answer["verdict"], answer["reason"]
+
+
+async def test_a_missing_label_is_not_blamed_on_the_amounts(open_lab):
+    async with open_lab(a1=0) as lab:
+        assert await refusal(lab, cpus=1, requirement="imagenet") == (
+            "infeasible",
+            "no node meets the requirement; a1: requirement not met: imagenet (missing)",
+        )
+        assert await refusal(lab, cpus=1, options={"same": "row"}) == (
+            "infeasible",
+            "no node fits; a1: has no label row, which same needs",
+        )
+        assert (await refusal(lab, cpus=9))[1].startswith("no node can give 9 CPUs; a1: ")
+
+
+async def test_a_dead_server_is_named_before_a_closed_desktop(open_lab):
+    async with open_lab(a1=0) as lab:
+        await lab.add("desk", rack="b", node={"only_for": "desktop"})
+        await lab.add("server", rack="b")
+        await lab.stop("server")
+        await lab.until(lambda: lab["a1"].view.named("server").state.is_gone)
+        verdict, reason = await refusal(lab, cpus=1, requirement="rack=b")
+        assert verdict == "gone"
+        assert reason.startswith("no living node fits; server: dead")
+
+
+async def test_a_group_with_same_is_told_the_free_capacity_of_each_domain(open_lab):
+    async with open_lab() as lab:
+        for name, gpus in {"a1": 1, "a2": 1, "b1": 3}.items():
+            await lab.add(name, gpus, rack=name[0])
+        answer = await lab.call("a1", "reserve", claim_id="x", gpus=1, copies=4, options={"same": "rack"})
+        assert answer["reason"].endswith("even when idle; the nearest is rack=b")
+        assert answer["explanation"]["places"] == {
+            "rack": [{"value": "b", "nodes": 1, "copies": 3}, {"value": "a", "nodes": 2, "copies": 2}]
+        }
+        assert "copies that fit now by rack\n  b  3\n  a  2" in "\n".join(reason_lines(answer, whole=False))
+
+
+async def test_a_grant_quotes_a_node_or_a_rack_unless_the_call_names_it(open_lab):
+    async with open_lab() as lab:
+        await lab.add("a1", rack="a")
+        await lab.add("b1", rack="b")
+
+        async def warnings(claim_id, **more):
+            task = {"description": "compile on b1 in rack b"}
+            return (await lab.call("a1", "reserve", claim_id=claim_id, cpus=1, task=task, **more))["warnings"]
+
+        assert await warnings("named", node="b1") == []
+        assert "ignores 'rack b', 'on b1';" in (await warnings("unnamed"))[0]
+        assert "ignores 'rack b', 'on b1';" in (await warnings("other", node="a1"))[0]

@@ -1,0 +1,42 @@
+"""However a description spells a count of hardware, the answer obeys the count or quotes it."""
+
+import random
+import re
+
+import pytest
+from shoal.capabilities import NodeCapabilities
+from shoal.placement import Demand, NodeRecord, Policy, View, place
+
+VIEW = View.of([NodeRecord(node_id="box", capabilities=NodeCapabilities({"cpu_count": 8, "ram_mb": 8192}))])
+NUMERALS = {2: "two", 3: "three", 8: "eight", 12: "a dozen", 16: "sixteen", 24: "twenty-four", 64: "sixty four"}
+PARTS = {
+    "GPUs": "gpu_milli",
+    "graphics cards": "gpu_milli",
+    "cores": "cpus_milli",
+    "CPUs": "cpus_milli",
+    "vCPUs": "cpus_milli",
+}
+MINIMA = ("{} {}", "{}+ {}", "{}x {}", "{} x {}", "{}-{}", "at least {} {}", ">= {} {}", "{} or more {}", "{} free {}")
+REVERSED = ("{1}: {0}", "{1} {0}", "{1} x{0}", "{1}={0}", "{1} >= {0}")
+NO_MINIMA = ("more than {} {}", "> {} {}", "fewer than {} {}", "below {} {}", "<= {} {}", "{} {} or less")
+BEFORE = ("", "needs ", "train with ", "run 300 epochs with ", "compile it, with ")
+AFTER = ("", " for 5 hours", ", please", ".", " and 7 GB of RAM")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_count_is_obeyed_or_quoted(seed):
+    chance = random.Random(seed)
+    for _ in range(300):
+        count, part = chance.choice(list(NUMERALS)), chance.choice(list(PARTS))
+        form = chance.choice(MINIMA + REVERSED + NO_MINIMA)
+        is_spelled_out = chance.random() < 0.3 and not re.search("[x=<>]", form)
+        phrase = form.format(NUMERALS[count] if is_spelled_out else count, part)
+        words = chance.choice(BEFORE) + chance.choice((phrase, phrase.lower())) + chance.choice(AFTER)
+
+        decision = place(VIEW, words, policy=Policy.agent, now=0.0)
+        if decision.situation.task.requirement is not None:  # the whole text is a requirement, such as `cores=8`
+            continue
+        demand = decision.situation.task.demand or Demand()
+        is_obeyed = form not in NO_MINIMA and getattr(demand, PARTS[part]) == 1000 * count
+        is_quoted = any(re.search(f"ignores .*(?<![0-9]){count}(?![0-9])", each) for each in decision.warnings)
+        assert is_obeyed != is_quoted, (words, decision.warnings)
