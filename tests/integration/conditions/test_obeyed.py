@@ -97,6 +97,13 @@ def test_a_condition_is_obeyed_or_named_in_a_warning(entry, seed, cluster):
         assert found is None, f"{condition.way}: {condition.given}"
 
 
+def test_a_claim_has_the_warning_about_a_size_without_its_unit(cluster):
+    with cluster.client.reserve(cpus=0.1, require="ram_mb>=128") as claim:
+        assert claim.warnings == ("ram_mb>=128 means 128 MiB; write ram_mb>=128GB for GB",)
+    with cluster.client.reserve(cpus=0.1, require="ram_mb>=128MiB, !hipaa") as claim:
+        assert claim.warnings == ()
+
+
 def test_a_refusal_says_why_and_ends_when_a_suitable_node_joins(tmp_path):
     hipaa = PlacementRequirement().has("hipaa")
     text = "train on 8 GPUs with 80 GB"

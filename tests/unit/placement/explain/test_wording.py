@@ -1,7 +1,13 @@
 """Every reason has a text."""
 
+from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.placement.explain import feasibility, wording
 from shoal.placement.rules.filter import ReasonKind
+
+
+def test_an_encoded_version_is_printed_as_a_user_writes_it():
+    (failing,) = parse_requirement("cuda>=13").check(NodeCapabilities({"cuda": 1210}))
+    assert wording.term_text(failing) == "cuda>=13.0 (has 12.10)"
 
 
 def test_every_reason_has_its_words():
