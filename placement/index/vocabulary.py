@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from ..nodes.named_in_words import has_label
 from ..nodes.node_record import NodeRecord
-from ..request.cluster_words import cluster_words, has_label
+from ..request.cluster_words import cluster_words
 from .view import View
 
 

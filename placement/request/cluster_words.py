@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import attrs
 
 from ...capabilities.values.values import CapValue
-from ..nodes.facts import NodeFacts
-from ..nodes.node_record import NodeRecord
 from .numerals import with_digits
 from .task import Task, task_with
 
@@ -33,11 +31,6 @@ def is_spelled(value: CapValue | None, word: str) -> bool:
     return word == text or (word[-1].isdecimal() and word == with_digits(text))
 
 
-def has_label(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
-    """Returns True if the word means the node's value of this label."""
-    return node.capabilities is not None and is_spelled(node.capabilities.get(key), word)
-
-
 def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Callable[[str], bool]) -> tuple[str, ...]:
     """Returns each label key before one of its values, and each `on` before a node's name. `rest`: `Reading.rest`."""
     labels, nodes = _candidates(rest)
@@ -51,19 +44,6 @@ def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Call
 def _candidates(rest: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
     """Returns the words that could be a label, with key and value, and those that could be a node, with its name."""
     return _PAIR.findall(rest), [(found[0], found[1]) for found in _ON_NAME.finditer(rest)]
-
-
-def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
-    """Returns `cluster_words` for a list of nodes."""
-    keys: set[str] = set()
-    for node in nodes:
-        if node.capabilities is not None:
-            keys.update(node.capabilities.labels)
-
-    def any_has_label(key: str, word: str) -> bool:
-        return key in keys and any(has_label(node, key, word) for node in nodes if node.state.is_living)
-
-    return cluster_words(rest, any_has_label, lambda name: any(node.name.lower() == name for node in nodes))
 
 
 def with_cluster_words(task: Task, find: Callable[[str], tuple[str, ...]]) -> Task:
