@@ -1,0 +1,46 @@
+"""The library reads the command of a program's `Task`, and the task stays the program's own."""
+
+import attrs
+import pytest
+from shoal.capabilities import NodeCapabilities, parse_requirement
+from shoal.placement import NodeRecord, NodeVitals, Options, Policy, Situation, Task, View, place, select_best_node
+
+LABELS = {"cpu_count": 4, "ram_mb": 8192, "tool_ollama": True}
+NODES = [NodeRecord(node_id="a", capabilities=NodeCapabilities(LABELS), vitals=NodeVitals(ram_available_mb=7000))]
+SMALL, LARGE = ("ollama", "run", "llama3:1b"), ("ollama", "run", "llama3:70b")
+
+on_list_and_view = pytest.mark.parametrize("nodes", [NODES, View.of(NODES)], ids=["list", "view"])
+
+
+class Chat(Task):
+    def __init__(self, command, requirement=None):
+        super().__init__(description="chat", command=command, requirement=requirement)
+
+
+@on_list_and_view
+@pytest.mark.parametrize("policy", [None, Policy.banded, Policy.contract])
+def test_the_decision_has_the_very_task_that_was_given(nodes, policy):
+    task = Task(command=SMALL)
+    decision = place(nodes, task, policy=policy, now=0.0)
+    assert decision.situation.task is decision.first_task is task
+
+
+def test_a_situation_keeps_the_task_and_still_warns_that_it_ignores_the_model():
+    task = Task(command=LARGE)
+    situation = Situation(task, now=0.0)
+    assert situation.task is task
+    assert "llama3:70b" in select_best_node(NODES, situation).warnings[0]
+
+
+def test_a_copy_with_another_command_is_judged_by_that_command():
+    refused = select_best_node(NODES, Task(command=LARGE))
+    assert not refused.ok
+    assert select_best_node(NODES, attrs.evolve(refused.situation.task, command=SMALL)).ok
+
+
+@on_list_and_view
+@pytest.mark.parametrize("policy", [None, Policy.agent])
+def test_a_subclass_may_have_its_own_constructor(nodes, policy):
+    options = Options(fallbacks=(parse_requirement("cpu_count>=2"),))
+    assert not place(nodes, Chat(LARGE), policy=policy, now=0.0).ok
+    assert place(nodes, Chat(SMALL, "cpu_count>=64"), policy=policy, now=0.0, options=options).fallback == 0
