@@ -1,49 +1,70 @@
-"""The setting `reserve.disk`: decides from measurements of free space whether this node cordons itself. Pure.
+"""The setting `reserve.disk`: decides from measurements of the disks whether this node cordons itself. Pure.
 
 `daemon/parts` feeds it, and passes its `reason` to the schedule.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 
 from ...capabilities.values.phrases import FOR_DISK_RESERVE
 from ...placement.resources.demand import gib
+from .disks import DiskSpace
 
 # Seconds between two measurements.
 MEASURE_SECONDS = 5.0
 # A full disk must regain this percentage of the reserve, so that the node does not close and open with each file.
 _REOPEN_PERCENT = 110
+# A disk lacks inodes below this number, because a job needs several. A tiny file system must only keep 1 % free.
+# The node opens again at twice the number.
+_FEW_INODES = 100
 # Limit of the path in a reason. Other nodes drop a reason of more than `sections.REASON_CHARACTERS`.
 _PATH_CHARACTERS = 100
 
 
+class _Lack(enum.Enum):
+    SPACE = enum.auto()
+    INODES = enum.auto()
+
+
 class DiskReserve:
-    """Remembers which paths are short of space."""
+    """Remembers which paths are short of space or inodes."""
 
     def __init__(self, reserve_mb: int) -> None:
         self._reserve_mb = reserve_mb
         self._reopen_mb = -(-reserve_mb * _REOPEN_PERCENT // 100)
-        self._full: list[str] = []
-        """The paths that are short of space, in the order in which they became so."""
+        self._shortages: list[tuple[str, _Lack]] = []
+        """Each full path with what it lacks, the oldest shortage first."""
 
-    def observe(self, free_mb: Mapping[str, int | None]) -> None:
-        """Takes the free space of all watched paths. A path whose space is unknown (None) keeps its state."""
-        self._full = [path for path in self._full if path in free_mb]  # a reload can remove a path
-        for path, free in free_mb.items():
-            if free is None:
-                continue
-            if path in self._full and free >= self._reopen_mb:
-                self._full.remove(path)
-            elif path not in self._full and free < self._reserve_mb:
-                self._full.append(path)
+    def observe(self, disks: Mapping[str, DiskSpace]) -> None:
+        """Takes the measurements of all watched paths. An amount that is unknown (None) changes nothing."""
+        self._shortages = [(path, lack) for path, lack in self._shortages if path in disks]  # a reload can remove one
+        if not self._reserve_mb:
+            return
+        for path, space in disks.items():
+            if space.free_mb is not None:
+                self._update((path, _Lack.SPACE), space.free_mb, self._reserve_mb, self._reopen_mb)
+            if space.inodes is not None and space.free_inodes is not None:
+                few = max(1, min(_FEW_INODES, space.inodes // 100))
+                self._update((path, _Lack.INODES), space.free_inodes, few, 2 * few)
+
+    def _update(self, shortage: tuple[str, _Lack], free: int, begins_below: int, ends_at: int) -> None:
+        if shortage in self._shortages:
+            if free >= ends_at:
+                self._shortages.remove(shortage)
+        elif free < begins_below:
+            self._shortages.append(shortage)
 
     @property
     def reason(self) -> str:
         """The reason for the cordon, or "". It has no measured amount, because each new text is gossiped."""
-        if not self._full:
+        if not self._shortages:
             return ""
-        path = "".join(letter if letter.isprintable() else "?" for letter in self._full[0])
+        full_path, lack = self._shortages[0]
+        path = "".join(letter if letter.isprintable() else "?" for letter in full_path)
         if len(path) > _PATH_CHARACTERS:
             path = "..." + path[-_PATH_CHARACTERS:]
+        if lack is _Lack.INODES:
+            return f"{path} has run out of inodes; delete files that are no longer needed {FOR_DISK_RESERVE}"
         return f"{path} is too full; free up space until {gib(self._reopen_mb)} are available {FOR_DISK_RESERVE}"

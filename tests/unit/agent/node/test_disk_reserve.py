@@ -1,5 +1,6 @@
 import pytest
 from shoal.agent.node.disk_reserve import DiskReserve
+from shoal.agent.node.disks import DiskSpace
 from shoal.agent.node.sections import reason_of
 
 
@@ -7,7 +8,7 @@ def named_after(*measurements):
     """Returns the path that the reason names after each measurement, with a reserve of 1000 MiB."""
     reserve, named = DiskReserve(1000), []
     for free_mb in measurements:
-        reserve.observe(free_mb)
+        reserve.observe({path: DiskSpace(free_mb=mb) for path, mb in free_mb.items()})
         named.append(reserve.reason.partition(" ")[0])
     return named
 
@@ -28,5 +29,31 @@ def test_the_reason_keeps_its_path_while_that_is_full_and_watched():
 @pytest.mark.parametrize("folder", ["/long" * 500, "/two\nlines", "/\udcff", "/Büro"])
 def test_other_nodes_accept_the_reason_for_any_path(folder):
     reserve = DiskReserve(1 << 40)
-    reserve.observe({f"{folder}/scratch": 0})
+    reserve.observe({f"{folder}/scratch": DiskSpace(free_mb=0)})
     assert "/scratch is too full" in reason_of(reserve.reason)
+
+
+def reasons_after(inodes, *free_inodes, reserve_mb=1000):
+    reserve, reasons = DiskReserve(reserve_mb), []
+    for free in free_inodes:
+        reserve.observe({"/a": DiskSpace(free_mb=5000, inodes=inodes, free_inodes=free)})
+        reasons.append(reserve.reason.partition(";")[0])
+    return reasons
+
+
+def test_a_disk_with_few_inodes_is_full_until_it_has_twice_as_many():
+    full = "/a has run out of inodes"
+    assert reasons_after(10**6, 100, 99, None, 199, 200) == ["", full, full, full, ""]
+    assert reasons_after(50, 1, 0, 2) == ["", full, ""]
+
+
+def test_without_a_reserve_inodes_close_nothing():
+    assert reasons_after(10**6, 0, reserve_mb=0) == [""]
+
+
+def test_a_disk_that_lacks_space_and_inodes_must_regain_both():
+    reserve = DiskReserve(1000)
+    reserve.observe({"/a": DiskSpace(free_mb=0, inodes=10**6, free_inodes=0)})
+    assert "too full" in reserve.reason
+    reserve.observe({"/a": DiskSpace(free_mb=5000, inodes=10**6, free_inodes=0)})
+    assert "inodes" in reserve.reason
