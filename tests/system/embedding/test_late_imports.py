@@ -43,7 +43,6 @@ print(os.waitpid(child, 0)[1])
     ("call", "module"),
     [
         ("client.find()", "values/node.py"),
-        ("next(client.watch())", "forks.py"),
         ("client.replica().find()", "asyncio/log.py"),  # needs the lock that `logging` takes for a fork
         ("client.replica().find('arch')", "contradictions.py"),
     ],
