@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import itemgetter
+from typing import NamedTuple
 
-from ..nodes.facts import Status
+from ..nodes.facts import NodeFacts, Status
 from ..rules.filter import Reason, ReasonKind
 from ..rules.situation import Situation
 from .feasibility import Excluded, is_lasting, lasting_first, missed_by, would_fit
@@ -15,48 +17,47 @@ _UNWANTED = frozenset((ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANT
 
 def nearest_miss(excluded: Sequence[Excluded], situation: Situation) -> Excluded | None:
     """Returns the nearest node with its reasons, the decisive reason first. Returns None if there is no such node."""
-    living = [pair for pair in excluded if not pair[0].state.is_gone]
-
-    def distance(pair: Excluded) -> tuple[object, ...]:
-        return _distance(pair, situation)
-
-    # 1. A node that only has to become free.
-    if busy := [pair for pair in living if _can_fit_later(pair)]:
-        return lasting_first(min(busy, key=distance))
-    # 2. A node that only has to be restarted.
-    if gone := would_fit(excluded, situation):
+    living = [(_distance(pair, situation), pair) for pair in excluded if not pair[0].state.is_gone]
+    distance, nearest = min(living, key=itemgetter(0), default=(None, None))
+    # A node that only has to be restarted is nearer than any node that can never fit.
+    if (distance is None or distance.may_never_fit) and (gone := would_fit(excluded, situation)):
         return gone[0].node, (gone[0].reason,)
-    # 3. The node that lacks the least.
-    return lasting_first(min(living, key=distance)) if living else None
+    return None if nearest is None else lasting_first(nearest)
 
 
-def _can_fit_later(pair: Excluded) -> bool:
-    node, reasons = pair
-    return node.status == Status.COMPLETE and not any(is_lasting(node, reason) for reason in reasons)
+class _Distance(NamedTuple):
+    """The sort key of an excluded node. The smallest key is the nearest."""
+
+    may_never_fit: bool
+    details: tuple[object, ...]
 
 
-def _distance(pair: Excluded, situation: Situation) -> tuple[object, ...]:
-    """Returns the sort key of an excluded node. What waiting cannot cure weighs more than what it can."""
+def _distance(pair: Excluded, situation: Situation) -> _Distance:
+    """Ranks a node last if the caller has ruled it out, or if it has none of the GPUs that the task needs.
+
+    Among the other nodes, what waiting cannot cure weighs more than what it can.
+    """
     node, reasons = pair
     demand = situation.task.demand
     kinds = {reason.kind for reason in reasons}
-    lasting = [reason for reason in reasons if is_lasting(node, reason)]
-    lacks_gpus = bool(demand and demand.gpu_count) and not (node.record and node.record.has_gpus)
-    return (
+    lasting: list[Reason] = []
+    passing: list[Reason] = []
+    for reason in reasons:
+        (lasting if is_lasting(node, reason) else passing).append(reason)
+    is_unknown = node.status != Status.COMPLETE
+    details = (
         not _UNWANTED.isdisjoint(kinds),
         ReasonKind.AVOIDED in kinds,
-        lacks_gpus,
-        node.status != Status.COMPLETE,
-        _conditions(lasting),
-        sum(missed_by(node, reason) for reason in lasting),
-        _conditions(reasons),
-        sum(missed_by(node, reason) for reason in reasons),
+        bool(demand and demand.gpu_count) and not (node.record and node.record.has_gpus),
+        is_unknown,
+        _missed(node, lasting),
+        _missed(node, passing),
         ReasonKind.AGENT_VERSION not in kinds,  # an upgrade is nearer than hardware that is missing altogether
         node.name,
-        node.node_id,
     )
+    return _Distance(may_never_fit=bool(lasting) or is_unknown, details=details)
 
 
-def _conditions(reasons: Sequence[Reason]) -> int:
-    """Counts the conditions that fail. Each term of the requirement is one."""
-    return sum(len(reason.terms) or 1 for reason in reasons)
+def _missed(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
+    """Returns the number of conditions that fail, and by how much. Each term of the requirement is a condition."""
+    return sum(len(reason.terms) or 1 for reason in reasons), sum(missed_by(node, reason) for reason in reasons)

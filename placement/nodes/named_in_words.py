@@ -16,12 +16,10 @@ def has_label(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
 
 def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
     """Returns `cluster_words` for a list of nodes."""
-    keys: set[str] = set()
-    for node in nodes:
-        if node.capabilities is not None:
-            keys.update(node.capabilities.labels)
+    living = (node.capabilities for node in nodes if node.state.is_living)
+    records = [record.labels for record in living if record is not None]
 
     def any_has_label(key: str, word: str) -> bool:
-        return key in keys and any(has_label(node, key, word) for node in nodes if node.state.is_living)
+        return any(is_spelled(labels[key], word) for labels in records if key in labels)
 
     return cluster_words(rest, any_has_label, lambda name: any(node.name.lower() == name for node in nodes))
