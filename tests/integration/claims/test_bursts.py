@@ -141,6 +141,19 @@ async def test_cancel_finds_a_request_that_has_not_queued_yet(open_desk, cancell
         await lab.until(lambda: {claim_id[0] for claim_id in lab.held()["a"]} == others)
 
 
+async def test_cancelling_an_own_request_does_not_wait_for_a_silent_node(open_desk):
+    async with open_desk(a=2) as (lab, desk):
+        desk.held_back = {"a"}
+        await desk.ask("1", "2")
+        assert (await lab.call("desk", "cancel", claim_id="2"))["was"] == "waiter"
+        desk.held_back.clear()
+        await lab.until(lambda: len(desk.answers) == 2)
+        assert {claim_id: answer["verdict"] for claim_id, answer in desk.answers.items()} == {
+            "1": "fits",
+            "2": "cancelled",
+        }
+
+
 async def test_a_request_that_is_cancelled_as_its_search_ends_gives_its_claim_back(open_desk, monkeypatch):
     search = burst.Burst.search
 
