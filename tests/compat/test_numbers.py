@@ -1,4 +1,4 @@
-"""`number(...)` holds on nodes whose release cannot parse it. An own agent of such a release names the cause."""
+"""Measures, version series and `number(...)` hold on nodes of older releases. An older own agent keeps its answers."""
 
 import contextlib
 
@@ -7,6 +7,7 @@ import scene
 from releases import TODAY
 from shoal.agent import Client
 from shoal.agent.errors import BadRequirement
+from shoal.capabilities import parse_requirement
 
 from tests.deadlines import PATIENCE
 
@@ -15,7 +16,8 @@ CHEAP = "price<=number(0.5)"
 
 @pytest.fixture
 def clients(agents, directory, release):
-    members = {"new": (TODAY, scene.GPU_BOX | {"price": 2}), "old": (release, scene.GPU_BOX | {"price": "0.45"})}
+    cheap = {"price": "0.45", "cost": 2, "nvidia_driver": "550.54.15"}
+    members = {"new": (TODAY, scene.GPU_BOX | {"price": 2}), "old": (release, scene.GPU_BOX | cheap)}
     new, old = scene.start(agents, directory, **members)
     with Client(str(new.socket)) as of_new, Client(str(old.socket)) as of_old:
         yield of_new, of_old
@@ -38,3 +40,16 @@ def test_an_older_node_grants_and_an_older_own_agent_refuses(clients):
     for ask in (old.find, old.place, lambda text: old.find(options={"fallbacks": [text]})):
         with pytest.raises(BadRequirement, match=r"upgrade it to 0\.15\.0 for number"):
             ask(CHEAP)
+
+
+@pytest.mark.parametrize("release", ["fa201070"])
+def test_an_older_node_follows_the_forms_and_an_older_own_agent_does_not(clients):
+    new, old = clients
+    with new.reserve(gpus=1, require="price<=0.5, nvidia_driver=550", wait=PATIENCE) as claim:
+        assert claim.node == "old"
+    assert not new.claim("other-driver", node="old", gpus=1, require="nvidia_driver!=550").granted
+
+    assert not old.find(parse_requirement("price<=0.5"))
+    wanted = parse_requirement("cost<3, price 0.1..1")
+    assert [node.name for node in old.find(wanted)] == ["old"]
+    assert old.place({"requirement": wanted.to_wire()}).node.name == "old"
