@@ -18,7 +18,7 @@ from .waiters import Waiter
 from .waitlist import CANCELLED, Waiting
 
 
-class _Entry(NamedTuple):
+class _OpenSearch(NamedTuple):
     request: ReserveRequest
     waiter: Waiter
     scope: trio.CancelScope
@@ -29,7 +29,7 @@ class Searching:
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
-        self._entries: dict[tuple[int, str], _Entry] = {}
+        self._entries: dict[tuple[int, str], _OpenSearch] = {}
         """By uid and claim id. The coordinator runs only one request with each of these keys at a time."""
 
     async def run(
@@ -39,7 +39,7 @@ class Searching:
         key = request.caller.uid, request.claim_id
         outcome: Outcome | None = None
         with trio.CancelScope() as scope:
-            self._entries[key] = _Entry(request, waiter, scope)
+            self._entries[key] = _OpenSearch(request, waiter, scope)
             try:
                 outcome = await search()
             finally:
