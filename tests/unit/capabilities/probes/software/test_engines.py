@@ -133,6 +133,13 @@ def test_no_llama_server(detected, given):
     assert "llama_server_port" not in facts
 
 
+@pytest.mark.parametrize(("second_process", "is_read"), [("kthreadd", False), ("bash", True)])
+def test_the_children_of_pid_2_are_skipped_only_if_they_are_kernel_threads(detected, second_process, is_read):
+    given = {"/proc/2/comm": f"{second_process}\n", "/proc/2/task/2/children": "3 100 "}
+    assert detected(given | llama("-m", "/m/a.gguf", pid=100))["llama_server_running"] is is_read
+    assert detected(given | llama("-m", "/m/a.gguf", pid=10))["llama_server_running"] is True
+
+
 def test_names_that_do_not_fit_are_left_out_whole():
     names = [f"model-{number:03}-{'x' * 60}" for number in range(10)]
     assert joined_names(names).split(",") == names[:3]
