@@ -73,6 +73,8 @@ class Cluster:
             address = address_of(folder / f"n{number}.sock")
             if number == 0:
                 shared.append(f"--join={address}")
+        for agent in self.agents:  # so that the agents stop side by side
+            stack.callback(agent.stdin.close)
         self.client = start("client", folder / "n0.sock", str(nodes))
         answer_of(self.client)
 
