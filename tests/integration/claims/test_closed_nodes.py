@@ -110,7 +110,7 @@ async def test_work_waits_for_disk_space_while_another_path_hangs(open_lab, monk
             unblocked.wait()
         if path not in free_mb:
             raise FileNotFoundError(2, "missing")
-        return SimpleNamespace(f_frsize=1 << 20, f_blocks=9000, f_bavail=free_mb[path])
+        return SimpleNamespace(f_frsize=1 << 20, f_blocks=9000, f_bavail=free_mb[path], f_files=0, f_favail=0)
 
     monkeypatch.setattr(os, "statvfs", statvfs)
     monkeypatch.setattr(parts, "MEASURE_SECONDS", 0.01)
