@@ -109,7 +109,13 @@ def test_a_program_that_is_not_there():
 
 @pytest.mark.parametrize(
     ("text", "mode", "number"),
-    [("echo a=1", 0o755, errno.ENOEXEC), ("#!/bin/sh\n", 0o644, errno.EACCES), ("#!/no/shell\n", 0o755, errno.ENOENT)],
+    [
+        ("echo a=1", 0o755, errno.ENOEXEC),
+        ("", 0o755, errno.ENOEXEC),
+        ("\x7fELF\0\0\0", 0o755, errno.ENOEXEC),
+        ("#!/bin/sh\n", 0o644, errno.EACCES),
+        ("#!/no/shell\n", 0o755, errno.ENOENT),
+    ],
 )
 def test_a_file_that_cannot_be_executed(tmp_path, text, mode, number):
     (path := tmp_path / "hook").write_text(text)
@@ -122,8 +128,9 @@ def test_a_command_that_the_program_misses_is_the_programs_failure():
     assert run(("/bin/sh", "-c", "no-such-command")).code == 127
 
 
-def test_a_program_may_signal_its_own_group():
-    assert run(("/bin/sh", "-c", "trap '' TERM; kill 0; exit 4")).code == 4
+@pytest.mark.parametrize("name", ["TERM", "USR1", "ALRM"])
+def test_a_program_may_signal_its_own_group(name):
+    assert run(("/bin/sh", "-c", f"trap '' {name}; kill -{name} 0; exit 4")).code == 4
     assert run(("/bin/sh", "-c", "kill -KILL 0")).code == -signal.SIGKILL
 
 

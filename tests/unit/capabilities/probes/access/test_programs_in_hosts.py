@@ -110,3 +110,36 @@ def test_a_host_that_reaps_all_children_hides_no_status(reaper):
             print(answer.code, answer.output, end="")
     """
     assert host(body, REAPERS[reaper]) == "3 a=1\n0 a=1\n1 a=1\n"
+
+
+@pytest.mark.parametrize("reaper", ["ignores", "C code"])
+@pytest.mark.parametrize("wrapper", ["", "timeout 600"], ids=["plain", "in a new group"])
+def test_a_host_that_reaps_all_children_keeps_no_child_of_a_program(reaper, wrapper, tmp_path):
+    """Each child holds the FIFO open, so reading the FIFO ends only when all children have ended."""
+    body = """
+        exec(sys.argv[1])
+        os.mkfifo(sys.argv[3])
+        fifo = os.open(sys.argv[3], os.O_RDONLY | os.O_NONBLOCK)
+        script = 'exec >"$0" 2>&1; sleep 600 & echo started'
+        programs.run([*sys.argv[2].split(), "/bin/sh", "-c", script, sys.argv[3]], seconds=PATIENCE)
+        os.set_blocking(fifo, True)
+        print(open(fifo).read().split()[0])
+    """
+    assert host(body, REAPERS[reaper], wrapper, str(tmp_path / "fifo")) == "started\n"
+
+
+def test_the_shell_of_a_program_does_not_wait_for_a_forked_child():
+    """A host that daemonizes during a detection never closes the program."""
+    body = """
+        from shoal.capabilities.probes.access.running_programs import ProgramInShell
+
+        program = ProgramInShell(["/bin/echo"], unprivileged=False)
+        program.streams[0].read()
+        daemon = os.fork() or signal.pause()
+        program._reports.close()
+        try:
+            print(os.waitpid(program._child.pid, 0)[0] == program._child.pid)
+        finally:
+            os.kill(daemon, signal.SIGKILL)
+    """
+    assert host(body) == "True\n"
