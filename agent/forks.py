@@ -15,7 +15,8 @@ import socket
 import weakref
 from collections.abc import Callable, Generator
 
-_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+# The inode of each guarded socket. A daemon may close all descriptors, and then get their numbers for its own files.
+_sockets: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
 _descriptors: set[int] = set()
 # The descriptors that a thread is passing to a new program, by the thread's id.
 _passed_on: dict[int, tuple[int, ...]] = {}
@@ -24,7 +25,7 @@ _callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 def guard_socket(sock: socket.socket) -> socket.socket:
     """Registers a socket to be closed in forked children, and returns it. Only a weak reference is kept."""
-    _sockets.add(sock)
+    _sockets[sock] = os.fstat(sock.fileno())
     return sock
 
 
@@ -69,7 +70,10 @@ def call_in_child(method: Callable[[], None]) -> None:
     _callbacks.append(weakref.WeakMethod(method))
 
 
-def _close(sock: socket.socket) -> None:
+def _close(sock: socket.socket, inode: os.stat_result) -> None:
+    if not os.path.samestat(os.fstat(sock.fileno()), inode):
+        sock.detach()
+        return
     sock.close()
     if sock.fileno() >= 0:  # uvloop defers the close, and still owns the number
         with socket.socket(socket.AF_UNIX) as unconnected:
@@ -81,10 +85,10 @@ def _in_child() -> None:
     # nothing is removed from the parent's epoll set, which the child shares.
     kept = _passed_on.get(_thread.get_ident(), ())
     _passed_on.clear()
-    for sock in list(_sockets):
+    for sock, inode in list(_sockets.items()):
         with contextlib.suppress(OSError):
             if sock.fileno() not in kept:
-                _close(sock)
+                _close(sock, inode)
     for descriptor in _descriptors.difference(kept):
         with contextlib.suppress(OSError):
             os.close(descriptor)

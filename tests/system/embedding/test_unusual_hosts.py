@@ -122,6 +122,36 @@ def test_shoals_own_processes_stop_ignoring_sigchld(start):
     assert run(body).split()[-1] == str(int(signal.SIG_DFL))
 
 
+def test_an_agent_keeps_the_sigchld_handler_of_a_program_that_runs_it():
+    body = """
+        from shoal.agent.daemon.process import own_the_process
+        signal.signal(signal.SIGCHLD, print)
+        own_the_process(config)
+        print(signal.getsignal(signal.SIGCHLD) is print)
+    """
+    assert run(body) == "True\n"
+
+
+def test_a_fork_closes_no_file_that_has_the_number_of_a_closed_connection():
+    body = """
+        from shoal.agent import Client
+        with AgentProcess(config) as agent:
+            if not os.fork():
+                client = Client(agent.socket_path)
+                client.show()
+                os.closerange(3, 1024)
+                files = [tempfile.TemporaryFile() for _ in range(20)]
+                if not os.fork():
+                    client.show()
+                    print(all(os.path.isfile(f"/dev/fd/{file.fileno()}") for file in files), flush=True)
+                    os._exit(0)
+                os.wait()
+                os._exit(0)
+            os.wait()
+    """
+    assert run(body) == "True\n"
+
+
 def test_a_client_closes_no_file_of_a_child_that_has_closed_all_descriptors():
     body = """
         with AgentProcess(config) as agent:
