@@ -25,27 +25,27 @@ class Strategy(enum.StrEnum):
     """Each on a node of its own."""
 
 
-def laid_out(room: Sequence[Part], copies: int, strategy: Strategy) -> list[Part]:
+def laid_out(available: Sequence[Part], copies: int, strategy: Strategy) -> list[Part]:
     if strategy in (Strategy.PACK, Strategy.STRICT_PACK):
-        return list(_packed(room, copies))
-    return list(_spread(room, copies))
+        return list(_packed(available, copies))
+    return list(_spread(available, copies))
 
 
-def capacity(room: Sequence[Part], strategy: Strategy) -> int:
+def capacity(available: Sequence[Part], strategy: Strategy) -> int:
     """Returns the size of the largest group that the strategy can lay out."""
-    sizes = [part.copies for part in room if part.copies]
+    sizes = [part.copies for part in available if part.copies]
     if strategy is Strategy.STRICT_PACK:
         return max(sizes, default=0)
     return len(sizes) if strategy is Strategy.STRICT_SPREAD else sum(sizes)
 
 
-def _packed(room: Sequence[Part], copies: int) -> Iterator[Part]:
+def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
     """Fills the roomiest nodes, and gives the rest to the best node that has room for it.
 
     No node is taken that is slower than the best node left, which is itself slow if the caller prefers it.
     """
-    left = list(room)
-    speeds = {part.node.node_id: _speed_class(part) for part in room}
+    left = list(available)
+    speeds = {part.node.node_id: _speed_class(part) for part in available}
     while copies:
         least = speeds[left[0].node.node_id]
         fast = [part for part in left if speeds[part.node.node_id] >= least]
@@ -61,6 +61,6 @@ def _speed_class(part: Part) -> SpeedClass:
     return SpeedClass.of(None if part.way is None else part.way.kind.value, node_gpu(part.node.capabilities))
 
 
-def _spread(room: Sequence[Part], copies: int) -> Iterator[Part]:
-    rounds = (at for turn in range(copies) for at, part in enumerate(room) if part.copies > turn)
-    return (room[at]._replace(copies=taken) for at, taken in Counter(islice(rounds, copies)).items())
+def _spread(available: Sequence[Part], copies: int) -> Iterator[Part]:
+    rounds = (at for turn in range(copies) for at, part in enumerate(available) if part.copies > turn)
+    return (available[at]._replace(copies=taken) for at, taken in Counter(islice(rounds, copies)).items())

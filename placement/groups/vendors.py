@@ -8,7 +8,9 @@ from ..nodes.stocks import stock_of
 from .parts import Part
 
 
-def with_one_vendor(parts: list[Part], room: Sequence[Part], lay_out: Callable[[list[Part]], list[Part]]) -> list[Part]:
+def with_one_vendor(
+    parts: list[Part], available: Sequence[Part], lay_out: Callable[[list[Part]], list[Part]]
+) -> list[Part]:
     """Returns the layout `parts`, or one with a single vendor if the low rank of small APUs may have mixed vendors.
 
     Copies with whole GPUs may be the ranks of one training, which cannot mix vendors. They may also be independent, so
@@ -16,11 +18,11 @@ def with_one_vendor(parts: list[Part], room: Sequence[Part], lay_out: Callable[[
     layout on a part of the room, or no parts.
     """
     vendors = set(map(_vendor, parts))
-    if len(vendors) == 1 or None in vendors or not any(part.node.has_small_apu and _vendor(part) for part in room):
+    if len(vendors) == 1 or None in vendors or not any(part.node.has_small_apu and _vendor(part) for part in available):
         return parts
     cards = {part.node.node_id for part in parts if not stock_of(part.node).gpus[0].group.unified}
-    for vendor in dict.fromkeys(filter(None, map(_vendor, room))):
-        alike = lay_out([part for part in room if _vendor(part) == vendor])
+    for vendor in dict.fromkeys(filter(None, map(_vendor, available))):
+        alike = lay_out([part for part in available if _vendor(part) == vendor])
         keeps_cards = cards <= {part.node.node_id for part in alike}
         if keeps_cards and len(alike) == len(parts) and _points(alike) >= _points(parts):
             return alike

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 import attrs
 from shoal.agent.cluster.section_fields import usage_fields
-from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.gpus import devices_in
@@ -57,8 +57,8 @@ class Owner:
         self.measured = Measured(have, labels["ram_mb"], devices_in(groups))
         vitals = NodeVitals(ram_available_mb=labels["ram_mb"], load1_centi=0)
         self.idle = NodeRecord(node_id=row["sn"], name=row["sn"], capabilities=have, vitals=vitals, vitals_at=NOW)
-        self.ledger, self.books = Ledger(), Books(Offer())
-        self.books.update(self.ledger, self.measured)
+        self.ledger, self.accounting = Ledger(), Accounting(Offer())
+        self.accounting.update(self.ledger, self.measured)
 
     def claim(self, row):
         """Returns the granted claim, or None."""
@@ -66,14 +66,14 @@ class Owner:
         claim_id = str(self.ledger.fence)
         request = ClaimRequest(claim_id=claim_id, holder="", uid=0, demand=demand, requirement=requirement, ttl=1.0)
         try:
-            (claim,) = self.ledger.grant([request], self.books.stock, self.measured, NOW)
+            (claim,) = self.ledger.grant([request], self.accounting.stock, self.measured, NOW)
         except Denied:
             return None
-        self.books.update(self.ledger, self.measured)
+        self.accounting.update(self.ledger, self.measured)
         return claim
 
     def record(self):
-        return attrs.evolve(self.idle, **usage_fields(self.books.usage))
+        return attrs.evolve(self.idle, **usage_fields(self.accounting.usage))
 
 
 def read(path):

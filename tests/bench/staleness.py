@@ -144,7 +144,7 @@ class Site:
         self.running -= 1
         owner = self.owners[node]
         owner.ledger.release(claim.claim_id)
-        owner.books.update(owner.ledger, owner.measured)
+        owner.accounting.update(owner.ledger, owner.measured)
         self.changed(node)
 
     def changed(self, node):

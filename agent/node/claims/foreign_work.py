@@ -38,13 +38,19 @@ class ForeignWork:
         self.due: float = math.inf
 
     def observe(
-        self, condition: Condition, strangers: Sequence[GpuUser], unknown_mb: int, now: float, *, is_claimed: bool
+        self,
+        condition: Condition,
+        foreign_processes: Sequence[GpuUser],
+        unknown_mb: int,
+        now: float,
+        *,
+        is_claimed: bool,
     ) -> bool:
         """Takes a measurement, and returns True if foreign work computes on the GPU.
 
         `strangers`: the processes that belong to no claim on it. `unknown_mb`: foreign memory without a known process.
         """
-        suspects = {each.pid for each in strangers if each.computes and (not each.draws or _is_large(each))}
+        suspects = {each.pid for each in foreign_processes if each.computes and (not each.draws or _is_large(each))}
         if unknown_mb >= (_JOB_MB if condition.has_display else _HEADLESS_JOB_MB) and not condition.processes:
             suspects.add(_UNKNOWN_PID)
         has_desktop = condition.has_display or any(

@@ -50,7 +50,7 @@ PAUSE_SECONDS = 60.0
 
 
 class Stored(NamedTuple):
-    """The contents of the file. `foreign`: see `Books`. `ended`: the ids of the latest claims that have ended.
+    """The contents of the file. `foreign`: see `Accounting`. `ended`: the ids of the latest claims that have ended.
 
     `paused_until`: claims were lost, so their jobs may run until this time, and nothing is granted.
     """

@@ -86,7 +86,7 @@ class Lab:
 
     def waiting(self):
         """Returns the ids of the waiters whose wait group has a ticket at some node, and those that tickets name."""
-        tickets = [ticket.request for name in self._agents for ticket in self.books(name).line]
+        tickets = [ticket.request for name in self._agents for ticket in self.books(name).wait_queue]
         groups = {ticket.ticket for ticket in tickets}
         waiters = [each for agent in self._agents.values() for each in agent._agent.api.coordinator.waitlist.waiting()]
         placed = [waiter for waiter in waiters if waiter.wait_group_id in groups]

@@ -162,7 +162,7 @@ async def use_ticket(member):
     """The agent leaves a ticket for a user who waits."""
     await member.claim(ttl_s=300)
     assert "waiting" in await member.call("reserve_held", claim_id="b", gpus=1, wait_s=True)
-    await member.lab.until(lambda: [ticket.request.uid for ticket in member.lab.books("box").line] == [UID])
+    await member.lab.until(lambda: [ticket.request.uid for ticket in member.lab.books("box").wait_queue] == [UID])
 
 
 async def use_signal(member):

@@ -71,7 +71,7 @@ async def test_waiters_take_the_large_cards_of_all_nodes_first(open_lab, waiters
         async with trio.open_nursery() as nursery:
             for number in range(waiters):
                 nursery.start_soon(wait, number)
-            await lab.until(lambda: len(lab.waiting()) == waiters and all(list(lab.books(n).line) for n in "ab"))
+            await lab.until(lambda: len(lab.waiting()) == waiters and all(list(lab.books(n).wait_queue) for n in "ab"))
             nursery.start_soon(lambda: lab.call("a", "release", claim_id=lab.held()["a"][0]))
             await lab.call("b", "release", claim_id=lab.held()["b"][0])
         assert (len(set(got)), sum(gpu == MINOR for _, gpu in got)) == (waiters * copies, minor)

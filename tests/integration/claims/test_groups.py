@@ -7,7 +7,7 @@ import trio
 from shoal.agent.api import remote
 from shoal.agent.api.claims import coordinator
 from shoal.agent.errors import TryAgain
-from shoal.agent.node.claims import line
+from shoal.agent.node.claims import wait_queue
 from shoal.placement.groups.strategies import Strategy
 
 FOUR = dict.fromkeys("abcd", 2)
@@ -68,7 +68,7 @@ async def test_of_twenty_racing_groups_one_wins_and_the_others_claim_nothing(ope
 )
 async def test_twenty_waiting_groups_are_all_served(open_lab, monkeypatch, strategies, clocks):
     if clocks == "different":
-        monkeypatch.setattr(line, "_SKEW_SECONDS", 0)
+        monkeypatch.setattr(wait_queue, "_SKEW_SECONDS", 0)
     async with open_lab(**FOUR) as lab:
         shares = Counter()
 

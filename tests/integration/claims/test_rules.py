@@ -49,7 +49,7 @@ async def waiting_for(racks, lab, copies, options, **more):
 
 
 def reserving(lab, *names):
-    return [name for name in names if any(ticket.summary.reserves for ticket in lab.books(name).line)]
+    return [name for name in names if any(ticket.summary.reserves for ticket in lab.books(name).wait_queue)]
 
 
 async def test_each_rule_gives_its_layout_or_says_why_not(open_racks):

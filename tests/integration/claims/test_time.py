@@ -132,7 +132,7 @@ async def test_the_start_is_that_of_a_limit_although_the_reservation_rests_on_a_
         await lab.call("box", "claim", claim_id="endless", gpus=2, ttl_s=600)
         await lab.call("other", "claim", claim_id="limited", gpus=2, ttl_s=600, time_s=HOUR)
         wait_in_line(lab, nursery, "large", gpus=2)
-        await lab.until(lambda: any(ticket.summary.reserves for ticket in lab.books("box").line))
+        await lab.until(lambda: any(ticket.summary.reserves for ticket in lab.books("box").wait_queue))
         while (await prospects(lab, 1))["large"][0] != "next, within 1h":  # noqa: ASYNC110 - no event tells it
             await trio.sleep(0.05)
         nursery.cancel_scope.cancel()
@@ -167,7 +167,7 @@ async def test_a_backfilled_claim_is_extended_only_until_the_waiter_can_start(op
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         await lab.call("desk", "reserve", claim_id="running", gpus=1, ttl_s=600, time_s=2 * HOUR)
         wait_in_line(lab, nursery, "large", gpus=2)
-        await lab.until(lab.books("box").line.kept_gpus)
+        await lab.until(lab.books("box").wait_queue.kept_gpus)
         assert (await lab.call("desk", "reserve", claim_id="filler", gpus=1, ttl_s=600, time_s=HOUR))["ok"]
         await extend(lab, "desk", "filler", 1800)
         with pytest.raises(Refused, match=r"was backfilled.* waits for 2 GPUs on box"):

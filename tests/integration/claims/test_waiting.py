@@ -10,7 +10,7 @@ import trio
 from shoal.agent import NotReserved
 from shoal.agent.api.claims import coordinator, node_line, owners, wait_group, waitlist
 from shoal.agent.errors import AgentClosed
-from shoal.agent.node.claims import line, tickets
+from shoal.agent.node.claims import tickets, wait_queue
 
 
 async def wait_for(lab, asker, claim_id, answers, **wanted):
@@ -33,7 +33,7 @@ def _only_signals(monkeypatch):
         "_summary",
         lambda *given, own=wait_group.WaitGroup._summary: own(*given)._replace(lease=60.0),
     )
-    monkeypatch.setattr(line, "PLAN_SECONDS", 3600)
+    monkeypatch.setattr(wait_queue, "PLAN_SECONDS", 3600)
 
 
 async def test_a_waiter_for_two_gpus_is_served_when_the_jobs_that_ran_have_ended(open_lab):
@@ -150,7 +150,7 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
         while len(answers) < 50:
             # Until its next renewal, a ticket has the age of a waiter that another node has served.
             await lab.until(
-                lambda: all(it.summary.claim_id not in answers for at in names for it in lab.books(at).line)
+                lambda: all(it.summary.claim_id not in answers for at in names for it in lab.books(at).wait_queue)
             )
             running = [(name, claim_id) for name, ids in lab.held().items() for claim_id in ids]
             assert len(running) == 8
@@ -170,7 +170,7 @@ async def test_a_large_waiter_keeps_gpus_at_only_one_node(open_lab):
         for name in "abc":
             await lab.call(name, "claim", claim_id=f"on-{name}", gpus=1)
         await stand_in_line(lab, nursery, "a", "large", answers, gpus=2)
-        await lab.until(lambda: any(ticket.summary.reserves for name in "abc" for ticket in lab.books(name).line))
+        await lab.until(lambda: any(ticket.summary.reserves for name in "abc" for ticket in lab.books(name).wait_queue))
         small = [await lab.call("b", "reserve", claim_id=f"small-{number}", gpus=1) for number in range(3)]
         assert [answer["ok"] for answer in small] == [True, True, False]
         assert "kept for an older waiter" in small[2]["reason"]
@@ -268,7 +268,7 @@ async def test_a_wait_that_is_cancelled_at_any_step_of_its_grant_leaks_nothing(o
             await lab.call("box", "claim", claim_id="first", gpus=1)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait, claim_id, scope, granted)
-                await lab.until(lambda: lab.books("box").line)
+                await lab.until(lambda: lab.books("box").wait_queue)
                 await lab.call("box", "release", claim_id="first")
                 for _ in range(steps):
                     await trio.lowlevel.checkpoint()
@@ -357,7 +357,7 @@ async def test_a_short_job_uses_what_is_kept_although_equal_longer_ones_are_olde
         await stand_in_line(lab, nursery, "desk", "endless", answers, gpus=1)
         await stand_in_line(lab, nursery, "desk", "long", answers, gpus=1, time_s=400, grace_s=300)
         await wait_for(lab, "desk", "short", answers, gpus=1, time_s=400)
-        assert (list(answers), len(lab.books("box").line)) == (["short"], 2)
+        assert (list(answers), len(lab.books("box").wait_queue)) == (["short"], 2)
         nursery.cancel_scope.cancel()
 
 

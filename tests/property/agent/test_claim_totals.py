@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 
 import pytest
-from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.fairness import held_by
@@ -35,11 +35,11 @@ def random_request(chance, claim_id):
     return ClaimRequest(claim_id=claim_id, demand=demand, **who, **terms)
 
 
-def change(chance, ledger, books, now):
+def change(chance, ledger, accounting, now):
     claim_id = str(chance.randrange(25))
     if (claim := ledger.get(claim_id)) is None:
         with contextlib.suppress(Denied):
-            ledger.grant([random_request(chance, claim_id)], books.stock, NODE, now)
+            ledger.grant([random_request(chance, claim_id)], accounting.stock, NODE, now)
         return
     chance.choice(
         [
@@ -60,8 +60,8 @@ def summed(pairs):
     return dict(+totals)
 
 
-def assert_as_recounted(ledger, books):
-    claims, usage = list(ledger), books.usage
+def assert_as_recounted(ledger, accounting):
+    claims, usage = list(ledger), accounting.usage
     amounts = [(it, pair) for it in claims for pair in (*it.sums, ("gpus", it.gpu_milli * len(it.gpus))) if pair[1]]
     assert [it.fence for it in claims] == sorted(it.fence for it in claims)
     assert ledger.next_end == min((it.ends_at for it in claims), default=math.inf)
@@ -82,15 +82,15 @@ def assert_as_recounted(ledger, books):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_running_totals_equal_a_full_recount(seed):
-    chance, ledger, books = random.Random(seed), Ledger(), Books(Offer(counters=(("seats", 30),)))
+    chance, ledger, accounting = random.Random(seed), Ledger(), Accounting(Offer(counters=(("seats", 30),)))
     changed, followed = ledger.follow(), {}
     for now in range(300):
         over = {claim.fence for claim in ledger if claim.ends_at <= now}
         assert {ledger.release(claim.claim_id).fence for claim in iter(lambda: ledger.first_over(now), None)} == over  # noqa: B023
-        books.update(ledger, NODE)
-        change(chance, ledger, books, now)
-        books.update(ledger, NODE)
-        assert_as_recounted(ledger, books)
+        accounting.update(ledger, NODE)
+        change(chance, ledger, accounting, now)
+        accounting.update(ledger, NODE)
+        assert_as_recounted(ledger, accounting)
         if chance.random() < 0.3:
             followed |= changed
             for fence in [fence for fence, claim in changed.items() if not ledger.has(claim)]:

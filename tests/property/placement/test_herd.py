@@ -7,7 +7,7 @@ candidates spreads them (Mitzenmacher 2001). The target node decides, with the a
 from random import Random
 
 import pytest
-from shoal.agent.node.claims.books import Measured
+from shoal.agent.node.claims.accounting import Measured
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.capabilities import NodeCapabilities

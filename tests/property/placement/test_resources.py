@@ -6,7 +6,7 @@ from random import Random
 import attrs
 import pytest
 from shoal.agent.cluster.section_fields import usage_fields
-from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.claims.section import decode_usage, encode_usage
@@ -27,20 +27,20 @@ REQUIREMENTS = ["", "", "gpu[vendor=amd]", "gpu[vram_mb>=40GiB]", "gpu[model=a] 
 
 class Node:
     def __init__(self, name, groups, offer=None, cpus=16):
-        self.name, self.ledger, self.books = name, Ledger(), Books(offer or Offer())
+        self.name, self.ledger, self.accounting = name, Ledger(), Accounting(offer or Offer())
         self.have = NodeCapabilities({"cpu_count": cpus, "ram_mb": 65 * GIB}, groups)
         self.measure(devices_in(self.have.devices))
 
     def measure(self, devices=None, free_mb=64 * GIB):
         self.measured = self.measured if devices is None else Measured(self.have, free_mb, devices)
-        self.books.update(self.ledger, self.measured)
+        self.accounting.update(self.ledger, self.measured)
 
     def claim(self, task):
         asked = ClaimRequest(
             claim_id=str(self.ledger.fence), holder="", uid=0, demand=task.demand, requirement=task.requirement, ttl=1
         )
         try:
-            return self.ledger.grant([asked], self.books.stock, self.measured, 0.0)[0]
+            return self.ledger.grant([asked], self.accounting.stock, self.measured, 0.0)[0]
         except Denied:
             return None
         finally:
@@ -48,7 +48,7 @@ class Node:
 
     def record(self):
         """Returns the node as others see it, through the bytes of its section."""
-        usage = decode_usage(encode_usage(self.books.usage))["usage"]
+        usage = decode_usage(encode_usage(self.accounting.usage))["usage"]
         vitals = NodeVitals(ram_available_mb=self.measured.free_mb)
         fields = {"capabilities": self.have, "vitals": vitals, "vitals_at": 0.0, **usage_fields(usage)}
         return NodeRecord(node_id=self.name, name=self.name, **fields)
@@ -80,7 +80,7 @@ def random_task(chance):
 def test_index_rules_and_ledger_agree_and_nothing_is_over_committed_or_leaked(seed):
     chance, offer = Random(seed), Offer(counters=(("matlab", 2),), reserved={"cpus": 1000}, reserved_gpus=(3,))
     nodes = {f"n{at}": Node(f"n{at}", chance.sample(KINDS, at % 4), offer) for at in range(5)}
-    idle = {name: node.books.stock for name, node in nodes.items()}
+    idle = {name: node.accounting.stock for name, node in nodes.items()}
     view, tasks, grants = View.of(node.record() for node in nodes.values()), [random_task(chance) for _ in range(12)], 0
     for _ in range(200):
         node, task = chance.choice(list(nodes.values())), chance.choice(tasks)
@@ -107,7 +107,7 @@ def test_index_rules_and_ledger_agree_and_nothing_is_over_committed_or_leaked(se
         for claim in node.ledger:
             node.ledger.release(claim.claim_id)
         node.measure([attrs.evolve(gpu, used_mb=0) for gpu in node.measured.devices])
-        assert node.books.stock == idle[name]
+        assert node.accounting.stock == idle[name]
 
 
 def placed(nodes, demands, pick=Pick.PACK):

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 import trio
-from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import Claim
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.foreign_work import PAUSE_SECONDS, SETTLE_SECONDS
@@ -33,11 +33,11 @@ def device(group, load, *processes, unlisted=0, display=False):
     return Device(0, group, used_mb=used, condition=Condition("", False, load, processes, display))
 
 
-def state(gpu, now=0.0, claims=(), books=None):
-    books, record = books or Books(Offer()), NodeCapabilities({}, [gpu.group])
-    books.update(ClaimTable(claims), Measured(record, None, [gpu]), now)
-    (seen,) = stock_from(record, None, decode_usage(encode_usage(books.usage))["usage"]).gpus
-    assert seen == books.stock.gpus[0]
+def state(gpu, now=0.0, claims=(), accounting=None):
+    accounting, record = accounting or Accounting(Offer()), NodeCapabilities({}, [gpu.group])
+    accounting.update(ClaimTable(claims), Measured(record, None, [gpu]), now)
+    (seen,) = stock_from(record, None, decode_usage(encode_usage(accounting.usage))["usage"]).gpus
+    assert seen == accounting.stock.gpus[0]
     return seen.state
 
 
@@ -80,8 +80,8 @@ WORKS, RESTS = device(LARGE, 95, computes(3000)), device(LARGE, 0, computes(3000
 
 
 def states(*steps):
-    books = Books(Offer())
-    return [state(gpu, now, claims, books) for now, gpu, *claims in steps]
+    accounting = Accounting(Offer())
+    return [state(gpu, now, claims, accounting) for now, gpu, *claims in steps]
 
 
 def test_a_pause_frees_no_gpu_and_the_end_of_the_job_does_at_once():
@@ -115,6 +115,9 @@ async def test_others_hear_of_the_end_of_a_pause_without_a_new_measurement(machi
 
 
 def test_the_only_gpu_of_a_node_keeps_its_row_when_it_is_lost():
-    books, lost = Books(Offer()), Device(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True)
-    books.update(ClaimTable(), Measured(NodeCapabilities(), None, [lost]))
-    assert [(gpu.name, gpu.state) for gpu in books.stock.gpus] == [("H100", "faulty")]
+    accounting, lost = (
+        Accounting(Offer()),
+        Device(0, LARGE, name="H100", condition=Condition("has fallen off"), is_lost=True),
+    )
+    accounting.update(ClaimTable(), Measured(NodeCapabilities(), None, [lost]))
+    assert [(gpu.name, gpu.state) for gpu in accounting.stock.gpus] == [("H100", "faulty")]

@@ -2,7 +2,7 @@ import attrs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from shoal.agent.node.claims.books import Books, Measured, Offer
+from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import HOLD_SECONDS, Claim, ClaimConflict, ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.gpus import Device, devices_in
@@ -26,10 +26,10 @@ def gpus(count):
 
 class BookedLedger(Ledger):
     def grant(self, request, devices, now):
-        books = Books(Offer())
+        accounting = Accounting(Offer())
         record = NodeCapabilities({}, [device.group for device in devices])
-        books.update(self if devices else Ledger(), Measured(record, None, devices))
-        return super().grant([request], books.stock, books.measured, now)[0]
+        accounting.update(self if devices else Ledger(), Measured(record, None, devices))
+        return super().grant([request], accounting.stock, accounting.measured, now)[0]
 
     def expire(self, now):
         return tuple(self.release(claim.claim_id) for claim in iter(lambda: self.first_over(now), None))
@@ -50,9 +50,9 @@ def test_a_new_kind_of_sum_is_booked_without_a_change_to_the_ledger(ledger):
 
     request, node = asked(demand=WithDisk()), Measured(NodeCapabilities())
     (claim,) = Ledger.grant(ledger, [request], Stock({"disk": Pool(10)}), node, 0.0)
-    books = Books(Offer())
-    books.update(Ledger([Claim.from_plain(claim.to_plain())]), node)
-    assert (books.usage.claimed, ledger.known(request)) == ((("disk", 7),), claim)
+    accounting = Accounting(Offer())
+    accounting.update(Ledger([Claim.from_plain(claim.to_plain())]), node)
+    assert (accounting.usage.claimed, ledger.known(request)) == ((("disk", 7),), claim)
 
 
 def test_what_is_granted_is_reserved_until_it_ends(ledger):

@@ -33,12 +33,12 @@ class Box:
 
     def boot(self, boot_id="boot"):
         self.claims = Claims(self.state, Clock(lambda: self.now, lambda: self.now, lambda: boot_id), self.machine)
-        self.claims.line.services.list_workers = self._listing
+        self.claims.wait_queue.services.list_workers = self._listing
         self.claims.troubled = lambda troubles: setattr(self, "troubles", list(troubles.values()))
 
     async def look(self):
         """Does what the agent does every few seconds."""
-        await self.claims._lasting.note(self.claims.line.services.lasting_on_gpus())
+        await self.claims._lasting.note(self.claims.wait_queue.services.lasting_on_gpus())
 
     def reboot(self):
         self.supervisors = []

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 import trio
-from shoal.agent.node.claims.books import Offer
+from shoal.agent.node.claims.accounting import Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.claims import Claims
 from shoal.agent.node.claims.section import Publisher, decode_usage, pause_seconds
@@ -28,7 +28,7 @@ async def claim(claims, claim_id="a", **amounts):
 
 def available_gib(claims):
     claims.refresh()
-    return claims.books.stock.pools["memory"].available / GIB
+    return claims.accounting.stock.pools["memory"].available / GIB
 
 
 async def test_memory_that_a_claim_uses_counts_once_also_after_a_restart(machine_with, tmp_path):
@@ -105,4 +105,4 @@ def test_memory_that_a_neighbours_job_uses_counts_once_also_if_it_came_first(mac
     assert available_gib(claims) == 24
     claims.share = MachineShare((("memory", 35 * GIB),), foreign_mb=10 * GIB)
     assert available_gib(claims) == 19
-    assert claims.books.stock.idle().pools["memory"].available > 60 * GIB, "waiting helps"
+    assert claims.accounting.stock.idle().pools["memory"].available > 60 * GIB, "waiting helps"
