@@ -16,3 +16,11 @@ def warn_of_truth_test() -> None:
         "or compare the result with None",
         stacklevel=3,  # the caller of `__bool__`
     )
+
+
+def prefer_mixins(subclass: type, result: type) -> None:
+    """Lets the special methods of a subclass's other bases win over those of `result`, which once had none."""
+    for name in ("__bool__", "__len__", "__iter__", "__contains__", "__getitem__"):
+        owners = [base for base in subclass.__mro__ if name in vars(base)]
+        if len(owners) > 1 and owners[0] is result:
+            setattr(subclass, name, vars(owners[1])[name])
