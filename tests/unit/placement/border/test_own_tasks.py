@@ -3,7 +3,19 @@
 import attrs
 import pytest
 from shoal.capabilities import NodeCapabilities, parse_requirement
-from shoal.placement import NodeRecord, NodeVitals, Options, Policy, Situation, Task, View, place, select_best_node
+from shoal.placement import (
+    Demand,
+    NodeRecord,
+    NodeVitals,
+    Options,
+    Policy,
+    Situation,
+    Task,
+    View,
+    filter_candidates,
+    place,
+    select_best_node,
+)
 
 LABELS = {"cpu_count": 4, "ram_mb": 8192, "tool_ollama": True}
 NODES = [NodeRecord(node_id="a", capabilities=NodeCapabilities(LABELS), vitals=NodeVitals(ram_available_mb=7000))]
@@ -44,3 +56,13 @@ def test_a_subclass_may_have_its_own_constructor(nodes, policy):
     options = Options(fallbacks=(parse_requirement("cpu_count>=2"),))
     assert not place(nodes, Chat(LARGE), policy=policy, now=0.0).ok
     assert place(nodes, Chat(SMALL, "cpu_count>=64"), policy=policy, now=0.0, options=options).fallback == 0
+
+
+def test_a_situation_whose_task_was_replaced_judges_the_new_task():
+    situation = Situation(Task(command=LARGE), now=0.0)
+    situation.task = Task(demand=Demand(cpus_milli=32_000))
+    assert not filter_candidates(NODES, situation).eligible
+
+
+def test_a_stored_task_may_have_null_for_its_implied_terms():
+    assert Task(implied_terms=None).implied_terms == ()
