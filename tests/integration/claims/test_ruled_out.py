@@ -10,7 +10,7 @@ from shoal.agent.jobs.queue.waiters import QueueWaiter
 async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):
     async with open_lab() as lab:
         for name in ("desk", "left", "right"):
-            await lab.add(name, rack=name)
+            await lab.add(name, gpus=int(name == "right"), rack=name)
         left, right = (lab[name].token[0] for name in ("left", "right"))
 
         async def ruled_out(*own, **conditions):
@@ -27,3 +27,5 @@ async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):
         assert await ruled_out("desk", "left", "forgotten") == {left}
         assert await ruled_out(requirement="rack=left") == {right}
         assert await ruled_out(node="right") == {left}
+        assert await ruled_out(gpus=1, requirement="rack=left | rack=right") == {left}
+        assert await ruled_out("desk", gpus=0) == set()
