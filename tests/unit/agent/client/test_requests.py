@@ -1,3 +1,4 @@
+import pytest
 from shoal.agent.client import requests
 from shoal.agent.client.values import Node
 
@@ -37,3 +38,8 @@ def test_labels_that_look_like_a_condition_are_logged_once(caplog):
         requests.query("members", labels=labels)
     (message,) = caplog.messages
     assert "require=" in message
+
+
+def test_a_label_as_a_keyword_is_told_the_requirement():
+    with pytest.raises(TypeError, match="write the requirement 'rack=r1'"):
+        requests.demand({"rack": "r1"})

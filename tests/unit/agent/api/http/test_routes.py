@@ -44,9 +44,10 @@ def test_other_paths_are_not_found(path):
     assert caught.value.status == 404
 
 
-def test_a_mistyped_path_is_told_the_nearest():
+@pytest.mark.parametrize("path", ["/v1/member", "/v1/nodes"])
+def test_a_mistyped_path_is_told_the_nearest(path):
     with pytest.raises(HttpFault) as caught:
-        find("GET", "/v1/member")
+        find("GET", path)
     assert caught.value.error.hint == "did you mean /v1/members?"
 
 
