@@ -1,1 +1,1 @@
-"""The public functions, and the conversion of their arguments to the one type of node and task that the rules read."""
+"""The former name of the package `inputs`. It remains because pickles name two classes by these modules."""
