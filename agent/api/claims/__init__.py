@@ -1,1 +1,1 @@
-"""Claims as the agent of their caller sees them: whom to ask, waiting, groups, renewal, and finding a claim."""
+"""Gets claims (leases on a node's resources) for this agent's callers: searches nodes, queues, and renews."""

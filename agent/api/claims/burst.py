@@ -1,12 +1,12 @@
-"""`Burst`: equal requests that may wait, and that overlap at this agent. They search side by side, but finish in order.
+"""`Burst`: identical concurrent requests that may wait. They search in parallel, but finish in order of arrival.
 
 A wait group gets one grant for each round trip, on the first node that offers it a turn. That is fair when capacity is
 short, but it is slow on an idle cluster, and ignores the option `pick`. So a request tries a search first:
 
     1. Admission   Requests start in order of arrival, while the view shows capacity for all that have started.
-                   If there is a wait group, the request joins the group instead, unless the group is running empty.
+                   If there is a wait group, the request joins the group instead, unless the group is about to drain.
     2. Search      Up to `_AT_ONCE` searches run at the same time. `stalls` moves them away from a silent node.
-    3. Commit      A request keeps its result back until all older ones have left the burst. If one of those has
+    3. Commit      A request withholds its result until all older ones have left the burst. If one of those has
                    had to queue, the request releases its claim, and queues behind it.
 
 The view may be wrong, so step 1 only makes a release in step 3 rare. Step 3 alone keeps the order.
@@ -29,34 +29,36 @@ from .search import Search
 from .stalls import SearchOnce, StallWatch
 from .waitlist import Waitlist
 
-# Limit of the requests between admission and commit. It bounds the claims that one slow search can keep unused.
+# Maximum number of requests that have started to search but have not returned their result. Results are returned in
+# order, so this also bounds the granted claims that sit unused behind one slow search.
 _AT_ONCE = 2 * REQUESTS_AT_ONCE
-# Seconds for which a claim may be kept back without a renewal. Its holder takes the lease for a fresh one.
+# A claim that was held back for more seconds than this is renewed first, because the caller assumes a full lease.
 _FRESH_SECONDS = 0.2
 
 
 class Burst:
-    """The requests of one `ReserveRequest.kind` that are neither answered nor in the wait queue yet."""
+    """The identical requests (same `ReserveRequest.kind`) that have no answer yet and are not in the wait queue."""
 
     def __init__(self, owners: Owners, waitlist: Waitlist) -> None:
         self._owners = owners
         self._waitlist = waitlist
         self._stalls = StallWatch(owners)
         self.size: int = 0
-        """The number of requests, admitted or not."""
+        """The number of requests in the burst, including those that may not start to search yet."""
         self._entrance = trio.StrictFIFOLock()
-        """Held by the next request to be admitted, so that only this request reads the view."""
+        """Held by the next request that wants to start its search, so that only one request checks for capacity."""
         self._admitted: list[trio.Event] = []
-        """An event for each admitted request, oldest first. It is set when its request is the oldest."""
+        """One event for each request that may search, oldest first. It is set when all older requests have left."""
         self._left = trio.lowlevel.ParkingLot()
-        """Wakes the holder of `_entrance` when an admitted request leaves."""
+        """Wakes the request that holds `_entrance` whenever a searching request leaves the burst."""
         self._credit = 0
-        """The number of further requests for which the view had capacity when it was last read."""
+        """How many more requests may start to search, going by the free capacity that the cluster view last showed."""
 
     async def search(self, request: ReserveRequest, since: float, deadline: float, once: SearchOnce) -> Outcome | None:
-        """Returns the final outcome, or None. The caller then queues the request, with no checkpoint in between.
+        """Searches for a claim. Returns the final outcome, or None if the request must join the wait queue.
 
-        `since`: when the request began to wait. `deadline`: when the request gives up, even during its search.
+        After None, the caller must queue the request without a trio checkpoint in between, to keep the order. `since`:
+        when the request began to wait. `deadline`: when the request gives up, even during its search.
         """
         is_follower = self.size > 0
         outcome: Outcome | None = None
@@ -84,7 +86,7 @@ class Burst:
 
     @contextlib.contextmanager
     def _entered(self) -> Generator[trio.Event]:
-        """Counts a request while the block lasts. Yields the request's event for `_admitted`."""
+        """Counts a request as part of the burst during the block. Yields the event that `_admitted` holds for it."""
         is_oldest = trio.Event()
         self.size += 1
         self._stalls.note_requests(self.size)
@@ -100,9 +102,10 @@ class Burst:
                 self._left.unpark()
 
     async def _admit(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
-        """Waits until the request may search, or else until it may queue. Returns True in the first case."""
+        """Waits for the request's turn. Returns True if it may search, and False if it must join the wait queue."""
         try:
-            self._entrance.acquire_nowait()  # saves most requests a turn of the event loop
+            # Try the lock without awaiting first, which saves most requests one pass through the event loop.
+            self._entrance.acquire_nowait()
         except trio.WouldBlock:
             await self._entrance.acquire()
         try:
@@ -120,20 +123,21 @@ class Burst:
             self._entrance.release()
 
     async def _may_go_on(self, request: ReserveRequest) -> bool:
-        """Returns True if no request is admitted, or if this request may search beside those that are."""
+        """Returns True if no other request is searching, or if there is capacity to search alongside the others."""
         ahead = len(self._admitted)
         if not ahead:
             return True
         if ahead >= _AT_ONCE or self._waitlist.has_equal(request):
             return False
         if self._credit <= 0:
-            # This costs a placement, so it also counts capacity for the requests that are likely to follow.
+            # Counting capacity runs a costly placement, so count enough for the requests that are likely to follow too.
             room = await Search(self._owners, request).count_room(2 * ahead + REQUESTS_AT_ONCE)
             self._credit = room - ahead
-        return self._credit > 0 or not self._admitted  # the others may have left during the placement
+        # The other requests may have finished while the capacity was being counted.
+        return self._credit > 0 or not self._admitted
 
     async def _renewed(self, request: ReserveRequest, outcome: Outcome) -> Outcome | None:
-        """Returns the outcome with a full lease; None if its claim has ended, or its node does not answer."""
+        """Renews the outcome's claims and returns it. Returns None if a claim has ended or its node does not answer."""
         async with self._owners.unless_delivered(request.caller) as kept:
             kept.extend(outcome.claims)
             claims = await Search(self._owners, request).confirmed(outcome.claims, outcome.parts)

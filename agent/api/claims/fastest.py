@@ -1,7 +1,8 @@
-"""Keeps a request for a model to the fastest ways that can serve it.
+"""Restricts a request for a model to the fastest run mode that can serve it: on a GPU, offloaded, or on CPUs.
 
-Without this, a waiter would take the CPU at once instead of waiting for a GPU, a group would go to the one server that
-holds all its copies in main memory, and a GPU would be passed over because the view lacks its release.
+Without this, a waiting request would take the CPU at once instead of waiting for a GPU, a group would go to the one
+server that holds all its copies in main memory, and a GPU would be passed over because the local view does not show yet
+that it was released.
 """
 
 from __future__ import annotations
@@ -22,10 +23,12 @@ from .search import REFRESHED, Search
 
 
 async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
-    """Returns the request with the highest speed at which all its copies fit: now, or on idle nodes if it waits.
+    """Returns the request, restricted to the highest speed at which all its copies fit.
 
-    It is decided once, because later looks leave out nodes that have refused. One copy that does not wait stays free to
-    take a slower way after a refusal. Before a speed is given up, the nodes that only look too full for it are asked.
+    The copies must fit now or, if the request `waits`, once the nodes are idle. The speed is decided only once, because
+    later placements leave out nodes that have refused. A non-waiting request for one copy is not restricted, so that it
+    can take a slower run mode after a refusal. Before a speed is ruled out, the nodes that look too full for it are
+    asked for their current claims.
     """
     read = request.task.as_read()
     has_model = read.model is not None or (read.reading is not None and read.reading.possible_model is not None)
@@ -51,7 +54,7 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         await owners.refresh(nodes, request.since)
         return await search.decide(has_room)
 
-    # The order of the requirements comes before speed.
+    # The caller's order of fallback requirements matters more than speed, so choose the requirement first.
     fallback = None
     if request.options.fallbacks:
         fallback = await Search(owners, request).decide(lambda decision, _: fallback_of(decision))

@@ -1,4 +1,4 @@
-"""`NodeLine`: what a wait group knows of the line of one node, and when it renews its ticket there. Pure."""
+"""`NodeTicket`: a wait group's entry (ticket) in the wait queue of one node, and when to renew it. No I/O."""
 
 from __future__ import annotations
 
@@ -20,30 +20,31 @@ from ...node.claims.tickets import (
 )
 from .reservation import Outlook
 
-# A ticket lasts this many times the pause between its renewals, so that two may fail.
+# A ticket's lease lasts this many renewal intervals, so that the ticket survives two failed renewals.
 LEASE_FACTOR = 3.2
 RENEW_SECONDS = TICKET_SECONDS / LEASE_FACTOR
-# Limits of an agent's renewals in a second: of the regular ones, and of those that bring news.
+# Maximum ticket renewals that an agent sends per second: periodic renewals, and renewals that report a change.
 _RENEWALS = 20
 _NEWS = 100
-# A node gets a pause after this many refusals in a row of what it has offered, for example because its disk is full.
+# A node is not asked for a while after it has refused this many claims in a row for capacity that it had offered, for
+# example because its disk is full.
 _REFUSALS = 3
 
 
 class Pace(NamedTuple):
-    """Seconds between two renewals of a ticket: without `news`, and with them."""
+    """Seconds between two renewals of a ticket: `renew` if nothing has changed, `update` if there is a change."""
 
     renew: float = RENEW_SECONDS
     news: float = 0.0
 
     @classmethod
     def of(cls, tickets: int) -> Pace:
-        """Returns the pace of an agent with this many tickets in all."""
+        """Returns the intervals that keep an agent with this many tickets within its limits of renewals per second."""
         return cls(min(max(RENEW_SECONDS, tickets / _RENEWALS), LONGEST_TICKET_SECONDS / LEASE_FACTOR), tickets / _NEWS)
 
 
 class Wanted(NamedTuple):
-    """The fields of a `WaitGroupSummary` whose change is news for a node. The others wait for the next renewal."""
+    """The fields of a `WaitGroupSummary` whose changes are sent to a node early. Others wait for the next renewal."""
 
     tasks: int
     reserves: int
@@ -53,7 +54,11 @@ class Wanted(NamedTuple):
 
 @attrs.define(eq=False)
 class NodeLine:
-    """`told`: the summary in the ticket on this node; None without a ticket. `serial`: that ticket's number."""
+    """The state of a wait group's ticket in the wait queue of one node.
+
+    `told`: the summary that was last sent to the node, or None while the node has no ticket. `serial`: a number that
+    changes with each new ticket, so that late answers about an earlier ticket can be ignored.
+    """
 
     candidate: CandidateNode
     serial: int
@@ -64,11 +69,11 @@ class NodeLine:
     outlook: Outlook | None = None
     heard_at: float = -math.inf
     is_asked: bool = False
-    """True while a renewal or a claim is on its way."""
+    """True while a renewal or a claim has been sent to the node and is not answered yet."""
     is_signalled: bool = False
-    """True if a signal has come since then. It may be newer than the answer."""
+    """True if the node has sent a signal during the pending call. The signal may be newer than the call's answer."""
     signalled_at: float = -math.inf
-    """The time of the latest signal, until the node has answered a call that was sent after it."""
+    """The time of the node's latest signal. Reset once the node has answered a call that was sent after the signal."""
     refusals: int = 0
     refusal: str = ""
     paused_until: float = -math.inf
@@ -87,20 +92,24 @@ class NodeLine:
 
     @property
     def latest_start(self) -> float:
-        """The time by which time limits make room. A node of release 0.3 tells only whether its forecast is certain."""
+        """The time by which the time limits of the running jobs will have freed enough capacity on this node.
+
+        A node of release 0.3 does not report that time, so its forecast is used if the forecast is certain.
+        """
         start = None if self.outlook is None else self.outlook.start_of(self.outlook.reserves or 1)
         foreseen = start.at if start is not None and start.is_certain else math.inf
         return min(foreseen, self.heard_at + self.standing.latest)
 
     def room(self, now: float) -> int:
-        """Returns the copies for which the node may be asked now."""
+        """Returns how many copies the node offers now; 0 while a call to it is pending or it is paused after refusals.
+        """
         return 0 if self.is_asked or now < self.paused_until else self.standing.room
 
     def set_room(self, room: int) -> None:
         self.standing = self.standing._replace(room=room)
 
     def within(self, now: float) -> float:
-        """Returns the longest time limit for which the room is offered."""
+        """Returns the longest time limit, in seconds, that a job may have to use the capacity that the node offers."""
         return self.standing.within - (now - self.heard_at) if self.standing.within < math.inf else math.inf
 
     def refuse(self, reason: str, now: float) -> None:
@@ -109,12 +118,13 @@ class NodeLine:
             self.paused_until = now + RENEW_SECONDS
 
     def due(self, wanted: Wanted, pace: Pace, now: float) -> float:
-        """Returns the time for the next renewal."""
+        """Returns the time at which the ticket should next be renewed."""
         told = self.told
         if told is None or told.reserves != wanted.reserves or bool(told.tasks) != bool(wanted.tasks):
             return now
         due = min(self.renew_at, math.inf if wanted.tasks else self.paused_until)
-        if self.standing.room and told.size == 1:  # a turn that no waiter takes holds others up
+        # An offer that no waiter can use blocks other users of the node, so update the ticket at once in that case.
+        if self.standing.room and told.size == 1:
             is_spare = wanted.tasks < min(told.tasks, self.standing.room) or wanted.limit != told.limit
             due = now if is_spare else min(due, self.sent_at + TURN_SECONDS / LEASE_FACTOR)
         has_news = min(wanted.tasks, MAX_TURNS) > told.tasks or (wanted.limit, wanted.share) != (told.limit, told.share)

@@ -1,6 +1,6 @@
 """`NodeRenewals`: one task that sends the renewals of all claims on one node, many in each call.
 
-It knows when a renewal is due, and passes each answer on. `renewer` decides what an answer means.
+This module schedules the renewals, and passes each answer on. `renewer` decides what an answer means.
 """
 
 from __future__ import annotations
@@ -27,36 +27,38 @@ log: Log = Log("shoal.api")
 
 # The first release with the call `renew_many`. An older node gets a call for each claim.
 _FIRST_RELEASE = "0.8.0"
-# Limit of the renewals in one call. With the longest ids and secrets, more would not fit into a message.
+# Maximum number of renewals in one call. With the longest ids and secrets, more would not fit into a message.
 MAX_RENEWALS = 80
-# The part of its pause by which a renewal may come early, to share a call. The claims then stay together.
+# A renewal may be sent early by this fraction of its interval, to share a call with others. Claims that have shared one
+# call then fall due together.
 _EARLY_PART = 0.25
-# Limit in seconds for which the first renewal of a claim waits for a running call. So a burst of them shares calls.
+# Maximum seconds that a claim's first renewal waits for a running call to end, so that many new claims share calls.
 _FIRST_SECONDS = 0.5
-# Seconds for which a call that has failed keeps its turn. This bounds the tries at a node that is away.
+# A failed call keeps its slot in the node's queue for this many seconds, which limits the retries at a node that is
+# down.
 _FAILED_SECONDS = 0.1
-# A renewal that waits so many seconds for its turn at a node that answers shows that the node is behind.
+# A node counts as overloaded if it answers, but a renewal had to queue for this many seconds before it was sent.
 _NODE_BEHIND_SECONDS = 0.5
-# A timer that is so many seconds late shows that this agent is behind.
+# This agent counts as overloaded if the renewal timer fires this many seconds late.
 _AGENT_BEHIND_SECONDS = 0.5
-# Seconds for which new requests then pause.
+# Seconds for which new requests are paused after a node or this agent was found to be overloaded.
 _PAUSE_SECONDS = 0.5
-# Each renewal in a call names its own user, whose level the node then applies.
+# The caller of `renew_many`. It can be an admin, because the node checks each renewal at the level of its own user.
 _AGENT = Caller(-1, frozenset(), Level.ADMIN)
 
 
 @attrs.define(eq=False)
 class KeptLease:
-    """The renewals of one claim. `arguments`: those of the call `renew`."""
+    """The renewal schedule of one claim. `arguments`: the arguments of its `renew` call."""
 
     node: NodeRenewals
     caller: Caller
     arguments: Mapping[str, Any]
     heard: Callable[[KeptLease, Answer | ShoalError, float], None] | None = None
-    """Gets the answer or error of each renewal, and the time at which the renewal was sent."""
+    """Called with the answer or error of each renewal, and the time at which that renewal was sent."""
     ends: float = math.inf
     sent: float = -math.inf
-    """The time at which the renewal was sent that has told `ends`."""
+    """The time at which the request was sent whose answer set `ends`."""
     is_signalled: bool = False
     earliest: float = math.inf
     due: float = math.inf
@@ -72,14 +74,14 @@ class KeptLease:
 
     @property
     def deadline(self) -> float:
-        """The place of the next renewal among the calls that wait for the node."""
+        """The priority of the next renewal among the calls that are queued for the node. The earliest goes first."""
         if self.is_signalled:
             return -math.inf
         return self.due if self.is_new else self.ends
 
 
 class NodeRenewals:
-    """The planned renewals for one node. The task runs while there are any."""
+    """Sends the scheduled lease renewals to one node, in a task that runs while any renewal is scheduled."""
 
     def __init__(self, owners: Owners, node_id: str) -> None:
         self._owners = owners
@@ -88,12 +90,15 @@ class NodeRenewals:
         self._planned: set[KeptLease] = set()
         self._is_running = False
         self._sleep = trio.CancelScope()
-        """Its deadline is the time of the next call."""
+        """The scope in which the task sleeps. Its deadline is the time of the next call."""
         self._turn: trio.Event | None = None
         self._calls = 0
 
     def plan(self, lease: KeptLease, pause: float) -> None:
-        """Renews once, in `pause` seconds or a little earlier. A renewal that is signalled, or the first, goes now."""
+        """Schedules one renewal, in `pause` seconds or a little earlier.
+
+        A lease's first renewal, and a renewal that the node has asked for with a signal, do not wait for `pause`.
+        """
         now = trio.current_time()
         if lease.is_signalled:
             lease.earliest = lease.due = now
@@ -126,7 +131,7 @@ class NodeRenewals:
                 self._owners.overloaded_until = now + _PAUSE_SECONDS
             if not (due := self._due()):
                 continue
-            # 2. Wait for a turn, and only then choose the renewals: more may be due by then.
+            # 2. Wait for a free slot in the node's call queue. Choose the renewals afterwards: more may be due by then.
             with contextlib.ExitStack() as turn:
                 self._turn = turn.enter_context(self._queue.entered(due[0].deadline))
                 await self._turn.wait()
@@ -141,7 +146,7 @@ class NodeRenewals:
         return sorted((lease for lease in self._planned if lease.due <= now), key=lambda lease: lease.deadline)
 
     def _start_call(self, due: Sequence[KeptLease], turn: contextlib.ExitStack) -> None:
-        """Takes the most urgent renewal, and all that can share its call."""
+        """Starts a call for the most urgent renewal, together with all renewals that can be sent in the same call."""
         node, now = self._owners.agent.record_of(self._node_id), trio.current_time()
         leases, is_shared = [due[0]], _can_share(due[0], node)
         if is_shared:
@@ -161,7 +166,9 @@ class NodeRenewals:
         sent, outcomes = trio.current_time(), list[Answer | ShoalError]()
         with turn:
             try:
-                while rest := leases[len(outcomes) :]:  # long answers do not all fit into one message
+                # The node may answer only some renewals, if the answers do not fit into one message. Ask again for the
+                # rest.
+                while rest := leases[len(outcomes) :]:
                     outcomes += await (self._ask_for_many(rest) if is_shared else self._ask_for_one(rest[0]))
                 if waited > _NODE_BEHIND_SECONDS:
                     self._owners.behind_until[self._node_id] = trio.current_time() + _PAUSE_SECONDS
@@ -182,7 +189,7 @@ class NodeRenewals:
         return [await self._owners.ask(self._node_id, "renew", lease.arguments, lease.caller)]
 
     async def _ask_for_many(self, leases: Sequence[KeptLease]) -> list[Answer | ShoalError]:
-        """Returns the outcomes of the first leases, at least one."""
+        """Renews several leases in one call. Returns the outcomes of as many as the node has answered, at least one."""
         renewals = [
             {"args": it.arguments, "uid": it.caller.uid, "level": int(it.caller.level), "pid": it.caller.pid}
             for it in leases
@@ -195,7 +202,8 @@ class NodeRenewals:
 def _can_share(lease: KeptLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE):
         return False
-    # The node may have passed the claim on to the owner of its GPUs. Only `renew` looks there, and names that owner.
+    # A new claim may have been forwarded to the node that owns this node's GPUs. Only the single call `renew` follows
+    # it there and names that owner, so the first renewal is not batched.
     return not (lease.is_new and node.gpu_owners)
 
 

@@ -1,8 +1,8 @@
-"""`OwnStops`: lets a request without `wait` outlast the workers that its own user has just cancelled.
+"""`OwnStops`: lets a request without `wait` still wait for workers that its own user has just cancelled.
 
-Programs cancel a worker and then claim its resources, but the worker keeps them for its grace period. So `cancel` notes
-each such worker here, and a refused request that would fit without those workers is retried whenever one has ended.
-The request does not enter the wait queue, because it must not wait for anybody else.
+Programs cancel a worker and then claim its resources, but the worker keeps them for its grace period. So `cancel`
+records each such worker here, and a refused request that would fit without those workers is retried whenever one of
+them has stopped. The request does not enter the wait queue, because it must not wait for anybody else.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from ..answer_forms import Answer
 from ..caller import Caller
 from .owners import Owners
 
-# Limit in seconds, from a cancellation, for which requests wait for the worker. Clients time out after 10 s.
+# Requests wait for a cancelled worker until this many seconds after its cancellation. Clients time out after 10 s.
 STOP_SECONDS = 5.0
-# Seconds between two questions to a node about its stopping workers, however many requests wait for them.
+# Seconds between two polls of a node for its stopping workers. All requests that wait for them share the polls.
 _POLL_SECONDS = 0.1
-# Seconds before the caller's own deadline at which a wait ends, so that the caller gets a refusal and not a timeout.
+# A wait ends this many seconds before the caller's own deadline, so that the caller gets a refusal and not a timeout.
 _ANSWER_SECONDS = 0.25
 
 _Result = TypeVar("_Result")
@@ -41,7 +41,7 @@ _Result = TypeVar("_Result")
 
 @attrs.define(eq=False)
 class StoppingWorker:
-    """The claim of a cancelled worker, for which requests of the user `uid` wait `until` a time."""
+    """The claim of a cancelled worker. Requests of the user `uid` wait for it to end, up to the time `until`."""
 
     claim: Answer
     uid: int
@@ -50,14 +50,15 @@ class StoppingWorker:
 
 
 class WantedCapacity(NamedTuple):
-    """A refused request. `parts`: the nodes that could serve it if they were idle."""
+    """The capacity that a refused request needs. `parts`: the nodes that could serve it if they were idle."""
 
     parts: Sequence[Part]
     requirement: PlacementRequirement | None
     shape: GroupShape = ONE_COPY
 
     def blockers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the stopping workers that are worth a wait; none if the request would not fit even without them."""
+        """Returns the stopping workers that block the request, or [] if it would not fit even after they have stopped.
+        """
         room, blockers = list[Part](), list[StoppingWorker]()
         for part in self.parts:
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
@@ -76,7 +77,7 @@ class OwnStops:
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
         self._stops: dict[tuple[str, int], StoppingWorker] = {}
-        """By node id and fence."""
+        """The stopping workers, by node id and the fence (fencing token) of their claim."""
         self._polled: set[str] = set()
 
     def note(self, caller: Caller, claim: Answer) -> None:
@@ -97,9 +98,10 @@ class OwnStops:
         wanted: Callable[[_Result], Awaitable[WantedCapacity | None]],
         seconds: float,
     ) -> tuple[_Result, list[StoppingWorker]]:
-        """Returns the result of the last attempt, and the workers that are still in its way. Retries for `seconds`.
+        """Calls `attempt`, and retries it each time that a blocking worker has stopped, for up to `seconds`.
 
-        `wanted` returns None for a result that is a grant.
+        Returns the result of the last attempt, and the workers that still block it. `wanted` takes a result and returns
+        the capacity that is missing, or None if the result is a grant.
         """
         deadline = min(trio.current_time() + seconds, trio.current_effective_deadline() - _ANSWER_SECONDS)
         stops, blockers = self.of(caller), list[StoppingWorker]()
@@ -137,7 +139,7 @@ class OwnStops:
 
 
 def _without(stock: Stock, claims: Iterable[Answer]) -> Stock:
-    """Returns a node's stock after the end of these claims. The view may show some of them as ended already."""
+    """Returns a node's resources as they will be once these claims end. The view may show some as ended already."""
     for claim in claims:
         sums = {**claim["resources"], CPUS: round(claim["cpus"] * WHOLE), MEMORY: claim["memory_mb"]}
         gpus = tuple(claim["gpus"])

@@ -1,4 +1,4 @@
-"""`Prospect`: when a waiter can expect to start, in a number and in a few words. Pure."""
+"""`Prospect`: an estimate of when a waiting request will start, as a number and as text. No I/O."""
 
 from __future__ import annotations
 
@@ -12,46 +12,53 @@ from .reservation import Layout
 
 
 class Prospect(NamedTuple):
-    """`ahead`: the requests that come first. `room_in`: the seconds until time limits have made room; else infinity."""
+    """An estimate of when a waiting request will start.
+
+    `ahead`: the number of requests before it. `free_in`: the seconds until the time limits of running jobs will have
+    freed enough capacity, or infinity if they have no limits.
+    """
 
     ahead: int
     room_in: float
     hint: str = ""
-    """How it could start sooner."""
+    """Advice for the user on how the request could start sooner."""
     is_swap: bool = False
-    """True if it waits only for on-demand workers."""
+    """True if only on-demand workers block the request."""
     eviction: str = ""
-    """A node's words on the on-demand workers that it is going to evict, unless other room comes first."""
+    """The node's message about the on-demand workers that it will evict, unless other capacity becomes free first."""
     behind: str = ""
-    """For an on-demand worker, the jobs in its way and their node."""
+    """If the waiter is an on-demand worker: text that names the jobs that block it, and their node."""
 
     @classmethod
     def of(cls, lines: Sequence[NodeLine], layout: Layout, now: float) -> Prospect | None:
-        """Returns that of a wait group's oldest waiter. None if the end of claims is not what it waits for."""
+        """Returns the estimate for a wait group's oldest waiter, or None if it is not waiting for claims to end."""
         heard = {
             line.node_id: cls(line.standing.ahead, max(0.0, line.latest_start - now))
             for line in lines
-            # A node that refuses the room it offers, as with a full disk, promises nothing. Its reason says more.
+            # Ignore a node that refuses the capacity it offers, as with a full disk. Its refusal tells the user more.
             if line.standing.starts and not (line.is_old or line.refusals)
         }
         evicting = next((line.standing for line in lines if line.standing.may_evict), None)
-        if not (layout and heard):  # a node foresees no end of a worker, even of one that it is going to evict
+        if not (layout and heard):
+            # Nodes forecast no end time for a worker, even if they are about to evict it. So look for an eviction.
             return None if evicting is None else cls(evicting.ahead, math.inf, eviction=evicting.reason)
-        if sum(layout.values()) > 1:  # its copies need all these nodes
+        if sum(layout.values()) > 1:
+            # The request has several copies, and can start only when all its reserved nodes are ready.
             reserved = [heard[node_id] for node_id in layout if node_id in heard]
             is_known = len(reserved) == len(layout)
             return cls(max(it.ahead for it in reserved), max(it.room_in for it in reserved)) if is_known else None
         if swaps := [line for line in lines if line.standing.is_swap and line.node_id in heard]:
             first = min(swaps, key=lambda line: (line.standing.ahead, line.node_id not in layout)).standing
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
-        # The reservation may rest on a guess about another node. The waiter takes whichever has room first.
+        # Use the best estimate of any node, since the waiter takes the first node with free capacity. The choice of the
+        # reserved node may rest on a mere guess.
         reserved_first = sorted(lines, key=lambda line: line.node_id not in layout)
         jobs = (f"{line.standing.behind} on {line.part.node.name}" for line in reserved_first if line.standing.behind)
         return min(heard.values())._replace(eviction=evicting.reason if evicting else "", behind=next(jobs, ""))
 
     @property
     def starts_within_s(self) -> float | None:
-        """The latest start as the line stands. Behind others there is none: they may have any number of tasks."""
+        """The maximum seconds until the start. None if other requests are ahead: they may have any number of tasks."""
         return None if self.ahead or self.room_in == math.inf else round(self.room_in, 1)
 
     def __str__(self) -> str:
@@ -68,7 +75,7 @@ class Prospect(NamedTuple):
 
 
 def prospect_fields(prospect: Prospect | None) -> dict[str, Any]:
-    """Returns the fields of a waiter's row."""
+    """Returns the fields that describe the estimate in a listing of waiting requests."""
     if prospect is None:
         return {"starts_within_s": None, "prospect": None, "evicts": False}
     fields = {"starts_within_s": prospect.starts_within_s, "prospect": str(prospect), "evicts": prospect.is_swap}

@@ -1,4 +1,4 @@
-"""Keeps a waiting request off the graphics of processors, for as long as a real GPU could serve it."""
+"""Keeps a waiting request off integrated graphics, as long as a real (discrete) GPU could serve it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HELD = "the GPUs of workers"
 
 
 async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequest:
-    """Lets a group of models take graphics last, if it could never run without them."""
+    """Allows a request for several copies to use integrated graphics as a last resort, if it cannot fit without."""
     shape = request.shape
     avoids = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
     if shape.copies == 1 or not any(avoids):
@@ -37,7 +37,10 @@ async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequ
 
 
 async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
-    """Returns the request with which to wait. `settle` lets a restarted agent hear of the nodes with real GPUs."""
+    """Returns the request to wait with: restricted to real GPUs if they could serve it, and otherwise unchanged.
+
+    `settle` gives a restarted agent time to learn of the nodes with real GPUs.
+    """
     if not request.named_node and _may_get_graphics(owners, request):
         await settle()
     return _narrowed(request) if await _should_ignore_graphics(owners, request) else request
@@ -55,7 +58,10 @@ def _narrowed(request: ReserveRequest) -> ReserveRequest:
 
 
 async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bool:
-    """A wait group asks this at each look, because a node may be cordoned, or a worker may take the last real GPU."""
+    """Returns True if the decision whether the request may use integrated graphics would now be different.
+
+    A wait group checks this regularly, because a node may be cordoned, or a worker may take the last real GPU.
+    """
     task = with_graphics_decided(owners.agent.view, request.task, request.policy, request.options, owners.agent.now())
     anew = await for_all_copies(owners, attrs.evolve(request, task=task))
     if anew.task != request.task and not request.ignores_graphics:
@@ -66,12 +72,14 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
 async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
     if request.named_node or not (request.ignores_graphics or _may_get_graphics(owners, request)):
         return False
-    if request.options.fallbacks:  # the real GPUs of a later requirement are no reason to pass over an earlier one
+    # Judge only the requirement that the request would wait for. Real GPUs that match a later fallback are no reason to
+    # pass over an earlier requirement.
+    if request.options.fallbacks:
         awaited = await Search(owners, request).decide_each(partial(to_wait_for, shape=request.shape))
         request = request.with_only(fallback_of(awaited))
     copies = request.copies
     idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
-    # Gossip does not say which GPUs a worker has. Until its node has told, it may have all.
+    # Gossip does not say which GPUs a worker holds. Assume that workers hold all GPUs of a node until it is asked.
     serving = [part.node for part in idle if worker_claims(part.node)]
     held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
     if fits_beside_workers(idle, held, request.shape):
@@ -83,7 +91,7 @@ async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bo
 
 
 async def _held_by_workers(owners: Owners, node: NodeRecord, caller: Caller) -> list[int]:
-    """Asks the node once for each version of its record, however many requests wait."""
+    """Returns the numbers of the GPUs that workers hold on a node. Cached until the node's record changes."""
     if _HELD not in node.derived:
         rows, of_workers = (await owners.ask(node.node_id, "claims", {}, caller))["claims"], worker_claims(node)
         node.derived[_HELD] = [number for row in rows if row["claim_id"] in of_workers for number in row["gpus"]]

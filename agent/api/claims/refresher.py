@@ -1,8 +1,8 @@
-"""`Refresher`: asks nodes for their claims, for requests that cannot trust the view. Used through `Owners`.
+"""`Refresher`: asks nodes for their current claims when the local view may be stale. Used through `Owners`.
 
-An answer is not cached for some time, because a caller must see a release that came just before its request. Instead,
-an answer serves every request that began before the node was asked. So when callers poll a full cluster, the rate limit
-makes them wait and share a round of calls, and never makes their data older.
+Nodes are asked in batches, called rounds. Answers are not cached for a fixed time, because a caller must see a release
+that came just before its request. Instead, an answer serves every request that began before the node was asked. So when
+callers poll a full cluster, the rate limit makes them wait and share a round, and never makes their data older.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import trio
 
 from ....placement.nodes.node_record import NodeRecord
 
-# Limit of nodes that one agent asks in a second, so that callers who poll cannot take all its CPU time.
+# Maximum number of nodes that one agent asks per second, so that polling callers cannot take all its CPU time.
 NODES_A_SECOND = 200
-# Limit in seconds of the wait for a new round. Behind a longer queue, a request goes on with the view that it has.
+# Maximum seconds that a request waits for the rate limit. If the wait would be longer, it uses the unrefreshed view.
 _QUEUE_SECONDS = 2.0
-# Limit of remembered rounds. One that is forgotten is only not shared.
+# Maximum number of remembered rounds of calls. Forgetting a round is harmless: its nodes are just asked again.
 _MAX_ROUNDS = 64
 
 
@@ -34,7 +34,10 @@ class Refreshed(NamedTuple):
 
 @attrs.define
 class _Round:
-    """Nodes that are asked together at the time `at`. `number`: how many rounds began before it; None until then."""
+    """A batch of nodes that are asked together at the time `at`.
+
+    `number`: how many rounds began before this round, or None until it begins.
+    """
 
     nodes: dict[str, NodeRecord]
     at: float
@@ -44,17 +47,24 @@ class _Round:
 
 
 class Refresher:
-    """The rounds of one agent. `ask` makes the calls of one round."""
+    """Rate-limits and shares one agent's refreshes. `ask` makes the calls to one batch of nodes (a round)."""
 
     def __init__(self, ask: Callable[[Sequence[NodeRecord]], Awaitable[Refreshed]]) -> None:
         self._ask = ask
         self._rounds: deque[_Round] = deque(maxlen=_MAX_ROUNDS)
         self._next_at = 0.0
         self.begun: int = 0
-        """The number of rounds that have begun. A request notes it at its own beginning, as `since`."""
+        """The number of rounds that have begun.
+
+        A request reads it on arrival, and passes it to `refresh` as `since`.
+        """
 
     async def refresh(self, nodes: Sequence[NodeRecord], since: int) -> Refreshed:
-        """Waits until these nodes were asked after `since`, unless the queue is full. The result may name others."""
+        """Waits until each of these nodes has been asked in the round numbered `since` or a later one.
+
+        Nodes are skipped if the rate limit would delay them too long. Rounds are shared, so the result may also name
+        other nodes.
+        """
         left, rounds, now = {node.node_id: node for node in nodes}, list[_Round](), trio.current_time()
         for each in self._rounds:
             if (each.number is None or each.number >= since) and not left.keys().isdisjoint(each.nodes):
@@ -72,7 +82,10 @@ class Refresher:
         )
 
     async def _result(self, shared: _Round) -> Refreshed:
-        """The first request makes the calls. If it is cancelled, the next one makes them again."""
+        """Returns a round's result.
+
+        The first request to get here makes the calls; if it is cancelled, the next does.
+        """
         async with shared.running:
             if shared.result is None:
                 await trio.sleep_until(shared.at)

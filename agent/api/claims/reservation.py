@@ -1,13 +1,13 @@
-"""`BackfillReservation`: chooses the nodes that hold back what becomes free for a wait group: where it starts soonest.
+"""`BackfillReservation`: chooses the nodes that save up freed capacity for a wait group, so that it starts soonest.
 
 Reserving everywhere would leave GPUs idle on all nodes, and reserving nowhere would let small work starve large work.
-The choice is judged again as claims end. Two rules make sure that moving does not starve the wait group either:
+The choice is reviewed as claims end. Two rules make sure that moving does not starve the wait group either:
 
-- It gives up its nodes only after the new ones, which reserve on trial, have confirmed the earlier start.
+- The group gives up its nodes only after the new nodes, which reserve on trial, have confirmed the earlier start.
 - Most starts are guesses, and a node with young jobs always looks good. So each move for a guess doubles the time for
   which the reservation must stay. In the end it stays longer than the jobs last.
 
-Pure. `wait_group` uses it.
+This module does no I/O. `wait_group` uses it.
 """
 
 from __future__ import annotations
@@ -20,21 +20,23 @@ from ....placement.groups.parts import Part
 from ....placement.groups.shape import GroupShape
 from ...node.claims.tickets import Start
 
-# Seconds by which a start must be earlier to be worth a move.
+# The reservation moves to other nodes only if the start there is earlier by at least this many seconds.
 _MARGIN_SECONDS = 1.0
-# Seconds that a reservation stays after its first move.
+# After its first move, a reservation stays for this many seconds before a guessed start time can move it again.
 _FIRST_STAY_SECONDS = 1.0
-# A guess counts as earlier if the remaining wait is shorter by this factor.
+# A start time that is only a guess moves the reservation only if it shortens the remaining wait by this factor.
 _GUESS_FACTOR = 2
 
 Layout = Mapping[str, int]
-"""Copies by node id."""
+"""The number of copies on each node, by node id."""
 
 
 class Outlook(NamedTuple):
-    """The `starts` that a node has named, by this agent's clock. `reserves`: the copies that it reserved then.
+    """A node's forecast of when it can start a wait group's copies.
 
-    `unused_s`: the seconds since the on-demand workers in the way had a request; infinity if the node has room.
+    `starts`: the forecast times, on this agent's clock. `reserves`: the copies that the node was reserving when it
+    answered. `unused_s`: the seconds since the blocking on-demand workers last had a request, or infinity if the node
+    has free capacity.
     """
 
     part: Part
@@ -50,7 +52,7 @@ class Outlook(NamedTuple):
 
 
 class BackfillReservation:
-    """The `layout` for which a wait group reserves, and another one on `trial`."""
+    """The nodes that reserve capacity for a wait group (`layout`), and those it considers moving to (`trial`)."""
 
     def __init__(self, shape: GroupShape) -> None:
         self._shape = shape
@@ -63,11 +65,14 @@ class BackfillReservation:
         return max(self.layout.get(node_id, 0), self.trial.get(node_id, 0))
 
     def served(self) -> None:
-        """Lets the next waiter of the wait group choose freely."""
+        """Call this after a grant. It lifts the minimum stay, so that the reservation can move for the next waiter."""
         self._stay = self._stay_until = 0.0
 
     def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
-        """Takes the next step towards the earliest start. `outlooks`: by node id, the better of equal nodes first."""
+        """Moves the reservation one step towards the nodes with the earliest start: begins or concludes a trial.
+
+        `outlooks`: the forecasts by node id, in order of preference.
+        """
         start = _start_of(self.layout, outlooks)
         if start is None or not self._is_valid(outlooks):
             self.layout, self.trial = self._soonest(outlooks, now), {}
@@ -85,7 +90,8 @@ class BackfillReservation:
             self.trial = {}
 
     def _is_valid(self, outlooks: Mapping[str, Outlook]) -> bool:
-        """Returns False if a changed label has made the layout break a rule."""
+        """Returns False if the layout no longer obeys the group's placement rules, because a node's label has changed.
+        """
         return self._shape.holds([outlooks[node].part._replace(copies=copies) for node, copies in self.layout.items()])
 
     def _is_earlier(self, new: Start | None, old: Start, now: float) -> bool:
@@ -96,7 +102,11 @@ class BackfillReservation:
         return now >= self._stay_until and _GUESS_FACTOR * max(0.0, new.at - now) + _MARGIN_SECONDS < old.at - now
 
     def _soonest(self, outlooks: Mapping[str, Outlook], now: float) -> Layout:
-        """Among nodes that can make room at once, the one that evicts the least recently used workers is best."""
+        """Returns the layout that can start first.
+
+        Among nodes that can free capacity equally soon, it prefers those that reserve already, and then the node that
+        would evict the least recently used workers.
+        """
         order = sorted(outlooks, key=lambda node_id: (node_id not in self.layout, -outlooks[node_id].unused_s))
         nodes = [outlooks[node_id] for node_id in order]
         times = sorted({max(now, start.at) for node in nodes for start in node.starts})
@@ -111,7 +121,7 @@ class BackfillReservation:
 
 
 def _start_of(layout: Layout, outlooks: Mapping[str, Outlook]) -> Start | None:
-    """Returns when all nodes of a layout have room; None if one of them never will."""
+    """Returns when all nodes of a layout will have enough free capacity; None if one of them never will."""
     found = [outlooks[node].start_of(copies) if node in outlooks else None for node, copies in layout.items()]
     starts = [start for start in found if start is not None]
     if not starts or len(starts) < len(layout):

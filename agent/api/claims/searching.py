@@ -1,7 +1,7 @@
-"""`Searching`: the requests that may wait, but have not joined the wait queue yet, so that `cancel` finds them too.
+"""`Searching`: tracks the requests that may wait but are not in the wait queue yet, so that `cancel` finds them.
 
-Such a request searches for free capacity, or stays in a `Burst` behind equal requests. With a silent node, this takes
-seconds.
+Such a request is searching for free capacity, or is held in a `Burst` behind identical requests. If a node does not
+answer, this takes seconds.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ class _OpenSearch(NamedTuple):
 
 
 class Searching:
-    """The searches of one agent's callers."""
+    """The running searches of one agent's callers, which can be listed and cancelled."""
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
         self._entries: dict[tuple[int, str], _OpenSearch] = {}
-        """By uid and claim id. The coordinator runs only one request with each of these keys at a time."""
+        """The running searches by uid and claim id. The coordinator runs only one request for each key at a time."""
 
     async def run(
         self, request: ReserveRequest, waiter: Waiter, search: Callable[[], Awaitable[Outcome | None]]
     ) -> Outcome | None:
-        """Returns the result of `search`, or `CANCELLED`. A result of None is returned without a further checkpoint."""
+        """Runs `search` and returns its result, or `CANCELLED` if the request was cancelled meanwhile.
+
+        No trio checkpoint follows a result of None, so the caller can queue the request before another task runs.
+        """
         key = request.caller.uid, request.claim_id
         outcome: Outcome | None = None
         with trio.CancelScope() as scope:
@@ -46,12 +49,13 @@ class Searching:
                 del self._entries[key]
         if not scope.cancel_called:
             return outcome
-        if outcome is not None and outcome.claims:  # the search has finished before it noticed the cancellation
+        if outcome is not None and outcome.claims:
+            # The search got claims before it noticed the cancellation, so release them.
             await self._owners.give_back(outcome.claims, request.caller)
         return CANCELLED
 
     def waiting(self) -> Iterator[Waiting]:
-        """Yields the requests as waiters without a wait group."""
+        """Yields each searching request as a `Waiting` entry with an empty wait group id."""
         now = trio.current_time()
         for request, waiter, _ in self._entries.values():
             yield Waiting(

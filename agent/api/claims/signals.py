@@ -1,4 +1,4 @@
-"""`Signals`: wakes the tasks that wait or renew for a claim id, when a node has news about it."""
+"""`Signals`: wakes the tasks that wait for or renew a claim, when a node signals that the claim has changed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator
 
 
 class Signals:
-    """Listeners by claim id. A signal only means "ask that node now", so a forged or stray one does no harm."""
+    """Listeners by claim id. A signal only means "ask that node now", so a forged or stray signal does no harm."""
 
     def __init__(self) -> None:
         self._listeners: dict[str, list[Callable[[str], None]]] = {}

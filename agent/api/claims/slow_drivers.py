@@ -1,7 +1,8 @@
-"""Waits until nodes with a slow GPU driver have measured, so that a request is judged by the present use of the cards.
+"""Waits until nodes with a slow GPU driver have measured their GPUs, so that placement uses current values.
 
-The owner cannot wait by itself: a node that takes more than a few seconds to answer counts as down.
-`shoal gpus` and the metrics do not wait, so they show the load and processes of the driver's latest report.
+The requesting agent polls, because the node cannot delay its answer: a node that takes more than a few seconds to
+answer counts as down. `shoal gpus` and the metrics do not wait, so they show the load and processes of the driver's
+latest report.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from ....placement.resources.demand import Demand
 from ..caller import Caller
 from .owners import Owners, for_each
 
-# Seconds of a request's own time that it may spend on such a wait.
+# Seconds of its normal timeout that a request may spend waiting for slow GPU drivers.
 _SPARE_SECONDS = 5.0
-# Seconds by which the answer of `reserve_held` may be later than that of other calls. Its clients wait 30 s.
+# Extra seconds that the call `reserve_held` may wait for slow GPU drivers. Its clients time out only after 30 s.
 HELD_EXTRA_SECONDS = 20.0
 _POLL_SECONDS = 0.2
 _LABEL = "gpu_driver_slow"
@@ -28,7 +29,7 @@ _HAS_SLOW_DRIVER = PlacementRequirement().is_true(_LABEL)
 
 
 class DriverWait:
-    """The waits of one request. They move its `deadline` by up to `extra_seconds`."""
+    """Lets one request wait for slow GPU drivers. Waiting extends the request's `deadline` by `extra_seconds`."""
 
     def __init__(self, deadline: float, extra_seconds: float) -> None:
         self._scope = trio.CancelScope(deadline=deadline)
@@ -37,12 +38,15 @@ class DriverWait:
         self._asked: set[str] = set()
 
     def time_limit(self) -> trio.CancelScope:
-        """Returns a scope that ends at the request's deadline."""
+        """Returns a cancel scope that expires at the request's deadline."""
         self._scope = trio.CancelScope(deadline=self._scope.deadline)
         return self._scope
 
     async def measure(self, owners: Owners, parts: Iterable[Part], caller: Caller) -> bool:
-        """Waits for the slow ones of these nodes, once for each. Returns True if the view may have changed."""
+        """Waits until the nodes with a slow driver have measured their GPUs. Each node is awaited only once.
+
+        Returns True if any node was awaited, so that the view may have changed.
+        """
         slow = {part.node.node_id for part in parts if _is_slow(part)} - self._asked
         if not slow:
             return False

@@ -25,12 +25,12 @@ from .owners import Owners, insist, is_alive
 from .request import SILENT_SHOWN, Outcome, ReserveRequest
 from .search import Search
 
-# Time is counted in polls, so that a pause of this agent is not blamed on another node.
+# Waiting time is counted in polls of this length, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
-# Limit of polls for a claim: at first, and at most.
+# A claim is abandoned after this many polls without an answer: the initial limit, and the most that it can grow to.
 _FIRST_PATIENCE = 4
 _MAX_PATIENCE = 16
-# Limit of the nodes that one request abandons. Then it joins the wait queue, which asks all nodes at once.
+# After a request has abandoned this many nodes it joins the wait queue, which asks all nodes at once.
 _MAX_LEFT = 3
 
 SearchOnce = Callable[[ReserveRequest], Awaitable[Outcome | None]]
@@ -39,7 +39,7 @@ SearchOnce = Callable[[ReserveRequest], Awaitable[Outcome | None]]
 
 @attrs.frozen(eq=False)
 class _WatchedSearch:
-    """One run of a search. `left`: the ids of the nodes that its request has abandoned in all its runs."""
+    """One attempt of a search. `left`: the ids of the nodes that the request has abandoned in all its attempts."""
 
     request: ReserveRequest
     left: set[str]
@@ -47,12 +47,15 @@ class _WatchedSearch:
 
 
 class StallWatch:
-    """The searches of one burst."""
+    """Watches the searches of one burst, and restarts those that are stuck on an unresponsive node."""
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
         self._requests = 0
-        """The size of the burst. A lone request delays no other, so it avoids no node in advance."""
+        """The number of requests in the burst.
+
+        A single request delays no others, so it does not skip `_avoided` nodes.
+        """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False
         self._patience = _FIRST_PATIENCE
@@ -66,7 +69,10 @@ class StallWatch:
             self._owners.later(self._poll)
 
     async def search(self, request: ReserveRequest, deadline: float, once: SearchOnce) -> Outcome | None:
-        """Runs `once`, and again after each abandoned claim. The caller cancels this at the `deadline`."""
+        """Runs the search `once`, and restarts it whenever its claim is abandoned at an unresponsive node.
+
+        Returns None if the request must join the wait queue. The caller cancels this at the `deadline`.
+        """
         left: set[str] = set()
         while len(left) < _MAX_LEFT:
             avoided = left
@@ -87,7 +93,7 @@ class StallWatch:
         return None
 
     def cause_of_delay(self) -> str:
-        """Says why a request of the burst has had no answer."""
+        """Returns text that explains why a request of the burst has got no answer in time."""
         stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
         names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
         if names:
@@ -96,7 +102,10 @@ class StallWatch:
 
     @trio.lowlevel.enable_ki_protection
     async def _poll(self) -> None:
-        """Runs from the first overlap until the burst is empty."""
+        """Checks regularly for stalled claims and abandons them.
+
+        Runs from the burst's second request until it is empty.
+        """
         while self._requests:
             await trio.sleep(_POLL_SECONDS)
             claiming = [search for search in self._searches if search.watch.node_id]
@@ -107,25 +116,29 @@ class StallWatch:
             stalled = [search for search in claiming if search.watch.is_stalled]
             if stalled and await self._should_move(stalled):
                 for search in stalled:
-                    if search.watch.is_stalled:  # the answer may have come during the placement
+                    # Check again, because the node may have answered while `_should_move` was running.
+                    if search.watch.is_stalled:
                         self._abandon(search)
         self._is_polling = False
 
     async def _should_move(self, stalled: list[_WatchedSearch]) -> bool:
-        """Returns True if another node looks free, or if none does. The wait queue asks all full nodes at once."""
+        """Returns True if the stalled searches should leave their nodes: another node looks free, or no node does.
+
+        If no node looks free, the requests do better in the wait queue, which asks all full nodes at once.
+        """
         request = stalled[0].request
         unusable = self._avoided | stalled[0].left | {search.watch.node_id for search in stalled}
 
         def judge(decision: Decision, _: View) -> bool:
             if not decision.ok:
                 return True
-            if request.options.key:  # work with a key keeps its node through a pause
+            if request.options.key:  # work with a key sticks to its node, even while that node is slow to answer
                 return False
             return any(is_alive(node.record) and node.node_id not in unusable for node in decision.ranking.candidates)
 
         try:
             return request.named_node is None and await Search(self._owners, request).decide(judge)
-        except ShoalError:  # the search itself reports this
+        except ShoalError:  # the search runs into the same error, and reports it to the caller
             return False
 
     def _abandon(self, search: _WatchedSearch) -> None:

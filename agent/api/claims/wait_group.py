@@ -1,8 +1,8 @@
-"""`WaitGroup`: the equal waiters of one user at this agent, and their tickets at the nodes that could serve them.
+"""`WaitGroup`: one user's identical waiting requests, and their entries (tickets) in the wait queues of the nodes.
 
 The problem
-    No node is in charge of the cluster, so there is no single line. Each node orders those who wait for it
-    (`node/claims/line`). A waiter must therefore stand in the lines of all nodes that could serve it. With one ticket
+    No node is in charge of the cluster, so there is no single wait queue. Each node orders its own waiters
+    (see `node/claims`). A waiter must therefore be in the queues of all nodes that could serve it. With one ticket
     for each waiter, a sweep of 1000 tasks on 50 nodes would renew 50 000 tickets.
 
 Wait groups
@@ -12,31 +12,31 @@ Wait groups
 One ticket
     Each node has a `NodeLine` here. At most one call to a node is on its way, so its answers come in order.
 
-        no ticket --Renew--> asked --answered, failed--> standing --Renew, when it is due or has news--> asked
+        no ticket --Renew--> asked --answered, failed--> standing --Renew, when it is due or outdated--> asked
                                ^                            |
-                               +---Acquire, if it has room--+     (ends with `granted` or `refused`)
+                               +---Acquire, if offered------+     (ends with `granted` or `refused`)
 
-    A signal from the node gives a standing ticket room. One that comes while the node is asked is remembered, because
+    A signal from the node offers capacity to a standing ticket. A signal during a call is remembered, because
     it may be newer than the answer. `Withdraw` leads to "no ticket" from each state. It changes the `serial`, by which
     a late answer is ignored. A ticket is a lease, so a lost message or a dead agent holds a node up only briefly.
 
 Backfill reservations
     Small jobs could take each GPU that becomes free, and a large waiter would starve. So a wait group asks the nodes
     where it can start soonest to hold back what becomes free (`reservation` chooses them). Other work may use that
-    room only if its time limit ends before this start.
+    capacity only if its time limit ends before this start.
 
 Waiters with several copies
-    These need room on several nodes at once, so no node can give them a turn. The nodes name their room, and the wait
+    These need several nodes at once, so no node can give them a turn. The nodes report their free capacity, and the wait
     group acquires all copies or none when the sum is enough. Two such waiters could each reserve what the other needs;
     `_giving_way` prevents that deadlock.
 
 Fallbacks
-    The tickets are for one requirement. If the view shows room for a later fallback, the oldest waiter tries to claim
-    it without a turn (a *detour*). Moving the tickets instead would give up the reservation for a mere chance.
+    The tickets are for one requirement. If the view shows capacity for a later fallback, the oldest waiter tries to
+    claim it without a turn (a *fallback attempt*). Moving the tickets would give up the reservation for a mere chance.
 
-Only a node grants. Whatever is believed here can cost a refusal, but never gives one GPU to two claims.
+Only a node grants. Wrong information here can cost a refusal, but never gives one GPU to two claims.
 
-Pure: typed answers and the time go in, and `step` returns effects. `waitlist` runs it, and so does a simulator.
+No I/O: typed answers and the time go in, and `step` returns effects. `waitlist` runs it, and so does a simulator.
 """
 
 from __future__ import annotations
@@ -56,20 +56,26 @@ from .prospect import Prospect
 from .reservation import BackfillReservation, Outlook
 from .waiters import Waiter, Waiters
 
-# Seconds for which a wait group waits for the answer of one node, before it goes on with others.
+# Seconds for which a wait group waits for the answer of one node, before it goes on with other nodes.
 _ANSWER_SECONDS = 0.05
-# The same before it evicts, or takes graphics. A reservation in the wrong place is cheap to move, but these are not.
+# The longer wait for a node's answer before the group evicts workers or takes integrated graphics. Unlike a reservation
+# on the wrong node, these choices are expensive to undo.
 _LONG_ANSWER_SECONDS = 0.5
-# Seconds for which a group that could start waits for answers that may give it a better layout.
+# Seconds for which a multi-copy request that could start now waits for answers that may give it better nodes.
 _LAYOUT_SECONDS = 0.2
-# The last seconds before a waiter's deadline are left for its claims: a soft rule must not cost the grant.
+# Stop waiting for better nodes this many seconds before a waiter's deadline, to leave time for claiming. A mere
+# preference must not make the request time out.
 _CLAIM_SECONDS = 0.5
-# A node of release 0.2 names no start. It is guessed to be this part of the time waited away.
+# A node of release 0.2 forecasts no start time. The remaining wait is guessed as this fraction of the time waited so
+# far.
 _OLD_START_PART = 0.25
 
 
 class Renew(NamedTuple):
-    """Leave or renew a ticket, and then call `answered` or `failed`. `serial` tells the tickets of one node apart."""
+    """Effect: create or renew a ticket on a node, and then call `answered` or `failed`.
+
+    `serial` distinguishes successive tickets on the same node.
+    """
 
     part: Part
     serial: int
@@ -77,14 +83,17 @@ class Renew(NamedTuple):
 
 
 class Withdraw(NamedTuple):
-    """Take a ticket back. No answer is needed: a ticket that stays ends soon."""
+    """Effect: withdraw a ticket from a node. No answer is needed, because a ticket that is left behind soon expires."""
 
     part: Part
     serial: int
 
 
 class Acquire(NamedTuple):
-    """Claim the parts for a waiter, all or none, and then call `granted` or `refused`. `summaries`: by node id."""
+    """Effect: claim all the parts for a waiter or none, and then call `granted` or `refused`.
+
+    `summaries`: the wait group's summary to send with each claim, by node id.
+    """
 
     waiter: Waiter
     parts: tuple[Part, ...]
@@ -96,12 +105,15 @@ Effect = Renew | Withdraw | Acquire
 
 
 class WaitGroup:
-    """Waiters that each need a group of this `shape`. `to_unix`: the seconds to add to a time to get the wall clock."""
+    """The state machine for identical waiting requests, each of which needs the copies that `shape` describes.
+
+    `to_unix`: the seconds to add to a time of this class to get Unix time.
+    """
 
     def __init__(self, shape: GroupShape = ONE_COPY, to_unix: float = 0.0) -> None:
         self.waiters: Waiters = Waiters()
         self.wake_at: float = math.inf
-        """The time for the next `step`, if no input comes before."""
+        """The time at which `step` must be called again, unless an event comes first."""
         self._shape = shape
         self._size = shape.copies
         self._to_unix = to_unix
@@ -112,13 +124,14 @@ class WaitGroup:
         self._serial = 0
         self._must_judge = False
         self._detour: Sequence[Part] = ()
-        """The layout for a later fallback that the next `step` may try."""
+        """Free nodes that match a later fallback requirement. The next `step` may try to claim them."""
         self._last_detour: Sequence[Part] = ()
-        """The layout of the latest detour that was tried."""
+        """The nodes on which the latest fallback attempt was made."""
         self.detour_limits: dict[str, int] = {}
-        """The most copies that a detour asks of a node that has refused more, by node id."""
+        """By node id, the maximum copies that a fallback attempt asks for, because the node has refused a larger number.
+        """
         self._ready_since = math.inf
-        """The time at which the oldest waiter began to wait for a better layout; infinity if it has not."""
+        """The time at which the oldest waiter could have started, but began to wait for better nodes; else infinity."""
 
     @property
     def tickets(self) -> int:
@@ -130,12 +143,13 @@ class WaitGroup:
 
     @property
     def parts(self) -> dict[str, Part]:
-        """What each node is asked for, by its id."""
+        """The part (demand and number of copies) that each node is asked for, by node id."""
         return {node_id: line.part for node_id, line in self._lines.items()}
 
     @property
     def limits(self) -> dict[str, int]:
-        """The room of the nodes that have said why they have no more, by their ids."""
+        """By node id, the copies that a node offers, for the nodes that have given a reason why they cannot offer more.
+        """
         return {node_id: line.standing.room for node_id, line in self._lines.items() if line.standing.reason}
 
     @property
@@ -143,12 +157,15 @@ class WaitGroup:
         return self.waiters.first is None
 
     def leave(self, waiter: Waiter) -> None:
-        """Removes a waiter that got nothing, also while it acquires."""
+        """Removes a waiter that gives up without a grant, even if its claim is in progress."""
         self.refused(waiter, {}, -math.inf)
         self.waiters.remove(waiter)
 
     def look(self, candidates: Sequence[CandidateNode], now: float) -> None:
-        """Takes the nodes that could serve the wait group by the latest view, best first."""
+        """Updates the nodes at which the group waits.
+
+        `candidates`: the suitable nodes in the latest view, best first.
+        """
         before, self._lines, self._must_judge = self._lines, {}, True
         for candidate in candidates:
             node = candidate.part.node
@@ -167,9 +184,13 @@ class WaitGroup:
             self._withdraw(line)
 
     def offer_detour(self, parts: Sequence[Part]) -> None:
-        """Takes the layout for a later fallback that has room by the latest view, or no parts."""
+        """Sets the free nodes for a later fallback requirement that the next `step` may try.
+
+        Empty if there are none.
+        """
         self._detour = parts
-        if not parts:  # the nodes that have refused get another chance
+        if not parts:
+            # No fallback fits now. Forget the earlier refusals, so that those nodes get another chance.
             self.detour_limits.clear()
 
     def _go_by_view(self, line: NodeLine, now: float) -> None:
@@ -181,7 +202,11 @@ class WaitGroup:
         return 0.0 if self.waiters.first is None else _OLD_START_PART * (now - self.waiters.first.since)
 
     def _needs_ticket(self, line: NodeLine) -> bool:
-        """Release 0.1 has no line. Release 0.2 holds room for each ticket, so a group has only reserving ones."""
+        """Returns True if the group should have a ticket on this node.
+
+        Release 0.1 has no wait queue. Release 0.2 holds capacity back for every ticket, so a multi-copy request has a
+        ticket on such a node only if it reserves there.
+        """
         is_spared = line.is_old and self._size > 1 and not self._reservation.copies_on(line.node_id)
         return not (line.part.node.is_basic or is_spared)
 
@@ -201,7 +226,9 @@ class WaitGroup:
             return
         later = self._old_start(now) if line.is_old else 0.0
         starts = [start._replace(at=line.sent_at + later + start.at) for start in standing.starts]
-        if line.is_old and starts and self._size > 1:  # it has answered only for the reserved copies
+        if line.is_old and starts and self._size > 1:
+            # A node of release 0.2 answers only for the reserved copies. Guess the same start for all that it could
+            # hold.
             starts.append(Start(line.sent_at + later, line.part.copies, is_certain=False))
         unused_s = math.inf if standing.room else standing.unused_s
         line.outlook = Outlook(line.part, starts, renew.summary.reserves, unused_s)
@@ -211,7 +238,10 @@ class WaitGroup:
         self._settle(line, now)
 
     def failed(self, renew: Renew, reason: str, now: float) -> None:
-        """Notes that a node has not answered. Its ticket may still reserve there, until it ends."""
+        """Records that a renewal has failed.
+
+        The node may still hold the ticket, and reserve for it, until it expires.
+        """
         if (line := self._line_of(renew)) is None:
             return
         line.standing, line.renew_at = Standing(reason=reason), min(line.renew_at, now + RENEW_SECONDS)
@@ -230,11 +260,12 @@ class WaitGroup:
             self.signalled(line.node_id, now)
 
     def granted(self, waiter: Waiter, now: float) -> None:
-        """Removes a waiter that has its claims."""
+        """Records that a waiter has got its claims, and removes the waiter."""
         for line in self._acquiring.pop(waiter)[1]:
             line.refusals, line.refusal = 0, ""
             line.set_room(0 if self._size > 1 else max(0, line.standing.room - 1))
-            if line.told is not None:  # the node has counted the grant too
+            if line.told is not None:
+                # The node has subtracted the granted task from its copy of the summary, so do the same here.
                 line.told = line.told._replace(tasks=max(0, line.told.tasks - 1))
             if self._size > 1 or line.is_old:
                 line.renew_at = now
@@ -245,7 +276,7 @@ class WaitGroup:
         self._ready_since = math.inf
 
     def refused(self, waiter: Waiter, reasons: Mapping[str, str], now: float) -> None:
-        """Notes that the waiter got nothing. `reasons`: by the id of the node that refused."""
+        """Records that a waiter's claim has failed. `reasons`: the reason of each refusing node, by node id."""
         self.detour_limits |= {
             it.node.node_id: it.copies // 2 for it in self._last_detour if it.node.node_id in reasons
         }
@@ -256,7 +287,7 @@ class WaitGroup:
                 line.refuse(reasons[line.node_id], now)
 
     def step(self, now: float, share: ClusterShare, pace: Pace) -> list[Effect]:
-        """Returns what is to be done now. If the wait group `is_over` then, `close` it."""
+        """Returns the effects to carry out now. If `is_over` is true afterwards, the caller must call `close`."""
         self.waiters.expire(now)
         self.wake_at = self.waiters.expected_until
         if (first := self.waiters.first) is None:
@@ -284,7 +315,7 @@ class WaitGroup:
         return withdrawn
 
     def _is_due(self, time: float, now: float) -> bool:
-        """Returns True if the time has come. Otherwise the wait group wakes up then."""
+        """Returns True if `time` has been reached. Otherwise makes sure that `step` is called again by that time."""
         if time > now:
             self.wake_at = min(self.wake_at, time)
         return time <= now
@@ -306,11 +337,11 @@ class WaitGroup:
             self._reservation.judge({line.node_id: line.outlook for line in lines if line.outlook is not None}, now)
 
     def _giving_way(self) -> list[NodeLine]:
-        """Returns the lines in which a group does not reserve now, because another group is in its way on some node.
+        """Returns the tickets that must not reserve capacity now, to avoid a deadlock with another multi-copy request.
 
-        Two nodes may order two groups differently, and each group would hold what the other needs. So a group
-        reserves only on nodes before the first one, by id, at which it is blocked. As with locks, one order prevents
-        a deadlock.
+        Two nodes may order two such requests differently, and each request would hold what the other needs. So a
+        request that is blocked at one node reserves only on nodes with a lower id. As with locks, one global order
+        prevents a deadlock.
         """
         if self._size == 1:
             return []
@@ -331,7 +362,10 @@ class WaitGroup:
         ]
 
     def _acquire(self, first: Waiter, share: ClusterShare, pace: Pace, now: float) -> list[Acquire]:
-        """Takes one turn at a time, so that each claim tells its node of the grants before it."""
+        """Returns the next claim to make, if a node offers capacity.
+
+        Claims are made one at a time, so that the summary sent with each claim reflects the earlier grants.
+        """
         if any(self._size > 1 or not self._is_due(at + _ANSWER_SECONDS, now) for at, _ in self._acquiring.values()):
             return []
         waiter, parts = self._turn(now) if self._size == 1 else self._room_for_group(now)
@@ -356,8 +390,10 @@ class WaitGroup:
     def _turn(self, now: float) -> tuple[Waiter | None, list[Part]]:
         for line in self._lines.values():
             if line.candidate.room and line.outlook is None and self._awaits(line, now, _ANSWER_SECONDS):
-                break  # a better node looks free, and is about to say so
-            # The fault of one waiter, such as an id that is in use there, must not stop those behind it.
+                # This better node looks free and its first answer is due, so wait instead of taking a worse node.
+                break
+            # After repeated refusals, try later waiters. One waiter's problem, such as a claim id that is already in
+            # use on the node, must not block the waiters behind it.
             skip = max(0, line.refusals - 1)
             if line.room(now) and (waiter := self.waiters.oldest(line.within(now), self._acquiring, skip)):
                 return waiter, [line.part._replace(copies=1)]
@@ -388,10 +424,11 @@ class WaitGroup:
         return self._shape.lay_out(room, now)
 
     def _awaits_better_layout(self, parts: Sequence[Part], now: float) -> bool:
-        """Returns True if a node is about to give its first answer, or if the layout may improve at once."""
+        """Returns True if claiming should wait briefly, because a pending answer may allow a better choice of nodes."""
         if any(line.outlook is None and self._awaits(line, now, _ANSWER_SECONDS) for line in self._lines.values()):
             return True
-        # When a spread group ends, its domains become free together. The first answer must not win all copies.
+        # When a group that was spread over several domains ends, they all become free together. Wait for the other
+        # nodes, so that the first node to answer does not get all the copies.
         spread = self._shape.spread
         is_skewed = spread is not None and skew_warning(parts, list(self.parts.values()), spread)
         if not is_skewed and not self._awaits_better_node(now):
@@ -409,13 +446,15 @@ class WaitGroup:
 
     def _expected_room(self, line: NodeLine, now: float) -> int:
         if not self._is_due(line.signalled_at + _LAYOUT_SECONDS, now):
-            return line.part.copies  # a signal does not say how much has become free
+            # The node has just signalled, but a signal does not say how much is free. Assume that it can take all its
+            # copies.
+            return line.part.copies
         if self._awaits(line, now, _LAYOUT_SECONDS):
             return line.standing.room
         return line.room(now)
 
     def _awaits_real_gpu(self, now: float) -> bool:
-        """Returns True if a real GPU that looks free is about to answer. Until then, its line offers no room."""
+        """Returns True if a node with a real GPU looks free, but has yet to answer and so offers no capacity so far."""
         free = (line for line in self._lines.values() if line.candidate.room or line.standing.room)
         return any(self._awaits(line, now, _LONG_ANSWER_SECONDS) for line in free if not line.part.gets_graphics)
 
@@ -458,7 +497,7 @@ class WaitGroup:
         return Prospect.of(list(self._lines.values()), self._reservation.layout, now)
 
     def nearest(self) -> tuple[Part, int, str] | None:
-        """Returns the node that says most about the wait, with the tickets ahead there and its reason."""
+        """Returns the node that best explains the wait, the number of tickets ahead there, and the node's reason."""
         lines = (line for line in self._lines.values() if not line.part.node.is_basic or len(self._lines) == 1)
         line = min(
             lines, key=lambda it: (not it.standing.reason, it.node_id not in self._reservation.layout), default=None

@@ -1,4 +1,4 @@
-"""`Waiters`: the waiters of one wait group, oldest first, with the sums that its tickets carry. Pure."""
+"""`Waiters`: the waiting requests of one wait group, oldest first, with the totals that nodes are told. No I/O."""
 
 from __future__ import annotations
 
@@ -10,24 +10,33 @@ from itertools import islice
 
 import attrs
 
-# Seconds for which the next request is awaited after a grant to a waiter with more tasks. The turns idle then.
+# After a grant to a waiter with more tasks to come, its position is kept this many seconds for the next task's request.
+# Capacity that is offered meanwhile stays unused.
 _GAP_SECONDS = 0.5
 
 
 @attrs.frozen(eq=False)
 class Waiter:
-    """A request that waits. `limit`: its time limit with the grace. `tasks`: itself, and those that will follow it."""
+    """A request that waits for capacity.
+
+    `limit`: its time limit plus grace period, in seconds. `tasks`: 1, plus the number of tasks that its caller will
+    request next.
+    """
 
     claim_id: str
     since: float
     limit: float = math.inf
     tasks: int = 1
     deadline: float = math.inf
-    """The time at which its caller gives up."""
+    """The time at which the caller stops waiting."""
 
 
 class Waiters:
-    """The open requests of a wait group. Between the tasks of a queue there is none, and the next one is `expected`."""
+    """The waiting requests of a wait group.
+
+    A job queue requests its tasks one after the other. Between two requests, a placeholder (`_expected`) keeps its
+    position.
+    """
 
     def __init__(self) -> None:
         self._waiters: list[Waiter] = []
@@ -45,7 +54,7 @@ class Waiters:
 
     @property
     def first(self) -> Waiter | None:
-        """The oldest waiter, or else the expected one. Without either, the wait group is over."""
+        """The oldest waiter, or else the placeholder for a job queue's next request. None if the wait group is over."""
         return self._waiters[0] if self._waiters else self._expected
 
     @property
@@ -84,7 +93,10 @@ class Waiters:
             self._expected, self.expected_until = None, math.inf
 
     def oldest(self, within: float, busy: Container[Waiter], skip: int = 0) -> Waiter | None:
-        """Returns the oldest waiter that is not `busy` and ends `within` these seconds, or one up to `skip` later."""
+        """Returns the oldest waiter that is not in `busy` and whose time limit is at most `within` seconds.
+
+        `skip`: the number of such waiters to pass over, wrapping around if there are fewer.
+        """
         if within < self.shortest_limit:
             return None
         fitting = (waiter for waiter in self._waiters if waiter.limit <= within and waiter not in busy)

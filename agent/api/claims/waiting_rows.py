@@ -1,7 +1,8 @@
-"""The rows that show who waits.
+"""Builds the rows that list the waiting requests.
 
-A waiter's own agent knows it exactly. Owners know only one ticket for each wait group, and a few seconds late. So
-tickets give only the nodes of a wait group, and stand in for an agent that is older or does not answer.
+The agent that received a request knows it exactly. The nodes at which it waits know only one ticket for each wait
+group, and a few seconds late. So tickets are used only to name a wait group's nodes, and as a substitute if the
+request's agent is too old or does not answer.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ def request_of(waiter: Waiting, here: str) -> ClaimRequest:
 
 
 def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
-    """Returns the oldest waiter of each wait group and job, with the tasks of all. It spares `folded` many rows."""
+    """Returns the oldest waiter of each wait group and job, with their total number of tasks.
+
+    Merging this early avoids building many rows that `folded` would only merge again.
+    """
     found: dict[object, tuple[Waiting, int]] = {}
     for waiter in waiters:
         oldest, count = found.get(key := (waiter.wait_group_id, _array(waiter.job)), (waiter, 0))
@@ -38,17 +42,21 @@ def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
 
 
 def folded(rows: Iterable[Answer]) -> list[Answer]:
-    """Returns one row for equal waiters: that of the oldest, with the `count` of all. The oldest come first."""
+    """Merges the rows of identical waiters into the oldest one's row, with their total `count`. Sorts oldest first."""
     return _merged(rows, _kind, lambda first, row: {"count": first["count"] + row["count"]})
 
 
 def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collection[str]) -> list[Answer]:
-    """Returns the waiters with the nodes of their tickets. `told`: the names of the nodes that gave `waiters`."""
+    """Returns the rows of the waiters, each with the nodes at which its wait group has tickets.
+
+    `told`: the names of the agents that have reported `waiters`. Waiters of other agents are shown by their tickets.
+    """
     groups = _merged(({"job": None, "count": 1, **row} for row in tickets), _wait_group, lambda _first, _row: {})
     nodes = {_wait_group(row): row["nodes"] for row in groups}
     rows = [row | {"nodes": nodes.get(_wait_group(row), [])} for row in waiters]
     rows += (row for row in groups if row["holder_name"] not in told)
-    return _oldest_first(prospect_fields(None) | row for row in rows)  # agents before release 0.4 name none
+    # Agents before release 0.4 send no start estimate, so fill in empty fields.
+    return _oldest_first(prospect_fields(None) | row for row in rows)
 
 
 def _merged(
@@ -68,12 +76,12 @@ def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
 
 
 def _wait_group(row: Answer) -> object:
-    """Before release 0.3, each waiter has a wait group of its own."""
+    """Returns a key that identifies a row's wait group. Before release 0.3, each waiter is a wait group of its own."""
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 
 def _kind(row: Answer) -> object:
-    """Two jobs keep a row each, so that the id of each is shown. The tasks of an array share one."""
+    """Returns the key by which rows are merged. Different jobs keep separate rows; the tasks of an array share one."""
     return row["user"], row["holder_name"], row["demand"], row["copies"], _array(row["job"] or "")
 
 

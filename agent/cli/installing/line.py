@@ -1,7 +1,7 @@
-"""The installed lines of one unit, and the JSON in which they are stored. No I/O.
+"""The commands that `--install` has stored for one systemd unit, and their JSON format. No I/O.
 
-Later releases must read this file, and this one theirs after a downgrade. So a new field gets a default, and `FORMAT`
-rises only if an earlier reader would run the line wrongly.
+Later releases must read the stored file, and this release must read theirs after a downgrade. So a new field gets a
+default, and `FORMAT` rises only if an earlier reader would run the command wrongly.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _JSON_NAMES = {str: "text in quotes", int: "a whole number", bool: "true or fals
 
 
 class LineRevision(Plain):
-    """The revision of a supervisor's line, which is stored so that a reboot cannot bring an old command back."""
+    """The revision of an installed `supervise` command. It is stored so that a reboot cannot restore an old command."""
 
     number: int
     digest: str
@@ -30,9 +30,9 @@ class LineRevision(Plain):
 
 
 class InstalledLine(Plain):
-    """The `words` after `shoal`, with their surroundings. `token` tells one `--install` from the next.
+    """A command's arguments after `shoal` (`words`), with the directory and environment in which it was installed.
 
-    `groups`: those of the login that installed it.
+    `token`: a value that is unique to each `--install`. `groups`: the group ids of the login that installed it.
     """
 
     token: str
@@ -47,7 +47,11 @@ class InstalledLine(Plain):
 
 
 class LineStack(Plain):
-    """The last of the `lines` runs. Those before it wait for its trial. `given_up`: the highest such revision."""
+    """The installed commands of one unit.
+
+    The last of `lines` is the command that runs. The earlier ones are kept for a rollback until it has proved to work.
+    `given_up`: the highest revision number that was rolled back.
+    """
 
     lines: Sequence[InstalledLine] = ()
     given_up: int = 0
@@ -57,9 +61,10 @@ class LineStack(Plain):
         return self.lines[-1] if self.lines else None
 
     def has_proven(self, line: InstalledLine) -> bool:
-        """Returns True if the current line has served, and this one would do the same.
+        """Returns True if the current command has proved to work, and installing `command` would change nothing.
 
-        That is never sure of a supervisor, whose workers get all variables. Other commands read only those of shoal.
+        Always False for a supervisor, whose workers inherit all environment variables. Other commands read only the
+        `SHOAL_` variables.
         """
 
         def meaning(each: InstalledLine) -> object:
@@ -69,7 +74,10 @@ class LineStack(Plain):
         return current is not None and not (current.is_trial or line.revision) and meaning(current) == meaning(line)
 
     def pushed(self, line: InstalledLine) -> LineStack:
-        """The same line again continues a trial. If both stayed, a failed one would fall back to itself."""
+        """Returns the stack with `command` on top, and without any unproven copy of the same command.
+
+        If the copy stayed, a failing command would be rolled back to itself.
+        """
         earlier = [
             each
             for each in self.lines
@@ -92,7 +100,7 @@ class LineStack(Plain):
 
     @classmethod
     def of_json(cls, data: bytes, path: str) -> LineStack:
-        """Raises BadConfiguration."""
+        """Parses the stored file. Raises BadConfiguration if it is damaged, or has the format of a later release."""
         hint = "remove it with --uninstall, and install the command again"
         try:
             stored = json.loads(data)
@@ -107,8 +115,11 @@ class LineStack(Plain):
 
 
 def _check_types(value: Any, annotation: Any, path: str) -> None:
-    """Raises TypeError. After an edit by hand, a wrong type would otherwise crash the unit at each of its starts."""
-    if get_origin(annotation) is UnionType:  # with None, which is never stored
+    """Raises TypeError if a JSON value does not match its annotation.
+
+    After an edit by hand, a wrong type would otherwise crash the unit at each of its starts.
+    """
+    if get_origin(annotation) is UnionType:  # for `X | None`, check against X, because None is never stored
         annotation = get_args(annotation)[0]
     origin = get_origin(annotation)
     expected: Any = list if origin is Sequence else annotation if annotation in _JSON_NAMES else dict
