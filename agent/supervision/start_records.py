@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ..client.start_claims import StartClaims
-from ..jobs.queue.process.tie import Tie
+from ..jobs.queue.process.start_lock import StartLock
 from ..jobs.submitting import Job
 from .core.origins import ClaimKey, Origins
 from .core.values import WorkerClaim
@@ -20,7 +20,7 @@ class StartRecord:
     """One start. Its own thread fills the record."""
 
     number: int
-    tie: Tie = field(default_factory=Tie)
+    start_lock: StartLock = field(default_factory=StartLock)
     claims: StartClaims = field(default_factory=StartClaims)
     job: Job | None = None
     """The job that `start` has returned."""
@@ -51,7 +51,7 @@ class StartRecords:
         if (record := self._open.pop(number, None)) is not None:
             self._closed.append(record)
             record.claims.is_withdrawn = True
-            record.tie.cut()
+            record.start_lock.release()
 
     def withdraw_all(self) -> None:
         for number in list(self._open):
@@ -64,7 +64,7 @@ class StartRecords:
         granted: set[int] = set()
         presumed: set[int] = set()
         for record in self._all():
-            job_claims = record.tie.job_claims()
+            job_claims = record.start_lock.job_claims()
             if self._name in job_claims.values():
                 identified.add(record.number)
             elif record.claims_for_worker:

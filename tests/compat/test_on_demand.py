@@ -11,7 +11,7 @@ import pytest
 import scene
 from releases import RELEASES, TODAY, marks_of, python
 from shoal.agent.cli.commands.doctor_proxies import check_proxies
-from shoal.agent.cli.installing.line import InstalledLine, LineStack
+from shoal.agent.cli.installing.installed_command import CommandStack, InstalledCommand
 from shoal.agent.cli.installing.unit import UserUnit
 from shoal.agent.jobs import INSTALLED_FLAG
 
@@ -44,7 +44,9 @@ def test_the_doctor_names_older_proxies_however_they_were_started(agents, direct
 
     def start_unit(release, unit):
         folder = directory / f"shoal-proxy-{name}-{unit}"
-        UserUnit(folder).store(LineStack().pushed(InstalledLine(token="t", words=words, directory="/", variables={})))
+        UserUnit(folder).store(
+            CommandStack().pushed(InstalledCommand(token="t", words=words, directory="/", variables={}))
+        )
         return start(release, INSTALLED_FLAG, str(folder))
 
     def findings(*on_demand):

@@ -131,8 +131,8 @@ class Burst:
             return False
         if self._credit <= 0:
             # Counting capacity runs a costly placement, so count enough for the requests that are likely to follow too.
-            room = await Search(self._owners, request).count_room(2 * ahead + REQUESTS_AT_ONCE)
-            self._credit = room - ahead
+            capacity = await Search(self._owners, request).count_capacity(2 * ahead + REQUESTS_AT_ONCE)
+            self._credit = capacity - ahead
         # The other requests may have finished while the capacity was being counted.
         return self._credit > 0 or not self._admitted
 

@@ -35,11 +35,11 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
     if not has_model:
         return request
 
-    def has_room(decision: Decision, view: View) -> bool:
+    def fits(decision: Decision, view: View) -> bool:
         if request.copies == 1:
             return decision.ok or (waits and any(looking_full(decision, view)))
-        room = room_if_idle(decision, view, request.copies) if waits else room_now(decision, request.copies, {})
-        return request.shape.holds(room)
+        capacity = room_if_idle(decision, view, request.copies) if waits else room_now(decision, request.copies, {})
+        return request.shape.holds(capacity)
 
     asked: set[str] = set()
 
@@ -47,12 +47,12 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         parts = looking_full(decision, view) if request.copies == 1 else room_if_idle(decision, view, request.copies)
         return [part.node for part in islice(parts, REFRESHED) if part.node.node_id not in asked]
 
-    async def has_room_after_asking(search: Search) -> bool:
+    async def fits_after_asking(search: Search) -> bool:
         if waits or not (nodes := await search.decide(to_ask)):
             return False
         asked.update(node.node_id for node in nodes)
         await owners.refresh(nodes, request.since)
-        return await search.decide(has_room)
+        return await search.decide(fits)
 
     # The caller's order of fallback requirements matters more than speed, so choose the requirement first.
     fallback = None
@@ -61,7 +61,7 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
     for speed in (Speed.GPU, Speed.OFFLOAD):
         faster = attrs.evolve(request, task=attrs.evolve(request.task, least_speed=speed))
         search = Search(owners, faster.with_only(fallback))
-        if await search.decide(has_room) or await has_room_after_asking(search):
+        if await search.decide(fits) or await fits_after_asking(search):
             return faster if waits or request.copies > 1 else request
     return request
 

@@ -57,18 +57,17 @@ class WantedCapacity(NamedTuple):
     shape: GroupShape = ONE_COPY
 
     def blockers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the stopping workers that block the request, or [] if it would not fit even after they have stopped.
-        """
-        room, blockers = list[Part](), list[StoppingWorker]()
+        """Returns the stopping workers that block the request, or [] if it would not fit even without them."""
+        capacity, blockers = list[Part](), list[StoppingWorker]()
         for part in self.parts:
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
             stock = _without(stock_of(part.node), (stop.claim for stop in here))
             binding = part.binding(self.requirement)
             copies, _ = copies_that_fit(stock, part.demand, binding, self.shape.copies)
             if copies:
-                room.append(part._replace(copies=copies))
+                capacity.append(part._replace(copies=copies))
                 blockers += here
-        return blockers if self.shape.holds(room) else []
+        return blockers if self.shape.holds(capacity) else []
 
 
 class OwnStops:

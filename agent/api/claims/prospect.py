@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ....capabilities.values.phrases import exact_time
-from .node_line import NodeLine
+from .node_ticket import NodeTicket
 from .reservation import Layout
 
 
@@ -19,7 +19,7 @@ class Prospect(NamedTuple):
     """
 
     ahead: int
-    room_in: float
+    free_in: float
     hint: str = ""
     """Advice for the user on how the request could start sooner."""
     is_swap: bool = False
@@ -30,15 +30,15 @@ class Prospect(NamedTuple):
     """If the waiter is an on-demand worker: text that names the jobs that block it, and their node."""
 
     @classmethod
-    def of(cls, lines: Sequence[NodeLine], layout: Layout, now: float) -> Prospect | None:
+    def of(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> Prospect | None:
         """Returns the estimate for a wait group's oldest waiter, or None if it is not waiting for claims to end."""
         heard = {
-            line.node_id: cls(line.standing.ahead, max(0.0, line.latest_start - now))
-            for line in lines
+            ticket.node_id: cls(ticket.standing.ahead, max(0.0, ticket.latest_start - now))
+            for ticket in tickets
             # Ignore a node that refuses the capacity it offers, as with a full disk. Its refusal tells the user more.
-            if line.standing.starts and not (line.is_old or line.refusals)
+            if ticket.standing.starts and not (ticket.is_old or ticket.refusals)
         }
-        evicting = next((line.standing for line in lines if line.standing.may_evict), None)
+        evicting = next((ticket.standing for ticket in tickets if ticket.standing.may_evict), None)
         if not (layout and heard):
             # Nodes forecast no end time for a worker, even if they are about to evict it. So look for an eviction.
             return None if evicting is None else cls(evicting.ahead, math.inf, eviction=evicting.reason)
@@ -46,20 +46,24 @@ class Prospect(NamedTuple):
             # The request has several copies, and can start only when all its reserved nodes are ready.
             reserved = [heard[node_id] for node_id in layout if node_id in heard]
             is_known = len(reserved) == len(layout)
-            return cls(max(it.ahead for it in reserved), max(it.room_in for it in reserved)) if is_known else None
-        if swaps := [line for line in lines if line.standing.is_swap and line.node_id in heard]:
-            first = min(swaps, key=lambda line: (line.standing.ahead, line.node_id not in layout)).standing
+            return cls(max(it.ahead for it in reserved), max(it.free_in for it in reserved)) if is_known else None
+        if swaps := [ticket for ticket in tickets if ticket.standing.is_swap and ticket.node_id in heard]:
+            first = min(swaps, key=lambda ticket: (ticket.standing.ahead, ticket.node_id not in layout)).standing
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
         # Use the best estimate of any node, since the waiter takes the first node with free capacity. The choice of the
         # reserved node may rest on a mere guess.
-        reserved_first = sorted(lines, key=lambda line: line.node_id not in layout)
-        jobs = (f"{line.standing.behind} on {line.part.node.name}" for line in reserved_first if line.standing.behind)
+        reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
+        jobs = (
+            f"{ticket.standing.behind} on {ticket.part.node.name}"
+            for ticket in reserved_first
+            if ticket.standing.behind
+        )
         return min(heard.values())._replace(eviction=evicting.reason if evicting else "", behind=next(jobs, ""))
 
     @property
     def starts_within_s(self) -> float | None:
         """The maximum seconds until the start. None if other requests are ahead: they may have any number of tasks."""
-        return None if self.ahead or self.room_in == math.inf else round(self.room_in, 1)
+        return None if self.ahead or self.free_in == math.inf else round(self.free_in, 1)
 
     def __str__(self) -> str:
         return f"{self._start()}; {self.hint}" if self.hint else self._start()
@@ -68,10 +72,10 @@ class Prospect(NamedTuple):
         position = f"{self.ahead} ahead" if self.ahead else "next"
         if self.is_swap:
             return f"{position}; {self.eviction or 'waits for on-demand workers to stop'}"
-        if self.room_in == math.inf:
+        if self.free_in == math.inf:
             return f"{position}; {self.eviction or 'the running jobs have no limit'}"
-        step = 1 if self.room_in < 60 else 60
-        return position if self.ahead else f"next, within {exact_time(step * max(1, math.ceil(self.room_in / step)))}"
+        step = 1 if self.free_in < 60 else 60
+        return position if self.ahead else f"next, within {exact_time(step * max(1, math.ceil(self.free_in / step)))}"
 
 
 def prospect_fields(prospect: Prospect | None) -> dict[str, Any]:

@@ -47,7 +47,7 @@ class Outlook(NamedTuple):
     def start_of(self, copies: int) -> Start | None:
         return next((start for start in self.starts if start.copies >= copies), None)
 
-    def room_at(self, time: float) -> Part:
+    def capacity_at(self, time: float) -> Part:
         return self.part._replace(copies=max((start.copies for start in self.starts if start.at <= time), default=0))
 
 
@@ -90,8 +90,7 @@ class BackfillReservation:
             self.trial = {}
 
     def _is_valid(self, outlooks: Mapping[str, Outlook]) -> bool:
-        """Returns False if the layout no longer obeys the group's placement rules, because a node's label has changed.
-        """
+        """Returns False if the layout now breaks the group's placement rules, because a node's label has changed."""
         return self._shape.holds([outlooks[node].part._replace(copies=copies) for node, copies in self.layout.items()])
 
     def _is_earlier(self, new: Start | None, old: Start, now: float) -> bool:
@@ -111,12 +110,12 @@ class BackfillReservation:
         nodes = [outlooks[node_id] for node_id in order]
         times = sorted({max(now, start.at) for node in nodes for start in node.starts})
 
-        def has_room(time: float) -> bool:
-            return self._shape.holds([node.room_at(time) for node in nodes])
+        def fits(time: float) -> bool:
+            return self._shape.holds([node.capacity_at(time) for node in nodes])
 
-        if (first := bisect_left(times, True, key=has_room)) == len(times):
+        if (first := bisect_left(times, True, key=fits)) == len(times):
             return {}
-        parts = self._shape.lay_out([node.room_at(times[first]) for node in nodes], now)
+        parts = self._shape.lay_out([node.capacity_at(times[first]) for node in nodes], now)
         return {part.node.node_id: part.copies for part in parts}
 
 

@@ -10,7 +10,7 @@ Wait groups
     turn to the ticket, and only then does the wait group choose its oldest waiter that fits the turn (late binding).
 
 One ticket
-    Each node has a `NodeLine` here. At most one call to a node is on its way, so its answers come in order.
+    The group keeps a `NodeTicket` for each node. At most one call to a node is pending, so its answers come in order.
 
         no ticket --Renew--> asked --answered, failed--> standing --Renew, when it is due or outdated--> asked
                                ^                            |
@@ -26,7 +26,7 @@ Backfill reservations
     capacity only if its time limit ends before this start.
 
 Waiters with several copies
-    These need several nodes at once, so no node can give them a turn. The nodes report their free capacity, and the wait
+    These need several nodes at once, so no node can give them a turn. The nodes report their capacity, and the wait
     group acquires all copies or none when the sum is enough. Two such waiters could each reserve what the other needs;
     `_giving_way` prevents that deadlock.
 
@@ -51,7 +51,7 @@ from ....placement.groups.shape import ONE_COPY, GroupShape
 from ....placement.groups.skew import skew_warning
 from ...node.claims.fairness import ClusterShare
 from ...node.claims.tickets import TICKET_SECONDS, Blocker, Standing, Start, WaitGroupSummary
-from .node_line import LEASE_FACTOR, RENEW_SECONDS, NodeLine, Pace, Wanted
+from .node_ticket import LEASE_FACTOR, RENEW_SECONDS, NodeTicket, RenewIntervals, Wanted
 from .prospect import Prospect
 from .reservation import BackfillReservation, Outlook
 from .waiters import Waiter, Waiters
@@ -98,7 +98,7 @@ class Acquire(NamedTuple):
     waiter: Waiter
     parts: tuple[Part, ...]
     summaries: Mapping[str, WaitGroupSummary]
-    is_detour: bool = False
+    is_fallback: bool = False
 
 
 Effect = Renew | Withdraw | Acquire
@@ -117,25 +117,24 @@ class WaitGroup:
         self._shape = shape
         self._size = shape.copies
         self._to_unix = to_unix
-        self._lines: dict[str, NodeLine] = {}
+        self._tickets: dict[str, NodeTicket] = {}
         self._reservation = BackfillReservation(shape)
-        self._acquiring: dict[Waiter, tuple[float, Sequence[NodeLine]]] = {}
+        self._acquiring: dict[Waiter, tuple[float, Sequence[NodeTicket]]] = {}
         self._withdrawn: list[Effect] = []
         self._serial = 0
         self._must_judge = False
-        self._detour: Sequence[Part] = ()
+        self._fallback_layout: Sequence[Part] = ()
         """Free nodes that match a later fallback requirement. The next `step` may try to claim them."""
-        self._last_detour: Sequence[Part] = ()
+        self._last_fallback_layout: Sequence[Part] = ()
         """The nodes on which the latest fallback attempt was made."""
-        self.detour_limits: dict[str, int] = {}
-        """By node id, the maximum copies that a fallback attempt asks for, because the node has refused a larger number.
-        """
+        self.fallback_limits: dict[str, int] = {}
+        """By node id, the maximum copies that a fallback attempt asks of a node that has refused a larger number."""
         self._ready_since = math.inf
         """The time at which the oldest waiter could have started, but began to wait for better nodes; else infinity."""
 
     @property
     def tickets(self) -> int:
-        return len(self._lines)
+        return len(self._tickets)
 
     @property
     def reserves_on(self) -> list[str]:
@@ -144,13 +143,12 @@ class WaitGroup:
     @property
     def parts(self) -> dict[str, Part]:
         """The part (demand and number of copies) that each node is asked for, by node id."""
-        return {node_id: line.part for node_id, line in self._lines.items()}
+        return {node_id: ticket.part for node_id, ticket in self._tickets.items()}
 
     @property
     def limits(self) -> dict[str, int]:
-        """By node id, the copies that a node offers, for the nodes that have given a reason why they cannot offer more.
-        """
-        return {node_id: line.standing.room for node_id, line in self._lines.items() if line.standing.reason}
+        """By node id, the copies on offer at each node that has said why it cannot offer more."""
+        return {node_id: ticket.standing.room for node_id, ticket in self._tickets.items() if ticket.standing.reason}
 
     @property
     def is_over(self) -> bool:
@@ -166,110 +164,110 @@ class WaitGroup:
 
         `candidates`: the suitable nodes in the latest view, best first.
         """
-        before, self._lines, self._must_judge = self._lines, {}, True
+        before, self._tickets, self._must_judge = self._tickets, {}, True
         for candidate in candidates:
             node = candidate.part.node
-            line = before.pop(node.node_id, None) or NodeLine(candidate, self._next_serial())
-            self._lines[node.node_id] = line
-            old = line.candidate
+            ticket = before.pop(node.node_id, None) or NodeTicket(candidate, self._next_serial())
+            self._tickets[node.node_id] = ticket
+            old = ticket.candidate
             is_changed = (old.part.node.generation, old.part.demand) != (node.generation, candidate.part.demand)
             is_changed |= old.part.spares_minor != candidate.part.spares_minor
             is_changed |= (old.part.domains, old.part.fallback) != (candidate.part.domains, candidate.part.fallback)
-            if is_changed or (candidate.room > old.room and not line.standing.room):
-                line.renew_at = now
-            line.candidate = candidate
-            if not self._needs_ticket(line):
-                self._go_by_view(line, now)
-        for line in before.values():
-            self._withdraw(line)
+            if is_changed or (candidate.room > old.room and not ticket.standing.room):
+                ticket.renew_at = now
+            ticket.candidate = candidate
+            if not self._needs_ticket(ticket):
+                self._go_by_view(ticket, now)
+        for ticket in before.values():
+            self._withdraw(ticket)
 
-    def offer_detour(self, parts: Sequence[Part]) -> None:
+    def offer_fallback(self, parts: Sequence[Part]) -> None:
         """Sets the free nodes for a later fallback requirement that the next `step` may try.
 
         Empty if there are none.
         """
-        self._detour = parts
+        self._fallback_layout = parts
         if not parts:
             # No fallback fits now. Forget the earlier refusals, so that those nodes get another chance.
-            self.detour_limits.clear()
+            self.fallback_limits.clear()
 
-    def _go_by_view(self, line: NodeLine, now: float) -> None:
-        line.standing = Standing(room=line.candidate.room)
-        guess = Start(now + self._old_start(now), line.part.copies, is_certain=False)
-        line.outlook = Outlook(line.part, () if line.part.node.is_basic else (guess,), reserves=0)
+    def _go_by_view(self, ticket: NodeTicket, now: float) -> None:
+        ticket.standing = Standing(room=ticket.candidate.room)
+        guess = Start(now + self._old_start(now), ticket.part.copies, is_certain=False)
+        ticket.outlook = Outlook(ticket.part, () if ticket.part.node.is_basic else (guess,), reserves=0)
 
     def _old_start(self, now: float) -> float:
         return 0.0 if self.waiters.first is None else _OLD_START_PART * (now - self.waiters.first.since)
 
-    def _needs_ticket(self, line: NodeLine) -> bool:
+    def _needs_ticket(self, ticket: NodeTicket) -> bool:
         """Returns True if the group should have a ticket on this node.
 
         Release 0.1 has no wait queue. Release 0.2 holds capacity back for every ticket, so a multi-copy request has a
         ticket on such a node only if it reserves there.
         """
-        is_spared = line.is_old and self._size > 1 and not self._reservation.copies_on(line.node_id)
-        return not (line.part.node.is_basic or is_spared)
+        is_spared = ticket.is_old and self._size > 1 and not self._reservation.copies_on(ticket.node_id)
+        return not (ticket.part.node.is_basic or is_spared)
 
     def signalled(self, node_id: str, now: float) -> None:
-        if (line := self._lines.get(node_id)) is None:
+        if (ticket := self._tickets.get(node_id)) is None:
             return
-        line.signalled_at = now
-        if line.is_asked:
-            line.is_signalled = True
+        ticket.signalled_at = now
+        if ticket.is_asked:
+            ticket.is_signalled = True
         elif self._size > 1:
-            line.renew_at = now
-        elif not line.standing.room:
-            line.standing = line.standing._replace(room=1, within=math.inf)
+            ticket.renew_at = now
+        elif not ticket.standing.room:
+            ticket.standing = ticket.standing._replace(room=1, within=math.inf)
 
     def answered(self, renew: Renew, standing: Standing, now: float) -> None:
-        if (line := self._line_of(renew)) is None:
+        if (ticket := self._ticket_of(renew)) is None:
             return
-        later = self._old_start(now) if line.is_old else 0.0
-        starts = [start._replace(at=line.sent_at + later + start.at) for start in standing.starts]
-        if line.is_old and starts and self._size > 1:
+        later = self._old_start(now) if ticket.is_old else 0.0
+        starts = [start._replace(at=ticket.sent_at + later + start.at) for start in standing.starts]
+        if ticket.is_old and starts and self._size > 1:
             # A node of release 0.2 answers only for the reserved copies. Guess the same start for all that it could
             # hold.
-            starts.append(Start(line.sent_at + later, line.part.copies, is_certain=False))
+            starts.append(Start(ticket.sent_at + later, ticket.part.copies, is_certain=False))
         unused_s = math.inf if standing.room else standing.unused_s
-        line.outlook = Outlook(line.part, starts, renew.summary.reserves, unused_s)
-        line.standing, line.heard_at = standing, now
-        line.refusals = line.refusals if standing.room or not renew.summary.tasks else 0
+        ticket.outlook = Outlook(ticket.part, starts, renew.summary.reserves, unused_s)
+        ticket.standing, ticket.heard_at = standing, now
+        ticket.refusals = ticket.refusals if standing.room or not renew.summary.tasks else 0
         self._must_judge |= bool(self._reservation.trial) or not self._reservation.layout
-        self._settle(line, now)
+        self._settle(ticket, now)
 
     def failed(self, renew: Renew, reason: str, now: float) -> None:
         """Records that a renewal has failed.
 
         The node may still hold the ticket, and reserve for it, until it expires.
         """
-        if (line := self._line_of(renew)) is None:
+        if (ticket := self._ticket_of(renew)) is None:
             return
-        line.standing, line.renew_at = Standing(reason=reason), min(line.renew_at, now + RENEW_SECONDS)
-        if now > line.heard_at + renew.summary.lease:
-            line.outlook = None
-        self._settle(line, now)
+        ticket.standing, ticket.renew_at = Standing(reason=reason), min(ticket.renew_at, now + RENEW_SECONDS)
+        if now > ticket.heard_at + renew.summary.lease:
+            ticket.outlook = None
+        self._settle(ticket, now)
 
-    def _line_of(self, renew: Renew) -> NodeLine | None:
-        line = self._lines.get(renew.part.node.node_id)
-        return line if line is not None and line.serial == renew.serial else None
+    def _ticket_of(self, renew: Renew) -> NodeTicket | None:
+        ticket = self._tickets.get(renew.part.node.node_id)
+        return ticket if ticket is not None and ticket.serial == renew.serial else None
 
-    def _settle(self, line: NodeLine, now: float) -> None:
-        was_signalled, line.is_asked, line.is_signalled = line.is_signalled, False, False
-        line.signalled_at = -math.inf
+    def _settle(self, ticket: NodeTicket, now: float) -> None:
+        was_signalled, ticket.is_asked, ticket.is_signalled = ticket.is_signalled, False, False
+        ticket.signalled_at = -math.inf
         if was_signalled:
-            self.signalled(line.node_id, now)
+            self.signalled(ticket.node_id, now)
 
     def granted(self, waiter: Waiter, now: float) -> None:
         """Records that a waiter has got its claims, and removes the waiter."""
-        for line in self._acquiring.pop(waiter)[1]:
-            line.refusals, line.refusal = 0, ""
-            line.set_room(0 if self._size > 1 else max(0, line.standing.room - 1))
-            if line.told is not None:
+        for ticket in self._acquiring.pop(waiter)[1]:
+            ticket.refusals, ticket.refusal = 0, ""
+            ticket.set_offered_copies(0 if self._size > 1 else max(0, ticket.standing.room - 1))
+            if ticket.told is not None:
                 # The node has subtracted the granted task from its copy of the summary, so do the same here.
-                line.told = line.told._replace(tasks=max(0, line.told.tasks - 1))
-            if self._size > 1 or line.is_old:
-                line.renew_at = now
-            self._settle(line, now)
+                ticket.told = ticket.told._replace(tasks=max(0, ticket.told.tasks - 1))
+            if self._size > 1 or ticket.is_old:
+                ticket.renew_at = now
+            self._settle(ticket, now)
         self.waiters.remove(waiter)
         self.waiters.expect_after(waiter, now)
         self._reservation.served()
@@ -277,34 +275,34 @@ class WaitGroup:
 
     def refused(self, waiter: Waiter, reasons: Mapping[str, str], now: float) -> None:
         """Records that a waiter's claim has failed. `reasons`: the reason of each refusing node, by node id."""
-        self.detour_limits |= {
-            it.node.node_id: it.copies // 2 for it in self._last_detour if it.node.node_id in reasons
+        self.fallback_limits |= {
+            it.node.node_id: it.copies // 2 for it in self._last_fallback_layout if it.node.node_id in reasons
         }
-        for line in self._acquiring.pop(waiter, (now, ()))[1]:
-            line.set_room(0)
-            line.renew_at, line.is_asked, line.is_signalled = now, False, False
-            if line.node_id in reasons:
-                line.refuse(reasons[line.node_id], now)
+        for ticket in self._acquiring.pop(waiter, (now, ()))[1]:
+            ticket.set_offered_copies(0)
+            ticket.renew_at, ticket.is_asked, ticket.is_signalled = now, False, False
+            if ticket.node_id in reasons:
+                ticket.refuse(reasons[ticket.node_id], now)
 
-    def step(self, now: float, share: ClusterShare, pace: Pace) -> list[Effect]:
+    def step(self, now: float, share: ClusterShare, intervals: RenewIntervals) -> list[Effect]:
         """Returns the effects to carry out now. If `is_over` is true afterwards, the caller must call `close`."""
         self.waiters.expire(now)
         self.wake_at = self.waiters.expected_until
         if (first := self.waiters.first) is None:
             return []
         self._judge(now)
-        effects: list[Effect] = [*(self._acquire(first, share, pace, now) or self._take_detour(now))]
-        self._detour = ()
+        effects: list[Effect] = [*(self._acquire(first, share, intervals, now) or self._try_fallback(now))]
+        self._fallback_layout = ()
         giving_way = self._giving_way()
-        for line in self._lines.values():
-            if not self._needs_ticket(line):
-                self._withdraw(line)
-            elif not line.is_asked:
+        for ticket in self._tickets.values():
+            if not self._needs_ticket(ticket):
+                self._withdraw(ticket)
+            elif not ticket.is_asked:
                 wanted = self._wanted(
-                    line, 0 if line in giving_way else self._reservation.copies_on(line.node_id), share, now
+                    ticket, 0 if ticket in giving_way else self._reservation.copies_on(ticket.node_id), share, now
                 )
-                if self._is_due(line.due(wanted, pace, now), now):
-                    effects.append(self._renew(line, self._summary(line, first, wanted, pace, now), now))
+                if self._is_due(ticket.due(wanted, intervals, now), now):
+                    effects.append(self._renew(ticket, self._summary(ticket, first, wanted, intervals, now), now))
         withdrawn, self._withdrawn = self._withdrawn, []
         return [*effects, *withdrawn]
 
@@ -320,23 +318,25 @@ class WaitGroup:
             self.wake_at = min(self.wake_at, time)
         return time <= now
 
-    def _awaits(self, line: NodeLine, now: float, seconds: float) -> bool:
-        return line.is_asked and not self._is_due(line.sent_at + seconds, now)
+    def _awaits(self, ticket: NodeTicket, now: float, seconds: float) -> bool:
+        return ticket.is_asked and not self._is_due(ticket.sent_at + seconds, now)
 
     def _judge(self, now: float) -> None:
         if not self._must_judge:
             return
-        lines = list(self._lines.values())
-        seconds = _LONG_ANSWER_SECONDS if any(line.standing.is_swap for line in lines) else _ANSWER_SECONDS
-        if any(self._awaits(line, now, seconds) for line in lines):
+        tickets = list(self._tickets.values())
+        seconds = _LONG_ANSWER_SECONDS if any(ticket.standing.is_swap for ticket in tickets) else _ANSWER_SECONDS
+        if any(self._awaits(ticket, now, seconds) for ticket in tickets):
             return
         self._must_judge = False
-        if len(lines) == 1:
-            self._reservation.layout, self._reservation.trial = {lines[0].node_id: self._size}, {}
+        if len(tickets) == 1:
+            self._reservation.layout, self._reservation.trial = {tickets[0].node_id: self._size}, {}
         else:
-            self._reservation.judge({line.node_id: line.outlook for line in lines if line.outlook is not None}, now)
+            self._reservation.judge(
+                {ticket.node_id: ticket.outlook for ticket in tickets if ticket.outlook is not None}, now
+            )
 
-    def _giving_way(self) -> list[NodeLine]:
+    def _giving_way(self) -> list[NodeTicket]:
         """Returns the tickets that must not reserve capacity now, to avoid a deadlock with another multi-copy request.
 
         Two nodes may order two such requests differently, and each request would hold what the other needs. So a
@@ -345,87 +345,93 @@ class WaitGroup:
         """
         if self._size == 1:
             return []
-        reserved = [line for line in self._lines.values() if self._reservation.copies_on(line.node_id)]
+        reserved = [ticket for ticket in self._tickets.values() if self._reservation.copies_on(ticket.node_id)]
         blocked = [
-            line
-            for line in reserved
-            if line.standing.blocker and line.standing.room < self._reservation.copies_on(line.node_id)
+            ticket
+            for ticket in reserved
+            if ticket.standing.blocker and ticket.standing.room < self._reservation.copies_on(ticket.node_id)
         ]
         return [
-            line
-            for line in reserved
-            if not line.is_old
+            ticket
+            for ticket in reserved
+            if not ticket.is_old
             and any(
-                it is not line and (it.node_id < line.node_id or it.standing.blocker is Blocker.OLD_TICKET)
+                it is not ticket and (it.node_id < ticket.node_id or it.standing.blocker is Blocker.OLD_TICKET)
                 for it in blocked
             )
         ]
 
-    def _acquire(self, first: Waiter, share: ClusterShare, pace: Pace, now: float) -> list[Acquire]:
+    def _acquire(self, first: Waiter, share: ClusterShare, intervals: RenewIntervals, now: float) -> list[Acquire]:
         """Returns the next claim to make, if a node offers capacity.
 
         Claims are made one at a time, so that the summary sent with each claim reflects the earlier grants.
         """
         if any(self._size > 1 or not self._is_due(at + _ANSWER_SECONDS, now) for at, _ in self._acquiring.values()):
             return []
-        waiter, parts = self._turn(now) if self._size == 1 else self._room_for_group(now)
+        waiter, parts = self._turn(now) if self._size == 1 else self._capacity_for_group(now)
         if waiter is None or not parts:
             return []
-        lines, summaries = [self._lines[part.node.node_id] for part in parts], dict[str, WaitGroupSummary]()
-        self._acquiring[waiter] = now, lines
-        for line in lines:
-            line.is_asked, line.sent_at = True, now
-            if line.told is not None and not line.is_old:
-                wanted = self._wanted(line, line.told.reserves, share, now)
-                line.told = summaries[line.node_id] = self._summary(line, first, wanted, pace, now)
+        tickets, summaries = [self._tickets[part.node.node_id] for part in parts], dict[str, WaitGroupSummary]()
+        self._acquiring[waiter] = now, tickets
+        for ticket in tickets:
+            ticket.is_asked, ticket.sent_at = True, now
+            if ticket.told is not None and not ticket.is_old:
+                wanted = self._wanted(ticket, ticket.told.reserves, share, now)
+                ticket.told = summaries[ticket.node_id] = self._summary(ticket, first, wanted, intervals, now)
         return [Acquire(waiter, tuple(parts), summaries)]
 
-    def _take_detour(self, now: float) -> list[Acquire]:
-        if not self._detour or self._acquiring or (waiter := self.waiters.oldest(math.inf, (), 0)) is None:
+    def _try_fallback(self, now: float) -> list[Acquire]:
+        if not self._fallback_layout or self._acquiring or (waiter := self.waiters.oldest(math.inf, (), 0)) is None:
             return []
-        self._last_detour = self._detour
+        self._last_fallback_layout = self._fallback_layout
         self._acquiring[waiter] = now, ()
-        return [Acquire(waiter, tuple(self._detour), {}, is_detour=True)]
+        return [Acquire(waiter, tuple(self._fallback_layout), {}, is_fallback=True)]
 
     def _turn(self, now: float) -> tuple[Waiter | None, list[Part]]:
-        for line in self._lines.values():
-            if line.candidate.room and line.outlook is None and self._awaits(line, now, _ANSWER_SECONDS):
+        for ticket in self._tickets.values():
+            if ticket.candidate.room and ticket.outlook is None and self._awaits(ticket, now, _ANSWER_SECONDS):
                 # This better node looks free and its first answer is due, so wait instead of taking a worse node.
                 break
             # After repeated refusals, try later waiters. One waiter's problem, such as a claim id that is already in
             # use on the node, must not block the waiters behind it.
-            skip = max(0, line.refusals - 1)
-            if line.room(now) and (waiter := self.waiters.oldest(line.within(now), self._acquiring, skip)):
-                return waiter, [line.part._replace(copies=1)]
+            skip = max(0, ticket.refusals - 1)
+            if ticket.offered_copies(now) and (
+                waiter := self.waiters.oldest(ticket.within(now), self._acquiring, skip)
+            ):
+                return waiter, [ticket.part._replace(copies=1)]
         return None, []
 
-    def _room_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
+    def _capacity_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
         if self._has_last_resort and self._awaits_real_gpu(now):
             return None, []
-        if self._ready_since < math.inf and not self._shape.holds(self._room(lambda line: line.standing.room)):
+        if self._ready_since < math.inf and not self._shape.holds(self._capacity(lambda ticket: ticket.standing.room)):
             self._ready_since = math.inf
-        parts = self._lay_out(self._room(lambda line: line.room(now)), now)
+        parts = self._lay_out(self._capacity(lambda ticket: ticket.offered_copies(now)), now)
         if not parts or self._awaits_better_layout(parts, now):
             return None, []
-        lines = [self._lines[part.node.node_id] for part in parts]
-        within, refusals = min(line.within(now) for line in lines), max(line.refusals for line in lines)
+        tickets = [self._tickets[part.node.node_id] for part in parts]
+        within, refusals = min(ticket.within(now) for ticket in tickets), max(ticket.refusals for ticket in tickets)
         return self.waiters.oldest(within, (), max(0, refusals - 1)), parts
 
     @property
     def _has_last_resort(self) -> bool:
-        return any(line.candidate.is_last_resort for line in self._lines.values())
+        return any(ticket.candidate.is_last_resort for ticket in self._tickets.values())
 
-    def _room(self, copies_at: Callable[[NodeLine], int]) -> list[Part]:
-        return [line.part._replace(copies=copies) for line in self._lines.values() if (copies := copies_at(line))]
+    def _capacity(self, copies_at: Callable[[NodeTicket], int]) -> list[Part]:
+        return [
+            ticket.part._replace(copies=copies) for ticket in self._tickets.values() if (copies := copies_at(ticket))
+        ]
 
-    def _lay_out(self, room: list[Part], now: float) -> list[Part]:
+    def _lay_out(self, capacity: list[Part], now: float) -> list[Part]:
         if self._has_last_resort:
-            room = with_fewest_graphics(room, self._shape)
-        return self._shape.lay_out(room, now)
+            capacity = with_fewest_graphics(capacity, self._shape)
+        return self._shape.lay_out(capacity, now)
 
     def _awaits_better_layout(self, parts: Sequence[Part], now: float) -> bool:
         """Returns True if claiming should wait briefly, because a pending answer may allow a better choice of nodes."""
-        if any(line.outlook is None and self._awaits(line, now, _ANSWER_SECONDS) for line in self._lines.values()):
+        if any(
+            ticket.outlook is None and self._awaits(ticket, now, _ANSWER_SECONDS) for ticket in self._tickets.values()
+        ):
             return True
         # When a group that was spread over several domains ends, they all become free together. Wait for the other
         # nodes, so that the first node to answer does not get all the copies.
@@ -439,67 +445,80 @@ class WaitGroup:
 
     def _awaits_better_node(self, now: float) -> bool:
         """Returns True if the best layout needs a node that seems free, but has yet to answer a renewal."""
-        if all(self._expected_room(line, now) == line.room(now) for line in self._lines.values()):
+        if all(self._expected_copies(ticket, now) == ticket.offered_copies(now) for ticket in self._tickets.values()):
             return False
-        best = self._lay_out(self._room(lambda line: self._expected_room(line, now)), now)
-        return any(part.copies > self._lines[part.node.node_id].room(now) for part in best)
+        best = self._lay_out(self._capacity(lambda ticket: self._expected_copies(ticket, now)), now)
+        return any(part.copies > self._tickets[part.node.node_id].offered_copies(now) for part in best)
 
-    def _expected_room(self, line: NodeLine, now: float) -> int:
-        if not self._is_due(line.signalled_at + _LAYOUT_SECONDS, now):
+    def _expected_copies(self, ticket: NodeTicket, now: float) -> int:
+        if not self._is_due(ticket.signalled_at + _LAYOUT_SECONDS, now):
             # The node has just signalled, but a signal does not say how much is free. Assume that it can take all its
             # copies.
-            return line.part.copies
-        if self._awaits(line, now, _LAYOUT_SECONDS):
-            return line.standing.room
-        return line.room(now)
+            return ticket.part.copies
+        if self._awaits(ticket, now, _LAYOUT_SECONDS):
+            return ticket.standing.room
+        return ticket.offered_copies(now)
 
     def _awaits_real_gpu(self, now: float) -> bool:
         """Returns True if a node with a real GPU looks free, but has yet to answer and so offers no capacity so far."""
-        free = (line for line in self._lines.values() if line.candidate.room or line.standing.room)
-        return any(self._awaits(line, now, _LONG_ANSWER_SECONDS) for line in free if not line.part.gets_graphics)
+        free = (ticket for ticket in self._tickets.values() if ticket.candidate.room or ticket.standing.room)
+        return any(self._awaits(ticket, now, _LONG_ANSWER_SECONDS) for ticket in free if not ticket.part.gets_graphics)
 
-    def _wanted(self, line: NodeLine, reserves: int, share: ClusterShare, now: float) -> Wanted:
-        tasks = 0 if now < line.paused_until and not line.is_old else self.waiters.tasks
-        return Wanted(tasks, reserves, self.waiters.shortest_limit, share.seen_from(line.node_id))
+    def _wanted(self, ticket: NodeTicket, reserves: int, share: ClusterShare, now: float) -> Wanted:
+        tasks = 0 if now < ticket.paused_until and not ticket.is_old else self.waiters.tasks
+        return Wanted(tasks, reserves, self.waiters.shortest_limit, share.seen_from(ticket.node_id))
 
-    def _summary(self, line: NodeLine, first: Waiter, wanted: Wanted, pace: Pace, now: float) -> WaitGroupSummary:
+    def _summary(
+        self, ticket: NodeTicket, first: Waiter, wanted: Wanted, intervals: RenewIntervals, now: float
+    ) -> WaitGroupSummary:
         return WaitGroupSummary(
             claim_id=first.claim_id,
             waited=max(0.0, now - first.since),
             stamp=first.since + self._to_unix,
             waiters=len(self.waiters),
             size=self._size,
-            others_start=self._others_start(line, now),
-            lease=TICKET_SECONDS if line.is_old else LEASE_FACTOR * pace.renew,
+            others_start=self._others_start(ticket, now),
+            lease=TICKET_SECONDS if ticket.is_old else LEASE_FACTOR * intervals.renew,
             **wanted._asdict(),
         )
 
-    def _others_start(self, line: NodeLine, now: float) -> float:
+    def _others_start(self, ticket: NodeTicket, now: float) -> float:
         layout = self._reservation.layout
-        others = (self._lines.get(node_id) for node_id in layout if node_id != line.node_id and line.node_id in layout)
+        others = (
+            self._tickets.get(node_id) for node_id in layout if node_id != ticket.node_id and ticket.node_id in layout
+        )
         starts = (other.outlook.start_of(layout[other.node_id]) for other in others if other and other.outlook)
         return max([0.0, *(start.at - now for start in starts if start is not None and start.is_certain)])
 
-    def _renew(self, line: NodeLine, summary: WaitGroupSummary, now: float) -> Renew:
-        line.told, line.is_asked, line.sent_at, line.renew_at = summary, True, now, now + summary.lease / LEASE_FACTOR
-        return Renew(line.part, line.serial, summary)
+    def _renew(self, ticket: NodeTicket, summary: WaitGroupSummary, now: float) -> Renew:
+        ticket.told, ticket.is_asked, ticket.sent_at, ticket.renew_at = (
+            summary,
+            True,
+            now,
+            now + summary.lease / LEASE_FACTOR,
+        )
+        return Renew(ticket.part, ticket.serial, summary)
 
-    def _withdraw(self, line: NodeLine) -> None:
-        if line.told is not None:
-            self._withdrawn.append(Withdraw(line.part, line.serial))
-            line.told, line.serial, line.is_asked, line.standing = None, self._next_serial(), False, Standing()
+    def _withdraw(self, ticket: NodeTicket) -> None:
+        if ticket.told is not None:
+            self._withdrawn.append(Withdraw(ticket.part, ticket.serial))
+            ticket.told, ticket.serial, ticket.is_asked, ticket.standing = None, self._next_serial(), False, Standing()
 
     def _next_serial(self) -> int:
         self._serial += 1
         return self._serial
 
     def prospect(self, now: float) -> Prospect | None:
-        return Prospect.of(list(self._lines.values()), self._reservation.layout, now)
+        return Prospect.of(list(self._tickets.values()), self._reservation.layout, now)
 
     def nearest(self) -> tuple[Part, int, str] | None:
         """Returns the node that best explains the wait, the number of tickets ahead there, and the node's reason."""
-        lines = (line for line in self._lines.values() if not line.part.node.is_basic or len(self._lines) == 1)
-        line = min(
-            lines, key=lambda it: (not it.standing.reason, it.node_id not in self._reservation.layout), default=None
+        tickets = (
+            ticket for ticket in self._tickets.values() if not ticket.part.node.is_basic or len(self._tickets) == 1
         )
-        return None if line is None else (line.part, line.standing.ahead, line.standing.reason or line.refusal)
+        ticket = min(
+            tickets, key=lambda it: (not it.standing.reason, it.node_id not in self._reservation.layout), default=None
+        )
+        return (
+            None if ticket is None else (ticket.part, ticket.standing.ahead, ticket.standing.reason or ticket.refusal)
+        )

@@ -1,6 +1,6 @@
 """The public functions `install` and `uninstall`. They turn keywords into a command line, and run it in a child.
 
-So a unit has the same line whoever has installed it. They are no keywords of `supervise` and the others, because those
+So Python and the shell install the same command. They are no keywords of `supervise` and the others, because those
 do nothing until a `with` block begins, and end with it.
 """
 
@@ -26,7 +26,7 @@ from ...jobs.ssh import own_command
 from ..command import command_of
 from ..parser import REPEATABLE
 
-LineKind = Literal["supervise", "proxy", "publish"]
+ServiceKind = Literal["supervise", "proxy", "publish"]
 
 # The other flags have the name of their keyword.
 _KEYWORDS = {"--on": "node", "--resource": "resources", "--socket": "socket_path"}
@@ -39,7 +39,7 @@ _END_SECONDS = 3.0
 
 
 def install(
-    kind: LineKind,
+    kind: ServiceKind,
     /,
     *names: str,
     cwd: str | os.PathLike[str] | None = None,
@@ -77,7 +77,7 @@ def install(
 
 
 def uninstall(
-    kind: LineKind,
+    kind: ServiceKind,
     name: str,
     /,
     *,
@@ -97,7 +97,7 @@ def uninstall(
 
 def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[str, Any]) -> list[str]:
     """Returns the words after `shoal`. Raises BadArgument, and TypeError for an unknown keyword."""
-    if kind not in get_args(LineKind):
+    if kind not in get_args(ServiceKind):
         raise BadArgument(f"argument kind: expected 'supervise', 'proxy' or 'publish', got {kind!r}", path="kind")
     if not (names or options.get("on_demand")) or (len(names) > 1 and kind != "proxy"):
         raise BadArgument(f"expected a name after {kind!r}, got {len(names)} names", path="name")
@@ -136,7 +136,7 @@ def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
             words += [flag] if value else []
             continue
         values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else listed(value)
-        if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):  # the line would keep only the last
+        if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):  # the command line would keep only the last
             raise BadArgument(f"argument {keyword}: expected one text or number, got {given[keyword]!r}", path=keyword)
         # Joined by "=", a value that begins with a dash is no option.
         words += [f"{flag}={_text(each, is_time=actions[flag].metavar == 'TIME')}" for each in values]
@@ -157,12 +157,12 @@ def _run(
     env: Mapping[str, str] | None = None,
     seconds: float | None = None,
 ) -> None:
-    line = own_command(*words)
+    argv = own_command(*words)
     if sys.flags.ignore_environment:
-        line.insert(1, "-E")
+        argv.insert(1, "-E")
     try:
         child = subprocess.Popen(  # noqa: S603 - this interpreter
-            line, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            argv, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
     except (OSError, ValueError) as error:  # no such directory, or a NUL character
         raise BadArgument(f"cannot run the command: {error}") from None

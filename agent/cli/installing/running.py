@@ -1,4 +1,4 @@
-"""The side of the command: runs an installed line under its unit, waits for the agent, and ends the line's trial."""
+"""Runs in the systemd unit: starts the installed command, waits for the agent, and keeps it or rolls it back."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ...jobs.job import JobTerms, as_bytes, at_login
 from ...jobs.messages import SIGNALLED
 from ...jobs.surroundings import set_limits
 from .. import output
-from .line import InstalledLine, LineStack
+from .installed_command import CommandStack, InstalledCommand
 from .progress import CopiedStream, ProgressSender
 from .unit import UserUnit
 
@@ -25,32 +25,32 @@ _POLL_SECONDS = 0.25
 
 
 class UnitRun:
-    """One run of an installed `line`. Its command gets it as the option `unit_run`."""
+    """One run of an installed command. The command receives this object as its option `unit_run`."""
 
-    def __init__(self, unit: UserUnit, line: InstalledLine) -> None:
+    def __init__(self, unit: UserUnit, installed: InstalledCommand) -> None:
         self._unit = unit
-        self.line: InstalledLine = line
-        self.progress: ProgressSender = ProgressSender(line.token)
+        self.installed: InstalledCommand = installed
+        self.progress: ProgressSender = ProgressSender(installed.token)
         self.failure_is_final: bool = self.progress.was_heard
-        """At a boot, a line on trial may fail only because its files or nodes are not there yet."""
+        """At a boot, an unproven command may fail only because its files or nodes are not there yet."""
         self.has_stored_socket: bool = os.environ.get("LISTEN_PID") == str(os.getpid())
-        """sd_listen_fds(3). It is read here, before the line's variables replace those of systemd."""
+        """sd_listen_fds(3). It is read here, before the stored variables replace those of systemd."""
 
     def prove(self) -> None:
-        """Ends the trial, and drops the earlier lines."""
+        """Records that the command works, and drops the earlier commands that were kept for a rollback."""
         try:
             if stack := self._on_trial():
                 self._unit.store(stack.proven())
         except (OSError, ShoalError) as error:  # a full disk must not end what serves; the next start tries again
             output.warn(f"cannot record that this command works: {error}")
 
-    def has_earlier_line(self) -> bool:
-        """Returns True if `fail` would return to an earlier line."""
+    def has_earlier_command(self) -> bool:
+        """Returns True if `fail` would roll back to an earlier command."""
         stack = self._on_trial()
         return stack is not None and len(stack.lines) > 1
 
     def fail(self, code: int) -> None:
-        """Gives up a line on trial. systemd then starts the earlier one."""
+        """Gives up an unproven command. systemd then starts the earlier command."""
         stack = self._on_trial() if self.failure_is_final else None
         if stack is not None and len(stack.lines) > 1:
             self._unit.store(stack.popped())
@@ -64,52 +64,54 @@ class UnitRun:
             print(f"shoal: {self._unit.name} is uninstalled, because it never became ready", file=sys.stderr)
         self.progress.end(code)
 
-    def _on_trial(self) -> LineStack | None:
-        """Returns None also if a later `--install` has just replaced this line."""
+    def _on_trial(self) -> CommandStack | None:
+        """Returns the stored commands while this command is on trial; None once it is proven or replaced."""
         stack = self._unit.read()
-        return stack if stack.current and stack.current.token == self.line.token and stack.current.is_trial else None
+        return (
+            stack if stack.current and stack.current.token == self.installed.token and stack.current.is_trial else None
+        )
 
 
 def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, object]], int]) -> int:
-    """Runs the current line of a unit through `main`, in the surroundings in which it was typed."""
+    """Runs a unit's current command through `main`, in the directory and environment in which it was installed."""
     unit = UserUnit(Path(folder))
-    if (line := unit.read().current) is None:
+    if (installed := unit.read().current) is None:
         raise NoMatch(f"no service is installed in {folder}")
     unit.note_version()
-    run = UnitRun(unit, line)
+    run = UnitRun(unit, installed)
     sys.stdout = CopiedStream(sys.stdout, run.progress, is_error=False)
     sys.stderr = CopiedStream(sys.stderr, run.progress, is_error=True)
-    if run.progress.was_heard and set(line.groups) - {os.getgid(), *os.getgroups()}:
+    if run.progress.was_heard and set(installed.groups) - {os.getgid(), *os.getgroups()}:
         restart = f"sudo systemctl restart user@{os.getuid()}"
         output.warn(
             f"your systemd lacks some of your groups, such as new ones; it gets them at a reboot, or by {restart}"
         )
     try:
-        _enter(line)
+        _enter(installed)
     except OSError as error:
         code = output.report(
-            Refused(f"cannot enter {line.directory}, where the command was installed: {error.strerror}")
+            Refused(f"cannot enter {installed.directory}, where the command was installed: {error.strerror}")
         )
     else:
-        code = main(line.words, {"install": False, "unit_run": run})  # these are the very words that were typed
+        code = main(installed.words, {"install": False, "unit_run": run})  # these are the very words that were typed
     if 0 < code < SIGNALLED:
         run.fail(code)
     return code if unit.is_installed else 0  # systemd would list a removed unit as failed
 
 
-def _enter(line: InstalledLine) -> None:
-    variables = at_login(as_bytes(line.variables), os.environb)
+def _enter(installed: InstalledCommand) -> None:
+    variables = at_login(as_bytes(installed.variables), os.environb)
     os.environb.clear()
     os.environb.update(variables)
     time.tzset()
-    set_limits(JobTerms(limits=line.limits))
-    if line.umask is not None:
-        os.umask(line.umask)
-    os.chdir(line.directory)
+    set_limits(JobTerms(limits=installed.limits))
+    if installed.umask is not None:
+        os.umask(installed.umask)
+    os.chdir(installed.directory)
 
 
 def serves(run: UnitRun | None) -> None:
-    """Says that this command does its work, so that its line is kept and `--install` exits. Any thread may call it."""
+    """Reports that this command works, so that it stays installed and `--install` exits. Any thread may call it."""
     if run is not None:
         run.prove()
         run.progress.end(0)

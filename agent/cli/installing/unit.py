@@ -1,8 +1,8 @@
 """`UserUnit`: the files of one installed command, and the calls to the user's systemd.
 
-The unit has no part of the line in its text, so no argument meets systemd's quoting, `%` or `$`. All else lies in a
+The unit has none of the command in its text, so no argument meets systemd's quoting, `%` or `$`. All else lies in a
 folder under the machine's id. With a shared home, the unit therefore runs only where that folder exists, and each
-machine has its own line and interpreter.
+machine has its own command and interpreter.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from ...jobs import INSTALLED_FLAG
 from ...jobs.detached.places import make_private, sync_directory
 from ...jobs.queue.process.inheritance import queue_variables
 from ...jobs.ssh import own_command
-from .line import LineStack
+from .installed_command import CommandStack
 
 # In the home. The XDG variables do not move them, because systemd has not those of a login.
 _FOLDERS, _UNITS = ".local/state/shoal/installed", ".config/systemd/user"
-_LINES, _START = "lines.json", "start"
+_COMMANDS, _START = "lines.json", "start"
 # Seconds after which a running unit is in no loop of failing starts.
 _STEADY_SECONDS = 10.0
 # systemd.unit(5): %h is the home, %m the machine's id, and %N the unit's name.
@@ -37,7 +37,7 @@ _TEXT = f"""\
 [Unit]
 Description=%N
 Documentation=man:shoal(1)
-ConditionPathExists=%h/{_FOLDERS}/%m/%N/{_LINES}
+ConditionPathExists=%h/{_FOLDERS}/%m/%N/{_COMMANDS}
 StartLimitIntervalSec=0
 
 [Service]
@@ -74,29 +74,29 @@ class UserUnit:
     def all_installed(cls) -> list[UserUnit]:
         """Returns this user's units on this machine."""
         with contextlib.suppress(Refused, OSError, KeyError):  # no systemd, or a user without an entry in passwd
-            return [cls(path.parent) for path in sorted(_machine_folder().glob(f"*/{_LINES}"))]
+            return [cls(path.parent) for path in sorted(_machine_folder().glob(f"*/{_COMMANDS}"))]
         return []
 
     @property
     def is_installed(self) -> bool:
         return self._folder.exists()
 
-    def read(self) -> LineStack:
-        path = self._folder / _LINES
-        return LineStack.of_json(path.read_bytes(), str(path)) if path.exists() else LineStack()
+    def read(self) -> CommandStack:
+        path = self._folder / _COMMANDS
+        return CommandStack.of_json(path.read_bytes(), str(path)) if path.exists() else CommandStack()
 
-    def store(self, stack: LineStack) -> None:
-        _write(self._folder / _LINES, stack.to_json())
+    def store(self, stack: CommandStack) -> None:
+        _write(self._folder / _COMMANDS, stack.to_json())
 
     def enable(self) -> None:
         # The interpreter may need these to start at all, or to find shoal. The locale decides how it reads paths.
         needed = (b"PYTHON", b"LD_LIBRARY_PATH", b"LANG", b"LC_")
         pairs = (b"=".join(pair) for pair in queue_variables().items() if pair[0].startswith(needed))
         exports = "".join(f"export {shlex.quote(os.fsdecode(pair))}\n" for pair in pairs)
-        line = own_command(INSTALLED_FLAG, str(self._folder))
+        argv = own_command(INSTALLED_FLAG, str(self._folder))
         if sys.flags.ignore_environment:  # so that a queue which the unit starts ignores the user's PYTHONHOME too
-            line.insert(1, "-E")
-        _write(self._folder / _START, f"{exports}exec {shlex.join(line)}\n")
+            argv.insert(1, "-E")
+        _write(self._folder / _START, f"{exports}exec {shlex.join(argv)}\n")
         text = _TEXT.format(more=_OF_PROXY if self.name.startswith("shoal-proxy-") else "")
         _write(_home() / _UNITS / self._service, text, mode=0o644)
         systemctl("enable", self._service)
@@ -131,10 +131,10 @@ class UserUnit:
         return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
 
     def remove(self) -> None:
-        """Keeps the unit's own file while another machine of this home has a line for it."""
+        """Keeps the unit's own file while another machine of this home has a command installed for it."""
         shutil.rmtree(self._folder)
         self._version_file.unlink(missing_ok=True)
-        if not any(self._folder.parents[1].glob(f"*/{self.name}/{_LINES}")):
+        if not any(self._folder.parents[1].glob(f"*/{self.name}/{_COMMANDS}")):
             for folder in (f"{_UNITS}/default.target.wants", _UNITS):
                 (_home() / folder / self._service).unlink(missing_ok=True)
 
@@ -144,20 +144,20 @@ class UserUnit:
 
 def systemctl(*words: str) -> str:
     """Calls the user's systemd. Raises ShoalError."""
-    line = ["systemctl", "--user", *words]
+    argv = ["systemctl", "--user", *words]
     variables = {name: value for name, value in os.environ.items() if name != "DBUS_SESSION_BUS_ADDRESS"}
     variables["XDG_RUNTIME_DIR"] = str(runtime_directory())
-    done = subprocess.run(line, env=variables, capture_output=True, text=True, check=False)  # noqa: S603 - checked names
+    done = subprocess.run(argv, env=variables, capture_output=True, text=True, check=False)  # noqa: S603 - checked names
     if done.returncode:
-        raise ShoalError(f"{shlex.join(line)} failed: {done.stderr.strip()}")
+        raise ShoalError(f"{shlex.join(argv)} failed: {done.stderr.strip()}")
     return done.stdout
 
 
 def manager_groups() -> set[int] | None:
     """Returns the groups that the user's systemd got at its start, and gives to its units. None if it does not run."""
-    line = ["systemctl", "show", "--value", "--property=MainPID", f"user@{os.getuid()}.service"]
+    argv = ["systemctl", "show", "--value", "--property=MainPID", f"user@{os.getuid()}.service"]
     with contextlib.suppress(OSError, ValueError):
-        pid = int(subprocess.run(line, capture_output=True, check=False).stdout)  # noqa: S603 - this user's id
+        pid = int(subprocess.run(argv, capture_output=True, check=False).stdout)  # noqa: S603 - this user's id
         rows = (row.split() for row in Path(f"/proc/{pid}/status").read_text().splitlines())
         return {int(gid) for key, *values in rows if key in ("Gid:", "Groups:") for gid in values}
     return None

@@ -8,7 +8,7 @@ import shutil
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import coordinator, node_line, owners, wait_group, waitlist
+from shoal.agent.api.claims import coordinator, node_ticket, owners, wait_group, waitlist
 from shoal.agent.errors import AgentClosed
 from shoal.agent.node.claims import tickets, wait_queue
 
@@ -25,7 +25,7 @@ async def stand_in_line(lab, nursery, asker, claim_id, answers, **wanted):
 @pytest.fixture
 def _only_signals(monkeypatch):
     """Stops all polling, so that a waiter is served by the node's signal or never. No test then needs a stopwatch."""
-    monkeypatch.setattr(waitlist.Waitlist, "pace", node_line.Pace(renew=19))
+    monkeypatch.setattr(waitlist.Waitlist, "intervals", node_ticket.RenewIntervals(renew=19))
     monkeypatch.setattr(waitlist, "_LOOK_SECONDS", 3600)
     monkeypatch.setattr(wait_group, "LEASE_FACTOR", 1e-3)
     monkeypatch.setattr(
@@ -136,8 +136,8 @@ async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
 
 async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab, monkeypatch):
     # Each round waits for renewals, so they come more often. The lease is the usual one.
-    monkeypatch.setattr(waitlist.Waitlist, "pace", pace := node_line.Pace(renew=0.5, news=0.2))
-    monkeypatch.setattr(wait_group, "LEASE_FACTOR", tickets.TICKET_SECONDS / pace.renew)
+    monkeypatch.setattr(waitlist.Waitlist, "intervals", intervals := node_ticket.RenewIntervals(renew=0.5, update=0.2))
+    monkeypatch.setattr(wait_group, "LEASE_FACTOR", tickets.TICKET_SECONDS / intervals.renew)
     names = ["a", "b", "c", "d"]
     async with open_lab(has_key=True, **dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:
         answers, chance = {}, random.Random(1)

@@ -11,7 +11,7 @@ import logins
 import psutil
 import pytest
 from logins import log_in
-from shoal.agent.cli.installing.line import InstalledLine, LineStack
+from shoal.agent.cli.installing.installed_command import CommandStack, InstalledCommand
 from shoal.agent.cli.installing.unit import UserUnit
 from shoal.agent.jobs import INSTALLED_FLAG
 from shoal.agent.jobs.ssh import own_command
@@ -24,8 +24,8 @@ def test_the_next_process_takes_the_socket_while_the_earlier_one_drains(cluster,
 
     def start(*words, stored=None):
         variables = {"SHOAL_API_SOCKET": str(agent.socket)}
-        line = InstalledLine(token="t", words=["proxy", *words], directory="/", variables=variables)
-        UserUnit(directory / "unit").store(LineStack().pushed(line))
+        line = InstalledCommand(token="t", words=["proxy", *words], directory="/", variables=variables)
+        UserUnit(directory / "unit").store(CommandStack().pushed(line))
         script = 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@" 3<&0' if stored else 'exec "$@"'
         command = ["sh", "-c", script, "sh", *own_command(INSTALLED_FLAG, str(directory / "unit"))]
         environment = clean_environment(NOTIFY_SOCKET=manager.getsockname())

@@ -44,7 +44,7 @@ class Holder:
             else:
                 assert await renewer.take_up() is None
             with renewer.listening():
-                self.lost[claim_id] = await renewer.run(lambda: self.told.update({claim_id: renewer.news()}))
+                self.lost[claim_id] = await renewer.run(lambda: self.told.update({claim_id: renewer.status()}))
 
         self._nursery.start_soon(run)
 

@@ -1,7 +1,7 @@
 """A queued group pauses briefly for a better layout. Each node is a rack that holds both copies."""
 
 import pytest
-from shoal.agent.api.claims.node_line import Pace
+from shoal.agent.api.claims.node_ticket import RenewIntervals
 from shoal.agent.api.claims.wait_group import Acquire, Renew, WaitGroup
 from shoal.agent.api.claims.waiters import Waiter
 from shoal.agent.node.claims.fairness import ClusterShare
@@ -21,7 +21,7 @@ def full_rack(name, preference=0):
 
 
 def step(group, now):
-    return group.step(now, ClusterShare("cpus", {}, 0, 4000), Pace())
+    return group.step(now, ClusterShare("cpus", {}, 0, 4000), RenewIntervals())
 
 
 def queued(max_skew=1):

@@ -14,7 +14,7 @@ def jobs(cluster, tmp_path):
     """The submitted jobs. Job 1 waits for the claim `claim-1` until the test runs it, and so on."""
 
     def note(job):
-        Path(job.tie.lock_file(str(tmp_path)).decode()).write_text(f"claim-{job} {cluster.published_by_jobs}\n")
+        Path(job.start_lock.lock_file(str(tmp_path)).decode()).write_text(f"claim-{job} {cluster.published_by_jobs}\n")
 
     cluster.on_job = note
     cluster.published_by_jobs = "web"
@@ -40,7 +40,7 @@ def test_a_job_that_overtakes_an_earlier_one_does_not_cancel_it(cluster, clock, 
         assert clock.wait(lambda: len(jobs) == 2, 5)
         run(cluster, jobs[1], "a")
         clock.sleep(0.5)
-        assert [job.tie.is_cut for job in jobs] == [False, True]
+        assert [job.start_lock.is_released for job in jobs] == [False, True]
 
 
 @pytest.mark.parametrize(("published", "keeps_turn"), [("web", True), ("", False), ("sidecar", False)])
@@ -53,7 +53,7 @@ def test_a_worker_with_another_claim_ends_no_job_that_publishes_the_service(
         clock.sleep(5)
         cluster.add_worker("b")
         clock.sleep(5)
-        assert jobs[0].tie.is_cut is not keeps_turn
+        assert jobs[0].start_lock.is_released is not keeps_turn
 
 
 @pytest.mark.parametrize(("then", "calls"), [("waits", 1), ("is refused", 2), ("returns", 2), ("keeps its claim", 2)])

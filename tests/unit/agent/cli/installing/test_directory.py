@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.cli.commands.jobs.supervise import _untried_directory
-from shoal.agent.cli.installing.line import InstalledLine, LineRevision, LineStack
+from shoal.agent.cli.installing.installed_command import CommandRevision, CommandStack, InstalledCommand
 from shoal.agent.jobs.options import JobOptions
 from shoal.agent.supervision.command import command_digest
 
@@ -22,6 +22,6 @@ def test_the_directory_stays_out_of_the_digest():
     ],
 )
 def test_another_directory_is_warned_of(installed, cwd, warns):
-    line = InstalledLine(token="", words=["supervise", "web", *installed.split()], directory="/old", variables={})
-    revision = LineRevision(number=1, digest="", count=1)
-    assert bool(_untried_directory(LineStack(lines=[line]), revision, cwd)) == warns
+    line = InstalledCommand(token="", words=["supervise", "web", *installed.split()], directory="/old", variables={})
+    revision = CommandRevision(number=1, digest="", count=1)
+    assert bool(_untried_directory(CommandStack(lines=[line]), revision, cwd)) == warns

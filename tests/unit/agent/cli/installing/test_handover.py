@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from shoal.agent.cli.installing import handover
-from shoal.agent.cli.installing.line import InstalledLine
+from shoal.agent.cli.installing.installed_command import InstalledCommand
 from shoal.agent.cli.installing.running import UnitRun
 from shoal.agent.errors import AddressInUse
 
@@ -25,7 +25,7 @@ def start(machine, monkeypatch, children):
             if stored is not None:
                 os.dup2(stored.fileno(), 3)
             os.environ["LISTEN_PID"] = str(os.getpid() if stored else os.getppid())
-            run = UnitRun(None, InstalledLine(token="t"))
+            run = UnitRun(None, InstalledCommand(token="t"))
             with contextlib.suppress(AddressInUse):
                 listener = handover.lasting_listener(host, port, is_stored=run.has_stored_socket)
                 return 0 if listener.getsockname() == (host, port) else 1

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent import __version__
 from shoal.agent.cli.installing import installer, progress, unit
-from shoal.agent.cli.installing.line import LineRevision
+from shoal.agent.cli.installing.installed_command import CommandRevision
 
 UNIT = "shoal-publish-docs"
 UNIT_FILES = [f".config/systemd/user/default.target.wants/{UNIT}.service", f".config/systemd/user/{UNIT}.service"]
@@ -131,7 +131,7 @@ def test_only_a_line_that_needs_its_directory_fails_without_it(machine, monkeypa
     (typed_in := machine.root / "typed in").mkdir()
     monkeypatch.chdir(typed_in)
     options = Namespace(socket=None, words=["publish", "docs", "--port", "9000"])
-    installer.install("supervise", ["web"], options, LineRevision(number=1, digest="d", count=1))
+    installer.install("supervise", ["web"], options, CommandRevision(number=1, digest="d", count=1))
     machine.publish(9001)
     monkeypatch.chdir(machine.root)
     typed_in.rmdir()

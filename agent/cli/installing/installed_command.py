@@ -19,7 +19,7 @@ FORMAT = 1
 _JSON_NAMES = {str: "text in quotes", int: "a whole number", bool: "true or false", list: "a list", dict: "an object"}
 
 
-class LineRevision(Plain):
+class CommandRevision(Plain):
     """The revision of an installed `supervise` command. It is stored so that a reboot cannot restore an old command."""
 
     number: int
@@ -29,7 +29,7 @@ class LineRevision(Plain):
     needs_proof: bool = False
 
 
-class InstalledLine(Plain):
+class InstalledCommand(Plain):
     """A command's arguments after `shoal` (`words`), with the directory and environment in which it was installed.
 
     `token`: a value that is unique to each `--install`. `groups`: the group ids of the login that installed it.
@@ -42,38 +42,40 @@ class InstalledLine(Plain):
     umask: int | None = None
     limits: Mapping[str, int] | None = None
     groups: Sequence[int] = ()
-    revision: LineRevision | None = None
+    revision: CommandRevision | None = None
     is_trial: bool = True
 
 
-class LineStack(Plain):
+class CommandStack(Plain):
     """The installed commands of one unit.
 
     The last of `lines` is the command that runs. The earlier ones are kept for a rollback until it has proved to work.
     `given_up`: the highest revision number that was rolled back.
     """
 
-    lines: Sequence[InstalledLine] = ()
+    lines: Sequence[InstalledCommand] = ()
     given_up: int = 0
 
     @property
-    def current(self) -> InstalledLine | None:
+    def current(self) -> InstalledCommand | None:
         return self.lines[-1] if self.lines else None
 
-    def has_proven(self, line: InstalledLine) -> bool:
+    def has_proven(self, command: InstalledCommand) -> bool:
         """Returns True if the current command has proved to work, and installing `command` would change nothing.
 
         Always False for a supervisor, whose workers inherit all environment variables. Other commands read only the
         `SHOAL_` variables.
         """
 
-        def meaning(each: InstalledLine) -> object:
+        def meaning(each: InstalledCommand) -> object:
             return [*each.words], each.directory, {k: v for k, v in each.variables.items() if k.startswith("SHOAL_")}
 
         current = self.current
-        return current is not None and not (current.is_trial or line.revision) and meaning(current) == meaning(line)
+        return (
+            current is not None and not (current.is_trial or command.revision) and meaning(current) == meaning(command)
+        )
 
-    def pushed(self, line: InstalledLine) -> LineStack:
+    def pushed(self, command: InstalledCommand) -> CommandStack:
         """Returns the stack with `command` on top, and without any unproven copy of the same command.
 
         If the copy stayed, a failing command would be rolled back to itself.
@@ -81,25 +83,27 @@ class LineStack(Plain):
         earlier = [
             each
             for each in self.lines
-            if not (each.is_trial and (each.revision or each.words) == (line.revision or line.words))
+            if not (each.is_trial and (each.revision or each.words) == (command.revision or command.words))
         ]
-        return self.but(lines=[*earlier, line])
+        return self.but(lines=[*earlier, command])
 
-    def proven(self) -> LineStack:
-        line = self.lines[-1]
-        revision = line.revision and line.revision.but(needs_proof=False)
-        return self.but(lines=[line.but(is_trial=False, revision=revision)])
+    def proven(self) -> CommandStack:
+        command = self.lines[-1]
+        revision = command.revision and command.revision.but(needs_proof=False)
+        return self.but(lines=[command.but(is_trial=False, revision=revision)])
 
-    def popped(self) -> LineStack:
+    def popped(self) -> CommandStack:
         *earlier, failed = self.lines
-        return LineStack(lines=earlier, given_up=max(self.given_up, failed.revision.number if failed.revision else 0))
+        return CommandStack(
+            lines=earlier, given_up=max(self.given_up, failed.revision.number if failed.revision else 0)
+        )
 
     def to_json(self) -> str:
-        lines = [line.to_map() for line in self.lines]
+        lines = [command.to_map() for command in self.lines]
         return json.dumps({"format": FORMAT, "lines": lines, "given_up": self.given_up}, indent=1) + "\n"
 
     @classmethod
-    def of_json(cls, data: bytes, path: str) -> LineStack:
+    def of_json(cls, data: bytes, path: str) -> CommandStack:
         """Parses the stored file. Raises BadConfiguration if it is damaged, or has the format of a later release."""
         hint = "remove it with --uninstall, and install the command again"
         try:
@@ -109,7 +113,7 @@ class LineStack(Plain):
             if stored["format"] > FORMAT:
                 raise BadConfiguration(f"{path} is from a later release of shoal", hint=f"upgrade, or {hint}")
             _check_types(stored, cls, "")
-            return cls(lines=[InstalledLine.of(each) for each in stored["lines"]], given_up=stored["given_up"])
+            return cls(lines=[InstalledCommand.of(each) for each in stored["lines"]], given_up=stored["given_up"])
         except (ValueError, KeyError, TypeError, BadFrame) as error:
             raise BadConfiguration(f"{path} is damaged: {error}", hint=hint) from None
 

@@ -9,7 +9,6 @@ import attrs
 
 from ....placement.claiming import CandidateNode
 from ....placement.groups.parts import Part
-from ...node.claims.line import TURN_SECONDS
 from ...node.claims.tickets import (
     LONGEST_TICKET_SECONDS,
     MAX_TURNS,
@@ -18,29 +17,33 @@ from ...node.claims.tickets import (
     UserShare,
     WaitGroupSummary,
 )
+from ...node.claims.wait_queue import TURN_SECONDS
 from .reservation import Outlook
 
 # A ticket's lease lasts this many renewal intervals, so that the ticket survives two failed renewals.
 LEASE_FACTOR = 3.2
 RENEW_SECONDS = TICKET_SECONDS / LEASE_FACTOR
 # Maximum ticket renewals that an agent sends per second: periodic renewals, and renewals that report a change.
-_RENEWALS = 20
-_NEWS = 100
+_RENEWALS_PER_SECOND = 20
+_UPDATES_PER_SECOND = 100
 # A node is not asked for a while after it has refused this many claims in a row for capacity that it had offered, for
 # example because its disk is full.
 _REFUSALS = 3
 
 
-class Pace(NamedTuple):
+class RenewIntervals(NamedTuple):
     """Seconds between two renewals of a ticket: `renew` if nothing has changed, `update` if there is a change."""
 
     renew: float = RENEW_SECONDS
-    news: float = 0.0
+    update: float = 0.0
 
     @classmethod
-    def of(cls, tickets: int) -> Pace:
+    def of(cls, tickets: int) -> RenewIntervals:
         """Returns the intervals that keep an agent with this many tickets within its limits of renewals per second."""
-        return cls(min(max(RENEW_SECONDS, tickets / _RENEWALS), LONGEST_TICKET_SECONDS / LEASE_FACTOR), tickets / _NEWS)
+        return cls(
+            min(max(RENEW_SECONDS, tickets / _RENEWALS_PER_SECOND), LONGEST_TICKET_SECONDS / LEASE_FACTOR),
+            tickets / _UPDATES_PER_SECOND,
+        )
 
 
 class Wanted(NamedTuple):
@@ -53,7 +56,7 @@ class Wanted(NamedTuple):
 
 
 @attrs.define(eq=False)
-class NodeLine:
+class NodeTicket:
     """The state of a wait group's ticket in the wait queue of one node.
 
     `told`: the summary that was last sent to the node, or None while the node has no ticket. `serial`: a number that
@@ -100,13 +103,12 @@ class NodeLine:
         foreseen = start.at if start is not None and start.is_certain else math.inf
         return min(foreseen, self.heard_at + self.standing.latest)
 
-    def room(self, now: float) -> int:
-        """Returns how many copies the node offers now; 0 while a call to it is pending or it is paused after refusals.
-        """
+    def offered_copies(self, now: float) -> int:
+        """Returns how many copies the node offers now; 0 during a call to the node, or a pause after its refusals."""
         return 0 if self.is_asked or now < self.paused_until else self.standing.room
 
-    def set_room(self, room: int) -> None:
-        self.standing = self.standing._replace(room=room)
+    def set_offered_copies(self, copies: int) -> None:
+        self.standing = self.standing._replace(room=copies)
 
     def within(self, now: float) -> float:
         """Returns the longest time limit, in seconds, that a job may have to use the capacity that the node offers."""
@@ -117,7 +119,7 @@ class NodeLine:
         if not self.refusals % _REFUSALS:
             self.paused_until = now + RENEW_SECONDS
 
-    def due(self, wanted: Wanted, pace: Pace, now: float) -> float:
+    def due(self, wanted: Wanted, intervals: RenewIntervals, now: float) -> float:
         """Returns the time at which the ticket should next be renewed."""
         told = self.told
         if told is None or told.reserves != wanted.reserves or bool(told.tasks) != bool(wanted.tasks):
@@ -127,5 +129,8 @@ class NodeLine:
         if self.standing.room and told.size == 1:
             is_spare = wanted.tasks < min(told.tasks, self.standing.room) or wanted.limit != told.limit
             due = now if is_spare else min(due, self.sent_at + TURN_SECONDS / LEASE_FACTOR)
-        has_news = min(wanted.tasks, MAX_TURNS) > told.tasks or (wanted.limit, wanted.share) != (told.limit, told.share)
-        return min(due, self.sent_at + pace.news) if has_news and not self.is_old else due
+        has_update = min(wanted.tasks, MAX_TURNS) > told.tasks or (wanted.limit, wanted.share) != (
+            told.limit,
+            told.share,
+        )
+        return min(due, self.sent_at + intervals.update) if has_update and not self.is_old else due

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from shoal.agent.cli.installing import running
-from shoal.agent.cli.installing.line import InstalledLine, LineRevision, LineStack
+from shoal.agent.cli.installing.installed_command import CommandRevision, CommandStack, InstalledCommand
 from shoal.agent.cli.installing.unit import UserUnit
 from shoal.agent.errors import BadConfiguration
 
@@ -17,8 +17,8 @@ STORED = b"""{"format": 1, "given_up": 4, "lines": [{"token": "t", "words": ["su
 
 
 def line(number, **more):
-    revision = LineRevision(number=number, digest=f"d{number}", count=1, needs_proof=True)
-    return InstalledLine(token=f"t{number}", words=[], directory="/", variables={}, revision=revision).but(**more)
+    revision = CommandRevision(number=number, digest=f"d{number}", count=1, needs_proof=True)
+    return InstalledCommand(token=f"t{number}", words=[], directory="/", variables={}, revision=revision).but(**more)
 
 
 def numbers(stack):
@@ -26,7 +26,7 @@ def numbers(stack):
 
 
 def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all():
-    stack = LineStack().pushed(line(1)).proven().pushed(line(2)).pushed(line(3)).pushed(line(3, token="again"))
+    stack = CommandStack().pushed(line(1)).proven().pushed(line(2)).pushed(line(3)).pushed(line(3, token="again"))
     assert (numbers(stack.popped()), stack.popped().current.is_trial) == ([1, 2], True)
     assert (numbers(stack.popped().popped()), stack.popped().popped().given_up) == ([1], 3)
     (proven,) = stack.proven().lines
@@ -35,19 +35,19 @@ def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all
 
 def test_only_the_same_line_of_a_proxy_that_has_served_needs_no_restart():
     proxy = line(1, words=["proxy", "chat"], revision=None)
-    stack = LineStack().pushed(proxy).proven()
+    stack = CommandStack().pushed(proxy).proven()
     assert stack.has_proven(proxy.but(token="next", variables={"PWD": "/tmp"}))
     assert not stack.has_proven(proxy.but(words=["proxy", "chat", "embed"]))
     assert not stack.has_proven(proxy.but(variables={"SHOAL_API_SOCKET": "/other"}))
-    assert not LineStack().pushed(proxy).has_proven(proxy)
-    assert not LineStack().pushed(line(1)).proven().has_proven(line(1))
+    assert not CommandStack().pushed(proxy).has_proven(proxy)
+    assert not CommandStack().pushed(line(1)).proven().has_proven(line(1))
 
 
 def test_a_stored_line_opens_whole():
-    stack = LineStack.of_json(STORED, "f")
-    assert (stack.given_up, stack.current.revision) == (4, LineRevision(number=3, digest="d", count=2, restart=1))
+    stack = CommandStack.of_json(STORED, "f")
+    assert (stack.given_up, stack.current.revision) == (4, CommandRevision(number=3, digest="d", count=2, restart=1))
     assert os.fsencode(stack.current.words[1]) == b"\xff"
-    assert LineStack.of_json(stack.to_json().encode(), "f") == stack
+    assert CommandStack.of_json(stack.to_json().encode(), "f") == stack
 
 
 @pytest.mark.parametrize(
@@ -67,19 +67,19 @@ def test_a_stored_line_opens_whole():
 )
 def test_a_file_that_cannot_be_run_is_refused_with_the_reason(data, why):
     with pytest.raises(BadConfiguration, match=why):
-        LineStack.of_json(data, "f")
+        CommandStack.of_json(data, "f")
 
 
 def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tmp_path):
     unit = UserUnit(tmp_path / "unit")
-    unit.store(LineStack(lines=[line(1), line(2), line(3)]))
+    unit.store(CommandStack(lines=[line(1), line(2), line(3)]))
     replaced, at_boot, failed = (running.UnitRun(unit, line(number)) for number in (2, 3, 3))
     replaced.failure_is_final = failed.failure_is_final = True
     replaced.prove()
     replaced.fail(1)
     at_boot.fail(1)
     assert numbers(unit.read()) == [1, 2, 3]
-    assert (replaced.has_earlier_line(), failed.has_earlier_line()) == (False, True)
+    assert (replaced.has_earlier_command(), failed.has_earlier_command()) == (False, True)
     failed.fail(1)
     assert numbers(unit.read()) == [1, 2]
     assert [path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")] == [0, 0]
@@ -88,7 +88,7 @@ def test_a_run_changes_only_its_own_line_and_gives_it_up_only_for_good_reason(tm
 def test_a_line_runs_with_its_directory_and_variables(tmp_path):
     (tmp_path / "plain").touch()
     stored = line(1, words=["members"], directory=str(tmp_path), variables={"SHOAL_API_SOCKET": "plain"})
-    UserUnit(tmp_path).store(LineStack(lines=[stored]))
+    UserUnit(tmp_path).store(CommandStack(lines=[stored]))
     start = [sys.executable, "-m", "shoal.agent.cli", "--run-installed", tmp_path]
     done = subprocess.run(start, capture_output=True, text=True, check=False)
     assert (done.returncode, "plain: the path is not a socket" in done.stderr) == (69, True)
@@ -96,12 +96,12 @@ def test_a_line_runs_with_its_directory_and_variables(tmp_path):
 
 def test_a_line_that_has_served_stays_below_the_same_line_on_trial():
     first, same, other = (line(1, words=[word], revision=None) for word in "aab")
-    stack = LineStack().pushed(first).proven().pushed(same).pushed(other).pushed(same)
+    stack = CommandStack().pushed(first).proven().pushed(same).pushed(other).pushed(same)
     assert [(each.words, each.is_trial) for each in stack.lines] == [(["a"], False), (["b"], True), (["a"], True)]
     assert stack.popped().given_up == 0
 
 
 def test_a_revision_without_its_later_fields_restarts_nothing_and_is_proven():
     stored = STORED.replace(b', "restart": 1, "needs_proof": false', b"")
-    revision = LineStack.of_json(stored, "f").current.revision
+    revision = CommandStack.of_json(stored, "f").current.revision
     assert (revision.restart, revision.needs_proof) == (0, False)

@@ -26,7 +26,7 @@ from ....errors import StateUnusable
 _NOTE_BYTES = 1024
 
 
-class Tie:
+class StartLock:
     """Held by a supervisor while it wants one worker to start. Releasing it cancels a start that has no claim yet.
 
     Any thread may call the methods. The starting code sets two fields for the supervisor to read. `requirement`: what
@@ -37,9 +37,9 @@ class Tie:
     def __init__(self) -> None:
         self.requirement: str = ""
         self.has_published: bool = False
-        self.is_cut: bool = False
+        self.is_released: bool = False
         self._lock = allocate_lock()
-        self._at_cut: list[Callable[[], object]] = []
+        self._at_release: list[Callable[[], object]] = []
         self._files: list[int] = []
         """The descriptor of each locked file. Closing any other descriptor of that file would drop the POSIX lock."""
         self._final_notes: dict[str, str] = {}
@@ -48,17 +48,17 @@ class Tie:
         A job that has its claim by then keeps running.
         """
 
-    def cut(self) -> None:
+    def release(self) -> None:
         with self._lock:
-            self.is_cut = True
-            while self._at_cut:
-                self._at_cut.pop()()
+            self.is_released = True
+            while self._at_release:
+                self._at_release.pop()()
 
     def _add(self, callback: Callable[[], object]) -> None:
         with self._lock:
-            self._at_cut.append(callback)
-        if self.is_cut:
-            self.cut()
+            self._at_release.append(callback)
+        if self.is_released:
+            self.release()
 
     @contextlib.contextmanager
     def interrupting(self, interrupt: Callable[[], object]) -> Generator[None]:
@@ -68,7 +68,7 @@ class Tie:
             yield
         finally:
             with self._lock, contextlib.suppress(ValueError):
-                self._at_cut.remove(interrupt)
+                self._at_release.remove(interrupt)
 
     def lock_file(self, directory: str) -> bytes:
         """Creates a file that stays locked until `release`, and returns its path. Raises StateUnusable."""
@@ -105,10 +105,10 @@ class Tie:
             return notes
 
 
-CURRENT_TIE: ContextVar[Tie | None] = ContextVar("tie", default=None)
+CURRENT_START_LOCK: ContextVar[StartLock | None] = ContextVar("start_lock", default=None)
 
 
-def is_cut(path: bytes) -> bool:
+def is_released(path: bytes) -> bool:
     """Returns True if the supervisor no longer locks this file, and removes the file in that case."""
     try:
         with open(path, "rb") as file:

@@ -1,0 +1,61 @@
+"""The job queue tells a supervisor which claim a start's job asks for."""
+
+import subprocess
+import sys
+
+import psutil
+import pytest
+from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.dispatch import requests
+from shoal.agent.jobs.queue.process.start_lock import StartLock, write_note
+
+
+@pytest.fixture
+def start_lock(monkeypatch):
+    start_lock = StartLock()
+    monkeypatch.setattr(requests, "is_released", lambda _: start_lock.is_released)  # a process cannot see its own lock
+    yield start_lock
+    start_lock.release()
+
+
+def test_the_note_follows_each_new_request_of_a_job(queue, start_lock):
+    queue.submit(tie=start_lock.lock_file(queue.directory))
+    first = queue.line()["1"].args["claim_id"]
+    assert start_lock.job_claims() == {first: ""}
+    queue.restart()
+    queue.dispatcher.plan()
+    assert list(start_lock.job_claims()) == [queue.line()["1"].args["claim_id"]] != [first]
+
+
+@pytest.mark.parametrize(("tasks", "copies", "names"), [(1, 1, ["web"]), (2, 1, []), (1, 2, [])])
+def test_only_a_job_with_one_claim_gets_a_note(queue, spec, start_lock, tasks, copies, names):
+    spec = spec.but(request={"copies": copies}, terms=spec.terms.but(publish="web"))
+    queue.store.add(
+        Batch(spec=spec, is_array=tasks > 1, tie=start_lock.lock_file(queue.directory)), range(tasks), "token", 0
+    )
+    queue.dispatcher.plan()
+    assert (len(queue.line()), list(start_lock.job_claims().values())) == (1, names)
+
+
+def test_a_released_lock_keeps_its_last_note_and_no_file(start_lock, tmp_path):
+    path = start_lock.lock_file(str(tmp_path))
+    write_note(path, "the-first", "web")
+    write_note(path, "second", "web")
+    start_lock.release()
+    write_note(path, "late", "web")
+    write_note(start_lock.lock_file(str(tmp_path)), "later", "web")
+    assert (start_lock.job_claims(), list(tmp_path.iterdir())) == ({"second": "web"}, [])
+
+
+def test_a_released_lock_leaves_no_descriptor_open(start_lock, tmp_path):
+    before = psutil.Process().num_fds()
+    start_lock.lock_file(str(tmp_path))
+    start_lock.release()
+    assert psutil.Process().num_fds() <= before
+
+
+def test_reading_the_note_keeps_the_lock(start_lock, tmp_path):
+    path = start_lock.lock_file(str(tmp_path))
+    assert start_lock.job_claims() == {}
+    program = f"from shoal.agent.jobs.queue.process.start_lock import is_released; print(is_released({path!r}))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"
