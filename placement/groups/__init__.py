@@ -1,1 +1,1 @@
-"""Lays the copies of a group of claims out over nodes."""
+"""Decides how to distribute a group (several copies of one claim, granted all or none) over nodes."""

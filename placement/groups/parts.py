@@ -1,4 +1,4 @@
-"""`Part`: one node's share of a request. A list of parts is a layout, or the free capacity (`room`) for one."""
+"""`Part`: the copies of a request on one node. A list of parts describes a layout, or the available capacity."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from ..rules.situation import Situation
 
 
 class Domains(NamedTuple):
-    """A node's values of the labels that the rules compare. A field is empty if its rule is not set."""
+    """A node's values of the labels named by the options `same`, `anti_affinity` and `spread`; empty if not set."""
 
     same: tuple[tuple[str, Value], ...] = ()
     apart: Value | None = None
     spread: Value | None = None
     placed: int = 0
-    """The number of `Spread.placed` nodes with this node's value of the spread label."""
+    """How many of the already placed nodes (`Spread.placed`) have the same value of the spread label as this node."""
 
 
 _NO_DOMAINS = Domains()
@@ -40,17 +40,18 @@ def domains_of(node: NodeRecord, asked: Situation) -> Domains:
 
 
 class Fallback(NamedTuple):
-    """A requirement that replaces the task's, and its position in `Options.fallbacks`."""
+    """A fallback requirement that is used instead of the task's own, and its index in `Options.fallbacks`."""
 
     position: int
     requirement: PlacementRequirement | None
 
 
 class Part(NamedTuple):
-    """The copies of a demand that one node is asked for. `way`: how a model runs with that demand.
+    """The copies of a demand that one node is asked for. `way` is the model's run mode, if the task has a model.
 
-    `spares_minor`: the view shows enough other cards, so the node must rather refuse than give a minor one.
-    `preference`: the node's points from the option `prefer`.
+    `spares_minor`: the node must refuse rather than grant one of its minor (much smaller) cards, because the cluster
+    has enough other cards.
+    `preference`: the points that the node gets from the option `prefer`.
     """
 
     node: NodeRecord
@@ -74,26 +75,34 @@ class Part(NamedTuple):
         return self._replace(spares_minor=True) if self.may_get_minor else self
 
     def binding(self, requirement: PlacementRequirement | None) -> Binding | None:
-        """Returns the terms by which the node will choose its cards, for a task with this requirement."""
+        """Returns the constraints that decide which of the node's GPUs a task with this requirement may get."""
         have = self.node.capabilities
         if have is not None and len(have.devices) > 1:
             return binding_of(self.narrowed(requirement), have)
-        # Narrowing takes longer than the fit itself, and excludes no card if all are equal.
+        # Skip `narrowed` if the node has only one kind of device: it would exclude no card, and it is slower than the
+        # fit itself.
         return binding_of(requirement if self.fallback is None else self.fallback.requirement, have)
 
     def narrowed(self, requirement: PlacementRequirement | None) -> PlacementRequirement | None:
-        """Returns the requirement for the node to check. As terms, `same` and `spares_minor` bind older agents too."""
+        """Returns the requirement to send to the node, with extra terms that enforce `same` and `spares_minor`.
+
+        They are sent as ordinary terms so that agents of older releases enforce them too.
+        """
         if self.fallback is not None:
             requirement = self.fallback.requirement
         for label, (_, value) in self.domains.same:
-            # A term on an identity would name the node, and a term on the total would ask for all its cards.
+            # Skip two kinds of labels. A term on a node's identity would count as asking for the node by name, and a
+            # term on total GPU memory would ask for all the node's cards.
             if value is not None and label not in IDENTITIES and label != TOTAL_VRAM:
                 requirement = (requirement or PlacementRequirement()).equals(label, value)
         have = self.node.capabilities
         if not self.spares_minor or not (minor := inventory_of(have).minor_cards):
             return requirement
-        # The node's largest card satisfies this, and `binding` checks each card. It does not tie a claim to a model.
+        # Require more GPU memory than any minor card has. The node as a whole passes through its largest card, and
+        # `binding` then tests each card. Unlike a term on the GPU's name, this does not restrict the claim to one GPU
+        # model.
         larger = PlacementRequirement([Not(MaxInt("gpu_vram_max_mb", max(card.vram_mb or 0 for card in minor)))])
-        if not larger.satisfied_by(have):  # an operator has set that label
+        # An operator has overridden the label `gpu_vram_max_mb`, so the term would exclude the whole node.
+        if not larger.satisfied_by(have):
             return requirement
         return larger if requirement is None else requirement.with_terms(*larger.constraints)

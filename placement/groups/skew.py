@@ -1,4 +1,4 @@
-"""Warns of a grant that is less even than its spread asks for."""
+"""Builds the warning for a group whose copies are spread less evenly than `Spread.max_skew` allows."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from .parts import Part
 
 
 def may_exceed_skew(layout: Sequence[Part], spread: Spread) -> bool:
-    """Returns False if the layout is within the skew even beside an empty domain."""
+    """Quick check: returns False if no domain has more than `max_skew` copies, so that the skew cannot be exceeded."""
     return max(_counts(layout, ()).values(), default=0) > spread.max_skew
 
 
 def skew_warning(layout: Sequence[Part], capable: Sequence[Part], spread: Spread) -> str:
-    """Returns the warning, or "". `capable`: the room of all nodes if they were idle and in service."""
+    """Returns a warning if the layout is more uneven than `max_skew` allows, or else "".
+
+    `capable` is the capacity that each node would have if it were idle and in service.
+    """
     within_reach = [part for part in capable if part.copies and part.domains.same == layout[0].domains.same]
     counts = _counts(layout, within_reach)
     fullest = max((part.domains.spread for part in layout), key=counts.__getitem__)
@@ -27,7 +30,7 @@ def skew_warning(layout: Sequence[Part], capable: Sequence[Part], spread: Spread
 
 
 def _counts(layout: Sequence[Part], others: Sequence[Part]) -> dict[Value | None, int]:
-    """Returns the copies in each domain, with those that were placed before."""
+    """Counts the copies for each value of the spread label, including the copies that were placed earlier."""
     counts = {part.domains.spread: part.domains.placed for part in (*layout, *others)}
     for part in layout:
         counts[part.domains.spread] += part.copies

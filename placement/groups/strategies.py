@@ -20,9 +20,9 @@ class Strategy(enum.StrEnum):
     SPREAD = "spread"
     """On as many nodes as possible, evenly."""
     STRICT_PACK = "strict_pack"
-    """All on one node."""
+    """All copies on one node."""
     STRICT_SPREAD = "strict_spread"
-    """Each on a node of its own."""
+    """Each copy on a different node."""
 
 
 def laid_out(available: Sequence[Part], copies: int, strategy: Strategy) -> list[Part]:
@@ -40,9 +40,10 @@ def capacity(available: Sequence[Part], strategy: Strategy) -> int:
 
 
 def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
-    """Fills the roomiest nodes, and gives the rest to the best node that has room for it.
+    """Fills the nodes with the most free capacity, until the remaining copies fit on one node, the best such node.
 
-    No node is taken that is slower than the best node left, which is itself slow if the caller prefers it.
+    Each step considers only nodes whose hardware is at least as fast as that of the best-ranked remaining node. That
+    node can itself be slow, if the caller prefers it.
     """
     left = list(available)
     speeds = {part.node.node_id: _speed_class(part) for part in available}

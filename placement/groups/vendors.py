@@ -1,4 +1,4 @@
-"""Keeps the copies of a group on the GPUs of one vendor, where that costs nothing."""
+"""Keeps the copies of a group on GPUs of a single vendor, if that makes the layout no worse."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from .parts import Part
 def with_one_vendor(
     parts: list[Part], available: Sequence[Part], lay_out: Callable[[list[Part]], list[Part]]
 ) -> list[Part]:
-    """Returns the layout `parts`, or one with a single vendor if the low rank of small APUs may have mixed vendors.
+    """Returns a layout on GPUs of one vendor if `parts` mixes vendors needlessly; otherwise returns `parts`.
 
-    Copies with whole GPUs may be the ranks of one training, which cannot mix vendors. They may also be independent, so
-    they give up no card and no preferred node for this, and keep their number of nodes. `lay_out` returns the
-    layout on a part of the room, or no parts.
+    This applies only if some node has a small APU, whose low rank can cause the mix. Copies with whole GPUs may belong
+    to one distributed training run, which cannot mix vendors. But they may also be independent, so the new layout must
+    keep all discrete cards, as many preference points, and the same number of nodes. `lay_out` returns the layout on a
+    subset of the `available` nodes, or an empty list if the copies do not fit there.
     """
     vendors = set(map(_vendor, parts))
     if len(vendors) == 1 or None in vendors or not any(part.node.has_small_apu and _vendor(part) for part in available):
@@ -34,7 +35,7 @@ def _points(parts: Sequence[Part]) -> int:
 
 
 def _vendor(part: Part) -> str | None:
-    """Returns the vendor of the whole, real GPUs that the part takes; None if it takes none, or that is unknown."""
+    """Returns the vendor of the part's GPUs; None if it is unclear, or the part takes no whole compute GPU."""
     if not part.demand.gpu_count or part.demand.is_share or part.gets_graphics:
         return None
     vendors = {gpu.group.vendor for gpu in stock_of(part.node).gpus}

@@ -1,1 +1,1 @@
-"""The public functions, and the conversion of their arguments to the one type of node and task that the rules read."""
+"""The public placement functions, which convert their arguments to the node and task types that the rules use."""

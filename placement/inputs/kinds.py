@@ -1,4 +1,4 @@
-"""Checks the kind of an argument, so that a slip fails here, and not with an AttributeError deep inside the rules."""
+"""Checks argument types, so that a mistake raises a clear TypeError instead of an AttributeError inside the rules."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from ..rules.situation import Situation
 
 _Kind = TypeVar("_Kind")
 
-# Programs also pass classes of their own that wrap or imitate ours. Each attribute here identifies such a stand-in.
-# A runtime-checkable protocol would not do, because it misses the attributes that `__getattr__` provides.
+# Programs may pass their own classes that wrap or imitate shoal's. An object counts as one of these types if it has one
+# of the listed attributes. A runtime-checkable protocol would not work, because it misses attributes that `__getattr__`
+# provides.
 _TYPICAL_ATTRIBUTES: dict[type, tuple[str, ...]] = {
     ClusterState: ("observations",),
     Decision: ("first_task",),
@@ -37,7 +38,7 @@ _TYPICAL_ATTRIBUTES: dict[type, tuple[str, ...]] = {
 
 
 def acts_as(value: object, kind: type[_Kind]) -> TypeGuard[_Kind]:
-    """Returns True for an instance of `kind`, and for a program's stand-in for one."""
+    """Returns True if the value is an instance of `kind`, or an object of another class that imitates `kind`."""
     if isinstance(value, kind):
         return True
     if type(value) in _TYPICAL_ATTRIBUTES:
@@ -46,7 +47,7 @@ def acts_as(value: object, kind: type[_Kind]) -> TypeGuard[_Kind]:
 
 
 def expect(value: object, kind: type[_Kind], argument: str) -> _Kind:
-    """Returns the value of an argument. Raises TypeError unless it acts as `kind`."""
+    """Returns `value` if it is a `kind` or imitates one. Otherwise raises a TypeError that names the `argument`."""
     if isinstance(value, kind) or acts_as(value, kind):
         return value
     raise wrong_kind(argument, f"shoal.placement.{kind.__name__}", value)
@@ -54,6 +55,7 @@ def expect(value: object, kind: type[_Kind], argument: str) -> _Kind:
 
 def wrong_kind(argument: str, expected: str, value: object) -> TypeError:
     got = type(value).__name__
-    if expected.endswith(f".{got}"):  # clients have a `Decision` too
+    # Add the module if both classes have the same name. For example, the client has its own `Decision` class.
+    if expected.endswith(f".{got}"):
         got = f"{type(value).__module__}.{got}"
     return TypeError(f"{argument}: expected {expected}, got {got}")

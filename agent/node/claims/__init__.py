@@ -1,1 +1,1 @@
-"""Claims on this node: the ledger, the books of what is free, the waiting line, their storage and their gossip."""
+"""Claims (leases on resources) of this node: the ledger, resource accounting, wait queue, storage and gossip."""

@@ -7,8 +7,8 @@ from collections import deque
 from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, Denied
 
-# Limit of remembered attempts, to bound the memory. An attempt matters for 5 s; after that, its call is refused as
-# late. If an attempt is forgotten, its claim ends by expiry.
+# The most attempts that are remembered, to bound memory. An attempt matters for only 5 s, because a call that arrives
+# later is refused anyway. If an attempt is forgotten too early, its claim still ends when its lease expires.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
@@ -20,13 +20,13 @@ class Attempts:
     So each forwarded claim has a random name, its attempt, and only that attempt is withdrawn. Local calls and older
     agents have the attempt "", which is never withdrawn.
 
-    Nothing is stored on disk, because a restarted agent refuses all calls for its earlier run.
+    Attempts are not stored on disk, because a restarted agent refuses all calls that were addressed to its earlier run.
     """
 
     def __init__(self) -> None:
         self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
         self._sole_attempts: dict[int, str] = {}
-        """Fence -> attempt, for claims that no other call has repeated or renewed; oldest first."""
+        """The attempt that made each claim, by the claim's fence number, until another call repeats or renews it."""
 
     def check(self, attempt: str) -> None:
         """Raises Denied if this attempt is withdrawn already: the withdrawal arrived before the claim request."""
@@ -34,7 +34,7 @@ class Attempts:
             raise Denied("the caller has cancelled this claim")
 
     def granted(self, claim: Claim, attempt: str) -> None:
-        """Notes the attempt that made a new claim."""
+        """Records which attempt made a new claim, so that withdrawing that attempt can end the claim."""
         self._sole_attempts[claim.fence] = attempt
         if len(self._sole_attempts) > _MAX_ATTEMPTS:
             del self._sole_attempts[next(iter(self._sole_attempts))]

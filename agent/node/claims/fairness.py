@@ -1,6 +1,7 @@
-"""What each user holds, on one node and in the cluster. The line serves first the user who holds the smallest part.
+"""Computes how much each user holds, on one node and in the whole cluster, for the fair order of the wait queue.
 
-Pure. Each node gossips its own figures (`Usage.held`), and the agent of a waiter adds them up for its tickets.
+The queue first serves the user with the smallest share. Each node gossips its own figures (`Usage.held`), and a
+waiter's agent adds them up and sends the sum with its tickets. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,20 +18,26 @@ from ....placement.resources.usage import MAX_USERS, NAME_BYTES
 from .table import ClaimTable
 from .tickets import UserShare
 
-# Digits of a node id that tell the users of two nodes apart.
+# How many leading digits of a node id go into a user's key, to distinguish equal uids on different nodes.
 _ID_DIGITS = 8
 
 Held = Mapping[tuple[str, str], int]
-"""Amounts by user and pool."""
+"""The amounts that users hold, keyed by user and resource pool."""
 
 
 def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
-    """Returns who a user is for the fair order. `by_name`: the cluster has a key, so that other nodes are believed."""
+    """Returns the key that identifies a user for fair sharing: the user name, or else the uid and the node.
+
+    `by_name` is True if the cluster has a secret key. Only then can user names from other nodes be trusted.
+    """
     return name.encode()[:NAME_BYTES].decode(errors="ignore") if by_name and name else f"{uid}@{holder[:_ID_DIGITS]}"
 
 
 def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
-    """Adds up claims. Tentative ones are left out, or a group would lose its turn between two of its own parts."""
+    """Adds up the claimed amounts by user and pool, leaving out tentative claims.
+
+    If tentative claims counted, a group that has claimed on its first node could lose its place on the next node.
+    """
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.taken.items():
         if not account.is_held:
@@ -39,7 +46,7 @@ def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
 
 
 def as_gossiped(held: Held) -> tuple[tuple[str, Amounts], ...]:
-    """Returns `Usage.held`: the users with most GPUs, and then with most CPUs."""
+    """Returns the amounts for gossip (`Usage.held`), limited to the users who hold the most GPUs, and then CPUs."""
     pools: dict[str, dict[str, int]] = {}
     for (user, pool), amount in held.items():
         pools.setdefault(user, {})[pool] = amount
@@ -48,7 +55,7 @@ def as_gossiped(held: Held) -> tuple[tuple[str, Amounts], ...]:
 
 
 class ClusterShare(NamedTuple):
-    """A user's part of the cluster: the amounts of one `pool` by node id, their sum `held`, and the pool's `total`."""
+    """A user's share of one resource `pool`: the amount on each node, their sum `held`, and the cluster's `total`."""
 
     pool: str
     by_node: Mapping[str, int]
@@ -56,14 +63,15 @@ class ClusterShare(NamedTuple):
     total: int
 
     def seen_from(self, node_id: str) -> UserShare:
-        """Leaves out the node's own part, which it knows better."""
+        """Returns the share to send to a node. It omits what the user holds there, which that node knows better."""
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
 
 def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
-    """Returns the user's share of the pool of which the demand asks for the largest part.
+    """Returns the user's share of the demand's dominant resource: the pool of which it needs the largest fraction.
 
-    CPUs and memory do not count beside GPUs. Otherwise a user would get fewer GPUs for stating what a job needs.
+    CPUs and memory are ignored if the demand includes GPUs. Otherwise a user who honestly states a job's CPUs and
+    memory would get fewer GPUs.
     """
     asked = {pool: amount for pool, amount in demand.sums if not demand.gpu_count or pool not in (CPUS, MEMORY)}
     asked |= {GPUS: demand.gpu_milli or 1} if demand.gpu_count or not asked else {}
@@ -83,7 +91,10 @@ def _held_on(node: NodeRecord, user: str) -> dict[str, int]:
 
 
 def _total(view: View, pool: str) -> int:
-    """Each step of a wait group asks this, so the index reads only the nodes that have changed."""
+    """Returns the size of a pool in the whole cluster.
+
+    Wait groups ask for this often, so it uses the view's index, which reads only the nodes that have changed.
+    """
     living = view.index.present
     by_size = view.index.grouped(living, ("size of", pool), lambda node: _size(node, pool))
     return sum(size * (nodes & living).bit_count() for size, nodes in by_size.items())

@@ -1,10 +1,11 @@
 """Decides whether a process without a claim is at work on a GPU, from the GPU's load and its processes.
 
-A driver reports one load for the whole GPU. Load alone says nothing: an empty card can repeat its last figure for
-ever, and a desktop causes load too. A process alone says little: a notebook keeps its context while its owner sleeps.
-So it takes both. A job pauses to load data or to write a checkpoint, so the verdict outlasts the load for a while.
+A driver reports only one load figure for the whole GPU. Load alone proves nothing: an empty card can repeat its last
+figure for ever, and a desktop causes load too. A process alone proves little: an idle notebook keeps its GPU context.
+So a GPU counts as busy only if it has both. It stays busy for a while after the load stops, because a job pauses to
+load data or to write a checkpoint.
 
-Pure. `MemoryOwners` keeps one `ForeignWork` for each GPU.
+This module does no I/O. `MemoryOwners` keeps one `ForeignWork` for each GPU.
 """
 
 from __future__ import annotations
@@ -16,20 +17,26 @@ from ....capabilities.gpu_check import Condition, GpuUser
 
 # Seconds without load after which a process that has computed no longer counts as working.
 PAUSE_SECONDS = 120.0
-# Seconds after the end of a claim in which the load may still be that claim's. They cover the next measurement.
+# For this many seconds after a claim ends, the reported GPU load may still come from that claim's work. The time is
+# long enough for a new measurement to arrive.
 SETTLE_SECONDS = 10.0
-# Percent of load from which a GPU is at work. An idle desktop keeps a card at its lowest clock, where drawing alone
-# can take a third of the time.
+# The load in percent from which a GPU counts as busy. The threshold is higher with a desktop, because an idle card runs
+# at its lowest clock, where drawing the screen alone can cause a third of the full load.
 _LOAD, _LOAD_WITH_DESKTOP = 10, 50
-# From this many MiB on, a process that also draws is taken for a job, and so is memory of which no process is known.
+# A process that both computes and draws graphics counts as a job if it has at least this many MiB. The same threshold
+# applies to used memory when the driver lists no process.
 _JOB_MB = 1024
-# The same limit for such memory on a GPU without a screen. The oldest drivers list no process at all.
+# On a GPU without a display, used memory without a listed process counts as a job from this many MiB. The oldest
+# drivers never list processes.
 _HEADLESS_JOB_MB = 512
 _UNKNOWN_PID = 0
 
 
 class ForeignWork:
-    """The work without a claim on one GPU. `due`: when the verdict can change although the measurement does not."""
+    """Tracks whether processes without a claim are computing on one GPU.
+
+    `due` is the next time at which the result can change without a new measurement.
+    """
 
     def __init__(self) -> None:
         self._workers: frozenset[int] = frozenset()
@@ -46,9 +53,10 @@ class ForeignWork:
         *,
         is_claimed: bool,
     ) -> bool:
-        """Takes a measurement, and returns True if foreign work computes on the GPU.
+        """Records a measurement, and returns True if a process without a claim is computing on the GPU.
 
-        `strangers`: the processes that belong to no claim on it. `unknown_mb`: foreign memory without a known process.
+        `foreign_processes` are the processes that belong to no claim on this GPU. `unknown_mb` is the memory that is in
+        use without a claim, which counts if the driver lists no process.
         """
         suspects = {each.pid for each in foreign_processes if each.computes and (not each.draws or _is_large(each))}
         if unknown_mb >= (_JOB_MB if condition.has_display else _HEADLESS_JOB_MB) and not condition.processes:
@@ -61,7 +69,8 @@ class ForeignWork:
 
         self._released_at = math.inf if is_claimed else min(self._released_at, now)
         settled_at = self._released_at + SETTLE_SECONDS
-        # While the load may be a claim's, it keeps a verdict alive, and begins none.
+        # While the GPU is claimed, and shortly after, the load may come from the claim. Processes that already count as
+        # working then stay so, but no new process is added.
         self._workers = frozenset(suspects) if is_loaded and now >= settled_at else self._workers & suspects
         self._paused_at = math.inf if is_loaded or not self._workers else min(self._paused_at, now)
         if now >= self._paused_at + PAUSE_SECONDS:

@@ -1,17 +1,21 @@
-"""`GpuTime`: the GPU seconds that each user has claimed on this node since its agent started. Pure."""
+"""`GpuTime`: counts the GPU seconds that each user has claimed on this node since its agent started."""
 
 from __future__ import annotations
 
 from ....placement.resources.demand import GPUS, WHOLE
 from .table import ClaimTable
 
-# Limit of the users with a series of their own. Without a key, other nodes can make up any number of names.
+# The most users who get a metric series of their own. In a cluster without a secret key, other nodes can make up any
+# number of user names.
 _MAX_USERS = 256
 _OTHERS = "(others)"
 
 
 class GpuTime:
-    """Counts while claims last, so that a job of a week does not appear in one step. A share counts as its part."""
+    """Adds up GPU seconds by user while claims run, so that a week-long job does not appear all at once at its end.
+
+    A claim on a fraction of a GPU counts as that fraction.
+    """
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
@@ -19,7 +23,7 @@ class GpuTime:
         self._at = 0.0
 
     def update(self, claims: ClaimTable, now: float) -> None:
-        """Adds the time since the last call, and notes the claims from now on."""
+        """Charges each user for the GPUs held since the last call, and records who holds GPUs from now on."""
         for user, gpus in self._held:
             self.seconds[user] += gpus * max(0.0, now - self._at)
         self._at = now

@@ -1,4 +1,4 @@
-"""For how long each GPU has done nothing, by the utilisation that its driver reports every few seconds. Pure."""
+"""Tracks how long each GPU has been idle, from the utilisation that its driver reports every few seconds."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Idleness:
         }
 
     def seconds(self, device: Device, claims: Iterable[Claim], now: float) -> float | None:
-        """Returns for how long a claimed GPU has been idle while claimed; None if it works, or nobody knows."""
+        """Returns the seconds for which a GPU has been claimed but idle; None if it is busy, free or unmeasured."""
         grants = [claim.granted_at or 0.0 for claim in claims if claim.holds(device)]
         since = self._since.get(device.identity)
         return None if since is None or not grants else round(max(0.0, now - max(since, min(grants))), 1)

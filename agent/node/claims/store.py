@@ -3,12 +3,12 @@
 A claim enters the ledger before it is written, so that the next request sees it. Its caller gets the answer only when
 it is stored. So even after `kill -9` a resource is never granted twice: only unanswered claims can be lost.
 
-A change is appended to a log (`state/change_log`) in the event loop, as a log line is: that is twenty times quicker
-than handing it to a thread. While the disk is slow, a thread appends. A thread also writes the whole ledger: some
-seconds later, and if an append fails. Changes that arrive meanwhile are stored together (group commit).
+A change is appended to a change log (`state/change_log`) directly in the event loop, which is twenty times quicker than
+handing it to a thread. While the disk is slow, a thread appends instead. A thread also writes the whole ledger, some
+seconds later or when an append fails. Changes that arrive meanwhile are stored together (group commit).
 
-Claims end with a reboot, so their files need not outlive the kernel's cache, and no write waits for the disk.
-Only the fence must keep growing after a loss of power. For that, another file reserves a block of fences in advance.
+Claims end with a reboot, so their files are not synced to disk. Only the fence number must keep growing after a loss of
+power. For that, a separate, synced file reserves a block of fence numbers in advance.
 """
 
 from __future__ import annotations
@@ -38,21 +38,26 @@ log: Log = Log("shoal.claims")
 
 _CLAIMS = "claims"
 _FENCE = "fence"
-# Number of fences that one synced write reserves.
+# How many fence numbers (the serial numbers of claims) are reserved by each synced write of the fence file.
 _FENCES_AHEAD = 1000
-# An append that takes this many seconds shows a stalled disk. Threads then write for a while, so that gossip goes on.
+# An append that takes longer than this means that the disk is stalling. For the next `_AFTER_STALL_SECONDS`, writes
+# then run in a thread, so that they do not block the event loop and gossip.
 _STALL_SECONDS = 0.1
 _AFTER_STALL_SECONDS = 600.0
-# Seconds for each claim between two writes of the whole ledger, so that they take a fixed part of the time.
+# The pause between two writes of the whole ledger is this many seconds times the number of claims, so that these writes
+# take a constant fraction of the time.
 _WHOLE_SECONDS = 0.05
-# Seconds without grants after a loss of claims: the default lease. By its end, their holders have noticed and stopped.
+# Seconds for which nothing is granted after the stored claims were lost. This equals the default lease, by the end of
+# which the holders have noticed the loss and stopped their work.
 PAUSE_SECONDS = 60.0
 
 
 class Stored(NamedTuple):
-    """The contents of the file. `foreign`: see `Accounting`. `ended`: the ids of the latest claims that have ended.
+    """The contents of the claims file.
 
-    `paused_until`: claims were lost, so their jobs may run until this time, and nothing is granted.
+    `foreign`: the MiB in use without a claim (see `Accounting`). `ended`: the ids of the latest claims that ended.
+
+    `paused_until`: nothing is granted until this time, because stored claims were lost and their jobs may still run.
     """
 
     ledger: Ledger
@@ -62,23 +67,26 @@ class Stored(NamedTuple):
 
 
 class Store:
-    """The file of the claims. `contents` returns what a write stores."""
+    """Reads and writes the claims file. The callback `contents` returns the current state to write."""
 
     def __init__(self, state: StateDirectory | None, clock: Clock, contents: Callable[[], Stored]) -> None:
         self._state = state
         self._clock = clock
         self._contents = contents
         self._writing: trio.Event | None = None
-        """The end of a thread's write. A lock would let its waiters go on only one in each turn of the loop."""
+        """An event that is set when the running write finishes; None if no thread is writing.
+
+        An event wakes all waiting tasks at once, whereas a lock would wake only one in each pass of the event loop.
+        """
         self._revision = self._on_disk = 0
         self._unstored: dict[int, Claim] = {}
         self._ids: set[str] | None = None
-        """The ids of the stored claims. None until a write has succeeded: the next one must then be whole."""
+        """The ids of the claims on disk. None if unknown, in which case the next write stores the whole ledger."""
         self._ended: Sequence[str] = ()
         self._has_changes = False
         self._stalled_at = self._whole_at = -math.inf
         self._last_fence = 0
-        """The highest fence that may be granted without another synced write."""
+        """The highest fence number that may be granted before more numbers must be reserved in the fence file."""
         self._logged_error = ""
         """The last logged error of a write that no caller waited for."""
 
@@ -88,7 +96,10 @@ class Store:
         return self._state is not None and (self._has_changes or self._on_disk < self._revision)
 
     async def catch_up(self) -> None:
-        """Writes the whole ledger if it is behind, unless the log has all changes and the last write was recent."""
+        """Rewrites the file of the whole ledger if it is outdated.
+
+        The write is put off if the change log already has all changes and the file was written recently.
+        """
         is_recent = time.monotonic() < self._whole_at + _WHOLE_SECONDS * len(self._ids or ())
         if self.is_behind and (self._on_disk < self._revision or not is_recent):
             await self.write_or_log(whole=True)
@@ -98,13 +109,13 @@ class Store:
         self._revision += 1
 
     def write_if_quick(self) -> None:
-        """Stores a change for which nobody waits, if that needs no thread. Otherwise the store is left behind."""
+        """Stores a change at once if it can be appended without a thread. Otherwise `catch_up` stores it later."""
         self.outdate()
         if self._state is not None and self._writing is None:
             self._append(self._state)
 
     async def write_or_log(self, *, whole: bool = False) -> None:
-        """Does the same as `write`. A failure is logged instead of raised, and leaves the store behind."""
+        """Like `write`, but logs a failure instead of raising it. `catch_up` retries the write later."""
         try:
             await self.write(whole=whole)
             self._logged_error = ""
@@ -114,7 +125,10 @@ class Store:
                 log.warning("claim.not_stored", error=error.message, hint="the write is repeated until it succeeds")
 
     async def write(self, *, whole: bool = False) -> None:
-        """Returns when the current ledger is stored. `whole`: not just its changes. Raises StateUnusable."""
+        """Stores the current ledger, and returns when that is done. Raises StateUnusable if the write fails.
+
+        With `whole`, the entire ledger is written, instead of only its changes being appended to the change log.
+        """
         if self._state is None:
             return
         self.outdate()
@@ -139,7 +153,7 @@ class Store:
             written.set()
 
     def close(self) -> None:
-        """Writes the whole ledger if it has changed, because earlier releases do not read the log."""
+        """Writes the whole ledger if it has changed, because an earlier release could not read the change log."""
         if self._state is not None and self.is_behind:
             with contextlib.suppress(StateUnusable):
                 self._save(self._state, self._whole(self._contents()))
@@ -150,13 +164,17 @@ class Store:
         change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._next_change()
         if change is None or not state.append_change(_CLAIMS, change):
             return False
-        if time.monotonic() - began > _STALL_SECONDS and _preemptions() == preemptions:  # not just a busy CPU
+        # A slow append counts as a disk stall only if the process was not preempted, which would point to a busy CPU.
+        if time.monotonic() - began > _STALL_SECONDS and _preemptions() == preemptions:
             self._stalled_at = began
         self._on_disk, self._ids, self._has_changes = self._revision, ids, True
         return True
 
     def _next_change(self) -> dict[str, Any] | None:
-        """Takes the changes as a line of the log, if there can be one. The caller restores `_ids` once it is stored."""
+        """Returns the unstored changes as one entry for the change log; None if the whole ledger must be written.
+
+        This sets `_ids` to None. The caller restores `_ids` once the entry is stored.
+        """
         (ledger, foreign, ended, _), ids = self._contents(), self._ids
         if ids is None or ledger.fence > self._last_fence:
             return None
@@ -186,7 +204,8 @@ class Store:
         if value["fence"] > self._last_fence:
             state.save(_FENCE, value["fence"] + _FENCES_AHEAD)
             self._last_fence = value["fence"] + _FENCES_AHEAD
-        if not self._clock.boot:  # without a boot id, claims outlive a reboot, so each write is synced
+        # Without a boot id, a reboot cannot be detected and the claims stay valid after it, so sync each write.
+        if not self._clock.boot:
             state.save(_CLAIMS, value)
             return
         token = os.urandom(8).hex()
@@ -205,20 +224,23 @@ class Store:
         nothing = Stored(Ledger((), self._last_fence), {}, ())
         if (state := self._state) is None:
             return nothing
-        # A loss of power is the usual cause of damage, and has ended all jobs too.
+        # Pause granting only if the damaged file was written during this boot. An older file was usually damaged by a
+        # loss of power, which has also ended all jobs.
         is_of_this_boot, warnings = state.written_at(_CLAIMS) >= self._clock.zero, len(state.warnings)
         state.check_changes(_CLAIMS)
         stored = load_checked(state, _CLAIMS, self._decode) or nothing
         if not is_of_this_boot or not any(event in LOSSES for event, _ in state.warnings[warnings:]):
             return stored
         log.warning("claim.paused", seconds=PAUSE_SECONDS)
-        self.outdate()  # otherwise each start would find the same damage
+        # Have the file rewritten; otherwise each start of the agent would find the same damage and pause again.
+        self.outdate()
         return stored._replace(paused_until=self._clock.unix() + PAUSE_SECONDS)
 
     def _decode(self, value: Any) -> Stored:
         if self._state is not None and "changes" in value and value["boot"] == self._clock.boot:
             value = self._changed(value, self._state.load_changes(_CLAIMS, str(value["changes"])))
-        # The wall clock may have been set since the last run, by years on a machine without a battery.
+        # Shift the stored times if the wall clock was set since the last run. On a machine without a clock battery, the
+        # difference can be years.
         shift = self._clock.zero - float(value["zero"]) if self._clock.boot and "zero" in value else 0.0
         claims = [self._shifted(Claim.from_plain(row), shift) for row in value["claims"][:MAX_CLAIMS]]
         fence, ended = int(value["fence"]), [str(claim_id) for claim_id in value.get("ended", ())]
@@ -229,7 +251,10 @@ class Store:
         return Stored(Ledger(claims, fence), foreign, ended, min(paused_until, self._clock.unix() + PAUSE_SECONDS))
 
     def _changed(self, value: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
-        """Applies the log to the stored value. If lines are lost, their fences are skipped."""
+        """Applies the change log to the stored ledger.
+
+        If log entries were lost, the fence jumps to the highest reserved number, so that no number is granted twice.
+        """
         rows = {row["claim_id"]: row for row in value["claims"]}
         for change in changes.values:
             for claim_id in change["gone"]:
@@ -241,7 +266,7 @@ class Store:
         return value | {"fence": max(value["fence"], self._last_fence)} if changes.fault else value
 
     def _shifted(self, claim: Claim, shift: float) -> Claim:
-        """Moves the times of a claim by `shift` seconds, but its end to at most one TTL from now."""
+        """Shifts the times of a claim by `shift` seconds, and caps its lease at one TTL from now."""
         claim = claim.shifted(shift)
         return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))
 

@@ -1,6 +1,7 @@
-"""The two messages of the line: the `WaitGroupSummary`, which a ticket carries, and a node's answer, the `Standing`.
+"""The wait queue's two messages: the `WaitGroupSummary` that a requester sends, and the node's reply, `Standing`.
 
-No two clocks need to agree: all times but `stamp` are durations. Later releases may extend their plain lists.
+All times except `stamp` are durations, so the clocks of two nodes need not agree. The messages are sent as lists, to
+which later releases may append fields.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from ....placement.resources.usage import NAME_BYTES
 
 # Seconds that a ticket lasts without a renewal, unless it asks for more. Release 0.2 knows no other duration.
 TICKET_SECONDS = 8.0
-# Limit of that duration in seconds. A wait group whose agent has died holds its reservation at most this long.
+# The longest lease that a ticket may ask for. If the ticket's agent dies, its reservation lasts at most this long.
 LONGEST_TICKET_SECONDS = 64.0
-# Limit of the turns that one ticket has at a time. Each costs a `fit` whenever the line changes.
+# The most grants that one ticket is offered at a time. Each offer costs a call of `fit` whenever the queue changes.
 MAX_TURNS = 64
 _TEXT_BYTES = 4096
 _LARGE = 1 << 62
@@ -33,11 +34,16 @@ class UserShare(NamedTuple):
 
 
 class WaitGroupSummary(NamedTuple):
-    """A wait group as one node should know it. Its oldest waiter has the `claim_id`, and has `waited` since `stamp`.
+    """What a node is told about a wait group (callers on one node that wait for the same resources).
 
-    `tasks`: the turns that the wait group could use. `size`: the copies that one waiter needs on all nodes together.
-    `reserves`: the copies of its backfill reservation on this node. `limit`: the shortest time limit of a waiter.
-    `others_start`: the seconds until a group's other nodes have room by time limits. `lease`: the ticket's time.
+    `claim_id` is the claim id of the oldest waiter, which began at the time `stamp` and has `waited` so many seconds.
+
+    `tasks`: how many grants the wait group could use.
+    `size`: the copies that one waiter needs on all nodes together.
+    `reserves`: the copies that this node should reserve for the wait group.
+    `limit`: the shortest time limit of any waiter.
+    `others_start`: the seconds until time limits will have freed enough on the other nodes of a multi-node group.
+    `lease`: the seconds for which the ticket lasts without a renewal.
     """
 
     claim_id: str = ""
@@ -57,7 +63,7 @@ class WaitGroupSummary(NamedTuple):
 
 
 class Start(NamedTuple):
-    """The time at which a node has room for `copies`. It `is_certain` if time limits say so, and else a guess."""
+    """The time at which `copies` will fit on a node. Unless `is_certain` (from time limits), it is an estimate."""
 
     at: float
     copies: int
@@ -65,22 +71,26 @@ class Start(NamedTuple):
 
 
 class Blocker(enum.IntEnum):
-    """What stands between a group and free room on a node, if it may itself be waiting for another node."""
+    """The kind of ticket that keeps a multi-node group from free resources on this node.
+
+    Only tickets that may themselves be waiting for another node count, because they can deadlock with the group.
+    """
 
     NONE = 0
     GROUP = 1
     OLD_TICKET = 2
-    """A waiter of release 0.2, which does not say whether it is a group, and never gives way."""
+    """A waiter of release 0.2. It may be part of a multi-node group without saying so, and never yields its place."""
 
 
 class Standing(NamedTuple):
-    """A node's answer to a ticket. `starts`, in seconds from now, is empty if the end of claims would not help.
+    """A node's reply to a ticket: what the node can grant now, and when it expects to grant more.
 
     `room`: the copies that the node would grant now, to work whose time limit is at most `within` seconds.
-    `latest`: the seconds after which time limits alone have made room for the ticket, if nobody else took it.
-    `is_swap`: only on-demand workers are in its way. `unused_s`: the seconds since those had a request.
-    `may_evict`: evictions would make room, now or once the workers have been unused for long enough.
-    `behind`: for an on-demand worker, the jobs that must end before it fits, in words.
+    `starts`: when copies are expected to fit, in seconds from now; empty if no ending claim would help.
+    `latest`: the seconds after which time limits alone will have freed enough, if no other waiter takes it.
+    `is_swap`: only on-demand workers block the ticket. `unused_s`: the seconds since they last had a request.
+    `may_evict`: evicting workers would free enough, now or once the workers have been unused for long enough.
+    `behind`: if the ticket is for an on-demand worker, a text that names the jobs that must end before it fits.
     """
 
     room: int = 0
@@ -144,7 +154,8 @@ summary_from_plain: Check = _row(
 )
 standing_from_plain: Check = _row(
     Standing,
-    6,  # release 0.3 sends no more
+    # Only the first six fields are required, because release 0.3 sends no more.
+    6,
     room=_COPIES,
     within=_LIMIT,
     starts=_as(tuple, list_of(_row(Start, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT)),
