@@ -1,0 +1,73 @@
+"""Lets releases before 0.16, which have no form terms, load a pickled requirement.
+
+The pickle has the terms that such a release parses from the same text. An extra key, which attrs ignores there, has
+the form terms as plain values.
+"""
+
+import itertools
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+from .form_terms import FormTerm, Unquoted
+from .plain_terms import by_type
+from .terms import AnyOf, Constraint, Not
+
+_Class = TypeVar("_Class", bound=type)
+# The state's key for the sign and the items of each form term, by the position of the term in `_replaced`.
+_FORM_TERMS = "form terms"
+
+
+def portable(kind: _Class) -> _Class:
+    """Decorates `PlacementRequirement`."""
+    state_of, restore = vars(kind)["__getstate__"], vars(kind)["__setstate__"]
+
+    def get_state(requirement: Any) -> Any:
+        saved: dict[int, tuple[str, list[object]]] = {}
+        positions = itertools.count()
+
+        def older(term: Any) -> Any:
+            position = next(positions)
+            if not isinstance(term, FormTerm):
+                return term
+            items = [(item.text, item.is_widened) if isinstance(item, Unquoted) else item for item in term.items]
+            saved[position] = term.sign, list(items)
+            return by_type(term)
+
+        constraints = _replaced(requirement.constraints, older)
+        if not saved:
+            return state_of(requirement)
+        return {**state_of(kind(constraints)), _FORM_TERMS: saved}
+
+    def set_state(requirement: Any, state: Any) -> None:
+        if _FORM_TERMS in state:
+            saved, positions = state[_FORM_TERMS], itertools.count()
+
+            def newer(term: Any) -> Any:
+                if (found := saved.get(next(positions))) is None:
+                    return term
+                sign, items = found
+                return FormTerm(term.key, sign, map(_item, items))
+
+            state = state_of(kind(_replaced(state["constraints"], newer)))
+        restore(requirement, state)
+
+    setattr(kind, "__getstate__", get_state)  # noqa: B010 - type checkers refuse to assign a method
+    setattr(kind, "__setstate__", set_state)  # noqa: B010
+    return kind
+
+
+def _item(saved: Any) -> Any:
+    return saved if isinstance(saved, (str, int)) else Unquoted(*saved)
+
+
+def _replaced(constraints: Iterable[Constraint], replace: Callable[[Any], Any]) -> list[Constraint]:
+    """Returns the constraints with `replace` applied to each term, in order, also in alternatives and negations."""
+    result: list[Constraint] = []
+    for term in constraints:
+        if isinstance(term, AnyOf):
+            result.append(AnyOf([_replaced(alternative, replace) for alternative in term.alternatives]))
+        elif isinstance(term, Not):
+            result.append(Not(replace(term.term)))
+        else:
+            result.append(replace(term))
+    return result
