@@ -21,7 +21,7 @@ def portable(kind: _Class) -> _Class:
     """Decorates `PlacementRequirement`."""
     state_of, restore = vars(kind)["__getstate__"], vars(kind)["__setstate__"]
 
-    def get_state(requirement: Any) -> Any:
+    def portable_state(requirement: Any) -> Any:
         saved: dict[int, tuple[str, list[object]]] = {}
         positions = itertools.count()
 
@@ -38,7 +38,7 @@ def portable(kind: _Class) -> _Class:
             return state_of(requirement)
         return {**state_of(kind(constraints)), _FORM_TERMS: saved}
 
-    def set_state(requirement: Any, state: Any) -> None:
+    def restore_form_terms(requirement: Any, state: Any) -> None:
         if _FORM_TERMS in state:
             saved, positions = state[_FORM_TERMS], itertools.count()
 
@@ -51,8 +51,8 @@ def portable(kind: _Class) -> _Class:
             state = state_of(kind(_replaced(state["constraints"], newer)))
         restore(requirement, state)
 
-    setattr(kind, "__getstate__", get_state)  # noqa: B010 - type checkers refuse to assign a method
-    setattr(kind, "__setstate__", set_state)  # noqa: B010
+    setattr(kind, "__getstate__", portable_state)  # noqa: B010 - type checkers refuse to assign a method
+    setattr(kind, "__setstate__", restore_form_terms)  # noqa: B010
     return kind
 
 
