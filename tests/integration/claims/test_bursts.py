@@ -249,7 +249,7 @@ async def test_a_wait_group_with_capacity_to_spare_runs_empty_before_new_request
         desk.held_back = {"2", "3", "4"}
         await lab.call("desk", "release", claim_id="all")
         (group,) = desk.coordinator.waitlist.wait_groups.values()
-        await lab.until(lambda: group.is_emptying)
+        await lab.until(lambda: group.is_draining)
         await desk.ask("3", "4")
         desk.held_back = {"3", "4"}
         await lab.until(lambda: {("a", "3"), ("a", "4")} <= set(desk.sent("claim")))
