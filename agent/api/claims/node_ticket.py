@@ -105,10 +105,10 @@ class NodeTicket:
 
     def offered_copies(self, now: float) -> int:
         """Returns how many copies the node offers now; 0 during a call to the node, or a pause after its refusals."""
-        return 0 if self.is_asked or now < self.paused_until else self.standing.room
+        return 0 if self.is_asked or now < self.paused_until else self.standing.grantable
 
     def set_offered_copies(self, copies: int) -> None:
-        self.standing = self.standing._replace(room=copies)
+        self.standing = self.standing._replace(grantable=copies)
 
     def within(self, now: float) -> float:
         """Returns the longest time limit, in seconds, that a job may have to use the capacity that the node offers."""
@@ -126,8 +126,8 @@ class NodeTicket:
             return now
         due = min(self.renew_at, math.inf if wanted.tasks else self.paused_until)
         # An offer that no waiter can use blocks other users of the node, so update the ticket at once in that case.
-        if self.standing.room and told.size == 1:
-            is_spare = wanted.tasks < min(told.tasks, self.standing.room) or wanted.limit != told.limit
+        if self.standing.grantable and told.size == 1:
+            is_spare = wanted.tasks < min(told.tasks, self.standing.grantable) or wanted.limit != told.limit
             due = now if is_spare else min(due, self.sent_at + TURN_SECONDS / LEASE_FACTOR)
         has_update = min(wanted.tasks, MAX_TURNS) > told.tasks or (wanted.limit, wanted.share) != (
             told.limit,

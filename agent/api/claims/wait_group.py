@@ -148,7 +148,9 @@ class WaitGroup:
     @property
     def limits(self) -> dict[str, int]:
         """By node id, the copies on offer at each node that has said why it cannot offer more."""
-        return {node_id: ticket.standing.room for node_id, ticket in self._tickets.items() if ticket.standing.reason}
+        return {
+            node_id: ticket.standing.grantable for node_id, ticket in self._tickets.items() if ticket.standing.reason
+        }
 
     @property
     def is_over(self) -> bool:
@@ -173,7 +175,7 @@ class WaitGroup:
             is_changed = (old.part.node.generation, old.part.demand) != (node.generation, candidate.part.demand)
             is_changed |= old.part.spares_minor != candidate.part.spares_minor
             is_changed |= (old.part.domains, old.part.fallback) != (candidate.part.domains, candidate.part.fallback)
-            if is_changed or (candidate.room > old.room and not ticket.standing.room):
+            if is_changed or (candidate.room > old.room and not ticket.standing.grantable):
                 ticket.renew_at = now
             ticket.candidate = candidate
             if not self._needs_ticket(ticket):
@@ -192,7 +194,7 @@ class WaitGroup:
             self.fallback_limits.clear()
 
     def _go_by_view(self, ticket: NodeTicket, now: float) -> None:
-        ticket.standing = Standing(room=ticket.candidate.room)
+        ticket.standing = Standing(grantable=ticket.candidate.room)
         guess = Start(now + self._old_start(now), ticket.part.copies, is_certain=False)
         ticket.outlook = Outlook(ticket.part, () if ticket.part.node.is_basic else (guess,), reserves=0)
 
@@ -216,8 +218,8 @@ class WaitGroup:
             ticket.is_signalled = True
         elif self._size > 1:
             ticket.renew_at = now
-        elif not ticket.standing.room:
-            ticket.standing = ticket.standing._replace(room=1, within=math.inf)
+        elif not ticket.standing.grantable:
+            ticket.standing = ticket.standing._replace(grantable=1, within=math.inf)
 
     def answered(self, renew: Renew, standing: Standing, now: float) -> None:
         if (ticket := self._ticket_of(renew)) is None:
@@ -228,10 +230,10 @@ class WaitGroup:
             # A node of release 0.2 answers only for the reserved copies. Guess the same start for all that it could
             # hold.
             starts.append(Start(ticket.sent_at + later, ticket.part.copies, is_certain=False))
-        unused_s = math.inf if standing.room else standing.unused_s
+        unused_s = math.inf if standing.grantable else standing.unused_s
         ticket.outlook = Outlook(ticket.part, starts, renew.summary.reserves, unused_s)
         ticket.standing, ticket.heard_at = standing, now
-        ticket.refusals = ticket.refusals if standing.room or not renew.summary.tasks else 0
+        ticket.refusals = ticket.refusals if standing.grantable or not renew.summary.tasks else 0
         self._must_judge |= bool(self._reservation.trial) or not self._reservation.layout
         self._settle(ticket, now)
 
@@ -261,7 +263,7 @@ class WaitGroup:
         """Records that a waiter has got its claims, and removes the waiter."""
         for ticket in self._acquiring.pop(waiter)[1]:
             ticket.refusals, ticket.refusal = 0, ""
-            ticket.set_offered_copies(0 if self._size > 1 else max(0, ticket.standing.room - 1))
+            ticket.set_offered_copies(0 if self._size > 1 else max(0, ticket.standing.grantable - 1))
             if ticket.told is not None:
                 # The node has subtracted the granted task from its copy of the summary, so do the same here.
                 ticket.told = ticket.told._replace(tasks=max(0, ticket.told.tasks - 1))
@@ -349,7 +351,7 @@ class WaitGroup:
         blocked = [
             ticket
             for ticket in reserved
-            if ticket.standing.blocker and ticket.standing.room < self._reservation.copies_on(ticket.node_id)
+            if ticket.standing.blocker and ticket.standing.grantable < self._reservation.copies_on(ticket.node_id)
         ]
         return [
             ticket
@@ -404,7 +406,9 @@ class WaitGroup:
     def _capacity_for_group(self, now: float) -> tuple[Waiter | None, list[Part]]:
         if self._has_last_resort and self._awaits_real_gpu(now):
             return None, []
-        if self._ready_since < math.inf and not self._shape.holds(self._capacity(lambda ticket: ticket.standing.room)):
+        if self._ready_since < math.inf and not self._shape.holds(
+            self._capacity(lambda ticket: ticket.standing.grantable)
+        ):
             self._ready_since = math.inf
         parts = self._lay_out(self._capacity(lambda ticket: ticket.offered_copies(now)), now)
         if not parts or self._awaits_better_layout(parts, now):
@@ -456,12 +460,12 @@ class WaitGroup:
             # copies.
             return ticket.part.copies
         if self._awaits(ticket, now, _LAYOUT_SECONDS):
-            return ticket.standing.room
+            return ticket.standing.grantable
         return ticket.offered_copies(now)
 
     def _awaits_real_gpu(self, now: float) -> bool:
         """Returns True if a node with a real GPU looks free, but has yet to answer and so offers no capacity so far."""
-        free = (ticket for ticket in self._tickets.values() if ticket.candidate.room or ticket.standing.room)
+        free = (ticket for ticket in self._tickets.values() if ticket.candidate.room or ticket.standing.grantable)
         return any(self._awaits(ticket, now, _LONG_ANSWER_SECONDS) for ticket in free if not ticket.part.gets_graphics)
 
     def _wanted(self, ticket: NodeTicket, reserves: int, share: ClusterShare, now: float) -> Wanted:

@@ -85,7 +85,7 @@ class Blocker(enum.IntEnum):
 class Standing(NamedTuple):
     """A node's reply to a ticket: what the node can grant now, and when it expects to grant more.
 
-    `room`: the copies that the node would grant now, to work whose time limit is at most `within` seconds.
+    `grantable`: the copies that the node would grant now, to work whose time limit is at most `within` seconds.
     `starts`: when copies are expected to fit, in seconds from now; empty if no ending claim would help.
     `latest`: the seconds after which time limits alone will have freed enough, if no other waiter takes it.
     `is_swap`: only on-demand workers block the ticket. `unused_s`: the seconds since they last had a request.
@@ -93,7 +93,7 @@ class Standing(NamedTuple):
     `behind`: if the ticket is for an on-demand worker, a text that names the jobs that must end before it fits.
     """
 
-    room: int = 0
+    grantable: int = 0
     within: float = math.inf
     starts: tuple[Start, ...] = ()
     ahead: int = 0
@@ -123,8 +123,10 @@ def _as(kind: Any, check: Check) -> Check:
 
 
 def _row(kind: Any, required: int | None = None, **fields: Check) -> Check:
+    """Returns a check that decodes a list into the named tuple `kind`. `fields` must be in the order of the tuple."""
+
     def make(values: dict[str, Any]) -> Any:
-        return kind(**values)
+        return kind(*values.values())
 
     return _as(make, row_of(fields, required))
 
@@ -156,7 +158,7 @@ standing_from_plain: Check = _row(
     Standing,
     # Only the first six fields are required, because release 0.3 sends no more.
     6,
-    room=_COPIES,
+    room=_COPIES,  # error messages use this name for the field `Standing.grantable`
     within=_LIMIT,
     starts=_as(tuple, list_of(_row(Start, at=_SECONDS, copies=_COPIES, is_certain=flag), max_items=MAX_COUNT)),
     ahead=_COUNT,

@@ -118,7 +118,7 @@ async def test_a_renewal_that_its_withdrawal_has_overtaken_is_refused_quietly(op
         await lab.call("box", "release", claim_id="first")
         await lab.until(lambda: lab.books("box")._attempts._withdrawn)
         standing = await ask(*sent[0])
-        assert (standing.room, standing.reason) == (0, "the caller has cancelled this claim")
+        assert (standing.grantable, standing.reason) == (0, "the caller has cancelled this claim")
         assert not lab.waiting()
 
 

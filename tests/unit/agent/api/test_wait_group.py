@@ -44,7 +44,7 @@ def granted(group, now, free):
                 group.granted(effect.waiter, now)
                 racks, free = "".join(part.node.name * part.copies for part in effect.parts), ""
             elif isinstance(effect, Renew):
-                group.answered(effect, Standing(room=2 * free.count(effect.part.node.name)), now)
+                group.answered(effect, Standing(grantable=2 * free.count(effect.part.node.name)), now)
     return racks
 
 
@@ -85,7 +85,7 @@ class SlowRacks:
                 self.renewals[effect.part.node.name] = effect
 
     def answer(self, rack, room, now):
-        self.group.answered(self.renewals.pop(rack), Standing(room=room), now)
+        self.group.answered(self.renewals.pop(rack), Standing(grantable=room), now)
         self.step(now)
 
     def signal(self, racks, now):

@@ -89,7 +89,7 @@ async def test_only_the_replacement_gets_the_room_of_a_crashed_worker(box, other
     await box.end(await box.serve())
     with pytest.raises(Denied, match="replacement of the worker chat of ann"):
         await box.start(**other)
-    assert not box.wait().room
+    assert not box.wait().grantable
     assert (await box.start(note="another note")).gpus == (0,)
 
 
@@ -102,8 +102,8 @@ async def test_a_replacement_that_names_no_worker_is_known_by_its_request(box):
 
 async def test_room_is_kept_only_for_seconds(box):
     await box.end(await box.serve())
-    assert not box.after(KEEP_SECONDS - 1).wait().room
-    assert box.after(1).wait().room
+    assert not box.after(KEEP_SECONDS - 1).wait().grantable
+    assert box.after(1).wait().grantable
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ async def test_the_room_lasts_through_updates_that_are_taken_back(box):
         await box.end(await box.after(1).start())
         second, box.supervisors = await box.after(2).start(), []
         await box.end(second)
-        assert not box.after(5).wait().room
+        assert not box.after(5).wait().grantable
         old, box.supervisors = await box.serve(), supervisors
     await box.end(old)
     assert box.kept, "the first crash of the earlier command is no loop"
@@ -165,7 +165,7 @@ async def test_restarts_do_not_stretch_a_time_limit(box):
     await box.after(600).end(worker, cancel=True)
     worker = await box.serve(time_s=1000)
     await box.after(600).end(worker, cancel=True)
-    assert box.wait().room
+    assert box.wait().grantable
 
 
 async def test_a_replacement_takes_nothing_else_from_a_reservation(machine_with):
@@ -264,7 +264,7 @@ async def test_after_a_reboot_the_replacement_comes_before_a_waiter(stored_box, 
         box.supervisors = []
         await box.end(worker)
         await box.after(SHUTDOWN_SECONDS - 1).look()
-    assert not box.reboot().after(BOOT_KEEP_SECONDS - 1).wait().room
+    assert not box.reboot().after(BOOT_KEEP_SECONDS - 1).wait().grantable
     assert (await box.start()).gpus == (0,)
 
 
@@ -272,17 +272,17 @@ async def test_after_a_reboot_the_room_is_freed_if_no_supervisor_comes_or_none_n
     box, supervisors = stored_box, stored_box.supervisors
     await box.serve()
     await box.look()
-    assert box.reboot().after(BOOT_KEEP_SECONDS).wait().room
+    assert box.reboot().after(BOOT_KEEP_SECONDS).wait().grantable
     assert box.reboot().kept == (0,)
     box.supervisors, box.elsewhere = supervisors, [published(claim_id="other")]
-    assert box.after(1).wait().room
+    assert box.after(1).wait().grantable
 
 
 @pytest.mark.parametrize("asked", [{"time_s": 3600}, {"user": "robert"}])
 async def test_a_reboot_keeps_nothing_for_a_worker_with_a_time_limit_or_without_a_supervisor(stored_box, asked):
     await stored_box.serve(**asked)
     await stored_box.look()
-    assert stored_box.reboot().wait().room
+    assert stored_box.reboot().wait().grantable
 
 
 async def test_a_worker_that_has_ended_gets_no_room_from_a_restart_or_a_late_reboot(stored_box):
