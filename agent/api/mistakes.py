@@ -9,8 +9,8 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from ..client.conditions import LABELS_SELECT_NO_NODES, labels_warnings
 from ..log import Log
+from ..protocol.labels_argument import LABELS_SELECT_NO_NODES, labels_warnings
 from .arguments import Signature
 
 log: Log = Log("shoal.api")

@@ -1,9 +1,7 @@
-"""The blocking client of the local socket, and the rules that it shares with agents, proxies and supervisors.
+"""The blocking client of the local socket, and the methods and result types that all clients share.
 
-The shared rules include the frames, the shapes of answers, the terms of a claim, the labels of workers, which
-supervisor acts, and the status of a service. The package uses only the standard library and msgpack.
-
-The client is imported at first use, because the agent needs only the shared rules.
+The package uses only the standard library and msgpack. The client is imported at first use, because the agent needs
+only `values`.
 """
 
 from ...capabilities.values.lazy_names import lazy_names

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .late_imports import imported
+from ..late_imports import imported
 
 
 def with_texts(value: Any) -> Any:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ..client.late_imports import imported
 from ..jobs.options import JobOptions
+from ..late_imports import imported
 
 
 def with_digest_texts(job: JobOptions, arguments: object) -> JobOptions:

@@ -1,7 +1,7 @@
 import msgpack
 import pytest
-from shoal.agent.client.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
 from shoal.agent.errors import BadFrame, Refused
+from shoal.agent.protocol.frames import REPLY_BYTES, REQUEST_BYTES, FrameReader, encode
 
 
 def frame(value):

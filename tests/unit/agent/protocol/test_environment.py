@@ -2,8 +2,8 @@ import pickle
 
 import pytest
 from shoal.agent.client.claim import Claim, received
-from shoal.agent.client.environment import OF_CLAIMS, environment_for
 from shoal.agent.node.gpus import Device, environment
+from shoal.agent.protocol.environment import OF_CLAIMS, environment_for
 from shoal.capabilities import DeviceGroup
 
 CLAIM = {"env": {"CUDA_VISIBLE_DEVICES": "GPU-a,GPU-b", "OMP_NUM_THREADS": "4"}, "gpu_uuids": ["GPU-a", "GPU-b"]}

@@ -8,14 +8,12 @@ from __future__ import annotations
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from ...capabilities.values.phrases import and_more, counted
-from ..errors import UnknownCall
+from ..client.values import Worker
 from .acting import acting_supervisor, given_up_revisions, old_standbys, old_standbys_text
 from .on_demand import LOAD_FAILED, PHASE_TEXT, Phase, count_of, demand_state
-from .requests import given
-from .values import Worker, Workers
 from .worker_labels import (
     ADVICE,
     AVOIDED_WORKER,
@@ -41,9 +39,6 @@ from .worker_labels import (
     number_label,
     text_label,
 )
-
-if TYPE_CHECKING:
-    from .methods.any_client import AnyClient
 
 # The states of a service, worst first.
 SERVICE_STATES = "down", "short", "unsupervised", "updating", "starting", "ok", "asleep"
@@ -329,12 +324,3 @@ def _first_text(workers: Iterable[Worker], label: str) -> str:
         if text := text_label(worker.labels, label):
             return f"{worker.instance} on {worker.node} {text}"
     return ""
-
-
-def ask_services(shoal: AnyClient, name: str | None = None) -> list[ServiceStatus]:
-    """Returns the services of a name, or all. Raises UnknownCall if the agent is too old to know workers."""
-    try:
-        return [ServiceStatus.of(row) for row in shoal.call("services", given(name=name))["services"]]
-    except UnknownCall:  # release 0.4
-        found = Workers.of(shoal.call("workers", given(name=name)))
-        return service_statuses(found, found.supervisors)

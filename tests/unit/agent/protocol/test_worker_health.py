@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.client.worker_health import WorkerHealth, is_left_to_supervisor
-from shoal.agent.client.worker_labels import HEALTH, REVISION, SERVED
+from shoal.agent.protocol.worker_health import WorkerHealth, is_left_to_supervisor
+from shoal.agent.protocol.worker_labels import HEALTH, REVISION, SERVED
 
 
 def served(limit_s=None):

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from .worker_labels import FAILING, HEALTH, OVERDUE, REVISION, SERVED, SILENT
 
 if TYPE_CHECKING:
-    from .values import Worker
+    from ..client.values import Worker
 
 # Seconds between two checks of a worker that is ready.
 CHECK_SECONDS = 2.0

@@ -1,5 +1,5 @@
 import pytest
-from shoal.agent.client.shape_parts import (
+from shoal.agent.protocol.shape_parts import (
     COUNT,
     DEPTH,
     FLAG,
