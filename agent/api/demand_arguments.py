@@ -13,8 +13,8 @@ from ...placement.nodes.node_record import NodeRecord
 from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
 from ...placement.wire.demands import TYPED, demand_of
+from ..cluster.doubts import UNKNOWN_RESOURCE
 from .arguments import Argument, refuse
-from .doubts import UNKNOWN_RESOURCE
 
 DEMAND = tuple(Argument(name, check, default=None) for name, check in TYPED.items())
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import trio
 
-from ..api.caller import Caller
 from ..api.registry import Answer, Api, Stream
+from ..callers.caller import Caller
 from ..client.protocol import CREDIT, ENDING_SECONDS, HOLDING, EventJoiner
 from ..errors import ShoalError, Unreachable, UsageError, unexpected
 from ..log import Log

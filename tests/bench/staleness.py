@@ -25,12 +25,12 @@ from types import SimpleNamespace
 import attrs
 import trio
 from packing import Owner, Row
-from shoal.agent.api import caller as callers
-from shoal.agent.api.claims.owners import Owners
-from shoal.agent.api.claims.request import ReserveRequest
-from shoal.agent.api.claims.search import Search
+from shoal.agent.callers import caller as callers
 from shoal.agent.daemon.updates import _SENDER_SECONDS
 from shoal.agent.node.claims.section import pause_seconds
+from shoal.agent.reserving.owners import Owners
+from shoal.agent.reserving.request import ReserveRequest
+from shoal.agent.reserving.search import Search
 from shoal.gossip import Settings, Vitals
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.placement import Demand, Options, Pick, Task, View

@@ -22,10 +22,10 @@ from ....placement.request.folding import folded
 from ....placement.request.task import Task, user_of
 from ....placement.wire.replies import failure_map, observation_map
 from ....placement.wire.requests import amount_mb
+from ...callers.caller import Level
 from ..agent_handle import AgentHandle
 from ..answer_forms import in_pages
 from ..arguments import Argument, refuse
-from ..caller import Level
 from ..node_maps import NODE, OPTIONAL_NODE, find_node
 from ..registry import Answer, Pages, Request, command, query
 from ..task_arguments import OPTIONAL_TASK, TASK

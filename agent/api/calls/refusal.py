@@ -17,7 +17,7 @@ from ....placement.nodes.domains import Value
 from ....placement.nodes.node_record import NodeState
 from ....placement.rules.filter import ReasonKind
 from ....placement.rules.select import Decision
-from ..claims.request import Outcome
+from ...reserving.request import Outcome
 from ..registry import Answer
 
 # The reasons that concern something else than the amounts of the request.

@@ -15,7 +15,7 @@ from ..metrics.metric import Metric, MetricKind, Reading, by_key, one
 from ..registry import Api
 
 if TYPE_CHECKING:
-    from ..claims.waitlist import Waiting
+    from ...reserving.waitlist import Waiting
 
 # Everything that `Api.count` counts besides calls and errors.
 INCIDENTS = (

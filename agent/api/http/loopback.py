@@ -13,9 +13,9 @@ import attrs
 
 from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
+from ...callers.caller import Caller, Level
 from ...errors import AddressInUse, AddressUnusable
 from ...forks import guard_socket
-from ..caller import Caller, Level
 from ..socket.listener import BACKLOG, Listening
 
 # The uid of an unknown user; no user has this number.

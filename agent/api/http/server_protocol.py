@@ -12,8 +12,8 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from ...callers.caller import Caller
 from ...errors import ShoalError
-from ..caller import Caller
 from ..registry import Api
 from ..socket.base_connection import BaseConnection
 from ..socket.server import ServerProtocol

@@ -15,9 +15,9 @@ from typing import NoReturn
 
 import attrs
 
+from ...callers.caller import group_id
 from ...errors import BadConfiguration, ShoalError
 from ...forks import guard_socket
-from ..caller import group_id
 from .listener import Listening, file_identity
 
 # The first descriptor after standard input, output and error, as sd_listen_fds(3) defines it.

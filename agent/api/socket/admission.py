@@ -12,8 +12,8 @@ import resource
 import attrs
 import trio
 
-from ..caller import Caller, Level
-from ..shares import Shares
+from ...callers.caller import Caller, Level
+from ...callers.shares import Shares
 
 # Limit of connections. One user can have half of them, enough for a runtime with 4096 workers. Each connection needs a
 # descriptor and about 8 KiB.

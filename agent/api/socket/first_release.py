@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ..answer_forms import Answer
+from ...protocol.frames import Answer
 
 # The calls whose answer has changed its form, with the arguments that this client always sent.
 _ALWAYS_SENT = {

@@ -10,7 +10,7 @@ from collections import deque
 
 import trio
 
-from ..shares import Hold
+from ...callers.shares import Hold
 
 # Limit of buffered bytes, so that a slow reader cannot fill the memory. Above it, its requests and streams wait.
 HELD_BYTES = 1 << 20

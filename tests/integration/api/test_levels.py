@@ -2,9 +2,9 @@
 
 import pytest
 from shoal.agent.api.audit import SUMMED_SECONDS, Audit
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.registry import Command, Stream
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.config.config import Config
 from shoal.agent.config.settings import GROUP_CALLS
 from shoal.agent.errors import BadConfiguration, NoPermission

@@ -9,9 +9,9 @@ import os
 
 import pytest
 import trio
-from shoal.agent.api import caller
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls import table
+from shoal.agent.callers import caller
+from shoal.agent.callers.caller import Caller, Level
 
 from tests.deadlines import PATIENCE
 

@@ -5,7 +5,7 @@ from collections import defaultdict
 
 import pytest
 import trio
-from shoal.agent.api.claims import burst, coordinator, owners, slow_drivers, stalls, waitlist
+from shoal.agent.reserving import burst, coordinator, owners, slow_drivers, stalls, waitlist
 
 PREFER_A = {"prefer": [{"requirement": 'node.name="a"', "weight": 100}]}
 

@@ -6,7 +6,7 @@ import threading
 from types import SimpleNamespace
 
 import trio
-from shoal.agent.api.caller import Caller, Level
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.daemon import parts
 from shoal.agent.node.only_for import FIRST_INCARNATION
 from shoal.capabilities.probes.host import storage

@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 import trio
 from shoal.agent.api import remote
-from shoal.agent.api.claims import coordinator
 from shoal.agent.errors import TryAgain
 from shoal.agent.node.claims import wait_queue
+from shoal.agent.reserving import coordinator
 from shoal.placement.groups.strategies import Strategy
 
 FOUR = dict.fromkeys("abcd", 2)

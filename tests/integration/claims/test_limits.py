@@ -4,8 +4,8 @@ import time
 
 import pytest
 import trio
-from shoal.agent.api.claims.renewer import Renewer
 from shoal.agent.errors import BadArgument
+from shoal.agent.reserving.renewer import Renewer
 
 
 async def test_a_claim_ends_at_its_time_and_grace_despite_renewals_and_a_restart(open_lab):

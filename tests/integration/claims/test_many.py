@@ -8,9 +8,9 @@ import time
 import attrs
 import pytest
 import trio
-from shoal.agent.api.claims import call_queue, node_renewals
 from shoal.agent.errors import Busy
 from shoal.agent.node.claims.claim import ClaimRequest
+from shoal.agent.reserving import call_queue, node_renewals
 from shoal.placement import Demand
 from shoal.placement.resources.usage import MAX_CLAIMS
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 import trio
-from shoal.agent.api.claims import wait_group
 from shoal.agent.client.models.engine_jobs import job_notes
 from shoal.agent.client.values import Worker
 from shoal.agent.jobs.agent_client import JobClient
 from shoal.agent.jobs.options import job_options
 from shoal.agent.node.record import layers
 from shoal.agent.node.record.gpu_inventory import GpuInventory
+from shoal.agent.reserving import wait_group
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.command import WorkerCommand
 from shoal.agent.supervision.core.events import ActionOutbox

@@ -6,7 +6,7 @@ import math
 import pytest
 import trio
 from shoal.agent import Client, NotReserved
-from shoal.agent.api.claims import own_stops
+from shoal.agent.reserving import own_stops
 
 
 @pytest.fixture(autouse=True)

@@ -6,9 +6,9 @@ import functools
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import owners, search
 from shoal.agent.cli.commands.resources.reserving import report_refusal
 from shoal.agent.errors import StateUnusable
+from shoal.agent.reserving import owners, search
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 import trio
-from shoal.agent.api.claims.search import Search
+from shoal.agent.reserving.search import Search
 
 SAME, APART, SPREAD = {"same": "rack"}, {"anti_affinity": {"label": "rack"}}, {"spread": {"label": "rack"}}
 

@@ -5,10 +5,10 @@ import contextlib
 import attrs
 import pytest
 import trio
-from shoal.agent.api.caller import Caller, Level
-from shoal.agent.api.claims import owners
-from shoal.agent.api.claims.releases import Grant
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import StateUnusable
+from shoal.agent.reserving import owners
+from shoal.agent.reserving.releases import Grant
 from shoal.placement import NodeState
 
 PREFER_A = {"prefer": [{"requirement": 'node.name="a"', "weight": 100}]}

@@ -8,9 +8,9 @@ import shutil
 import pytest
 import trio
 from shoal.agent import NotReserved
-from shoal.agent.api.claims import coordinator, node_ticket, owners, wait_group, waitlist
 from shoal.agent.errors import AgentClosed
 from shoal.agent.node.claims import tickets, wait_queue
+from shoal.agent.reserving import coordinator, node_ticket, owners, wait_group, waitlist
 
 
 async def wait_for(lab, asker, claim_id, answers, **wanted):

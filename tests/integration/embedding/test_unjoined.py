@@ -2,12 +2,12 @@
 
 import pytest
 from shoal.agent import AgentThread, Client, Config, NotReserved
-from shoal.agent.api.doubts import NOT_JOINED, NOT_JOINED_WARNING
+from shoal.agent.cluster.doubts import NOT_JOINED, NOT_JOINED_WARNING
 from shoal.agent.errors import BadArgument, DeadlinePassed, UnknownNode
 
 from tests.deadlines import PATIENCE
 
-STARTING = "shoal.agent.api.doubts.STARTING_SECONDS"
+STARTING = "shoal.agent.cluster.doubts.STARTING_SECONDS"
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_only_empty_answers_name_the_cause(stray, tmp_path, monkeypatch, startin
 
 def test_a_refusal_names_the_cause_and_keeps_its_verdict(stray, monkeypatch):
     monkeypatch.setattr(STARTING, 3600)
-    monkeypatch.setattr("shoal.agent.api.claims.coordinator._SETTLE_SECONDS", 0)
+    monkeypatch.setattr("shoal.agent.reserving.coordinator._SETTLE_SECONDS", 0)
     with pytest.raises(NotReserved, match=NOT_JOINED) as refused, stray.reserve(cpus=1, require="zone=seed"):
         pass
     assert refused.value.verdict == refused.value.explanation.verdict == "infeasible"

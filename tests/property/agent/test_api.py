@@ -2,10 +2,10 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.socket.requests import CONTROLS, request_id, scope, take_credit
 from shoal.agent.api.task_arguments import parse
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import BadArgument, BadRequirement, UnknownCall
 
 SCALARS = (

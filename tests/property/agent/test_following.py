@@ -7,9 +7,9 @@ import attrs
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
 from shoal.agent.api.node_maps import node_to_map
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.client.protocol import EventJoiner
 from shoal.agent.client.values import Change, Node
 from shoal.agent.cluster.subscriptions import NodeEvent, Subscriptions

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.registry import Command
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.config.config import Config
 from shoal.agent.daemon import parts
 from shoal.agent.daemon.agent import Agent

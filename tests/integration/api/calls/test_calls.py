@@ -2,8 +2,8 @@
 
 import attrs
 import trio
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.calls.table import api_for
+from shoal.agent.callers.caller import Caller, Level
 from shoal.placement import NodeRecord, NodeState, Schedulable
 
 

@@ -3,9 +3,9 @@
 import resource
 
 import pytest
-from shoal.agent.api.caller import Caller, Level
 from shoal.agent.api.socket import admission
 from shoal.agent.api.socket.admission import CONNECTIONS, FEWEST, RESERVED, Admission, connection_limit
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.daemon.process import DESCRIPTORS, raise_descriptor_limit
 
 ROOT = Caller(0, frozenset({0}), Level.ADMIN)

@@ -5,9 +5,9 @@ import stat
 from pathlib import Path
 
 import pytest
-from shoal.agent.api.caller import Level, group_id, identify, level_of
 from shoal.agent.api.socket import listener
 from shoal.agent.api.socket.listener import open_listener
+from shoal.agent.callers.caller import Level, group_id, identify, level_of
 from shoal.agent.errors import BadConfiguration, SocketInUse
 from structlog.testing import capture_logs
 

@@ -7,14 +7,14 @@ from functools import partial
 
 import attrs
 
-from ....placement.claiming import fallback_of, room_if_idle
-from ....placement.fallbacks import to_wait_for, with_each_requirement
-from ....placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
-from ....placement.nodes.node_record import NodeRecord
-from ....placement.nodes.stocks import stock_of
-from ....placement.placing import with_graphics_decided
-from ...errors import ShoalError
-from ..caller import Caller
+from ...placement.claiming import fallback_of, room_if_idle
+from ...placement.fallbacks import to_wait_for, with_each_requirement
+from ...placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
+from ...placement.nodes.node_record import NodeRecord
+from ...placement.nodes.stocks import stock_of
+from ...placement.placing import with_graphics_decided
+from ..callers.caller import Caller
+from ..errors import ShoalError
 from .owners import Owners, for_each
 from .request import ReserveRequest
 from .search import REFRESHED, Search

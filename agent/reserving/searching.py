@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import trio
 
-from ....placement.resources.demand import Demand
+from ...placement.resources.demand import Demand
 from .owners import Owners
 from .request import Outcome, ReserveRequest
 from .waiters import Waiter

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from ...node.claims.claim import ClaimRequest
-from ..answer_forms import Answer
+from ..node.claims.claim import ClaimRequest
+from ..protocol.frames import Answer
 from .prospect import prospect_fields
 from .waitlist import Waiting
 

@@ -15,12 +15,12 @@ from typing import Any
 import attrs
 import trio
 
-from ....capabilities.record.features import is_older
-from ....placement.nodes.node_record import NodeRecord
-from ...errors import Refused, ShoalError, TryAgain, unexpected
-from ...log import Log
-from ..answer_forms import Answer
-from ..caller import Caller, Level
+from ...capabilities.record.features import is_older
+from ...placement.nodes.node_record import NodeRecord
+from ..callers.caller import Caller, Level
+from ..errors import Refused, ShoalError, TryAgain, unexpected
+from ..log import Log
+from ..protocol.frames import Answer
 from .owners import Owners
 
 log: Log = Log("shoal.api")

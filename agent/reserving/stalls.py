@@ -15,12 +15,12 @@ from functools import partial
 import attrs
 import trio
 
-from ....capabilities.values.phrases import and_more
-from ....placement.claiming import avoiding
-from ....placement.index.view import View
-from ....placement.rules.select import Decision
-from ...errors import ShoalError
-from ..claim_watch import ClaimWatch
+from ...capabilities.values.phrases import and_more
+from ...placement.claiming import avoiding
+from ...placement.index.view import View
+from ...placement.rules.select import Decision
+from ..callers.claim_watch import ClaimWatch
+from ..errors import ShoalError
 from .owners import Owners, insist, is_alive
 from .request import SILENT_SHOWN, Outcome, ReserveRequest
 from .search import Search

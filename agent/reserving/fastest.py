@@ -11,12 +11,12 @@ from itertools import islice
 
 import attrs
 
-from ....placement.claiming import fallback_of, looking_full, room_if_idle, room_now
-from ....placement.index.view import View
-from ....placement.models.ways import Speed
-from ....placement.nodes.node_record import NodeRecord
-from ....placement.rules.select import Decision
-from ....placement.rules.situation import Situation
+from ...placement.claiming import fallback_of, looking_full, room_if_idle, room_now
+from ...placement.index.view import View
+from ...placement.models.ways import Speed
+from ...placement.nodes.node_record import NodeRecord
+from ...placement.rules.select import Decision
+from ...placement.rules.situation import Situation
 from .owners import Owners
 from .request import ReserveRequest
 from .search import REFRESHED, Search

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 
 import trio
 
-from ...errors import Busy
+from ..errors import Busy
 
 # Maximum number of concurrent calls to one node. More calls would not be answered sooner, and a node serves only 64
 # connections for all its peers together.

@@ -1,11 +1,11 @@
 """A queued group pauses briefly for a better layout. Each node is a rack that holds both copies."""
 
 import pytest
-from shoal.agent.api.claims.node_ticket import RenewIntervals
-from shoal.agent.api.claims.wait_group import Acquire, Renew, WaitGroup
-from shoal.agent.api.claims.waiters import Waiter
 from shoal.agent.node.claims.fairness import ClusterShare
 from shoal.agent.node.claims.tickets import Standing
+from shoal.agent.reserving.node_ticket import RenewIntervals
+from shoal.agent.reserving.wait_group import Acquire, Renew, WaitGroup
+from shoal.agent.reserving.waiters import Waiter
 from shoal.placement import Demand, NodeRecord, Spread
 from shoal.placement.claiming import CandidateNode
 from shoal.placement.groups.parts import Domains, Part

@@ -17,16 +17,16 @@ from typing import NamedTuple, TypeVar
 import attrs
 import trio
 
-from ....capabilities.requirement.requirement import PlacementRequirement
-from ....placement.groups.parts import Part
-from ....placement.groups.shape import ONE_COPY, GroupShape
-from ....placement.nodes.stocks import stock_of
-from ....placement.resources.demand import CPUS, MEMORY, WHOLE
-from ....placement.resources.fit import copies_that_fit
-from ....placement.resources.stock import Allocation, Stock
-from ...errors import ShoalError
-from ..answer_forms import Answer
-from ..caller import Caller
+from ...capabilities.requirement.requirement import PlacementRequirement
+from ...placement.groups.parts import Part
+from ...placement.groups.shape import ONE_COPY, GroupShape
+from ...placement.nodes.stocks import stock_of
+from ...placement.resources.demand import CPUS, MEMORY, WHOLE
+from ...placement.resources.fit import copies_that_fit
+from ...placement.resources.stock import Allocation, Stock
+from ..callers.caller import Caller
+from ..errors import ShoalError
+from ..protocol.frames import Answer
 from .owners import Owners
 
 # Requests wait for a cancelled worker until this many seconds after its cancellation. Clients time out after 10 s.

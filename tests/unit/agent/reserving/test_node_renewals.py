@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 from shoal.agent import __version__
-from shoal.agent.api.caller import Caller, Level
-from shoal.agent.api.claims.coordinator import Coordinator
-from shoal.agent.api.claims.node_renewals import MAX_RENEWALS
-from shoal.agent.api.claims.renewer import Renewer
+from shoal.agent.callers.caller import Caller, Level
 from shoal.agent.errors import TryAgain
+from shoal.agent.reserving.coordinator import Coordinator
+from shoal.agent.reserving.node_renewals import MAX_RENEWALS
+from shoal.agent.reserving.renewer import Renewer
 from structlog.testing import capture_logs
 
 

@@ -2,7 +2,7 @@
 
 import random
 
-from shoal.agent.api.shares import Shares
+from shoal.agent.callers.shares import Shares
 
 
 def test_one_user_alone_gets_half():

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import attrs
 import trio
 
-from ....placement.nodes.node_record import NodeRecord
+from ...placement.nodes.node_record import NodeRecord
 
 # Maximum number of nodes that one agent asks per second, so that polling callers cannot take all its CPU time.
 NODES_A_SECOND = 200

@@ -10,21 +10,21 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from ....capabilities.values.phrases import and_more
-from ....placement.groups.parts import Fallback, Part
-from ....placement.groups.shape import ONE_COPY, GroupShape
-from ....placement.index.gpu_owners import granting_node_of_task
-from ....placement.index.view import View
-from ....placement.nodes.node_record import NodeRecord
-from ....placement.nodes.only_for import is_asked_for
-from ....placement.request.options import Options
-from ....placement.request.policy import Policy
-from ....placement.request.task import Task
-from ....placement.rules.select import Decision
-from ...node.claims.tickets import WaitGroupSummary
-from ...protocol.claim_terms import TERMS
-from ..answer_forms import Answer
-from ..caller import Caller
+from ...capabilities.values.phrases import and_more
+from ...placement.groups.parts import Fallback, Part
+from ...placement.groups.shape import ONE_COPY, GroupShape
+from ...placement.index.gpu_owners import granting_node_of_task
+from ...placement.index.view import View
+from ...placement.nodes.node_record import NodeRecord
+from ...placement.nodes.only_for import is_asked_for
+from ...placement.request.options import Options
+from ...placement.request.policy import Policy
+from ...placement.request.task import Task
+from ...placement.rules.select import Decision
+from ..callers.caller import Caller
+from ..node.claims.tickets import WaitGroupSummary
+from ..protocol.claim_terms import TERMS
+from ..protocol.frames import Answer
 
 # Maximum number of unresponsive nodes that a message names, so that the message fits on one line.
 SILENT_SHOWN = 3

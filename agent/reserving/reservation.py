@@ -16,9 +16,9 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ....placement.groups.parts import Part
-from ....placement.groups.shape import GroupShape
-from ...node.claims.tickets import Start
+from ...placement.groups.parts import Part
+from ...placement.groups.shape import GroupShape
+from ..node.claims.tickets import Start
 
 # The reservation moves to other nodes only if the start there is earlier by at least this many seconds.
 _MARGIN_SECONDS = 1.0
