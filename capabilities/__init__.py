@@ -4,7 +4,7 @@ Each name is imported at its first use. So only `detect` needs psutil and pynvml
 `values.checks` without the rest.
 """
 
-from .values.lazy_names import lazy_names
+from .support.lazy_names import lazy_names
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

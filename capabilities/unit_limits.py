@@ -8,7 +8,7 @@ from .probes.access.machine import Facades, system_facades
 from .probes.access.probe import ProbeRun
 from .probes.access.reader import MIB, Reader, SystemReader
 from .probes.host import cgroup
-from .values.phrases import short_amount
+from .support.phrases import short_amount
 from .values.values import CapValue
 
 

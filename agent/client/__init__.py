@@ -4,7 +4,7 @@ The package uses only the standard library and msgpack. The client is imported a
 only `values`.
 """
 
-from ...capabilities.values.lazy_names import lazy_names
+from ...capabilities.support.lazy_names import lazy_names
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

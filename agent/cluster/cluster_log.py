@@ -12,7 +12,7 @@ from itertools import islice
 
 import trio
 
-from ...capabilities.values.phrases import and_more, short_id
+from ...capabilities.support.phrases import and_more, short_id
 from ...gossip.values.effects import ChangeKind
 from ...placement.nodes.node_record import NodeRecord
 from ..log import Log

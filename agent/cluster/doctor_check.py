@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from ...capabilities.values.phrases import and_more
+from ...capabilities.support.phrases import and_more
 from .doctor_facts import DoctorFacts
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from ...capabilities.values.phrases import FOR_DISK_RESERVE
+from ...capabilities.support.phrases import FOR_DISK_RESERVE
 from ...placement.resources.demand import gib
 from .disks import DiskSpace
 

@@ -8,7 +8,7 @@ import attrs
 import trio
 
 from ...capabilities import survey
-from ...capabilities.values.engines import Engines
+from ...capabilities.engines.state import Engines
 from ..config.settings import DetectConfig
 from ..log import Log
 from .clock import Clock

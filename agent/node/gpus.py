@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 import attrs
 
 from ...capabilities.gpu_check import Condition
+from ...capabilities.support.phrases import short_amount
 from ...capabilities.values.devices import DeviceGroup, minor_cards
-from ...capabilities.values.phrases import short_amount
 
 # Level Zero reads an empty mask as "all devices", and skips numbers that no device has.
 _NO_INTEL_DEVICE = "9999"

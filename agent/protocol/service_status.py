@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from ...capabilities.values.phrases import and_more, counted
+from ...capabilities.support.phrases import and_more, counted
 from ..client.values import Worker
 from .acting import acting_supervisor, given_up_revisions, old_standbys, old_standbys_text
 from .on_demand import LOAD_FAILED, PHASE_TEXT, Phase, count_of, demand_state

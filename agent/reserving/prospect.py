@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ...capabilities.values.phrases import exact_time
+from ...capabilities.support.phrases import exact_time
 from .node_ticket import NodeTicket
 from .reservation import Layout
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from ...capabilities.values.phrases import and_more
+from ...capabilities.support.phrases import and_more
 from ...placement.groups.parts import Fallback, Part
 from ...placement.groups.shape import ONE_COPY, GroupShape
 from ...placement.index.gpu_owners import granting_node_of_task

@@ -15,7 +15,7 @@ from functools import partial
 import attrs
 import trio
 
-from ...capabilities.values.phrases import and_more
+from ...capabilities.support.phrases import and_more
 from ...placement.claiming import avoiding
 from ...placement.index.view import View
 from ...placement.rules.select import Decision

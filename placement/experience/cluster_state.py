@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 import attrs
 
-from ...capabilities.values.pickling import picklable
+from ...capabilities.support.pickling import picklable
 from .failures import Failures
 from .observations import Observations
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.values.pickling import picklable
+from ...capabilities.support.pickling import picklable
 from ..nodes.naming import NodeNames, nearest_name
 from ..nodes.node_record import STALE_AFTER_SECONDS, NodeRecord
 from ..request.errors import UnknownNode

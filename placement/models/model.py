@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import attrs
 
-from ...capabilities.values.engines import StoredModel
-from ...capabilities.values.model_shape import ModelShape
+from ...capabilities.engines.model_shape import ModelShape
+from ...capabilities.engines.state import StoredModel
 
 _NOT_IN_KEY = re.compile(r"^.*/|:latest$|\.gguf$|[-_: ]")
 

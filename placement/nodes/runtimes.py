@@ -11,7 +11,7 @@ from types import MappingProxyType
 import attrs
 
 from ...capabilities.requirement.runtime_keys import read_runtime_key
-from ...capabilities.values.pickling import picklable
+from ...capabilities.support.pickling import picklable
 from ...capabilities.values.values import CapValue
 
 # Seconds that an agent gets for a restart before its workers count as gone, and that they get to publish again.

@@ -18,7 +18,7 @@ from functools import partial
 
 import attrs
 
-from ...capabilities.values.engines import ResidentModel
+from ...capabilities.engines.state import ResidentModel
 from ...capabilities.values.levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import attrs
 import pytest
-from shoal.capabilities.values.engines import ResidentModel
+from shoal.capabilities.engines.state import ResidentModel
 from shoal.placement.experience.cluster_state import NO_STATE, ClusterState
 from shoal.placement.experience.failures import FailureRecord, Failures, FailureScope, backoff_seconds
 from shoal.placement.experience.observations import (

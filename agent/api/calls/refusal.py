@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from ....capabilities.values.phrases import counted
+from ....capabilities.support.phrases import counted
 from ....placement.claiming import room_now
 from ....placement.explain.explanation import DEFAULT_CAP
 from ....placement.explain.feasibility import Excluded, Verdict

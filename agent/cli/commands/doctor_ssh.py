@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from ....capabilities.values.phrases import counted
+from ....capabilities.support.phrases import counted
 from ...client.client import Client
 from ...client.values import Node
 from ...errors import ShoalError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from ....capabilities.values.phrases import counted, how_often, short_id
+from ....capabilities.support.phrases import counted, how_often, short_id
 from ...errors import NoMatch, UsageError
 from .. import output
 from ..command import FORMATS, ask, command

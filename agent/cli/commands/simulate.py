@@ -7,7 +7,7 @@ import contextlib
 import sys
 import time
 
-from ....capabilities.values.phrases import counted
+from ....capabilities.support.phrases import counted
 from ...config.profiles import PROFILES, settings_of
 from ...errors import ShoalError, UsageError
 from .. import output

@@ -6,7 +6,7 @@ import argparse
 import sys
 import time
 
-from ....capabilities.values.phrases import and_more
+from ....capabilities.support.phrases import and_more
 from .. import output
 from ..columns import schedule_text
 from ..command import FORMATS, client, command

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ....capabilities.values.gguf_shape import own_keys, shape_from_gguf
-from ....capabilities.values.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
+from ....capabilities.engines.gguf_shape import own_keys, shape_from_gguf
+from ....capabilities.engines.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
 from .config import LayerKind, ModelConfig
 from .folder import Folder, LocalFolder
 from .gguf import FILE_TYPES, GgufHeader, read_header

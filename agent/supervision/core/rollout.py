@@ -35,7 +35,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
-from ....capabilities.values.phrases import counted
+from ....capabilities.support.phrases import counted
 from .events import ActionOutbox, SupervisorEvent, warning
 from .fallback import CPU_REFUSED, CpuGuard, FastGpuAffinity
 from .roles import Role

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Generator
 
-from ...values.fork_waits import delay_forks
+from ...support.fork_waits import delay_forks
 
 
 class ForkDelay:

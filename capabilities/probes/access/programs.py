@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from ...values.saved_text import encoding_of
+from ...support.saved_text import encoding_of
 from .leftovers import end_writers
 from .running_programs import SHELL, ProgramInShell, RunningProgram
 

@@ -6,7 +6,7 @@ import os
 import re
 from typing import Any, Protocol
 
-from ...values.saved_text import encoding_of
+from ...support.saved_text import encoding_of
 
 MIB = 1024 * 1024
 # Limit of a file in bytes, so that an endless file cannot fill the memory. The largest real ones are pci.ids (1.5 MiB)

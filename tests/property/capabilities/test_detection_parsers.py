@@ -5,6 +5,7 @@ from pathlib import Path
 
 from hypothesis import example, given
 from hypothesis import strategies as st
+from shoal.capabilities.engines.commands import engine_command
 from shoal.capabilities.probes.access.findings import Findings, readable
 from shoal.capabilities.probes.access.reader import integer, members
 from shoal.capabilities.probes.gpu.nvml_session import visible_count
@@ -16,7 +17,6 @@ from shoal.capabilities.probes.software.openai_servers import command_names
 from shoal.capabilities.probes.software.tools import TOOLS, version_in
 from shoal.capabilities.probes.vitals.readings import averages, parse_load
 from shoal.capabilities.values.devices import model_slug
-from shoal.capabilities.values.engine_commands import engine_command
 from shoal.capabilities.values.values import check_key, check_value
 
 import_query = runpy.run_path(str(Path(__file__).parents[2] / "vectors" / "smi.py"))["import_query"]

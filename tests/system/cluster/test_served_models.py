@@ -14,7 +14,7 @@ import pages
 import psutil
 import pytest
 import tiny_model
-from shoal.capabilities.values.engine_commands import TABLES
+from shoal.capabilities.engines.commands import TABLES
 
 pytestmark = [pytest.mark.big, pytest.mark.root]
 REQUEST = """

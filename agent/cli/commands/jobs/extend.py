@@ -6,8 +6,8 @@ import argparse
 import re
 from collections.abc import Sequence
 
+from .....capabilities.support.phrases import counted, exact_time
 from .....capabilities.values.durations import lacks_unit
-from .....capabilities.values.phrases import counted, exact_time
 from ....errors import NoMatch, UsageError
 from ....jobs.agent_client import JobClient
 from ....jobs.extending import extend_job, require_extend

@@ -10,8 +10,8 @@ from shoal.agent.node.clock import Clock
 from shoal.agent.node.engines import CHECK_SECONDS, engines, watch_engines
 from shoal.agent.node.hardware import detect_hardware
 from shoal.agent.node.sections import ENGINES_BYTES, EnginesPayload, PayloadError
+from shoal.capabilities.engines.state import StoredModel
 from shoal.capabilities.survey import DetectWarning, EngineFacts, IgnoredEngine
-from shoal.capabilities.values.engines import StoredModel
 from shoal.placement import Engines, ResidentModel
 from structlog.testing import capture_logs
 

@@ -2,8 +2,8 @@
 
 import attrs
 import pytest
-from shoal.capabilities.values.engine_commands import engine_command
-from shoal.capabilities.values.engines import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
+from shoal.capabilities.engines.commands import engine_command
+from shoal.capabilities.engines.state import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.placement import View, explain_decision
 from shoal.placement.explain.model_advice import advice, model_hints, need_text
 from shoal.placement.resources.demand import Demand

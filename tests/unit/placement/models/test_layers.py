@@ -3,8 +3,8 @@
 import attrs
 import pytest
 from shoal.agent.client.models.config import ModelConfig
-from shoal.capabilities.values.gguf_shape import shape_from_gguf, with_lists
-from shoal.capabilities.values.model_shape import ModelShape
+from shoal.capabilities.engines.gguf_shape import shape_from_gguf, with_lists
+from shoal.capabilities.engines.model_shape import ModelShape
 from shoal.placement.models.model import Engine, Model
 from shoal.placement.models.need import need_of
 

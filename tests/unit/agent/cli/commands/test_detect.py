@@ -6,11 +6,11 @@ import pytest
 from shoal.agent.cli import entry as cli
 from shoal.agent.cli.commands import detect as cli_detect
 from shoal.capabilities import DeviceGroup, NodeCapabilities, survey
+from shoal.capabilities.engines.state import ResidentModel
 from shoal.capabilities.probes.access.findings import DetectWarning
 from shoal.capabilities.record import exports
 from shoal.capabilities.survey import Detection, Directories
 from shoal.capabilities.values import labels
-from shoal.capabilities.values.engines import ResidentModel
 
 FOUND = Detection(
     record=NodeCapabilities(

@@ -1,11 +1,11 @@
 import attrs
 import pytest
+from shoal.capabilities.engines.model_shape import ModelShape
+from shoal.capabilities.engines.state import StoredModel
 from shoal.capabilities.probes.access.http import HttpAnswer
 from shoal.capabilities.probes.software.engines import joined_names
 from shoal.capabilities.probes.software.ollama import address_of
 from shoal.capabilities.survey import detect, sample_engines
-from shoal.capabilities.values.engines import StoredModel
-from shoal.capabilities.values.model_shape import ModelShape
 
 OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
 PS = "http:GET http://127.0.0.1:11434/api/ps"

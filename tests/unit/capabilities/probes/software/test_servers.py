@@ -6,9 +6,9 @@ import socket
 import attrs
 import psutil
 import pytest
+from shoal.capabilities.engines.state import EngineServer, ServedModel
 from shoal.capabilities.probes.access.machine import Process, Uname, system_facades
 from shoal.capabilities.survey import sample_engines
-from shoal.capabilities.values.engines import EngineServer, ServedModel
 
 ANY, LOOPBACK, LAN = "00000000", "0100007F", "0500000A"
 VLLM = {"id": "chat", "owned_by": "vllm", "root": "Qwen/Qwen3-8B", "max_model_len": 40960}

@@ -1,7 +1,7 @@
 import shlex
 
 import pytest
-from shoal.capabilities.values.engine_commands import engine_command
+from shoal.capabilities.engines.commands import engine_command
 
 
 def read(line, **environ):
