@@ -7,9 +7,7 @@ of a supervisor's command.
 import contextlib
 
 from ..values.errors import ValueRefused
-from ..values.forms import Form
-from ..values.values import INT, CapValue
-from .form_terms import FormTerm, Item, Unquoted
+from .form_terms import FormTerm
 from .terms import Equals, MaxInt, MinInt, NotEquals, NotOneOf, OneOf, Scalar
 from .versions import VERSION_BOUNDS
 
@@ -26,7 +24,7 @@ def int_bound(key: str, sign: str, bound: int) -> MinInt | MaxInt:
 
 def by_type(term: FormTerm) -> Scalar:
     """Returns the term that compares the same values by their type; `term` itself if there is none."""
-    values = [_typed(term.form, item) for item in term.items]
+    values = term.values
     first = values[0]
     if term.sign in _EQUALITIES:
         return _EQUALITIES[term.sign](term.key, first)
@@ -37,13 +35,3 @@ def by_type(term: FormTerm) -> Scalar:
     with contextlib.suppress(ValueRefused):  # older releases refuse a bound such as `-0.5` or `.5`
         return VERSION_BOUNDS[term.sign](term.key, first)
     return term
-
-
-def _typed(form: Form, item: Item) -> CapValue:
-    if not isinstance(item, Unquoted):
-        return item
-    if item.is_widened:
-        return item.text.removesuffix(".0")
-    if form is Form.DECIMAL and INT.fullmatch(item.text):
-        return int(item.text)
-    return item.text
