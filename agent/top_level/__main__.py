@@ -4,4 +4,5 @@ import sys
 
 from shoal.agent.cli import main
 
-sys.exit(main())
+if __name__ == "__main__":  # some tools import every module of a package
+    sys.exit(main())
