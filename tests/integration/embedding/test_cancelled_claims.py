@@ -18,8 +18,8 @@ def delay_claim(monkeypatch):
     claim = Claims.claim
     for limit in (
         "api.remote.ANSWER_SECONDS",
-        "api.claims.owners.NODE_SECONDS",
-        "api.claims.coordinator.CALL_SECONDS",
+        "reserving.owners.NODE_SECONDS",
+        "reserving.coordinator.CALL_SECONDS",
     ):
         monkeypatch.setattr(f"shoal.agent.{limit}", 60)  # a timeout would withdraw the claim too
     monkeypatch.setattr("shoal.agent.net.stream.SERVE_SECONDS", 60)
