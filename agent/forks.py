@@ -15,7 +15,8 @@ import socket
 import weakref
 from collections.abc import Callable, Generator
 
-# The inode of each guarded socket. A daemon may close all descriptors, and then get their numbers for its own files.
+# The inode of each guarded socket, to check that its descriptor still refers to that socket. A program that daemonises
+# may close all descriptors, and then reuse their numbers for its own files.
 _sockets: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
 _descriptors: set[int] = set()
 # The descriptors that a thread is passing to a new program, by the thread's id.

@@ -1,6 +1,6 @@
 """Warnings for requests that are valid, but put a condition where the agent does not read it.
 
-Refusing such a request would break programs that an earlier release has answered.
+These requests are not refused, because earlier releases accepted them and programs may still send them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from .arguments import Signature
 
 log: Log = Log("shoal.api")
 
-# The names that other protocols have for `args`. Any other unknown field may belong to a later release.
+# The names that other protocols use for the field `args`. Other unknown fields get no warning, because a later release
+# may define them.
 _GUESSES_FOR_ARGS = ("params", "arguments", "kwargs")
 _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 

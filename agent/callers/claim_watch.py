@@ -1,4 +1,4 @@
-"""`ClaimWatch`: shows which node a search is waiting for, so that `claims/stalls` can give that node up."""
+"""`ClaimWatch`: shows which node a search is waiting for, so that `reserving/stalls` can give that node up."""
 
 from __future__ import annotations
 

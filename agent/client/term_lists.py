@@ -1,6 +1,7 @@
-"""Rewrites the `to_wire()` lists in a call for an agent before 0.16, which knows no terms for measures and series.
+"""Converts serialised requirements (the lists of `to_wire()`) back to text, for agents before 0.16.
 
-Such an agent takes the text of the same requirement, and reads it as it always has.
+Those agents do not know `FormTerm`, which 0.16 uses for `price<=0.5` or `nvidia_driver=535`. They do accept the same
+requirement as text, and apply their own rules to it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from ..late_imports import imported
 
 
 def with_texts(value: Any) -> Any:
-    """Returns a call's `task` or `options`, with text in place of each list that has such a term."""
+    """Returns a call's `task` or `options`, with each requirement that contains a `FormTerm` converted to text."""
     if not hasattr(value, "keys"):
         return value
     fields = dict(value)
@@ -30,5 +31,5 @@ def _text(requirement: Any) -> Any:
     library = imported("shoal.capabilities")
     try:
         return str(library.PlacementRequirement.from_wire(requirement))
-    except library.CapabilityError:  # the agent reports it
+    except library.CapabilityError:  # send an invalid list unchanged, so that the agent reports the error
         return requirement

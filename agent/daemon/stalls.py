@@ -1,4 +1,7 @@
-"""Logs stalls: of the agent's event loop, which other nodes may take for a death, and of a host program's forks."""
+"""Logs stalls of the agent's event loop, and delays of forks in a program that embeds the agent.
+
+A stalled event loop matters because other nodes may declare this node dead.
+"""
 
 import math
 

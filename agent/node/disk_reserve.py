@@ -16,8 +16,8 @@ from .disks import DiskSpace
 MEASURE_SECONDS = 5.0
 # A full disk must regain this percentage of the reserve, so that the node does not close and open with each file.
 _REOPEN_PERCENT = 110
-# A disk lacks inodes below this number, because a job needs several. A tiny file system must only keep 1 % free.
-# The node opens again at twice the number.
+# A disk with fewer free inodes than this counts as full, because a job needs several. For a tiny file system, the limit
+# is 1 % of its inodes. The node takes work again when twice the limit is free.
 _FEW_INODES = 100
 # Limit of the path in a reason. Other nodes drop a reason of more than `sections.REASON_CHARACTERS`.
 _PATH_CHARACTERS = 100
@@ -35,11 +35,12 @@ class DiskReserve:
         self._reserve_mb = reserve_mb
         self._reopen_mb = -(-reserve_mb * _REOPEN_PERCENT // 100)
         self._shortages: list[tuple[str, _Lack]] = []
-        """Each full path with what it lacks, the oldest shortage first."""
+        """Each path whose disk is full, and whether space or inodes ran out. The oldest shortage comes first."""
 
     def observe(self, disks: Mapping[str, DiskSpace]) -> None:
         """Takes the measurements of all watched paths. An amount that is unknown (None) changes nothing."""
-        self._shortages = [(path, lack) for path, lack in self._shortages if path in disks]  # a reload can remove one
+        # Forget the paths that a reload of the settings has removed.
+        self._shortages = [(path, lack) for path, lack in self._shortages if path in disks]
         if not self._reserve_mb:
             return
         for path, space in disks.items():

@@ -6,12 +6,15 @@ _ID_DIGITS = 16
 
 
 def new_id() -> str:
-    """Makes up an id for a claim. Only such ids may be shortened: a user's own is often the start of another."""
+    """Returns a random id for a claim.
+
+    Only generated ids may be shortened, because an id that a user chose is often a prefix of another id.
+    """
     while not is_made_up(claim_id := os.urandom(_ID_DIGITS // 2).hex()):
         pass
     return claim_id
 
 
 def is_made_up(claim_id: str) -> bool:
-    """Returns True for an id of `new_id`. One of decimal digits alone is more likely a user's timestamp."""
+    """Returns True if the id looks like a result of `new_id`. An all-decimal id is more likely a user's timestamp."""
     return len(claim_id) == _ID_DIGITS and not claim_id.strip("0123456789abcdef") and not claim_id.isdecimal()

@@ -1,6 +1,7 @@
 """Prints a requirement as release 0.15.0 did, for the digest of a supervisor's command.
 
-Another digest replaces the workers, so this text must never change. It is only hashed: parsing it may give other terms.
+This text must never change, because a supervisor replaces its workers when the digest changes. The text is only hashed;
+parsing it may give different terms.
 """
 
 import copy
@@ -14,7 +15,8 @@ from .format import write_term
 from .plain_terms import by_type
 from .terms import AnyOf, Constraint, Not
 
-# Quoted text, which stays as it is, or an Int with the mark that a measure has needed since 0.16.
+# Matches `int(5)`, which 0.15.0 printed as `5` for a measure. Also matches quoted text, so that nothing inside quotes
+# is replaced.
 _QUOTED_OR_INT = re.compile(r'("(?:\\.|[^"\\])*")|int\((-?[0-9]+)\)')
 
 
@@ -31,7 +33,7 @@ def _term_text(term: Constraint) -> str:
         case FormTerm():
             text = write_term(by_type(term))
         case _:
-            text = write_term(copy.deepcopy(term))  # a copy forgets that a size was typed with its unit
+            text = write_term(copy.deepcopy(term))  # the copy drops `has_unit`, so a size is printed without `MiB`
     if form_of_key(term.key) is Form.DECIMAL:
         return _QUOTED_OR_INT.sub(lambda found: found[1] or found[2], text)
     return text

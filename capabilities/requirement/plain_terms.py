@@ -1,7 +1,8 @@
-"""Converts form terms to the terms that releases before 0.16 parse from the same text, where the type decides.
+"""Converts each `FormTerm` to the term that releases before 0.16 parse from the same text.
 
-Two things must not change with a release, and use these terms: the `op` and `wanted` of an explanation, and the digest
-of a supervisor's command.
+Those releases compare a value by its type (Int or Str), whatever its key. Their terms are still used for two things
+that must stay the same across releases: the fields `op` and `wanted` of an explanation, and the digest of a
+supervisor's command.
 """
 
 import contextlib
@@ -23,7 +24,7 @@ def int_bound(key: str, sign: str, bound: int) -> MinInt | MaxInt:
 
 
 def by_type(term: FormTerm) -> Scalar:
-    """Returns the term that compares the same values by their type; `term` itself if there is none."""
+    """Returns the term that releases before 0.16 parse from this term's text; `term` itself if they have none."""
     values = term.values
     first = values[0]
     if term.sign in _EQUALITIES:

@@ -1,7 +1,7 @@
 """Lets releases before 0.16, which have no form terms, load a pickled requirement.
 
-The pickle has the terms that such a release parses from the same text. An extra key, which attrs ignores there, has
-the form terms as plain values.
+The pickle holds the terms that such a release would parse from the same text. The form terms are stored as plain values
+under an extra key, which older releases ignore and this release restores.
 """
 
 import itertools
@@ -13,12 +13,13 @@ from .plain_terms import by_type
 from .terms import AnyOf, Constraint, Not
 
 _Class = TypeVar("_Class", bound=type)
-# The state's key for the sign and the items of each form term, by the position of the term in `_replaced`.
+# The extra key in the pickled state. It holds the sign and the items of each form term, by the position at which
+# `_replaced` visits the term.
 _FORM_TERMS = "form terms"
 
 
 def portable(kind: _Class) -> _Class:
-    """Decorates `PlacementRequirement`."""
+    """A class decorator that makes the pickles of `PlacementRequirement` loadable by older releases."""
     state_of, restore = vars(kind)["__getstate__"], vars(kind)["__setstate__"]
 
     def portable_state(requirement: Any) -> Any:

@@ -39,11 +39,11 @@ class _ForkTracer(functools.partial[Any]):
 
 
 def _trace_no_calls(_frame: FrameType, _event: str, _argument: object) -> None:
-    """The thread's trace function while an exception is pending. Without one, Python traces no frame."""
+    """Does nothing. Python calls a frame's trace function only if the thread has a trace function too."""
 
 
 def _raise_after_fork(error: BaseException, fork_offset: int, frame: FrameType, event: str, _argument: object) -> None:
-    """Raises `error` where the handlers around the fork get it.
+    """A trace function that raises `error` after the fork, inside the `try` and `with` blocks around the fork.
 
     In `with lock: return os.fork()`, the next instruction is already the block's cleanup, and an exception there would
     skip the cleanup. So the exception then waits until the function returns.
@@ -76,7 +76,9 @@ def delay_forks(
             _ForkTracer(_raise_after_fork, error, forking.f_lasti).install(forking)
 
     def in_child() -> None:
-        if _is_interrupted():  # the parent will not look after this child, which may have inherited a held lock
+        # Exit the child at once. The parent gets an exception in place of the child's pid, and the child may have
+        # inherited a lock that is held.
+        if _is_interrupted():
             os._exit(1)
         after_in_child()
 

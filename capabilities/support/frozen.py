@@ -9,8 +9,8 @@ import sys
 def executable_is_frozen_program() -> bool:
     """Returns True if starting `sys.executable` would run this program again, and not Python.
 
-    Some frozen programs ship a real interpreter, and `sys.executable` names that. Only the name tells the two apart,
-    because a trial run is the very harm to avoid.
+    Some frozen programs ship a real interpreter, and `sys.executable` then names that interpreter. The two cases are
+    told apart by the file name, because a trial run could start the whole program again.
     """
     if not getattr(sys, "frozen", False):
         return False

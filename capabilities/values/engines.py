@@ -1,4 +1,4 @@
-"""The module path that pickles of all releases name. Import from `engines/state` instead."""
+"""Keeps the old module name of these classes, which pickles use. New code imports them from `engines/state`."""
 
 from ..engines.state import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 

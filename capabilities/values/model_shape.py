@@ -1,4 +1,4 @@
-"""The module path that pickles of all releases name. Import from `engines/model_shape` instead."""
+"""Keeps the old module name of `ModelShape`, which pickles use. New code imports it from `engines/model_shape`."""
 
 from ..engines.model_shape import ModelShape
 

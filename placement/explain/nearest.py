@@ -11,7 +11,8 @@ from ..rules.filter import Reason, ReasonKind
 from ..rules.situation import Situation
 from .feasibility import Excluded, is_lasting, lasting_first, missed_by, would_fit
 
-# The reasons by which the caller has ruled a node out. Such a node is no help, however little else it lacks.
+# The reasons which mean that the caller's own request excludes a node. Suggesting such a node would not help, even if
+# it fits in every other way.
 _UNWANTED = frozenset((ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANTI_AFFINITY, ReasonKind.LABEL_NEEDED))
 
 
@@ -35,7 +36,7 @@ class _Distance(NamedTuple):
 def _distance(pair: Excluded, situation: Situation) -> _Distance:
     """Ranks a node last if the caller has ruled it out, or if it has none of the GPUs that the task needs.
 
-    Among the other nodes, what waiting cannot cure weighs more than what it can.
+    Among the other nodes, a permanent shortfall counts for more than a shortfall that ends when resources are released.
     """
     node, reasons = pair
     demand = situation.task.demand
@@ -52,7 +53,7 @@ def _distance(pair: Excluded, situation: Situation) -> _Distance:
         is_unknown,
         _missed(node, lasting),
         _missed(node, passing),
-        ReasonKind.AGENT_VERSION not in kinds,  # an upgrade is nearer than hardware that is missing altogether
+        ReasonKind.AGENT_VERSION not in kinds,  # a node that needs an upgrade ranks before a node without the hardware
         node.name,
     )
     return _Distance(may_never_fit=bool(lasting) or is_unknown, details=details)

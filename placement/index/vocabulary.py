@@ -9,11 +9,11 @@ from .view import View
 
 
 def words_of_view(view: View, rest: str) -> tuple[str, ...]:
-    """Returns `cluster_words` for a view. Every placement of a description asks, so the answers are cached."""
+    """Returns the words of a description that name a label or node in the view (see `cluster_words`). Cached."""
     index = view.index
 
     def any_has_label(key: str, word: str) -> bool:
-        # Words that are no key must not each cost a pass over all nodes, and a place in the index's cache.
+        # Reject a word that is no label key first, to save a scan of all nodes and an entry in the index's cache.
         if not any(key in keys for keys in key_sets):
             return False
         return bool(index.where(index.present, ("spelled", key, word), lambda node: has_label(node, key, word)))

@@ -10,12 +10,12 @@ from .node_record import NodeRecord
 
 
 def has_label(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
-    """Returns True if the word means the node's value of this label."""
+    """Returns True if a word of a description equals the node's value of the label `key` (see `is_spelled`)."""
     return node.capabilities is not None and is_spelled(node.capabilities.get(key), word)
 
 
 def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
-    """Returns `cluster_words` for a list of nodes."""
+    """Returns the words of a description that name a label or node among these nodes (see `cluster_words`)."""
     living = (node.capabilities for node in nodes if node.state.is_living)
     records = [record.labels for record in living if record is not None]
 

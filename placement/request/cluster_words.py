@@ -1,6 +1,7 @@
-"""Finds the labels and nodes that a description names, as in `in rack a` and `on box`. The answer quotes these words.
+"""Finds the labels and nodes that a task's description names, as in `in rack a` and `on box`, for a warning.
 
-Only the cluster can tell `rack a` from `rack server`. The words are not obeyed, because they may still be prose.
+Only the nodes' actual labels show that `rack a` names a label and `rack server` does not. Placement does not act on
+these words, because they may still be ordinary prose.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from ...capabilities.values.values import CapValue
 from .numerals import with_digits
 from .task import Task, task_with
 
-# Limit of cached texts. Programs repeat a few.
+# Size of the cache of descriptions, which helps because programs tend to repeat a few descriptions.
 _MAX_CACHED = 256
 
 _WORD = r"\w(?:[\w./-]*\w)?"
@@ -32,7 +33,10 @@ def is_spelled(value: CapValue | None, word: str) -> bool:
 
 
 def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Callable[[str], bool]) -> tuple[str, ...]:
-    """Returns each label key before one of its values, and each `on` before a node's name. `rest`: `Reading.rest`."""
+    """Returns the phrases in `rest` that name a label and its value (`rack a`), or a node (`on box`).
+
+    `rest`: the part of the description that the parser did not use (`Reading.rest`).
+    """
     labels, nodes = _candidates(rest)
     return (
         *(words for words, key, value in labels if is_label(key, value)),
@@ -42,13 +46,13 @@ def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Call
 
 @functools.lru_cache(_MAX_CACHED)
 def _candidates(rest: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
-    """Returns the words that could be a label, with key and value, and those that could be a node, with its name."""
+    """Returns the phrases that may name a label, as (phrase, key, value), and a node, as (phrase, name)."""
     return _PAIR.findall(rest), [(found[0], found[1]) for found in _ON_NAME.finditer(rest)]
 
 
 def with_cluster_words(task: Task, find: Callable[[str], tuple[str, ...]]) -> Task:
     """Adds to the task's left-over words those that name a label or a node. `find`: `cluster_words` for a cluster."""
-    read = getattr(task, "reading", None)  # a program's stand-in for a task may lack it
+    read = getattr(task, "reading", None)  # a mock or another duck-typed task may lack `reading`
     if read is None or not read.rest:
         return task
     words = find(read.rest)

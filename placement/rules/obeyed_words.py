@@ -1,4 +1,4 @@
-"""Decides whether a call says in its arguments what the ignored words of its description say.
+"""Decides whether a call's arguments already express the words that were ignored in its task's description.
 
 `a GPU in rack a` needs no warning if the call also requires `rack=a`. With `rack=b` it still gets one.
 """
@@ -27,7 +27,7 @@ _NUMBER = re.compile(r"(?<![\w.])x?([0-9]+(?:\.[0-9]+)*)")
 _MACHINES = frozenset(("node", "nodes", "machine", "machines", "servers", "hosts", "boxes", "computers"))
 _GPUS = frozenset(("gpu", "gpus", "cards"))
 _CPUS = frozenset(("cpu", "cpus", "vcpu", "vcpus", "core", "cores", "threads"))
-# The subjects of a number in a description, and how a requirement's term on the same subject begins.
+# Maps what a number in a description refers to, to the start of a requirement's term about the same thing.
 _SUBJECTS = {
     "cuda": r"cuda",
     "rocm": r"\w*rocm",
@@ -39,7 +39,10 @@ _SUBJECTS = {
 
 
 def is_obeyed(words: str, situation: Situation, chosen: Chosen) -> bool:
-    """Returns True if the call obeys these quoted words in another way. `chosen`: empty after a refusal."""
+    """Returns True if the call's other arguments already do what these ignored words ask for.
+
+    `chosen`: the nodes that were selected; empty if the request was refused.
+    """
     required = situation.task.requirement or PlacementRequirement()
     if is_term(words) and _is_required(words, required, chosen):
         return True
@@ -68,7 +71,7 @@ def _is_selected(words: str, required: PlacementRequirement, chosen: Chosen) -> 
     first, *others = words.replace(": ", " ").split()
     last = others[-1] if others else first
     names_nodes = _names_nodes(required)
-    if not chosen:  # no answer contradicts the words, so it is enough that the requirement has them
+    if not chosen:  # with no chosen node to check, it is enough that the requirement mentions the words
         return last in re.split(r"[^\w.-]+", str(required).lower()) and not _NUMBER.search(words)
     if names_nodes and (first == "on" or not others) and all(node.name.lower() == last for node in chosen):
         return True
@@ -108,7 +111,7 @@ def _is_number_given(words: str, situation: Situation, chosen: Chosen) -> bool:
 
 
 def _amount_given(words: str, situation: Situation, chosen: Chosen) -> float | None:
-    """Returns how many of the things that the words count the answer provides; None if the words count nothing."""
+    """Returns the number of nodes, GPUs or CPUs that the call provides, whichever the words count; else None."""
     demand = situation.task.demand
     if re.match(r"-|[cg]pu [0-9]", words):  # a flag's value, or the index of a device
         return None

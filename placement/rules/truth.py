@@ -1,4 +1,4 @@
-"""The truth value of `Found` and `Decision`, and the only output of placement.
+"""Warns when a program tests the truth of an empty `Found` or `Decision`. Placement logs nothing else.
 
 Both are true even if no node fits, because programs write `if found:` to tell a result from None. A client's results
 are false in that case, so a program that tests an empty result may well be wrong. The first such test is logged.
@@ -7,7 +7,7 @@ are false in that case, so a program that tests an empty result may well be wron
 import functools
 
 
-@functools.cache  # once in a process, because a runtime may repeat the test for each actor
+@functools.cache  # warn only once per process, because an actor runtime may repeat the test for each actor
 def warn_of_truth_test() -> None:
     import logging
 
@@ -19,7 +19,10 @@ def warn_of_truth_test() -> None:
 
 
 def prefer_mixins(subclass: type, result: type) -> None:
-    """Lets the special methods of a subclass's other bases win over those of `result`, which once had none."""
+    """Gives the `__len__`, `__bool__` and similar methods of a subclass's mixins priority over those of `result`.
+
+    In earlier releases `result` had no such methods, so existing subclasses rely on those of their mixins.
+    """
     for name in ("__bool__", "__len__", "__iter__", "__contains__", "__getitem__"):
         owners = [base for base in subclass.__mro__ if name in vars(base)]
         if len(owners) > 1 and owners[0] is result:

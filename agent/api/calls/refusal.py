@@ -1,4 +1,7 @@
-"""Words the refusal of `reserve`: its first line, and the free capacity of each domain for a group with `same`."""
+"""Builds parts of the error with which `reserve` refuses a request.
+
+These are the first line of the message and, for a group with `same`, the free capacity of each domain, such as a rack.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from ....placement.rules.select import Decision
 from ...reserving.request import Outcome
 from ..registry import Answer
 
-# The reasons that concern something else than the amounts of the request.
+# The reasons for excluding a node that have nothing to do with how many CPUs, GPUs or MiB the request needs.
 _NO_AMOUNTS = frozenset(
     (
         ReasonKind.CONSTRAINT,
@@ -36,9 +39,9 @@ _NO_AMOUNTS = frozenset(
 
 
 def first_line(decision: Decision, outcome: Outcome, found: Verdict, view: View, named: tuple[str, str] | None) -> str:
-    """Returns the gist of a refusal: what no node has, the nearest node, and what that node lacks.
+    """Returns a refusal's first line: what no node has, which node comes nearest to fitting, and what it lacks.
 
-    `named`: the word and the id of the only node that the request accepts.
+    `named`: if the request accepts only one node, the name that the caller gave for that node, and the node's id.
     """
     task = decision.situation.task
     what = str((task.model is None and task.demand) or "what the task needs")
@@ -46,7 +49,7 @@ def first_line(decision: Decision, outcome: Outcome, found: Verdict, view: View,
         state = "is dead" if node is not None and node.state is NodeState.DEAD else "has left the cluster"
         return f"{named[0] if node is None else node.name} {state}, and cannot give {what}"
 
-    # A node's own answer is more recent than the view.
+    # Prefer the reason that a node itself gave for refusing, because the gossiped view may be out of date.
     nearest = None
     cause = next(
         (f"{node.name}: {why}" for node, why in outcome.refusals if named or node.name not in outcome.silent), ""
@@ -60,13 +63,16 @@ def first_line(decision: Decision, outcome: Outcome, found: Verdict, view: View,
 
 
 def _living_kinds(decision: Decision) -> list[list[ReasonKind]]:
-    """Returns the kinds of the reasons against each living node that is excluded."""
+    """Returns, for each excluded node that is still alive, the kinds of the reasons for its exclusion."""
     excluded = decision.filtered.excluded
     return [[reason.kind for reason in reasons] for node, reasons in excluded if not node.state.is_gone]
 
 
 def _cut_short(decision: Decision, outcome: Outcome, what: str) -> str:
-    """Says that a limit or a silent node has ended the search, so that some node may have the capacity; or else ""."""
+    """Returns a message if a limit or an unresponsive node has cut the search short; otherwise "".
+
+    The message must not say that capacity is lacking, because some node may have enough.
+    """
     if outcome.gave_up:
         return f"the search for {what} gave up before it had asked every node{outcome.silence}"
     if full := _living_kinds(decision).count([ReasonKind.CLAIM_LIMIT]):
@@ -77,7 +83,7 @@ def _cut_short(decision: Decision, outcome: Outcome, what: str) -> str:
 
 
 def _summary(decision: Decision, found: Verdict, nearest: Excluded | None, what: str) -> str:
-    """Says what no node has. It blames the amounts only if the nearest node lacks an amount."""
+    """Returns a summary such as "no node fits". It names the amounts only if the nearest node has too little."""
     if found is Verdict.BUSY:
         return f"no node has {what} free now"
     if nearest is None:

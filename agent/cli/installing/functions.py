@@ -1,7 +1,7 @@
 """The public functions `install` and `uninstall`. They turn keywords into a command line, and run it in a child.
 
-So Python and the shell install the same command. They are no keywords of `supervise` and the others, because those
-do nothing until a `with` block begins, and end with it.
+Python and the shell therefore install exactly the same command. Installing is not a keyword of `supervise` and similar
+methods, because those methods act only for the duration of a `with` block.
 """
 
 from __future__ import annotations

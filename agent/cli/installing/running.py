@@ -32,9 +32,15 @@ class UnitRun:
         self.installed: InstalledCommand = installed
         self.progress: ProgressSender = ProgressSender(installed.token)
         self.failure_is_final: bool = self.progress.was_heard
-        """At a boot, an unproven command may fail only because its files or nodes are not there yet."""
+        """True if `--install` is waiting for the result. False at boot, when a failure may be temporary.
+
+        At boot, a command may fail only because its files or other nodes are not available yet.
+        """
         self.has_stored_socket: bool = os.environ.get("LISTEN_PID") == str(os.getpid())
-        """sd_listen_fds(3). It is read here, before the stored variables replace those of systemd."""
+        """True if systemd has passed a socket to this process (see sd_listen_fds(3)).
+
+        `LISTEN_PID` must be read now, before the command's stored environment replaces that of systemd.
+        """
 
     def prove(self) -> None:
         """Records that the command works, and drops the earlier commands that were kept for a rollback."""
@@ -93,7 +99,8 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
             Refused(f"cannot enter {installed.directory}, where the command was installed: {error.strerror}")
         )
     else:
-        code = main(installed.words, {"install": False, "unit_run": run})  # these are the very words that were typed
+        # The stored arguments still contain `--install`, so override that flag.
+        code = main(installed.words, {"install": False, "unit_run": run})
     if 0 < code < SIGNALLED:
         run.fail(code)
     return code if unit.is_installed else 0  # systemd would list a removed unit as failed

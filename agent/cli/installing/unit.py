@@ -1,8 +1,8 @@
 """`UserUnit`: the files of one installed command, and the calls to the user's systemd.
 
-The unit has none of the command in its text, so no argument meets systemd's quoting, `%` or `$`. All else lies in a
-folder under the machine's id. With a shared home, the unit therefore runs only where that folder exists, and each
-machine has its own command and interpreter.
+The unit file does not contain the command, so arguments need no escaping of systemd's quotes, `%` or `$`. The command
+is stored in a folder that is named after the machine's id. With a shared home directory, the unit therefore runs only
+on machines that have such a folder, and each machine has its own command and interpreter.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ class UserUnit:
         return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
 
     def remove(self) -> None:
-        """Keeps the unit's own file while another machine of this home has a command installed for it."""
+        """Deletes the command's files, and the unit file unless another machine with this home still uses it."""
         shutil.rmtree(self._folder)
         self._version_file.unlink(missing_ok=True)
         if not any(self._folder.parents[1].glob(f"*/{self.name}/{_COMMANDS}")):

@@ -1,4 +1,4 @@
-"""Makes the host program's forks wait while a probe is in a step that a child must not inherit half done."""
+"""Delays the forks of a program that embeds the agent, while a probe does something that is unsafe to fork in."""
 
 import contextlib
 import sys
@@ -44,7 +44,7 @@ class ForkDelay:
 
     def _before_fork(self) -> None:
         if threading.get_ident() in self._running.copy().values():
-            return  # the step itself forks: gevent starts programs by `os.fork`
+            return  # a step must not wait for itself; this happens under gevent, which starts programs by `os.fork`
         deadline = time.monotonic() + self.seconds
         if not self._forking.acquire(timeout=self.seconds) or self._hung in self._running:
             return

@@ -28,7 +28,8 @@ POLL_SECONDS = 0.02
 _LATE_READS = 3
 # Limit of one read in bytes. It is the size of a pipe, so one read empties it.
 _READ_BYTES = 64 * 1024
-# Set once the host has reaped a program. That reveals reapers that `signal.getsignal` cannot see: threads, and C code.
+# Set once the embedding program has reaped a probe's child process, and so has taken its exit status. This detects
+# reaping by threads and by C code, which `signal.getsignal` cannot reveal.
 _host_has_reaped = threading.Event()
 
 
@@ -58,7 +59,7 @@ def run(
             try:
                 return _collect(RunningProgram(argv, unprivileged=unprivileged), deadline, limit)
             except ChildProcessError:
-                _host_has_reaped.set()  # the output is worthless without the status, so the program runs again
+                _host_has_reaped.set()  # the exit status is lost, so run the program again, in a shell that reports it
         return _collect(ProgramInShell(argv, unprivileged=unprivileged), deadline, limit)
     except TimeoutError as late:
         raise TimeoutError(f"{late} (the limit is {seconds:g} s)") from None
