@@ -25,7 +25,7 @@ from ..errors import ShoalError, TryAgain
 from ..node.claims.ledger import STOPPING_HINT
 from ..protocol.id_conflicts import OTHER_CLAIM
 from .burst import Burst
-from .local_agent import LocalAgent
+from .local_agent import RequestingAgent
 from .node_renewals import NodeRenewals
 from .own_stops import OwnStops, WantedCapacity
 from .owners import WITHDRAW_SECONDS, Later, Owners, Run
@@ -84,7 +84,7 @@ class _Granted(NamedTuple):
 class Coordinator:
     """Gets claims for the callers of one agent. The types of `run` and `later` are described in `owners`."""
 
-    def __init__(self, agent: LocalAgent, run: Run, later: Later) -> None:
+    def __init__(self, agent: RequestingAgent, run: Run, later: Later) -> None:
         self._agent = agent
         self.owners: Owners = Owners(agent, run, later)
         self.own_stops: OwnStops = OwnStops(self.owners)

@@ -1,4 +1,4 @@
-"""`LocalAgent`: what reservations need from the agent that they run in. `api.agent_handle` extends it."""
+"""`RequestingAgent`: what reservations need from the agent that they run in. `api.agent_handle` extends it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ..node.keys.keyring import KeyManager
 
 
-class LocalAgent(Protocol):
+class RequestingAgent(Protocol):
     """The requester's own agent. Use it only in trio's thread."""
 
     subscriptions: Subscriptions

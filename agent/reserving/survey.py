@@ -12,7 +12,7 @@ from ..callers.caller import Caller
 from ..errors import Refused, ShoalError, TryAgain
 from ..protocol.claim_ids import is_made_up
 from ..protocol.frames import Answer
-from .local_agent import LocalAgent
+from .local_agent import RequestingAgent
 from .owners import Owners, for_each
 
 # In a cluster of up to this many nodes, all are asked. In a larger one, only those known to have claims or waiters.
@@ -163,7 +163,7 @@ def is_stopping(claim: Answer) -> bool:
     return bool(claim.get("cancelled") or claim.get("stopping"))
 
 
-def is_same_user(agent: LocalAgent, caller: Caller, name: str) -> bool:
+def is_same_user(agent: RequestingAgent, caller: Caller, name: str) -> bool:
     """Returns True if the caller is the user with this name, on whichever node.
 
     Always False in a cluster without a key, where anybody could claim any name.
