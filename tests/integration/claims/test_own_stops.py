@@ -13,8 +13,8 @@ from shoal.agent.reserving import own_stops
 def _long_patience(monkeypatch):
     """A request that waits in vain then fails its test, and a loaded machine does not."""
     monkeypatch.setattr(own_stops, "STOP_SECONDS", 600)
-    for module in ("claims.coordinator", "calls.claims"):
-        monkeypatch.setattr(f"shoal.agent.api.{module}.CALL_SECONDS", 600)
+    for module in ("reserving.coordinator", "api.calls.claims"):
+        monkeypatch.setattr(f"shoal.agent.{module}.CALL_SECONDS", 600)
 
 
 async def cancelled_worker(lab, claim_id, seconds, task_status):

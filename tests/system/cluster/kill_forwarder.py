@@ -61,22 +61,24 @@ def run_agent(config, *more):
 
 
 def run_forwarder(seed):
-    ask_node, send_all = remote.RemoteCalls.ask, trio.SocketStream.send_all
+    ask_node = remote.RemoteCalls.ask
 
     async def ask(agent, node, name, arguments, caller):
         current.set(arguments.get("claim_id", ""))
         return await between_steps(ask_node, None, "before-answer")(agent, node, name, arguments, caller)
 
-    async def send_in_halves(connection, data):
-        await between_steps(send_all, "before-send", "half-sent")(connection, data[: len(data) // 2])
-        await send_all(connection, data[len(data) // 2 :])
+    async def send_in_halves(connection, payload):
+        frame = stream._LENGTH.pack(len(payload)) + payload
+        await between_steps(connection.send_all, "before-send", "half-sent")(frame[: len(frame) // 2])
+        await connection.send_all(frame[len(frame) // 2 :])
 
-    remote.RemoteCalls.ask, trio.SocketStream.send_all = ask, send_in_halves
+    remote.RemoteCalls.ask, stream._send = ask, send_in_halves
     remote.ANSWER_SECONDS = 60  # a call waits at its step until all others have reached theirs
     take = KeptStreams.take
     KeptStreams.take = lambda kept, route: None if current.get().endswith(":before-connect") else take(kept, route)
     stream._connect = between_steps(stream._connect, "before-connect")
-    stream._receive = between_steps(stream._receive, "before-reply", "after-reply")
+    stream._next_bytes = between_steps(stream._next_bytes, "before-reply")
+    stream._receive = between_steps(stream._receive, None, "after-reply")
     run_agent(CONFIG, "--join", seed)
 
 
