@@ -1,18 +1,22 @@
-"""`Burst`: identical concurrent requests that may wait. They search in parallel, but finish in order of arrival.
+"""`Burst`: lets identical requests search for resources in parallel, but finish in their order of arrival.
 
-A wait group gets one grant for each round trip, on the first node that offers it a turn. That is fair when capacity is
-short, but it is slow on an idle cluster, and ignores the option `pick`. So a request tries a search first:
+This module handles requests that are willing to wait for capacity. Identical waiting requests form a wait group, which
+queues at the nodes. A wait group gets only one grant per network round trip, from the first node that offers capacity.
+That is fair when capacity is short. But it is slow on an idle cluster, and it ignores the option `pick`. So before a
+request joins a wait group, it searches for a free node, in three steps:
 
-    1. Admission   Requests start in order of arrival, while the view shows capacity for all that have started.
-                   If there is a wait group, the request joins the group instead, unless the group is about to drain.
-    2. Search      Up to `_AT_ONCE` searches run at the same time. `stalls` moves them away from a silent node.
-    3. Commit      A request withholds its result until all older ones have left the burst. If one of those has
-                   had to queue, the request releases its claim, and queues behind it.
+    1. Admission   Requests start in order of arrival, as long as the local view of the cluster shows capacity for all
+                   of them. If a wait group exists and is not about to empty, the request joins that group instead.
+    2. Search      Up to `_AT_ONCE` searches run at once. The module `stalls` steers them away from unresponsive nodes.
+    3. Commit      A request withholds its result until all older requests have left the burst. If an older request
+                   has had to join the wait group, this request releases its claim and joins the group too.
 
-The view may be wrong, so step 1 only makes a release in step 3 rare. Step 3 alone keeps the order.
+Step 3 is what guarantees the order. Step 1 cannot, because the view may be out of date. Step 1 only makes it rare that
+step 3 has to release a claim.
 
-Example: A, B and C each want a GPU. The view shows three, but only one is free, and B's claim reaches the node first.
-A is refused, and queues. B then releases the GPU and queues, and so does C. The wait group gives the GPU to A.
+Example: A, B and C each want a GPU. The view shows three free GPUs, but only one is free, and B's request reaches the
+node first. A is refused, and joins the wait group. B then releases the GPU and joins the group, followed by C. The wait
+group gives the GPU to A.
 """
 
 from __future__ import annotations
@@ -32,7 +36,8 @@ from .waitlist import Waitlist
 # Maximum number of requests that have started to search but have not returned their result. Results are returned in
 # order, so this also bounds the granted claims that sit unused behind one slow search.
 _AT_ONCE = 2 * REQUESTS_AT_ONCE
-# A claim that was held back for more seconds than this is renewed first, because the caller assumes a full lease.
+# A granted claim may be held back until older requests have finished. If that takes more than this many seconds, the
+# claim is renewed before it is returned, because the caller assumes that the lease has only just begun.
 _FRESH_SECONDS = 0.2
 
 
@@ -48,7 +53,10 @@ class Burst:
         self._entrance = trio.StrictFIFOLock()
         """Held by the next request that wants to start its search, so that only one request checks for capacity."""
         self._admitted: list[trio.Event] = []
-        """One event for each request that may search, oldest first. It is set when all older requests have left."""
+        """One event for each request that is allowed to search, oldest first.
+
+        A request's event is set when all older requests have left the burst.
+        """
         self._left = trio.lowlevel.ParkingLot()
         """Wakes the request that holds `_entrance` whenever a searching request leaves the burst."""
         self._credit = 0
@@ -57,8 +65,11 @@ class Burst:
     async def search(self, request: ReserveRequest, since: float, deadline: float, once: SearchOnce) -> Outcome | None:
         """Searches for a claim. Returns the final outcome, or None if the request must join the wait queue.
 
-        After None, the caller must queue the request without a trio checkpoint in between, to keep the order. `since`:
-        when the request began to wait. `deadline`: when the request gives up, even during its search.
+        If the result is None, the caller must add the request to the wait queue before its next trio checkpoint.
+        Otherwise a younger request could overtake this one.
+
+        `since` is the time at which the request began to wait. `deadline` is the time at which the request gives up,
+        even if it is still searching.
         """
         is_follower = self.size > 0
         outcome: Outcome | None = None
@@ -86,7 +97,10 @@ class Burst:
 
     @contextlib.contextmanager
     def _entered(self) -> Generator[trio.Event]:
-        """Counts a request as part of the burst during the block. Yields the event that `_admitted` holds for it."""
+        """Counts a request as part of the burst for the duration of the block.
+
+        Yields the request's event, which is set once the request is the oldest of those that are allowed to search.
+        """
         is_oldest = trio.Event()
         self.size += 1
         self._stalls.note_requests(self.size)
@@ -130,14 +144,18 @@ class Burst:
         if ahead >= _AT_ONCE or self._waitlist.has_equal(request):
             return False
         if self._credit <= 0:
-            # Counting capacity runs a costly placement, so count enough for the requests that are likely to follow too.
+            # Counting free capacity runs the placement algorithm, which is slow. So look for enough capacity to admit
+            # the next several requests too, and remember the surplus in `_credit`.
             capacity = await Search(self._owners, request).count_capacity(2 * ahead + REQUESTS_AT_ONCE)
             self._credit = capacity - ahead
         # The other requests may have finished while the capacity was being counted.
         return self._credit > 0 or not self._admitted
 
     async def _renewed(self, request: ReserveRequest, outcome: Outcome) -> Outcome | None:
-        """Renews the outcome's claims and returns it. Returns None if a claim has ended or its node does not answer."""
+        """Renews the claims in `outcome`, and returns the outcome with the renewed claims.
+
+        Returns None if one of the claims has ended, or if its node does not answer.
+        """
         async with self._owners.unless_delivered(request.caller) as kept:
             kept.extend(outcome.claims)
             claims = await Search(self._owners, request).confirmed(outcome.claims, outcome.parts)

@@ -23,8 +23,8 @@ REQUESTS_AT_ONCE = 16
 # A request that has run for this many seconds no longer counts towards `REQUESTS_AT_ONCE`. Such a request is only
 # waiting for an unresponsive node or a slow GPU driver, which puts no load on the agent.
 _SLOW_SECONDS = 1.0
-# Maximum seconds that a request waits in the queue. Queueing and running together must fit in the client's 30 s
-# timeout.
+# Maximum seconds that a new request waits in a `RequestQueue`. This wait plus the time to run the request must stay
+# below the client's timeout of 30 s.
 _START_SECONDS = 15.0
 
 
@@ -34,7 +34,10 @@ class CallQueue:
     def __init__(self) -> None:
         self._running = 0
         self._waiting: list[tuple[float, int, trio.Event]] = []
-        """A heap of waiting calls by deadline. Entries whose event is set have started or given up, and are skipped."""
+        """A heap of the waiting calls, ordered by deadline.
+
+        If an entry's event is already set, its call has started or given up, and the entry is skipped.
+        """
         self._numbers = itertools.count()
 
     @contextlib.contextmanager

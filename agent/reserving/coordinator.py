@@ -48,17 +48,19 @@ _MAX_GRANTS = 4096
 # Meanwhile it checks its view of the cluster every `_POLL_SECONDS`.
 _SETTLE_SECONDS = 3.0
 _POLL_SECONDS = 0.05
-# For this many seconds after a wait has ended, the agent remembers when the wait began. A job that fails to start asks
-# again, and can then keep its position in the wait queue.
+# For this many seconds after a request has stopped waiting, the agent remembers when that wait began. This lets a job
+# that fails to start request its resources again without losing its position in the wait queue.
 _AGE_SECONDS = 180.0
-# Minimum seconds that a request may spend searching behind identical requests, even if it asked for a shorter wait.
+# A request that arrives after identical requests may have to wait for their searches. It gets at least this many
+# seconds to finish its own search, even if its caller asked for a shorter wait.
 _LEAST_WAIT_SECONDS = 1.0
 
 
 class Patience(NamedTuple):
     """How long a request may wait for capacity.
 
-    `waited`: the seconds that the caller has already waited in earlier requests. `tasks`: see `Waiter`.
+    `waited` is the number of seconds that the caller has already waited in earlier requests. `tasks` is 1 plus the
+    number of tasks for which the caller will request capacity next.
     """
 
     seconds: float = 0.0
@@ -73,12 +75,15 @@ NO_PATIENCE = Patience()
 
 
 class _Granted(NamedTuple):
-    """A remembered grant, used to answer a repeated request. It omits node records, which take tens of KiB each."""
+    """A record of granted claims, kept so that a repeat of the same request gets the same claims.
+
+    It stores node ids instead of node records, because each node record takes tens of KiB.
+    """
 
     amounts: Hashable
     claim_ids: list[str]
     parts: list[tuple[str, tuple[Any, ...]]]
-    """Each `Part` of the grant as a pair: the id of its node, and its remaining fields."""
+    """One pair for each `Part` (one node's share of the grant): the node's id, and the other fields of the `Part`."""
 
 
 class Coordinator:
@@ -95,9 +100,9 @@ class Coordinator:
         self._bursts: WeakValueDictionary[Hashable, Burst] = WeakValueDictionary()
         """The requests that may wait but have not joined the wait queue yet, grouped by `ReserveRequest.kind`."""
         self._ages: dict[int, deque[tuple[float, float]]] = {}
-        """For each uid, the (start, end) times of recently ended waits.
+        """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 
-        Both times increase, so the first is the oldest.
+        The entries are in increasing order of both times, so the first entry is the wait that began earliest.
         """
         self._grants: dict[tuple[int, str], _Granted] = {}
         """The latest grants by uid and claim id, oldest first."""
@@ -125,7 +130,8 @@ class Coordinator:
         """Returns the claims for a request, or the refusals. The same request with the same id gets the same claims."""
         if patience.seconds or not self.own_stops.of(request.caller):
             return await self._reserve(request, patience)
-        # Reset `since`, so that each attempt asks the nodes for fresh data.
+        # The request may be attempted several times below. Clear `since`, so that each attempt asks the nodes for their
+        # current claims instead of reusing the answers from an earlier attempt.
         request = attrs.evolve(request, since=None)
 
         async def wanted(outcome: Outcome) -> WantedCapacity | None:
@@ -137,7 +143,8 @@ class Coordinator:
         outcome, blockers = await self.own_stops.outlast(
             request.caller, lambda: self._reserve(request, patience), wanted, CALL_SECONDS - WITHDRAW_SECONDS
         )
-        # A search does not ask every node that looks full, so add the refusal of the node with the stopping worker.
+        # A search may skip nodes that look full, so the refusals may not mention the node on which a cancelled worker
+        # still blocks this request. Add a refusal for that node, to tell the caller about the worker.
         node = self._agent.view.get(blockers[0].claim["node_id"]) if blockers else None
         if node is not None and all(each.node.node_id != node.node_id for each in outcome.refusals):
             return outcome._replace(refusals=(Refusal(node, STOPPING_HINT), *outcome.refusals))
@@ -171,8 +178,9 @@ class Coordinator:
     async def _since(self, request: ReserveRequest, began: float, patience: Patience) -> float:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
-        The caller's own figure, `patience.waited`, is believed only if this agent remembers such an old wait of the
-        user, or has just restarted and so cannot remember.
+        The caller reports in `patience.waited` how long it has already waited, but could exaggerate to jump the queue.
+        So the time is limited to the start of the user's oldest wait that this agent remembers. An agent that has just
+        restarted remembers no earlier waits, and accepts the reported time.
         """
         if not patience.waited:
             return began
@@ -200,16 +208,16 @@ class Coordinator:
     async def _search_before_wait(
         self, request: ReserveRequest, patience: Patience, began: float, waiter: Waiter
     ) -> Outcome | None:
-        """Searches for a request that may wait. Returns None if the request must join the wait queue.
+        """Searches for free capacity for a request that may wait. Returns None if it must join the wait queue.
 
-        A request does not search while identical requests are waiting, so that it cannot overtake them.
+        A request skips the search while identical requests are in the wait queue, so that it cannot overtake them.
         """
         if request.copies == 1 and request.task.as_read().model is None:
             return await self._search_in_burst(request, patience, began, waiter)
         if self.waitlist.has_equal(request):
             return None
-        # Groups and models search before they wait, because only a search finds out that a group can never fit, or how
-        # a model is to be run.
+        # A request for several copies or for a model searches before it joins the wait queue. Only a search can find
+        # out that the copies will never fit, or decide how the model will be run.
         return await self._search_in_turn(request, patience, began, request)
 
     async def _search_in_burst(
@@ -220,9 +228,11 @@ class Coordinator:
             burst = self._bursts[request.kind] = Burst(self.owners, self.waitlist)
         deadline = math.inf  # the first request of a burst always completes its search, however short its wait is
         if burst.size or self.waitlist.has_equal(request):
-            # These requests go straight to the wait queue. Only the queue credits time waited earlier, or keeps a turn
-            # for an array's next task. And a burst may release an unused claim, which for a worker the node would count
-            # as a failure.
+            # Three kinds of request skip the burst and go straight to the wait queue:
+            # - A request that has waited before, because only the wait queue gives credit for that time.
+            # - A request for a job array, because only the wait queue keeps a turn for the array's next task.
+            # - A request for a worker, because a burst may release a claim unused, and the node would count that
+            #   release as a failure of the worker.
             if patience.waited or patience.tasks > 1 or "worker" in request.terms:
                 return None
             least = _LEAST_WAIT_SECONDS + longest_wait(self._agent.view, request.task.demand, patience.driver_seconds)
@@ -236,9 +246,10 @@ class Coordinator:
     async def _search_in_turn(
         self, request: ReserveRequest, patience: Patience, began: float, searched: ReserveRequest
     ) -> Outcome | None:
-        """Searches once the user's request queue allows it. Returns None if the request must join the wait queue.
+        """Waits for a turn in the user's `RequestQueue`, and then searches for free capacity.
 
-        `searched`: the request to search for, which is `request` with perhaps some nodes excluded.
+        Returns None if the request must join the wait queue. The search uses `searched`, which is the same as `request`
+        except that it may exclude some nodes.
         """
         requests = self.owners.requests_of(request.caller, request.named_node[1] if request.named_node else "")
         async with requests.turn(waits=bool(patience.seconds)) as queued:
@@ -304,10 +315,12 @@ class Coordinator:
     async def _repeat(self, search: Search, key: tuple[int, str]) -> Outcome | None:
         """Answers a repeated request by asking the nodes that granted its claim id before.
 
-        Returns None if the id was not granted before, or if one of its claims or nodes is gone. A new placement might
-        reject those nodes, because the request's own claims may have filled them. The nodes' claims are listed first:
-        claiming at once would grant an ended claim again, even if the options now exclude the node. If one of the nodes
-        does not answer, no other node is asked.
+        A normal search might reject those nodes as full, because the request's own claims occupy them. Returns None if
+        the id was not granted before, or if one of the earlier claims or nodes is gone.
+
+        This method first lists each node's claims, to check that the earlier claims still exist. Without that check, a
+        node would grant an ended claim anew, even if the request's options now exclude that node. If one of the nodes
+        does not answer, the request is refused without trying other nodes.
         """
         if key not in self._grants:
             return None
@@ -344,7 +357,7 @@ class Coordinator:
 
     @property
     def is_starting(self) -> bool:
-        """True while this agent has just started, and still looks for its seeds or its earlier peers."""
+        """True while this agent has just started, and is still looking for its seed nodes or for its former peers."""
         if self._agent.clock() > STARTING_SECONDS:
             return False
         status = self._agent.status()
@@ -356,9 +369,10 @@ class Coordinator:
         )
 
     async def settle(self, is_enough: Callable[[], object] = bool, seconds: float = 0.0) -> None:
-        """Gives an agent that has just started time to learn of the other nodes, until `is_enough` returns true.
+        """Gives an agent that has just started time to discover the other nodes. Ends early if `is_enough()` is true.
 
-        Clients call again as soon as a restarted agent answers, which is a moment before it knows the cluster.
+        This delay is needed because clients retry as soon as a restarted agent answers calls, and at that moment the
+        agent does not know the cluster yet.
         """
         with trio.move_on_after(max(seconds, _SETTLE_SECONDS)):
             while not is_enough() and self.is_starting:  # noqa: ASYNC110 - `is_starting` has no event
@@ -366,7 +380,11 @@ class Coordinator:
 
 
 def verdict(decision: Decision) -> Verdict:
-    """Classifies why a request got no claims. If the view shows a node that fits, that node has refused: BUSY."""
+    """Classifies why a request got no claims.
+
+    The local view of the cluster may show a node on which the request fits. Since the request got no claims, that node
+    must have refused it, so the verdict in that case is BUSY.
+    """
     filtered = decision.filtered
     found = verdict_of(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)
     return Verdict.BUSY if found is Verdict.FITS else found

@@ -1,8 +1,10 @@
 """Restricts a request for a model to the fastest run mode that can serve it: on a GPU, offloaded, or on CPUs.
 
-Without this, a waiting request would take the CPU at once instead of waiting for a GPU, a group would go to the one
-server that holds all its copies in main memory, and a GPU would be passed over because the local view does not show yet
-that it was released.
+This prevents three bad placements:
+
+- A request that is willing to wait would take free CPUs at once, instead of waiting for a GPU.
+- A request for several copies would go to one server that can hold all of the copies in main memory.
+- A GPU that has just been released would be passed over, because the local view still shows it as claimed.
 """
 
 from __future__ import annotations
@@ -23,12 +25,14 @@ from .search import REFRESHED, Search
 
 
 async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
-    """Returns the request, restricted to the highest speed at which all its copies fit.
+    """Returns the request, restricted to the fastest run mode (`Speed`) in which all its copies of the model fit.
 
-    The copies must fit now or, if the request `waits`, once the nodes are idle. The speed is decided only once, because
-    later placements leave out nodes that have refused. A non-waiting request for one copy is not restricted, so that it
-    can take a slower run mode after a refusal. Before a speed is ruled out, the nodes that look too full for it are
-    asked for their current claims.
+    If `waits` is true, the copies only have to fit once the nodes are idle. Otherwise they must fit now. In that case,
+    nodes that look too full are asked for their current claims before a run mode is ruled out.
+
+    The run mode is chosen once, here, because later placement attempts leave out the nodes that have refused and so
+    might choose a slower mode. A request for one copy that does not wait is returned unrestricted, so that it can fall
+    back to a slower mode if a node refuses it.
     """
     read = request.task.as_read()
     has_model = read.model is not None or (read.reading is not None and read.reading.possible_model is not None)
@@ -54,7 +58,8 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         await owners.refresh(nodes, request.since)
         return await search.decide(fits)
 
-    # The caller's order of fallback requirements matters more than speed, so choose the requirement first.
+    # The caller may list fallback requirements in order of preference. That order matters more than speed, so choose
+    # the requirement first, and then the fastest run mode that meets it.
     fallback = None
     if request.options.fallbacks:
         fallback = await Search(owners, request).decide(lambda decision, _: fallback_of(decision))
@@ -67,7 +72,10 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
 
 
 def speed_of(situation: Situation) -> Speed:
-    """Returns the speed that a waiting request will get, after `at_best_speed`. A model of unknown size gets no GPU."""
+    """Returns the run mode (`Speed`) that a waiting request will get, once `at_best_speed` has restricted it.
+
+    A model of unknown size gets `Speed.CPU`, unless the request explicitly asks for GPUs.
+    """
     task = situation.task
     if task.demand and task.demand.gpu_count:
         return Speed.GPU

@@ -1,4 +1,4 @@
-"""`RequestingAgent`: what reservations need from the agent that they run in. `api.agent_handle` extends it."""
+"""`RequestingAgent`: the interface that this package needs from its agent. `api.agent_handle` extends it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class RequestingAgent(Protocol):
-    """The requester's own agent. Use it only in trio's thread."""
+    """The local agent, which requests resources for its callers. Use it only from the thread that runs trio."""
 
     subscriptions: Subscriptions
     histories: Histories
@@ -24,7 +24,7 @@ class RequestingAgent(Protocol):
     keys: KeyManager | None
     """The keys that encrypt gossip; None without encryption."""
     is_stopping: bool
-    """True while the agent ends its running calls, because it stops."""
+    """True while the agent is shutting down and is ending the API calls that are still running."""
 
     @property
     def claims(self) -> Claims:
@@ -33,27 +33,33 @@ class RequestingAgent(Protocol):
 
     @property
     def node_id(self) -> str:
-        """This node's id as 32 hex digits. It changes after an id conflict."""
+        """This node's id as 32 hex digits. The id can change if another node turns out to have the same id."""
         ...
 
     @property
     def view(self) -> View:
-        """The current view, including dead and left nodes. It is replaced before subscribers hear of a change."""
+        """The current snapshot of all known nodes, including those that have died or left the cluster.
+
+        When the cluster changes, the snapshot is replaced before subscribers are notified.
+        """
         ...
 
     @property
     def membership(self) -> View:
-        """The view without the work of decoding the latest vitals, claims and runtimes. Only those may be stale."""
+        """A cheaper form of `view`, for callers that only need to know which nodes are in the cluster.
+
+        It skips decoding each node's latest vitals (load measurements), claims and runtimes, so those may be stale.
+        """
         ...
 
     def record_of(self, node_id: str) -> NodeRecord | None:
-        """Returns `view.get(node_id)`, at a cost that does not depend on how busy the other nodes are."""
+        """Returns the same record as `view.get(node_id)`, but without decoding the updates of all other nodes."""
         ...
 
     def clock(self) -> float:
-        """Returns the clock that this node publishes in its vitals, in seconds.
+        """Returns the time, in seconds, on the clock that this node gossips with its vitals (load measurements).
 
-        Other nodes timestamp their calls to this node with that clock, because wall clocks can differ.
+        Other nodes use that clock to timestamp their calls to this node, because the nodes' wall clocks can differ.
         """
         ...
 
@@ -62,7 +68,10 @@ class RequestingAgent(Protocol):
         ...
 
     def unix(self) -> float:
-        """Returns the time of the agent's `Clock` in seconds. It dates everything that outlives a restart."""
+        """Returns the Unix time in seconds from the agent's `Clock`, which never jumps while the agent runs.
+
+        Use this time for every timestamp that must remain valid after the agent restarts.
+        """
         ...
 
     @property

@@ -25,17 +25,19 @@ from .owners import Owners
 
 log: Log = Log("shoal.api")
 
-# The first release with the call `renew_many`. An older node gets a call for each claim.
+# The first release that supports the call `renew_many`. An older node is sent one `renew` call for each claim.
 _FIRST_RELEASE = "0.8.0"
-# Maximum number of renewals in one call. With the longest ids and secrets, more would not fit into a message.
+# Maximum number of renewals in one call. More would not fit into one message if their claim ids and secrets all had the
+# maximum length.
 MAX_RENEWALS = 80
 # A renewal may be sent early by this fraction of its interval, to share a call with others. Claims that have shared one
 # call then fall due together.
 _EARLY_PART = 0.25
-# Maximum seconds that a claim's first renewal waits for a running call to end, so that many new claims share calls.
+# The first renewal of a claim waits up to this many seconds if another renewal call to the node is in progress. New
+# claims accumulate during that wait, and are then renewed together in one call.
 _FIRST_SECONDS = 0.5
-# A failed call keeps its slot in the node's queue for this many seconds, which limits the retries at a node that is
-# down.
+# A call that gets no answer keeps its slot in the node's `CallQueue` for at least this many seconds. This limits the
+# rate of retries to a node that is down.
 _FAILED_SECONDS = 0.1
 # A node counts as overloaded if it answers, but a renewal had to queue for this many seconds before it was sent.
 _NODE_BEHIND_SECONDS = 0.5
@@ -43,7 +45,8 @@ _NODE_BEHIND_SECONDS = 0.5
 _AGENT_BEHIND_SECONDS = 0.5
 # Seconds for which new requests are paused after a node or this agent was found to be overloaded.
 _PAUSE_SECONDS = 0.5
-# The caller of `renew_many`. It can be an admin, because the node checks each renewal at the level of its own user.
+# The identity under which this agent calls `renew_many`. The admin level gives users no extra rights, because the node
+# checks each renewal in the call against the access level of the user that the renewal is for.
 _AGENT = Caller(-1, frozenset(), Level.ADMIN)
 
 
@@ -58,7 +61,7 @@ class KeptLease:
     """Called with the answer or error of each renewal, and the time at which that renewal was sent."""
     ends: float = math.inf
     sent: float = -math.inf
-    """The time at which the request was sent whose answer set `ends`."""
+    """The send time of the renewal whose answer gave the current value of `ends`."""
     is_signalled: bool = False
     earliest: float = math.inf
     due: float = math.inf
@@ -131,7 +134,8 @@ class NodeRenewals:
                 self._owners.overloaded_until = now + _PAUSE_SECONDS
             if not (due := self._due()):
                 continue
-            # 2. Wait for a free slot in the node's call queue. Choose the renewals afterwards: more may be due by then.
+            # 2. Wait for a free slot in the node's call queue. Choose which renewals to send only after that wait,
+            # because more of them may have become due.
             with contextlib.ExitStack() as turn:
                 self._turn = turn.enter_context(self._queue.entered(due[0].deadline))
                 await self._turn.wait()
@@ -189,7 +193,10 @@ class NodeRenewals:
         return [await self._owners.ask(self._node_id, "renew", lease.arguments, lease.caller)]
 
     async def _ask_for_many(self, leases: Sequence[KeptLease]) -> list[Answer | ShoalError]:
-        """Renews several leases in one call. Returns the outcomes of as many as the node has answered, at least one."""
+        """Renews several leases in one call, and returns their outcomes in order.
+
+        The node may answer for only the first few leases, but it always answers for at least one.
+        """
         renewals = [
             {"args": it.arguments, "uid": it.caller.uid, "level": int(it.caller.level), "pid": it.caller.pid}
             for it in leases
@@ -202,8 +209,9 @@ class NodeRenewals:
 def _can_share(lease: KeptLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE):
         return False
-    # A new claim may have been forwarded to the node that owns this node's GPUs. Only the single call `renew` follows
-    # it there and names that owner, so the first renewal is not batched.
+    # If another node owns this node's GPUs, a new claim may have been forwarded to that owner. The call `renew` is
+    # forwarded in the same way and reports the owner, but `renew_many` is not. So such a claim's first renewal is sent
+    # on its own.
     return not (lease.is_new and node.gpu_owners)
 
 

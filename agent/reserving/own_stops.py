@@ -1,8 +1,9 @@
-"""`OwnStops`: lets a request without `wait` still wait for workers that its own user has just cancelled.
+"""`OwnStops`: makes a request wait for workers that the same user has just cancelled, even if it has no `wait` option.
 
-Programs cancel a worker and then claim its resources, but the worker keeps them for its grace period. So `cancel`
-records each such worker here, and a refused request that would fit without those workers is retried whenever one of
-them has stopped. The request does not enter the wait queue, because it must not wait for anybody else.
+A program often cancels a worker and then claims the worker's resources. But the worker keeps its resources during its
+grace period, so the new request would be refused. To avoid that, `cancel` records each cancelled worker here. If a
+refused request would fit once those workers are gone, it is retried each time that one of them stops. The request does
+not enter the wait queue, because it must not wait for any other work to end.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ from ..errors import ShoalError
 from ..protocol.frames import Answer
 from .owners import Owners
 
-# Requests wait for a cancelled worker until this many seconds after its cancellation. Clients time out after 10 s.
+# A request waits for a cancelled worker until at most this many seconds after the cancellation. The value must stay
+# below the clients' timeout of 10 s.
 STOP_SECONDS = 5.0
-# Seconds between two polls of a node for its stopping workers. All requests that wait for them share the polls.
+# Seconds between two polls that ask a node whether its cancelled workers have stopped. All requests that wait for
+# workers on that node share the same polls.
 _POLL_SECONDS = 0.1
 # A wait ends this many seconds before the caller's own deadline, so that the caller gets a refusal and not a timeout.
 _ANSWER_SECONDS = 0.25
@@ -41,7 +44,10 @@ _Result = TypeVar("_Result")
 
 @attrs.define(eq=False)
 class StoppingWorker:
-    """The claim of a cancelled worker. Requests of the user `uid` wait for it to end, up to the time `until`."""
+    """A worker that was cancelled, but may still hold its claim.
+
+    Requests from the user `uid` wait for that claim to end, but not beyond the time `until`.
+    """
 
     claim: Answer
     uid: int
@@ -138,7 +144,10 @@ class OwnStops:
 
 
 def _without(stock: Stock, claims: Iterable[Answer]) -> Stock:
-    """Returns a node's resources as they will be once these claims end. The view may show some as ended already."""
+    """Returns a node's resources as they will be once these claims have ended.
+
+    `stock` comes from the local view of the cluster, which may already show some of the claims as ended.
+    """
     for claim in claims:
         sums = {**claim["resources"], CPUS: round(claim["cpus"] * WHOLE), MEMORY: claim["memory_mb"]}
         gpus = tuple(claim["gpus"])

@@ -23,24 +23,30 @@ class Prospect(NamedTuple):
     hint: str = ""
     """Advice for the user on how the request could start sooner."""
     is_swap: bool = False
-    """True if only on-demand workers block the request."""
+    """True if the request is blocked only by on-demand workers, which a node can stop to make room."""
     eviction: str = ""
     """The node's message about the on-demand workers that it will evict, unless other capacity becomes free first."""
     behind: str = ""
-    """If the waiter is an on-demand worker: text that names the jobs that block it, and their node."""
+    """Text that names the jobs that block the request, and their node. Set only for an on-demand worker's request."""
 
     @classmethod
     def of(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> Prospect | None:
-        """Returns the estimate for a wait group's oldest waiter, or None if it is not waiting for claims to end."""
+        """Returns the estimate for the oldest request in a group of identical waiting requests.
+
+        `tickets` are the group's entries in the nodes' wait queues. `layout` is the number of copies that the group has
+        reserved on each node. Returns None if the nodes' answers allow no estimate.
+        """
         heard = {
             ticket.node_id: cls(ticket.standing.ahead, max(0.0, ticket.latest_start - now))
             for ticket in tickets
-            # Ignore a node that refuses the capacity it offers, as with a full disk. Its refusal tells the user more.
+            # Ignore a node that offers capacity but then refuses the claim, for example because its disk is full. The
+            # reason for that refusal is more useful to the user than an estimate.
             if ticket.standing.starts and not (ticket.is_old or ticket.refusals)
         }
         evicting = next((ticket.standing for ticket in tickets if ticket.standing.may_evict), None)
         if not (layout and heard):
-            # Nodes forecast no end time for a worker, even if they are about to evict it. So look for an eviction.
+            # No start time can be estimated. But a node may be about to evict a worker for this request, and nodes
+            # never forecast when a worker ends. So report such an eviction, if there is one.
             return None if evicting is None else cls(evicting.ahead, math.inf, eviction=evicting.reason)
         if sum(layout.values()) > 1:
             # The request has several copies, and can start only when all its reserved nodes are ready.
@@ -50,8 +56,8 @@ class Prospect(NamedTuple):
         if swaps := [ticket for ticket in tickets if ticket.standing.is_swap and ticket.node_id in heard]:
             first = min(swaps, key=lambda ticket: (ticket.standing.ahead, ticket.node_id not in layout)).standing
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
-        # Use the best estimate of any node, since the waiter takes the first node with free capacity. The choice of the
-        # reserved node may rest on a mere guess.
+        # Use the best estimate among all nodes, because the request takes the first node that has free capacity. That
+        # need not be the node reserved in `layout`, which may have been chosen by a guess.
         reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
         jobs = (
             f"{ticket.standing.behind} on {ticket.part.node.name}"
@@ -62,7 +68,10 @@ class Prospect(NamedTuple):
 
     @property
     def starts_within_s(self) -> float | None:
-        """The maximum seconds until the start. None if other requests are ahead: they may have any number of tasks."""
+        """The maximum number of seconds until the request starts, or None if no maximum is known.
+
+        None is also returned if other requests are ahead, because each of them may run any number of tasks first.
+        """
         return None if self.ahead or self.free_in == math.inf else round(self.free_in, 1)
 
     def __str__(self) -> str:

@@ -1,7 +1,8 @@
 """The commands that `--install` has stored for one systemd unit, and their JSON format. No I/O.
 
-Later releases must read the stored file, and this release must read theirs after a downgrade. So a new field gets a
-default, and `FORMAT` rises only if an earlier reader would run the command wrongly.
+Later releases must be able to read a file that this release wrote. After a downgrade, this release must also read a
+file that a later release wrote. So give every new field a default, and raise `FORMAT` only if an earlier release would
+otherwise run the command wrongly.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _JSON_NAMES = {str: "text in quotes", int: "a whole number", bool: "true or fals
 
 
 class CommandRevision(Plain):
-    """The revision of an installed `supervise` command. It is stored so that a reboot cannot restore an old command."""
+    """Identifies one version of an installed `supervise` command.
+
+    The revision is stored with the command, so that a reboot cannot bring back an older version of the command.
+    """
 
     number: int
     digest: str
@@ -30,9 +34,10 @@ class CommandRevision(Plain):
 
 
 class InstalledCommand(Plain):
-    """A command's arguments after `shoal` (`words`), with the directory and environment in which it was installed.
+    """One installed command, with the directory and environment in which it was installed.
 
-    `token`: a value that is unique to each `--install`. `groups`: the group ids of the login that installed it.
+    `words` are the command's arguments after `shoal`. `token` is a value that is unique to each run of `--install`.
+    `groups` are the group ids of the login session that installed the command.
     """
 
     token: str
@@ -47,10 +52,10 @@ class InstalledCommand(Plain):
 
 
 class CommandStack(Plain):
-    """The installed commands of one unit.
+    """The installed commands of one systemd unit, oldest first.
 
-    The last of `lines` is the command that runs. The earlier ones are kept for a rollback until it has proved to work.
-    `given_up`: the highest revision number that was rolled back.
+    The last command in `lines` is the one that runs. Until that command has proved to work, the earlier commands are
+    kept so that the unit can roll back to them. `given_up` is the highest revision number that was rolled back.
     """
 
     lines: Sequence[InstalledCommand] = ()
@@ -63,8 +68,8 @@ class CommandStack(Plain):
     def has_proven(self, command: InstalledCommand) -> bool:
         """Returns True if the current command has proved to work, and installing `command` would change nothing.
 
-        Always False for a supervisor, whose workers inherit all environment variables. Other commands read only the
-        `SHOAL_` variables.
+        Of the environment, only the `SHOAL_` variables are compared, because most commands read no others. A
+        `supervise` command passes all variables on to its workers, so for that command the result is always False.
         """
 
         def meaning(each: InstalledCommand) -> object:
@@ -76,9 +81,10 @@ class CommandStack(Plain):
         )
 
     def pushed(self, command: InstalledCommand) -> CommandStack:
-        """Returns the stack with `command` on top, and without any unproven copy of the same command.
+        """Returns a new stack with `command` on top.
 
-        If the copy stayed, a failing command would be rolled back to itself.
+        An earlier copy of the same command is dropped if it has not proved to work. Otherwise, if `command` failed, the
+        rollback would run the same failing command again.
         """
         earlier = [
             each
@@ -119,9 +125,10 @@ class CommandStack(Plain):
 
 
 def _check_types(value: Any, annotation: Any, path: str) -> None:
-    """Raises TypeError if a JSON value does not match its annotation.
+    """Raises TypeError if a JSON value does not match its type annotation.
 
-    After an edit by hand, a wrong type would otherwise crash the unit at each of its starts.
+    A user may have edited the stored file. Without this check, a value of the wrong type would crash the systemd unit
+    every time it starts.
     """
     if get_origin(annotation) is UnionType:  # for `X | None`, check against X, because None is never stored
         annotation = get_args(annotation)[0]

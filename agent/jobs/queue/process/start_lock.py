@@ -1,14 +1,16 @@
-"""`StartLock`: lets a worker that is waiting for a claim start only while its supervisor lives and still wants it.
+"""`StartLock`: lets a worker that waits for resources start only while its supervisor is alive and still wants it.
 
 `submit` and `create_actor` find the lock in the context variable `CURRENT_START_LOCK`.
 
-A job queue is another process, and outlives the supervisor. So for a job the supervisor locks a file. The kernel drops
-that lock even after SIGKILL or a reboot. It is a POSIX lock, because a forked child would inherit a lock of `flock`.
+A worker may be submitted as a job. The job queue is a separate process that outlives the supervisor, so the supervisor
+locks a file that the queue can check. The kernel drops that lock when the supervisor ends, even by SIGKILL or a reboot.
+The file is locked with a POSIX lock and not with `flock`, because a forked child would inherit an `flock` lock.
 
-A note in that file tells the supervisor which claim the job has. The queue writes the note before it asks for the
-claim, and so before any worker can be listed with that claim. The note is one line: the claim's id, a space, and the
-name that the job publishes, if any. Each new request overwrites the line. The file stays empty for an array or a group,
-which have several claims, and with a queue before release 0.14.
+The queue also writes a note into that file, to tell the supervisor which claim (lease on resources) belongs to the job.
+The queue writes the note before it requests the claim, so the note exists before the worker can appear in any listing.
+The note is one line: the claim's id, a space, and the name that the job publishes, if any. Each new request for a claim
+overwrites the line. No note is written for a job array or a group, because those have several claims. Queues older than
+release 0.14 write no note either.
 """
 
 from __future__ import annotations
@@ -22,16 +24,19 @@ from contextvars import ContextVar
 
 from ....errors import StateUnusable
 
-# Maximum bytes that are read from a lock file. The claim id and the worker's name in it are much shorter.
+# Maximum number of bytes to read from a lock file. Its content, a claim id and a worker's name, is much shorter.
 _NOTE_BYTES = 1024
 
 
 class StartLock:
-    """Held by a supervisor while it wants one worker to start. Releasing it cancels a start that has no claim yet.
+    """A lock that a supervisor holds for as long as it wants one worker to start.
 
-    Any thread may call the methods. The starting code sets two fields for the supervisor to read. `requirement`: what
-    the worker needs of a node beyond what the supervisor asked for, such as its runtime. `has_published`: the worker
-    became ready.
+    Releasing the lock cancels the start, unless the worker has already been granted its resources. Any thread may call
+    the methods.
+
+    The code that starts the worker sets two fields for the supervisor to read. `requirement` is what the worker needs
+    from a node in addition to what the supervisor asked for, such as a runtime. `has_published` is True once the worker
+    has become ready.
     """
 
     def __init__(self) -> None:
@@ -41,11 +46,14 @@ class StartLock:
         self._lock = allocate_lock()
         self._at_release: list[Callable[[], object]] = []
         self._files: list[int] = []
-        """The descriptor of each locked file. Closing any other descriptor of that file would drop the POSIX lock."""
-        self._final_notes: dict[str, str] = {}
-        """The claim ids and names that the lock files held at the release.
+        """The descriptors of the locked files.
 
-        A job that has its claim by then keeps running.
+        Notes are read through these descriptors. Opening a locked file again and closing it would drop its POSIX lock.
+        """
+        self._final_notes: dict[str, str] = {}
+        """The notes (claim id to published name) that the lock files contained when this lock was released.
+
+        They are kept because a job that was granted its claim before the release keeps running.
         """
 
     def release(self) -> None:
@@ -79,8 +87,8 @@ class StartLock:
                 os.unlink(path)
             with contextlib.suppress(OSError):
                 fcntl.lockf(descriptor, fcntl.LOCK_UN)
-            # Once the file is unlocked, the job queue accepts no further claim for the job, so the file's content is
-            # final.
+            # The job queue accepts no new claim for the job once the file is unlocked. So the note that is read here
+            # names the job's last claim.
             self._final_notes |= _read_note(descriptor)
             self._files.remove(descriptor)
             with contextlib.suppress(OSError):
@@ -97,7 +105,10 @@ class StartLock:
         return os.fsencode(path)
 
     def job_claims(self) -> dict[str, str]:
-        """Returns the ids of the claims that the start's jobs have or wait for, each with its published name."""
+        """Returns the claims that the jobs submitted under this lock hold or are waiting for.
+
+        The result maps each claim id to the name that the job publishes, or to "" if the job publishes no name.
+        """
         with self._lock:
             notes = dict(self._final_notes)
             for descriptor in self._files:
@@ -115,8 +126,8 @@ def is_released(path: bytes) -> bool:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         os.unlink(path)
     except OSError as error:
-        # A missing file means released. Any other error means that the lock is held, or the disk is unavailable for
-        # now.
+        # A missing file means that the supervisor has released the lock. Any other error means that the supervisor
+        # still holds the lock, or that the disk is temporarily unavailable.
         return isinstance(error, FileNotFoundError)
     return True
 
