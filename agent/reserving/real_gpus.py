@@ -23,7 +23,7 @@ _HELD = "the GPUs of workers"
 
 
 async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequest:
-    """Allows a request for several copies to use integrated graphics as a last resort, if it cannot fit without."""
+    """Lets a multi-copy request use integrated graphics as a last resort, if the other GPUs are too few for it."""
     shape = request.shape
     avoids = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
     if shape.copies == 1 or not any(avoids):
@@ -37,9 +37,10 @@ async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequ
 
 
 async def for_waiting(owners: Owners, request: ReserveRequest, settle: Callable[[], Awaitable[None]]) -> ReserveRequest:
-    """Returns the request to wait with: restricted to real GPUs if they could serve it, and otherwise unchanged.
+    """Returns the request to put in the wait queue: restricted to discrete GPUs if those could serve it.
 
-    `settle` gives a restarted agent time to learn of the nodes with real GPUs.
+    Otherwise the request is returned unchanged. `settle` is awaited first, to give an agent that has just restarted
+    time to learn which nodes have discrete GPUs.
     """
     if not request.named_node and _may_get_graphics(owners, request):
         await settle()
@@ -72,14 +73,15 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
 async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
     if request.named_node or not (request.ignores_graphics or _may_get_graphics(owners, request)):
         return False
-    # Judge only the requirement that the request would wait for. Real GPUs that match a later fallback are no reason to
-    # pass over an earlier requirement.
+    # A request with fallbacks (alternative requirements) waits for only one of its requirements, so check only that
+    # one. Discrete GPUs that match a later fallback must not make the request skip an earlier requirement.
     if request.options.fallbacks:
         awaited = await Search(owners, request).decide_each(partial(to_wait_for, shape=request.shape))
         request = request.with_only(fallback_of(awaited))
     copies = request.copies
     idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
-    # Gossip does not say which GPUs a worker holds. Assume that workers hold all GPUs of a node until it is asked.
+    # Gossip does not say which GPUs a worker holds. So first assume that a node's workers hold all its GPUs, and ask
+    # the nodes only if the request does not fit under that assumption.
     serving = [part.node for part in idle if worker_claims(part.node)]
     held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
     if fits_beside_workers(idle, held, request.shape):

@@ -1,8 +1,11 @@
-"""`Refresher`: asks nodes for their current claims when the local view may be stale. Used through `Owners`.
+"""`Refresher`: asks nodes for their current claims when this agent's view of the cluster may be stale.
 
-Nodes are asked in batches, called rounds. Answers are not cached for a fixed time, because a caller must see a release
-that came just before its request. Instead, an answer serves every request that began before the node was asked. So when
-callers poll a full cluster, the rate limit makes them wait and share a round, and never makes their data older.
+Nodes are asked in batches, called rounds. Answers are not cached for a fixed time, because a request must see capacity
+that was released just before the request arrived. Instead, a node's answer is shared by all requests that arrived
+before the node was asked. So when many callers poll a full cluster, the rate limit makes them wait for a shared round,
+but does not give them older data.
+
+Other modules use this class through `Owners`.
 """
 
 from __future__ import annotations
@@ -18,14 +21,17 @@ from ...placement.nodes.node_record import NodeRecord
 
 # Maximum number of nodes that one agent asks per second, so that polling callers cannot take all its CPU time.
 NODES_A_SECOND = 200
-# Maximum seconds that a request waits for the rate limit. If the wait would be longer, it uses the unrefreshed view.
+# Maximum seconds that the rate limit may delay a refresh. If the delay would be longer, the refresh is skipped.
 _QUEUE_SECONDS = 2.0
 # Maximum number of remembered rounds of calls. Forgetting a round is harmless: its nodes are just asked again.
 _MAX_ROUNDS = 64
 
 
 class Refreshed(NamedTuple):
-    """The ids of the nodes that `answered`, and of the `silent` ones. `was_stale`: an answer has changed the view."""
+    """The result of a refresh: the ids of the nodes that `answered`, and of the `silent` nodes that did not.
+
+    `was_stale` is True if any answer has changed this agent's view of the cluster.
+    """
 
     answered: frozenset[str] = frozenset()
     silent: frozenset[str] = frozenset()
@@ -54,9 +60,9 @@ class Refresher:
         self._rounds: deque[_Round] = deque(maxlen=_MAX_ROUNDS)
         self._next_at = 0.0
         self.begun: int = 0
-        """The number of rounds that have begun.
+        """The number of rounds (batches of calls to nodes) that have begun.
 
-        A request reads it on arrival, and passes it to `refresh` as `since`.
+        A request reads this counter when it arrives, and later passes the value to `refresh` as `since`.
         """
 
     async def refresh(self, nodes: Sequence[NodeRecord], since: int) -> Refreshed:
@@ -82,9 +88,9 @@ class Refresher:
         )
 
     async def _result(self, shared: _Round) -> Refreshed:
-        """Returns a round's result.
+        """Returns the result of a round, a batch of calls to nodes that several requests may share.
 
-        The first request to get here makes the calls; if it is cancelled, the next does.
+        The first request to get here makes the calls. If that request is cancelled, the next request makes them.
         """
         async with shared.running:
             if shared.result is None:

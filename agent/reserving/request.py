@@ -1,4 +1,4 @@
-"""`ReserveRequest`: a caller's request to place and claim, and its `Outcome`."""
+"""`ReserveRequest`: a caller's request to choose nodes and claim resources on them. `Outcome`: its result."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ SILENT_SHOWN = 3
 class ReserveRequest:
     """A request to find nodes for a task, and to claim resources on them.
 
-    `terms`: the arguments of the call `claim` that describe the lease, such as `ttl_s` and `note`. `least_mb`: the
-    memory to claim if the demand names none. `named_gpus`: the devices, if the caller chooses them.
+    `terms` holds the lease arguments to send with the `claim` call, such as `ttl_s` and `note`. `least_mb` is the
+    memory to claim if the task's demand gives no amount. `named_gpus` lists the GPUs that the caller chose, if any.
     """
 
     claim_id: str
@@ -48,22 +48,31 @@ class ReserveRequest:
     named_gpus: tuple[int | str, ...] = ()
     shape: GroupShape = ONE_COPY
     named_node: tuple[str, str] | None = None
-    """If the caller has named a node: the name as given, and the id of that node or of the node that owns its GPUs."""
+    """The node that the caller asked for, if any, as (name, node id).
+
+    If another node owns the named node's GPUs, the id is that of the owner.
+    """
     ignores_graphics: bool = False
     """True if the task's requirement was narrowed to exclude integrated graphics; see `real_gpus`."""
     fallbacks_avoid_graphics: Mapping[int, bool | None] = attrs.field(factory=dict[int, bool | None])
     """The value of `Task.avoids_graphics` to use with each fallback requirement, by the fallback's position."""
     too_long_for: frozenset[int] = frozenset()
-    """The nodes' `max_time` values that this request's time limit exceeds.
+    """Those values of the nodes' `max_time` setting that are shorter than this request's time limit.
 
-    Requests with different time limits share a wait group if this set is the same.
+    Requests with different time limits can wait together in one wait group if this set is the same for them.
     """
     ticket: str = ""
-    """For a request from the wait queue, the id of its wait group. The node then lets it use that group's turn."""
+    """The id of the request's wait group (identical requests that queue together), or "" if it is not queued.
+
+    The id lets the request claim the capacity that a node has offered to that wait group.
+    """
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
-    """The current summary of the request's wait group, to send along with the claim, by node id."""
+    """By node id, an up-to-date summary of the request's wait group, which is sent to that node with the claim."""
     since: int | None = None
-    """The value of `Refresher.begun` when the request arrived. Refreshes from then on are recent enough for it."""
+    """The value of the counter `Refresher.begun` when the request arrived.
+
+    The request may share the result of any refresh (a query of nodes for their claims) that began after that.
+    """
 
     @property
     def copies(self) -> int:
@@ -71,7 +80,7 @@ class ReserveRequest:
 
     @cached_property
     def kind(self) -> Hashable:
-        """A key that is equal for requests that can share a wait group: same user, and treated alike by every node."""
+        """A key that is equal for requests that can queue together: same user, and treated alike by every node."""
         options = attrs.evolve(self.options, seed=0, time_s=None)
         what = self.task, options, self.policy, self.least_mb, self.named_gpus
         terms = self.terms.get("ttl_s"), "handover" in self.terms, tuple(sorted(self.too_long_for))
@@ -88,7 +97,7 @@ class ReserveRequest:
         return self.terms.get("time_s", math.inf) + self.terms.get("grace_s", 0.0)
 
     def with_only(self, fallback: Fallback | None) -> ReserveRequest:
-        """Returns the request with a single requirement: this fallback, or for None the task's own."""
+        """Returns a copy of the request that has one requirement only: that of `fallback`, or else the task's own."""
         task = self.task
         if fallback is not None:
             avoids_graphics = self.fallbacks_avoid_graphics.get(fallback.position)
@@ -96,10 +105,11 @@ class ReserveRequest:
         return attrs.evolve(self, task=task, options=attrs.evolve(self.options, fallbacks=()))
 
     def names_other_node(self, view: View) -> bool:
-        """Returns True if the node name in the request now refers to another node, as after a reinstall or a handover.
+        """Returns True if the node name in the request now refers to a different node.
 
-        A node that has been given `only_for` meanwhile counts as another node, because the request's requirement does
-        not ask for that value yet.
+        That happens when the node is reinstalled, or when another node takes over its GPUs. A node that has since been
+        restricted with the `only_for` setting also counts as different, because the request must be rebuilt to ask for
+        the `only_for` value.
         """
         if self.named_node is None or len(meant := view.meant(self.named_node[0])) != 1:
             return False
@@ -114,7 +124,7 @@ class ReserveRequest:
 
     @property
     def amounts(self) -> Hashable:
-        """The part of a request that must stay the same when it is repeated."""
+        """The requested resources. A caller that retries a request with the same claim id must not change them."""
         return self.task.demand, self.least_mb, self.named_gpus, self.copies
 
 
@@ -145,7 +155,11 @@ class Outcome(NamedTuple):
     is_infeasible: bool = False
     is_cancelled: bool = False
     is_outdated: bool = False
-    """True if the request must be rebuilt: its node name now means another node, or `ignores_graphics` is outdated."""
+    """True if the request must be built anew before it can go on waiting.
+
+    Either the node name in it now refers to a different node, or the decision whether it may use integrated graphics
+    has changed.
+    """
 
     @property
     def silence(self) -> str:

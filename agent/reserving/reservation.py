@@ -1,11 +1,14 @@
-"""`BackfillReservation`: chooses the nodes that save up freed capacity for a wait group, so that it starts soonest.
+"""`BackfillReservation`: chooses the nodes that hold back freed capacity for a group of waiting requests.
 
-Reserving everywhere would leave GPUs idle on all nodes, and reserving nowhere would let small work starve large work.
-The choice is reviewed as claims end. Two rules make sure that moving does not starve the wait group either:
+Reserving on every node would leave many GPUs idle, and reserving on none would let small jobs starve large ones. So the
+wait group reserves on the nodes where it can start soonest, and that choice is reviewed as claims end. A reservation
+that moved all the time would starve the wait group too. Two rules prevent that:
 
-- The group gives up its nodes only after the new nodes, which reserve on trial, have confirmed the earlier start.
-- Most starts are guesses, and a node with young jobs always looks good. So each move for a guess doubles the time for
-  which the reservation must stay. In the end it stays longer than the jobs last.
+- The new nodes first reserve on trial. The old nodes are given up only when the new nodes have confirmed that the
+  wait group would start earlier there.
+- Most start times are guesses, and a node whose jobs have only just started always gets an early guess. So each move
+  that rests on a guess doubles the minimum time until the next such move. Eventually the reservation stays in place
+  for longer than the running jobs last.
 
 This module does no I/O. `wait_group` uses it.
 """
@@ -24,7 +27,7 @@ from ..node.claims.tickets import Start
 _MARGIN_SECONDS = 1.0
 # After its first move, a reservation stays for this many seconds before a guessed start time can move it again.
 _FIRST_STAY_SECONDS = 1.0
-# A start time that is only a guess moves the reservation only if it shortens the remaining wait by this factor.
+# If a start time is only a guess, the reservation moves only if the wait would be this many times shorter.
 _GUESS_FACTOR = 2
 
 Layout = Mapping[str, int]
@@ -32,11 +35,11 @@ Layout = Mapping[str, int]
 
 
 class Outlook(NamedTuple):
-    """A node's forecast of when it can start a wait group's copies.
+    """A node's forecast of when it can start the copies that a wait group asks for.
 
-    `starts`: the forecast times, on this agent's clock. `reserves`: the copies that the node was reserving when it
-    answered. `unused_s`: the seconds since the blocking on-demand workers last had a request, or infinity if the node
-    has free capacity.
+    `starts` holds the forecast start times, on this agent's clock. `reserves` is the number of copies for which the
+    node was holding capacity back when it answered. `unused_s` is the idle time of the on-demand workers that the node
+    would have to evict, or infinity if the node has free capacity.
     """
 
     part: Part
@@ -52,7 +55,10 @@ class Outlook(NamedTuple):
 
 
 class BackfillReservation:
-    """The nodes that reserve capacity for a wait group (`layout`), and those it considers moving to (`trial`)."""
+    """Tracks the nodes that hold capacity back for a wait group.
+
+    `layout` names the current nodes. `trial` names other nodes that also reserve, while a move to them is considered.
+    """
 
     def __init__(self, shape: GroupShape) -> None:
         self._shape = shape
@@ -65,13 +71,14 @@ class BackfillReservation:
         return max(self.layout.get(node_id, 0), self.trial.get(node_id, 0))
 
     def served(self) -> None:
-        """Call this after a grant. It lifts the minimum stay, so that the reservation can move for the next waiter."""
+        """Records that a request was granted. The reservation may then move at once, to suit the next request."""
         self._stay = self._stay_until = 0.0
 
     def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
-        """Moves the reservation one step towards the nodes with the earliest start: begins or concludes a trial.
+        """Takes one step towards reserving on the nodes that offer the earliest start.
 
-        `outlooks`: the forecasts by node id, in order of preference.
+        A move takes two steps: the new nodes first reserve on trial, and a later call accepts or rejects them.
+        `outlooks` holds each node's forecast by node id, in order of preference.
         """
         start = _start_of(self.layout, outlooks)
         if start is None or not self._is_valid(outlooks):

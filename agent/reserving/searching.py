@@ -1,7 +1,7 @@
-"""`Searching`: tracks the requests that may wait but are not in the wait queue yet, so that `cancel` finds them.
+"""`Searching`: tracks requests that are willing to wait but have not joined the wait queue yet.
 
-Such a request is searching for free capacity, or is held in a `Burst` behind identical requests. If a node does not
-answer, this takes seconds.
+Such a request is still searching for free capacity, or is lined up in a `Burst` behind identical requests. This phase
+can take seconds if a node does not answer, so `cancel` must be able to find the request during it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class Searching:
     ) -> Outcome | None:
         """Runs `search` and returns its result, or `CANCELLED` if the request was cancelled meanwhile.
 
-        No trio checkpoint follows a result of None, so the caller can queue the request before another task runs.
+        If `search` returns None, the request must join the wait queue. This method then returns without a trio
+        checkpoint, so the caller can queue the request before any other task runs.
         """
         key = request.caller.uid, request.claim_id
         outcome: Outcome | None = None
@@ -55,7 +56,7 @@ class Searching:
         return CANCELLED
 
     def waiting(self) -> Iterator[Waiting]:
-        """Yields each searching request as a `Waiting` entry with an empty wait group id."""
+        """Yields a `Waiting` entry for each request that is still searching. Its `wait_group_id` is empty."""
         now = trio.current_time()
         for request, waiter, _ in self._entries.values():
             yield Waiting(

@@ -7,14 +7,17 @@ from collections.abc import Callable, Generator
 
 
 class Signals:
-    """Listeners by claim id. A signal only means "ask that node now", so a forged or stray signal does no harm."""
+    """The listeners for signals, by claim id.
+
+    A signal only prompts a listener to ask the node about the claim, so a forged or stray signal does no harm.
+    """
 
     def __init__(self) -> None:
         self._listeners: dict[str, list[Callable[[str], None]]] = {}
 
     @contextlib.contextmanager
     def listening(self, claim_id: str, listener: Callable[[str], None]) -> Generator[None]:
-        """Calls `listener` with the node's id for each signal during the block."""
+        """During the block, calls `listener` with the sending node's id whenever a signal for this claim arrives."""
         listeners = self._listeners.setdefault(claim_id, [])
         listeners.append(listener)
         try:

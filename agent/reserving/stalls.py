@@ -1,10 +1,12 @@
-"""`StallWatch`: moves the searches of a `Burst` away from a node that does not answer.
+"""`StallWatch`: moves the searches of a `Burst` (many identical requests) away from a node that does not answer.
 
-A lone search gives a node 3 s. But the requests of a burst finish in order, so all of them would share that delay. So
-a claim that is unanswered after 0.4 s is abandoned, and its search begins again without that node. Later searches avoid
-the node too, until it answers a probe. A search stays with a node that looks free if no other node does.
+A search normally waits 3 s for a node's answer. But the requests of a burst finish in order, so one such delay would
+hold up all of them. Therefore a claim that is unanswered after 0.4 s is abandoned, and its search starts again without
+that node. Later searches avoid the node too, until it answers a probe. As an exception, a search keeps waiting if the
+slow node is the only node that looks free.
 
-The node may only be far away. So the time limit doubles each time that an avoided node answers.
+A slow node may be healthy but far away. So whenever an avoided node answers its probe, the 0.4 s limit is doubled, up
+to a maximum.
 """
 
 from __future__ import annotations
@@ -25,9 +27,11 @@ from .owners import Owners, insist, is_alive
 from .request import SILENT_SHOWN, Outcome, ReserveRequest
 from .search import Search
 
-# Waiting time is counted in polls of this length, so that a pause of this agent does not make another node look slow.
+# Seconds between two checks for unanswered claims. A claim's waiting time is measured by counting these checks, not by
+# the clock, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
-# A claim is abandoned after this many polls without an answer: the initial limit, and the most that it can grow to.
+# A claim is abandoned after a certain number of checks have found it unanswered. That number starts at
+# `_FIRST_PATIENCE`, and can grow up to `_MAX_PATIENCE`.
 _FIRST_PATIENCE = 4
 _MAX_PATIENCE = 16
 # After a request has abandoned this many nodes it joins the wait queue, which asks all nodes at once.
@@ -54,13 +58,13 @@ class StallWatch:
         self._requests = 0
         """The number of requests in the burst.
 
-        A single request delays no others, so it does not skip `_avoided` nodes.
+        A request that is alone in the burst delays no other request, so it may still try the nodes in `_avoided`.
         """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False
         self._patience = _FIRST_PATIENCE
         self._avoided: set[str] = set()
-        """The ids of the abandoned nodes that have not answered a probe yet."""
+        """The ids of the nodes to avoid: each left a claim unanswered, and has not answered a probe since."""
 
     def note_requests(self, count: int) -> None:
         self._requests = count
@@ -69,9 +73,10 @@ class StallWatch:
             self._owners.later(self._poll)
 
     async def search(self, request: ReserveRequest, deadline: float, once: SearchOnce) -> Outcome | None:
-        """Runs the search `once`, and restarts it whenever its claim is abandoned at an unresponsive node.
+        """Calls `once` to search for the request, and calls it again whenever a node is too slow to answer a claim.
 
-        Returns None if the request must join the wait queue. The caller cancels this at the `deadline`.
+        Returns None if the request must join the wait queue. The caller is expected to cancel this method at
+        `deadline`.
         """
         left: set[str] = set()
         while len(left) < _MAX_LEFT:
@@ -102,9 +107,9 @@ class StallWatch:
 
     @trio.lowlevel.enable_ki_protection
     async def _poll(self) -> None:
-        """Checks regularly for stalled claims and abandons them.
+        """Checks regularly for claims that a node is slow to answer, and abandons them.
 
-        Runs from the burst's second request until it is empty.
+        This task starts when the burst gets its second request, and ends when the burst has no requests left.
         """
         while self._requests:
             await trio.sleep(_POLL_SECONDS)
@@ -122,9 +127,10 @@ class StallWatch:
         self._is_polling = False
 
     async def _should_move(self, stalled: list[_WatchedSearch]) -> bool:
-        """Returns True if the stalled searches should leave their nodes: another node looks free, or no node does.
+        """Returns True if the stalled searches should stop waiting for their slow nodes.
 
-        If no node looks free, the requests do better in the wait queue, which asks all full nodes at once.
+        They should if another node looks free. They also should if no node at all looks free, because the requests are
+        then better off in the wait queue, which asks all full nodes at once.
         """
         request = stalled[0].request
         unusable = self._avoided | stalled[0].left | {search.watch.node_id for search in stalled}

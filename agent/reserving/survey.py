@@ -1,4 +1,4 @@
-"""Asks many nodes about their claims: to list all of them, and to find one by its id."""
+"""Asks many nodes about their claims, either to list all claims or to find one claim by its id."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from ..protocol.frames import Answer
 from .local_agent import RequestingAgent
 from .owners import Owners, for_each
 
-# In a cluster of up to this many nodes, all are asked. In a larger one, only those known to have claims or waiters.
+# In a cluster of up to this many nodes, every node is asked for its claims. In a larger cluster, only the nodes that
+# are known to have claims or waiting requests are asked.
 _ALL_UP_TO = 64
 # Minimum length of an abbreviated claim id.
 _SHORTEST = 4
@@ -30,7 +31,7 @@ class Survey(NamedTuple):
 
 
 async def survey(owners: Owners, nodes: list[NodeRecord], call: str, caller: Caller, **arguments: Any) -> Survey:
-    """Makes the same call on all these nodes concurrently. An agent of release 0.1 gets no arguments."""
+    """Makes the same call on all these nodes concurrently. Nodes that run shoal 0.1 are called without `arguments`."""
 
     async def ask(node: NodeRecord) -> Answer:
         return await owners.ask(node.node_id, call, {} if node.is_basic else arguments, caller)
@@ -56,7 +57,7 @@ def nodes_with_claims(owners: Owners) -> list[NodeRecord]:
 
 
 async def tickets_of_cluster(owners: Owners, caller: Caller) -> Survey:
-    """Asks each node that has waiters, according to the local view, for the tickets in its wait queue."""
+    """Fetches the entries (tickets) in the wait queue of each node that is known to have waiting requests."""
     nodes = [node for node in nodes_with_claims(owners) if node.usage and node.usage.waiters and not node.state.is_gone]
     return await survey(owners, nodes, "claims", caller, waiters=True)
 
@@ -65,8 +66,8 @@ async def nodes_to_search(owners: Owners, caller: Caller) -> list[NodeRecord]:
     """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
     view, ids = owners.agent.view, [owners.agent.node_id, *(node.node_id for node in nodes_with_claims(owners))]
     if len(view) > _ALL_UP_TO:
-        # Gossip does not show which agent a waiting request came from, so read that from the tickets in the wait
-        # queues.
+        # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues, in which each
+        # entry (ticket) names that agent as its `holder`.
         tickets = await tickets_of_cluster(owners, caller)
         ids += (row.get("holder", "") for answer in tickets.answers for row in answer.get("waiters", ()))
     return list(filter(None, map(view.get, dict.fromkeys(ids))))
@@ -83,9 +84,12 @@ class IdReading(enum.IntEnum):
     EXACT = 0
     """Only an exact match counts."""
     OF_PROGRAM = 1
-    """Like `TYPED`, but if a claim with this id has ended, other users' claims match only if they are on this node."""
+    """For an id that a program passes. It is matched as with `TYPED`, with one restriction.
+
+    If a claim with this id has ended, another user's claim with the same id matches only if it is on this node.
+    """
     TYPED = 2
-    """The id may also be a prefix of an id that shoal has generated."""
+    """For an id that a person types. It may also be a prefix of an id that shoal has generated."""
     PREFIX = 3
     """The id may also be a prefix of any id."""
 
@@ -135,13 +139,15 @@ async def find_claims(
         is_exact = first["claim_id"] == wanted
         matches = [row for row in matches if distance(row) == nearest or (not is_exact and _who(row) == _who(first))]
     elif not has_ended:
-        # Try the id as a prefix, unless it is the full id of an ended claim: that must not match a longer id.
+        # Try the id as a prefix. This is skipped if the id belongs to a claim that has ended, because the caller then
+        # means that claim, and not another claim with a longer id.
         matches = [row for row in rows if _begins(row, wanted, reading)]
     granted = [row for row in matches if row in claims]
     if len(set(map(_who, matches))) > 1 or len({row["claim_id"] for row in granted}) < len(granted):
         listed = ", ".join(f"{row['claim_id']} on {row['name']}" for row in matches[:4])
         raise Refused(f"{wanted!r} means {len(matches)} claims: {listed}", hint="give the whole id, and the node")
-    # A node that is dead or has left may only be restarting, and still have its claims on disk. So count it too.
+    # Find the nodes that did not answer but might have the claim. That includes a node that is dead or has left while
+    # it had claims, because it may only be restarting and still have the claims on disk.
     possible = {node.node_id for node in nodes if node.state.is_living or _shows_claims(node)}
     silent = [row["name"] for row in found.unanswered if row["node_id"] in possible]
     if silent and not matches and not has_ended:
@@ -164,9 +170,9 @@ def is_stopping(claim: Answer) -> bool:
 
 
 def is_same_user(agent: RequestingAgent, caller: Caller, name: str) -> bool:
-    """Returns True if the caller is the user with this name, on whichever node.
+    """Returns True if the caller has this user name, and so counts as that user on any node.
 
-    Always False in a cluster without a key, where anybody could claim any name.
+    Always False if the cluster has no secret key, because anybody could then pretend to have any name.
     """
     return agent.keys is not None and bool(name) and caller.name == name
 

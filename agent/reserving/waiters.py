@@ -1,4 +1,4 @@
-"""`Waiters`: the waiting requests of one wait group, oldest first, with the totals that nodes are told. No I/O."""
+"""`Waiters`: the requests of one wait group, oldest first, and the totals that are reported to nodes. No I/O."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from itertools import islice
 
 import attrs
 
-# After a grant to a waiter with more tasks to come, its position is kept this many seconds for the next task's request.
-# Capacity that is offered meanwhile stays unused.
+# When a request is granted and its caller has more tasks to request, the caller's place in the wait queue is kept for
+# this many seconds. Capacity that nodes offer during that time stays unused.
 _GAP_SECONDS = 0.5
 
 
@@ -19,8 +19,8 @@ _GAP_SECONDS = 0.5
 class Waiter:
     """A request that waits for capacity.
 
-    `limit`: its time limit plus grace period, in seconds. `tasks`: 1, plus the number of tasks that its caller will
-    request next.
+    `limit` is the longest that the claim may last once granted: its time limit plus its grace period, in seconds.
+    `tasks` counts this request and the further tasks that its caller will request afterwards.
     """
 
     claim_id: str
@@ -34,8 +34,8 @@ class Waiter:
 class Waiters:
     """The waiting requests of a wait group.
 
-    A job queue requests its tasks one after the other. Between two requests, a placeholder (`_expected`) keeps its
-    position.
+    A job queue requests its tasks one after the other. Between two such requests, a placeholder (`_expected`) keeps the
+    job queue's place in the wait queue.
     """
 
     def __init__(self) -> None:

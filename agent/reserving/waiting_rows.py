@@ -1,8 +1,9 @@
-"""Builds the rows that list the waiting requests.
+"""Builds the rows for a listing of the waiting requests.
 
-The agent that received a request knows it exactly. The nodes at which it waits know only one ticket for each wait
-group, and a few seconds late. So tickets are used only to name a wait group's nodes, and as a substitute if the
-request's agent is too old or does not answer.
+There are two sources. The agent that received a request has exact data about it. The nodes at which the request waits
+have only one ticket (wait queue entry) for each group of identical requests, and their data is a few seconds old. So
+tickets are used only to find out at which nodes a request waits, and as a substitute if the request's agent runs an old
+version or does not answer.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ def request_of(waiter: Waiting, here: str) -> ClaimRequest:
 
 
 def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
-    """Returns the oldest waiter of each wait group and job, with their total number of tasks.
+    """Returns the oldest request for each combination of wait group and job, with that combination's task count.
 
-    Merging this early avoids building many rows that `folded` would only merge again.
+    Merging the requests at this early stage avoids building many rows that `folded` would only merge later.
     """
     found: dict[object, tuple[Waiting, int]] = {}
     for waiter in waiters:
@@ -47,9 +48,10 @@ def folded(rows: Iterable[Answer]) -> list[Answer]:
 
 
 def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collection[str]) -> list[Answer]:
-    """Returns the rows of the waiters, each with the nodes at which its wait group has tickets.
+    """Returns the rows in `waiters`, each extended with the nodes at which the request waits.
 
-    `told`: the names of the agents that have reported `waiters`. Waiters of other agents are shown by their tickets.
+    Those nodes are taken from `tickets`, the entries in the nodes' wait queues. `told` names the agents that have
+    reported `waiters`. For the requests of any other agent, the result has rows made from their tickets instead.
     """
     groups = _merged(({"job": None, "count": 1, **row} for row in tickets), _wait_group, lambda _first, _row: {})
     nodes = {_wait_group(row): row["nodes"] for row in groups}
@@ -76,7 +78,10 @@ def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
 
 
 def _wait_group(row: Answer) -> object:
-    """Returns a key that identifies a row's wait group. Before release 0.3, each waiter is a wait group of its own."""
+    """Returns a key that identifies the wait group (identical requests that queue together) of a row's request.
+
+    Agents older than version 0.3 have no wait groups, so each of their requests gets a key of its own.
+    """
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 
