@@ -1,4 +1,4 @@
-"""Lets the agent that forwarded a claim take it back, without ending a claim that another caller relies on."""
+"""Lets an agent withdraw a claim request that it forwarded to this node, without affecting other callers."""
 
 from __future__ import annotations
 
@@ -7,18 +7,21 @@ from collections import deque
 from ....placement.resources.usage import MAX_CLAIMS
 from .claim import Claim, Denied
 
-# The most attempts that are remembered, to bound memory. An attempt matters for only 5 s, because a call that arrives
-# later is refused anyway. If an attempt is forgotten too early, its claim still ends when its lease expires.
+# The maximum number of attempts (ids of forwarded claim requests) to remember, to bound memory use. An id is needed for
+# only 5 s, because a request that is delayed for longer is refused anyway. If an id is forgotten too early, its request
+# cannot be withdrawn, but the claim still ends when its lease expires.
 _MAX_ATTEMPTS = MAX_CLAIMS
 
 
 class Attempts:
-    """Handles the withdrawal of a forwarded claim. The forwarding agent withdraws a claim if its caller gets no answer.
+    """Tracks the claim requests that other agents forward to this node, so that each request can be withdrawn.
 
-    A plain release would be wrong in two ways. It travels on another connection, so it can overtake the claim. And the
-    call may be one of several with the same claim id: a caller that was answered would lose its GPU without knowing it.
-    So each forwarded claim has a random name, its attempt, and only that attempt is withdrawn. Local calls and older
-    agents have the attempt "", which is never withdrawn.
+    An agent withdraws a forwarded request if its caller gets no answer. Simply releasing the claim would be wrong for
+    two reasons. First, the release travels on another connection, so it could arrive before the request. Second,
+    several requests may use the same claim id, so the release could end a claim that another caller is already using.
+
+    Each forwarded request therefore carries a random id, called its attempt, and a withdrawal applies to that attempt
+    only. Requests from local callers and from older agents have the attempt "", which is never withdrawn.
 
     Attempts are not stored on disk, because a restarted agent refuses all calls that were addressed to its earlier run.
     """
@@ -26,25 +29,35 @@ class Attempts:
     def __init__(self) -> None:
         self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
         self._sole_attempts: dict[int, str] = {}
-        """The attempt that made each claim, by the claim's fence number, until another call repeats or renews it."""
+        """Maps a claim's serial number (`fence`) to the attempt, that is, the id of the request, that created it.
+
+        The entry is removed when another request repeats or renews the claim.
+        """
 
     def check(self, attempt: str) -> None:
-        """Raises Denied if this attempt is withdrawn already: the withdrawal arrived before the claim request."""
+        """Raises Denied if the request with the id `attempt` was withdrawn before it arrived here."""
         if attempt in self._withdrawn:
             raise Denied("the caller has cancelled this claim")
 
     def granted(self, claim: Claim, attempt: str) -> None:
-        """Records which attempt made a new claim, so that withdrawing that attempt can end the claim."""
+        """Records the id (`attempt`) of the request that created a claim. Withdrawing that request ends the claim."""
         self._sole_attempts[claim.fence] = attempt
         if len(self._sole_attempts) > _MAX_ATTEMPTS:
             del self._sole_attempts[next(iter(self._sole_attempts))]
 
     def used(self, claim: Claim, attempt: str = "") -> None:
-        """Records a repeated request or a renewal. Once another call has used the claim, no withdrawal can end it."""
+        """Records that a claim was requested again or renewed.
+
+        If this was done by any request other than the one that created the claim, another caller may rely on the claim.
+        From then on, withdrawing a request no longer ends the claim.
+        """
         if self._sole_attempts.get(claim.fence) != attempt:
             self._sole_attempts.pop(claim.fence, None)
 
     def withdraw(self, claim: Claim | None, attempt: str) -> bool:
-        """Notes a withdrawal. Returns True if the claim must end, because only this attempt has asked for it."""
+        """Records that the request with the id `attempt` is withdrawn.
+
+        Returns True if `claim` must now end, because that request created it and no other request has used it.
+        """
         self._withdrawn.append(attempt)
         return claim is not None and self._sole_attempts.get(claim.fence) == attempt

@@ -1,7 +1,8 @@
-"""Computes how much each user holds, on one node and in the whole cluster, for the fair order of the wait queue.
+"""Computes how much each user holds, on one node and in the whole cluster, so that the wait queue can be fair.
 
-The queue first serves the user with the smallest share. Each node gossips its own figures (`Usage.held`), and a
-waiter's agent adds them up and sends the sum with its tickets. This module does no I/O.
+The queue first serves the user who holds the smallest share of the cluster's resources. Each node gossips what each
+user holds on that node (`Usage.held`). The agent of a waiting caller adds up these amounts for the caller's user, and
+sends the sum to each node in whose queue the caller waits. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
 
 
 def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
-    """Adds up the claimed amounts by user and pool, leaving out tentative claims.
+    """Adds up the claimed amounts by user and resource. Tentative claims (not yet confirmed by a renewal) are left out.
 
-    If tentative claims counted, a group that has claimed on its first node could lose its place on the next node.
+    A request for several nodes claims them tentatively, one by one. If those claims counted, the claim on the first
+    node would raise the user's share, and the request could lose its place in the queue of the next node.
     """
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.taken.items():
@@ -46,7 +48,10 @@ def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
 
 
 def as_gossiped(held: Held) -> tuple[tuple[str, Amounts], ...]:
-    """Returns the amounts for gossip (`Usage.held`), limited to the users who hold the most GPUs, and then CPUs."""
+    """Converts `held` to the form that is gossiped (`Usage.held`).
+
+    Only the `MAX_USERS` users who hold the most GPUs are included. Ties are broken by the number of CPUs held.
+    """
     pools: dict[str, dict[str, int]] = {}
     for (user, pool), amount in held.items():
         pools.setdefault(user, {})[pool] = amount
@@ -55,7 +60,11 @@ def as_gossiped(held: Held) -> tuple[tuple[str, Amounts], ...]:
 
 
 class ClusterShare(NamedTuple):
-    """A user's share of one resource `pool`: the amount on each node, their sum `held`, and the cluster's `total`."""
+    """How much of one resource, named by `pool`, a user holds in the cluster.
+
+    `by_node` is the amount that the user holds on each node, and `held` is the sum of those amounts. `total` is the
+    cluster's capacity for the resource.
+    """
 
     pool: str
     by_node: Mapping[str, int]
@@ -63,15 +72,19 @@ class ClusterShare(NamedTuple):
     total: int
 
     def seen_from(self, node_id: str) -> UserShare:
-        """Returns the share to send to a node. It omits what the user holds there, which that node knows better."""
+        """Returns the user's share to send to the node `node_id`.
+
+        What the user holds on that node is left out, because the node adds its own, more recent figure.
+        """
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
 
 def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
-    """Returns the user's share of the demand's dominant resource: the pool of which it needs the largest fraction.
+    """Returns the user's cluster-wide share of the demand's dominant resource.
 
-    CPUs and memory are ignored if the demand includes GPUs. Otherwise a user who honestly states a job's CPUs and
-    memory would get fewer GPUs.
+    The dominant resource is the one for which the demand asks the largest fraction of the cluster's capacity. If the
+    demand includes GPUs, CPUs and memory are not considered. Otherwise a user who honestly declares a job's CPUs and
+    memory would get fewer GPUs than a user who does not.
     """
     asked = {pool: amount for pool, amount in demand.sums if not demand.gpu_count or pool not in (CPUS, MEMORY)}
     asked |= {GPUS: demand.gpu_milli or 1} if demand.gpu_count or not asked else {}
@@ -91,9 +104,9 @@ def _held_on(node: NodeRecord, user: str) -> dict[str, int]:
 
 
 def _total(view: View, pool: str) -> int:
-    """Returns the size of a pool in the whole cluster.
+    """Returns the whole cluster's capacity for the resource `pool`.
 
-    Wait groups ask for this often, so it uses the view's index, which reads only the nodes that have changed.
+    This is called often while requests wait, so it uses the view's index, which rereads only nodes that have changed.
     """
     living = view.index.present
     by_size = view.index.grouped(living, ("size of", pool), lambda node: _size(node, pool))

@@ -1,9 +1,9 @@
-"""Decides whether a process without a claim is at work on a GPU, from the GPU's load and its processes.
+"""Decides whether a process that has no claim is computing on a GPU, from the GPU's load and its processes.
 
-A driver reports only one load figure for the whole GPU. Load alone proves nothing: an empty card can repeat its last
-figure for ever, and a desktop causes load too. A process alone proves little: an idle notebook keeps its GPU context.
-So a GPU counts as busy only if it has both. It stays busy for a while after the load stops, because a job pauses to
-load data or to write a checkpoint.
+A driver reports only one load figure for the whole GPU. Load alone proves nothing: an unused card can keep reporting
+its last figure, and a desktop causes load too. A process alone proves little: an idle notebook keeps its GPU context.
+So a GPU counts as busy only if it has both load and such a process. The GPU still counts as busy for a while after the
+load stops, because a job may only be pausing to load data or to write a checkpoint.
 
 This module does no I/O. `MemoryOwners` keeps one `ForeignWork` for each GPU.
 """
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from ....capabilities.gpu_check import Condition, GpuUser
 
-# Seconds without load after which a process that has computed no longer counts as working.
+# A process that was computing on a GPU stops counting as active once the GPU has had no load for this many seconds.
 PAUSE_SECONDS = 120.0
 # For this many seconds after a claim ends, the reported GPU load may still come from that claim's work. The time is
 # long enough for a new measurement to arrive.
@@ -23,11 +23,11 @@ SETTLE_SECONDS = 10.0
 # The load in percent from which a GPU counts as busy. The threshold is higher with a desktop, because an idle card runs
 # at its lowest clock, where drawing the screen alone can cause a third of the full load.
 _LOAD, _LOAD_WITH_DESKTOP = 10, 50
-# A process that both computes and draws graphics counts as a job if it has at least this many MiB. The same threshold
-# applies to used memory when the driver lists no process.
+# A process that both computes and draws graphics counts as a compute job if it uses at least this many MiB of GPU
+# memory. If the driver lists no processes, this much unclaimed memory on a GPU with a display also counts as a job.
 _JOB_MB = 1024
-# On a GPU without a display, used memory without a listed process counts as a job from this many MiB. The oldest
-# drivers never list processes.
+# Some drivers, including the oldest ones, list no processes. On a GPU without a display, we then assume that a job is
+# present if at least this many MiB are in use without a claim.
 _HEADLESS_JOB_MB = 512
 _UNKNOWN_PID = 0
 
@@ -35,7 +35,7 @@ _UNKNOWN_PID = 0
 class ForeignWork:
     """Tracks whether processes without a claim are computing on one GPU.
 
-    `due` is the next time at which the result can change without a new measurement.
+    `due` is the next time at which the result of `observe` can change even if the measurement stays the same.
     """
 
     def __init__(self) -> None:
@@ -55,8 +55,8 @@ class ForeignWork:
     ) -> bool:
         """Records a measurement, and returns True if a process without a claim is computing on the GPU.
 
-        `foreign_processes` are the processes that belong to no claim on this GPU. `unknown_mb` is the memory that is in
-        use without a claim, which counts if the driver lists no process.
+        `foreign_processes` are the GPU's processes that belong to no claim. `unknown_mb` is the GPU memory that is in
+        use without a claim. If the driver lists no processes at all, a large `unknown_mb` is taken as evidence of one.
         """
         suspects = {each.pid for each in foreign_processes if each.computes and (not each.draws or _is_large(each))}
         if unknown_mb >= (_JOB_MB if condition.has_display else _HEADLESS_JOB_MB) and not condition.processes:
@@ -69,8 +69,8 @@ class ForeignWork:
 
         self._released_at = math.inf if is_claimed else min(self._released_at, now)
         settled_at = self._released_at + SETTLE_SECONDS
-        # While the GPU is claimed, and shortly after, the load may come from the claim. Processes that already count as
-        # working then stay so, but no new process is added.
+        # While the GPU is claimed, and shortly afterwards, its load may come from the claim's own work. During that
+        # time, add no process to the set of computing processes (`_workers`), but keep those already in the set.
         self._workers = frozenset(suspects) if is_loaded and now >= settled_at else self._workers & suspects
         self._paused_at = math.inf if is_loaded or not self._workers else min(self._paused_at, now)
         if now >= self._paused_at + PAUSE_SECONDS:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from ....placement.resources.demand import GPUS, WHOLE
 from .table import ClaimTable
 
-# The most users who get a metric series of their own. In a cluster without a secret key, other nodes can make up any
-# number of user names.
+# The maximum number of users who get their own metric series; all further users share one. The limit is needed because,
+# in a cluster without a secret key, other nodes can make up any number of user names.
 _MAX_USERS = 256
 _OTHERS = "(others)"
 
 
 class GpuTime:
-    """Adds up GPU seconds by user while claims run, so that a week-long job does not appear all at once at its end.
+    """Adds up the GPU seconds of each user. A claim on a fraction of a GPU counts as that fraction.
 
-    A claim on a fraction of a GPU counts as that fraction.
+    The totals grow while a claim is active. Otherwise a week-long job would show up in the metrics only when it ends.
     """
 
     def __init__(self) -> None:

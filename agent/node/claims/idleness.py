@@ -12,7 +12,7 @@ _WORKING_PERCENT = 5
 
 
 class Idleness:
-    """Remembers since when each GPU has been idle. A restart of the agent begins the count again."""
+    """Remembers when each GPU became idle. The times are not saved, so they start over when the agent restarts."""
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
