@@ -15,8 +15,9 @@ import socket
 import weakref
 from collections.abc import Callable, Generator
 
-# The inode of each guarded socket, to check that its descriptor still refers to that socket. A program that daemonises
-# may close all descriptors, and then reuse their numbers for its own files.
+# The sockets to close in a forked child, each with its `fstat` result. The child uses the inode to check that the
+# descriptor still refers to the socket, because a program that daemonises may close all descriptors and reuse their
+# numbers for its own files.
 _sockets: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
 _descriptors: set[int] = set()
 # The descriptors that a thread is passing to a new program, by the thread's id.
@@ -53,9 +54,10 @@ def guarded(descriptor: int) -> Generator[None]:
 
 @contextlib.contextmanager
 def passed_on(*descriptors: int) -> Generator[None]:
-    """Keeps guarded descriptors open in the children that this thread forks during the block.
+    """Exempts descriptors from being closed in the child processes that this thread forks during the block.
 
-    Put it around a `Popen` that gets such descriptors. gevent's `Popen` calls `os.fork`, which runs the fork hooks.
+    Use this around a `Popen` that passes on descriptors registered with `guard`. gevent's `Popen` calls `os.fork`,
+    which runs this module's at-fork handler, and that handler would otherwise close the descriptors.
     """
     thread = _thread.get_ident()
     _passed_on[thread] = descriptors

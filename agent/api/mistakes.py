@@ -1,4 +1,4 @@
-"""Warnings for requests that are valid, but put a condition where the agent does not read it.
+"""Warnings for valid requests that put a node filter or other arguments in a place where they have no effect.
 
 These requests are not refused, because earlier releases accepted them and programs may still send them.
 """
@@ -22,7 +22,10 @@ _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
 
 
 def review_labels(labels: object) -> tuple[str, ...]:
-    """Returns a warning if the argument `labels` has a condition in place of a key. Logs the first such request."""
+    """Returns a warning if `labels`, which should list label keys, contains a condition such as `rack=b`.
+
+    The first such mistake is also written to the agent's log.
+    """
     warnings = labels_warnings(labels)
     if warnings:
         _log_once()

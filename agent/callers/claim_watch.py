@@ -1,4 +1,7 @@
-"""`ClaimWatch`: shows which node a search is waiting for, so that `reserving/stalls` can give that node up."""
+"""`ClaimWatch`: records which node has been asked for a claim and has not answered yet.
+
+`reserving/stalls` reads this record, and stops the wait for a node whose answer is overdue.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The blocking client of the local socket, and the methods and result types that all clients share.
 
-The package uses only the standard library and msgpack. The client is imported at first use, because the agent needs
-only `values`.
+This package uses only the standard library and msgpack. The client class is imported at first use, because the agent
+process also imports this package but needs only the subpackage `values`.
 """
 
 from ...capabilities.support.lazy_names import lazy_names

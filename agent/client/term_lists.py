@@ -1,7 +1,7 @@
-"""Converts serialised requirements (the lists of `to_wire()`) back to text, for agents before 0.16.
+"""Converts serialised requirements (the lists that `to_wire()` returns) back to text, for agents before 0.16.
 
-Those agents do not know `FormTerm`, which 0.16 uses for `price<=0.5` or `nvidia_driver=535`. They do accept the same
-requirement as text, and apply their own rules to it.
+Since 0.16, a condition such as `price<=0.5` or `nvidia_driver=535` is serialised as a `FormTerm`, which older agents
+cannot read. Those agents do accept the same condition as text, and interpret it by the rules of their own release.
 """
 
 from __future__ import annotations

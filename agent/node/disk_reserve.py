@@ -1,6 +1,7 @@
-"""The setting `reserve.disk`: decides from measurements of the disks whether this node cordons itself. Pure.
+"""Implements the setting `reserve.disk`: the node cordons itself (takes no new work) while a disk is too full.
 
-`daemon/parts` feeds it, and passes its `reason` to the schedule.
+This module does no I/O. `daemon/parts` passes disk measurements to `DiskReserve`, and passes the resulting
+`DiskReserve.reason` to the node's schedule, which applies the cordon.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from .disks import DiskSpace
 MEASURE_SECONDS = 5.0
 # A full disk must regain this percentage of the reserve, so that the node does not close and open with each file.
 _REOPEN_PERCENT = 110
-# A disk with fewer free inodes than this counts as full, because a job needs several. For a tiny file system, the limit
-# is 1 % of its inodes. The node takes work again when twice the limit is free.
+# A disk with fewer free inodes than this counts as full, because each job creates several files. On a tiny file system,
+# the threshold is 1 % of all inodes instead. The disk stops counting as full when its free inodes reach twice the
+# threshold.
 _FEW_INODES = 100
 # Limit of the path in a reason. Other nodes drop a reason of more than `sections.REASON_CHARACTERS`.
 _PATH_CHARACTERS = 100
@@ -38,7 +40,7 @@ class DiskReserve:
         """Each path whose disk is full, and whether space or inodes ran out. The oldest shortage comes first."""
 
     def observe(self, disks: Mapping[str, DiskSpace]) -> None:
-        """Takes the measurements of all watched paths. An amount that is unknown (None) changes nothing."""
+        """Updates the shortages from new measurements of all watched paths. Unknown amounts (None) are ignored."""
         # Forget the paths that a reload of the settings has removed.
         self._shortages = [(path, lack) for path, lack in self._shortages if path in disks]
         if not self._reserve_mb:

@@ -1,6 +1,7 @@
-"""Keeps the digest of a command the same in every release, also where a program passes requirements as objects.
+"""Keeps the digest (hash) of a command the same across releases when a program passes requirements as objects.
 
-A job's options hold the printed form of such an object, and that form has changed for measures and version series.
+The digest covers the job's options, which hold `str()` of each requirement object. That text has changed between
+releases for some numbers and versions, so this module replaces it with a stable text before hashing.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from ..late_imports import imported
 
 
 def with_digest_texts(job: JobOptions, arguments: object) -> JobOptions:
-    """Returns the options to hash. `arguments`: the requirement and the rules, as the program has passed them."""
+    """Returns the job's options for hashing, with the text of each requirement object replaced by a stable text.
+
+    `arguments` holds the requirement and the placement rules as the program passed them, before conversion to text.
+    """
     texts: dict[str | None, str] = {}
     for wanted in _requirements_in(arguments):
         texts[str(wanted)] = imported("shoal.capabilities.requirement.digest_text").digest_text(wanted.constraints)
@@ -25,7 +29,8 @@ def with_digest_texts(job: JobOptions, arguments: object) -> JobOptions:
 
 def _with_text(preference: dict[str, Any], texts: dict[str | None, str]) -> dict[str, Any]:
     wanted = preference["requirement"]
-    if not isinstance(wanted, str):  # a list of terms
+    # A requirement that is stored as a list of terms has no text to replace.
+    if not isinstance(wanted, str):
         return preference
     return {**preference, "requirement": texts.get(wanted, wanted)}
 

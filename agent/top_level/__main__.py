@@ -4,5 +4,6 @@ import sys
 
 from shoal.agent.cli import main
 
-if __name__ == "__main__":  # some tools import every module of a package
+# Some tools import every module of a package, and such an import must not run the command line.
+if __name__ == "__main__":
     sys.exit(main())

@@ -1,1 +1,1 @@
-"""The former name of the package `inputs`. It remains because pickles name two classes by these modules."""
+"""The former name of the package `inputs`, kept so that old pickles can still find two classes under this name."""

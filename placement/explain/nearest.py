@@ -17,26 +17,30 @@ _UNWANTED = frozenset((ReasonKind.CONSTRAINT, ReasonKind.AVOIDED, ReasonKind.ANT
 
 
 def nearest_miss(excluded: Sequence[Excluded], situation: Situation) -> Excluded | None:
-    """Returns the nearest node with its reasons, the decisive reason first. Returns None if there is no such node."""
+    """Returns the excluded node that comes closest to fitting, and the reasons for its exclusion.
+
+    The most important reason comes first. Returns None if there is no node to suggest.
+    """
     living = [(_distance(pair, situation), pair) for pair in excluded if not pair[0].state.is_gone]
     distance, nearest = min(living, key=itemgetter(0), default=(None, None))
-    # A node that only has to be restarted is nearer than any node that can never fit.
+    # If no living node is known to be able to fit, prefer a node that is down but would fit after a restart.
     if (distance is None or distance.may_never_fit) and (gone := would_fit(excluded, situation)):
         return gone[0].node, (gone[0].reason,)
     return None if nearest is None else lasting_first(nearest)
 
 
 class _Distance(NamedTuple):
-    """The sort key of an excluded node. The smallest key is the nearest."""
+    """How far an excluded node is from fitting the request. The node with the smallest value comes closest."""
 
     may_never_fit: bool
     details: tuple[object, ...]
 
 
 def _distance(pair: Excluded, situation: Situation) -> _Distance:
-    """Ranks a node last if the caller has ruled it out, or if it has none of the GPUs that the task needs.
+    """Returns the sort key that says how far an excluded node is from fitting the request.
 
-    Among the other nodes, a permanent shortfall counts for more than a shortfall that ends when resources are released.
+    A node sorts later if the request itself rules it out, or if the task needs GPUs and the node has none. After that,
+    nodes are compared by what they lack permanently, and then by what they lack only until resources are released.
     """
     node, reasons = pair
     demand = situation.task.demand
@@ -53,12 +57,16 @@ def _distance(pair: Excluded, situation: Situation) -> _Distance:
         is_unknown,
         _missed(node, lasting),
         _missed(node, passing),
-        ReasonKind.AGENT_VERSION not in kinds,  # a node that needs an upgrade ranks before a node without the hardware
+        # In a tie, a node that only needs a newer agent ranks before a node that lacks the hardware.
+        ReasonKind.AGENT_VERSION not in kinds,
         node.name,
     )
     return _Distance(may_never_fit=bool(lasting) or is_unknown, details=details)
 
 
 def _missed(node: NodeFacts, reasons: Sequence[Reason]) -> tuple[int, float]:
-    """Returns the number of conditions that fail, and by how much. Each term of the requirement is a condition."""
+    """Returns how many conditions the node fails, and the sum of the fractions by which it misses them.
+
+    Each failed term of the requirement counts as a separate condition.
+    """
     return sum(len(reason.terms) or 1 for reason in reasons), sum(missed_by(node, reason) for reason in reasons)

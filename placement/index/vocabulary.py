@@ -1,4 +1,4 @@
-"""Looks up the words of a description among the labels and names of the nodes of a view."""
+"""Finds the labels and node names that a task's free-text description mentions, using the index of a cluster view."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from .view import View
 
 
 def words_of_view(view: View, rest: str) -> tuple[str, ...]:
-    """Returns the words of a description that name a label or node in the view (see `cluster_words`). Cached."""
+    """Returns the phrases in `rest` that name a label value (`rack a`) or a node (`on box`) of the view.
+
+    `rest` is the part of a task's description that the parser did not use. The lookups are cached.
+    """
     index = view.index
 
     def any_has_label(key: str, word: str) -> bool:
-        # Reject a word that is no label key first, to save a scan of all nodes and an entry in the index's cache.
+        # Return early if no node has the label `key`. That saves a scan of all nodes and an entry in the index's cache.
         if not any(key in keys for keys in key_sets):
             return False
         return bool(index.where(index.present, ("spelled", key, word), lambda node: has_label(node, key, word)))

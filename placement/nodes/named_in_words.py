@@ -1,4 +1,4 @@
-"""Looks up the words of a description among the labels and names of a list of nodes."""
+"""Finds the labels and node names that a task's free-text description mentions, by scanning a list of nodes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from .node_record import NodeRecord
 
 
 def has_label(node: NodeRecord | NodeFacts, key: str, word: str) -> bool:
-    """Returns True if a word of a description equals the node's value of the label `key` (see `is_spelled`)."""
+    """Returns True if `word`, taken from a task's description, spells the value of the node's label `key`."""
     return node.capabilities is not None and is_spelled(node.capabilities.get(key), word)
 
 
 def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
-    """Returns the words of a description that name a label or node among these nodes (see `cluster_words`)."""
+    """Returns the phrases in `rest` that name a label value (`rack a`) or a node (`on box`) among `nodes`.
+
+    `rest` is the part of a task's description that the parser did not use.
+    """
     living = (node.capabilities for node in nodes if node.state.is_living)
     records = [record.labels for record in living if record is not None]
 

@@ -1,6 +1,7 @@
-"""Builds parts of the error with which `reserve` refuses a request.
+"""Builds two parts of the error that `reserve` returns when it refuses a request.
 
-These are the first line of the message and, for a group with `same`, the free capacity of each domain, such as a rack.
+One part is the first line of the message. The other applies to a group of claims whose nodes must share a label's value
+(the option `same`): it lists the free capacity for each value, for example for each rack.
 """
 
 from __future__ import annotations
@@ -39,9 +40,10 @@ _NO_AMOUNTS = frozenset(
 
 
 def first_line(decision: Decision, outcome: Outcome, found: Verdict, view: View, named: tuple[str, str] | None) -> str:
-    """Returns a refusal's first line: what no node has, which node comes nearest to fitting, and what it lacks.
+    """Returns the first line of a refusal, which summarises the problem and says why the closest node does not fit.
 
-    `named`: if the request accepts only one node, the name that the caller gave for that node, and the node's id.
+    `named` is None unless the request asks for one specific node. It then holds the node's name, as the caller wrote
+    it, and the node's id.
     """
     task = decision.situation.task
     what = str((task.model is None and task.demand) or "what the task needs")
@@ -69,9 +71,10 @@ def _living_kinds(decision: Decision) -> list[list[ReasonKind]]:
 
 
 def _cut_short(decision: Decision, outcome: Outcome, what: str) -> str:
-    """Returns a message if a limit or an unresponsive node has cut the search short; otherwise "".
+    """Returns a message if the search for a node was incomplete; otherwise "".
 
-    The message must not say that capacity is lacking, because some node may have enough.
+    The search is incomplete if it gave up early, if a node has reached its maximum number of claims, or if a node did
+    not answer. Some node may then have enough capacity, so the message must not say that none has.
     """
     if outcome.gave_up:
         return f"the search for {what} gave up before it had asked every node{outcome.silence}"
@@ -83,7 +86,10 @@ def _cut_short(decision: Decision, outcome: Outcome, what: str) -> str:
 
 
 def _summary(decision: Decision, found: Verdict, nearest: Excluded | None, what: str) -> str:
-    """Returns a summary such as "no node fits". It names the amounts only if the nearest node has too little."""
+    """Returns a summary of the refusal, such as "no node fits".
+
+    `what` describes the requested resources. The summary omits it if the nodes fail for a reason other than capacity.
+    """
     if found is Verdict.BUSY:
         return f"no node has {what} free now"
     if nearest is None:
@@ -99,9 +105,11 @@ def _summary(decision: Decision, found: Verdict, nearest: Excluded | None, what:
 
 
 def with_free_copies(places: Answer, decision: Decision, shape: GroupShape) -> Answer:
-    """Returns the `places` of an explanation with `copies` for the labels of `same`: how many fit there now.
+    """Adds the field `copies` to `places`, the part of an explanation that groups nodes by the values of a label.
 
-    A count of nodes would mislead, because one large node can hold more copies than several small ones.
+    `copies` is the number of copies of the requested resources that fit now on the nodes with one value, such as one
+    rack. It is added only for the labels in `shape.same`. A count of nodes alone would mislead, because one large node
+    can hold more copies than several small ones.
     """
     if shape.copies == 1 or not shape.same:
         return places

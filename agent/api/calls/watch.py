@@ -42,7 +42,8 @@ async def watch(request: Request, send: Send) -> None:
     they bring a change of that name's workers or supervisors.
     """
     agent, token, service = request.agent, request.arguments["resume"], request.arguments["service"]
-    review_labels(request.arguments["labels"])  # only logs a mistake, because events cannot carry warnings
+    # The events of a watch cannot carry warnings, so a mistake in the argument `labels` is only logged.
+    review_labels(request.arguments["labels"])
     with agent.subscriptions.subscribe(vitals=request.arguments["vitals"], service=service) as subscription:
         first = subscription.begin_watch(token, all_vitals(agent))
         if first == "resumed":

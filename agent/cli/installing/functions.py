@@ -136,7 +136,8 @@ def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
             words += [flag] if value else []
             continue
         values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else listed(value)
-        if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):  # the command line would keep only the last
+        # Reject several values for an option that cannot be repeated, because the parser would keep only the last one.
+        if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):
             raise BadArgument(f"argument {keyword}: expected one text or number, got {given[keyword]!r}", path=keyword)
         # Joined by "=", a value that begins with a dash is no option.
         words += [f"{flag}={_text(each, is_time=actions[flag].metavar == 'TIME')}" for each in values]

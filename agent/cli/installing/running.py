@@ -1,4 +1,7 @@
-"""Runs in the systemd unit: starts the installed command, waits for the agent, and keeps it or rolls it back."""
+"""Runs an installed command inside its systemd unit, once the agent is available.
+
+A newly installed command is kept if it works. If it fails, the unit rolls back to the previously installed command.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +35,15 @@ class UnitRun:
         self.installed: InstalledCommand = installed
         self.progress: ProgressSender = ProgressSender(installed.token)
         self.failure_is_final: bool = self.progress.was_heard
-        """True if `--install` is waiting for the result. False at boot, when a failure may be temporary.
+        """True if a failure should undo the installation, which is the case while `--install` waits for the result.
 
-        At boot, a command may fail only because its files or other nodes are not available yet.
+        False at boot, when a command may fail only because its files or other nodes are not available yet.
         """
         self.has_stored_socket: bool = os.environ.get("LISTEN_PID") == str(os.getpid())
         """True if systemd has passed a socket to this process (see sd_listen_fds(3)).
 
-        `LISTEN_PID` must be read now, before the command's stored environment replaces that of systemd.
+        `LISTEN_PID` must be read now, because the environment that systemd set is later replaced by the environment
+        that was saved with the command.
         """
 
     def prove(self) -> None:
@@ -56,7 +60,10 @@ class UnitRun:
         return stack is not None and len(stack.lines) > 1
 
     def fail(self, code: int) -> None:
-        """Gives up an unproven command. systemd then starts the earlier command."""
+        """Reports that the command has failed, and undoes its installation if it never worked and the failure is final.
+
+        systemd then starts the previously installed command. If there is no such command, the unit is removed.
+        """
         stack = self._on_trial() if self.failure_is_final else None
         if stack is not None and len(stack.lines) > 1:
             self._unit.store(stack.popped())
@@ -71,7 +78,10 @@ class UnitRun:
         self.progress.end(code)
 
     def _on_trial(self) -> CommandStack | None:
-        """Returns the stored commands while this command is on trial; None once it is proven or replaced."""
+        """Returns the unit's stored commands if this command is on trial: installed, but not yet known to work.
+
+        Returns None once this command has worked, or if another command has replaced it.
+        """
         stack = self._unit.read()
         return (
             stack if stack.current and stack.current.token == self.installed.token and stack.current.is_trial else None
@@ -118,7 +128,10 @@ def _enter(installed: InstalledCommand) -> None:
 
 
 def serves(run: UnitRun | None) -> None:
-    """Reports that this command works, so that it stays installed and `--install` exits. Any thread may call it."""
+    """Reports that the installed command works. Safe to call from any thread.
+
+    The command then stays installed, and the `--install` process that waits for this report exits.
+    """
     if run is not None:
         run.prove()
         run.progress.end(0)

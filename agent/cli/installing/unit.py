@@ -131,7 +131,10 @@ class UserUnit:
         return not self._property("Job") and self._property("SubState") in ("dead", "failed", "auto-restart")
 
     def remove(self) -> None:
-        """Deletes the command's files, and the unit file unless another machine with this home still uses it."""
+        """Deletes the installed command's files and the unit file.
+
+        The unit file is kept if another machine that shares this home directory still uses it.
+        """
         shutil.rmtree(self._folder)
         self._version_file.unlink(missing_ok=True)
         if not any(self._folder.parents[1].glob(f"*/{self.name}/{_COMMANDS}")):
