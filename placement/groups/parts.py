@@ -1,4 +1,7 @@
-"""`Part`: the copies of a request on one node. A list of parts describes a layout, or the available capacity."""
+"""`Part`: a node and a number of copies of a request.
+
+A list of parts describes either a layout (how many copies go on each node) or capacity (how many fit on each node).
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,16 @@ from ..rules.situation import Situation
 
 
 class Domains(NamedTuple):
-    """A node's values of the labels named by the options `same`, `anti_affinity` and `spread`; empty if not set."""
+    """The values that one node has for the labels in the placement options `same`, `anti_affinity` and `spread`.
+
+    `apart` is the value for `anti_affinity`. A field is empty or None if its option is not set.
+    """
 
     same: tuple[tuple[str, Value], ...] = ()
     apart: Value | None = None
     spread: Value | None = None
     placed: int = 0
-    """How many of the already placed nodes (`Spread.placed`) have the same value of the spread label as this node."""
+    """How many earlier placements (`Spread.placed`) share this node's value of the spread label, such as its rack."""
 
 
 _NO_DOMAINS = Domains()
@@ -47,11 +53,12 @@ class Fallback(NamedTuple):
 
 
 class Part(NamedTuple):
-    """The copies of a demand that one node is asked for. `way` is the model's run mode, if the task has a model.
+    """A request to one node for a number of `copies` of the resources in `demand`.
 
-    `spares_minor`: the node must refuse rather than grant one of its minor (much smaller) cards, because the cluster
-    has enough other cards.
-    `preference`: the points that the node gets from the option `prefer`.
+    `way`: how the node would run the task's model, if the task has a model.
+    `spares_minor`: if True, the node must not grant a minor card (a GPU that is much smaller than its others), because
+    the cluster has enough other GPUs.
+    `preference`: the points that the node gets from the placement option `prefer`.
     """
 
     node: NodeRecord
@@ -79,30 +86,32 @@ class Part(NamedTuple):
         have = self.node.capabilities
         if have is not None and len(have.devices) > 1:
             return binding_of(self.narrowed(requirement), have)
-        # Skip `narrowed` if the node has only one kind of device: it would exclude no card, and it is slower than the
-        # fit itself.
+        # With only one kind of device, the extra terms from `narrowed` cannot exclude any GPU. Skip that call, because
+        # it takes longer than checking whether the request fits.
         return binding_of(requirement if self.fallback is None else self.fallback.requirement, have)
 
     def narrowed(self, requirement: PlacementRequirement | None) -> PlacementRequirement | None:
-        """Returns the requirement to send to the node, with extra terms that enforce `same` and `spares_minor`.
+        """Returns the requirement to send to the node, with extra terms that restrict which GPUs the node may grant.
 
-        They are sent as ordinary terms so that agents of older releases enforce them too.
+        The terms enforce the option `same` (equal label values for all copies) and `spares_minor` (no much smaller
+        GPU). They are ordinary requirement terms, so that agents of older releases enforce them too.
         """
         if self.fallback is not None:
             requirement = self.fallback.requirement
         for label, (_, value) in self.domains.same:
-            # Skip two kinds of labels. A term on a node's identity would count as asking for the node by name, and a
-            # term on total GPU memory would ask for all the node's cards.
+            # Add no term for two kinds of labels. A term on a label that identifies the node would count as asking for
+            # the node by name. A term on the total GPU memory would count as asking for all the node's GPUs.
             if value is not None and label not in IDENTITIES and label != TOTAL_VRAM:
                 requirement = (requirement or PlacementRequirement()).equals(label, value)
         have = self.node.capabilities
         if not self.spares_minor or not (minor := inventory_of(have).minor_cards):
             return requirement
-        # Require more GPU memory than any minor card has. The node as a whole passes through its largest card, and
-        # `binding` then tests each card. Unlike a term on the GPU's name, this does not restrict the claim to one GPU
-        # model.
+        # Exclude the minor (much smaller) GPUs by requiring more memory than any of them has. The node still satisfies
+        # this term, because its label gives the memory of its largest GPU, but `binding` tests each GPU separately. A
+        # term on the GPU's name would be too strict, because it allows only one GPU model.
         larger = PlacementRequirement([Not(MaxInt("gpu_vram_max_mb", max(card.vram_mb or 0 for card in minor)))])
-        # An operator has overridden the label `gpu_vram_max_mb`, so the term would exclude the whole node.
+        # The node fails the new term if an operator has overridden its label `gpu_vram_max_mb`. Leave the term out in
+        # that case, because it would exclude the whole node.
         if not larger.satisfied_by(have):
             return requirement
         return larger if requirement is None else requirement.with_terms(*larger.constraints)

@@ -10,7 +10,11 @@ from .parts import Part
 
 
 def may_exceed_skew(layout: Sequence[Part], spread: Spread) -> bool:
-    """Quick check: returns False if no domain has more than `max_skew` copies, so that the skew cannot be exceeded."""
+    """Returns False if the layout certainly respects `max_skew`, and True if a full check is needed.
+
+    The skew is the difference in the number of copies between domains (such as racks). It cannot exceed `max_skew` if
+    no domain has more than `max_skew` copies.
+    """
     return max(_counts(layout, ()).values(), default=0) > spread.max_skew
 
 

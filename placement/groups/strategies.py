@@ -16,9 +16,9 @@ class Strategy(enum.StrEnum):
     """Ways to lay the copies of a group out over nodes. They mean the same as in Ray's placement groups."""
 
     PACK = "pack"
-    """On as few nodes as possible, but on faster hardware first."""
+    """Use as few nodes as possible, but prefer faster hardware even if that takes more nodes."""
     SPREAD = "spread"
-    """On as many nodes as possible, evenly."""
+    """Spread the copies evenly over as many nodes as possible."""
     STRICT_PACK = "strict_pack"
     """All copies on one node."""
     STRICT_SPREAD = "strict_spread"
@@ -40,10 +40,11 @@ def capacity(available: Sequence[Part], strategy: Strategy) -> int:
 
 
 def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
-    """Fills the nodes with the most free capacity, until the remaining copies fit on one node, the best such node.
+    """Packs the copies onto few nodes, and yields the part for each node that is used.
 
-    Each step considers only nodes whose hardware is at least as fast as that of the best-ranked remaining node. That
-    node can itself be slow, if the caller prefers it.
+    If the remaining copies fit on one node, they go on the best-ranked such node. Otherwise the node with the most room
+    is filled, and the step is repeated. Each step considers only nodes whose hardware is at least as fast as that of
+    the best-ranked remaining node. (A slow node can rank best if the caller prefers it.)
     """
     left = list(available)
     speeds = {part.node.node_id: _speed_class(part) for part in available}

@@ -11,12 +11,16 @@ from .parts import Part
 def with_one_vendor(
     parts: list[Part], available: Sequence[Part], lay_out: Callable[[list[Part]], list[Part]]
 ) -> list[Part]:
-    """Returns a layout on GPUs of one vendor if `parts` mixes vendors needlessly; otherwise returns `parts`.
+    """Returns a layout on GPUs of one vendor if the layout `parts` mixes vendors needlessly; otherwise returns `parts`.
 
-    This applies only if some node has a small APU, whose low rank can cause the mix. Copies with whole GPUs may belong
-    to one distributed training run, which cannot mix vendors. But they may also be independent, so the new layout must
-    keep all discrete cards, as many preference points, and the same number of nodes. `lay_out` returns the layout on a
-    subset of the `available` nodes, or an empty list if the copies do not fit there.
+    Copies that take whole GPUs may belong to one distributed training run, which cannot mix vendors. But the copies may
+    also be independent, so the new layout must be no worse: it must keep all nodes with discrete GPUs, have at least as
+    many preference points, and use the same number of nodes.
+
+    This is tried only if some node has a small APU (integrated GPU). Such a node ranks low, which can cause another
+    vendor's GPU to be chosen in its place.
+
+    `lay_out` returns the layout on a subset of the `available` nodes, or an empty list if the copies do not fit there.
     """
     vendors = set(map(_vendor, parts))
     if len(vendors) == 1 or None in vendors or not any(part.node.has_small_apu and _vendor(part) for part in available):
@@ -35,7 +39,10 @@ def _points(parts: Sequence[Part]) -> int:
 
 
 def _vendor(part: Part) -> str | None:
-    """Returns the vendor of the part's GPUs; None if it is unclear, or the part takes no whole compute GPU."""
+    """Returns the vendor of the GPUs on the part's node.
+
+    Returns None unless the node's GPUs have a single vendor and the part takes whole GPUs that are meant for computing.
+    """
     if not part.demand.gpu_count or part.demand.is_share or part.gets_graphics:
         return None
     vendors = {gpu.group.vendor for gpu in stock_of(part.node).gpus}

@@ -18,9 +18,9 @@ from ..rules.situation import Situation
 
 _Kind = TypeVar("_Kind")
 
-# Programs may pass their own classes that wrap or imitate shoal's. An object counts as one of these types if it has one
-# of the listed attributes. A runtime-checkable protocol would not work, because it misses attributes that `__getattr__`
-# provides.
+# Programs may pass objects of their own classes that wrap or imitate shoal's classes. An object is accepted as a type
+# in this table if it has one of the attributes listed for that type. A runtime-checkable protocol would not work,
+# because it misses attributes that `__getattr__` provides.
 _TYPICAL_ATTRIBUTES: dict[type, tuple[str, ...]] = {
     ClusterState: ("observations",),
     Decision: ("first_task",),

@@ -1,14 +1,16 @@
-"""Keeps the ledger on disk. A claim is stored before its caller gets the answer.
+"""Stores the ledger (this node's table of claims) on disk.
 
-A claim enters the ledger before it is written, so that the next request sees it. Its caller gets the answer only when
-it is stored. So even after `kill -9` a resource is never granted twice: only unanswered claims can be lost.
+A new claim is first added to the ledger in memory, so that the next request sees it. It is then written to disk, and
+only then does the requester get its answer. So a resource is never granted twice, even after `kill -9`: the only claims
+that can be lost are those that no requester has been told about.
 
-A change is appended to a change log (`state/change_log`) directly in the event loop, which is twenty times quicker than
-handing it to a thread. While the disk is slow, a thread appends instead. A thread also writes the whole ledger, some
-seconds later or when an append fails. Changes that arrive meanwhile are stored together (group commit).
+Each change is appended to a change log (`state/change_log`). This happens directly in the event loop, which is twenty
+times quicker than using a thread. While the disk is slow, a thread appends instead. The whole ledger is written by a
+thread some seconds later, or at once if an append fails. Changes that arrive while a thread is writing are stored
+together in the next write (group commit).
 
-Claims end with a reboot, so their files are not synced to disk. Only the fence number must keep growing after a loss of
-power. For that, a separate, synced file reserves a block of fence numbers in advance.
+A reboot ends all claims, so these files are not synced to disk. But fence numbers (the serial numbers of claims) must
+keep growing even after a loss of power. So a separate, synced file reserves a block of fence numbers in advance.
 """
 
 from __future__ import annotations
@@ -44,11 +46,11 @@ _FENCES_AHEAD = 1000
 # then run in a thread, so that they do not block the event loop and gossip.
 _STALL_SECONDS = 0.1
 _AFTER_STALL_SECONDS = 600.0
-# The pause between two writes of the whole ledger is this many seconds times the number of claims, so that these writes
-# take a constant fraction of the time.
+# The pause between two writes of the whole ledger, in seconds per claim. A larger ledger takes longer to write, so a
+# pause that grows with it keeps the share of time spent on writing constant.
 _WHOLE_SECONDS = 0.05
-# Seconds for which nothing is granted after the stored claims were lost. This equals the default lease, by the end of
-# which the holders have noticed the loss and stopped their work.
+# Seconds for which no claim is granted after the stored claims were lost. This equals the default lease of a claim.
+# Within that time, the programs that held the lost claims try to renew them, notice the loss, and stop their work.
 PAUSE_SECONDS = 60.0
 
 
@@ -88,11 +90,11 @@ class Store:
         self._last_fence = 0
         """The highest fence number that may be granted before more numbers must be reserved in the fence file."""
         self._logged_error = ""
-        """The last logged error of a write that no caller waited for."""
+        """The last error that `write_or_log` has logged. It is kept so that a repeated error is logged only once."""
 
     @property
     def is_behind(self) -> bool:
-        """True if the file of the whole ledger is not current."""
+        """True if the claims file lacks some changes, even if those changes are already in the change log."""
         return self._state is not None and (self._has_changes or self._on_disk < self._revision)
 
     async def catch_up(self) -> None:
@@ -105,7 +107,7 @@ class Store:
             await self.write_or_log(whole=True)
 
     def outdate(self) -> None:
-        """Notes a change that a later write must store."""
+        """Marks the data on disk as outdated, so that a later write stores the current claims."""
         self._revision += 1
 
     def write_if_quick(self) -> None:
@@ -153,7 +155,10 @@ class Store:
             written.set()
 
     def close(self) -> None:
-        """Writes the whole ledger if it has changed, because an earlier release could not read the change log."""
+        """Brings the claims file up to date, in case the agent is next started with an older release.
+
+        Older releases read only the claims file, and would miss changes that are only in the change log.
+        """
         if self._state is not None and self.is_behind:
             with contextlib.suppress(StateUnusable):
                 self._save(self._state, self._whole(self._contents()))
@@ -164,7 +169,7 @@ class Store:
         change = None if began - self._stalled_at < _AFTER_STALL_SECONDS else self._next_change()
         if change is None or not state.append_change(_CLAIMS, change):
             return False
-        # A slow append counts as a disk stall only if the process was not preempted, which would point to a busy CPU.
+        # If the process was preempted during a slow append, the cause may be a busy CPU, so do not blame the disk.
         if time.monotonic() - began > _STALL_SECONDS and _preemptions() == preemptions:
             self._stalled_at = began
         self._on_disk, self._ids, self._has_changes = self._revision, ids, True
@@ -173,7 +178,8 @@ class Store:
     def _next_change(self) -> dict[str, Any] | None:
         """Returns the unstored changes as one entry for the change log; None if the whole ledger must be written.
 
-        This sets `_ids` to None. The caller restores `_ids` once the entry is stored.
+        Returning an entry sets `_ids` to None, and the caller restores `_ids` once the entry is stored. If the append
+        fails, `_ids` thus stays None, which makes the next write store the whole ledger.
         """
         (ledger, foreign, ended, _), ids = self._contents(), self._ids
         if ids is None or ledger.fence > self._last_fence:
@@ -204,7 +210,8 @@ class Store:
         if value["fence"] > self._last_fence:
             state.save(_FENCE, value["fence"] + _FENCES_AHEAD)
             self._last_fence = value["fence"] + _FENCES_AHEAD
-        # Without a boot id, a reboot cannot be detected and the claims stay valid after it, so sync each write.
+        # The claims file normally needs no sync, because a reboot discards the claims. But a system without a boot id
+        # cannot detect a reboot, so its claims stay valid and each write must be synced.
         if not self._clock.boot:
             state.save(_CLAIMS, value)
             return
@@ -213,7 +220,7 @@ class Store:
         state.begin_changes(_CLAIMS, token)
 
     def load(self) -> Stored:
-        """Returns the stored claims of the last run; none after a reboot, because their work has ended."""
+        """Returns the claims that the agent's previous run stored. A reboot ends all claims, so it leaves none."""
         stored = self._load()
         if self._state is not None:
             self._unstored = stored.ledger.follow()
@@ -224,8 +231,8 @@ class Store:
         nothing = Stored(Ledger((), self._last_fence), {}, ())
         if (state := self._state) is None:
             return nothing
-        # Pause granting only if the damaged file was written during this boot. An older file was usually damaged by a
-        # loss of power, which has also ended all jobs.
+        # If the claims file is damaged, pause granting, because the jobs of the lost claims may still run. This is
+        # needed only if the file was written during this boot: the reboot has ended the jobs of an older file.
         is_of_this_boot, warnings = state.written_at(_CLAIMS) >= self._clock.zero, len(state.warnings)
         state.check_changes(_CLAIMS)
         stored = load_checked(state, _CLAIMS, self._decode) or nothing
@@ -251,9 +258,10 @@ class Store:
         return Stored(Ledger(claims, fence), foreign, ended, min(paused_until, self._clock.unix() + PAUSE_SECONDS))
 
     def _changed(self, value: dict[str, Any], changes: LoggedChanges) -> dict[str, Any]:
-        """Applies the change log to the stored ledger.
+        """Applies the change log to the contents of the claims file, and returns the result.
 
-        If log entries were lost, the fence jumps to the highest reserved number, so that no number is granted twice.
+        If log entries were lost, it is unknown which fence numbers (serial numbers of claims) were used. The counter
+        then jumps to the highest number that was reserved in advance, so that no number is used twice.
         """
         rows = {row["claim_id"]: row for row in value["claims"]}
         for change in changes.values:
@@ -272,5 +280,5 @@ class Store:
 
 
 def _preemptions() -> int:
-    """Returns how often the kernel has taken the CPU from this process while it could have run on."""
+    """Returns how often the kernel has preempted this process (its involuntary context switches)."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_nivcsw

@@ -1,7 +1,7 @@
 """The wait queue's two messages: the `WaitGroupSummary` that a requester sends, and the node's reply, `Standing`.
 
-All times except `stamp` are durations, so the clocks of two nodes need not agree. The messages are sent as lists, to
-which later releases may append fields.
+All times except `WaitGroupSummary.stamp` are durations, so the clocks of two nodes need not agree. Each message is
+encoded as a list of its fields, so that later releases can append fields.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ from ....placement.request.options import MAX_COUNT
 from ....placement.resources.demand import GPUS
 from ....placement.resources.usage import NAME_BYTES
 
-# Seconds that a ticket lasts without a renewal, unless it asks for more. Release 0.2 knows no other duration.
+# Seconds for which a ticket (a wait queue entry) stays in the queue without being renewed, unless it asks for a longer
+# lease. Release 0.2 always uses this duration.
 TICKET_SECONDS = 8.0
 # The longest lease that a ticket may ask for. If the ticket's agent dies, its reservation lasts at most this long.
 LONGEST_TICKET_SECONDS = 64.0
-# The most grants that one ticket is offered at a time. Each offer costs a call of `fit` whenever the queue changes.
+# The maximum number of grants that are offered at once to one ticket (a wait queue entry). The limit saves CPU time,
+# because every offer is recomputed with `fit` whenever the queue changes.
 MAX_TURNS = 64
 _TEXT_BYTES = 4096
 _LARGE = 1 << 62
 
 
 class UserShare(NamedTuple):
-    """The amount of a `pool` that a user holds on all other nodes, and the `total` of that pool in the cluster."""
+    """How much of one kind of resource (`pool`) a user holds on the other nodes, and the cluster's `total` of it."""
 
     pool: str = GPUS
     elsewhere: int = 0
@@ -63,7 +65,10 @@ class WaitGroupSummary(NamedTuple):
 
 
 class Start(NamedTuple):
-    """The time at which `copies` will fit on a node. Unless `is_certain` (from time limits), it is an estimate."""
+    """The time at which `copies` copies of a request will fit on a node.
+
+    `is_certain` is True if the time follows from the time limits of running claims, and False if it is an estimate.
+    """
 
     at: float
     copies: int
@@ -71,9 +76,10 @@ class Start(NamedTuple):
 
 
 class Blocker(enum.IntEnum):
-    """The kind of ticket that keeps a multi-node group from free resources on this node.
+    """Says which kind of waiter keeps a multi-node request from getting free resources on this node.
 
-    Only tickets that may themselves be waiting for another node count, because they can deadlock with the group.
+    Only waiters that may themselves be waiting for another node are reported, because only those can deadlock with the
+    request.
     """
 
     NONE = 0
@@ -83,14 +89,15 @@ class Blocker(enum.IntEnum):
 
 
 class Standing(NamedTuple):
-    """A node's reply to a ticket: what the node can grant now, and when it expects to grant more.
+    """A node's reply to a ticket (a wait queue entry): what it can grant now, and when it expects to grant more.
 
-    `grantable`: the copies that the node would grant now, to work whose time limit is at most `within` seconds.
+    `grantable`: how many copies of the request the node would grant now, to work that takes at most `within` seconds.
     `starts`: when copies are expected to fit, in seconds from now; empty if no ending claim would help.
-    `latest`: the seconds after which time limits alone will have freed enough, if no other waiter takes it.
-    `is_swap`: only on-demand workers block the ticket. `unused_s`: the seconds since they last had a request.
-    `may_evict`: evicting workers would free enough, now or once the workers have been unused for long enough.
-    `behind`: if the ticket is for an on-demand worker, a text that names the jobs that must end before it fits.
+    `latest`: the seconds until the request fits if all claims run to their time limits and no other waiter goes first.
+    `is_swap`: True if only on-demand workers block the request.
+    `unused_s`: the seconds since those on-demand workers were last used.
+    `may_evict`: True if evicting workers would make room, now or once the workers have been unused for long enough.
+    `behind`: if the ticket is for an on-demand worker, a text that names the jobs that must end before the worker fits.
     """
 
     grantable: int = 0
@@ -110,7 +117,7 @@ class Standing(NamedTuple):
 
 
 def _plain(value: Any) -> Any:
-    """Writes seconds as whole microseconds, and infinity as null."""
+    """Converts a value for sending. A float is in seconds and becomes whole microseconds, or None if it is infinite."""
     if isinstance(value, float):
         return None if value == math.inf else round(1e6 * value)
     if isinstance(value, tuple):
