@@ -1,7 +1,7 @@
-"""Prints a requirement as release 0.15.0 did, for the digest of a supervisor's command.
+"""Prints a requirement exactly as release 0.15.0 did. The text goes into the hash of a supervisor's command.
 
-This text must never change, because a supervisor replaces its workers when the digest changes. The text is only hashed;
-parsing it may give different terms.
+The output must never change, because a supervisor replaces its workers when that hash changes. Do not parse the output:
+it may give different terms than the original requirement has.
 """
 
 import copy
@@ -15,8 +15,8 @@ from .format import write_term
 from .plain_terms import by_type
 from .terms import AnyOf, Constraint, Not
 
-# Matches `int(5)`, which 0.15.0 printed as `5` for a measure. Also matches quoted text, so that nothing inside quotes
-# is replaced.
+# Matches `int(5)`, which release 0.15.0 printed as `5` for a decimal key such as `price`. The pattern also matches
+# quoted text, so that an `int(5)` inside quotes is skipped.
 _QUOTED_OR_INT = re.compile(r'("(?:\\.|[^"\\])*")|int\((-?[0-9]+)\)')
 
 

@@ -1,7 +1,7 @@
 """Converts each `FormTerm` to the term that releases before 0.16 parse from the same text.
 
-Those releases compare a value by its type (Int or Str), whatever its key. Their terms are still used for two things
-that must stay the same across releases: the fields `op` and `wanted` of an explanation, and the digest of a
+Those releases compare a value by its type (Int or Str), whatever its key. The old terms are still used where a result
+must stay the same across releases: in the fields `op` and `wanted` that explain a failed term, and in the hash of a
 supervisor's command.
 """
 
@@ -24,7 +24,7 @@ def int_bound(key: str, sign: str, bound: int) -> MinInt | MaxInt:
 
 
 def by_type(term: FormTerm) -> Scalar:
-    """Returns the term that releases before 0.16 parse from this term's text; `term` itself if they have none."""
+    """Returns the term that releases before 0.16 parse from this term's text, or `term` if they refuse that text."""
     values = term.values
     first = values[0]
     if term.sign in _EQUALITIES:

@@ -1,7 +1,8 @@
-"""Lets releases before 0.16, which have no form terms, load a pickled requirement.
+"""Lets releases before 0.16, which lack the class `FormTerm`, load a pickled requirement.
 
-The pickle holds the terms that such a release would parse from the same text. The form terms are stored as plain values
-under an extra key, which older releases ignore and this release restores.
+In the pickle, each `FormTerm` is replaced with the term that an older release would parse from the same text. The data
+of the `FormTerm`s is stored under an extra key. Older releases ignore that key; this release restores the terms from
+it.
 """
 
 import itertools
@@ -13,8 +14,8 @@ from .plain_terms import by_type
 from .terms import AnyOf, Constraint, Not
 
 _Class = TypeVar("_Class", bound=type)
-# The extra key in the pickled state. It holds the sign and the items of each form term, by the position at which
-# `_replaced` visits the term.
+# The key under which the pickled state stores the `FormTerm`s. Its value is a dict that maps a term's position, in the
+# order in which `_replaced` visits the terms, to the term's operator and items.
 _FORM_TERMS = "form terms"
 
 
@@ -62,7 +63,7 @@ def _item(saved: Any) -> Any:
 
 
 def _replaced(constraints: Iterable[Constraint], replace: Callable[[Any], Any]) -> list[Constraint]:
-    """Returns the constraints with `replace` applied to each term, in order, also in alternatives and negations."""
+    """Returns the constraints with `replace` applied to each term in order, including terms in `AnyOf` and `Not`."""
     result: list[Constraint] = []
     for term in constraints:
         if isinstance(term, AnyOf):

@@ -1,4 +1,5 @@
-"""Helpers for threads, forks, imports, pickles and text, which know nothing about machines.
+"""General helpers for threads, forks, imports, pickles and text. None of them is specific to capabilities.
 
-`agent` and `placement` use them too. They are in `capabilities` because both may import that folder.
+The packages `agent` and `placement` use these helpers too. The helpers live here because both of those packages are
+allowed to import `capabilities`.
 """

@@ -20,10 +20,11 @@ from typing import Any
 
 
 class _ForkTracer(functools.partial[Any]):
-    """The trace function of the frame that forks. When Python drops it, it restores a debugger's trace functions.
+    """A trace function for the frame that calls `os.fork`. Its `__del__` restores the previous trace functions.
 
-    Python switches tracing off after a trace function has raised, so the function cannot restore anything itself. This
-    class is a `partial`, because the exception's traceback would keep the `self` of a method alive.
+    The previous functions may belong to a debugger. This trace function cannot restore them while it runs, because it
+    raises an exception, and Python then switches tracing off. The class derives from `partial` instead of defining
+    `__call__`, because the exception's traceback would keep a method's `self` alive, and so delay `__del__`.
     """
 
     def install(self, forking: FrameType) -> None:
@@ -45,15 +46,15 @@ def _trace_no_calls(_frame: FrameType, _event: str, _argument: object) -> None:
 def _raise_after_fork(error: BaseException, fork_offset: int, frame: FrameType, event: str, _argument: object) -> None:
     """A trace function that raises `error` after the fork, inside the `try` and `with` blocks around the fork.
 
-    In `with lock: return os.fork()`, the next instruction is already the block's cleanup, and an exception there would
-    skip the cleanup. So the exception then waits until the function returns.
+    In `with lock: return os.fork()`, the instruction after the fork already belongs to the cleanup of the `with` block.
+    Raising there would skip that cleanup, so in this case `error` is raised only when the forking function returns.
     """
     if event == "return" or _handler_at(frame.f_code, frame.f_lasti) == _handler_at(frame.f_code, fork_offset):
         raise error
 
 
 def _handler_at(code: CodeType, offset: int) -> int | None:
-    """Returns the offset of the handler that gets an exception of the instruction at `offset`, if there is one."""
+    """Returns the bytecode offset of the exception handler that covers the instruction at `offset`, or None."""
     import dis  # slow to import, and rarely needed
 
     entries: list[Any] = vars(dis.Bytecode(code))["exception_entries"]
@@ -76,8 +77,8 @@ def delay_forks(
             _ForkTracer(_raise_after_fork, error, forking.f_lasti).install(forking)
 
     def in_child() -> None:
-        # Exit the child at once. The parent gets an exception in place of the child's pid, and the child may have
-        # inherited a lock that is held.
+        # If an exception interrupted the wait, exit the child at once. The parent gets that exception instead of the
+        # child's pid, and the child may have inherited a lock that is still held.
         if _is_interrupted():
             os._exit(1)
         after_in_child()

@@ -9,8 +9,8 @@ import sys
 def executable_is_frozen_program() -> bool:
     """Returns True if starting `sys.executable` would run this program again, and not Python.
 
-    Some frozen programs ship a real interpreter, and `sys.executable` then names that interpreter. The two cases are
-    told apart by the file name, because a trial run could start the whole program again.
+    Some frozen programs ship a real interpreter, and `sys.executable` then names that interpreter. This function
+    recognises an interpreter by its file name. Running the file to find out could start the whole program again.
     """
     if not getattr(sys, "frozen", False):
         return False

@@ -1,4 +1,4 @@
-"""Keeps the old module name of these classes, which pickles use. New code imports them from `engines/state`."""
+"""Re-exports the engine classes, because pickles refer to them by this module. New code uses `engines/state`."""
 
 from ..engines.state import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 

@@ -1,4 +1,4 @@
-"""Keeps the old module name of `ModelShape`, which pickles use. New code imports it from `engines/model_shape`."""
+"""Re-exports `ModelShape`, because pickles refer to it by this module. New code uses `engines/model_shape`."""
 
 from ..engines.model_shape import ModelShape
 

@@ -53,8 +53,9 @@ ARCHITECTURES = {
     "riscv32": "riscv32", "s390x": "s390x", "loongarch64": "loong64", "loong64": "loong64", "mips64": "mips64",
     "mips64el": "mips64le", "mips": "mips", "mipsel": "mipsle", "sparc64": "sparc64",
 }  # fmt: skip
-# Prefixes of NVIDIA's Kubernetes keys -> shoal's label, for hints. NVIDIA splits each version into several keys,
-# such as `nvidia.com/cuda.driver.major` and `nvidia.com/cuda.driver-version.minor`.
+# Maps prefixes of NVIDIA's Kubernetes label keys to the shoal label that an error hint suggests instead. Prefixes are
+# used because NVIDIA splits each version into several keys, such as `nvidia.com/cuda.driver.major` and
+# `nvidia.com/cuda.driver-version.minor`.
 _NVIDIA_VERSIONS = {
     "nvidia.com/cuda.driver": "nvidia_driver", "nvidia.com/cuda.runtime": "cuda",
     "nvidia.com/gpu.compute": "gpu_compute_capability",

@@ -1,7 +1,8 @@
-"""Finds the labels and nodes that a task's description names, as in `in rack a` and `on box`, for a warning.
+"""Finds phrases in a task's description that name a label (`in rack a`) or a node (`on box`).
 
-Only the nodes' actual labels show that `rack a` names a label and `rack server` does not. Placement does not act on
-these words, because they may still be ordinary prose.
+The phrases are checked against the cluster's actual labels, because nothing else shows that `rack a` names a label and
+`rack server` does not. A match only causes a warning and does not affect placement, because the phrase may still be
+ordinary prose.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _ON_NAME = re.compile(rf"(?<!\S)on (?:(?:node|host|machine) |(?!(?:an?|the|gpus?
 
 
 def is_spelled(value: CapValue | None, word: str) -> bool:
-    """Returns True if a word of a description, which is in lower case and has digits for numerals, means the value."""
+    """Returns True if a word from a task's description names this label value.
+
+    The word must be in lower case, with spelled-out numbers already converted to digits.
+    """
     if value is None:
         return False
     text = str(value).lower()
@@ -46,12 +50,15 @@ def cluster_words(rest: str, is_label: Callable[[str, str], bool], is_node: Call
 
 @functools.lru_cache(_MAX_CACHED)
 def _candidates(rest: str) -> tuple[list[tuple[str, str, str]], list[tuple[str, str]]]:
-    """Returns the phrases that may name a label, as (phrase, key, value), and a node, as (phrase, name)."""
+    """Returns two lists of phrases: possible labels as (phrase, key, value), and possible nodes as (phrase, name)."""
     return _PAIR.findall(rest), [(found[0], found[1]) for found in _ON_NAME.finditer(rest)]
 
 
 def with_cluster_words(task: Task, find: Callable[[str], tuple[str, ...]]) -> Task:
-    """Adds to the task's left-over words those that name a label or a node. `find`: `cluster_words` for a cluster."""
+    """Returns the task with the unparsed phrases that name a label or a node added to `reading.left_over`.
+
+    `find` takes the unparsed text and returns those phrases, usually by calling `cluster_words`.
+    """
     read = getattr(task, "reading", None)  # a mock or another duck-typed task may lack `reading`
     if read is None or not read.rest:
         return task

@@ -1,11 +1,11 @@
-"""Decides, without trying sets of nodes, whether spread and anti-affinity can hold together.
+"""Finds a set of nodes that satisfies both a spread rule and an anti-affinity rule, without trying all sets.
 
 Here a *zone* is a value of the spread label, and a *rack* is a value of the anti-affinity label. A rack can have nodes
 in several zones, but only one of these nodes may be chosen. So a valid set is a bipartite matching of racks to zones.
 
-The zone with the fewest nodes always gets the next rack, if necessary from a zone that can use another rack instead
-(an augmenting path). This makes the smallest zone as large as possible, and so allows the other zones the most nodes.
-If that order gives no valid set, no order does.
+The algorithm repeatedly gives one more rack to the zone with the fewest nodes. If necessary, it takes that rack from a
+zone that can use another rack instead (an augmenting path). This makes the smallest zone as large as possible. The
+spread rule limits each zone's size relative to the smallest zone, so if this method finds no valid set, none exists.
 """
 
 from __future__ import annotations
@@ -18,7 +18,11 @@ from ..nodes.domains import Value
 
 
 class Zone(NamedTuple):
-    """A value of the spread label. `size`: its nodes that are placed or chosen. `racks`: those of its candidates."""
+    """The state of one zone, which is the group of nodes with the same value of the spread label.
+
+    `size` is the number of nodes already placed or chosen in the zone. `racks` are the values of the anti-affinity
+    label on the zone's candidate nodes.
+    """
 
     size: int
     racks: Sequence[Value]
@@ -27,12 +31,17 @@ class Zone(NamedTuple):
 def even_matching(
     zones: Mapping[Value, Zone], used_racks: Collection[Value], count: int, max_skew: int
 ) -> dict[Value, Value] | None:
-    """Returns `count` more racks, each with the zone in which to take a node. Returns None if no valid set exists."""
+    """Chooses `count` unused racks, and maps each rack to the zone from which to take its node.
+
+    Returns None if no choice keeps the sizes of the zones within `max_skew` of each other.
+    """
     matching = _Matching(zones, used_racks)
-    # The position decides between zones of equal size, because values of different types have no order.
+    # In the heap, `position` breaks ties between zones of equal size. The label values cannot break ties, because
+    # values of different types are not comparable.
     growing = [(zone.size, position, value) for position, (value, zone) in enumerate(zones.items())]
     heapq.heapify(growing)
-    size_limit: int | None = None  # set by the first zone that cannot grow, which stays the smallest zone
+    # The first zone that cannot grow stays the smallest. From then on, no zone may exceed its size plus `max_skew`.
+    size_limit: int | None = None
     while len(matching.zone_of) < count:
         if not growing:
             return None
@@ -58,8 +67,9 @@ class _Matching:
         """The zone of each assigned rack."""
 
     def add_rack_to(self, zone: Value) -> bool:
-        """Gives the zone one more rack, while the other zones keep as many as they have. Returns False if it cannot."""
-        # A breadth-first search. For each zone reached, `gives` has the rack to give up and the zone that takes it.
+        """Assigns one more rack to the zone without reducing any other zone's count. Returns False if impossible."""
+        # Search breadth-first for a zone that has a free rack. `gives` maps each zone reached to the rack that it would
+        # give up and the zone that would receive that rack.
         gives: dict[Value, tuple[Value, Value]] = {}
         reached = [zone]
         for taker in reached:
@@ -81,7 +91,10 @@ class _Matching:
         return None
 
     def _move_racks(self, free_rack: Value, zone: Value, gives: Mapping[Value, tuple[Value, Value]]) -> None:
-        """Assigns the free rack to the zone. Then each zone on the path passes a rack to the zone before it."""
+        """Applies an augmenting path: assigns `free_rack` to `zone`, which passes one of its racks to another zone.
+
+        `gives` maps each zone on the path to the rack that it gives up and the zone that receives that rack.
+        """
         self.zone_of[free_rack] = zone
         while zone in gives:
             rack, zone = gives[zone]

@@ -1,6 +1,7 @@
-"""Decides whether a call's arguments already express the words that were ignored in its task's description.
+"""Suppresses warnings about ignored words in a task's description when the request already asks for the same thing.
 
-`a GPU in rack a` needs no warning if the call also requires `rack=a`. With `rack=b` it still gets one.
+For example, the parser ignores `rack a` in the description `a GPU in rack a`. That needs no warning if the request also
+has the requirement `rack=a`. With the requirement `rack=b`, the warning stays.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ _NUMBER = re.compile(r"(?<![\w.])x?([0-9]+(?:\.[0-9]+)*)")
 _MACHINES = frozenset(("node", "nodes", "machine", "machines", "servers", "hosts", "boxes", "computers"))
 _GPUS = frozenset(("gpu", "gpus", "cards"))
 _CPUS = frozenset(("cpu", "cpus", "vcpu", "vcpus", "core", "cores", "threads"))
-# Maps what a number in a description refers to, to the start of a requirement's term about the same thing.
+# Each key is a pattern for the subject of a number in a description, such as `cuda` in `cuda 12`. Its value is a
+# pattern for the start of a requirement term about the same subject.
 _SUBJECTS = {
     "cuda": r"cuda",
     "rocm": r"\w*rocm",
@@ -39,9 +41,9 @@ _SUBJECTS = {
 
 
 def is_obeyed(words: str, situation: Situation, chosen: Chosen) -> bool:
-    """Returns True if the call's other arguments already do what these ignored words ask for.
+    """Returns True if the placement request already asks for what these ignored words of its description say.
 
-    `chosen`: the nodes that were selected; empty if the request was refused.
+    `chosen` holds the nodes that were selected. It is empty if the request was refused.
     """
     required = situation.task.requirement or PlacementRequirement()
     if is_term(words) and _is_required(words, required, chosen):
@@ -50,7 +52,7 @@ def is_obeyed(words: str, situation: Situation, chosen: Chosen) -> bool:
 
 
 def _is_required(term: str, required: PlacementRequirement, chosen: Chosen) -> bool:
-    """Returns True if the requirement has this term, or names a node that satisfies it."""
+    """Returns True if `required` contains `term`, or selects nodes by name and all chosen nodes satisfy `term`."""
     if required.is_empty():
         return False
     try:
@@ -67,11 +69,12 @@ def _names_nodes(required: PlacementRequirement) -> bool:
 
 
 def _is_selected(words: str, required: PlacementRequirement, chosen: Chosen) -> bool:
-    """Returns True if the words are a node, a label or an architecture that the requirement has selected."""
+    """Returns True if the words name a node, a label value or an architecture that `required` already selects."""
     first, *others = words.replace(": ", " ").split()
     last = others[-1] if others else first
     names_nodes = _names_nodes(required)
-    if not chosen:  # with no chosen node to check, it is enough that the requirement mentions the words
+    # No node was chosen, so there are no labels to check. Check only that the requirement mentions the last word.
+    if not chosen:
         return last in re.split(r"[^\w.-]+", str(required).lower()) and not _NUMBER.search(words)
     if names_nodes and (first == "on" or not others) and all(node.name.lower() == last for node in chosen):
         return True
@@ -89,7 +92,10 @@ def _means(word: str, key: str, value: str | int) -> bool:
 
 
 def _is_number_given(words: str, situation: Situation, chosen: Chosen) -> bool:
-    """Returns True if the call has the number in these words as its count of nodes, in its demand, or in a term."""
+    """Returns True if the request already states the number in these words.
+
+    The number may be the request's node count, its amount of GPUs or CPUs, or a value in its requirement.
+    """
     numbers: list[str] = _NUMBER.findall(words)
     if len(numbers) != 1 or re.search(r"[0-9] ?[mgt]i?b?\b", words):
         return False
@@ -111,14 +117,19 @@ def _is_number_given(words: str, situation: Situation, chosen: Chosen) -> bool:
 
 
 def _amount_given(words: str, situation: Situation, chosen: Chosen) -> float | None:
-    """Returns the number of nodes, GPUs or CPUs that the call provides, whichever the words count; else None."""
+    """Returns how many nodes, GPUs or CPUs the request asks for, depending on which of the three `words` mention.
+
+    Returns None if the words mention none of the three, or if the request states no such amount.
+    """
     demand = situation.task.demand
-    if re.match(r"-|[cg]pu [0-9]", words):  # a flag's value, or the index of a device
+    # The number is not a count if it is the value of a flag, or the index of a device as in `gpu 0`.
+    if re.match(r"-|[cg]pu [0-9]", words):
         return None
     nouns = set(re.split(r"[ :=<>-]+", words))
     if nouns & _MACHINES:
         count = max(situation.options.count, len(chosen))
-        return count if count > 1 else None  # `node:1` is more likely an address
+        # Ignore a count of 1, because words such as `node:1` are more likely an address than a count.
+        return count if count > 1 else None
     if demand and nouns & _GPUS:
         return demand.gpu_milli / WHOLE
     if demand and nouns & _CPUS:

@@ -1,7 +1,8 @@
-"""Warns when a program tests the truth of an empty `Found` or `Decision`. Placement logs nothing else.
+"""Logs a warning when a program tests the truth of an empty `Found` or `Decision`. Placement logs nothing else.
 
-Both are true even if no node fits, because programs write `if found:` to tell a result from None. A client's results
-are false in that case, so a program that tests an empty result may well be wrong. The first such test is logged.
+Both classes are true even if no node fits, because existing programs write `if found:` to tell a result from None. The
+results of shoal's client, however, are false if no node fits, and a program may wrongly expect the same here. Only the
+first such test in a process is logged.
 """
 
 import functools
@@ -19,9 +20,10 @@ def warn_of_truth_test() -> None:
 
 
 def prefer_mixins(subclass: type, result: type) -> None:
-    """Gives the `__len__`, `__bool__` and similar methods of a subclass's mixins priority over those of `result`.
+    """Makes `subclass` inherit `__len__`, `__bool__` and similar methods from its mixins instead of from `result`.
 
-    In earlier releases `result` had no such methods, so existing subclasses rely on those of their mixins.
+    `result` is the base class, `Found` or `Decision`. In earlier releases it had no such methods, so existing
+    subclasses expect the methods of their mixins to be used.
     """
     for name in ("__bool__", "__len__", "__iter__", "__contains__", "__getitem__"):
         owners = [base for base in subclass.__mro__ if name in vars(base)]

@@ -1,4 +1,4 @@
-"""Delays the forks of a program that embeds the agent, while a probe does something that is unsafe to fork in."""
+"""Makes `os.fork` wait, in a program that embeds the agent, while a probe runs code during which a fork is unsafe."""
 
 import contextlib
 import sys
@@ -10,9 +10,10 @@ from ...support.fork_waits import delay_forks
 
 
 class ForkDelay:
-    """Delays forks for up to `seconds` while a step of one kind runs. Steps do not wait for each other.
+    """Makes a fork wait up to `seconds` while another thread runs a step, which is a `with delay.step():` block.
 
-    A fork hook cannot be removed, so each instance lasts as long as the process.
+    Steps do not wait for each other. Each instance registers hooks with `os.register_at_fork`. Python cannot remove
+    such hooks, so the instance lasts as long as the process.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -22,13 +23,13 @@ class ForkDelay:
             delay_forks(self._before_fork, after_in_parent=self._after_fork, after_in_child=self.reset)
 
     def reset(self) -> None:
-        """Forgets all steps. A forked child has none of the threads that would finish them."""
+        """Forgets all running steps. Called in a forked child, which lacks the threads that would finish the steps."""
         self._forking = threading.RLock()
         """Held during a fork, so that no step begins."""
         self._running: dict[threading.Event, int] = {}
         """For each running step: the event that is set at its end, and the id of its thread."""
         self._hung: threading.Event | None = None
-        """The last step that outlasted a fork's wait. No fork waits while that step runs."""
+        """The end event of the last step for which a fork's wait timed out. Forks do not wait while that step runs."""
 
     @contextlib.contextmanager
     def step(self) -> Generator[None]:
@@ -44,7 +45,9 @@ class ForkDelay:
 
     def _before_fork(self) -> None:
         if threading.get_ident() in self._running.copy().values():
-            return  # a step must not wait for itself; this happens under gevent, which starts programs by `os.fork`
+            # The forking thread is inside a step, so it would wait for itself. This happens under gevent, which starts
+            # programs with `os.fork`.
+            return
         deadline = time.monotonic() + self.seconds
         if not self._forking.acquire(timeout=self.seconds) or self._hung in self._running:
             return
@@ -58,10 +61,11 @@ class ForkDelay:
             self._forking.release()
 
 
-# While `subprocess.Popen` runs, this process holds the write ends of the new program's pipes. If a forked worker
-# inherited them, `Popen` would not return until the worker exits, and the probe would time out. A start takes
-# milliseconds; the limit is for a program on a dead mount.
+# Delays forks while a probe starts a program. During `subprocess.Popen`, this process holds the write ends of the new
+# program's pipes. If a forked worker inherited those ends, `Popen` would not return until the worker exits, and the
+# probe would time out. Starting a program takes milliseconds, but can hang if its file is on a dead mount, so a fork
+# waits at most 2 s.
 #
-# Hooks run in the reverse order of their creation. This delay is created first, so a fork that still waits for a slow
-# GPU driver does not block the start of programs.
+# Python runs the before-fork hooks in the reverse order of their registration. This delay is created before the one in
+# `gpu/nvml_forks`, so its hook runs later. Programs can therefore still start while a fork waits for a slow GPU driver.
 PROGRAM_STARTS = ForkDelay(seconds=2.0)

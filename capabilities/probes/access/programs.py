@@ -1,6 +1,7 @@
-"""Runs a program safely: no input, a new session, limited time and output, killed with its children.
+"""Runs an external program safely.
 
-`software/tools` and `software/label_files` call it as `facades.run`.
+The program gets no input and runs in a new session. Its run time and output are limited, and its children are killed
+with it. The probes in `software/tools` and `software/label_files` use this module through `facades.run`.
 """
 
 import contextlib
@@ -28,8 +29,8 @@ POLL_SECONDS = 0.02
 _LATE_READS = 3
 # Limit of one read in bytes. It is the size of a pipe, so one read empties it.
 _READ_BYTES = 64 * 1024
-# Set once the embedding program has reaped a probe's child process, and so has taken its exit status. This detects
-# reaping by threads and by C code, which `signal.getsignal` cannot reveal.
+# Set once the application that embeds the agent has reaped a probe's child process, so that the child's exit status was
+# lost. The flag is needed because `signal.getsignal` does not show whether a thread or C code reaps children.
 _host_has_reaped = threading.Event()
 
 
@@ -66,13 +67,17 @@ def run(
 
 
 def _needs_shell() -> bool:
-    """Returns True if the host may take the exit status of a direct child away, and a shell can prevent that."""
+    """Returns True if programs must run in a shell that reports their exit status.
+
+    That is needed if the application that embeds the agent may reap our child processes, which would lose their status.
+    Returns False if the system has no shell.
+    """
     may_reap = _host_has_reaped.is_set() or signal.getsignal(signal.SIGCHLD) != signal.SIG_DFL
     return may_reap and os.access(SHELL, os.X_OK)
 
 
 def _collect(program: RunningProgram, deadline: float, limit: int) -> ProgramAnswer:
-    """Reads the output until its end or the end of the program, waits for the exit code, and closes the program."""
+    """Reads a program's output until its pipes close or it exits. Then waits for the exit code, and cleans up."""
     output, errors = bytearray(), bytearray()
     with contextlib.closing(program), selectors.DefaultSelector() as selector:
         for stream, text in zip(program.streams, (output, errors), strict=True):
@@ -110,7 +115,7 @@ def _seconds_left(deadline: float) -> float:
 
 
 def _exit_code(program: RunningProgram, deadline: float) -> int:
-    """Waits for the program after the end of its output, and returns its exit code."""
+    """Waits for a program whose output has ended to exit, and returns its exit code."""
     pause = POLL_SECONDS / 32
     while (code := program.poll()) is None:
         time.sleep(min(pause, _seconds_left(deadline)))

@@ -85,7 +85,7 @@ def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozense
 
 
 class CpuSets(NamedTuple):
-    """Sets of CPUs in the kernel's numbering, which explain how many CPUs this process can use. Empty if unknown.
+    """The sets of CPU numbers that determine how many CPUs this process can use. A set is empty if it is unknown.
 
     `available`: the online CPUs within the cgroup's cpuset. `allowed`: the affinity mask. `isolated`: the CPUs of the
     boot parameter `isolcpus`, to which the kernel moves no process by itself.

@@ -79,7 +79,7 @@ def detect(probe: ProbeRun) -> None:
 
 
 def ask_usages(facades: Facades, paths: Sequence[str]) -> dict[str, JobOutcome[DiskUsage]]:
-    """Asks the file systems of `paths` in parallel, and returns the unchecked answer or the error for each path."""
+    """Queries the disk usage of all `paths` in parallel. Returns each path's result, not validated, or its error."""
     names = {path: f"statvfs {path}" for path in paths}
     outcomes = run_all({name: Work(partial(facades.disk_usage, path), USAGE_SECONDS) for path, name in names.items()})
     return {path: outcomes[name] for path, name in names.items()}
