@@ -1,4 +1,7 @@
-"""Lets an agent withdraw a claim request that it forwarded to this node, without affecting other callers."""
+"""Lets another agent withdraw a claim request that it forwarded to this node.
+
+A withdrawal never ends a claim that a different request, with the same claim id, is also using.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +32,9 @@ class Attempts:
     def __init__(self) -> None:
         self._withdrawn: deque[str] = deque(maxlen=_MAX_ATTEMPTS)
         self._sole_attempts: dict[int, str] = {}
-        """Maps a claim's serial number (`fence`) to the attempt, that is, the id of the request, that created it.
+        """Maps a claim's serial number (`fence`) to the id of the request that created the claim.
 
-        The entry is removed when another request repeats or renews the claim.
+        The entry is removed when a different request asks for the same claim or renews it.
         """
 
     def check(self, attempt: str) -> None:

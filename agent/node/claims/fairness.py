@@ -23,7 +23,7 @@ from .tickets import UserShare
 _ID_DIGITS = 8
 
 Held = Mapping[tuple[str, str], int]
-"""The amounts that users hold, keyed by user and resource pool."""
+"""The amounts that users have claimed, keyed by user and resource name (such as CPUs or GPUs)."""
 
 
 def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
@@ -37,8 +37,8 @@ def user_key(holder: str, uid: int, name: str, *, by_name: bool) -> str:
 def held_by(claims: ClaimTable, *, by_name: bool) -> Held:
     """Adds up the claimed amounts by user and resource. Tentative claims (not yet confirmed by a renewal) are left out.
 
-    A request for several nodes claims them tentatively, one by one. If those claims counted, the claim on the first
-    node would raise the user's share, and the request could lose its place in the queue of the next node.
+    The wait queue serves the user with the smallest total first. A request for several nodes claims them tentatively,
+    one by one. If its claim on the first node counted, the request could lose its place in the queue of the next node.
     """
     held: Counter[tuple[str, str]] = Counter()
     for (account, pool), amount in claims.taken.items():
@@ -72,19 +72,19 @@ class ClusterShare(NamedTuple):
     total: int
 
     def seen_from(self, node_id: str) -> UserShare:
-        """Returns the user's share to send to the node `node_id`.
+        """Returns how much the user holds on all nodes except `node_id`, for sending to that node.
 
-        What the user holds on that node is left out, because the node adds its own, more recent figure.
+        The receiving node adds what the user holds there, because its own figure is more recent than the gossiped one.
         """
         return UserShare(self.pool, self.held - self.by_node.get(node_id, 0), self.total)
 
 
 def share_in(view: View, user: str, demand: Demand) -> ClusterShare:
-    """Returns the user's cluster-wide share of the demand's dominant resource.
+    """Returns how much of one resource the user holds in the cluster: the resource that `demand` needs most.
 
-    The dominant resource is the one for which the demand asks the largest fraction of the cluster's capacity. If the
-    demand includes GPUs, CPUs and memory are not considered. Otherwise a user who honestly declares a job's CPUs and
-    memory would get fewer GPUs than a user who does not.
+    That is the resource for which the demand asks the largest fraction of the cluster's capacity. If the demand
+    includes GPUs, CPUs and memory are not considered. Otherwise a user who honestly declares a job's CPUs and memory
+    could rank lower in the wait queue, and get fewer GPUs, than a user who does not.
     """
     asked = {pool: amount for pool, amount in demand.sums if not demand.gpu_count or pool not in (CPUS, MEMORY)}
     asked |= {GPUS: demand.gpu_milli or 1} if demand.gpu_count or not asked else {}
@@ -106,7 +106,7 @@ def _held_on(node: NodeRecord, user: str) -> dict[str, int]:
 def _total(view: View, pool: str) -> int:
     """Returns the whole cluster's capacity for the resource `pool`.
 
-    This is called often while requests wait, so it uses the view's index, which rereads only nodes that have changed.
+    This is called often, so it uses `view.index`, which caches its results and rereads only nodes that have changed.
     """
     living = view.index.present
     by_size = view.index.grouped(living, ("size of", pool), lambda node: _size(node, pool))

@@ -20,8 +20,8 @@ PAUSE_SECONDS = 120.0
 # For this many seconds after a claim ends, the reported GPU load may still come from that claim's work. The time is
 # long enough for a new measurement to arrive.
 SETTLE_SECONDS = 10.0
-# The load in percent from which a GPU counts as busy. The threshold is higher with a desktop, because an idle card runs
-# at its lowest clock, where drawing the screen alone can cause a third of the full load.
+# The load in percent from which a GPU counts as busy. The threshold is higher for a GPU that shows a desktop: an
+# otherwise idle GPU runs at its lowest clock speed, where drawing the screen alone can cause a load of over 30%.
 _LOAD, _LOAD_WITH_DESKTOP = 10, 50
 # A process that both computes and draws graphics counts as a compute job if it uses at least this many MiB of GPU
 # memory. If the driver lists no processes, this much unclaimed memory on a GPU with a display also counts as a job.
@@ -56,7 +56,7 @@ class ForeignWork:
         """Records a measurement, and returns True if a process without a claim is computing on the GPU.
 
         `foreign_processes` are the GPU's processes that belong to no claim. `unknown_mb` is the GPU memory that is in
-        use without a claim. If the driver lists no processes at all, a large `unknown_mb` is taken as evidence of one.
+        use without a claim. If the driver lists no processes, a large `unknown_mb` implies that such a process exists.
         """
         suspects = {each.pid for each in foreign_processes if each.computes and (not each.draws or _is_large(each))}
         if unknown_mb >= (_JOB_MB if condition.has_display else _HEADLESS_JOB_MB) and not condition.processes:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from ....placement.resources.demand import GPUS, WHOLE
 from .table import ClaimTable
 
-# The maximum number of users who get their own metric series; all further users share one. The limit is needed because,
-# in a cluster without a secret key, other nodes can make up any number of user names.
+# The maximum number of users whose GPU time is reported separately in the metrics; all further users are summed under
+# `_OTHERS`. Without a limit, memory use would be unbounded in a cluster with no secret key, where other nodes can make
+# up any number of user names.
 _MAX_USERS = 256
 _OTHERS = "(others)"
 
