@@ -33,8 +33,8 @@ from .search import Search
 from .stalls import SearchOnce, StallWatch
 from .waitlist import Waitlist
 
-# Maximum number of requests that have started to search but have not returned their result. Results are returned in
-# order, so this also bounds the granted claims that sit unused behind one slow search.
+# Maximum number of identical requests that search for a node at the same time. Results are returned in order of
+# arrival, so this also limits how many granted claims can sit unused while one older request is still searching.
 _AT_ONCE = 2 * REQUESTS_AT_ONCE
 # A granted claim may be held back until older requests have finished. If that takes more than this many seconds, the
 # claim is renewed before it is returned, because the caller assumes that the lease has only just begun.
@@ -42,28 +42,32 @@ _FRESH_SECONDS = 0.2
 
 
 class Burst:
-    """The identical requests (same `ReserveRequest.kind`) that have no answer yet and are not in the wait queue."""
+    """Lets identical requests search for free resources in parallel, but finish in their order of arrival.
+
+    Requests are identical if they have the same `ReserveRequest.kind`. A request is tracked here until it gets its
+    result or moves on to the wait queue.
+    """
 
     def __init__(self, owners: Owners, waitlist: Waitlist) -> None:
         self._owners = owners
         self._waitlist = waitlist
         self._stalls = StallWatch(owners)
         self.size: int = 0
-        """The number of requests in the burst, including those that may not start to search yet."""
+        """The number of requests that are inside `search`, including those still waiting for permission to start."""
         self._entrance = trio.StrictFIFOLock()
-        """Held by the next request that wants to start its search, so that only one request checks for capacity."""
+        """Makes requests pass through `_admit` one at a time, so that only one of them checks for free capacity."""
         self._admitted: list[trio.Event] = []
         """One event for each request that is allowed to search, oldest first.
 
-        A request's event is set when all older requests have left the burst.
+        A request's event is set when all older requests have returned from `search`.
         """
         self._left = trio.lowlevel.ParkingLot()
-        """Wakes the request that holds `_entrance` whenever a searching request leaves the burst."""
+        """Where the next request sleeps until it may search. It is woken whenever an earlier search finishes."""
         self._credit = 0
-        """How many more requests may start to search, going by the free capacity that the cluster view last showed."""
+        """The number of further requests that may start to search before free capacity has to be counted again."""
 
     async def search(self, request: ReserveRequest, since: float, deadline: float, once: SearchOnce) -> Outcome | None:
-        """Searches for a claim. Returns the final outcome, or None if the request must join the wait queue.
+        """Searches for a node that grants `request`. Returns the outcome, or None if it must join the wait queue.
 
         If the result is None, the caller must add the request to the wait queue before its next trio checkpoint.
         Otherwise a younger request could overtake this one.
@@ -97,9 +101,9 @@ class Burst:
 
     @contextlib.contextmanager
     def _entered(self) -> Generator[trio.Event]:
-        """Counts a request as part of the burst for the duration of the block.
+        """Counts one request in `size` for the duration of the block.
 
-        Yields the request's event, which is set once the request is the oldest of those that are allowed to search.
+        Yields an event that is set once this request is the oldest one that is searching, and so may return its result.
         """
         is_oldest = trio.Event()
         self.size += 1
@@ -116,7 +120,10 @@ class Burst:
                 self._left.unpark()
 
     async def _admit(self, request: ReserveRequest, is_oldest: trio.Event) -> bool:
-        """Waits for the request's turn. Returns True if it may search, and False if it must join the wait queue."""
+        """Waits until `request` may search for a node, and returns True.
+
+        Returns False if identical requests remain in the wait queue, in which case this request must queue behind them.
+        """
         try:
             # Try the lock without awaiting first, which saves most requests one pass through the event loop.
             self._entrance.acquire_nowait()
@@ -137,7 +144,7 @@ class Burst:
             self._entrance.release()
 
     async def _may_go_on(self, request: ReserveRequest) -> bool:
-        """Returns True if no other request is searching, or if there is capacity to search alongside the others."""
+        """Returns True if no other request is searching, or if the cluster has room for `request` as well as them."""
         ahead = len(self._admitted)
         if not ahead:
             return True
@@ -148,7 +155,7 @@ class Burst:
             # the next several requests too, and remember the surplus in `_credit`.
             capacity = await Search(self._owners, request).count_capacity(2 * ahead + REQUESTS_AT_ONCE)
             self._credit = capacity - ahead
-        # The other requests may have finished while the capacity was being counted.
+        # Other searches may have finished during the `await` above. If none is left, this request may always search.
         return self._credit > 0 or not self._admitted
 
     async def _renewed(self, request: ReserveRequest, outcome: Outcome) -> Outcome | None:

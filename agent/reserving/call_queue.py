@@ -15,13 +15,13 @@ import trio
 
 from ..errors import Busy
 
-# Maximum number of concurrent calls to one node. More calls would not be answered sooner, and a node serves only 64
-# connections for all its peers together.
+# Maximum number of concurrent renewal and release calls to one node. A higher limit would not make the node answer
+# faster, and would use up more of the 64 connections that the node shares among all its peers.
 AT_ONCE = 8
 # Maximum number of one user's new requests that run at the same time.
 REQUESTS_AT_ONCE = 16
-# A request that has run for this many seconds no longer counts towards `REQUESTS_AT_ONCE`. Such a request is only
-# waiting for an unresponsive node or a slow GPU driver, which puts no load on the agent.
+# A request that has run for this many seconds no longer counts towards `REQUESTS_AT_ONCE`. A request that takes so long
+# is waiting for an unresponsive node or a slow GPU driver, and puts no load on this agent.
 _SLOW_SECONDS = 1.0
 # Maximum seconds that a new request waits in a `RequestQueue`. This wait plus the time to run the request must stay
 # below the client's timeout of 30 s.
@@ -69,10 +69,11 @@ class CallQueue:
 
 
 class RequestQueue:
-    """Starts one user's new requests in order of arrival, and limits how many run at once.
+    """Starts one user's new requests for resources in order of arrival, and limits how many run at once.
 
-    The limit leaves the agent time for renewals, gossip and other users during a burst of requests. `paused_until`
-    returns the time before which no request may start, because lease renewals are running late.
+    The limit leaves the agent time for lease renewals, gossip and other users when many requests arrive together.
+    `paused_until` returns the time before which no request may start. The agent sets such a pause when its lease
+    renewals are running late.
     """
 
     def __init__(self, paused_until: Callable[[], float]) -> None:
@@ -89,8 +90,8 @@ class RequestQueue:
         Raises Busy after `_START_SECONDS`, unless `waits` is true.
         """
         began, request = trio.current_time(), object()
-        # Only the request at the front sets a timer, because thousands of timers that fire at once would stall the
-        # agent.
+        # Requests take this lock before they set a timer, so only the first request in the queue has one. Thousands of
+        # timers that fire at once would stall the agent.
         async with self._front:
             if len(self._running) >= REQUESTS_AT_ONCE or self._paused_until() > trio.current_time():
                 await self._wait_for_start(math.inf if waits else began + _START_SECONDS)

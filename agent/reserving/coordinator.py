@@ -38,14 +38,14 @@ from .survey import is_stopping, nodes_with_claims, survey
 from .waiters import Waiter
 from .waitlist import Progress, Waiting, Waitlist
 
-# Timeout in seconds for a request that does not wait. It is below the client's default timeout of 10 s, because a
-# caller that gets no answer cannot know which node may have granted the claim.
+# Timeout in seconds for a request that does not wait for capacity. It is below the client's default timeout of 10 s, so
+# that the client always gets an answer. A client that timed out would not know whether any node had granted a claim.
 CALL_SECONDS = 9.0
-# Maximum number of grants that are remembered for repeated requests (a few MiB). A request that is repeated after its
-# grant was forgotten may claim a second node.
+# Maximum number of granted requests that the agent remembers (a few MiB in total), so that a repeated request gets its
+# original claim back. Repeating a request that has been forgotten may create a second claim on another node.
 _MAX_GRANTS = 4096
-# An agent that has just started delays a non-waiting request by up to `_SETTLE_SECONDS`, to learn of the other nodes.
-# Meanwhile it checks its view of the cluster every `_POLL_SECONDS`.
+# An agent that has just started may not know the other nodes yet. It delays requests by up to `_SETTLE_SECONDS` while
+# it discovers them, and checks every `_POLL_SECONDS` whether it has finished.
 _SETTLE_SECONDS = 3.0
 _POLL_SECONDS = 0.05
 # For this many seconds after a request has stopped waiting, the agent remembers when that wait began. This lets a job
@@ -59,8 +59,8 @@ _LEAST_WAIT_SECONDS = 1.0
 class Patience(NamedTuple):
     """How long a request may wait for capacity.
 
-    `waited` is the number of seconds that the caller has already waited in earlier requests. `tasks` is 1 plus the
-    number of tasks for which the caller will request capacity next.
+    `waited` is the number of seconds that the caller has already waited in earlier requests. `tasks` is the number of
+    tasks that the caller still has to start, including this one. It exceeds 1 for a job array.
     """
 
     seconds: float = 0.0
@@ -87,7 +87,10 @@ class _Granted(NamedTuple):
 
 
 class Coordinator:
-    """Gets claims for the callers of one agent. The types of `run` and `later` are described in `owners`."""
+    """Gets claims for the callers of one agent.
+
+    `run` makes an API call on this agent, and `later` runs a function in the background.
+    """
 
     def __init__(self, agent: RequestingAgent, run: Run, later: Later) -> None:
         self._agent = agent
@@ -98,14 +101,17 @@ class Coordinator:
         self._searching = Searching(self.owners)
         self._renewals: WeakValueDictionary[str, NodeRenewals] = WeakValueDictionary()
         self._bursts: WeakValueDictionary[Hashable, Burst] = WeakValueDictionary()
-        """The requests that may wait but have not joined the wait queue yet, grouped by `ReserveRequest.kind`."""
+        """The requests that are searching for a node before they resort to the wait queue.
+
+        Each `Burst` holds the requests that are identical, which means that they have the same `ReserveRequest.kind`.
+        """
         self._ages: dict[int, deque[tuple[float, float]]] = {}
         """For each uid, the (start, end) times of that user's waits for capacity that have ended recently.
 
         The entries are in increasing order of both times, so the first entry is the wait that began earliest.
         """
         self._grants: dict[tuple[int, str], _Granted] = {}
-        """The latest grants by uid and claim id, oldest first."""
+        """Recently granted claims, by uid and claim id, oldest first. They are used to answer repeated requests."""
         self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """One lock for each uid and claim id, so that a repeated request waits until the original has finished."""
 
@@ -115,7 +121,7 @@ class Coordinator:
         return renewals
 
     def cancellable(self) -> Iterator[Waiting]:
-        """Yields the requests that can be cancelled: those in the wait queue, and those that search before waiting."""
+        """Yields the requests that can be cancelled: those in the wait queue, and those that may yet join it."""
         yield from self.waitlist.waiting()
         yield from self._searching.waiting()
 
@@ -127,11 +133,14 @@ class Coordinator:
             self._searching.cancel(waiting)
 
     async def reserve(self, request: ReserveRequest, patience: Patience = NO_PATIENCE) -> Outcome:
-        """Returns the claims for a request, or the refusals. The same request with the same id gets the same claims."""
+        """Returns the claims granted for a request, or the nodes' reasons for refusing it.
+
+        Repeating a request with the same claim id returns the same claims.
+        """
         if patience.seconds or not self.own_stops.of(request.caller):
             return await self._reserve(request, patience)
-        # The request may be attempted several times below. Clear `since`, so that each attempt asks the nodes for their
-        # current claims instead of reusing the answers from an earlier attempt.
+        # `outlast` below may attempt the request several times. `request.since` allows a search to reuse the nodes'
+        # recent reports of their claims. Clear it, so that each attempt gets fresh reports.
         request = attrs.evolve(request, since=None)
 
         async def wanted(outcome: Outcome) -> WantedCapacity | None:
@@ -143,8 +152,8 @@ class Coordinator:
         outcome, blockers = await self.own_stops.outlast(
             request.caller, lambda: self._reserve(request, patience), wanted, CALL_SECONDS - WITHDRAW_SECONDS
         )
-        # A search may skip nodes that look full, so the refusals may not mention the node on which a cancelled worker
-        # still blocks this request. Add a refusal for that node, to tell the caller about the worker.
+        # `blockers` are cancelled workers that still hold resources which this request needs. The search may have
+        # skipped their node because it looked full. If so, add a refusal for that node to tell the caller the cause.
         node = self._agent.view.get(blockers[0].claim["node_id"]) if blockers else None
         if node is not None and all(each.node.node_id != node.node_id for each in outcome.refusals):
             return outcome._replace(refusals=(Refusal(node, STOPPING_HINT), *outcome.refusals))
@@ -171,7 +180,10 @@ class Coordinator:
             return outcome
 
     async def check(self, request: ReserveRequest) -> Outcome:
-        """Checks whether a request for several copies would fit, using only the local view. Claims nothing."""
+        """Checks whether a request for a group of claims would fit in this agent's view of the cluster.
+
+        Nothing is claimed. A request for a single claim is not checked.
+        """
         await self.settle()
         return await Search(self.owners, request).check_group() if request.copies > 1 else Outcome()
 
@@ -179,8 +191,8 @@ class Coordinator:
         """Returns the time at which the request began to wait, which decides its position in the wait queue.
 
         The caller reports in `patience.waited` how long it has already waited, but could exaggerate to jump the queue.
-        So the time is limited to the start of the user's oldest wait that this agent remembers. An agent that has just
-        restarted remembers no earlier waits, and accepts the reported time.
+        So the result is never earlier than the start of the oldest wait that this agent has seen from the same user. An
+        agent that has just restarted has lost those records, and trusts the caller instead.
         """
         if not patience.waited:
             return began
@@ -216,8 +228,8 @@ class Coordinator:
             return await self._search_in_burst(request, patience, began, waiter)
         if self.waitlist.has_equal(request):
             return None
-        # A request for several copies or for a model searches before it joins the wait queue. Only a search can find
-        # out that the copies will never fit, or decide how the model will be run.
+        # A request for a group of claims, or for running a model, searches once before it joins the wait queue. The
+        # search detects a group that can never fit, and decides whether the model will run on GPUs or on CPUs.
         return await self._search_in_turn(request, patience, began, request)
 
     async def _search_in_burst(
@@ -226,13 +238,15 @@ class Coordinator:
         """Searches in parallel with identical requests. Returns None if the request must join the wait queue."""
         if (burst := self._bursts.get(request.kind)) is None:
             burst = self._bursts[request.kind] = Burst(self.owners, self.waitlist)
-        deadline = math.inf  # the first request of a burst always completes its search, however short its wait is
+        # A request with no identical request ahead of it always completes its search, however short its allowed wait.
+        deadline = math.inf
         if burst.size or self.waitlist.has_equal(request):
-            # Three kinds of request skip the burst and go straight to the wait queue:
-            # - A request that has waited before, because only the wait queue gives credit for that time.
-            # - A request for a job array, because only the wait queue keeps a turn for the array's next task.
-            # - A request for a worker, because a burst may release a claim unused, and the node would count that
-            #   release as a failure of the worker.
+            # Identical requests are ahead of this one. Three kinds of request then go straight to the wait queue,
+            # instead of searching in parallel with the others:
+            # - A request that has waited before, because only the wait queue counts that time towards its position.
+            # - A request for a job array, because only the wait queue keeps a place for the array's next task.
+            # - A request for a worker, because a parallel search may release its claim to let an older request go
+            #   first, and the node would count that release as a failure of the worker.
             if patience.waited or patience.tasks > 1 or "worker" in request.terms:
                 return None
             least = _LEAST_WAIT_SECONDS + longest_wait(self._agent.view, request.task.demand, patience.driver_seconds)
@@ -246,7 +260,7 @@ class Coordinator:
     async def _search_in_turn(
         self, request: ReserveRequest, patience: Patience, began: float, searched: ReserveRequest
     ) -> Outcome | None:
-        """Waits for a turn in the user's `RequestQueue`, and then searches for free capacity.
+        """Searches for free capacity, once the user's limit on concurrent requests (`RequestQueue`) allows it.
 
         Returns None if the request must join the wait queue. The search uses `searched`, which is the same as `request`
         except that it may exclude some nodes.
@@ -318,9 +332,9 @@ class Coordinator:
         A normal search might reject those nodes as full, because the request's own claims occupy them. Returns None if
         the id was not granted before, or if one of the earlier claims or nodes is gone.
 
-        This method first lists each node's claims, to check that the earlier claims still exist. Without that check, a
-        node would grant an ended claim anew, even if the request's options now exclude that node. If one of the nodes
-        does not answer, the request is refused without trying other nodes.
+        This method first checks that the earlier claims still exist. Asking a node for a claim that has ended would
+        create a new claim there, even if the request now excludes that node. If one of the nodes does not answer, the
+        request is refused without trying other nodes.
         """
         if key not in self._grants:
             return None
@@ -382,8 +396,8 @@ class Coordinator:
 def verdict(decision: Decision) -> Verdict:
     """Classifies why a request got no claims.
 
-    The local view of the cluster may show a node on which the request fits. Since the request got no claims, that node
-    must have refused it, so the verdict in that case is BUSY.
+    `decision` is based on this agent's view of the cluster, and may say that the request fits on some node. That node
+    must then have refused the request, so the verdict in that case is BUSY.
     """
     filtered = decision.filtered
     found = verdict_of(decision.chosen, filtered.eligible, filtered.excluded, decision.situation)

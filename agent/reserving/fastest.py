@@ -3,7 +3,7 @@
 This prevents three bad placements:
 
 - A request that is willing to wait would take free CPUs at once, instead of waiting for a GPU.
-- A request for several copies would go to one server that can hold all of the copies in main memory.
+- A request for several instances of a model would go to one server that can hold them all in main memory.
 - A GPU that has just been released would be passed over, because the local view still shows it as claimed.
 """
 
@@ -25,14 +25,14 @@ from .search import REFRESHED, Search
 
 
 async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool) -> ReserveRequest:
-    """Returns the request, restricted to the fastest run mode (`Speed`) in which all its copies of the model fit.
+    """Returns the request, restricted to the fastest way of running its model that fits: GPU, offloaded or CPU.
 
-    If `waits` is true, the copies only have to fit once the nodes are idle. Otherwise they must fit now. In that case,
-    nodes that look too full are asked for their current claims before a run mode is ruled out.
+    If `waits` is true, the request only has to fit once the nodes are idle. Otherwise it must fit now, and nodes that
+    look too full are asked for their current claims before a speed is ruled out.
 
-    The run mode is chosen once, here, because later placement attempts leave out the nodes that have refused and so
-    might choose a slower mode. A request for one copy that does not wait is returned unrestricted, so that it can fall
-    back to a slower mode if a node refuses it.
+    The speed is fixed here because later placement attempts leave out the nodes that have refused, and so might settle
+    for a slower one. A request for a single claim that does not wait is returned unrestricted, so that it can still run
+    at a slower speed if a node refuses it.
     """
     read = request.task.as_read()
     has_model = read.model is not None or (read.reading is not None and read.reading.possible_model is not None)
@@ -58,8 +58,8 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
         await owners.refresh(nodes, request.since)
         return await search.decide(fits)
 
-    # The caller may list fallback requirements in order of preference. That order matters more than speed, so choose
-    # the requirement first, and then the fastest run mode that meets it.
+    # `fallbacks` lists alternative requirements for the node, in the caller's order of preference. That order matters
+    # more than speed. So choose the requirement first, and then the fastest `Speed` among the nodes that meet it.
     fallback = None
     if request.options.fallbacks:
         fallback = await Search(owners, request).decide(lambda decision, _: fallback_of(decision))
@@ -72,7 +72,7 @@ async def at_best_speed(owners: Owners, request: ReserveRequest, *, waits: bool)
 
 
 def speed_of(situation: Situation) -> Speed:
-    """Returns the run mode (`Speed`) that a waiting request will get, once `at_best_speed` has restricted it.
+    """Returns how a waiting request's model will run: on a GPU, partly offloaded to main memory, or on CPUs.
 
     A model of unknown size gets `Speed.CPU`, unless the request explicitly asks for GPUs.
     """

@@ -20,7 +20,7 @@ class RequestingAgent(Protocol):
 
     subscriptions: Subscriptions
     histories: Histories
-    """The runs and failures that all nodes have recorded."""
+    """The history of past task runs and failures, as recorded by every node in the cluster."""
     keys: KeyManager | None
     """The keys that encrypt gossip; None without encryption."""
     is_stopping: bool
@@ -46,9 +46,9 @@ class RequestingAgent(Protocol):
 
     @property
     def membership(self) -> View:
-        """A cheaper form of `view`, for callers that only need to know which nodes are in the cluster.
+        """A cheaper version of `view`, for callers that only need to know which nodes are in the cluster.
 
-        It skips decoding each node's latest vitals (load measurements), claims and runtimes, so those may be stale.
+        It does not decode the nodes' latest gossip about their load, claims and runtimes, so those fields may be stale.
         """
         ...
 
@@ -57,14 +57,14 @@ class RequestingAgent(Protocol):
         ...
 
     def clock(self) -> float:
-        """Returns the time, in seconds, on the clock that this node gossips with its vitals (load measurements).
+        """Returns the current time, in seconds, of the clock whose readings this node publishes through gossip.
 
-        Other nodes use that clock to timestamp their calls to this node, because the nodes' wall clocks can differ.
+        Other nodes timestamp their calls to this node by this clock, because the nodes' wall clocks can differ.
         """
         ...
 
     def now(self) -> float:
-        """Returns the time of the clock that `NodeRecord.vitals_at` uses, in seconds."""
+        """Returns the current time in seconds, on the same clock as the timestamps in `NodeRecord.vitals_at`."""
         ...
 
     def unix(self) -> float:

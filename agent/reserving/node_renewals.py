@@ -27,11 +27,11 @@ log: Log = Log("shoal.api")
 
 # The first release that supports the call `renew_many`. An older node is sent one `renew` call for each claim.
 _FIRST_RELEASE = "0.8.0"
-# Maximum number of renewals in one call. More would not fit into one message if their claim ids and secrets all had the
-# maximum length.
+# Maximum number of lease renewals in one call. This many still fit into one message when every claim id and secret has
+# the maximum length.
 MAX_RENEWALS = 80
-# A renewal may be sent early by this fraction of its interval, to share a call with others. Claims that have shared one
-# call then fall due together.
+# A lease renewal may be sent early by this fraction of its interval, so that it can share a call with other renewals.
+# Leases that were renewed in the same call then also become due at the same time.
 _EARLY_PART = 0.25
 # The first renewal of a claim waits up to this many seconds if another renewal call to the node is in progress. New
 # claims accumulate during that wait, and are then renewed together in one call.
@@ -52,7 +52,7 @@ _AGENT = Caller(-1, frozenset(), Level.ADMIN)
 
 @attrs.define(eq=False)
 class KeptLease:
-    """The renewal schedule of one claim. `arguments`: the arguments of its `renew` call."""
+    """The schedule for renewing the lease of one claim. `arguments` are sent to the node in each `renew` call."""
 
     node: NodeRenewals
     caller: Caller
@@ -61,7 +61,7 @@ class KeptLease:
     """Called with the answer or error of each renewal, and the time at which that renewal was sent."""
     ends: float = math.inf
     sent: float = -math.inf
-    """The send time of the renewal whose answer gave the current value of `ends`."""
+    """The time at which the agent sent the renewal request that last updated `ends`, the lease's expiry time."""
     is_signalled: bool = False
     earliest: float = math.inf
     due: float = math.inf
@@ -93,14 +93,15 @@ class NodeRenewals:
         self._planned: set[KeptLease] = set()
         self._is_running = False
         self._sleep = trio.CancelScope()
-        """The scope in which the task sleeps. Its deadline is the time of the next call."""
+        """The cancel scope in which `_run` sleeps. Its deadline is the time at which the next renewal is due."""
         self._turn: trio.Event | None = None
         self._calls = 0
 
     def plan(self, lease: KeptLease, pause: float) -> None:
-        """Schedules one renewal, in `pause` seconds or a little earlier.
+        """Schedules the next renewal of `lease` for `pause` seconds from now.
 
-        A lease's first renewal, and a renewal that the node has asked for with a signal, do not wait for `pause`.
+        The renewal may be sent a little earlier, to share a call with other renewals. `pause` is ignored for a lease's
+        first renewal, and when the node has signalled that it wants a renewal now.
         """
         now = trio.current_time()
         if lease.is_signalled:
@@ -195,7 +196,7 @@ class NodeRenewals:
     async def _ask_for_many(self, leases: Sequence[KeptLease]) -> list[Answer | ShoalError]:
         """Renews several leases in one call, and returns their outcomes in order.
 
-        The node may answer for only the first few leases, but it always answers for at least one.
+        If the outcomes do not all fit into one message, only those of the first leases are returned, but at least one.
         """
         renewals = [
             {"args": it.arguments, "uid": it.caller.uid, "level": int(it.caller.level), "pid": it.caller.pid}
@@ -209,9 +210,9 @@ class NodeRenewals:
 def _can_share(lease: KeptLease, node: NodeRecord | None) -> bool:
     if node is None or not node.version or is_older(node.version, _FIRST_RELEASE):
         return False
-    # If another node owns this node's GPUs, a new claim may have been forwarded to that owner. The call `renew` is
-    # forwarded in the same way and reports the owner, but `renew_many` is not. So such a claim's first renewal is sent
-    # on its own.
+    # `gpu_owners` are other nodes that manage this node's GPUs. This node may have forwarded a new claim to one of
+    # them. The node forwards `renew` too, and the answer says which node has the claim, but it does not forward
+    # `renew_many`. So the first renewal of such a claim must be a separate `renew` call.
     return not (lease.is_new and node.gpu_owners)
 
 

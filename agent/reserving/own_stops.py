@@ -30,13 +30,14 @@ from ..errors import ShoalError
 from ..protocol.frames import Answer
 from .owners import Owners
 
-# A request waits for a cancelled worker until at most this many seconds after the cancellation. The value must stay
-# below the clients' timeout of 10 s.
+# A request that needs the resources of a cancelled worker waits for that worker to stop, until at most this many
+# seconds after the cancellation. The value must stay below the clients' timeout of 10 s.
 STOP_SECONDS = 5.0
 # Seconds between two polls that ask a node whether its cancelled workers have stopped. All requests that wait for
 # workers on that node share the same polls.
 _POLL_SECONDS = 0.1
-# A wait ends this many seconds before the caller's own deadline, so that the caller gets a refusal and not a timeout.
+# A request stops waiting for cancelled workers this many seconds before the caller's deadline, so that the caller gets
+# a refusal and not a timeout.
 _ANSWER_SECONDS = 0.25
 
 _Result = TypeVar("_Result")
@@ -46,7 +47,7 @@ _Result = TypeVar("_Result")
 class StoppingWorker:
     """A worker that was cancelled, but may still hold its claim.
 
-    Requests from the user `uid` wait for that claim to end, but not beyond the time `until`.
+    New requests for resources from the user `uid` wait for that claim to end, but not beyond the time `until`.
     """
 
     claim: Answer
@@ -56,14 +57,20 @@ class StoppingWorker:
 
 
 class WantedCapacity(NamedTuple):
-    """The capacity that a refused request needs. `parts`: the nodes that could serve it if they were idle."""
+    """The capacity that a refused request needs.
+
+    `parts` describes the nodes that could serve the request if they were idle.
+    """
 
     parts: Sequence[Part]
     requirement: PlacementRequirement | None
     shape: GroupShape = ONE_COPY
 
     def blockers(self, stops: Sequence[StoppingWorker]) -> list[StoppingWorker]:
-        """Returns the stopping workers that block the request, or [] if it would not fit even without them."""
+        """Returns the workers in `stops` that hold resources which the request needs.
+
+        Returns [] if the request would not fit even after all of those workers have stopped.
+        """
         capacity, blockers = list[Part](), list[StoppingWorker]()
         for part in self.parts:
             here = [stop for stop in stops if stop.claim["node_id"] == part.node.node_id]
@@ -77,12 +84,15 @@ class WantedCapacity(NamedTuple):
 
 
 class OwnStops:
-    """The workers that their own users have cancelled through this agent in the last `STOP_SECONDS`."""
+    """Tracks recently cancelled workers, so that a user's next request can wait for their resources to be freed.
+
+    A worker is tracked for `STOP_SECONDS`, and only if the user who owns it has cancelled it through this agent.
+    """
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
         self._stops: dict[tuple[str, int], StoppingWorker] = {}
-        """The stopping workers, by node id and the fence (fencing token) of their claim."""
+        """The cancelled workers that are still stopping, by node id and the number that the node gave their claim."""
         self._polled: set[str] = set()
 
     def note(self, caller: Caller, claim: Answer) -> None:
@@ -103,10 +113,11 @@ class OwnStops:
         wanted: Callable[[_Result], Awaitable[WantedCapacity | None]],
         seconds: float,
     ) -> tuple[_Result, list[StoppingWorker]]:
-        """Calls `attempt`, and retries it each time that a blocking worker has stopped, for up to `seconds`.
+        """Calls `attempt` to request resources, and retries while the caller's cancelled workers are in the way.
 
-        Returns the result of the last attempt, and the workers that still block it. `wanted` takes a result and returns
-        the capacity that is missing, or None if the result is a grant.
+        A retry happens each time that one of those workers stops, for up to `seconds`. Returns the result of the last
+        attempt, and the workers that still block the request. `wanted` takes the result of an attempt, and returns the
+        capacity that the request needs, or None if the request was granted.
         """
         deadline = min(trio.current_time() + seconds, trio.current_effective_deadline() - _ANSWER_SECONDS)
         stops, blockers = self.of(caller), list[StoppingWorker]()

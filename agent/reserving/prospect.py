@@ -23,18 +23,21 @@ class Prospect(NamedTuple):
     hint: str = ""
     """Advice for the user on how the request could start sooner."""
     is_swap: bool = False
-    """True if the request is blocked only by on-demand workers, which a node can stop to make room."""
+    """True if the request is blocked only by workers that were started on demand, which their node may evict."""
     eviction: str = ""
-    """The node's message about the on-demand workers that it will evict, unless other capacity becomes free first."""
+    """The node's message about the workers that it will evict for this request, if no other capacity frees up."""
     behind: str = ""
-    """Text that names the jobs that block the request, and their node. Set only for an on-demand worker's request."""
+    """Text that names the jobs that block this request, and the node on which they run.
+
+    It is set only if the request is for a worker that is started on demand.
+    """
 
     @classmethod
     def of(cls, tickets: Sequence[NodeTicket], layout: Layout, now: float) -> Prospect | None:
-        """Returns the estimate for the oldest request in a group of identical waiting requests.
+        """Returns the estimated start of the oldest request in a group of identical waiting requests.
 
-        `tickets` are the group's entries in the nodes' wait queues. `layout` is the number of copies that the group has
-        reserved on each node. Returns None if the nodes' answers allow no estimate.
+        `tickets` are the group's entries in the nodes' wait queues. `layout` maps each node id to the number of claims
+        that the group has reserved on that node. Returns None if the nodes' answers allow no estimate.
         """
         heard = {
             ticket.node_id: cls(ticket.standing.ahead, max(0.0, ticket.latest_start - now))
@@ -45,11 +48,11 @@ class Prospect(NamedTuple):
         }
         evicting = next((ticket.standing for ticket in tickets if ticket.standing.may_evict), None)
         if not (layout and heard):
-            # No start time can be estimated. But a node may be about to evict a worker for this request, and nodes
-            # never forecast when a worker ends. So report such an eviction, if there is one.
+            # No start time can be estimated. A node may still be about to evict a worker to make room for this request,
+            # because the nodes' forecasts do not cover evictions. If so, report the eviction without a time.
             return None if evicting is None else cls(evicting.ahead, math.inf, eviction=evicting.reason)
         if sum(layout.values()) > 1:
-            # The request has several copies, and can start only when all its reserved nodes are ready.
+            # The request is for a group of claims, so it can start only when every node reserved for it has room.
             reserved = [heard[node_id] for node_id in layout if node_id in heard]
             is_known = len(reserved) == len(layout)
             return cls(max(it.ahead for it in reserved), max(it.free_in for it in reserved)) if is_known else None
@@ -57,7 +60,7 @@ class Prospect(NamedTuple):
             first = min(swaps, key=lambda ticket: (ticket.standing.ahead, ticket.node_id not in layout)).standing
             return cls(first.ahead, math.inf, is_swap=True, eviction=first.reason if first.may_evict else "")
         # Use the best estimate among all nodes, because the request takes the first node that has free capacity. That
-        # need not be the node reserved in `layout`, which may have been chosen by a guess.
+        # may not be the node on which the request has reserved capacity (the node in `layout`).
         reserved_first = sorted(tickets, key=lambda ticket: ticket.node_id not in layout)
         jobs = (
             f"{ticket.standing.behind} on {ticket.part.node.name}"
@@ -70,7 +73,8 @@ class Prospect(NamedTuple):
     def starts_within_s(self) -> float | None:
         """The maximum number of seconds until the request starts, or None if no maximum is known.
 
-        None is also returned if other requests are ahead, because each of them may run any number of tasks first.
+        No maximum is known while other requests are ahead in the queue, because it is unknown how many tasks they will
+        run before this request is served.
         """
         return None if self.ahead or self.free_in == math.inf else round(self.free_in, 1)
 

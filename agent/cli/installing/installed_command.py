@@ -1,8 +1,7 @@
-"""The commands that `--install` has stored for one systemd unit, and their JSON format. No I/O.
+"""The commands that `--install` has stored for one systemd unit, and their JSON file format. No I/O.
 
-Later releases must be able to read a file that this release wrote. After a downgrade, this release must also read a
-file that a later release wrote. So give every new field a default, and raise `FORMAT` only if an earlier release would
-otherwise run the command wrongly.
+The file must stay readable after both an upgrade and a downgrade of Shoal. So give every new field a default. Increase
+`FORMAT`, which makes earlier releases reject the file, only if they would otherwise run the command wrongly.
 """
 
 from __future__ import annotations
@@ -55,7 +54,8 @@ class CommandStack(Plain):
     """The installed commands of one systemd unit, oldest first.
 
     The last command in `lines` is the one that runs. Until that command has proved to work, the earlier commands are
-    kept so that the unit can roll back to them. `given_up` is the highest revision number that was rolled back.
+    kept so that the unit can roll back to them. `given_up` is the highest `CommandRevision.number` of any command that
+    was rolled back.
     """
 
     lines: Sequence[InstalledCommand] = ()
@@ -68,8 +68,9 @@ class CommandStack(Plain):
     def has_proven(self, command: InstalledCommand) -> bool:
         """Returns True if the current command has proved to work, and installing `command` would change nothing.
 
-        Of the environment, only the `SHOAL_` variables are compared, because most commands read no others. A
-        `supervise` command passes all variables on to its workers, so for that command the result is always False.
+        When the two commands' environments are compared, only the `SHOAL_` variables count, because most commands read
+        no others. A `supervise` command is the exception: it passes every variable on to its workers, so this method
+        always returns False for it.
         """
 
         def meaning(each: InstalledCommand) -> object:
@@ -83,8 +84,8 @@ class CommandStack(Plain):
     def pushed(self, command: InstalledCommand) -> CommandStack:
         """Returns a new stack with `command` on top.
 
-        An earlier copy of the same command is dropped if it has not proved to work. Otherwise, if `command` failed, the
-        rollback would run the same failing command again.
+        If the stack already contains the same command, and that entry has not proved to work, the entry is dropped.
+        Keeping it would make a rollback from `command` run the same failing command again.
         """
         earlier = [
             each

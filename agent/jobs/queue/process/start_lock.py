@@ -34,9 +34,9 @@ class StartLock:
     Releasing the lock cancels the start, unless the worker has already been granted its resources. Any thread may call
     the methods.
 
-    The code that starts the worker sets two fields for the supervisor to read. `requirement` is what the worker needs
-    from a node in addition to what the supervisor asked for, such as a runtime. `has_published` is True once the worker
-    has become ready.
+    The code that starts the worker also reports back to the supervisor through two fields. `requirement` is anything
+    that the worker needs from a node beyond what the supervisor asked for, such as a runtime. `has_published` is True
+    once the worker has become ready.
     """
 
     def __init__(self) -> None:
@@ -46,14 +46,15 @@ class StartLock:
         self._lock = allocate_lock()
         self._at_release: list[Callable[[], object]] = []
         self._files: list[int] = []
-        """The descriptors of the locked files.
+        """The open descriptors of the files that `lock_file` has locked.
 
-        Notes are read through these descriptors. Opening a locked file again and closing it would drop its POSIX lock.
+        The files must be read through these descriptors, because closing any other descriptor of the same file would
+        drop its POSIX lock.
         """
         self._final_notes: dict[str, str] = {}
-        """The notes (claim id to published name) that the lock files contained when this lock was released.
+        """The contents of the lock files at the time of `release`: each job's claim id, and the name it publishes.
 
-        They are kept because a job that was granted its claim before the release keeps running.
+        A job that was granted its claim before `release` keeps running, so `job_claims` must still report that claim.
         """
 
     def release(self) -> None:
@@ -87,8 +88,8 @@ class StartLock:
                 os.unlink(path)
             with contextlib.suppress(OSError):
                 fcntl.lockf(descriptor, fcntl.LOCK_UN)
-            # The job queue accepts no new claim for the job once the file is unlocked. So the note that is read here
-            # names the job's last claim.
+            # The job queue writes the id of each claim that it requests for the job into this file. The queue accepts
+            # no new claim once the file is unlocked, so the id that is read here is final.
             self._final_notes |= _read_note(descriptor)
             self._files.remove(descriptor)
             with contextlib.suppress(OSError):
@@ -133,9 +134,9 @@ def is_released(path: bytes) -> bool:
 
 
 def write_note(path: bytes, claim_id: str, publishes: str) -> None:
-    """Writes the id of the job's next claim into the lock file, for the supervisor to read.
+    """Writes a claim id into the lock file at `path`, to tell a job's supervisor which claim the job will request.
 
-    Errors are ignored, because the supervisor can guess the claim without this note.
+    Errors are ignored, because a supervisor that finds the file empty falls back to guessing the job's claim.
     """
     try:
         # Mode "r+b" neither recreates a file that the supervisor has removed, nor empties the file before the write.
