@@ -1,6 +1,6 @@
-"""`Part`: a node and a number of copies of a request.
+"""`Part`: a node and a number of equal claims (`copies`).
 
-A list of parts describes either a layout (how many copies go on each node) or capacity (how many fit on each node).
+A list of parts says either how many claims go on each node (a layout), or how many would fit on each node.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ class Fallback(NamedTuple):
 
 
 class Part(NamedTuple):
-    """A request to one node for a number of `copies` of the resources in `demand`.
+    """A request to one node for several equal claims. `copies` is their number, and each is for `demand`.
 
     `way`: how the node would run the task's model, if the task has a model.
-    `spares_minor`: if True, the node must not grant a minor card (a GPU that is much smaller than its others), because
-    the cluster has enough other GPUs.
+    `spares_minor`: if True, the node must not grant a GPU that is much smaller than its others, because the cluster has
+    enough other GPUs.
     `preference`: the points that the node gets from the placement option `prefer`.
     """
 
@@ -93,8 +93,9 @@ class Part(NamedTuple):
     def narrowed(self, requirement: PlacementRequirement | None) -> PlacementRequirement | None:
         """Returns the requirement to send to the node, with extra terms that restrict which GPUs the node may grant.
 
-        The terms enforce the option `same` (equal label values for all copies) and `spares_minor` (no much smaller
-        GPU). They are ordinary requirement terms, so that agents of older releases enforce them too.
+        The terms enforce the option `same` (all claims of a group get equal label values) and `spares_minor` (the node
+        must not grant a GPU that is much smaller than its others). They are ordinary requirement terms, so that agents
+        of older releases enforce them too.
         """
         if self.fallback is not None:
             requirement = self.fallback.requirement
@@ -106,9 +107,9 @@ class Part(NamedTuple):
         have = self.node.capabilities
         if not self.spares_minor or not (minor := inventory_of(have).minor_cards):
             return requirement
-        # Exclude the minor (much smaller) GPUs by requiring more memory than any of them has. The node still satisfies
-        # this term, because its label gives the memory of its largest GPU, but `binding` tests each GPU separately. A
-        # term on the GPU's name would be too strict, because it allows only one GPU model.
+        # Exclude the node's much smaller GPUs (`minor`) by requiring more memory than any of them has. The node as a
+        # whole still satisfies this term, because its label gives the memory of its largest GPU. When GPUs are chosen,
+        # however, each is tested separately. Requiring a GPU name instead would allow only one GPU model.
         larger = PlacementRequirement([Not(MaxInt("gpu_vram_max_mb", max(card.vram_mb or 0 for card in minor)))])
         # The node fails the new term if an operator has overridden its label `gpu_vram_max_mb`. Leave the term out in
         # that case, because it would exclude the whole node.

@@ -1,4 +1,4 @@
-"""Builds the warning for a group whose copies are spread less evenly than `Spread.max_skew` allows."""
+"""Builds the warning for a group whose claims are spread less evenly than `Spread.max_skew` allows."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from .parts import Part
 
 
 def may_exceed_skew(layout: Sequence[Part], spread: Spread) -> bool:
-    """Returns False if the layout certainly respects `max_skew`, and True if a full check is needed.
+    """Returns False if the claims in `layout` certainly respect `max_skew`, and True if a full check is needed.
 
-    The skew is the difference in the number of copies between domains (such as racks). It cannot exceed `max_skew` if
-    no domain has more than `max_skew` copies.
+    The skew is the largest difference in the number of claims between two values of the spread label, such as two
+    racks. It cannot exceed `max_skew` if no value has more than `max_skew` claims.
     """
     return max(_counts(layout, ()).values(), default=0) > spread.max_skew
 
 
 def skew_warning(layout: Sequence[Part], capable: Sequence[Part], spread: Spread) -> str:
-    """Returns a warning if the layout is more uneven than `max_skew` allows, or else "".
+    """Returns a warning if the claims in `layout` are spread less evenly than `max_skew` allows, or else "".
 
-    `capable` is the capacity that each node would have if it were idle and in service.
+    `capable` says how many claims would fit on each node if the node were idle and in service.
     """
     within_reach = [part for part in capable if part.copies and part.domains.same == layout[0].domains.same]
     counts = _counts(layout, within_reach)
@@ -34,7 +34,7 @@ def skew_warning(layout: Sequence[Part], capable: Sequence[Part], spread: Spread
 
 
 def _counts(layout: Sequence[Part], others: Sequence[Part]) -> dict[Value | None, int]:
-    """Counts the copies for each value of the spread label, including the copies that were placed earlier."""
+    """Counts the claims for each value of the spread label (such as each rack), including claims placed earlier."""
     counts = {part.domains.spread: part.domains.placed for part in (*layout, *others)}
     for part in layout:
         counts[part.domains.spread] += part.copies

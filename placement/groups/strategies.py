@@ -1,4 +1,4 @@
-"""The strategies, which pack or spread copies over nodes without regard to their labels."""
+"""The strategies that pack a group's claims onto few nodes or spread them over many, regardless of node labels."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from .parts import Part
 
 
 class Strategy(enum.StrEnum):
-    """Ways to lay the copies of a group out over nodes. They mean the same as in Ray's placement groups."""
+    """Ways to distribute the claims of a group over nodes. They mean the same as in Ray's placement groups."""
 
     PACK = "pack"
     """Use as few nodes as possible, but prefer faster hardware even if that takes more nodes."""
     SPREAD = "spread"
-    """Spread the copies evenly over as many nodes as possible."""
+    """Spread the group's claims evenly over as many nodes as possible."""
     STRICT_PACK = "strict_pack"
-    """All copies on one node."""
+    """Put all claims of the group on one node."""
     STRICT_SPREAD = "strict_spread"
-    """Each copy on a different node."""
+    """Put each claim of the group on a different node."""
 
 
 def laid_out(available: Sequence[Part], copies: int, strategy: Strategy) -> list[Part]:
@@ -32,7 +32,7 @@ def laid_out(available: Sequence[Part], copies: int, strategy: Strategy) -> list
 
 
 def capacity(available: Sequence[Part], strategy: Strategy) -> int:
-    """Returns the size of the largest group that the strategy can lay out."""
+    """Returns the largest number of equal claims that the strategy can place on the available nodes."""
     sizes = [part.copies for part in available if part.copies]
     if strategy is Strategy.STRICT_PACK:
         return max(sizes, default=0)
@@ -40,11 +40,11 @@ def capacity(available: Sequence[Part], strategy: Strategy) -> int:
 
 
 def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
-    """Packs the copies onto few nodes, and yields the part for each node that is used.
+    """Packs `copies` equal claims onto few nodes, and yields each node that is used with its number of claims.
 
-    If the remaining copies fit on one node, they go on the best-ranked such node. Otherwise the node with the most room
+    If the remaining claims fit on one node, they go on the best-ranked such node. Otherwise the node with the most room
     is filled, and the step is repeated. Each step considers only nodes whose hardware is at least as fast as that of
-    the best-ranked remaining node. (A slow node can rank best if the caller prefers it.)
+    the best-ranked remaining node.
     """
     left = list(available)
     speeds = {part.node.node_id: _speed_class(part) for part in available}

@@ -1,4 +1,4 @@
-"""Keeps the copies of a group on GPUs of a single vendor, if that makes the layout no worse."""
+"""Keeps the claims of a group on GPUs of a single vendor, if an equally good choice of nodes allows it."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from .parts import Part
 def with_one_vendor(
     parts: list[Part], available: Sequence[Part], lay_out: Callable[[list[Part]], list[Part]]
 ) -> list[Part]:
-    """Returns a layout on GPUs of one vendor if the layout `parts` mixes vendors needlessly; otherwise returns `parts`.
+    """Moves a group's claims to GPUs of one vendor, if the chosen nodes (`parts`) mix vendors needlessly.
 
-    Copies that take whole GPUs may belong to one distributed training run, which cannot mix vendors. But the copies may
-    also be independent, so the new layout must be no worse: it must keep all nodes with discrete GPUs, have at least as
-    many preference points, and use the same number of nodes.
+    Claims for whole GPUs may belong to one distributed training run, which cannot mix vendors. But the claims may also
+    be independent, so the new choice must be no worse: it must keep all nodes with discrete GPUs, have at least as many
+    preference points, and use the same number of nodes. If there is no such choice, `parts` is returned.
 
     This is tried only if some node has a small APU (integrated GPU). Such a node ranks low, which can cause another
     vendor's GPU to be chosen in its place.
 
-    `lay_out` returns the layout on a subset of the `available` nodes, or an empty list if the copies do not fit there.
+    `lay_out` distributes the claims over a subset of the `available` nodes, and returns [] if they do not fit there.
     """
     vendors = set(map(_vendor, parts))
     if len(vendors) == 1 or None in vendors or not any(part.node.has_small_apu and _vendor(part) for part in available):

@@ -46,8 +46,8 @@ _FENCES_AHEAD = 1000
 # then run in a thread, so that they do not block the event loop and gossip.
 _STALL_SECONDS = 0.1
 _AFTER_STALL_SECONDS = 600.0
-# The pause between two writes of the whole ledger, in seconds per claim. A larger ledger takes longer to write, so a
-# pause that grows with it keeps the share of time spent on writing constant.
+# The pause between two rewrites of the claims file, in seconds per claim. More claims take longer to write, so a pause
+# that grows with their number keeps the share of time spent on writing constant.
 _WHOLE_SECONDS = 0.05
 # Seconds for which no claim is granted after the stored claims were lost. This equals the default lease of a claim.
 # Within that time, the programs that held the lost claims try to renew them, notice the loss, and stop their work.
@@ -83,12 +83,12 @@ class Store:
         self._revision = self._on_disk = 0
         self._unstored: dict[int, Claim] = {}
         self._ids: set[str] | None = None
-        """The ids of the claims on disk. None if unknown, in which case the next write stores the whole ledger."""
+        """The ids of the claims on disk. None if unknown, in which case the next write stores all claims anew."""
         self._ended: Sequence[str] = ()
         self._has_changes = False
         self._stalled_at = self._whole_at = -math.inf
         self._last_fence = 0
-        """The highest fence number that may be granted before more numbers must be reserved in the fence file."""
+        """The highest claim serial number that is reserved on disk. More must be reserved before it is exceeded."""
         self._logged_error = ""
         """The last error that `write_or_log` has logged. It is kept so that a repeated error is logged only once."""
 
@@ -98,7 +98,7 @@ class Store:
         return self._state is not None and (self._has_changes or self._on_disk < self._revision)
 
     async def catch_up(self) -> None:
-        """Rewrites the file of the whole ledger if it is outdated.
+        """Rewrites the file that holds all claims, if the file is outdated.
 
         The write is put off if the change log already has all changes and the file was written recently.
         """
@@ -127,9 +127,10 @@ class Store:
                 log.warning("claim.not_stored", error=error.message, hint="the write is repeated until it succeeds")
 
     async def write(self, *, whole: bool = False) -> None:
-        """Stores the current ledger, and returns when that is done. Raises StateUnusable if the write fails.
+        """Stores the current claims, and returns when that is done. Raises StateUnusable if the write fails.
 
-        With `whole`, the entire ledger is written, instead of only its changes being appended to the change log.
+        With `whole`, the file of all claims is rewritten. Otherwise, if possible, only the changes are appended to the
+        change log.
         """
         if self._state is None:
             return
@@ -176,10 +177,10 @@ class Store:
         return True
 
     def _next_change(self) -> dict[str, Any] | None:
-        """Returns the unstored changes as one entry for the change log; None if the whole ledger must be written.
+        """Returns the unstored changes as one entry for the change log; None if all claims must be written anew.
 
-        Returning an entry sets `_ids` to None, and the caller restores `_ids` once the entry is stored. If the append
-        fails, `_ids` thus stays None, which makes the next write store the whole ledger.
+        When it returns an entry, it sets `_ids` (the ids of the claims on disk) to None. The caller sets `_ids` again
+        once the entry is stored. So if the append fails, `_ids` stays None, and the next write stores all claims.
         """
         (ledger, foreign, ended, _), ids = self._contents(), self._ids
         if ids is None or ledger.fence > self._last_fence:
@@ -210,8 +211,9 @@ class Store:
         if value["fence"] > self._last_fence:
             state.save(_FENCE, value["fence"] + _FENCES_AHEAD)
             self._last_fence = value["fence"] + _FENCES_AHEAD
-        # The claims file normally needs no sync, because a reboot discards the claims. But a system without a boot id
-        # cannot detect a reboot, so its claims stay valid and each write must be synced.
+        # If the system has a boot id, the claims file is not synced: a loss of power leads to a reboot, which discards
+        # the claims anyway. Without a boot id, the agent cannot detect a reboot and keeps the claims, so each write is
+        # synced.
         if not self._clock.boot:
             state.save(_CLAIMS, value)
             return
@@ -220,7 +222,7 @@ class Store:
         state.begin_changes(_CLAIMS, token)
 
     def load(self) -> Stored:
-        """Returns the claims that the agent's previous run stored. A reboot ends all claims, so it leaves none."""
+        """Returns the claims that the agent's previous run stored, or no claims if the machine has rebooted since."""
         stored = self._load()
         if self._state is not None:
             self._unstored = stored.ledger.follow()
@@ -274,7 +276,7 @@ class Store:
         return value | {"fence": max(value["fence"], self._last_fence)} if changes.fault else value
 
     def _shifted(self, claim: Claim, shift: float) -> Claim:
-        """Shifts the times of a claim by `shift` seconds, and caps its lease at one TTL from now."""
+        """Shifts the times of a claim by `shift` seconds, and makes it expire at most `claim.ttl` seconds from now."""
         claim = claim.shifted(shift)
         return attrs.evolve(claim, expires_at=min(claim.expires_at, self._clock.unix() + claim.ttl))
 

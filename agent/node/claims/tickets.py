@@ -18,7 +18,8 @@ from ....placement.resources.usage import NAME_BYTES
 # Seconds for which a ticket (a wait queue entry) stays in the queue without being renewed, unless it asks for a longer
 # lease. Release 0.2 always uses this duration.
 TICKET_SECONDS = 8.0
-# The longest lease that a ticket may ask for. If the ticket's agent dies, its reservation lasts at most this long.
+# The longest time for which a wait queue entry may ask to stay without being renewed. If the waiting agent dies,
+# resources stay reserved for it at most this long.
 LONGEST_TICKET_SECONDS = 64.0
 # The maximum number of grants that are offered at once to one ticket (a wait queue entry). The limit saves CPU time,
 # because every offer is recomputed with `fit` whenever the queue changes.
@@ -36,16 +37,16 @@ class UserShare(NamedTuple):
 
 
 class WaitGroupSummary(NamedTuple):
-    """What a node is told about a wait group (callers on one node that wait for the same resources).
+    """Describes a wait queue entry, which stands for all callers on one node that wait for the same resources.
 
-    `claim_id` is the claim id of the oldest waiter, which began at the time `stamp` and has `waited` so many seconds.
+    `claim_id` belongs to the oldest caller, which began to wait at the time `stamp`, `waited` seconds ago.
 
-    `tasks`: how many grants the wait group could use.
-    `size`: the copies that one waiter needs on all nodes together.
-    `reserves`: the copies that this node should reserve for the wait group.
-    `limit`: the shortest time limit of any waiter.
-    `others_start`: the seconds until time limits will have freed enough on the other nodes of a multi-node group.
-    `lease`: the seconds for which the ticket lasts without a renewal.
+    `tasks`: how many grants the callers could use.
+    `size`: how many equal claims one caller needs, on all nodes together.
+    `reserves`: for how many of those claims the receiving node should reserve resources.
+    `limit`: the shortest time limit of any caller.
+    `others_start`: for a multi-node request, the seconds until time limits will have freed enough on its other nodes.
+    `lease`: the seconds for which the entry stays in the queue without a renewal.
     """
 
     claim_id: str = ""
@@ -65,7 +66,7 @@ class WaitGroupSummary(NamedTuple):
 
 
 class Start(NamedTuple):
-    """The time at which `copies` copies of a request will fit on a node.
+    """The time at which a node will have room for a number (`copies`) of equal claims.
 
     `is_certain` is True if the time follows from the time limits of running claims, and False if it is an estimate.
     """
@@ -85,7 +86,7 @@ class Blocker(enum.IntEnum):
     NONE = 0
     GROUP = 1
     OLD_TICKET = 2
-    """A waiter of release 0.2. It may be part of a multi-node group without saying so, and never yields its place."""
+    """A request from release 0.2. It may span several nodes without saying so, and it never lets others go first."""
 
 
 class Standing(NamedTuple):
