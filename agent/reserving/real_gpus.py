@@ -23,7 +23,7 @@ _HELD = "the GPUs of workers"
 
 
 async def for_all_copies(owners: Owners, request: ReserveRequest) -> ReserveRequest:
-    """Lets a multi-copy request use integrated graphics as a last resort, if the other GPUs are too few for it."""
+    """Lets a request for several claims use integrated graphics, if there are too few discrete GPUs for all of them."""
     shape = request.shape
     avoids = [request.task.avoids_graphics, *request.fallbacks_avoid_graphics.values()]
     if shape.copies == 1 or not any(avoids):
@@ -59,9 +59,11 @@ def _narrowed(request: ReserveRequest) -> ReserveRequest:
 
 
 async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bool:
-    """Returns True if the decision whether the request may use integrated graphics would now be different.
+    """Returns True if the cluster has changed so that a waiting request's choice of GPU type is out of date.
 
-    A wait group checks this regularly, because a node may be cordoned, or a worker may take the last real GPU.
+    Whether the request may use integrated graphics was decided when the request was built, and depends on whether
+    discrete GPUs could serve it. That can change: a node with such GPUs may be closed to new work (cordoned), or a
+    long-running worker may take the last such GPU.
     """
     task = with_graphics_decided(owners.agent.view, request.task, request.policy, request.options, owners.agent.now())
     anew = await for_all_copies(owners, attrs.evolve(request, task=task))
@@ -73,15 +75,16 @@ async def is_stale_about_graphics(owners: Owners, request: ReserveRequest) -> bo
 async def _should_ignore_graphics(owners: Owners, request: ReserveRequest) -> bool:
     if request.named_node or not (request.ignores_graphics or _may_get_graphics(owners, request)):
         return False
-    # A request with fallbacks (alternative requirements) waits for only one of its requirements, so check only that
-    # one. Discrete GPUs that match a later fallback must not make the request skip an earlier requirement.
+    # A request may list fallbacks, which are alternative requirements in order of preference. It waits for only one of
+    # its requirements, so check only that one. Otherwise, discrete GPUs that match a less preferred requirement could
+    # make the request skip a more preferred one.
     if request.options.fallbacks:
         awaited = await Search(owners, request).decide_each(partial(to_wait_for, shape=request.shape))
         request = request.with_only(fallback_of(awaited))
     copies = request.copies
     idle = await Search(owners, _narrowed(request)).decide(lambda decision, view: idle_room(decision, view, copies))
-    # Gossip does not say which GPUs a worker holds. So first assume that a node's workers hold all its GPUs, and ask
-    # the nodes only if the request does not fit under that assumption.
+    # Long-running workers keep their GPUs, but gossip does not say which GPUs those are. First assume the worst: on a
+    # node with workers, they hold every GPU. Ask the nodes for details only if the request then does not fit.
     serving = [part.node for part in idle if worker_claims(part.node)]
     held = {node.node_id: [gpu.number for gpu in stock_of(node).gpus] for node in serving}
     if fits_beside_workers(idle, held, request.shape):

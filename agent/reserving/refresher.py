@@ -21,16 +21,19 @@ from ...placement.nodes.node_record import NodeRecord
 
 # Maximum number of nodes that one agent asks per second, so that polling callers cannot take all its CPU time.
 NODES_A_SECOND = 200
-# Maximum seconds that the rate limit may delay a refresh. If the delay would be longer, the refresh is skipped.
+# Maximum seconds that the rate limit may delay asking nodes for their claims. If the delay would be longer, the nodes
+# are not asked.
 _QUEUE_SECONDS = 2.0
-# Maximum number of remembered rounds of calls. Forgetting a round is harmless: its nodes are just asked again.
+# How many batches of calls to nodes (rounds) are remembered, so that other requests can reuse their answers. Forgetting
+# a round is harmless: its nodes are just asked again.
 _MAX_ROUNDS = 64
 
 
 class Refreshed(NamedTuple):
-    """The result of a refresh: the ids of the nodes that `answered`, and of the `silent` nodes that did not.
+    """The result of asking nodes for their current claims.
 
-    `was_stale` is True if any answer has changed this agent's view of the cluster.
+    `answered` and `silent` hold the ids of the nodes that did and did not answer. `was_stale` is True if any answer has
+    changed this agent's view of the cluster.
     """
 
     answered: frozenset[str] = frozenset()
@@ -40,9 +43,9 @@ class Refreshed(NamedTuple):
 
 @attrs.define
 class _Round:
-    """A batch of nodes that are asked together at the time `at`.
+    """A round: a batch of nodes that are all asked for their current claims at the time `at`.
 
-    `number`: how many rounds began before this round, or None until it begins.
+    `number` counts the rounds that began before this one. It is None until this round begins.
     """
 
     nodes: dict[str, NodeRecord]
@@ -53,7 +56,10 @@ class _Round:
 
 
 class Refresher:
-    """Rate-limits and shares one agent's refreshes. `ask` makes the calls to one batch of nodes (a round)."""
+    """Asks nodes for their current claims, at a limited rate, and lets concurrent requests share the answers.
+
+    `ask` is the function that makes the calls to one batch of nodes.
+    """
 
     def __init__(self, ask: Callable[[Sequence[NodeRecord]], Awaitable[Refreshed]]) -> None:
         self._ask = ask
@@ -66,10 +72,11 @@ class Refresher:
         """
 
     async def refresh(self, nodes: Sequence[NodeRecord], since: int) -> Refreshed:
-        """Waits until each of these nodes has been asked in the round numbered `since` or a later one.
+        """Asks the nodes for their current claims, or reuses answers that are recent enough.
 
-        Nodes are skipped if the rate limit would delay them too long. Rounds are shared, so the result may also name
-        other nodes.
+        Nodes are asked in numbered batches (rounds), which concurrent requests share. An answer is recent enough if its
+        round has the number `since` or higher. The result covers whole rounds, so it may include nodes that are not in
+        `nodes`. A node is skipped if the rate limit would delay the call to it for too long.
         """
         left, rounds, now = {node.node_id: node for node in nodes}, list[_Round](), trio.current_time()
         for each in self._rounds:

@@ -34,8 +34,8 @@ SILENT_SHOWN = 3
 class ReserveRequest:
     """A request to find nodes for a task, and to claim resources on them.
 
-    `terms` holds the lease arguments to send with the `claim` call, such as `ttl_s` and `note`. `least_mb` is the
-    memory to claim if the task's demand gives no amount. `named_gpus` lists the GPUs that the caller chose, if any.
+    `terms` holds further arguments for the `claim` call to a node, such as `ttl_s` and `note`. `least_mb` is the memory
+    to claim if the task specifies no amount. `named_gpus` lists the GPUs that the caller chose, if any.
     """
 
     claim_id: str
@@ -50,28 +50,30 @@ class ReserveRequest:
     named_node: tuple[str, str] | None = None
     """The node that the caller asked for, if any, as (name, node id).
 
-    If another node owns the named node's GPUs, the id is that of the owner.
+    If a different node grants the claims on the named node's GPUs, the id is that of the granting node.
     """
     ignores_graphics: bool = False
     """True if the task's requirement was narrowed to exclude integrated graphics; see `real_gpus`."""
     fallbacks_avoid_graphics: Mapping[int, bool | None] = attrs.field(factory=dict[int, bool | None])
-    """The value of `Task.avoids_graphics` to use with each fallback requirement, by the fallback's position."""
+    """For each fallback (an alternative requirement), whether to avoid integrated graphics. Keyed by its position."""
     too_long_for: frozenset[int] = frozenset()
-    """Those values of the nodes' `max_time` setting that are shorter than this request's time limit.
+    """The nodes' `max_time` settings that are too short for the time limit of this request.
 
-    Requests with different time limits can wait together in one wait group if this set is the same for them.
+    If two requests have different time limits but the same set here, the same nodes accept both, so the two can share
+    an entry in the nodes' wait queues.
     """
     ticket: str = ""
-    """The id of the request's wait group (identical requests that queue together), or "" if it is not queued.
+    """The id of the request's entry in the nodes' wait queues, or "" if the request is not queued.
 
-    The id lets the request claim the capacity that a node has offered to that wait group.
+    Identical requests share one entry. Sending the id lets the request claim capacity that a node has offered to that
+    entry.
     """
     summaries: Mapping[str, WaitGroupSummary] = attrs.field(factory=dict[str, WaitGroupSummary])
-    """By node id, an up-to-date summary of the request's wait group, which is sent to that node with the claim."""
+    """By node id, an update for the request's entry in that node's wait queue. It is sent along with the claim."""
     since: int | None = None
     """The value of the counter `Refresher.begun` when the request arrived.
 
-    The request may share the result of any refresh (a query of nodes for their claims) that began after that.
+    It tells which queries of nodes for their claims began after the arrival. The request may reuse those answers.
     """
 
     @property
@@ -80,7 +82,10 @@ class ReserveRequest:
 
     @cached_property
     def kind(self) -> Hashable:
-        """A key that is equal for requests that can queue together: same user, and treated alike by every node."""
+        """A key that is equal for requests that can share an entry in the nodes' wait queues.
+
+        Such requests come from the same user, and every node treats them alike.
+        """
         options = attrs.evolve(self.options, seed=0, time_s=None)
         what = self.task, options, self.policy, self.least_mb, self.named_gpus
         terms = self.terms.get("ttl_s"), "handover" in self.terms, tuple(sorted(self.too_long_for))
@@ -93,11 +98,14 @@ class ReserveRequest:
 
     @property
     def limit(self) -> float:
-        """The time limit plus the grace period, in seconds. After that, the node ends the claim."""
+        """The longest that the claim can last, in seconds: the requested time limit plus the grace period."""
         return self.terms.get("time_s", math.inf) + self.terms.get("grace_s", 0.0)
 
     def with_only(self, fallback: Fallback | None) -> ReserveRequest:
-        """Returns a copy of the request that has one requirement only: that of `fallback`, or else the task's own."""
+        """Returns this request without its alternative requirements (fallbacks).
+
+        If `fallback` is given, its requirement replaces the task's own requirement.
+        """
         task = self.task
         if fallback is not None:
             avoids_graphics = self.fallbacks_avoid_graphics.get(fallback.position)
@@ -105,11 +113,11 @@ class ReserveRequest:
         return attrs.evolve(self, task=task, options=attrs.evolve(self.options, fallbacks=()))
 
     def names_other_node(self, view: View) -> bool:
-        """Returns True if the node name in the request now refers to a different node.
+        """Returns True if the node name that the caller gave no longer refers to the node that it did at first.
 
-        That happens when the node is reinstalled, or when another node takes over its GPUs. A node that has since been
-        restricted with the `only_for` setting also counts as different, because the request must be rebuilt to ask for
-        the `only_for` value.
+        That happens when the node is reinstalled, or when another node takes over its GPUs. The result is also True if
+        the node has since been dedicated to certain work with the `only_for` setting. Such a node accepts only requests
+        that mention the setting's value, so this request must be rebuilt.
         """
         if self.named_node is None or len(meant := view.meant(self.named_node[0])) != 1:
             return False
@@ -138,8 +146,8 @@ class Refusal(NamedTuple):
 class Outcome(NamedTuple):
     """The result of a request.
 
-    `claims`: the granted claims, empty after a refusal. `parts`: the nodes that they are on. `decision`: the last
-    placement decision, from which the answer to the caller is built.
+    `claims` holds the granted claims, and is empty after a refusal. `parts` gives the nodes that granted them.
+    `decision` is the most recent result of choosing a node, from which the answer to the caller is built.
     """
 
     claims: tuple[Answer, ...] = ()
@@ -155,14 +163,14 @@ class Outcome(NamedTuple):
     is_infeasible: bool = False
     is_cancelled: bool = False
     is_outdated: bool = False
-    """True if the request must be built anew before it can go on waiting.
+    """True if the request is out of date, and must be rebuilt before it can go on waiting.
 
-    Either the node name in it now refers to a different node, or the decision whether it may use integrated graphics
-    has changed.
+    There are two causes. The node name that the caller gave may now refer to a different node. Or discrete GPUs may
+    have become available or unavailable, which changes whether the request may use integrated graphics.
     """
 
     @property
     def silence(self) -> str:
-        """The end of a refusal message that names the nodes that did not answer, or "" if all have answered."""
+        """Text to append to a refusal message, naming the nodes that did not answer. Empty if all have answered."""
         names = and_more(self.silent[:SILENT_SHOWN], len(self.silent))
         return f"; {names} did not answer" if self.silent else ""

@@ -23,23 +23,25 @@ from ...placement.groups.parts import Part
 from ...placement.groups.shape import GroupShape
 from ..node.claims.tickets import Start
 
-# The reservation moves to other nodes only if the start there is earlier by at least this many seconds.
+# A waiting request moves its reservation to other nodes only if it could start at least this much earlier.
 _MARGIN_SECONDS = 1.0
-# After its first move, a reservation stays for this many seconds before a guessed start time can move it again.
+# Start times that nodes forecast are often guesses. When a reservation first moves to other nodes because of a guess,
+# it stays there for this many seconds before another guess can move it.
 _FIRST_STAY_SECONDS = 1.0
-# If a start time is only a guess, the reservation moves only if the wait would be this many times shorter.
+# If a node's forecast is only a guess, a waiting request moves its reservation to other nodes only if its wait would be
+# this many times shorter there.
 _GUESS_FACTOR = 2
 
 Layout = Mapping[str, int]
-"""The number of copies on each node, by node id."""
+"""How the claims of one request are distributed: the number of claims on each node, by node id."""
 
 
 class Outlook(NamedTuple):
-    """A node's forecast of when it can start the copies that a wait group asks for.
+    """A node's forecast of when it can grant the claims that a waiting request asks for.
 
-    `starts` holds the forecast start times, on this agent's clock. `reserves` is the number of copies for which the
-    node was holding capacity back when it answered. `unused_s` is the idle time of the on-demand workers that the node
-    would have to evict, or infinity if the node has free capacity.
+    `starts` holds the forecast times, on this agent's clock. `reserves` is the number of claims for which the node was
+    holding capacity back when it answered. If the node would have to evict idle workers to make room, `unused_s` is how
+    long they have been idle. It is infinity if the node has free capacity.
     """
 
     part: Part
@@ -55,9 +57,10 @@ class Outlook(NamedTuple):
 
 
 class BackfillReservation:
-    """Tracks the nodes that hold capacity back for a wait group.
+    """Tracks the nodes that hold back freed capacity for a set of identical waiting requests.
 
-    `layout` names the current nodes. `trial` names other nodes that also reserve, while a move to them is considered.
+    `layout` gives the number of claims reserved on each node. `trial` is a possible replacement for `layout`. Its nodes
+    also hold capacity back, until `judge` decides whether the requests would start earlier there.
     """
 
     def __init__(self, shape: GroupShape) -> None:
@@ -71,7 +74,7 @@ class BackfillReservation:
         return max(self.layout.get(node_id, 0), self.trial.get(node_id, 0))
 
     def served(self) -> None:
-        """Records that a request was granted. The reservation may then move at once, to suit the next request."""
+        """Records that a request was granted, and lets the reservation move to other nodes at once for the next one."""
         self._stay = self._stay_until = 0.0
 
     def judge(self, outlooks: Mapping[str, Outlook], now: float) -> None:
@@ -97,7 +100,10 @@ class BackfillReservation:
             self.trial = {}
 
     def _is_valid(self, outlooks: Mapping[str, Outlook]) -> bool:
-        """Returns False if the layout now breaks the group's placement rules, because a node's label has changed."""
+        """Returns False if the reserved nodes no longer satisfy the request's rules for distributing its claims.
+
+        The rules refer to node labels, such as the rack, and a label can change while the request waits.
+        """
         return self._shape.holds([outlooks[node].part._replace(copies=copies) for node, copies in self.layout.items()])
 
     def _is_earlier(self, new: Start | None, old: Start, now: float) -> bool:
@@ -108,10 +114,10 @@ class BackfillReservation:
         return now >= self._stay_until and _GUESS_FACTOR * max(0.0, new.at - now) + _MARGIN_SECONDS < old.at - now
 
     def _soonest(self, outlooks: Mapping[str, Outlook], now: float) -> Layout:
-        """Returns the layout that can start first.
+        """Returns the nodes on which the request could start soonest, with the number of claims on each.
 
-        Among nodes that can free capacity equally soon, it prefers those that reserve already, and then the node that
-        would evict the least recently used workers.
+        Ties go first to the nodes that already hold capacity back for the request. Among nodes that would have to evict
+        workers, they go to the node whose workers have been idle longest.
         """
         order = sorted(outlooks, key=lambda node_id: (node_id not in self.layout, -outlooks[node_id].unused_s))
         nodes = [outlooks[node_id] for node_id in order]
@@ -127,7 +133,7 @@ class BackfillReservation:
 
 
 def _start_of(layout: Layout, outlooks: Mapping[str, Outlook]) -> Start | None:
-    """Returns when all nodes of a layout will have enough free capacity; None if one of them never will."""
+    """Returns when every node in `layout` will have room for its claims, or None if a node forecasts no such time."""
     found = [outlooks[node].start_of(copies) if node in outlooks else None for node, copies in layout.items()]
     starts = [start for start in found if start is not None]
     if not starts or len(starts) < len(layout):

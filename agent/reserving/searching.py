@@ -1,7 +1,7 @@
 """`Searching`: tracks requests that are willing to wait but have not joined the wait queue yet.
 
-Such a request is still searching for free capacity, or is lined up in a `Burst` behind identical requests. This phase
-can take seconds if a node does not answer, so `cancel` must be able to find the request during it.
+Such a request is still searching for free capacity, or is waiting for earlier identical requests to finish their search
+(see `Burst`). This phase can take seconds if a node does not answer, so the request must be cancellable then.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ class _OpenSearch(NamedTuple):
 
 
 class Searching:
-    """The running searches of one agent's callers, which can be listed and cancelled."""
+    """The requests at this agent that are still searching for a node. They can be listed and cancelled."""
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
         self._entries: dict[tuple[int, str], _OpenSearch] = {}
-        """The running searches by uid and claim id. The coordinator runs only one request for each key at a time."""
+        """The running searches by uid and claim id. Requests with the same uid and claim id never run concurrently."""
 
     async def run(
         self, request: ReserveRequest, waiter: Waiter, search: Callable[[], Awaitable[Outcome | None]]
@@ -56,7 +56,7 @@ class Searching:
         return CANCELLED
 
     def waiting(self) -> Iterator[Waiting]:
-        """Yields a `Waiting` entry for each request that is still searching. Its `wait_group_id` is empty."""
+        """Yields a `Waiting` entry for each request that is still searching for a node and has not queued yet."""
         now = trio.current_time()
         for request, waiter, _ in self._entries.values():
             yield Waiting(

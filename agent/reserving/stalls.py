@@ -1,9 +1,9 @@
-"""`StallWatch`: moves the searches of a `Burst` (many identical requests) away from a node that does not answer.
+"""`StallWatch`: keeps one unresponsive node from delaying many identical requests that search at the same time.
 
-A search normally waits 3 s for a node's answer. But the requests of a burst finish in order, so one such delay would
-hold up all of them. Therefore a claim that is unanswered after 0.4 s is abandoned, and its search starts again without
-that node. Later searches avoid the node too, until it answers a probe. As an exception, a search keeps waiting if the
-slow node is the only node that looks free.
+A search normally waits 3 s for a node's answer. But such requests (a `Burst`) finish in order, so one delay would hold
+up all of them. Therefore a claim that is unanswered after 0.4 s is abandoned, and its search starts again without that
+node. Later searches avoid the node too, until it answers a probe. As an exception, a search keeps waiting if the slow
+node is the only node that looks free.
 
 A slow node may be healthy but far away. So whenever an avoided node answers its probe, the 0.4 s limit is doubled, up
 to a maximum.
@@ -30,20 +30,25 @@ from .search import Search
 # Seconds between two checks for unanswered claims. A claim's waiting time is measured by counting these checks, not by
 # the clock, so that a pause of this agent does not make another node look slow.
 _POLL_SECONDS = 0.1
-# A claim is abandoned after a certain number of checks have found it unanswered. That number starts at
-# `_FIRST_PATIENCE`, and can grow up to `_MAX_PATIENCE`.
+# A search gives up on a node after a certain number of periodic checks have found its claim request unanswered. That
+# number starts at `_FIRST_PATIENCE`, and grows up to `_MAX_PATIENCE` if slow nodes turn out to be alive.
 _FIRST_PATIENCE = 4
 _MAX_PATIENCE = 16
-# After a request has abandoned this many nodes it joins the wait queue, which asks all nodes at once.
+# After a request has given up on this many slow nodes, it stops trying nodes one by one and joins the wait queue, which
+# asks all nodes at once.
 _MAX_LEFT = 3
 
 SearchOnce = Callable[[ReserveRequest], Awaitable[Outcome | None]]
-"""Searches for a request. Returns the final outcome, or None if the request must queue."""
+"""A function that searches for nodes for a request. It returns the outcome, or None if the request must queue."""
 
 
 @attrs.frozen(eq=False)
 class _WatchedSearch:
-    """One attempt of a search. `left`: the ids of the nodes that the request has abandoned in all its attempts."""
+    """One attempt to find nodes for a request.
+
+    `left` holds the ids of the nodes that the request has given up on, in any attempt, because they answered too
+    slowly.
+    """
 
     request: ReserveRequest
     left: set[str]
@@ -51,14 +56,15 @@ class _WatchedSearch:
 
 
 class StallWatch:
-    """Watches the searches of one burst, and restarts those that are stuck on an unresponsive node."""
+    """Watches identical requests that search at the same time, and restarts searches stuck on an unresponsive node."""
 
     def __init__(self, owners: Owners) -> None:
         self._owners = owners
         self._requests = 0
-        """The number of requests in the burst.
+        """The number of identical requests that are currently searching for a node, or waiting to search.
 
-        A request that is alone in the burst delays no other request, so it may still try the nodes in `_avoided`.
+        If there is only one, a slow node delays no other request, so that request may still try the nodes in
+        `_avoided`.
         """
         self._searches: list[_WatchedSearch] = []
         self._is_polling = False
@@ -98,7 +104,7 @@ class StallWatch:
         return None
 
     def cause_of_delay(self) -> str:
-        """Returns text that explains why a request of the burst has got no answer in time."""
+        """Says why a request has timed out: certain nodes did not answer, or identical requests were ahead."""
         stalled = self._avoided | {search.watch.node_id for search in self._searches if search.watch.is_stalled}
         names = sorted(node.name for node in map(self._owners.agent.view.get, stalled) if node is not None)
         if names:
@@ -109,7 +115,7 @@ class StallWatch:
     async def _poll(self) -> None:
         """Checks regularly for claims that a node is slow to answer, and abandons them.
 
-        This task starts when the burst gets its second request, and ends when the burst has no requests left.
+        This task starts when two identical requests are in progress at once, and ends when none is left.
         """
         while self._requests:
             await trio.sleep(_POLL_SECONDS)

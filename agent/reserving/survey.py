@@ -57,7 +57,7 @@ def nodes_with_claims(owners: Owners) -> list[NodeRecord]:
 
 
 async def tickets_of_cluster(owners: Owners, caller: Caller) -> Survey:
-    """Fetches the entries (tickets) in the wait queue of each node that is known to have waiting requests."""
+    """Fetches the wait queue of each node that is known to have waiting requests."""
     nodes = [node for node in nodes_with_claims(owners) if node.usage and node.usage.waiters and not node.state.is_gone]
     return await survey(owners, nodes, "claims", caller, waiters=True)
 
@@ -66,8 +66,8 @@ async def nodes_to_search(owners: Owners, caller: Caller) -> list[NodeRecord]:
     """Returns this node, the nodes that may hold claims, and the nodes whose callers may be waiting for claims."""
     view, ids = owners.agent.view, [owners.agent.node_id, *(node.node_id for node in nodes_with_claims(owners))]
     if len(view) > _ALL_UP_TO:
-        # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues, in which each
-        # entry (ticket) names that agent as its `holder`.
+        # Gossip does not show which agent a waiting request came from. So fetch the nodes' wait queues: the `holder`
+        # field of each entry is the id of that agent.
         tickets = await tickets_of_cluster(owners, caller)
         ids += (row.get("holder", "") for answer in tickets.answers for row in answer.get("waiters", ()))
     return list(filter(None, map(view.get, dict.fromkeys(ids))))
@@ -79,19 +79,20 @@ def _shows_claims(node: NodeRecord) -> bool:
 
 
 class IdReading(enum.IntEnum):
-    """How loosely an id is matched if no claim, group or waiter has exactly that id."""
+    """How loosely to match a given id, if no claim, group of claims or waiting request has exactly that id."""
 
     EXACT = 0
     """Only an exact match counts."""
     OF_PROGRAM = 1
-    """For an id that a program passes. It is matched as with `TYPED`, with one restriction.
+    """For an id that a program passes. As with `TYPED`, it may be a prefix of an id that shoal has generated.
 
-    If a claim with this id has ended, another user's claim with the same id matches only if it is on this node.
+    If a claim with this id has ended, the program probably means that claim. Another user's claim with the same id then
+    matches only if it is on this node.
     """
     TYPED = 2
     """For an id that a person types. It may also be a prefix of an id that shoal has generated."""
     PREFIX = 3
-    """The id may also be a prefix of any id."""
+    """The given id may be a prefix of any claim id, including one that a user has chosen."""
 
 
 class MeantClaims(NamedTuple):
@@ -110,12 +111,13 @@ class MeantClaims(NamedTuple):
 async def find_claims(
     owners: Owners, nodes: list[NodeRecord], wanted: str, caller: Caller, reading: IdReading
 ) -> MeantClaims:
-    """Finds claims and waiters by id: an exact match, else the copies of the group with that id, else a prefix match.
+    """Finds the claims and waiting requests that the id `wanted` refers to.
 
-    Several users may have chosen the same id. Then the caller's own claim wins, or else the claim on this node.
+    The id may be that of one claim, or that of a group of claims that were requested together. If neither matches, it
+    is tried as a prefix. If several users chose the same id, the caller's own claim wins, or else the one on this node.
 
     Raises:
-        Refused: the id means claims of several groups or nodes.
+        Refused: the id matches claims of several groups or nodes.
         TryAgain: nothing was found, and a node that may have claims did not answer.
     """
     found = await survey(owners, nodes, "claims", caller, claim_id=wanted)
@@ -131,7 +133,8 @@ async def find_claims(
 
     matches = [row for row in rows if wanted in (row["claim_id"], _group(row))]
     if has_ended and reading is IdReading.OF_PROGRAM:
-        # The program's own claim has ended. Do not mistake another user's claim on another node for it.
+        # A claim with this id has ended, and the calling program probably means that one. Do not mistake another user's
+        # claim with the same id on another node for it.
         matches = [row for row in matches if not distance(row)[1] or row["node_id"] == here]
     if matches:
         nearest = min(map(distance, matches))
@@ -156,7 +159,7 @@ async def find_claims(
 
 
 async def copies_beside(owners: Owners, claim: Answer, caller: Caller) -> list[Answer]:
-    """Returns all copies of the claim's group, or the claim alone if it has no group."""
+    """Returns all claims that were requested together with `claim` as a group, including `claim` itself."""
     if not claim.get("group"):
         return [claim]
     nodes = [node for node in nodes_with_claims(owners) if node.state is NodeState.ALIVE]
@@ -165,12 +168,12 @@ async def copies_beside(owners: Owners, claim: Answer, caller: Caller) -> list[A
 
 
 def is_stopping(claim: Answer) -> bool:
-    """Returns True during a claim's grace period."""
+    """Returns True if the claim is about to end, and its user has been given a grace period to stop working."""
     return bool(claim.get("cancelled") or claim.get("stopping"))
 
 
 def is_same_user(agent: RequestingAgent, caller: Caller, name: str) -> bool:
-    """Returns True if the caller has this user name, and so counts as that user on any node.
+    """Returns True if the caller counts as the user `name`. Users on different nodes are matched by their names.
 
     Always False if the cluster has no secret key, because anybody could then pretend to have any name.
     """

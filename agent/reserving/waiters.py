@@ -1,4 +1,4 @@
-"""`Waiters`: the requests of one wait group, oldest first, and the totals that are reported to nodes. No I/O."""
+"""`Waiters`: identical requests that queue together, oldest first, and the totals reported to nodes. No I/O."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class Waiter:
 
 
 class Waiters:
-    """The waiting requests of a wait group.
+    """Identical requests that wait together, sharing one entry in each node's wait queue.
 
-    A job queue requests its tasks one after the other. Between two such requests, a placeholder (`_expected`) keeps the
-    job queue's place in the wait queue.
+    A caller with many tasks, such as a job queue, sends its next request only after the previous one was granted. In
+    between, a placeholder request (`_expected`) keeps that caller's place in the nodes' wait queues.
     """
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Waiters:
 
     @property
     def first(self) -> Waiter | None:
-        """The oldest waiter, or else the placeholder for a job queue's next request. None if the wait group is over."""
+        """The oldest waiting request, or else the placeholder for a request that is expected soon, or else None."""
         return self._waiters[0] if self._waiters else self._expected
 
     @property

@@ -1,8 +1,8 @@
 """Builds the rows for a listing of the waiting requests.
 
 There are two sources. The agent that received a request has exact data about it. The nodes at which the request waits
-have only one ticket (wait queue entry) for each group of identical requests, and their data is a few seconds old. So
-tickets are used only to find out at which nodes a request waits, and as a substitute if the request's agent runs an old
+have only one wait queue entry for each group of identical requests, and their data is a few seconds old. So those
+entries are used only to find out at which nodes a request waits, and as a substitute if the request's agent runs an old
 version or does not answer.
 """
 
@@ -31,9 +31,9 @@ def request_of(waiter: Waiting, here: str) -> ClaimRequest:
 
 
 def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
-    """Returns the oldest request for each combination of wait group and job, with that combination's task count.
+    """Groups identical waiting requests by job, and returns each group's oldest request and total number of tasks.
 
-    Merging the requests at this early stage avoids building many rows that `folded` would only merge later.
+    Grouping the requests first avoids building a listing row for each one, only for `folded` to merge those rows.
     """
     found: dict[object, tuple[Waiting, int]] = {}
     for waiter in waiters:
@@ -43,15 +43,18 @@ def folded_waiters(waiters: Iterable[Waiting]) -> list[tuple[Waiting, int]]:
 
 
 def folded(rows: Iterable[Answer]) -> list[Answer]:
-    """Merges the rows of identical waiters into the oldest one's row, with their total `count`. Sorts oldest first."""
+    """Merges the listing rows of identical waiting requests, and returns the result, oldest first.
+
+    Each merged row is that of the oldest request, with `count` set to the sum over the merged rows.
+    """
     return _merged(rows, _kind, lambda first, row: {"count": first["count"] + row["count"]})
 
 
 def joined(tickets: Iterable[Answer], waiters: Iterable[Answer], told: Collection[str]) -> list[Answer]:
-    """Returns the rows in `waiters`, each extended with the nodes at which the request waits.
+    """Returns the listing rows in `waiters`, each extended with the nodes at which its request waits.
 
     Those nodes are taken from `tickets`, the entries in the nodes' wait queues. `told` names the agents that have
-    reported `waiters`. For the requests of any other agent, the result has rows made from their tickets instead.
+    supplied `waiters`. Requests from any other agent are listed too, with rows built from their wait queue entries.
     """
     groups = _merged(({"job": None, "count": 1, **row} for row in tickets), _wait_group, lambda _first, _row: {})
     nodes = {_wait_group(row): row["nodes"] for row in groups}
@@ -78,15 +81,18 @@ def _oldest_first(rows: Iterable[Answer]) -> list[Answer]:
 
 
 def _wait_group(row: Answer) -> object:
-    """Returns a key that identifies the wait group (identical requests that queue together) of a row's request.
+    """Returns a key that is equal for the listing rows of requests that share an entry in the nodes' wait queues.
 
-    Agents older than version 0.3 have no wait groups, so each of their requests gets a key of its own.
+    Agents older than version 0.3 queue each request separately, so each of their requests gets a key of its own.
     """
     return row["user"], row["holder_name"], row.get("place", row["claim_id"])
 
 
 def _kind(row: Answer) -> object:
-    """Returns the key by which rows are merged. Different jobs keep separate rows; the tasks of an array share one."""
+    """Returns a key that is equal for listing rows that should be merged.
+
+    Requests of different jobs get different keys, except that all tasks of one job array get the same key.
+    """
     return row["user"], row["holder_name"], row["demand"], row["copies"], _array(row["job"] or "")
 
 
