@@ -150,7 +150,7 @@ class StallWatch:
 
         try:
             return request.named_node is None and await Search(self._owners, request).decide(judge)
-        except ShoalError:  # the search runs into the same error, and reports it to the caller
+        except ShoalError:  # this was only a trial; the request's own search will report the error to the caller
             return False
 
     def _abandon(self, search: _WatchedSearch) -> None:

@@ -14,8 +14,8 @@ def with_one_vendor(
     """Moves a group's claims to GPUs of one vendor, if the chosen nodes (`parts`) mix vendors needlessly.
 
     Claims for whole GPUs may belong to one distributed training run, which cannot mix vendors. But the claims may also
-    be independent, so the new choice must be no worse: it must keep all nodes with discrete GPUs, have at least as many
-    preference points, and use the same number of nodes. If there is no such choice, `parts` is returned.
+    be independent, so the new choice must be no worse: it must keep all nodes with discrete GPUs, meet the caller's
+    `prefer` rules as well, and use the same number of nodes. If there is no such choice, `parts` is returned.
 
     This is tried only if some node has a small APU (integrated GPU). Such a node ranks low, which can cause another
     vendor's GPU to be chosen in its place.

@@ -95,10 +95,10 @@ class Standing(NamedTuple):
     `grantable`: how many copies of the request the node would grant now, to work that takes at most `within` seconds.
     `starts`: when copies are expected to fit, in seconds from now; empty if no ending claim would help.
     `latest`: the seconds until the request fits if all claims run to their time limits and no other waiter goes first.
-    `is_swap`: True if only on-demand workers block the request.
+    `is_swap`: True if the request is blocked only by on-demand workers, which are servers that may stop while unused.
     `unused_s`: the seconds since those on-demand workers were last used.
-    `may_evict`: True if evicting workers would make room, now or once the workers have been unused for long enough.
-    `behind`: if the ticket is for an on-demand worker, a text that names the jobs that must end before the worker fits.
+    `may_evict`: True if stopping on-demand workers would let the request fit, now or after they have been idle longer.
+    `behind`: set if the waiting request is itself for an on-demand worker. The text names the jobs that block it.
     """
 
     grantable: int = 0
