@@ -38,9 +38,7 @@ def _log_once() -> None:
 
 
 def misplaced_arguments(message: Mapping[str, Any], call: Signature) -> str:
-    """Returns a warning if a socket request has no `args`, but seems to have arguments elsewhere; otherwise ""."""
-    if message.get("args"):
-        return ""
+    """Returns a warning if a socket request without `args` seems to have arguments elsewhere; otherwise ""."""
     declared = (argument.name for argument in call.arguments if argument.name not in _FRAME_FIELDS)
     misplaced = [name for name in _GUESSES_FOR_ARGS if message.get(name)]
     misplaced += (name for name in declared if name in message)

@@ -17,13 +17,13 @@ def words_of_view(view: View, rest: str) -> tuple[str, ...]:
 
     def any_has_label(key: str, word: str) -> bool:
         # Return early if no node has the label `key`. That saves a scan of all nodes and an entry in the index's cache.
+        key_sets = index.grouped(index.present, "label_keys", _label_keys)
         if not any(key in keys for keys in key_sets):
             return False
         return bool(index.where(index.present, ("spelled", key, word), lambda node: has_label(node, key, word)))
 
     words: tuple[str, ...] | None = view.derived.get((cluster_words, rest))
     if words is None:
-        key_sets = index.grouped(index.present, "label_keys", _label_keys)
         words = cluster_words(rest, any_has_label, lambda name: index.names.has_lower(name, index.records))
         view.remember((cluster_words, rest), words)
     return words
