@@ -31,7 +31,10 @@ def ask(shoal):
 
 
 def claim(shoal):
-    with shoal.reserve(task="make CC=gcc", cpus=1, require="zone=east", wait=60, time="10m") as granted:
+    limit = {}
+    if "extend" in shoal.hello()["calls"]:  # the first release with `reserve` has no time limits
+        limit["time"] = "10m"
+    with shoal.reserve(task="make CC=gcc", cpus=1, require="zone=east", wait=60, **limit) as granted:
         assert granted.node == "plain"
         assert granted.claim_id in {row["claim_id"] for row in shoal.claims(all=True)}
     with shoal.reserve_group(2, strategy="strict_spread", cpus=1, options={"avoid": []}) as group:
