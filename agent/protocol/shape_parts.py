@@ -172,7 +172,7 @@ EXPLANATION = Fields(
         "totals": many(Fields({"text": TEXT, "count": INT, "names": TEXTS})),
         "near_misses": many(NAMED.also({"kind": TEXT, "text": TEXT})),
         "would_fit": many(NAMED.also({"for_s": nullable(INT), "text": TEXT})),
-        "places": by_name(many(Fields({"value": SCALAR, "nodes": INT}))),
+        "places": by_name(many(Fields({"value": SCALAR, "nodes": INT}, {"copies": INT}))),
         "relax": SENTENCES,
         "hints": TEXTS,
         "node": nullable(NAMED.also({"rank": nullable(INT), "reasons": SENTENCES})),
