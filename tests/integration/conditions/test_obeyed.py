@@ -104,6 +104,17 @@ def test_a_claim_has_the_warning_about_a_size_without_its_unit(cluster):
         assert claim.warnings == ()
 
 
+@pytest.mark.parametrize("node", [None, "box"])
+def test_a_claim_on_a_named_node_has_that_warning_too(cluster, node):
+    warning = "ram_mb>=128 means 128 MiB; write ram_mb>=128GB for GB"
+    with cluster.client.hold("held", node=node, cpus=0.1, require="ram_mb>=128") as claim:
+        assert (claim.granted, claim.warnings, "warnings" in claim) == (True, (warning,), False)
+    refused = cluster.client.claim("refused", node=node, cpus=0.1, require="ram_mb>=128, absent")
+    assert (refused.granted, refused.warnings) == (False, (warning,))
+    with cluster.client.hold("sound", node=node, cpus=0.1, require="ram_mb>=128MiB") as claim:
+        assert claim.warnings == ()
+
+
 def test_a_refusal_says_why_and_ends_when_a_suitable_node_joins(tmp_path):
     hipaa = PlacementRequirement().has("hipaa")
     text = "train on 8 GPUs with 80 GB"
