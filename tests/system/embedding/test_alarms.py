@@ -8,7 +8,8 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent import AgentProcess, Config, ShoalError
+from shoal.agent import AgentProcess, Client, Config, ShoalError
+from shoal.agent.client.value_warnings import value_warnings
 from shoal.agent.errors import Unreachable
 from shoal.agent.jobs import events
 from shoal.agent.jobs.queue.batch import JobId
@@ -52,6 +53,15 @@ def test_an_alarm_ends_the_start_of_a_child_agent(monkeypatch):
     monkeypatch.setattr("shoal.agent.embedding.child_start._PROGRAM", f"import time; time.sleep({PATIENCE})")
     with alarm() as error, pytest.raises(ShoalError) as caught:
         AgentProcess(Config.of({"api": "none"})).start()
+    assert caught.value.__cause__ is error
+
+
+def test_an_alarm_is_not_taken_for_an_agent_that_gives_no_warnings(directory):
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(path := str(directory / "silent.sock"))
+        silent.listen()
+        with alarm() as error, pytest.raises(Unreachable) as caught:
+            value_warnings(Client(path, PATIENCE), {"requirement": "ram_mb>=8GiB"})
     assert caught.value.__cause__ is error
 
 
