@@ -73,8 +73,16 @@ def call_in_child(method: Callable[[], None]) -> None:
     _callbacks.append(weakref.WeakMethod(method))
 
 
+def _has_its_descriptor(sock: socket.socket, inode: os.stat_result) -> bool:
+    """Returns False if the program has closed the socket's descriptor, whose number may now belong to another file."""
+    try:
+        return os.path.samestat(os.fstat(sock.fileno()), inode)
+    except OSError:
+        return False
+
+
 def _close(sock: socket.socket, inode: os.stat_result) -> None:
-    if not os.path.samestat(os.fstat(sock.fileno()), inode):
+    if not _has_its_descriptor(sock, inode):
         sock.detach()
         return
     sock.close()

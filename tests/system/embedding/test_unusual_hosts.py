@@ -152,6 +152,26 @@ def test_a_fork_closes_no_file_that_has_the_number_of_a_closed_connection():
     assert run(body) == "True\n"
 
 
+def test_a_fork_forgets_a_connection_whose_descriptor_was_closed():
+    body = """
+        from shoal.agent import Client
+        with AgentProcess(config) as agent:
+            if not os.fork():
+                client = Client(agent.socket_path)
+                client.show()
+                os.closerange(3, 1024)
+                if not os.fork():
+                    files = [tempfile.TemporaryFile() for _ in range(20)]
+                    client.show()
+                    print(all(os.path.isfile(f"/dev/fd/{file.fileno()}") for file in files), flush=True)
+                    os._exit(0)
+                os.wait()
+                os._exit(0)
+            os.wait()
+    """
+    assert run(body) == "True\n"
+
+
 def test_a_client_closes_no_file_of_a_child_that_has_closed_all_descriptors():
     body = """
         with AgentProcess(config) as agent:
