@@ -128,6 +128,25 @@ def test_a_host_that_reaps_all_children_keeps_no_child_of_a_program(reaper, wrap
     assert host(body, REAPERS[reaper], wrapper, str(tmp_path / "fifo")) == "started\n"
 
 
+@pytest.mark.parametrize("reaper", ["pass", REAPERS["ignores"], REAPERS["C code"]], ids=["none", "ignores", "C code"])
+def test_a_service_in_a_group_of_its_own_outlives_the_program(reaper, tmp_path):
+    """The service says through a FIFO that it has started, and answers a question after the program has ended."""
+    body = """
+        exec(sys.argv[1])
+        os.chdir(sys.argv[2])
+        for name in "ready", "asked", "answer":
+            os.mkfifo(name)
+        asked, answer = os.open("asked", os.O_RDWR), os.open("answer", os.O_RDWR)
+        service = "echo >ready; read word <asked; echo $word >answer"
+        script = 'cd "$0"; [ -e started ] && exit; : >started; timeout 60 sh -c "$1" >/dev/null 2>&1 & read _ <ready'
+        programs.run(["/bin/sh", "-c", script, sys.argv[2], service], seconds=PATIENCE)
+        os.write(asked, b"alive\\n")
+        signal.alarm(int(PATIENCE))
+        print(os.read(answer, 5).decode())
+    """
+    assert host(body, reaper, str(tmp_path)) == "alive\n"
+
+
 def test_the_shell_of_a_program_does_not_wait_for_a_forked_child():
     """A host that daemonizes during a detection never closes the program."""
     body = """
