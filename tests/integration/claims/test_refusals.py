@@ -44,6 +44,13 @@ async def test_a_group_with_same_is_told_the_free_capacity_of_each_domain(open_l
         assert "copies that fit now by rack\n  b  3\n  a  2" in "\n".join(reason_lines(answer, whole=False))
 
 
+async def test_the_nearest_domain_is_printed_as_a_user_writes_it(open_lab):
+    async with open_lab() as lab:
+        await lab.add("a1", labels={"os": "linux", "cpu_count": 1, "cuda": 1210, "quiet": True})
+        verdict, reason = await refusal(lab, cpus=1, copies=2, options={"same": ["cuda", "quiet"]})
+        assert (verdict, reason.rpartition("; ")[2]) == ("infeasible", "the nearest is cuda=12.10, quiet=true")
+
+
 async def test_a_grant_quotes_a_node_or_a_rack_unless_the_call_names_it(open_lab):
     async with open_lab() as lab:
         await lab.add("a1", rack="a")
