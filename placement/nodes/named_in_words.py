@@ -25,4 +25,4 @@ def words_of_nodes(nodes: Sequence[NodeFacts], rest: str) -> tuple[str, ...]:
     def any_has_label(key: str, word: str) -> bool:
         return any(is_spelled(labels[key], word) for labels in records if key in labels)
 
-    return cluster_words(rest, any_has_label, lambda name: any(node.name.lower() == name for node in nodes))
+    return cluster_words(rest, any_has_label, lambda name: any(str(node.name).lower() == name for node in nodes))

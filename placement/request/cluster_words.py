@@ -7,6 +7,7 @@ ordinary prose.
 
 from __future__ import annotations
 
+import copy
 import functools
 import re
 from collections.abc import Callable
@@ -15,7 +16,7 @@ import attrs
 
 from ...capabilities.values.values import CapValue
 from .numerals import with_digits
-from .task import Task, task_with
+from .task import Task
 
 # Size of the cache of descriptions, which helps because programs tend to repeat a few descriptions.
 _MAX_CACHED = 256
@@ -66,4 +67,7 @@ def with_cluster_words(task: Task, find: Callable[[str], tuple[str, ...]]) -> Ta
     if not words:
         return task
     left_over = tuple(dict.fromkeys((*read.left_over, *words)))
-    return task_with(task, reading=attrs.evolve(read, left_over=left_over, rest=""))
+    # Only warnings read these words. So a plain copy will do, which keeps a subclass whatever its constructor takes.
+    noted = copy.copy(task)
+    object.__setattr__(noted, "reading", attrs.evolve(read, left_over=left_over, rest=""))
+    return noted

@@ -76,7 +76,7 @@ def _is_selected(words: str, required: PlacementRequirement, chosen: Chosen) -> 
     # No node was chosen, so there are no labels to check. Check only that the requirement mentions the last word.
     if not chosen:
         return last in re.split(r"[^\w.-]+", str(required).lower()) and not _NUMBER.search(words)
-    if names_nodes and (first == "on" or not others) and all(node.name.lower() == last for node in chosen):
+    if names_nodes and (first == "on" or not others) and all(str(node.name).lower() == last for node in chosen):
         return True
     if len(others) > 1:
         return False
