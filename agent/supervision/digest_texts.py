@@ -7,24 +7,37 @@ releases for some numbers and versions, so this module replaces it with a stable
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 from ..jobs.options import JobOptions
 from ..late_imports import imported
 
 
-def with_digest_texts(job: JobOptions, arguments: object) -> JobOptions:
+def with_digest_texts(job: JobOptions, require: object, options: object) -> JobOptions:
     """Returns the job's options for hashing, with the text of each requirement object replaced by a stable text.
 
-    `arguments` holds the requirement and the placement rules as the program passed them, before conversion to text.
+    `require` and `options` are the arguments as the program passed them, before conversion to text.
     """
-    texts: dict[str | None, str] = {}
-    for wanted in _requirements_in(arguments):
-        texts[str(wanted)] = imported("shoal.capabilities.requirement.digest_text").digest_text(wanted.constraints)
     rules = dict(job.rules)
     if "prefer" in rules:
+        texts = _stable_texts(options)
         rules["prefer"] = [_with_text(preference, texts) for preference in rules["prefer"]]
-    return job.but(require=texts.get(job.require, job.require), rules=rules)
+    return job.but(require=_stable_texts(require).get(job.require, job.require), rules=rules)
+
+
+def with_listed_preferences(options: Any) -> Any:
+    """Returns a map of options whose `prefer` can be read twice, even if the program has passed a generator."""
+    if hasattr(options, "keys") and isinstance(prefer := dict(options).get("prefer"), Iterator):
+        return {**options, "prefer": list(cast("Iterator[object]", prefer))}
+    return options
+
+
+def _stable_texts(argument: object) -> dict[str | None, str]:
+    """Maps the printed text of each requirement object in an argument to its stable text."""
+    return {
+        str(wanted): imported("shoal.capabilities.requirement.digest_text").digest_text(wanted.constraints)
+        for wanted in _requirements_in(argument)
+    }
 
 
 def _with_text(preference: dict[str, Any], texts: dict[str | None, str]) -> dict[str, Any]:
@@ -43,10 +56,10 @@ def _requirements_in(value: Any) -> Iterator[Any]:
     elif hasattr(value, "keys"):
         for key in ("prefer", "requirement"):
             yield from _requirements_in(dict(value).get(key))
-    elif isinstance(value, list | tuple | set | frozenset):
-        for item in value:  # pyright: ignore[reportUnknownVariableType]
-            yield from _requirements_in(item)
     elif hasattr(value, "prefer"):
         yield from _requirements_in(value.prefer)
     elif hasattr(value, "weight"):
         yield from _requirements_in(value.requirement)
+    elif hasattr(value, "__iter__") and not isinstance(value, str):
+        for item in value:
+            yield from _requirements_in(item)

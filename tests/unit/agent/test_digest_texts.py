@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.jobs.options import job_options
 from shoal.agent.supervision.command import command_digest
-from shoal.agent.supervision.digest_texts import with_digest_texts
+from shoal.agent.supervision.digest_texts import with_digest_texts, with_listed_preferences
 from shoal.capabilities import PlacementRequirement, parse_requirement
 from shoal.placement import Options, Preference
 
@@ -11,8 +11,9 @@ CHEAP, DEAR = parse_requirement("price<=0.5, kernel!=6.1"), PlacementRequirement
 
 
 def digest(require, rules):
+    rules = with_listed_preferences(rules)
     job = job_options(["serve"], require=require, options=rules)
-    return command_digest(with_digest_texts(job, [require, rules]), [])
+    return command_digest(with_digest_texts(job, require, rules), [])
 
 
 @pytest.mark.parametrize(
@@ -24,3 +25,14 @@ def test_an_object_is_hashed_as_the_text_that_it_had(rules):
 
 def test_a_text_is_hashed_as_it_is():
     assert digest("price<2", None) == command_digest(job_options(["serve"], require="price<2"), [])
+
+
+@pytest.mark.parametrize("collect", [iter, lambda items: dict(enumerate(items)).values()], ids=["iterator", "view"])
+def test_preferences_in_any_collection_are_hashed_as_a_list(collect):
+    prefer = [{"requirement": DEAR}]
+    assert digest(None, {"prefer": collect(prefer)}) == digest(None, {"prefer": prefer})
+
+
+def test_a_text_stays_beside_an_object_that_prints_the_same():
+    prefer = {"prefer": [{"requirement": parse_requirement("price<2")}]}
+    assert digest("price<2", prefer) == digest("price<2", {"prefer": [{"requirement": "price<=1"}]})
