@@ -2,10 +2,12 @@
 
 In the pickle, each `FormTerm` is replaced with the term that an older release would parse from the same text. The data
 of the `FormTerm`s is stored under an extra key. Older releases ignore that key; this release restores the terms from
-it.
+it. A `FormTerm` outside a requirement, as in an explanation, is pickled as a requirement with that one term.
 """
 
+import copyreg
 import itertools
+import operator
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
@@ -17,6 +19,17 @@ _Class = TypeVar("_Class", bound=type)
 # The key under which the pickled state stores the `FormTerm`s. Its value is a dict that maps a term's position, in the
 # order in which `_replaced` visits the terms, to the term's operator and items.
 _FORM_TERMS = "form terms"
+
+
+class _TermsOf(list[Constraint]):
+    """The terms of a requirement. They are pickled as that requirement, and loaded as its `constraints`."""
+
+    def __init__(self, requirement: Any) -> None:
+        super().__init__(requirement.constraints)
+        self._requirement = requirement
+
+    def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
+        return getattr, (self._requirement, "constraints")
 
 
 def portable(kind: _Class) -> _Class:
@@ -53,6 +66,12 @@ def portable(kind: _Class) -> _Class:
             state = state_of(kind(_replaced(state["constraints"], newer)))
         restore(requirement, state)
 
+    def reduce_lone_term(term: FormTerm) -> tuple[Any, ...]:
+        if by_type(term) is term:
+            return term.__reduce__()
+        return operator.getitem, (_TermsOf(kind([term])), 0)
+
+    copyreg.pickle(FormTerm, reduce_lone_term)
     setattr(kind, "__getstate__", portable_state)  # noqa: B010 - type checkers refuse to assign a method
     setattr(kind, "__setstate__", restore_form_terms)  # noqa: B010
     return kind
