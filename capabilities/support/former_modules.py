@@ -11,7 +11,7 @@ def pickle_as_in(former_module: str, *kinds: type) -> None:
     """
     module = sys.modules[former_module] = sys.modules[kinds[0].__module__]
     package, _, name = former_module.rpartition(".")
-    if package in sys.modules:
-        setattr(sys.modules[package], name, module)
+    __import__(package)
+    setattr(sys.modules[package], name, module)  # dill finds a module as an attribute of its package
     for kind in kinds:
         kind.__module__ = former_module

@@ -18,6 +18,8 @@ PROGRAM = """
 import cloudpickle, importlib, inspect, pickle, sys
 first, former, name = sys.argv[1:]
 kind = getattr(importlib.import_module(first), name)
+package, _, module = former.rpartition(".")
+assert getattr(getattr(importlib.import_module(package), module), name) is kind  # as dill looks for it
 assert f"class {name}" in inspect.getsource(kind)
 for pickler in cloudpickle, pickle:
     pickled = pickler.dumps(kind, 0)
