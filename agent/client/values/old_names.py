@@ -17,6 +17,26 @@ OPTIONAL_OF_NODE = frozenset(
 _ALWAYS_OF_NODE = ("node_id", "name", "addr", "state", "generation", "incarnation")
 
 
+class _KeyWithHint(str):
+    """A key whose `repr` adds a hint. A KeyError prints that `repr`, while its `args` still equal `(key,)`."""
+
+    __slots__ = ("hint",)
+    hint: str
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()}: {self.hint}"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)
+
+
+def missing_key(key: str, hint: str) -> KeyError:
+    """Returns the error for a key that a value lacks, with a hint in its message."""
+    with_hint = _KeyWithHint(key)
+    with_hint.hint = hint
+    return KeyError(with_hint)
+
+
 class ReadsAsMap:
     """Gives a value the keys of the map that it once was."""
 
