@@ -27,7 +27,8 @@ _callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 def guard_socket(sock: socket.socket) -> socket.socket:
     """Registers a socket to be closed in forked children, and returns it. Only a weak reference is kept."""
-    _sockets[sock] = os.fstat(sock.fileno())
+    with contextlib.suppress(TypeError, AttributeError):  # a program's tests may have replaced the socket with a fake
+        _sockets[sock] = os.fstat(sock.fileno())
     return sock
 
 
