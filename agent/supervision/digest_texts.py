@@ -6,7 +6,7 @@ releases for some numbers and versions, so this module replaces it with a stable
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
 from ..jobs.options import JobOptions
@@ -20,9 +20,12 @@ def with_digest_texts(job: JobOptions, require: object, options: object) -> JobO
     """
     rules = dict(job.rules)
     if "prefer" in rules:
-        texts = _stable_texts(options)
-        rules["prefer"] = [_with_text(preference, texts) for preference in rules["prefer"]]
-    return job.but(require=_stable_texts(require).get(job.require, job.require), rules=rules)
+        rules["prefer"] = list(rules["prefer"])
+        for at, given in enumerate(_preferences_in(options)):
+            preference = rules["prefer"][at]
+            text = _stable_text(preference["requirement"], _field(given, "requirement"))
+            rules["prefer"][at] = {**preference, "requirement": text}
+    return job.but(require=_stable_text(job.require, require), rules=rules)
 
 
 def with_listed_preferences(options: Any) -> Any:
@@ -32,34 +35,20 @@ def with_listed_preferences(options: Any) -> Any:
     return options
 
 
-def _stable_texts(argument: object) -> dict[str | None, str]:
-    """Maps the printed text of each requirement object in an argument to its stable text."""
-    return {
-        str(wanted): imported("shoal.capabilities.requirement.digest_text").digest_text(wanted.constraints)
-        for wanted in _requirements_in(argument)
-    }
+def _field(value: Any, name: str) -> Any:
+    """Returns a field of a map, or of an object such as `Options` or `Preference`; None if there is no such field."""
+    if hasattr(value, "keys"):
+        return dict(value).get(name)
+    return getattr(value, name, None)
 
 
-def _with_text(preference: dict[str, Any], texts: dict[str | None, str]) -> dict[str, Any]:
-    wanted = preference["requirement"]
-    # A requirement that is stored as a list of terms has no text to replace.
-    if not isinstance(wanted, str):
-        return preference
-    return {**preference, "requirement": texts.get(wanted, wanted)}
+def _preferences_in(options: object) -> Iterable[object]:
+    prefer = _field(options, "prefer")
+    return () if prefer is None else prefer
 
 
-def _requirements_in(value: Any) -> Iterator[Any]:
-    """Yields each `PlacementRequirement` in nested maps and collections, in `Options` and in a `Preference`."""
-    if hasattr(value, "satisfied_by"):
-        if hasattr(value, "constraints"):
-            yield value
-    elif hasattr(value, "keys"):
-        for key in ("prefer", "requirement"):
-            yield from _requirements_in(dict(value).get(key))
-    elif hasattr(value, "prefer"):
-        yield from _requirements_in(value.prefer)
-    elif hasattr(value, "weight"):
-        yield from _requirements_in(value.requirement)
-    elif hasattr(value, "__iter__") and not isinstance(value, str):
-        for item in value:
-            yield from _requirements_in(item)
+def _stable_text(converted: Any, given: Any) -> Any:
+    """Returns the stable text if `given` is a `PlacementRequirement` that was converted to text; else `converted`."""
+    if not (isinstance(converted, str) and hasattr(given, "satisfied_by") and hasattr(given, "constraints")):
+        return converted
+    return imported("shoal.capabilities.requirement.digest_text").digest_text(given.constraints)

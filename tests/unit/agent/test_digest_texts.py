@@ -1,5 +1,7 @@
 """A supervisor that is restarted with the same requirement objects keeps the digest that 0.15.0 gave its workers."""
 
+from collections import UserString
+
 import pytest
 from shoal.agent.jobs.options import job_options
 from shoal.agent.supervision.command import command_digest
@@ -36,3 +38,14 @@ def test_preferences_in_any_collection_are_hashed_as_a_list(collect):
 def test_a_text_stays_beside_an_object_that_prints_the_same():
     prefer = {"prefer": [{"requirement": parse_requirement("price<2")}]}
     assert digest("price<2", prefer) == digest("price<2", {"prefer": [{"requirement": "price<=1"}]})
+
+
+def test_a_preference_in_text_stays_beside_an_object_that_prints_the_same():
+    def prefer(first):
+        return {"prefer": [{"requirement": first}, {"requirement": "price<2"}]}
+
+    assert digest(None, prefer(parse_requirement("price<2"))) == digest(None, prefer("price<=1"))
+
+
+def test_a_requirement_in_a_programs_own_text_type_is_hashed_as_its_text():
+    assert digest(UserString("price<2"), None) == digest("price<2", None)
