@@ -145,6 +145,7 @@ async def test_cancelling_an_own_request_does_not_wait_for_a_silent_node(open_de
     async with open_desk(a=2) as (lab, desk):
         desk.held_back = {"a"}
         await desk.ask("1", "2")
+        await lab.until(lambda: len(desk.sent("claim")) == 2)  # or else the cancellation could overtake the request
         assert (await lab.call("desk", "cancel", claim_id="2"))["was"] == "waiter"
         desk.held_back.clear()
         await lab.until(lambda: len(desk.answers) == 2)
