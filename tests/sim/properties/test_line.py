@@ -258,7 +258,7 @@ def test_every_waiting_request_can_be_cancelled_and_leaves_nothing_behind(nodes,
         else:  # a claim of its wait group is under way
             lab.after(0.01, cancel, job)
 
-    for _ in range(40):
+    for _ in range(60):
         job, at = mixed_job(chance, nodes, 6), chance.uniform(0, 20)
         lab.after(at, lab.submit, job)
         lab.after(at + chance.expovariate(0.3), cancel, job)
