@@ -53,6 +53,8 @@ OF_SUBMITTERS = (
 DEADLY = ("keeper", "reboot", "orphans", "wiped state", "forget")
 # Seconds by which a fault may miss the recorded life of a command, and still have hit its keeper.
 SLACK = 5.0
+# Seconds for which a refused key keeps a queue from fetching results: 2 of refusal, and 5 until it logs in again.
+LOCKED_OUT = 7.0
 ANY_TIME = (-math.inf, math.inf)
 FIRST, LAST = map(int, os.environ.get("SHOAL_TEST_SEEDS", "1-3").split("-"))
 
@@ -383,7 +385,14 @@ class Storm:
 
     def may_have_killed(self, nodes, began, ended):
         hits = (fault for fault in self.faults if fault.kind in DEADLY and fault.node in nodes)
-        return any(began - SLACK <= fault.at <= ended + SLACK for fault in hits)
+        return any(began - SLACK <= fault.at <= self._exposed_until(fault, ended) + SLACK for fault in hits)
+
+    def _exposed_until(self, fault, ended):
+        """A forgotten node takes with it the results that no queue has fetched yet."""
+        if fault.kind != "forget":
+            return ended
+        refusals = (each.at for each in self.faults if each.kind == "refused key" and each.at <= ended + SLACK)
+        return max([ended, *(at + LOCKED_OUT for at in refusals)])
 
 
 def check_task(storm, sweep, task, runs):
