@@ -1,5 +1,6 @@
 """Starts an agent as a fork of a process that has loaded its modules. Loading them takes most of a test's time."""
 
+import contextlib
 import ctypes
 import multiprocessing
 import os
@@ -62,7 +63,9 @@ class ForkedAgent:
 
     def send_signal(self, number):
         if self.returncode is None:
-            os.kill(self.pid, number)
+            # The fork server reaps an agent before it reports the exit code.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
 
     def kill(self):
         self.send_signal(signal.SIGKILL)
