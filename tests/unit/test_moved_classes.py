@@ -34,3 +34,9 @@ def test_a_moved_class_is_pickled_by_its_former_name(present, former, name, firs
     command = [sys.executable, "-c", PROGRAM, {"present": present, "former": former}[first], former, name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_program_still_finds_the_frame_functions_beside_the_client():
+    from shoal.agent.client.frames import decode, encode
+
+    assert decode(encode({"call": "hello"}, 100)[4:]) == {"call": "hello"}
