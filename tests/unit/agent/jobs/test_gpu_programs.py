@@ -74,13 +74,32 @@ def test_what_cannot_work_gives_a_warning(job, text, options, warning):
         (f"{VLLM} --gpu_memory_utilization=0.4", {"gpus": 0.5}),
         ("# ollama serve\npkill -f 'vllm serve'\n", {}),
         ("python app.py", {"model": "qwen3:8b"}),
-        ("#SBATCH -N 2\necho on $(hostname)\nsrun work -w 3\n", {"copies": 2}),
+        ("#SBATCH -N 2\necho on $(hostname)\nsrun work -w 3\n", {"copies": 2, "strategy": "strict_spread"}),
+        ("#SBATCH -N 2\n", {"copies": 2, "rules": {"anti_affinity": {"label": "rack"}}}),
+        ("#SBATCH -N 1\n", {"copies": 2}),
         ("#SBATCH -c 1\nhead=$(hostname)\nsrun work &\nwait\n", {}),
         ("#SBATCH -c 1\nsrun a 'b&c' 2>&1 && srun d &>log\n", {}),
     ],
 )
 def test_what_works_gives_none(job, text, options):
     assert job(text, **options)[1] == ""
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"strategy": "spread"},
+        {"rules": {"spread": {"label": "rack"}}},
+        {"rules": {"anti_affinity": {"label": "rack", "apart_from": ["old"]}}},
+        {"rules": {"anti_affinity": {"label": "rack"}}, "strategy": "strict_pack"},
+    ],
+)
+def test_copies_that_may_share_one_of_a_scripts_nodes_get_only_a_printed_warning(tmp_path, options):
+    (tmp_path / "job").write_text("#!/bin/bash\n#SBATCH --nodes=2\n")
+    made = compose(Cluster(), JobOptions(command=["./job"], cwd=str(tmp_path), copies=2, **options))
+    assert made.warnings == ["./job asks for 2 nodes, but its copies may share a node; use --strategy strict_spread"]
+    assert made.python_warnings == []
 
 
 @pytest.mark.parametrize(
