@@ -16,7 +16,7 @@ _SPELLINGS = {
     86_400_000: "d day days",
     604_800_000: "w week weeks",
 }
-_MILLISECONDS = {unit: length for length, units in _SPELLINGS.items() for unit in units.split()}
+MILLISECONDS = {unit: length for length, units in _SPELLINGS.items() for unit in units.split()}
 _PART = re.compile(rf"({NUMBER})\s*([A-Za-z]*)\s*")
 # The form of a clock, and of Slurm's --time: [DAYS-]HOURS:MINUTES:SECONDS.
 _CLOCK = re.compile(r"(?:([0-9]+)-)?([0-9]+):([0-5][0-9]):([0-5][0-9])")
@@ -56,7 +56,7 @@ def read_seconds(given: str, path: str = "") -> float:
             raise ValueRefused(path, _WANTED, given, f"{number} needs a unit")
         if unit == "M":  # months in systemd, and a likely meaning in `--since 3M`
             raise ValueRefused(path, _WANTED, given, "write m for minutes, and months as days")
-        length = _MILLISECONDS.get(unit.lower() or "s")
+        length = MILLISECONDS.get(unit.lower() or "s")
         if length is None:
             raise ValueRefused(path, _WANTED, given, "units are ms, s, m, h, d and w")
         digits, scale = decimal(number, path)
