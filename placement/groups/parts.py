@@ -59,6 +59,7 @@ class Part(NamedTuple):
     `spares_minor`: if True, the node must not grant a GPU that is much smaller than its others, because the cluster has
     enough other GPUs.
     `preference`: the points that the node gets from the placement option `prefer`.
+    `prefers_lasting_node`: True if the node is transient, and the work would leave it (see `rules/transients`).
     """
 
     node: NodeRecord
@@ -69,6 +70,7 @@ class Part(NamedTuple):
     preference: int = 0
     domains: Domains = _NO_DOMAINS
     fallback: Fallback | None = None
+    prefers_lasting_node: bool = False
 
     @property
     def may_get_minor(self) -> bool:

@@ -47,7 +47,7 @@ def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
     the best-ranked remaining node.
     """
     left = list(available)
-    speeds = {part.node.node_id: _speed_class(part) for part in available}
+    speeds = {part.node.node_id: speed_class(part) for part in available}
     while copies:
         least = speeds[left[0].node.node_id]
         fast = [part for part in left if speeds[part.node.node_id] >= least]
@@ -57,7 +57,7 @@ def _packed(available: Sequence[Part], copies: int) -> Iterator[Part]:
         copies -= min(copies, part.copies)
 
 
-def _speed_class(part: Part) -> SpeedClass:
+def speed_class(part: Part) -> SpeedClass:
     if part.way is None and not part.demand.gpu_count:
         return SpeedClass.CPU
     return SpeedClass.of(None if part.way is None else part.way.kind.value, node_gpu(part.node.capabilities))

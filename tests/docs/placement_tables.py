@@ -54,6 +54,7 @@ RANK_KEY_MEANINGS = {
     "minor_card": "would not put work that states no GPU memory on a [minor card](../behaviour/gpus.md#minor-cards)",
     "tier": "is alive with recent vitals; then alive with old vitals; then suspect",
     "prefer": "has more points from the option `prefer`",
+    "transient": "is not [transient](../behaviour/embedded.md#when-the-program-exits); only for jobs and workers",
     "packing": (
         "leaves less fragmented capacity ([packing](../behaviour/resources.md#packing)); only when resources are "
         "requested with `pack`"
@@ -103,6 +104,7 @@ def rank_keys() -> str:
 
     names = _keys(Policy.agent, Mock(spec=NeedScorer))
     names[2:2] = "packing", "spreading", "gpus_free"  # these exclude each other
+    names.insert(2, "transient")
     names[:0] = "real_gpu", "minor_card"
     return table(("key", "the better node"), [(f"`{name}`", RANK_KEY_MEANINGS[name]) for name in names])
 

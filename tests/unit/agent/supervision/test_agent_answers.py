@@ -8,7 +8,8 @@ import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
 from shoal.agent.errors import BadRequirement, Unreachable
 from shoal.agent.supervision.capacity import CapacityFinder
-from shoal.agent.supervision.core.values import CapacitySearch, Service
+from shoal.agent.supervision.core.node_order import Occupancy, best_node
+from shoal.agent.supervision.core.values import CapacitySearch, NodeSite, Service
 from shoal.agent.supervision.observer import ServiceObserver
 from shoal.agent.supervision.reach import own_port, why_unreachable
 from shoal.agent.supervision.workers import next_revision
@@ -240,3 +241,33 @@ def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock
     cluster.errors["call explain"] = Unreachable("away")
     assert searches_after(1)
     assert finder.find(CapacitySearch()).why_none == "away"
+
+
+def chosen_among(*rows, workers_on=(), racks=None):
+    sites = {name: NodeSite(spread=rack) for name, rack in (racks or {}).items()}
+    return best_node(room_in(*rows, cpus=1), Occupancy(workers_on, sites), Occupancy((), sites), NO_FAILURES, ())
+
+
+NO_FAILURES = Mock(blame=lambda node: 0, streak=lambda node: 0)
+PROGRAM = node("program", prefers_lasting_node=True, is_overloaded=False, way="one_gpu", gpu="fast")
+SERVER = node("server", is_overloaded=False, way="one_gpu", gpu="fast")
+
+
+@pytest.mark.parametrize(
+    ("change", "chosen"),
+    [
+        ({}, "server"),
+        ({"is_embedded": True}, "server"),
+        ({"gpu": "small_apu"}, "program"),
+        ({"is_overloaded": True}, "program"),
+        ({"weight": 10}, "program"),
+        ({"tier": "suspect"}, "program"),
+    ],
+)
+def test_a_worker_leaves_a_transient_node_for_a_fuller_node_that_is_as_good(change, chosen):
+    assert chosen_among(PROGRAM, SERVER | change, workers_on=["server"]) == chosen
+
+
+def test_a_worker_takes_a_transient_node_that_is_alone_or_that_its_spread_favours():
+    assert chosen_among(PROGRAM) == "program"
+    assert chosen_among(PROGRAM, SERVER, workers_on=["server"], racks={"server": "a", "program": "b"}) == "program"
