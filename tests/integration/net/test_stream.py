@@ -269,6 +269,40 @@ async def test_the_server_accepts_again_after_running_out_of_file_descriptors(se
     assert set(served.counted) == {"streams: no descriptors left"}
 
 
+@pytest.fixture
+def backlog(served):
+    """Opens connections that each send `data`, while the server's event loop stands still."""
+    with contextlib.ExitStack() as held:
+
+        def backlog(count, data):
+            socks = [held.enter_context(socket.create_connection(served.address)) for _ in range(count)]
+            for sock in socks:
+                sock.sendall(data)
+            return socks
+
+        yield backlog
+
+
+@pytest.mark.parametrize("peers", ["have given up", "keep their connections"])
+async def test_a_backlog_drains_by_several_connections_in_each_turn_of_the_loop(served, backlog, peers):
+    count = SERVED_AT_ONCE * 3 // 2  # macOS limits a backlog to 128
+    for sock in backlog(count, frame(b"question")):
+        if peers == "have given up":
+            sock.close()
+    for _ in range(count // 4):
+        await trio.lowlevel.checkpoint()
+    assert len(served.asked) == count
+
+
+async def test_a_backlog_stays_within_the_slots_and_evicts_at_most_one_unfinished_request_a_turn(served, backlog):
+    turns = SERVED_AT_ONCE // 4
+    backlog(SERVED_AT_ONCE * 3 // 2, b"\1")
+    for _ in range(turns):
+        await trio.lowlevel.checkpoint()
+        assert served.server.held <= SERVED_AT_ONCE, "each connection holds one byte"
+    assert 0 < served.counted.count("streams: made way") <= turns
+
+
 async def test_the_length_prefix_of_a_frame_allocates_no_memory(served, connect):
     async with connect() as stream:
         await stream.send_all(struct.pack("<I", FRAME_BYTES) + b"x")
