@@ -4,14 +4,19 @@ With a limit for each connection, 200 busy clients would delay gossip by 0.4 s, 
 So all connections share one time slice. When the slice is used up, further work waits: the users take turns, and the
 connections of one user wait in order. So a thousand connections of one user delay an administrator by one turn. Gossip
 and timers run between two turns. The connections of `socket` and `http` do their work through `Turns.take`.
+
+Each slice is filled with waiting work. With one piece of work per turn, a starved agent, whose turns are long, would
+serve fewer calls with a queue than without one, and the queue would never drain.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
+from concurrent.futures import Future
+from typing import Any, Generic, TypeVar
 
+import attrs
 import trio
 
 T = TypeVar("T")
@@ -47,21 +52,38 @@ class ByUser(Generic[T]):
             yield item
 
 
+@attrs.frozen
+class _QueuedWork(Generic[T]):
+    """Work that waits for a slice. `Turns.run` does it, stores its result or error, and then sets `done`."""
+
+    work: Callable[[], T]
+    outcome: Future[T] = attrs.field(factory=Future[T])
+    done: trio.Event = attrs.field(factory=trio.Event)
+
+
 class Turns:
     """Shares event-loop time fairly among an agent's clients. `run` must be running while `take` is used."""
 
     def __init__(self) -> None:
         self._spent = 0.0
-        self._waiting = ByUser[trio.Event]()
+        self._waiting = ByUser[_QueuedWork[Any]]()
         self._wanted = trio.Event()
 
     async def take(self, uid: int, work: Callable[[], T]) -> T:
-        """Runs `work`, which must not wait, when it is this user's turn. Without other clients that is at once."""
-        if self._spent >= SLICE_SECONDS or self._waiting:
-            self._wanted.set()
-            turn = trio.Event()
-            self._waiting.put(uid, turn)
-            await turn.wait()
+        """Runs `work`, which must not wait, when it is this user's turn. Without other clients that is at once.
+
+        Work that has to wait runs in the task of `run`, and not at all if the caller is cancelled before its turn.
+        """
+        if self._spent < SLICE_SECONDS and not self._waiting:
+            return self._charge(work)
+        queued = _QueuedWork(work)
+        self._waiting.put(uid, queued)
+        self._wanted.set()
+        await queued.done.wait()
+        return queued.outcome.result()
+
+    def _charge(self, work: Callable[[], T]) -> T:
+        """Runs `work`, and charges its time to the current slice."""
         began = trio.current_time()
         try:
             return work()
@@ -79,10 +101,17 @@ class Turns:
             while self._spent >= SLICE_SECONDS or self._waiting:
                 await trio.lowlevel.checkpoint()
                 self._spent = 0.0
-                self._start_next()
+                self._fill_slice()
 
-    def _start_next(self) -> None:
-        for turn in self._waiting.drain():
-            if turn.statistics().tasks_waiting:  # otherwise its client is gone
-                turn.set()
+    def _fill_slice(self) -> None:
+        """Does waiting work until the slice is used up."""
+        for queued in self._waiting.drain():
+            if not queued.done.statistics().tasks_waiting:  # its client is gone
+                continue
+            try:
+                queued.outcome.set_result(self._charge(queued.work))
+            except Exception as error:  # noqa: BLE001 - `take` raises it in the client's task
+                queued.outcome.set_exception(error)
+            queued.done.set()
+            if self._spent >= SLICE_SECONDS:
                 return

@@ -3,6 +3,7 @@
 import itertools
 import time
 
+import pytest
 import trio
 from shoal.agent.api.turns import SLICE_SECONDS, ByUser, Turns
 
@@ -81,6 +82,42 @@ async def test_a_crowd_of_one_user_keeps_no_other_user_waiting(nursery):
         await trio.lowlevel.checkpoint()
         clients.start_soon(client, ANOTHER)
     assert done.index(ANOTHER) < 5
+
+
+async def test_a_queue_drains_by_a_whole_slice_of_work_in_each_turn_of_the_loop(nursery, mock_clock):
+    turns, done, counts = Turns(), [], []
+    nursery.start_soon(turns.run)
+
+    def work():
+        mock_clock.jump(SLICE_SECONDS / 9.5)
+        done.append(1)
+
+    await turns.take(ME, lambda: mock_clock.jump(SLICE_SECONDS))
+    for _ in range(100):
+        nursery.start_soon(turns.take, ME, work)
+    for _ in range(15):
+        counts.append(len(done))
+        await trio.lowlevel.checkpoint()
+    assert len(done) == 100
+    # The order of tasks within a turn is random, so two slices can lie between two counts.
+    assert max(later - before for before, later in itertools.pairwise(counts)) <= 20
+
+
+async def test_queued_work_gives_its_caller_the_result_or_error_and_is_dropped_after_a_cancel(nursery, mock_clock):
+    turns, done = Turns(), []
+    nursery.start_soon(turns.run)
+
+    async def queued(work):
+        await turns.take(ME, lambda: mock_clock.jump(2 * SLICE_SECONDS))
+        return await turns.take(ME, work)
+
+    with trio.CancelScope() as scope:
+        scope.cancel()
+        await queued(lambda: done.append("cancelled"))
+    assert await queued(lambda: 7) == 7
+    with pytest.raises(ZeroDivisionError):
+        await queued(lambda: 1 / 0)
+    assert done == []
 
 
 def test_users_are_taken_by_turns_and_what_is_of_one_user_in_order():
