@@ -38,6 +38,30 @@ async def test_only_real_limits_count(monkeypatch, blocks, free_blocks, inodes, 
     assert (space.free_mb, space.inodes, space.free_inodes) == expected
 
 
+@pytest.mark.parametrize(
+    ("path", "free_inodes"),
+    [
+        ("/windows", None),
+        ("/windows/models", None),
+        ("link", None),
+        ("/stacked", None),
+        ("/windows-backup", 37),
+        ("/windows/shared/models", 37),
+    ],
+)
+async def test_inodes_that_are_made_on_demand_are_no_limit(monkeypatch, tmp_path, path, free_inodes):
+    table = [
+        Mount("/windows", "ntfs"), Mount("/", "ext4"), Mount("/windows/shared", "nfs4"),
+        Mount("/stacked", "autofs"), Mount("/stacked", "fuseblk"),
+    ]  # fmt: skip
+    answer = SimpleNamespace(f_frsize=4096, f_blocks=1024, f_bavail=512, f_files=5000, f_favail=37)
+    monkeypatch.setattr(mounts, "mounts", lambda _probe: table)
+    monkeypatch.setattr(os, "statvfs", lambda _path: answer)
+    (tmp_path / "link").symlink_to("/windows/models")
+    (space,) = (await measure_disks([str(tmp_path / path)])).values()
+    assert (space.free_mb, space.free_inodes) == (2, free_inodes)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's /proc")
 async def test_a_file_system_without_a_size_is_not_called_full():
     assert "reports no size" in await warning_about("/proc")
