@@ -25,6 +25,7 @@ from ...config.sources import FALLBACK_LINE, MAIN_FILE, Given, configuration_fil
 from ...errors import BadConfiguration, NoPermission
 from ...node.keys.source import KEYS
 from ...node.keys.store import StoredKeys
+from ...service.file_writing import make_directory, write_draft
 from .checks import acting_as_service, check_writable
 from .places import Places, service_account
 
@@ -123,9 +124,9 @@ class NodeFiles:
         """Writes the changed settings, and the key unless it is None. Yields a line for each file."""
         owner = service_account() if self.places.is_service else None
         target = self.target
-        _make_directory(target.parent)
+        make_directory(target.parent)
         if not state.exists():
-            _make_directory(state, 0o750)
+            make_directory(state, 0o750)
             if owner is not None:
                 os.chown(state, *owner)
             yield f"made       {state}"
@@ -175,25 +176,8 @@ def _toml(settings: Mapping[str, object], fallback: str) -> str:
     return _HEAD + "".join(tables.values())
 
 
-def _make_directory(path: Path, mode: int = 0o755) -> None:
-    """Creates a missing directory with this mode, whatever the umask is."""
-    if not path.is_dir():
-        _make_directory(path.parent)
-        path.mkdir(mode)
-        path.chmod(mode)
-
-
 def _write(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Iterator[str]:
-    _make_directory(path.parent)
-    draft = path.with_name(f".{path.name}.draft")
-    draft.unlink(missing_ok=True)
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
-        os.fchmod(file.fileno(), mode)
-        if owner is not None:
-            os.fchown(file.fileno(), *owner)
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
+    draft = write_draft(path, text, mode, owner)
     replaced = [*_set_aside(path)]
     draft.replace(path)
     yield from (*replaced, f"written    {path}")

@@ -54,6 +54,20 @@ def test_every_file_is_written_readable_for_all_and_a_second_time_changes_nothin
     assert all(line.startswith("unchanged") for line in lines)
 
 
+def test_every_file_is_flushed_to_disk_in_full_before_it_gets_its_name(installer, tmp_path, monkeypatch):
+    paths = [tmp_path / file.path for file in files()]
+    flushed = []
+
+    def fsync(descriptor):
+        status = os.fstat(descriptor)
+        assert status.st_ino not in {path.stat().st_ino for path in paths if path.exists()}
+        flushed.append((status.st_ino, status.st_size))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    installer.install(files())
+    assert flushed == [(path.stat().st_ino, path.stat().st_size) for path in paths]
+
+
 def test_the_configuration_is_its_administrators_and_the_unit_is_ours(installer, tmp_path, lines):
     installer.install(files())
     (tmp_path / CONFIG).write_text("[node]\nname = 'mine'\n")
