@@ -3,11 +3,12 @@
 import contextlib
 import socket
 import struct
+from types import SimpleNamespace
 
 import pytest
 import trio
 from shoal.agent.net import driver as driver_module
-from shoal.agent.net.driver import LAG_SECONDS, MAX_ADDED_SEEDS, OLD_SECONDS, Driver
+from shoal.agent.net.driver import LAG_SECONDS, MAX_ADDED_SEEDS, OLD_SECONDS, RECORD_SECONDS, Driver
 from shoal.agent.net.udp import DRAIN, bind_pair
 from shoal.gossip import (
     Ask,
@@ -29,6 +30,7 @@ from shoal.gossip import (
     Wake,
 )
 from shoal.gossip.values.effects import Purpose
+from shoal.gossip.values.member import SectionKind, State
 from structlog.testing import capture_logs
 
 from tests.deadlines import PATIENCE
@@ -51,12 +53,14 @@ class ScriptedNode:
         self.times = []
         self.script = {}
         self.over = set()
+        self.members = {}
+        self.identity = SimpleNamespace(node_id=b"here")
 
     def is_obsolete(self, token):
         return token.number in self.over
 
-    def member(self, _node_id):
-        return None
+    def member(self, node_id):
+        return self.members.get(node_id)
 
     def __getattr__(self, name):
         if name.startswith("_"):
@@ -640,3 +644,56 @@ async def test_an_exception_of_the_node_propagates_out_of_the_driver(make, node)
     node.script |= {"start": [Wake(token(1), 0.0)], "wake": fail}
     with pytest.RaisesGroup(ZeroDivisionError, allow_unwrapped=True, flatten_subgroups=True):
         await make().run()
+
+
+# New members
+
+
+def join_of(node, node_id, *sections):
+    """Adds a member with these sections to the core, and returns its join."""
+    node.members[node_id] = SimpleNamespace(state=State.ALIVE, sections=dict.fromkeys(sections))
+    return Changed(node_id, ChangeKind.JOINED)
+
+
+def record_of(node, node_id):
+    """Gives a member its record, and returns that change."""
+    node.members[node_id].sections[SectionKind.RECORD] = None
+    return Changed(node_id, ChangeKind.SECTION, SectionKind.RECORD)
+
+
+def reported(observer):
+    return [change for _, change in observer.told]
+
+
+async def test_the_changes_of_a_new_member_wait_for_its_record(start, node, observer, autojump_clock):
+    early = [join_of(node, b"new"), Changed(b"new", ChangeKind.VITALS)]
+    others = [join_of(node, b"complete", SectionKind.RECORD), join_of(node, b"here")]
+    driver = await start(*early, *others)
+    assert reported(observer) == others
+    driver.execute([record := record_of(node, b"new")])
+    assert reported(observer) == [*others, *early, record]
+    await trio.sleep(2 * RECORD_SECONDS)
+    assert reported(observer) == [*others, *early, record], "the timeout repeats nothing"
+
+
+async def test_a_member_whose_record_never_comes_is_reported_after_a_timeout(start, node, observer, autojump_clock):
+    driver = await start(join := join_of(node, b"new"))
+    await trio.sleep(RECORD_SECONDS - 0.1)
+    assert (reported(observer), driver.has_joined) == ([], False)
+    await trio.sleep(0.2)
+    assert (reported(observer), driver.has_joined) == ([join], True)
+
+
+async def test_a_member_that_leaves_without_a_record_is_reported_at_once(start, node, observer, autojump_clock):
+    driver = await start(join := join_of(node, b"new"))
+    node.members[b"new"].state = State.LEFT
+    driver.execute([leave := Changed(b"new", ChangeKind.LEFT)])
+    assert reported(observer) == [join, leave]
+
+
+async def test_a_join_waits_only_for_the_records_of_its_first_members(start, node, autojump_clock):
+    driver = await start(join_of(node, b"first"), seeds=[("127.0.0.1", 7931)])
+    driver.execute([join_of(node, b"later")])
+    assert driver.is_joining
+    driver.execute([record_of(node, b"first")])
+    assert not driver.is_joining
