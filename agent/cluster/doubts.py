@@ -20,7 +20,7 @@ class Doubt(enum.Enum):
     """A reason to distrust a view."""
 
     JOINING = enum.auto()
-    """The agent has just started, and no seed has answered yet. No query is called infeasible."""
+    """The agent has just started, and no seed or remembered peer has answered yet. No query is called infeasible."""
     UNJOINED = enum.auto()
     """Still no seed has answered. A first node may stay alone for good, so the impossible is infeasible again."""
     OUTDATED = enum.auto()

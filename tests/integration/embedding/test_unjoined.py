@@ -12,9 +12,9 @@ STARTING = "shoal.agent.cluster.doubts.STARTING_SECONDS"
 
 @pytest.fixture
 def agent(tmp_path):
-    def agent(name, **gossip):
+    def agent(name, state_dir="", **gossip):
         tables = {
-            "node": {"name": name},
+            "node": {"name": name, "state_dir": state_dir},
             "gossip": {"bind": "127.0.0.1:0", "profile": "local", **gossip},
             "api": {"socket": str(tmp_path / f"{name}.sock")},
             "detect": {"enabled": False},
@@ -99,3 +99,36 @@ def test_the_doubt_ends_with_the_join_and_an_agent_without_seeds_has_none(stray,
         stray.wait(1, PATIENCE, requirement="zone=other")
         explanation = stray.explain("zone=none")
         assert (explanation.verdict, explanation.hints) == ("infeasible", ())
+
+
+@pytest.fixture
+def restarted(agent, tmp_path):
+    """An agent without seeds that remembers the node `peer`, which is down."""
+    with agent("peer", str(tmp_path / "peer")) as peer, agent("first", str(tmp_path / "first")) as first:
+        first.join([peer.status()["addr"]])
+        first.wait(2, PATIENCE)
+        first.doctor()  # pings the peer; only an address that has answered is stored
+    with agent("first", str(tmp_path / "first")) as first:
+        yield first
+
+
+def test_a_restarted_agent_without_seeds_warns_only_at_its_start(restarted, monkeypatch):
+    monkeypatch.setattr(STARTING, 3600)
+    assert restarted.find("zone=peer").warnings == (NOT_JOINED_WARNING,)
+    assert restarted.explain("zone=peer").verdict == "unknown"
+    with restarted.reserve(cpus=1) as claim:
+        assert claim.warnings == ()
+    monkeypatch.setattr(STARTING, 0)
+    assert restarted.find("zone=peer").warnings == ()
+    assert restarted.explain("zone=peer").verdict == "infeasible"
+
+
+def test_only_a_remembered_peer_ends_the_warning_of_a_restarted_agent(restarted, agent, tmp_path, monkeypatch):
+    monkeypatch.setattr(STARTING, 3600)
+    seeds = [restarted.status()["addr"]]
+    with agent("newcomer", seeds=seeds):
+        restarted.wait(1, PATIENCE, requirement="zone=newcomer")
+        assert restarted.find("zone=none").warnings == (NOT_JOINED_WARNING,)
+    with agent("peer", str(tmp_path / "peer"), seeds=seeds):
+        restarted.wait(1, PATIENCE, requirement="zone=peer")
+        assert restarted.find("zone=none").warnings == ()
