@@ -1,5 +1,6 @@
 import json
 
+import attrs
 import pytest
 from shoal.capabilities import DeviceGroup
 from shoal.capabilities.language.parser import parse_requirement
@@ -267,6 +268,25 @@ def test_a_dead_node_that_would_fit_is_named(cluster, now):
     assert (told.verdict, [gone.node.name for gone in told.would_fit]) == (Verdict.GONE, ["gone"])
     assert explanation_map(told)["would_fit"][0]["text"] == "dead"
     assert explain_find(cluster, parse_requirement("gpu_vram_mb>=80000"), now=now).would_fit == ()
+
+
+@pytest.mark.parametrize(
+    ("name", "addr", "verdict"),
+    [
+        ("pi", "10.0.0.7:7931", Verdict.INFEASIBLE),
+        ("pi", "10.0.0.7:7932", Verdict.GONE),
+        ("other", "10.0.0.7:7931", Verdict.GONE),
+    ],
+)
+def test_the_old_id_of_a_running_node_is_not_called_stopped(node, now, name, addr, verdict):
+    old = attrs.evolve(node("old", {"role": "edge"}, state=NodeState.LEFT), name="pi", addr="10.0.0.7:7931")
+    view = View.of([old, attrs.evolve(node("new", {"role": "web"}), name=name, addr=addr)])
+    explanations = (
+        explain_find(view, parse_requirement("role=edge"), now=now),
+        explain_placement(view, Task(), now=now, options=Options(count=2)),  # the new id is eligible here
+    )
+    for explanation in explanations:
+        assert (explanation.verdict, bool(explanation.would_fit)) == (verdict, verdict is Verdict.GONE)
 
 
 @pytest.mark.parametrize("closed", [{}, {"schedulable": Schedulable.DRAINING}, {"weight": 0}, {"unreachable": True}])
