@@ -8,7 +8,9 @@ from shoal import placement
 from shoal.agent.client.values import Node, Vitals
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.placement import NodeFacts, NodeRecord, NodeVitals, Policy, Task, View, select_best_node
+from shoal.placement.resources.demand import Demand
 from shoal.placement.resources.usage import Usage
+from shoal.placement.wire.requests import task_from_map
 
 VLLM = Task(command="vllm serve Qwen/Qwen2.5-7B --api-key secret")
 CARDS = {"gpu_count": 2, "gpu_vram_mb": 24564, "gpu_name": "NVIDIA GeForce RTX 4090"}
@@ -213,6 +215,52 @@ def test_words_that_only_look_like_a_need_lose_no_node_and_get_a_warning(text):
 )
 def test_a_need_beside_doubtful_words_or_in_a_clear_context_counts(text):
     assert verdict(record(SMALL | {"cpu_count": 8}), text) == "excluded"
+
+
+def by_need(task):
+    """Returns the task that the order by need places, and its warnings about doubtful words."""
+    cards = [DeviceGroup(kind="gpu", model="a100", count=8)]
+    node = NodeRecord(node_id="own", capabilities=NodeCapabilities({"cpu_count": 64, "ram_mb": 1 << 20}, cards))
+    of_view = placement.place(View.of([node]), task, policy=Policy.agent, now=0)
+    of_list = placement.place([node], task, policy=Policy.agent)
+    doubts = [text for text in of_view.warnings if text.startswith("a need was read")]
+    assert doubts == [text for text in of_list.warnings if text.startswith("a need was read")]
+    return of_view.situation.task, doubts
+
+
+@pytest.mark.parametrize(
+    ("text", "quoted", "need"),
+    [
+        ("copy invoice-400b.pdf", "invoice-400b.pdf", "invoice-400b.pdf"),
+        ("query the 70b", "70b", "70b"),
+        ("train with up to 8 GPUs", "up to 8 gpus", "8 GPUs"),
+        ("compile on 4-16 cores", "4-16", "16 CPUs"),
+        ("crawl with 64 threads", "64 threads", "64 CPUs"),
+        ("use a GPU if available", "a gpu if available", "1 GPU"),
+        ("train, preferably on an A100", "preferably on an a100", "1 GPU"),
+        ("on an A100, with up to 4 cores", "up to 4 cores", "1 GPU, 4 CPUs"),
+    ],
+)
+def test_the_order_by_need_obeys_doubtful_words_and_quotes_them(text, quoted, need):
+    task, (warning,) = by_need(text)
+    assert str(task.demand or task.model.name) == need
+    assert f" in {quoted!r};" in warning
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        "run a 7b model",
+        "uses up to 16GB of RAM",
+        "uses up to 16GB of RAM, prefer short runs",
+        "on an A100, prefer short runs",
+        "Run Qwen/Qwen2.5-72B, ideally today",
+        attrs.evolve(task_from_map({"description": "crawl with 64 threads"}), demand=Demand(cpus_milli=64_000)),
+        task_from_map({"description": "copy invoice-400b.pdf", "model": "llama3:8b"}),
+    ],
+)
+def test_the_order_by_need_does_not_quote_a_peak_of_memory_or_words_without_effect(task):
+    assert by_need(task)[1] == []
 
 
 def test_a_refusal_names_the_tool_that_the_words_imply():
