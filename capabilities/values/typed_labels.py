@@ -9,7 +9,9 @@ Client commands import this module, so it does not import attrs.
 import re
 
 from .errors import RequirementSyntaxError
+from .forms import Form, form_by_name
 from .quoting import unquote
+from .units import contradicts_key
 from .values import BARE_MB, INT, INT_CHARACTERS, INT_MAX, INT_MIN, CapValue
 
 # Opening quote -> the quotes that close it. Word processors and chat programs insert the typographic ones.
@@ -65,6 +67,8 @@ def label_warning(key: str, value: object) -> str:
     """Returns a warning about a valid label that probably does not mean what was intended; else an empty text."""
     if key.endswith("_mb") and type(value) is int and 1 < value < BARE_MB:
         return f"{key}={value} means {value} MiB; write {key}={value}GiB for GiB"
+    if isinstance(value, str) and form_by_name(key) is Form.DECIMAL and contradicts_key(key, value):
+        return f"the unit in {key}={value} cannot be converted, so bounds such as {key}<1 compare only its number"
     if sounds_false(value):
         return f"{key} is the text {value!r}, which counts as true; write {key}=false, without quotes"
     return ""
