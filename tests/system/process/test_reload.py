@@ -61,6 +61,18 @@ def test_hangup_reloads_and_the_service_manager_is_told(agents, directory, event
         assert agent.process.poll() is None
 
 
+def test_a_hangup_warns_only_of_settings_that_need_a_restart(one, eventually):
+    one.configure({"labels": {"rack": 8}})
+    one.send(signal.SIGHUP)
+    eventually(lambda: labels_of(one).get("rack") == 8, "the new label")
+    one.configure({"gossip": {"cluster": "elsewhere"}})
+    one.send(signal.SIGHUP)
+    eventually(lambda: "agent.needs_restart" in one.output(), "the warning")
+    [line] = [line for line in one.output().splitlines() if "agent.needs_restart" in line]
+    assert "warning" in line
+    assert "gossip.cluster" in line
+
+
 def test_many_hangups_at_once_do_no_harm(one, eventually):
     for _ in range(50):
         one.send(signal.SIGHUP)
