@@ -140,6 +140,7 @@ def test_it_shows_what_happens_to_members(page, cluster):
     shows(page, ".card", "cordoned: new fans")
     shows(page, "#events", "gpu-box cordoned")
     shows(page, "#totals", "Free GPUs\n\n0 of 2")
+    shows(page, "#totals", "0 claimed · 32 not offered")
     cluster[1].kill()
     shows(page, ".card.dead", "vm")
     shows(page, "#events", "vm failed")
