@@ -9,7 +9,7 @@ from shoal.agent.cli.commands.jobs import listing
 from shoal.agent.cli.commands.jobs.everyone import jobs_of
 from shoal.agent.cli.commands.workers import handles_of
 from shoal.agent.client.checked_client import CheckedClient
-from shoal.agent.errors import Refused
+from shoal.agent.errors import Refused, UnknownNode
 
 
 @pytest.mark.parametrize(
@@ -57,3 +57,16 @@ def test_a_job_that_was_taken_over_keeps_its_id_and_shows_an_idle_gpu():
     running = [{"id": shown, "state": "running"} for shown in ("17@old", "18@gpu_1", "17")]
     listing._note_idle_gpus(running, SimpleNamespace(own_claims=claims, own=SimpleNamespace(node_id="h")))
     assert [row["idle"] for row in running] == ["17_4: GPU idle for 2h", "GPU idle for 3h", "17_1: GPU idle for 4h"]
+
+
+@pytest.mark.parametrize(("hint", "ending"), [(None, "the claim's node\n"), ("did you mean b?", "; did you mean b?\n")])
+def test_a_release_of_two_claims_says_that_it_takes_one(hint, ending, monkeypatch, capsys):
+    def refuse(*_arguments):
+        raise UnknownNode("no node is called 'second'", hint=hint)
+
+    monkeypatch.setattr(CheckedClient, "hello", lambda _client: {"features": [], "calls": []})
+    monkeypatch.setattr(CheckedClient, "call", refuse)
+    assert main(["release", "first", "second"]) == UnknownNode.exit_code
+    printed = capsys.readouterr().err
+    assert "hint: shoal release takes one claim" in printed
+    assert printed.endswith(ending)
