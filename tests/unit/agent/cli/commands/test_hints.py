@@ -1,5 +1,6 @@
 """Slips on the command line get a hint that can be typed, and lists give ids that other commands take."""
 
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -70,3 +71,24 @@ def test_a_release_of_two_claims_says_that_it_takes_one(hint, ending, monkeypatc
     printed = capsys.readouterr().err
     assert "hint: shoal release takes one claim" in printed
     assert printed.endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_terminal", "holder", "is_advised"),
+    [
+        ("claims", True, {"node_id": "b", "state": "alive"}, True),
+        ("claims", True, {"node_id": "b", "state": "left"}, False),
+        ("claims", True, {"node_id": "a", "state": "alive"}, False),
+        ("claims", False, {"node_id": "b", "state": "alive"}, False),
+        ("claims -o name", True, {"node_id": "b", "state": "alive"}, False),
+        ("claims a", True, {"node_id": "b", "state": "alive"}, False),
+    ],
+)
+def test_a_person_learns_that_other_nodes_have_claims(line, is_terminal, holder, is_advised, monkeypatch, capsys):
+    nodes = [{**holder, "claims": 1}, {"node_id": "idle", "state": "alive", "claims": 0}]
+    answers = {"claims": {"node_id": "a", "claims": []}, "capacity": {"nodes": nodes}}
+    monkeypatch.setattr(CheckedClient, "hello", lambda _client: {"features": ["demand"], "calls": []})
+    monkeypatch.setattr(CheckedClient, "call", lambda _client, name, _args=None: answers[name])
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    assert main(line.split()) == 0
+    assert ("shoal claims --all" in capsys.readouterr().err) is is_advised
