@@ -191,10 +191,10 @@ COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in sect
 # The commands that `shoal --help` shows, under their headings. `shoal --help --all` shows SECTIONS.
 EVERYDAY: dict[str, tuple[str, ...]] = {
     "Run the agent": ("run", "join", "status"),
-    "Find nodes": ("find", "place", "explain", "members", "show", "gpus", "top"),
+    "Find nodes": ("find", "place", "explain", "members", "show", "gpus", "top", "watch"),
     "Keep workers running": ("supervise", "proxy", "workers", "models"),
-    "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend"),
-    "Set up and operate": ("demo", "detect", "init", "doctor", "drain"),
+    "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend", "claim"),
+    "Set up and operate": ("demo", "detect", "init", "doctor", "labels set", "drain", "uncordon"),
 }
 # The options that come first in the help of a command that has many. The others follow under their own heading.
 _JOB = "--gpus --gpu-memory --cpus --memory --require --on"

@@ -27,6 +27,12 @@ def test_a_slip_in_extend(line, hint, capsys, tmp_path):
     assert capsys.readouterr().err.endswith(f"  hint: {hint}\n")
 
 
+@pytest.mark.parametrize("name", ["watch", "labels set", "claim", "uncordon"])
+def test_the_short_help_lists(name, capsys):
+    assert main(["--help"]) == 0
+    assert f"\n  {name}  " in capsys.readouterr().out
+
+
 def test_a_script_gets_the_handles_that_it_can_try():
     handles = ["10.0.0.7:80", "[fd00::7]:80", "-oProxyCommand=x", "a b", "*"]
     rows = [{"handle": handle, "state": "ready"} for handle in handles] + [{"handle": "h:1", "state": "starting"}]
