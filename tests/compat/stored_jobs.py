@@ -125,6 +125,7 @@ def record(release, agent):
             if "--run-queue" in queue.info["cmdline"]:
                 queue.kill()
         running = len(agent.call("claims")["claims"])
+        time.sleep(10)  # A keeper measures memory only every few seconds, and job 3 must be seen to overrun its claim.
         (home / "go").touch()
         wait_until(lambda: len(agent.call("claims")["claims"]) == running - 1, "the end of job 3")
         kill_all(home)

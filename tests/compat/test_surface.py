@@ -38,6 +38,7 @@ EXCEPTED = {
     "19242b72": (),
     "4f49efde": (),
     "fa201070": (),
+    "183dfda5": (),
 }
 _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 

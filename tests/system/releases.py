@@ -35,6 +35,7 @@ RELEASES = (
     "19242b72",
     "4f49efde",
     "fa201070",
+    "183dfda5",
 )
 TODAY = "today"
 PACKAGES = ("agent", "capabilities", "gossip", "placement")
@@ -102,6 +103,9 @@ def unpacked(release):
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it since 3.11.4
         tar.extractall(draft / "shoal")
+    # Since 0.16.0, this folder is installed as the package `shoal` itself.
+    for file in (draft / "shoal" / "agent" / "top_level").glob("*"):
+        shutil.copy(file, draft / "shoal")
     try:
         draft.rename(folder)
     except OSError:  # another test process was faster
