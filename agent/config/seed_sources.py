@@ -12,7 +12,8 @@ import attrs
 
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
-from .addresses import NoAddress, seed
+from ..protocol.secret_texts import MASK
+from .addresses import NoAddress, TokenAsAddress, seed
 
 _SRV, _FILE = "srv:", "file:"
 # RFC 2782: _service._protocol.name. A label has at most 63 characters, and here only those of host names and `_`.
@@ -41,7 +42,18 @@ class FileSeed:
         return _FILE + self.path
 
 
-Seed = Address | SrvSeed | FileSeed
+@attrs.frozen
+class TokenSeed:
+    """Stands for a join token that was given as a seed, without holding the secret.
+
+    The agent starts, as with any seed that does not resolve, and says how to join with a token.
+    """
+
+    def __str__(self) -> str:
+        return MASK
+
+
+Seed = Address | SrvSeed | FileSeed | TokenSeed
 
 
 def seed_source(value: Any) -> Seed:
@@ -59,7 +71,10 @@ def seed_source(value: Any) -> Seed:
             raise NoAddress(f"expected srv: before the name of an SRV record: srv:{value}")
         if value.startswith("/"):
             raise NoAddress(f"expected file: before the path of a file of seeds: file:{value}")
-    return seed(value)
+    try:
+        return seed(value)
+    except TokenAsAddress:
+        return TokenSeed()
 
 
 def seed_text(given: Seed) -> str:

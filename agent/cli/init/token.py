@@ -19,6 +19,7 @@ from ....gossip.wire.keyring import KEY_BYTES
 from ...config.addresses import seed
 from ...errors import UsageError
 from ...net.voucher import VOUCHER_BYTES, Voucher
+from ...protocol.secret_texts import TOKEN_PREFIX
 
 PREFIX = "shoal1_"
 _EXPIRING_PREFIX = "shoal2_"
@@ -26,7 +27,7 @@ PREFIXES: str = f"{PREFIX} or {_EXPIRING_PREFIX}"
 _CHECKSUM_BYTES = 4
 # Limit of the lines into which a mail program or terminal may have broken a token.
 _PIECES = 32
-_ANY_VERSION = re.compile(r"shoal[0-9]+_")
+_ANY_VERSION = re.compile(TOKEN_PREFIX)
 _TOKEN = re.compile(rf"({PREFIX}|{_EXPIRING_PREFIX})([a-z2-7\s]*)")
 _AGAIN = "run shoal invite on a node of the cluster, and copy the whole command that it prints"
 
