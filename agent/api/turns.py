@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from typing import Any, Generic, TypeVar
 
 import attrs
@@ -52,12 +51,13 @@ class ByUser(Generic[T]):
             yield item
 
 
-@attrs.frozen
-class _QueuedWork(Generic[T]):
-    """Work that waits for a slice. `Turns.run` does it, stores its result or error, and then sets `done`."""
+@attrs.define
+class _QueuedWork:
+    """Work that waits for a slice. `Turns.run` does it, stores its `result` or `error`, and then sets `done`."""
 
-    work: Callable[[], T]
-    outcome: Future[T] = attrs.field(factory=Future[T])
+    work: Callable[[], object]
+    result: Any = None
+    error: Exception | None = None
     done: trio.Event = attrs.field(factory=trio.Event)
 
 
@@ -66,7 +66,7 @@ class Turns:
 
     def __init__(self) -> None:
         self._spent = 0.0
-        self._waiting = ByUser[_QueuedWork[Any]]()
+        self._waiting = ByUser[_QueuedWork]()
         self._wanted = trio.Event()
 
     async def take(self, uid: int, work: Callable[[], T]) -> T:
@@ -80,7 +80,9 @@ class Turns:
         self._waiting.put(uid, queued)
         self._wanted.set()
         await queued.done.wait()
-        return queued.outcome.result()
+        if queued.error is not None:
+            raise queued.error
+        return queued.result
 
     def _charge(self, work: Callable[[], T]) -> T:
         """Runs `work`, and charges its time to the current slice."""
@@ -109,9 +111,9 @@ class Turns:
             if not queued.done.statistics().tasks_waiting:  # its client is gone
                 continue
             try:
-                queued.outcome.set_result(self._charge(queued.work))
+                queued.result = self._charge(queued.work)
             except Exception as error:  # noqa: BLE001 - `take` raises it in the client's task
-                queued.outcome.set_exception(error)
+                queued.error = error
             queued.done.set()
             if self._spent >= SLICE_SECONDS:
                 return
