@@ -16,6 +16,7 @@ from distributed.deploy.spec import ProcessInterface
 
 from ...capabilities.values.amounts import mebibytes, thousandths
 from ..client import requests
+from ..client.value_warnings import log_once, value_warnings
 from ..errors import ShoalError
 from ..jobs import (
     AGENT_SECONDS,
@@ -129,6 +130,7 @@ class ShoalCluster(SpecCluster):
         )  # fmt: skip
         with JobClient(None, AGENT_SECONDS) as agent:
             spec = job_spec(agent, worker)
+            log_once(value_warnings(agent, spec.request, typed=worker.require))
             check_request(agent, batch := Batch(spec=spec))
             host = host_of(agent.call("show", {})["node"]["addr"])
         options: dict[str, Any] = {

@@ -226,6 +226,7 @@ class ShoalExecutor(core.Executor):
 
     def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
         """Returns the job's number, the node of its queue, and the number of copies of each task."""
+        from ..client.value_warnings import log_once, value_warnings
         from ..jobs import AGENT_SECONDS, Batch, JobClient, hand_in, job_options, job_spec
 
         get, request = self.parameters.get, _request(self.parameters)
@@ -243,6 +244,7 @@ class ShoalExecutor(core.Executor):
                 **request,
             )
             spec = job_spec(agent, options)
+            log_once(value_warnings(agent, spec.request, typed=options.require))
             job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escaped(node)}"
             paths = utils.JobPaths(_escaped(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
             batch = Batch(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)

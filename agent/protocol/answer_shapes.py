@@ -184,7 +184,7 @@ _ANSWERS: dict[str, Check] = {
     "hello": Fields(
         {"protocol": many(INT), "features": TEXTS, "version": TEXT, "node_id": TEXT, "level": TEXT, "calls": TEXTS}
     ),
-    "models": Fields({"models": many(SERVED)}, {"warnings": TEXTS}),
+    "models": Fields({"models": many(SERVED)}, {"warnings": TEXTS, "value_warnings": TEXTS}),
     "version": Fields({"version": TEXT, "protocol": many(INT), "python": TEXT}),
     "status": Fields(
         {"name": TEXT, "node_id": TEXT, "members": by_name(INT)},
@@ -202,7 +202,9 @@ _ANSWERS: dict[str, Check] = {
             "uptime_s": NUMBER,
         },
     ),
-    "members": Fields({"nodes": many(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW}),
+    "members": Fields(
+        {"nodes": many(NODE), "isolated": FLAG, "warnings": TEXTS}, {"view": VIEW, "value_warnings": TEXTS}
+    ),
     "show": Fields({"node": WHOLE_NODE}, {"view": VIEW}),
     "workers": Fields(
         {"workers": many(WORKER), "supervisors": many(WORKER), "changes_s": nullable(NUMBER), "view": VIEW},
@@ -233,7 +235,7 @@ _ANSWERS: dict[str, Check] = {
             "unjoined_s": nullable(NUMBER),
         },
     ),
-    "wait": Fields({"alive": INT}, {"known": INT}),
+    "wait": Fields({"alive": INT}, {"known": INT, "warnings": TEXTS, "value_warnings": TEXTS}),
     "leave": Fields({}),
     "join": Fields({"asked": INT, "answered": INT}),
     "forget": Fields({"node_id": TEXT, "name": TEXT}),

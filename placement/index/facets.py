@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup
 from .bits import grouped, regrouped, with_bit
 from .orders import IndexedNode
@@ -46,13 +47,21 @@ class Facets:
     """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
     """Answers of `preselect`, by requirement. They are valid until the capabilities of any node change."""
+    warnings: dict[int, tuple[PlacementRequirement, tuple[str, ...]]] = attrs.field(
+        factory=dict[int, tuple[PlacementRequirement, tuple[str, ...]]]
+    )
+    """The value warnings of recent requirements, by their `id`. They are valid as long as `answers`.
+
+    Equal requirements can have different warnings, such as `app>=1.9` and `app>=v1.9`. An entry holds its requirement,
+    so that no other object gets the same `id`.
+    """
 
     def moved(
         self, nodes: Slots[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
     ) -> Facets:
         """Returns the facets after the record of one node changed. `nodes`: the nodes of the new view."""
         if old is new:
-            return Facets(nodes, self.everyone, self._by_key, self._by_devices, self.answers)
+            return Facets(nodes, self.everyone, self._by_key, self._by_devices, self.answers, self.warnings)
         by_key: dict[str, Facet] = {}
         for key, facet in tuple(self._by_key.items()):
             moved = facet.moved(slot, None if old is None else old.get(key), None if new is None else new.get(key))

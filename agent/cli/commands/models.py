@@ -30,8 +30,7 @@ def models(options: argparse.Namespace) -> int:
         answer = shoal.call("models", {"name": options.name, "requirement": options.require or ""})
     except BadRequirement as error:
         raise output.with_caret(error, options.require) from None
-    output.warn(*requirement_hints(options.require))
-    output.warn_of(answer)
+    output.warn(*dict.fromkeys([*requirement_hints(options.require), *answer.get("warnings", ())]))
     rows: list[TableRow] = answer["models"]
     if rows or options.output in output.FOR_PROGRAMS:
         output.write_rows(answer, rows, options.output, _WIDE if options.output == "wide" else _COLUMNS)

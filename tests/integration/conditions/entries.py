@@ -140,12 +140,13 @@ def by_reserve(method, handle, cluster, given):
 
 
 def by_claim(cluster, given):
-    return outcome_of(cluster, cluster.client.claim(new_id(), **given))
+    claim = cluster.client.claim(new_id(), **given)
+    return outcome_of(cluster, {**claim, "warnings": claim.warnings})
 
 
 def by_hold(cluster, given):
     claim = held(cluster, cluster.client.hold(new_id(), **given))
-    return Outcome([claim.node] if claim.granted else [])
+    return Outcome([claim.node] if claim.granted else [], claim.warnings)
 
 
 def by_place_claim(cluster, given):
@@ -160,7 +161,8 @@ def by_claiming_place(cluster, given):
 def on_each_node(call, cluster, given):
     """Names each open node in turn. To name the node that has `only_for` would be to ask for it."""
     nodes = [node for node in LABELS if node != "nas"]
-    return Outcome([name for node in nodes for name in call(cluster, {**given, "node": node}).names])
+    outcomes = [call(cluster, {**given, "node": node}) for node in nodes]
+    return Outcome([name for outcome in outcomes for name in outcome.names], outcomes[0].warnings)
 
 
 def clients():

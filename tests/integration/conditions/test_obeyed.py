@@ -1,69 +1,32 @@
 """No entry point chooses a node that a condition of its call excludes, and none misses a node that fits.
 
-`ways` has the conditions, `entries` the entry points, and `judge` the cluster and the verdict. Each entry point gets a
-seeded sample of each way; `SHOAL_TEST_SEEDS=1-20` draws more samples.
+`ways` has the conditions, `entries` the entry points, `judge` the nodes and the verdict, and `agents`
+runs the cluster. Each entry point gets a seeded sample of each way; `SHOAL_TEST_SEEDS=1-20` draws more samples.
 """
 
-import asyncio
-import contextlib
-import inspect
 import os
 import random
 import time
 from collections import defaultdict
-from types import SimpleNamespace
 
 import pytest
-import structlog
-from shoal.agent import AgentThread, Client, Config, NotReserved, aio
+from shoal.agent import Client, NotReserved
 from shoal.capabilities import PlacementRequirement
 from shoal.placement import select_best_node
 
 from tests.deadlines import PATIENCE
+from tests.integration.conditions.agents import agent_thread, running_cluster
 from tests.integration.conditions.entries import AMOUNTS, ENTRIES
-from tests.integration.conditions.judge import LABELS, MISSED, SETTINGS, fault
+from tests.integration.conditions.judge import LABELS, MISSED, fault
 from tests.integration.conditions.ways import CONDITIONS
 
 FIRST_SEED, _, LAST_SEED = os.environ.get("SHOAL_TEST_SEEDS", "1").partition("-")
 
 
-def agent_thread(directory, name, labels, seeds=()):
-    tables = defaultdict(dict, labels=labels, detect={"enabled": False}, node={"name": name, "leave_on_stop": False})
-    tables["gossip"] = {"bind": "127.0.0.1:0", "seeds": [agent.show().addr for agent in seeds]}
-    tables["api"] = {"socket": str(directory / f"{name}.sock"), "group": "no-such-group"}
-    for table, values in SETTINGS.get(name, {}).items():
-        tables[table] |= values
-    return AgentThread(Config.of(dict(tables)))
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    structlog.reset_defaults()  # after another test's `capture_logs`, the agents would log into the commands' JSON
-    directory = tmp_path_factory.mktemp("c")
-    with contextlib.ExitStack() as stack:
-        agents = []
-        for name, labels in LABELS.items():
-            agents.append(stack.enter_context(agent_thread(directory, name, labels, agents)))
-        for agent in agents:
-            agent.wait(len(LABELS), PATIENCE, requirement="lab, has(node.age)")
-        client = stack.enter_context(Client(agents[0].socket_path, PATIENCE))
-        runner = stack.enter_context(asyncio.Runner())
-        awaiting = aio.Client(client.socket_path, PATIENCE)
-        handles = {"client": client, "replica": client.replica(), "aio": awaiting, "aio replica": awaiting.replica()}
-
-        def finished(result):
-            return runner.run(result) if inspect.iscoroutine(result) else result
-
-        view = agents[0].view
-        yield SimpleNamespace(
-            directory=directory,
-            client=client,
-            handles=handles | {"embedded": agents[0]},
-            nodes={"view": view, "records": view.records, "members": client.members()},
-            finished=finished,
-        )
-        for handle in handles.values():
-            finished(handle.close())
+    with running_cluster(tmp_path_factory.mktemp("c"), LABELS) as running:
+        yield running
 
 
 def sample_for(entry, seed):

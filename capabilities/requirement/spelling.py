@@ -1,0 +1,35 @@
+"""Tells apart requirements that are equal, but were typed differently and so get different warnings.
+
+Examples are `app>=1.9` and `app>=v1.9`, `ram_mb>=128` and `ram_mb>=128MiB`, and `cuda!=12` and `cuda!=12.0`.
+"""
+
+from collections.abc import Hashable, Iterable, Iterator
+
+from .faults import bare_majors
+from .misreadings import may_be_decimal
+from .requirement import PlacementRequirement, all_terms
+from .terms import Constraint, Devices, MinInt, without_not
+from .versions import VersionBound
+
+
+def spelling_of(requirement: PlacementRequirement) -> tuple[Hashable, ...]:
+    """Returns what `review` knows about how each term was typed. A cache of warnings needs it in its key."""
+    return tuple(_spellings(requirement.constraints))
+
+
+def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
+    """Returns True if a version was typed in a form that `review` may warn about, and that `str()` does not keep."""
+    for term in map(without_not, all_terms(requirement.constraints)):
+        if bare_majors(term) or (isinstance(term, VersionBound) and term.is_bare and may_be_decimal(term.key)):
+            return True
+    return False
+
+
+def _spellings(constraints: Iterable[Constraint]) -> Iterator[Hashable]:
+    for term in map(without_not, all_terms(constraints)):
+        if isinstance(term, Devices):
+            yield from _spellings(term.where)
+        elif isinstance(term, VersionBound):
+            yield term.is_bare
+        else:
+            yield isinstance(term, MinInt) and term.has_unit, bare_majors(term)

@@ -1,0 +1,51 @@
+"""Runs the agents of a cluster in threads, with a handle of each kind on the first one."""
+
+import asyncio
+import contextlib
+import inspect
+from collections import defaultdict
+from types import SimpleNamespace
+
+import structlog
+from shoal.agent import AgentThread, Client, Config, aio
+
+from tests.deadlines import PATIENCE
+from tests.integration.conditions.judge import SETTINGS
+
+
+def agent_thread(directory, name, labels, seeds=()):
+    tables = defaultdict(dict, labels=labels, detect={"enabled": False}, node={"name": name, "leave_on_stop": False})
+    tables["gossip"] = {"bind": "127.0.0.1:0", "seeds": [agent.show().addr for agent in seeds]}
+    tables["api"] = {"socket": str(directory / f"{name}.sock"), "group": "no-such-group"}
+    for table, values in SETTINGS.get(name, {}).items():
+        tables[table] |= values
+    return AgentThread(Config.of(dict(tables)))
+
+
+@contextlib.contextmanager
+def running_cluster(directory, labels_by_name):
+    structlog.reset_defaults()  # after another test's `capture_logs`, the agents would log into the commands' JSON
+    with contextlib.ExitStack() as stack:
+        agents = []
+        for name, labels in labels_by_name.items():
+            agents.append(stack.enter_context(agent_thread(directory, name, labels, agents)))
+        for agent in agents:
+            agent.wait(len(labels_by_name), PATIENCE, requirement="lab, has(node.age)")
+        client = stack.enter_context(Client(agents[0].socket_path, PATIENCE))
+        runner = stack.enter_context(asyncio.Runner())
+        awaiting = aio.Client(client.socket_path, PATIENCE)
+        handles = {"client": client, "replica": client.replica(), "aio": awaiting, "aio replica": awaiting.replica()}
+
+        def finished(result):
+            return runner.run(result) if inspect.iscoroutine(result) else result
+
+        view = agents[0].view
+        yield SimpleNamespace(
+            directory=directory,
+            client=client,
+            handles=handles | {"embedded": agents[0]},
+            nodes={"view": view, "records": view.records, "members": client.members()},
+            finished=finished,
+        )
+        for handle in handles.values():
+            finished(handle.close())
