@@ -113,7 +113,7 @@ class _KnownGpu:
         is_upgraded = self.misses and gpu.source == "NVML" and look.labels.get("gpu_error") == _MISMATCH
         return Device(
             number, gpu.group(), gpu.uuid, identity=self.identity, name=gpu.name, parent=gpu.parent,
-            selector=gpu.uuid or str(gpu.number), used_mb=gpu.used_mb, address=gpu.address, machine=machine,
+            selector=_selector(gpu), used_mb=gpu.used_mb, address=gpu.address, machine=machine,
             cuda_number=None if self.misses else gpu.cuda_number, links=gpu.links or (),
             condition=_UPGRADED if is_upgraded else gpu.condition, own_mb=gpu.own_mb,
         )  # fmt: skip
@@ -217,6 +217,16 @@ class GpuInventory:
     def without_ended(self, is_running: Callable[[int], bool]) -> GpuInventory:
         """Returns the inventory without the processes that have ended since, and without their memory."""
         return GpuInventory(tuple(entry.without_ended(is_running) for entry in self._entries), self.look, self.labels)
+
+
+def _selector(gpu: DetectedGpu) -> str:
+    """Returns the value for `Device.selector`.
+
+    CUDA reads a text without `GPU-` or `MIG-` as a number, and a Jetson's NVML gives a uuid without such a prefix.
+    """
+    if not gpu.uuid or (gpu.vendor == "nvidia" and not gpu.uuid.startswith(("GPU-", "MIG-"))):
+        return str(gpu.number)
+    return gpu.uuid
 
 
 def _loss(look: GpuLook, vendor: str, number: int) -> str:

@@ -93,6 +93,12 @@ def test_a_gpu_that_fails_again_must_stay_well_before_it_gets_work():
     assert numbers(inventory.after(lost, 200).after(well, 201).after(well, 201 + PROBATION_SECONDS)) == {}
 
 
+@pytest.mark.parametrize(("uuid", "selector"), [("54d0709b-558d", "0"), ("GPU-54d0", "GPU-54d0"), ("MIG-5", "MIG-5")])
+def test_a_uuid_that_cuda_cannot_read_identifies_a_gpu_but_does_not_select_it(uuid, selector):
+    (device,) = after(look(nvidia(0, uuid))).devices
+    assert (device.selector, device.uuid, device.identity) == (selector, uuid, uuid)
+
+
 def test_numbers_are_unique_among_vendors_and_selectors_are_the_drivers():
     devices = after(look(A, *AMD, GRAPHICS)).devices
     assert [(device.index, device.selector) for device in devices] == [(0, "GPU-a"), (1, "0"), (2, "1")]
