@@ -81,6 +81,30 @@ def test_under_gevent_an_agent_thread_names_agent_process():
     assert "AgentProcess" in told
 
 
+def test_with_sockets_of_gevent_and_real_threads_a_claim_is_kept_and_greenlets_run_during_a_wait():
+    body = """
+        import gevent, threading
+        with AgentProcess(config) as shoal:
+            def hold_until_cancelled():
+                with shoal.reserve(cpus=2, claim_id="first") as claim:
+                    while not shoal.claims(all=True).waiters:
+                        gevent.sleep(0.01)
+                    thread = threading.Thread(target=lambda: print(shoal.claims()[0].claim_id, claim.lost.is_set()))
+                    thread.start(), thread.join()
+                    shoal.cancel("first")
+                    claim.lost.wait()
+                    print("cancelled" in claim.lost_reason)
+
+            holder = gevent.spawn(hold_until_cancelled)
+            while not shoal.claims():
+                gevent.sleep(0.01)
+            with shoal.reserve(cpus=2, wait=True):
+                holder.get()
+    """
+    as_grequests = "from gevent import monkey; monkey.patch_all(thread=False, select=False)"
+    assert run(body, first=as_grequests) == "first False\nTrue\n"
+
+
 def test_under_gevent_a_login_gets_its_pipes():
     body = """
         from shoal.agent.jobs import events, ssh

@@ -1,0 +1,47 @@
+"""Sockets for a program in which gevent has patched sockets but not threads, as `import grequests` does.
+
+A socket of gevent works only in the thread that made it. But the client passes connections between real threads: a
+background thread reads the stream that holds a claim, and all threads share the pool. A plain socket would work in any
+thread, but would block the caller's other greenlets while a request waits for capacity.
+"""
+
+from __future__ import annotations
+
+import functools
+import socket
+import sys
+from _thread import get_ident
+from typing import Any
+
+
+def socket_class() -> type[socket.socket]:
+    """Returns a class whose sockets work in any of the program's threads."""
+    monkey: Any = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("socket") and not monkey.is_module_patched("threading"):
+        return _cooperative_class()
+    return socket.socket
+
+
+@functools.cache
+def _cooperative_class() -> type[socket.socket]:
+    gevent: Any = sys.modules["gevent"]
+    plain_socket: Any = gevent.monkey.get_original("socket", "socket")
+
+    class CooperativeSocket(plain_socket):
+        """A plain socket that lets other greenlets run while the thread that made it waits for data.
+
+        Other threads simply block. gevent would give each of them an event loop, whose descriptors it never closes.
+        """
+
+        def __init__(self, family: int, kind: int) -> None:
+            plain_socket.__init__(self, family, kind)
+            self._maker_thread = get_ident()
+
+        def recv(self, size: int, flags: int = 0) -> bytes:
+            timeout = self.gettimeout()
+            may_wait = timeout != 0 and self.fileno() >= 0
+            if may_wait and get_ident() == self._maker_thread:
+                gevent.socket.wait_read(self.fileno(), timeout, TimeoutError("timed out"))
+            return plain_socket.recv(self, size, flags)
+
+    return CooperativeSocket
