@@ -33,6 +33,12 @@ def test_the_short_help_lists(name, capsys):
     assert f"\n  {name}  " in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(("guess", "hint"), [("reserve", "did you mean shoal claim?"), ("metrics", "read /metrics")])
+def test_a_guessed_command_leads_to_what_does_the_work(guess, hint, capsys):
+    assert main([guess]) == 2
+    assert hint in capsys.readouterr().err
+
+
 def test_a_script_gets_the_handles_that_it_can_try():
     handles = ["10.0.0.7:80", "[fd00::7]:80", "-oProxyCommand=x", "a b", "*"]
     rows = [{"handle": handle, "state": "ready"} for handle in handles] + [{"handle": "h:1", "state": "starting"}]
