@@ -196,6 +196,10 @@ EVERYDAY: dict[str, tuple[str, ...]] = {
     "Run jobs": ("exec", "submit", "jobs", "logs", "cancel", "retry", "extend", "claim"),
     "Set up and operate": ("demo", "detect", "init", "doctor", "labels set", "drain", "uncordon"),
 }
+# The hint for a user who gives a node to one of the `labels` commands.
+LABELS_HINT = (
+    "labels are set on their own node, so run shoal labels there; shoal show NODE lists the labels of any node"
+)
 # The options that come first in the help of a command that has many. The others follow under their own heading.
 _JOB = "--gpus --gpu-memory --cpus --memory --require --on"
 EVERYDAY_OPTIONS = {

@@ -9,6 +9,7 @@ from shoal.agent.cli.commands import control
 from shoal.agent.cli.commands.jobs import listing
 from shoal.agent.cli.commands.jobs.everyone import jobs_of
 from shoal.agent.cli.commands.workers import handles_of
+from shoal.agent.cli.table import LABELS_HINT
 from shoal.agent.client.checked_client import CheckedClient
 from shoal.agent.errors import Refused, UnknownNode
 
@@ -37,6 +38,27 @@ def test_the_short_help_lists(name, capsys):
 def test_a_guessed_command_leads_to_what_does_the_work(guess, hint, capsys):
     assert main([guess]) == 2
     assert hint in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "labels gpu2",
+        "labels list gpu2",
+        "label gpu1 role=train",
+        "labels set gpu1 role=train",
+        "labels set --node gpu1 role=train",
+        "labels set --node=gpu1 role=train",
+        "labels unset --on gpu1 role",
+    ],
+)
+def test_a_node_given_to_labels_leads_to_that_node_and_to_show(line, capsys, tmp_path):
+    try:
+        code = main(["--socket", str(tmp_path / "none"), *line.split()])
+    except SystemExit as stop:  # raised by argparse
+        code = stop.code
+    assert code == 2
+    assert LABELS_HINT in capsys.readouterr().err
 
 
 def test_a_script_gets_the_handles_that_it_can_try():
