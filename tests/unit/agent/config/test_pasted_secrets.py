@@ -83,6 +83,7 @@ def test_config_check_leads_from_a_token_as_a_seed_to_init(shoal, no_lookups):
         "config show --key {}",
         "config show --key={} -o json",
         "config check --key-file {}",
+        "proxy web --listen {}",
         "keys install {}",
         "keys {}",
         "--key={} members",
