@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
@@ -54,6 +54,8 @@ _AGE_SECONDS = 180.0
 # A request that arrives after identical requests may have to wait for their searches. It gets at least this many
 # seconds to finish its own search, even if its caller asked for a shorter wait.
 _LEAST_WAIT_SECONDS = 1.0
+# Timeout in seconds for telling a client that its request was cancelled. A client that reads needs far less.
+_REPORT_SECONDS = 1.0
 
 
 class Patience(NamedTuple):
@@ -69,6 +71,8 @@ class Patience(NamedTuple):
     tasks: int = 1
     driver_seconds: float = 0.0
     """The extra seconds, beyond `CALL_SECONDS`, that the request may spend waiting for a slow GPU driver."""
+    report_cancel: Callable[[], Awaitable[None]] | None = None
+    """Tells the request's client that the request was cancelled. See `Coordinator.cancel_and_report`."""
 
 
 NO_PATIENCE = Patience()
@@ -114,6 +118,8 @@ class Coordinator:
         """Recently granted claims, by uid and claim id, oldest first. They are used to answer repeated requests."""
         self._running: WeakValueDictionary[tuple[int, str], trio.Lock] = WeakValueDictionary()
         """One lock for each uid and claim id, so that a repeated request waits until the original has finished."""
+        self._cancel_reports: dict[tuple[int, str], Callable[[], Awaitable[None]] | None] = {}
+        """By uid and claim id, the `Patience.report_cancel` of the request that holds the lock in `_running`."""
 
     def renewals_of(self, node_id: str) -> NodeRenewals:
         if (renewals := self._renewals.get(node_id)) is None:
@@ -131,6 +137,17 @@ class Coordinator:
             self.waitlist.cancel(waiting)
         else:
             self._searching.cancel(waiting)
+
+    async def cancel_and_report(self, waiting: Waiting) -> None:
+        """Cancels a request, and returns when its client has been told.
+
+        The request's own task answers only after it has withdrawn from the nodes, which takes seconds if a node is
+        silent. If this agent crashed meanwhile, the client would restore the request, and it could still be granted.
+        """
+        self.cancel(waiting)
+        if (report := self._cancel_reports.get((waiting.caller.uid, waiting.claim_id))) is not None:
+            with trio.move_on_after(_REPORT_SECONDS):
+                await report()
 
     async def reserve(self, request: ReserveRequest, patience: Patience = NO_PATIENCE) -> Outcome:
         """Returns the claims granted for a request, or the nodes' reasons for refusing it.
@@ -165,9 +182,11 @@ class Coordinator:
             waiter = Waiter(
                 request.claim_id, await self._since(request, began, patience), request.limit, patience.tasks
             )
+            self._cancel_reports[key] = patience.report_cancel
             try:
                 outcome = await self._get(request, patience, trio.current_time() if patience.waited else began, waiter)
             finally:
+                del self._cancel_reports[key]
                 if patience.seconds:
                     self._note_age(request.caller.uid, waiter.since)
             if outcome.claims:

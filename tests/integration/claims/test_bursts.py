@@ -155,6 +155,42 @@ async def test_cancelling_an_own_request_does_not_wait_for_a_silent_node(open_de
         }
 
 
+@pytest.mark.parametrize("progress", [False, True])
+@pytest.mark.parametrize("phase", ["searching", "queued", "claiming"])
+async def test_a_waiter_has_its_verdict_when_cancel_answers_although_its_node_is_silent(open_desk, phase, progress):
+    """A client without the verdict would restore its request after a crash of the agent."""
+    async with open_desk(a=1) as (lab, desk):
+        if phase == "searching":
+            desk.held_back = {"a"}
+        else:
+            await lab.call("a", "claim", claim_id="first", gpus=1)
+        wanted = {"claim_id": "second", "gpus": 1, "wait_s": True, "progress": progress}
+        stream = lab["desk"]._start_stream("reserve_held", wanted)
+        await lab.until(lambda: desk.sent("claim") if phase == "searching" else lab.waiting())
+        desk.held_back = {"a"}
+        if phase == "claiming":
+            desk.held_back = {"claim"}
+            desk.calls.clear()
+            await lab.call("a", "release", claim_id="first")
+            await lab.until(lambda: desk.sent("claim"))
+
+        await lab.call("desk", "cancel", claim_id="second")
+        while "waiting" in (answer := stream._answers.receive_nowait()):
+            pass
+        assert answer["verdict"] == "cancelled"
+
+        desk.held_back.clear()
+        assert await stream.receive(None) is None
+        await lab.until(lambda: "second" not in lab.held().get("a", ()) and not lab.waiting())
+
+
+def test_a_cancellation_outlasts_a_later_end_of_the_wait():
+    call = waitlist._Call(request=None)
+    call.stop(waitlist.CANCELLED)
+    call.stop(waitlist.Outcome(is_outdated=True))
+    assert call.end is waitlist.CANCELLED
+
+
 async def test_a_request_that_is_cancelled_as_its_search_ends_gives_its_claim_back(open_desk, monkeypatch):
     search = burst.Burst.search
 
