@@ -1,4 +1,4 @@
-"""`StartRecords`: the claims and the job of each of a supervisor's starts. `core/origins` says what they are for."""
+"""`StartRecords`: the claims and the job of each start. `core/start_origins` says what they are for."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from ..client.start_claims import StartClaims
 from ..jobs.queue.process.start_lock import StartLock
 from ..jobs.submitting import Job
-from .core.origins import ClaimKey, Origins
+from .core.start_origins import ClaimKey, Origins
 from .core.values import WorkerClaim
 
 # Limit of the closed starts that are remembered beyond one for each worker. Only recent ones still get a worker.

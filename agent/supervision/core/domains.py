@@ -4,7 +4,7 @@ A *domain* is the nodes with one value of a rule's label, such as one rack. Only
 a domain, so a successor may start beside the outdated or retiring worker that it replaces.
 
 Anti-affinity is simple: each occupied domain is *taken*. If two workers meet in a domain all the same, as after a
-partition, `sets` stops one.
+partition, `worker_sets` stops one.
 
 A spread mostly just orders the free nodes (`node_order`). But nothing moves back, so two passing shortages would spoil
 a spread for good: an outdated worker still fills its rack, or the view lacks what a stopped worker has freed. Such a
@@ -25,8 +25,8 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from .node_order import Occupancy
-from .sets import ObservedWorker, WorkerSets
 from .values import STEADY_SECONDS, CapacitySearch, Cause, FreeNodes
+from .worker_sets import ObservedWorker, WorkerSets
 
 # Seconds for which a successor waits for its predecessor's busy domain. A queued start that has got the capacity there
 # looks like a competitor until its worker is listed.

@@ -16,7 +16,7 @@ So an update takes at most one serving worker away. Four things change independe
     the trial       The first new worker is a canary. Its proof ends the trial. Two failed workers, or a gap that no
                     worker fills for 60 s, give the update up. After the trial, nothing gives it up.
     the gap         Open from an in-place stop until the next proof. It also opens when only CPUs are left to try.
-    the hardware    `FastGpuAffinity` and `CpuGuard` in `fallback` narrow the nodes for the next worker.
+    the hardware    `FastGpuAffinity` and `CpuGuard` in `gpu_affinity` narrow the nodes for the next worker.
 
 Example: the count is 2, and the cluster has the capacity for exactly two workers.
 
@@ -37,10 +37,10 @@ from collections.abc import Collection
 
 from ....capabilities.support.phrases import counted
 from .events import ActionOutbox, SupervisorEvent, warning
-from .fallback import CPU_REFUSED, CpuGuard, FastGpuAffinity
+from .gpu_affinity import CPU_REFUSED, CpuGuard, FastGpuAffinity
 from .roles import Role
-from .sets import ObservedWorker, WorkerSets, first_to_stop
 from .values import STEADY_SECONDS, FreeNodes, GiveUp, Revision
+from .worker_sets import ObservedWorker, WorkerSets, first_to_stop
 
 # Number of failed workers that end a trial. One failure may be the fault of a node.
 _MOST_FAILURES = 2
@@ -113,7 +113,7 @@ class Rollout:
 
     @property
     def needs_speed(self) -> bool:
-        """True if the rules of `fallback` need `FreeNodes.speed` in the next answer."""
+        """True if the rules of `gpu_affinity` need `FreeNodes.speed` in the next answer."""
         return self.affinity.is_required or (self._role.revision.is_trial and self._cpu_guard.replaces_gpu_worker)
 
     def failed(self, revision: Revision) -> None:

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 
 from .events import ActionOutbox
 from .roles import Role
-from .sets import ObservedWorker, WorkerSets, first_to_stop
 from .values import WorkerClaim, WorkersView
+from .worker_sets import ObservedWorker, WorkerSets, first_to_stop
 
 # Seconds between two dials. Each stays in the backlog of a hung agent, and a full backlog looks like silence.
 _DIAL_INTERVAL = 4.0

@@ -19,10 +19,10 @@ from shoal.agent.reserving import wait_group
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.command import WorkerCommand
 from shoal.agent.supervision.core.events import ActionOutbox
-from shoal.agent.supervision.core.failures import FailureMemory
-from shoal.agent.supervision.core.placing import Starter
-from shoal.agent.supervision.core.sets import WorkerSets
+from shoal.agent.supervision.core.node_failures import FailureMemory
+from shoal.agent.supervision.core.starter import Starter
 from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, CapacitySearch
+from shoal.agent.supervision.core.worker_sets import WorkerSets
 from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.survey import PROBES, joined

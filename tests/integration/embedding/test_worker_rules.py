@@ -8,8 +8,8 @@ from shoal.agent import AgentThread, Config
 from shoal.agent.errors import BadRequirement
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
-from shoal.agent.supervision.sites import MAX_DOMAINS
-from shoal.agent.supervision.spread import SpreadHint
+from shoal.agent.supervision.spread_hint import SpreadHint
+from shoal.agent.supervision.topology import MAX_DOMAINS
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import Options, Spread, View
 

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from shoal.agent.supervision.core.failures import FORGET_SECONDS
+from shoal.agent.supervision.core.node_failures import FORGET_SECONDS
 from shoal.capabilities.values.speeds import NodeGpu
 from sim_actors import ActorWorld
 from sim_modes import ModesWorld

@@ -5,7 +5,16 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from shoal.agent.supervision import capacity, command, hosted, loop, old_claims, starts, supervisor, workers
+from shoal.agent.supervision import (
+    capacity,
+    command,
+    hosted,
+    lingering_claims,
+    loop,
+    start_runner,
+    supervisor,
+    worker_calls,
+)
 from supervised_cluster import Cluster
 from virtual_threads import VirtualThreads
 
@@ -13,7 +22,7 @@ from virtual_threads import VirtualThreads
 @pytest.fixture
 def clock(monkeypatch):
     clock = VirtualThreads()
-    for module in (loop, old_claims, capacity, starts, workers):
+    for module in (loop, lingering_claims, capacity, start_runner, worker_calls):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(loop, "threading", clock)
     monkeypatch.setattr(loop, "SimpleQueue", clock.Queue)
@@ -27,7 +36,7 @@ def cluster(clock, monkeypatch):
     cluster = Cluster(clock)
     for module, name in ((supervisor, "Client"), (supervisor, "JobClient"), (hosted, "Client")):
         monkeypatch.setattr(module, name, cluster.connect)
-    monkeypatch.setattr(old_claims, "is_machine_up", cluster.dial)
+    monkeypatch.setattr(lingering_claims, "is_machine_up", cluster.dial)
     monkeypatch.setattr(command, "JobQueues", lambda agent: agent)
     monkeypatch.setattr(command, "enqueue", cluster.enqueue)
     monkeypatch.setattr(command, "log_in", lambda *_, **__: cluster.login_warnings)

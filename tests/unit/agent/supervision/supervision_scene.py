@@ -1,9 +1,9 @@
 """The decisions of one supervisor, with a view that a test changes by hand."""
 
 from shoal.agent.client.values import Worker
-from shoal.agent.supervision.core.decisions import Supervision
 from shoal.agent.supervision.core.events import SupervisorEvent
-from shoal.agent.supervision.core.origins import Origins
+from shoal.agent.supervision.core.reconciler import Supervision
+from shoal.agent.supervision.core.start_origins import Origins
 from shoal.agent.supervision.core.values import (
     FreeNodes,
     Revision,

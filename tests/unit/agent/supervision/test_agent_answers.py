@@ -11,8 +11,8 @@ from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.node_order import Occupancy, best_node
 from shoal.agent.supervision.core.values import CapacitySearch, NodeSite, Service
 from shoal.agent.supervision.observer import ServiceObserver
-from shoal.agent.supervision.reach import own_port, why_unreachable
-from shoal.agent.supervision.workers import next_revision
+from shoal.agent.supervision.reachability import own_port, why_unreachable
+from shoal.agent.supervision.worker_calls import next_revision
 
 ANNS, BOBS = (Worker("w", user, "-", "a", user=user, claim_id=user) for user in ("ann", "bob"))
 

@@ -2,8 +2,8 @@
 
 import pytest
 from shoal.agent.errors import Unreachable
-from shoal.agent.supervision.core.decisions import Supervision
-from shoal.agent.supervision.hardware import Hardware
+from shoal.agent.supervision.core.reconciler import Supervision
+from shoal.agent.supervision.gpu_classes import Hardware
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
 

@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 from shoal.agent.supervision.capacity import CapacityFinder
-from shoal.agent.supervision.core.failures import FORGET_SECONDS
+from shoal.agent.supervision.core.node_failures import FORGET_SECONDS
 from shoal.agent.supervision.core.values import CPU_SPEED, CapacitySearch
 from shoal.capabilities.values.speeds import NodeGpu
 from supervision_scene import NEW, Scene, new, supervisor, worker

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from shoal.agent.errors import TryAgain
 from shoal.agent.supervision.core.values import WorkerClaim
-from shoal.agent.supervision.reach import is_machine_up
+from shoal.agent.supervision.reachability import is_machine_up
 from supervision_scene import Scene, sick, supervisor, worker
 
 RETIRING = [worker("a1", "draining"), worker("a1", trouble="gpu"), worker("a1", trouble="time"), sick("a1", "silent")]

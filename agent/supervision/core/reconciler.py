@@ -13,16 +13,16 @@ Each call of `observe` reconciles the service once, in these steps:
 
 1. Decide if the view can be trusted (`isolation`). Without its agent, a supervisor does nothing. If its node reaches
    no other node, it does nothing for 10 s, and then manages only that node's workers.
-2. Follow the view: which supervisor is active (`roles`), what has become of each worker and start (`following`), how
-   far an update is (`rollout`), and if a request needs an on-demand worker (`waking`).
-3. Stop the needless and the failed workers (`stops`).
+2. Follow the view: which supervisor is active (`roles`), what has become of each worker and start (`worker_tracker`),
+   how far an update is (`rollout`), and if a request needs an on-demand worker (`on_demand`).
+3. Stop the needless and the failed workers (`stopper`).
 4. Count the missing workers, and set `search` to ask for free nodes. If none is missing, the search may be for a
-   faster GPU instead (`moves`). Placement rules leave some racks out of the search (`domains`).
+   faster GPU instead (`gpu_moves`). Placement rules leave some racks out of the search (`domains`).
 
 The caller then passes the answer to `place`, where one of the `planners` starts workers. A standby takes steps 1 and 2
 only, until the number of workers has been wrong for 30 s.
 
-Each worker is in one of five sets (`sets`):
+Each worker is in one of five sets (`worker_sets`):
 
     set       the worker has                                counts  it is stopped
     stopping  been told to stop                             no      again after 10 s, unless it is needed by then
@@ -60,20 +60,20 @@ from ....capabilities.values.speeds import SpeedClass
 from ...protocol.worker_labels import AWAITS_DOMAIN, AWAITS_FAST_GPU, OUTDATED
 from .domains import DomainGuard, with_free_successor
 from .events import ActionOutbox, SupervisorAction, warning
-from .failures import FailureMemory
-from .following import Follower
+from .gpu_moves import Mover
 from .isolation import ClusterContact
-from .moves import Mover
-from .origins import NO_ORIGINS, Origins
-from .placing import Starter
+from .node_failures import FailureMemory
+from .on_demand import Waker
 from .planners import OnDemandPlanner, Planner, PlannerParts, SearchOutcome, StopFirstPlanner, UsualPlanner
 from .roles import Role
 from .rollout import Rollout
-from .sets import ObservedWorker, WorkerSets, occupancy_of
+from .start_origins import NO_ORIGINS, Origins
+from .starter import Starter
 from .stop_first import StopFirst
-from .stops import Stopper
+from .stopper import Stopper
 from .values import CapacitySearch, Cause, FreeNodes, NodeClosure, Revision, Service, StartFailure, WorkersView
-from .waking import Waker
+from .worker_sets import ObservedWorker, WorkerSets, occupancy_of
+from .worker_tracker import Follower
 
 if TYPE_CHECKING:
     from ...client.values import Label, Worker

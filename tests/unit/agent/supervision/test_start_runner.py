@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from shoal.agent.errors import AgentClosed
 from shoal.agent.supervision.core.values import StartFailure
-from shoal.agent.supervision.starts import run_start
+from shoal.agent.supervision.start_runner import run_start
 
 
 @pytest.mark.parametrize(

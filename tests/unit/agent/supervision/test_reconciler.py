@@ -3,8 +3,8 @@
 from itertools import pairwise, permutations
 
 import pytest
-from shoal.agent.supervision.core.origins import Origins
 from shoal.agent.supervision.core.roles import revision_after
+from shoal.agent.supervision.core.start_origins import Origins
 from shoal.agent.supervision.core.values import (
     NodeClosure,
     Revision,

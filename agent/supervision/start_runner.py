@@ -13,7 +13,7 @@ from ..errors import AgentClosed, DeadlinePassed, ShoalError
 from ..jobs.queue.process.start_lock import CURRENT_START_LOCK, StartLock
 from ..jobs.submitting import Job
 from .core.values import StartFailure
-from .workers import has_claim_ended
+from .worker_calls import has_claim_ended
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient

@@ -5,7 +5,7 @@ from collections import UserString
 import pytest
 from shoal.agent.jobs.options import job_options
 from shoal.agent.supervision.command import command_digest
-from shoal.agent.supervision.digest_texts import with_digest_texts, with_listed_preferences
+from shoal.agent.supervision.compat_digests import with_digest_texts, with_listed_preferences
 from shoal.capabilities import PlacementRequirement, parse_requirement
 from shoal.placement import Options, Preference
 

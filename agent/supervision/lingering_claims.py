@@ -23,8 +23,8 @@ from ..jobs.job import GRACE_SECONDS, SUPERVISED_TTL_SECONDS
 from .core.events import SupervisorEvent, setback
 from .core.stop_first import MachineWatch
 from .core.values import STEADY_SECONDS, WorkerClaim, WorkersView
-from .reach import is_machine_up
-from .workers import ask_for_claim, has_claim_ended
+from .reachability import is_machine_up
+from .worker_calls import ask_for_claim, has_claim_ended
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient

@@ -4,7 +4,7 @@ From slow to fast, a worker runs on a CPU (perhaps in part), on a *small* GPU or
 integrated graphics, or a small APU (an AMD processor with a stronger GPU inside). A worker is a *fallback* if a fresh
 start would give it a faster class. Three rules follow from that:
 
-    faster_nodes      names the nodes to which a fallback could move. `moves` decides when it does.
+    faster_nodes      names the nodes to which a fallback could move. `gpu_moves` decides when it does.
     FastGpuAffinity   keeps an update from replacing a worker on a fast GPU with a fallback.
     CpuGuard          keeps an update that fails on GPUs from passing its trial on a CPU.
 
@@ -49,8 +49,8 @@ from collections.abc import Collection, Iterable, Sequence
 from ....capabilities.values.speeds import NodeGpu, SpeedClass
 from ...protocol.worker_labels import ON_CPU
 from .node_order import Crowding
-from .sets import ObservedWorker, WorkerSets, occupancy_of, sites_of
 from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes, NodeSite
+from .worker_sets import ObservedWorker, WorkerSets, occupancy_of, sites_of
 
 # Seconds for which a successor waits for a fast GPU after its predecessor has gone.
 _WAIT_SECONDS = 10.0

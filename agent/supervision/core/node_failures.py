@@ -15,7 +15,7 @@ FORGET_SECONDS = 1800
 class _NodeFailures(NamedTuple):
     """`streak`: failures since a worker proved itself here. `blame` outlasts that proof.
 
-    `loads`: failed loads since one succeeded here. They pause nothing, because `waking` has its own backoff.
+    `loads`: failed loads since one succeeded here. They pause nothing, because `on_demand` has its own backoff.
     """
 
     streak: int = 0

@@ -4,8 +4,8 @@ A failed load says little about the next one. The node may lack the model's file
 may be too low for a shared GPU. So the request stays held, and the model is tried elsewhere. No I/O, and no clock.
 
 A *try* is one load. It seldom names a node: it leaves nodes out, and the wait queue chooses among the others. A *round*
-is the tries between two backoffs; `waking` decides when a round ends. *Neighbours* are the on-demand workers of other
-services. All nodes are named by id.
+is the tries between two backoffs; `on_demand` decides when a round ends. *Neighbours* are the on-demand workers of
+other services. All nodes are named by id.
 
 Choosing a try
 --------------
@@ -56,7 +56,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from .failures import FailureMemory
+from .node_failures import FailureMemory
 from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes
 
 # Limit of the tries in one round that evict. Without it, a wrong command would unload a model on each node.

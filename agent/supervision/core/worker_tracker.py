@@ -1,6 +1,6 @@
 """`Follower`: follows a supervisor's workers and starts, and judges if each has succeeded, failed or merely stopped.
 
-It reports that outcome to the other parts of `decisions`, and never starts or stops a worker. No I/O, and no clock.
+It reports that outcome to the other parts of `reconciler`, and never starts or stops a worker. No I/O, and no clock.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING
 from ...protocol.on_demand import EVICTED
 from ...protocol.worker_labels import ADVICE, MISTAKE, REVISION
 from .events import ActionOutbox, SupervisorEvent, named, setback
-from .failures import FailureMemory
-from .origins import Origins
-from .placing import Starter
+from .node_failures import FailureMemory
+from .on_demand import Waker
 from .roles import Role
 from .rollout import Rollout
-from .sets import ObservedWorker, WorkerSets
+from .start_origins import Origins
+from .starter import Starter
 from .values import NO_SITE, Cause, NodeClosure, Revision, StartFailure, WorkersView
-from .waking import Waker
+from .worker_sets import ObservedWorker, WorkerSets
 
 if TYPE_CHECKING:
     from ...client.values import Worker

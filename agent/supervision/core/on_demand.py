@@ -12,7 +12,7 @@ worker that is in use must be replaced. A standby wants one only if the active s
 The round
 ---------
 
-A *round* is the loads between two backoffs. `tries` chooses the nodes for each of them.
+A *round* is the loads between two backoffs. `load_attempts` chooses the nodes for each of them.
 
     _FirstTry --a load exits--> _Retrying --no try is left, or nobody waits any more--> _BackedOff
        ^  ^                         |                                                       |
@@ -57,11 +57,11 @@ from typing import TYPE_CHECKING
 from ....capabilities.support.phrases import exact_time
 from ...protocol.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
 from ...protocol.worker_labels import COUNT, IDLE, MISTAKE
-from .failures import FailureMemory
+from .load_attempts import Tries, Try
+from .node_failures import FailureMemory
 from .roles import Role
-from .sets import ObservedWorker, WorkerSets
-from .tries import Tries, Try
 from .values import CapacitySearch, FreeNodes, Revision, StartFailure, WorkersView
+from .worker_sets import ObservedWorker, WorkerSets
 
 if TYPE_CHECKING:
     from ...client.values import Label, Worker

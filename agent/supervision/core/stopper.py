@@ -32,10 +32,10 @@ import math
 
 from ...protocol.worker_labels import ADVICE, OVERDUE, SYMPTOM, text_label
 from .events import ActionOutbox, SupervisorEvent, named
-from .following import Follower
 from .roles import Role
-from .sets import ObservedWorker, WorkerSets, first_to_stop
 from .values import STEADY_SECONDS, Cause, StopWorker
+from .worker_sets import ObservedWorker, WorkerSets, first_to_stop
+from .worker_tracker import Follower
 
 # Seconds after which a worker that is still listed is stopped again.
 _REPEAT_SECONDS = 10.0

@@ -1,4 +1,4 @@
-"""Follows each worker over time, and sorts the workers into the sets on which `decisions` acts."""
+"""Follows each worker over time, and sorts the workers into the sets on which `reconciler` acts."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ class ObservedWorker:
 
 
 class WorkerSets(NamedTuple):
-    """Each worker is in exactly one set. `decisions` says what happens to each set."""
+    """Each worker is in exactly one set. `reconciler` says what happens to each set."""
 
     stopping: list[ObservedWorker]
     late: list[ObservedWorker]

@@ -7,10 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .events import ActionOutbox, SupervisorEvent
-from .failures import FailureMemory
+from .node_failures import FailureMemory
 from .node_order import Occupancy, best_node
-from .origins import Origins
-from .sets import WorkerSets, occupancy_of
+from .start_origins import Origins
 from .values import (
     STEADY_SECONDS,
     CapacitySearch,
@@ -21,6 +20,7 @@ from .values import (
     WithdrawStart,
     WorkerClaim,
 )
+from .worker_sets import WorkerSets, occupancy_of
 
 if TYPE_CHECKING:
     from ...client.values import Worker

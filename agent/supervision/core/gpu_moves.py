@@ -3,7 +3,7 @@
 Theory of operation
 -------------------
 
-A worker on a CPU moves to any GPU, and a worker on a small GPU moves to a fast one. `fallback` names the nodes that
+A worker on a CPU moves to any GPU, and a worker on a small GPU moves to a fast one. `gpu_affinity` names the nodes that
 would be better. A move only starts one worker above the count. Once that worker has proven itself, a slow worker is the
 surplus, and is stopped like any other. That needs no memory, so a standby agrees, and can finish the move.
 
@@ -33,8 +33,8 @@ Example: the count is 1. The worker runs on the graphics of `laptop`, because a 
     45 s   that worker is proven                     watching: the move has succeeded
     47 s   the worker on laptop is stopped           no slow worker
 
-If the worker on box crashes instead, the worker on laptop stays, and `fallback` rules box out for 30 minutes. A worker
-on a CPU has more to gain, so for it only the doubling applies: it tries again once box has been free for 60 s.
+If the worker on box crashes instead, the worker on laptop stays, and `gpu_affinity` rules box out for 30 minutes. A
+worker on a CPU has more to gain, so for it only the doubling applies: it tries again once box has been free for 60 s.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ from ....capabilities.support.phrases import and_more, exact_time
 from ....capabilities.values.speeds import SpeedClass
 from ...protocol.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
 from .events import ActionOutbox
-from .failures import FORGET_SECONDS
-from .fallback import faster_nodes
+from .gpu_affinity import faster_nodes
+from .node_failures import FORGET_SECONDS
 from .node_order import best_preferring_lasting
 from .roles import Role
-from .sets import ObservedWorker, WorkerSets, occupancy_of
 from .values import FreeNodes
+from .worker_sets import ObservedWorker, WorkerSets, occupancy_of
 
 # Seconds for which a GPU must be free before a model moves there. It doubles with each move that fails on that node.
 _FREE_SECONDS = 30

@@ -15,7 +15,7 @@ not stop a second worker to get it, and do not give up an update for the lack of
 
 One worker can be in several waits. Each wait also ends when the node does not answer, or when the supervisor exits.
 A successor may then be started too early, but no node grants its capacity twice. `--stop-first` must be certain that a
-worker has stopped, and uses `old_claims` for that.
+worker has stopped, and uses `lingering_claims` for that.
 
 Example: an update stops the actor `a1` on the node `a`. The actor takes 17 s to save its state.
 
@@ -35,7 +35,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .workers import await_release, await_stop
+from .worker_calls import await_release, await_stop
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
