@@ -13,7 +13,7 @@ from ..jobs.options import JobOptions
 from ..late_imports import imported
 
 
-def with_digest_texts(job: JobOptions, require: object, options: object) -> JobOptions:
+def with_stable_requirement_texts(job: JobOptions, require: object, options: object) -> JobOptions:
     """Returns the job's options for hashing, with the text of each requirement object replaced by a stable text.
 
     `require` and `options` are the arguments as the program passed them, before conversion to text.
@@ -23,19 +23,19 @@ def with_digest_texts(job: JobOptions, require: object, options: object) -> JobO
         rules["prefer"] = list(rules["prefer"])
         for at, given in enumerate(_preferences_in(options)):
             preference = rules["prefer"][at]
-            text = _stable_text(preference["requirement"], _field(given, "requirement"))
+            text = _stable_requirement_text(preference["requirement"], _get_key_or_attribute(given, "requirement"))
             rules["prefer"][at] = {**preference, "requirement": text}
-    return job.but(require=_stable_text(job.require, require), rules=rules)
+    return job.but(require=_stable_requirement_text(job.require, require), rules=rules)
 
 
-def with_listed_preferences(options: Any) -> Any:
+def with_preferences_as_list(options: Any) -> Any:
     """Returns a map of options whose `prefer` can be read twice, even if the program has passed a generator."""
     if hasattr(options, "keys") and isinstance(prefer := dict(options).get("prefer"), Iterator):
         return {**options, "prefer": list(cast("Iterator[object]", prefer))}
     return options
 
 
-def _field(value: Any, name: str) -> Any:
+def _get_key_or_attribute(value: Any, name: str) -> Any:
     """Returns a field of a map, or of an object such as `Options` or `Preference`; None if there is no such field."""
     if hasattr(value, "keys"):
         return dict(value).get(name)
@@ -43,12 +43,12 @@ def _field(value: Any, name: str) -> Any:
 
 
 def _preferences_in(options: object) -> Iterable[object]:
-    prefer = _field(options, "prefer")
+    prefer = _get_key_or_attribute(options, "prefer")
     return () if prefer is None else prefer
 
 
-def _stable_text(converted: Any, given: Any) -> Any:
-    """Returns the stable text if `given` is a `PlacementRequirement` that was converted to text; else `converted`."""
-    if not (isinstance(converted, str) and hasattr(given, "satisfied_by") and hasattr(given, "constraints")):
+def _stable_requirement_text(converted: Any, original: Any) -> Any:
+    """Returns the stable text if `original` is a converted `PlacementRequirement`; else `converted`."""
+    if not (isinstance(converted, str) and hasattr(original, "satisfied_by") and hasattr(original, "constraints")):
         return converted
-    return imported("shoal.capabilities.requirement.digest_text").digest_text(given.constraints)
+    return imported("shoal.capabilities.requirement.digest_text").digest_text(original.constraints)

@@ -1,4 +1,4 @@
-"""`Hardware`: tells fast GPUs from small ones, for a request that leaves the choice of its GPUs to shoal."""
+"""`GpuClassifier`: tells fast GPUs from small ones, for a request that leaves the choice of its GPUs to shoal."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from ..client.values import Worker
 
 
-class Hardware:
-    """`fast_requirement`: the request's requirement, narrowed to fast GPUs. It is "" if no GPU is preferred."""
+class GpuClassifier:
+    """`fast_gpu_requirement`: the request's requirement, narrowed to fast GPUs. It is "" if no GPU is preferred."""
 
-    def __init__(self, shoal: AnyClient, request: Mapping[str, Any]) -> None:
-        self._shoal, self._requirement = shoal, request.get("requirement", "")
-        self._gpus: dict[tuple[str, str], NodeGpu | None] = {}
-        self.fast_requirement: str = ""
+    def __init__(self, client: AnyClient, request: Mapping[str, Any]) -> None:
+        self._client, self._requirement = client, request.get("requirement", "")
+        self._gpu_by_worker: dict[tuple[str, str], NodeGpu | None] = {}
+        self.fast_gpu_requirement: str = ""
         runs_model = not {"model", "command"}.isdisjoint(request.get("task", ()))  # `--name` alone makes a task too
         if request.get("gpus") or request.get("gpu_memory") or runs_model:
             from ...capabilities.language.parser import parse_requirement  # slow to import
@@ -31,20 +31,24 @@ class Hardware:
             self._node_gpu = node_gpu
             with contextlib.suppress(CapabilityError):  # the agent reports it
                 if not cards.chooses_hardware(requirement := parse_requirement(self._requirement)):
-                    self.fast_requirement = str(cards.with_fast_gpu(requirement))
+                    self.fast_gpu_requirement = str(cards.with_fast_gpu(requirement))
 
-    def gpus_of(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
-        """Returns the value for `WorkersView.gpus`. A worker keeps its GPU, even if its node later gains a card."""
-        known, self._gpus = self._gpus, {}
-        for worker in workers if self.fast_requirement else ():
+    def classify_worker_gpus(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
+        """Returns `ServiceView.gpu_by_worker`. A worker keeps its GPU, even if its node later gains a card."""
+        known, self._gpu_by_worker = self._gpu_by_worker, {}
+        for worker in workers if self.fast_gpu_requirement else ():
             key = worker.node_id, worker.instance
             with contextlib.suppress(ShoalError, CapabilityError):  # a restarted agent may not know the node yet
-                self._gpus[key] = known.get(key) or self._node_gpu(self._shoal.show(worker.node_id).capabilities)
-        return self._gpus
+                self._gpu_by_worker[key] = known.get(key) or self._node_gpu(
+                    self._client.show(worker.node_id).capabilities
+                )
+        return self._gpu_by_worker
 
-    def has_small_gpus(self) -> bool:
+    def may_get_small_gpu(self) -> bool:
         """Returns True if the request prefers fast GPUs, and allows a node with a small one."""
-        if not self.fast_requirement:
+        if not self.fast_gpu_requirement:
             return False
         any_gpu = f"({self._requirement}), gpu_count>=1" if self._requirement.strip() else "gpu_count>=1"
-        return len(self._shoal.find(any_gpu, labels=False)) > len(self._shoal.find(self.fast_requirement, labels=False))
+        return len(self._client.find(any_gpu, labels=False)) > len(
+            self._client.find(self.fast_gpu_requirement, labels=False)
+        )

@@ -19,14 +19,14 @@ from ..client.start_claims import interruptible_start
 from ..client.values import Worker
 from ..errors import DeadlinePassed, UsageError
 from .observer import WatchingClient
-from .supervisor import Supervisor, supervise_on
+from .supervisor import Supervisor, supervise_with_client
 
-_THREAD = "shoal-supervisor"
+_THREAD_NAME = "shoal-supervisor"
 # Seconds for which the thread of a cancelled `wait` without a timeout lives on.
-_WAIT_SECONDS = 5.0
+_WAIT_SLICE_SECONDS = 5.0
 
 
-class _Embedded(WatchingClient, Protocol):
+class _EmbeddedClient(WatchingClient, Protocol):
     def is_in_loop(self) -> bool: ...
 
 
@@ -40,17 +40,17 @@ class AsyncSupervisor:
         """Waits until `count` workers are ready and any rolling update has finished. See `Supervisor.wait`."""
         while timeout is None:
             with contextlib.suppress(DeadlinePassed):
-                return await self.wait(_WAIT_SECONDS)
-        return await self._loop.result(in_thread(_THREAD, lambda: self._supervisor.wait(timeout)))
+                return await self.wait(_WAIT_SLICE_SECONDS)
+        return await self._loop.result(in_thread(_THREAD_NAME, lambda: self._supervisor.wait(timeout)))
 
 
-class HostedSupervision:
+class SupervisorContextManager:
     """A `SupervisorBlock`. Without an `embedded` agent, it asks the one at the socket."""
 
-    def __init__(self, embedded: _Embedded | None, socket_path: str, /, **arguments: Any) -> None:
+    def __init__(self, embedded: _EmbeddedClient | None, socket_path: str, /, **arguments: Any) -> None:
         self._embedded, self._socket_path, self._arguments = embedded, socket_path, arguments
-        self._block = self._running(None, Future())
-        self._async_block = self._running_async()
+        self._block = self._run_supervisor(None, Future())
+        self._async_block = self._run_supervisor_async()
 
     def __enter__(self) -> Supervisor:
         if self._embedded is not None and self._embedded.is_in_loop():
@@ -67,7 +67,7 @@ class HostedSupervision:
         await self._async_block.__aexit__(*exception)
 
     @contextlib.contextmanager
-    def _running(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
+    def _run_supervisor(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
         """Runs the supervisor. Completing `abandoned` closes its client, after which it can decide nothing."""
         with contextlib.ExitStack() as stack:
             shoal = self._embedded
@@ -75,17 +75,17 @@ class HostedSupervision:
                 client = stack.enter_context(Client(self._socket_path))
                 abandoned.add_done_callback(lambda _: client.close())
                 shoal = client
-            awaiting = loop and partial(_await_start, loop)
+            awaiting = loop and partial(_await_start_in_host_loop, loop)
             yield stack.enter_context(
-                supervise_on(shoal, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
+                supervise_with_client(shoal, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
             )
 
     @contextlib.asynccontextmanager
-    async def _running_async(self) -> AsyncGenerator[AsyncSupervisor]:
+    async def _run_supervisor_async(self) -> AsyncGenerator[AsyncSupervisor]:
         loop = current_loop()
         stack = contextlib.ExitStack()
         abandoned = Future[None]()
-        entered = in_thread(_THREAD, lambda: stack.enter_context(self._running(loop, abandoned)))
+        entered = in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
 
         def leave() -> None:
             # A caller that is cancelled early gets here while the supervisor still begins. With a frozen agent, that
@@ -100,10 +100,10 @@ class HostedSupervision:
         try:
             yield AsyncSupervisor(await loop.result(entered), loop)
         finally:
-            await loop.close(after=in_thread(_THREAD, leave))
+            await loop.close(after=in_thread(_THREAD_NAME, leave))
 
 
-def _await_start(loop: HostLoop, started: Awaitable[object]) -> object:
+def _await_start_in_host_loop(loop: HostLoop, started: Awaitable[object]) -> object:
     """Moves a start from its thread to a task."""
     start = interruptible_start()
     return loop.run(started, first=start and start.runs_here)

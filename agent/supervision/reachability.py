@@ -8,22 +8,22 @@ from ..client.values import Worker
 from ..jobs.job import host_of
 
 # Limit in seconds of one connection. It allows two lost packets.
-_DIAL_SECONDS = 4.0
+_WORKER_CONNECT_TIMEOUT_SECONDS = 4.0
 # Limit in seconds of a dial of an agent's port. After a power loss, a `stop_first` successor starts that much later.
-_AGENT_DIAL_SECONDS = 2.5
+_AGENT_CONNECT_TIMEOUT_SECONDS = 2.5
 
 
 def is_machine_up(node_address: str) -> bool:
     """Returns True if the agent's port refuses a connection, or accepts it, as the port of a hung agent does."""
     port = int(node_address.rpartition(":")[2])
     try:
-        socket.create_connection((host_of(node_address), port), _AGENT_DIAL_SECONDS).close()
+        socket.create_connection((host_of(node_address), port), _AGENT_CONNECT_TIMEOUT_SECONDS).close()
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return True
 
 
-def own_port(worker: Worker, node_address: str) -> int | None:
+def worker_port_on_node(worker: Worker, node_address: str) -> int | None:
     """Returns the port of a handle that is HOST:PORT of the worker's own node. No other handle is ever dialled."""
     host, port = host_of(worker.handle), worker.handle.rpartition(":")[2]
     if host and host == host_of(node_address) and port.isdecimal() and 0 < int(port) < 65536:
@@ -31,12 +31,12 @@ def own_port(worker: Worker, node_address: str) -> int | None:
     return None
 
 
-def why_unreachable(worker: Worker, node_address: str) -> str:
-    """Returns why this node cannot connect to the worker's `own_port`, or ""."""
-    if (port := own_port(worker, node_address)) is None:
+def probe_worker_port(worker: Worker, node_address: str) -> str:
+    """Returns why this node cannot connect to the worker's `worker_port_on_node`, or ""."""
+    if (port := worker_port_on_node(worker, node_address)) is None:
         return ""
     try:
-        socket.create_connection((host_of(node_address), port), _DIAL_SECONDS).close()
+        socket.create_connection((host_of(node_address), port), _WORKER_CONNECT_TIMEOUT_SECONDS).close()
     except OSError as error:
         return (
             f"cannot be reached at {worker.handle} ({error.strerror or 'no answer'});"

@@ -10,7 +10,7 @@ not stop a second worker to get it, and do not give up an update for the lack of
                                                    cancel has failed
     HAS_PORT   an on-demand worker with a fixed    its claim has ended               `vacating_nodes`
                port leaves the list
-    IN_GRACE   any worker leaves the list, unless  its node says that the claim is   `number_in_grace`
+    IN_GRACE   any worker leaves the list, unless  its node says that the claim is   `actors_in_grace`
                its node is dead, gone or draining  not in an actor's grace period
 
 One worker can be in several waits. Each wait also ends when the node does not answer, or when the supervisor exits.
@@ -19,7 +19,7 @@ worker has stopped, and uses `lingering_claims` for that.
 
 Example: an update stops the actor `a1` on the node `a`. The actor takes 17 s to save its state.
 
-    time  event                       vacating_nodes  number_in_grace
+    time  event                       vacating_nodes  actors_in_grace
       0   the supervisor cancels a1   a               0
       0   a1 leaves the list          a               1
      17   the claim of a1 ends        none            0
@@ -35,7 +35,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .worker_calls import await_release, await_stop
+from .worker_calls import wait_for_claim_end, wait_for_grace_period_end
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
@@ -59,66 +59,74 @@ class _StopWait:
 class StoppingWorkers:
     """The stopping workers of one service. Any thread may use it, and no method blocks.
 
-    `in_thread` runs a function in the background. `cares` returns False once the supervisor has exited.
+    `start_thread` runs a function in the background. `is_running` returns False once the supervisor has exited.
     """
 
     def __init__(
         self,
-        shoal: AnyClient,
+        client: AnyClient,
         *,
-        in_thread: Callable[[Callable[[], None]], threading.Thread],
-        cares: Callable[[], bool],
+        start_thread: Callable[[Callable[[], None]], threading.Thread],
+        is_running: Callable[[], bool],
     ) -> None:
-        self._shoal = shoal
-        self._in_thread = in_thread
-        self._cares = cares
+        self._client = client
+        self._start_thread = start_thread
+        self._is_running = is_running
         self._lock = threading.Lock()
         self._waits: list[_StopWait] = []
         """The waits that have not ended. Each is removed by its own thread. The lock guards this list."""
 
     @property
     def vacating_nodes(self) -> set[str]:
-        """The value for `WorkersView.vacating`."""
-        return {wait.worker.node_id for wait in self._of_kind(_WaitKind.CANCELLED, _WaitKind.HAS_PORT)}
+        """The value for `ServiceView.vacating_nodes`."""
+        return {wait.worker.node_id for wait in self._waits_of_kind(_WaitKind.CANCELLED, _WaitKind.HAS_PORT)}
 
     @property
-    def number_in_grace(self) -> int:
-        """The value for `WorkersView.stopping`."""
-        return len(self._of_kind(_WaitKind.IN_GRACE))
+    def actors_in_grace(self) -> int:
+        """The value for `ServiceView.actors_in_grace`."""
+        return len(self._waits_of_kind(_WaitKind.IN_GRACE))
 
     @property
     def cancelling_threads(self) -> list[threading.Thread]:
         """The threads whose cancel may not have reached its node yet."""
-        return [wait.thread for wait in self._of_kind(_WaitKind.CANCELLED) if wait.thread is not None]
+        return [wait.thread for wait in self._waits_of_kind(_WaitKind.CANCELLED) if wait.thread is not None]
 
-    def stop(self, worker: Worker, cancel: Callable[[Worker], bool]) -> None:
+    def cancel_and_track(self, worker: Worker, cancel: Callable[[Worker], bool]) -> None:
         """Calls `cancel` in the background, and waits for the end of the claim if that returns True."""
 
         def cancel_and_wait() -> None:
             if cancel(worker):
-                await_release(self._shoal, worker, self._cares)
+                wait_for_claim_end(self._client, worker, self._is_running)
 
-        self._begin(_StopWait(_WaitKind.CANCELLED, worker), cancel_and_wait)
+        self._start_wait_thread(_StopWait(_WaitKind.CANCELLED, worker), cancel_and_wait)
 
-    def follow_port(self, worker: Worker) -> None:
+    def track_until_port_free(self, worker: Worker) -> None:
         """Notes an on-demand worker with a fixed port that has left the list. It keeps the port while it drains."""
-        self._begin(_StopWait(_WaitKind.HAS_PORT, worker), lambda: await_release(self._shoal, worker, self._cares))
+        self._start_wait_thread(
+            _StopWait(_WaitKind.HAS_PORT, worker), lambda: wait_for_claim_end(self._client, worker, self._is_running)
+        )
 
-    def follow_grace(self, worker: Worker, *, then: Callable[[], None]) -> None:
-        """Notes a worker that has left the list. No event tells the end of a grace period, so this calls `then`."""
-        self._begin(_StopWait(_WaitKind.IN_GRACE, worker), lambda: await_stop(self._shoal, worker, self._cares), then)
+    def track_grace_period(self, worker: Worker, *, on_end: Callable[[], None]) -> None:
+        """Notes a worker that has left the list. No event tells the end of a grace period, so this calls `on_end`."""
+        self._start_wait_thread(
+            _StopWait(_WaitKind.IN_GRACE, worker),
+            lambda: wait_for_grace_period_end(self._client, worker, self._is_running),
+            on_end,
+        )
 
-    def _begin(self, wait: _StopWait, block: Callable[[], None], then: Callable[[], None] = lambda: None) -> None:
+    def _start_wait_thread(
+        self, wait: _StopWait, block: Callable[[], None], on_end: Callable[[], None] = lambda: None
+    ) -> None:
         def run() -> None:
             block()
             with self._lock:
                 self._waits.remove(wait)
-            then()
+            on_end()
 
         with self._lock:
             self._waits.append(wait)
-        wait.thread = self._in_thread(run)
+        wait.thread = self._start_thread(run)
 
-    def _of_kind(self, *kinds: _WaitKind) -> list[_StopWait]:
+    def _waits_of_kind(self, *kinds: _WaitKind) -> list[_StopWait]:
         with self._lock:
             return [wait for wait in self._waits if wait.kind in kinds]

@@ -1,4 +1,4 @@
-"""`Sites`: reads what a service's placement rules say of each node, and writes domains into requirements."""
+"""`TopologyReader`: reads what a service's placement rules say of each node, and writes domains into requirements."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ...capabilities.values.errors import ValueRefused
 from ...capabilities.values.values import check_key
 from ..client.placement_rules import Rules, check_for_workers
 from ..errors import BadArgument, NoMatch
-from .core.values import CapacitySearch, NodeSite
+from .core.values import CapacitySearch, NodeTopology
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
@@ -21,10 +21,10 @@ MAX_DOMAINS = 200
 # Limit of the nodes that one call of `members` names.
 _NODES_PER_CALL = 1000
 # The facts that work as labels, each with its field in a node's row.
-_FACTS = {"node.name": "name", "node.id": "node_id"}
+_ROW_FIELD_BY_LABEL = {"node.name": "name", "node.id": "node_id"}
 
 
-def check_rules(rules: Rules, count: int) -> None:
+def check_placement_rules(rules: Rules, count: int) -> None:
     """Raises BadArgument for rules that a supervisor of `count` workers cannot keep."""
     check_for_workers(rules)
     for keyword in filter(rules.get, ("spread", "anti_affinity")):
@@ -39,62 +39,67 @@ def check_rules(rules: Rules, count: int) -> None:
         raise BadArgument("argument options.prefer: a supervisor needs each requirement as text", path="options.prefer")
 
 
-class Sites:
+class TopologyReader:
     """The sites of nodes under these rules. Without rules, it asks the agent nothing."""
 
-    def __init__(self, shoal: AnyClient, rules: Rules) -> None:
-        self._shoal = shoal
+    def __init__(self, client: AnyClient, rules: Rules) -> None:
+        self._client = client
         self.spread_label: str = rules.get("spread", {}).get("label", "")
         self.max_skew: int = rules.get("spread", {}).get("max_skew") or 1
         self.anti_affinity_label: str = rules.get("anti_affinity", {}).get("label", "")
-        self.labels: list[str] = sorted({self.spread_label, self.anti_affinity_label} - {""})
+        self.domain_labels: list[str] = sorted({self.spread_label, self.anti_affinity_label} - {""})
         self._preferences: Sequence[Mapping[str, Any]] = rules.get("prefer", ())
-        self.has_rules: bool = bool(self.labels or self._preferences)
-        self.in_use: Mapping[str, NodeSite] = {}
-        """The result of the latest `follow`."""
-        if self.labels:
+        self.has_rules: bool = bool(self.domain_labels or self._preferences)
+        self.cached_topology: Mapping[str, NodeTopology] = {}
+        """The result of the latest `refresh_cache`."""
+        if self.domain_labels:
             from ...capabilities.requirement.format import write_value  # slow to import
 
             self._write_value = write_value
 
-    def follow(self, node_ids: Collection[str]) -> Mapping[str, NodeSite]:
-        """Returns the value for `WorkersView.sites`. A restarted agent lists workers before it knows their nodes."""
-        self.in_use = {node: site for node, site in self.in_use.items() if node in node_ids} | self.read(node_ids)
-        return self.in_use
+    def refresh_cache(self, node_ids: Collection[str]) -> Mapping[str, NodeTopology]:
+        """Returns the value for `ServiceView.topology`. A restarted agent lists workers before it knows their nodes."""
+        self.cached_topology = {
+            node: site for node, site in self.cached_topology.items() if node in node_ids
+        } | self.fetch_topology(node_ids)
+        return self.cached_topology
 
-    def read(self, node_ids: Collection[str]) -> dict[str, NodeSite]:
+    def fetch_topology(self, node_ids: Collection[str]) -> dict[str, NodeTopology]:
         """Returns the sites of those nodes that the agent knows, and that have the rules' labels."""
         if not (self.has_rules and node_ids):
             return {}
         points = Counter[str]()
         for preference in self._preferences:
-            for row in self._members(node_ids, requirement=preference["requirement"], labels=False):
+            for row in self._fetch_member_rows(node_ids, requirement=preference["requirement"], labels=False):
                 points[row["node_id"]] += preference.get("weight") or 1
-        if not self.labels:
-            return {node: NodeSite(preference=points[node]) for node in node_ids}
-        sites: dict[str, NodeSite] = {}
-        for row in self._members(node_ids, labels=self.labels):
-            values: dict[str, Any] = {fact: row[field] for fact, field in _FACTS.items()}
+        if not self.domain_labels:
+            return {node: NodeTopology(preference_score=points[node]) for node in node_ids}
+        sites: dict[str, NodeTopology] = {}
+        for row in self._fetch_member_rows(node_ids, labels=self.domain_labels):
+            values: dict[str, Any] = {fact: row[field] for fact, field in _ROW_FIELD_BY_LABEL.items()}
             values |= row.get("labels") or {}
-            if all(label in values for label in self.labels):
-                domains = {label: self._write_value(label, values[label]) for label in self.labels}
-                sites[row["node_id"]] = NodeSite(
-                    spread=domains.get(self.spread_label, ""),
-                    anti_affinity=domains.get(self.anti_affinity_label, ""),
-                    preference=points[row["node_id"]],
+            if all(label in values for label in self.domain_labels):
+                domains = {label: self._write_value(label, values[label]) for label in self.domain_labels}
+                sites[row["node_id"]] = NodeTopology(
+                    spread_domain=domains.get(self.spread_label, ""),
+                    anti_affinity_domain=domains.get(self.anti_affinity_label, ""),
+                    preference_score=points[row["node_id"]],
                 )
         return sites
 
-    def _members(self, node_ids: Collection[str], **asked: object) -> list[dict[str, Any]]:
+    def _fetch_member_rows(self, node_ids: Collection[str], **asked: object) -> list[dict[str, Any]]:
         if len(node_ids) <= _NODES_PER_CALL:
             with contextlib.suppress(NoMatch):  # one unknown node fails the whole call
-                return self._shoal.call("members", {"nodes": list(node_ids), **asked})["nodes"]
-        return [row for row in self._shoal.call("members", asked)["nodes"] if row["node_id"] in node_ids]
+                return self._client.call("members", {"nodes": list(node_ids), **asked})["nodes"]
+        return [row for row in self._client.call("members", asked)["nodes"] if row["node_id"] in node_ids]
 
-    def terms(self, search: CapacitySearch) -> list[str]:
+    def requirement_terms(self, search: CapacitySearch) -> list[str]:
         """Returns the terms for the search's domains. Unlike options, they reach any `start` and any older node."""
-        terms = [f"has({label})" for label in self.labels if label not in _FACTS]
-        for label, domains in (self.anti_affinity_label, search.taken), (self.spread_label, search.crowded):
+        terms = [f"has({label})" for label in self.domain_labels if label not in _ROW_FIELD_BY_LABEL]
+        for label, domains in (
+            (self.anti_affinity_label, search.taken_domains),
+            (self.spread_label, search.crowded_domains),
+        ):
             if domains:
                 terms.append(f"{label} not in ({', '.join(sorted(domains)[:MAX_DOMAINS])})")
         return terms

@@ -14,10 +14,10 @@ from ..protocol.acting import acting_supervisor, has_revisions
 from ..protocol.claim_ids import new_id
 from ..protocol.on_demand import count_of, demand_state
 from ..protocol.worker_labels import COUNT, REVISION
-from .core.events import SupervisorEvent, named, warning
-from .core.roles import revision_after
-from .core.values import LISTEN_SECONDS, STEADY_SECONDS, Revision, Service, WorkersView
-from .observer import Presence, is_joining, own_view
+from .core.events import SupervisorEvent, describe_worker, warning_event
+from .core.roles import revision_for_update
+from .core.values import GOSSIP_SETTLE_SECONDS, PEER_DISCOVERY_SECONDS, Revision, ServiceSpec, ServiceView
+from .observer import SupervisorRegistration, is_joining, view_for_user
 
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
@@ -30,53 +30,62 @@ _DRAINING_POLL_SECONDS = 0.5
 
 
 def next_revision(
-    shoal: AnyClient,
-    service: Service,
+    client: AnyClient,
+    service: ServiceSpec,
     *,
     restart: bool = False,
-    after: Revision | None = None,
-    hint: Callable[[str], object] | None = None,
+    installed: Revision | None = None,
+    report_hint: Callable[[str], object] | None = None,
 ) -> Revision:
-    """Returns the revision with which this service becomes the current one. `after`: that of an installed command.
+    """Returns the revision with which this service becomes the current one. `installed`: that of an installed command.
 
-    `hint` gets a text for a person if the revision would change neither a worker nor the count.
+    `report_hint` gets a text for a person if the revision would change neither a worker nor the count.
 
     Raises:
         Refused: a supervisor of release 0.4 has the name.
     """
     if not service.digest:
         raise BadArgument("an update needs a version, to tell the new workers from the old", path="version")
-    view = _view_without(shoal, service.name, _user(shoal), lambda each: not has_revisions(each))
+    view = _read_view_after_conflicts_clear(
+        client, service.name, _fetch_user_name(client), lambda each: not has_revisions(each)
+    )
     if old := [each.node for each in view.supervisors if not has_revisions(each)]:
         text = f"a supervisor of release 0.4 has {service.name} on {' and '.join(old)}, and would undo an update"
         raise Refused(text, hint="stop that supervisor first; its workers keep running")
     active = acting_supervisor(view.supervisors)
     keeps_count = service.count == (len(view.workers) if active is None else count_of(active))
-    if hint and keeps_count and not restart and {Revision.of(each).digest for each in view.workers} == {service.digest}:
-        hint("the command is unchanged, so no worker is replaced; for a new directory, variable or file, use --restart")
-    return revision_after(service, view, restart=restart, stored=after)
+    if (
+        report_hint
+        and keeps_count
+        and not restart
+        and {Revision.from_labels(each).digest for each in view.workers} == {service.digest}
+    ):
+        report_hint(
+            "the command is unchanged, so no worker is replaced; for a new directory, variable or file, use --restart"
+        )
+    return revision_for_update(service, view, restart=restart, stored=installed)
 
 
-def stop_workers(
-    shoal: AnyClient,
+def stop_service_workers(
+    client: AnyClient,
     name: str,
     report: Callable[[SupervisorEvent], object],
-    on: Collection[str] = (),
-    avoid: Collection[str] = (),
+    chosen_nodes: Collection[str] = (),
+    avoided_nodes: Collection[str] = (),
 ) -> None:
-    """Stops this user's workers of a name: only those `on` these nodes if any are given, and none on those to `avoid`.
+    """Stops this user's workers of a name: only on `chosen_nodes` if any are given, and none on `avoided_nodes`.
 
     Raises:
         Refused: a supervisor would start them again.
         Partial: the node of a worker does not answer, or refuses.
     """
-    user = _user(shoal)
-    wanted, spared = ({shoal.show(node).node_id for node in nodes} for nodes in (on, avoid))
+    user = _fetch_user_name(client)
+    wanted, spared = ({client.show(node).node_id for node in nodes} for nodes in (chosen_nodes, avoided_nodes))
 
     def is_meant(node_id: str) -> bool:
         return node_id not in spared and (not wanted or node_id in wanted)
 
-    view = _view_without(shoal, name, user, lambda _: True)
+    view = _read_view_after_conflicts_clear(client, name, user, lambda _: True)
     if others := [each.node for each in view.supervisors]:
         text = f"a supervisor of {name} runs on {' and '.join(others)}, and would start the workers again"
         hint = f"stop it first: with Ctrl-C, or on its node with shoal supervise {name} --uninstall"
@@ -86,111 +95,119 @@ def stop_workers(
     workers = [each for each in view.workers if is_meant(each.node_id)]
     hidden = [
         f"{runtime.instance} on {node.name}"
-        for node in shoal.members(labels=False, states=("dead", "left"))
+        for node in client.members(labels=False, states=("dead", "left"))
         for runtime in node.runtimes
         if runtime.runtime == name and is_meant(node.node_id) and all(w.node_id != node.node_id for w in workers)
     ]
     for each in hidden:
-        report(warning(f"cannot reach {each}, which is down or cut off; repeat this when that node is back"))
+        report(warning_event(f"cannot reach {each}, which is down or cut off; repeat this when that node is back"))
     if not workers and not hidden:
-        names = {each.name for each in own_view(shoal.workers(), user).workers}
+        names = {each.name for each in view_for_user(client.workers(), user).workers}
         close = nearest(name, sorted(names - {name}))
         report(SupervisorEvent("has no workers of yours to stop" + (f"; did you mean {close}?" if close else "")))
     failures: list[Partial] = []
     for worker in workers:
-        report(SupervisorEvent(f"stops {named(worker)}: the count is 0"))
-        if (failure := _cancel(shoal, worker)) is not None:
+        report(SupervisorEvent(f"stops {describe_worker(worker)}: the count is 0"))
+        if (failure := _cancel_worker_claim(client, worker)) is not None:
             failures.append(failure)
     if failures:
         hints = dict.fromkeys(each.hint for each in failures if each.hint)
         raise Partial("\n".join(each.message for each in failures), hint="; ".join(hints) or None)
-    until = time.monotonic() + STEADY_SECONDS
-    while any(is_meant(w.node_id) for w in own_view(shoal.workers(name), user).workers) and time.monotonic() < until:
+    until = time.monotonic() + GOSSIP_SETTLE_SECONDS
+    while (
+        any(is_meant(w.node_id) for w in view_for_user(client.workers(name), user).workers) and time.monotonic() < until
+    ):
         time.sleep(_POLL_SECONDS)
 
 
-def stop_worker(shoal: AnyClient, worker: Worker) -> str:
+def stop_worker(client: AnyClient, worker: Worker) -> str:
     """Stops a worker gracefully. Returns why that failed, or ""."""
-    failure = _cancel(shoal, worker)
+    failure = _cancel_worker_claim(client, worker)
     return "" if failure is None else failure.message
 
 
-def _cancel(shoal: AnyClient, worker: Worker) -> Partial | None:
+def _cancel_worker_claim(client: AnyClient, worker: Worker) -> Partial | None:
     """Cancels a worker's claim. Returns the failure, if any, with a hint for a person."""
     try:
         with contextlib.suppress(NoMatch):
-            shoal.call("cancel", {"claim_id": worker.claim_id, "node": worker.node_id})
+            client.call("cancel", {"claim_id": worker.claim_id, "node": worker.node_id})
     except ShoalError as error:
         # A node that refuses is not away. Without a cluster key, it obeys only the node that has started the worker.
         is_away = isinstance(error, (TryAgain, Unreachable))
         hint = "repeat this when the node is back" if is_away else error.hint
-        return Partial(f"cannot stop {named(worker)}: {error.message}", hint=hint)
+        return Partial(f"cannot stop {describe_worker(worker)}: {error.message}", hint=hint)
     return None
 
 
-def await_release(shoal: AnyClient, worker: Worker, cares: Callable[[], bool]) -> None:
+def wait_for_claim_end(client: AnyClient, worker: Worker, is_running: Callable[[], bool]) -> None:
     """Returns when the claim of a worker has ended, or its node does not answer."""
     with contextlib.suppress(ShoalError):
-        while cares() and shoal.call("claims", {"claim_id": worker.claim_id, "node": worker.node_id})["claims"]:
+        while is_running() and client.call("claims", {"claim_id": worker.claim_id, "node": worker.node_id})["claims"]:
             time.sleep(_DRAINING_POLL_SECONDS)
 
 
-def has_claim_ended(shoal: AnyClient, claim_id: str, node_id: str) -> bool:
+def has_claim_ended(client: AnyClient, claim_id: str, node_id: str) -> bool:
     """Returns True only if that is certain. An unanswered query proves nothing."""
     with contextlib.suppress(ShoalError):
-        answer = ask_for_claim(shoal, claim_id, node_id)
+        answer = query_claim(client, claim_id, node_id)
         if any(row["claim_id"] == claim_id for row in answer["claims"]):
             return False
         # Only an agent of the same machine can have granted the claim.
-        return not any(_is_beside(shoal, row["node_id"], node_id) for row in answer.get("unanswered", ()))
+        return not any(
+            _is_alive_on_same_machine(client, row["node_id"], node_id) for row in answer.get("unanswered", ())
+        )
     return False
 
 
-def _is_beside(shoal: AnyClient, node_id: str, other_id: str) -> bool:
-    node = shoal.show(node_id)
-    hosts = {each.addr.rpartition(":")[0] for each in (node, shoal.show(other_id))}
+def _is_alive_on_same_machine(client: AnyClient, node_id: str, other_id: str) -> bool:
+    node = client.show(node_id)
+    hosts = {each.addr.rpartition(":")[0] for each in (node, client.show(other_id))}
     return len(hosts) == 1 and node.state not in ("dead", "left")
 
 
-def ask_for_claim(shoal: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
-    answer = shoal.call("claims", {"claim_id": claim_id, "node": node_id})
+def query_claim(client: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
+    answer = client.call("claims", {"claim_id": claim_id, "node": node_id})
     if not answer["claims"] and answer.get("has_ended") is False:  # an embedded agent's GPU is another agent's
-        return shoal.call("claims", {"all": True})
+        return client.call("claims", {"all": True})
     return answer
 
 
-def await_stop(shoal: AnyClient, worker: Worker, cares: Callable[[], bool]) -> None:
+def wait_for_grace_period_end(client: AnyClient, worker: Worker, is_running: Callable[[], bool]) -> None:
     """Returns when the holder of a worker's claim is not in its grace period, or the claim's node does not answer."""
     asked, pause = {"claim_id": worker.claim_id, "node": worker.node_id}, _POLL_SECONDS
     with contextlib.suppress(ShoalError):
-        answer = ask_for_claim(shoal, worker.claim_id, worker.node_id)
-        while cares() and (rows := [it for it in answer["claims"] if it["claim_id"] == worker.claim_id]):
+        answer = query_claim(client, worker.claim_id, worker.node_id)
+        while is_running() and (rows := [it for it in answer["claims"] if it["claim_id"] == worker.claim_id]):
             if not rows[0].get("stopping"):
                 return
             time.sleep(pause)
             pause = min(2 * pause, _STOPPING_POLL_SECONDS)
-            answer = shoal.call("claims", asked | {"node": rows[0]["node_id"]})
+            answer = client.call("claims", asked | {"node": rows[0]["node_id"]})
 
 
-def _user(shoal: AnyClient) -> str:
+def _fetch_user_name(client: AnyClient) -> str:
     """Returns what the agent calls this user, once it knows its cluster. Only a publication's answer tells that."""
-    while is_joining(shoal.status()):
+    while is_joining(client.status()):
         time.sleep(_POLL_SECONDS)
-    with contextlib.closing(Presence(shoal, new_id(), new_id())) as presence:
-        presence.show({COUNT: 0, REVISION: 0})
-    time.sleep(LISTEN_SECONDS)
+    with contextlib.closing(SupervisorRegistration(client, new_id(), new_id())) as presence:
+        presence.publish_labels({COUNT: 0, REVISION: 0})
+    time.sleep(PEER_DISCOVERY_SECONDS)
     return presence.user
 
 
-def _view_without(shoal: AnyClient, name: str, user: str, disturbs: Callable[[Worker], bool]) -> WorkersView:
+def _read_view_after_conflicts_clear(
+    client: AnyClient, name: str, user: str, is_conflicting: Callable[[Worker], bool]
+) -> ServiceView:
     """Returns the view. If a supervisor disturbs, it first waits a moment, because that one may just have exited."""
-    until = time.monotonic() + STEADY_SECONDS
+    until = time.monotonic() + GOSSIP_SETTLE_SECONDS
     while True:
-        found = shoal.workers(name)
-        view = own_view(found, user)
+        found = client.workers(name)
+        view = view_for_user(found, user)
         if found.picture.isolated:  # an isolated node never learns that the others are gone
-            here = shoal.show().node_id
-            view = view._replace(supervisors=[s for s in view.supervisors if s.node_id == here or not disturbs(s)])
-        if time.monotonic() > until or not any(map(disturbs, view.supervisors)):
+            here = client.show().node_id
+            view = view._replace(
+                supervisors=[s for s in view.supervisors if s.node_id == here or not is_conflicting(s)]
+            )
+        if time.monotonic() > until or not any(map(is_conflicting, view.supervisors)):
             return view
         time.sleep(_POLL_SECONDS)

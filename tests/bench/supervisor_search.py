@@ -53,13 +53,13 @@ def search_ms(agent, rules):
     agent._in_loop(touch, agent._agent.parts.roster)  # so that no answer is cached
     began = time.process_time()
     if rules:
-        sites = finder.sites.follow({f"{n:032x}" for n in range(1, COUNT)}).values()
+        sites = finder.topology_reader.refresh_cache({f"{n:032x}" for n in range(1, COUNT)}).values()
         search = search._replace(
-            taken=frozenset(site.anti_affinity for site in sites if site.anti_affinity),
-            domain_loads=tuple(Counter(site.spread for site in sites if site.spread).items()),
+            taken_domains=frozenset(site.anti_affinity_domain for site in sites if site.anti_affinity_domain),
+            workers_per_domain=tuple(Counter(site.spread_domain for site in sites if site.spread_domain).items()),
         )
-    free = finder.find(search)
-    assert free.names, free.why_none
+    free = finder.find_free_nodes(search)
+    assert free.names_by_id, free.no_capacity_reason
     return 1000 * (time.process_time() - began)
 
 

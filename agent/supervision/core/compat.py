@@ -1,4 +1,4 @@
-"""`CommonSupport`: the rules that all supervisors of a service know, whatever their releases.
+"""`CommonFeatures`: the rules that all supervisors of a service know, whatever their releases.
 
 Supervisors exchange no messages. Two of them can be active at once, for example just after a partition has healed.
 If they ranked the workers by different rules, each would stop another worker as the surplus, and none might be left.
@@ -17,26 +17,26 @@ if TYPE_CHECKING:
     from ...client.values import Worker
 
 
-class CommonSupport(NamedTuple):
+class CommonFeatures(NamedTuple):
     """The rules that are in force. The defaults hold until the first view."""
 
-    no_moves_on: str = ""
+    node_lacking_moves: str = ""
     """The node of a supervisor that knows no moves, and would stop a move's new worker as a surplus; or ""."""
-    leaves_small_gpus: bool = False
+    moves_off_small_gpus: bool = False
     """All stop a worker on a small GPU for one on a fast GPU."""
-    knows_successors: bool = False
+    stops_superseded_actors_first: bool = False
     """All stop a replaced actor first. With two rankings, both that actor and its successor could be stopped."""
-    knows_patience: bool = False
+    ranks_busy_actors_as_serving: bool = False
     """All rank a busy actor like one that serves, when they choose a surplus."""
 
     @classmethod
-    def of(cls, supervisors: Sequence[Worker], *, leaves_small_gpus: bool) -> CommonSupport:
-        """Reads the supervisors' labels. `leaves_small_gpus` is the caller's own rule, which may not be listed yet."""
+    def from_supervisors(cls, supervisors: Sequence[Worker], *, moves_off_small_gpus: bool) -> CommonFeatures:
+        """Reads the supervisors' labels. `moves_off_small_gpus` is the caller's own rule, perhaps not listed yet."""
         return cls(
-            no_moves_on=next((each.node for each in supervisors if MOVES not in each.labels), ""),
-            leaves_small_gpus=leaves_small_gpus and all(LEAVES_SMALL_GPUS in each.labels for each in supervisors),
-            knows_successors=all(has_feature(each, "succession") for each in supervisors),
-            knows_patience=all(has_feature(each, "patience") for each in supervisors),
+            node_lacking_moves=next((each.node for each in supervisors if MOVES not in each.labels), ""),
+            moves_off_small_gpus=moves_off_small_gpus and all(LEAVES_SMALL_GPUS in each.labels for each in supervisors),
+            stops_superseded_actors_first=all(has_feature(each, "succession") for each in supervisors),
+            ranks_busy_actors_as_serving=all(has_feature(each, "patience") for each in supervisors),
         )
 
 

@@ -1,4 +1,4 @@
-"""`DomainGuard`: leaves domains out of a search, for anti-affinity and to keep a spread. No I/O, and no clock.
+"""`DomainFilter`: leaves domains out of a search, for anti-affinity and to keep a spread. No I/O, and no clock.
 
 A *domain* is the nodes with one value of a rule's label, such as one rack. Only current workers and open starts occupy
 a domain, so a successor may start beside the outdated or retiring worker that it replaces.
@@ -24,88 +24,96 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
-from .node_order import Occupancy
-from .values import STEADY_SECONDS, CapacitySearch, Cause, FreeNodes
+from .node_order import WorkerDistribution
+from .values import GOSSIP_SETTLE_SECONDS, CapacitySearch, FreeNodes, StopCause
 from .worker_sets import ObservedWorker, WorkerSets
 
 # Seconds for which a successor waits for its predecessor's busy domain. A queued start that has got the capacity there
 # looks like a competitor until its worker is listed.
-_BUSY_SECONDS = 10.0
+_BUSY_DOMAIN_WAIT_SECONDS = 10.0
 
 
-class DomainGuard:
+class DomainFilter:
     """The owed domains of one supervisor. Without rules, it changes no search."""
 
     def __init__(self) -> None:
-        self._running: list[ObservedWorker] = []
+        self._running_workers: list[ObservedWorker] = []
         """The workers of the last view that have a spread domain, and were not stopping."""
-        self._vacated: set[str] = set()
+        self._vacated_domains: set[str] = set()
         """The domains that a worker has left, and that have had no new worker since."""
-        self._unsuited: set[str] = set()
+        self._unsuitable_domains: set[str] = set()
         """The domains whose outdated workers cannot be replaced in place."""
-        self._owed: set[str] = set()
+        self._awaited_domains: set[str] = set()
         """The emptiest owed domains, if the latest search has left out others for them."""
 
-    def follow(self, sets: WorkerSets, count: int, closed_nodes: Container[str]) -> None:
-        """Takes the workers of one view. `closed_nodes` take no work, so no successor waits for them."""
-        running = [observed for observed in sets.counted + sets.retiring if observed.site.spread]
-        for observed in set(self._running).difference(running):
-            is_closed = observed.worker.node_id in closed_nodes or observed.retires_for is Cause.DRAIN
+    def update_from_workers(self, sets: WorkerSets, count: int, unavailable_nodes: Container[str]) -> None:
+        """Takes the workers of one view. `unavailable_nodes` take no work, so no successor waits for them."""
+        running = [observed for observed in sets.replicas + sets.retiring if observed.topology.spread_domain]
+        for observed in set(self._running_workers).difference(running):
+            is_closed = observed.worker.node_id in unavailable_nodes or observed.retirement_cause is StopCause.DRAIN
             if observed.has_served and not is_closed:
-                self._vacated.add(observed.site.spread)
-        self._vacated -= {observed.site.spread for observed in set(running).difference(self._running)}
-        self._running = running
+                self._vacated_domains.add(observed.topology.spread_domain)
+        self._vacated_domains -= {
+            observed.topology.spread_domain for observed in set(running).difference(self._running_workers)
+        }
+        self._running_workers = running
         if not sets.outdated:
-            self._unsuited.clear()
+            self._unsuitable_domains.clear()
             if len(sets.current) >= count:
-                self._vacated.clear()
+                self._vacated_domains.clear()
 
     @property
-    def awaits_vacated(self) -> bool:
-        return not self._vacated.isdisjoint(self._owed)
+    def is_waiting_for_vacated_domain(self) -> bool:
+        return not self._vacated_domains.isdisjoint(self._awaited_domains)
 
-    def narrowed(self, search: CapacitySearch, sets: WorkerSets, staying: Occupancy, vacancies: int) -> CapacitySearch:
+    def restrict_search(
+        self, search: CapacitySearch, sets: WorkerSets, staying: WorkerDistribution, vacancies: int
+    ) -> CapacitySearch:
         """Returns the search for the next start. `vacancies`: the missing workers that have no start on a node."""
         owed: set[str] = set()
         if vacancies <= 1:  # further vacancies have no reason to wait
-            owed |= self._vacated
+            owed |= self._vacated_domains
         if vacancies <= 0:  # only an update's extra worker can wait until a worker is stopped for it
-            owed |= {observed.site.spread for observed in sets.outdated if observed.site.spread} - self._unsuited
-        load = staying.by_spread
+            owed |= {
+                observed.topology.spread_domain for observed in sets.outdated if observed.topology.spread_domain
+            } - self._unsuitable_domains
+        load = staying.by_spread_domain
         fewest = min((load[domain] for domain in owed), default=load.total())
         crowded = frozenset(domain for domain in load if load[domain] > fewest)
-        self._owed = {domain for domain in owed if crowded and load[domain] == fewest}
+        self._awaited_domains = {domain for domain in owed if crowded and load[domain] == fewest}
         return search._replace(
-            taken=frozenset(staying.by_anti_affinity),
-            crowded=crowded,
-            domain_loads=tuple(sorted(load.items())),
+            taken_domains=frozenset(staying.by_anti_affinity_domain),
+            crowded_domains=crowded,
+            workers_per_domain=tuple(sorted(load.items())),
         )
 
-    def gives_up(self, search: CapacitySearch, free: FreeNodes, waited_s: float, *, is_short: bool) -> bool:
+    def widen_search_if_timed_out(
+        self, search: CapacitySearch, free: FreeNodes, waited_s: float, *, is_below_count: bool
+    ) -> bool:
         """Takes the answer to a search. Returns True if a debt is dropped, so that the next search is wider."""
-        if not search.crowded or free.names:
+        if not search.crowded_domains or free.names_by_id:
             return False
-        if free.clearable and not is_short:  # the update will free a node itself
+        if free.in_place_nodes and not is_below_count:  # the update will free a node itself
             return False
-        patience = STEADY_SECONDS
-        if free.is_busy and self.awaits_vacated:
-            patience = _BUSY_SECONDS
+        patience = GOSSIP_SETTLE_SECONDS
+        if free.has_busy_node and self.is_waiting_for_vacated_domain:
+            patience = _BUSY_DOMAIN_WAIT_SECONDS
         if waited_s < patience:
             return False
-        self._vacated -= self._owed
-        if not is_short:
-            self._unsuited |= self._owed
+        self._vacated_domains -= self._awaited_domains
+        if not is_below_count:
+            self._unsuitable_domains |= self._awaited_domains
         return True
 
 
-def with_free_successor(workers: Sequence[ObservedWorker], free: FreeNodes) -> Sequence[ObservedWorker]:
+def workers_with_node_for_successor(workers: Sequence[ObservedWorker], free: FreeNodes) -> Sequence[ObservedWorker]:
     """Returns those of the workers for whose successors anti-affinity leaves a free node, while the others run on."""
-    offered = {site.anti_affinity for node, site in free.sites.items() if node in free.names} - {""}
-    beside = [observed for observed in workers if observed.site.anti_affinity in offered]
+    offered = {site.anti_affinity_domain for node, site in free.topology.items() if node in free.names_by_id} - {""}
+    beside = [observed for observed in workers if observed.topology.anti_affinity_domain in offered]
     return beside or workers
 
 
-def sharing_outdated(sets: WorkerSets) -> list[ObservedWorker]:
+def outdated_workers_sharing_domain(sets: WorkerSets) -> list[ObservedWorker]:
     """Returns the outdated workers that share their anti-affinity domain with a serving, up-to-date worker."""
-    served = {observed.site.anti_affinity for observed in sets.current if observed.serves} - {""}
-    return [observed for observed in sets.outdated if observed.site.anti_affinity in served]
+    served = {observed.topology.anti_affinity_domain for observed in sets.current if observed.is_serving} - {""}
+    return [observed for observed in sets.outdated if observed.topology.anti_affinity_domain in served]

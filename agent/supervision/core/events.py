@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .values import DialWorker, GiveUp, StartWorker, StopWorker, WithdrawStart
+from .values import AbortUpdate, ProbeWorker, StartWorker, StopWorker, WithdrawStart
 
 if TYPE_CHECKING:
     from ...client.values import Worker
@@ -26,24 +26,24 @@ class SupervisorEvent:
     failed_start: int | None = None
 
 
-class RevisionProven(SupervisorEvent):
+class RevisionPromoted(SupervisorEvent):
     """An installed command is kept from this event on."""
 
 
-def warning(text: str) -> SupervisorEvent:
+def warning_event(text: str) -> SupervisorEvent:
     return SupervisorEvent(text, is_warning=True)
 
 
-def setback(text: str, *, is_warning: bool = False) -> SupervisorEvent:
+def failure_event(text: str, *, is_warning: bool = False) -> SupervisorEvent:
     """Returns an event that the cluster sees too, as the name's last failure."""
     return SupervisorEvent(text, is_warning, failure=text)
 
 
-def named(worker: Worker) -> str:
+def describe_worker(worker: Worker) -> str:
     return f"{worker.instance} on {worker.node}"
 
 
-SupervisorAction = StartWorker | WithdrawStart | StopWorker | DialWorker | GiveUp | SupervisorEvent
+SupervisorAction = StartWorker | WithdrawStart | StopWorker | ProbeWorker | AbortUpdate | SupervisorEvent
 
 
 class ActionOutbox:
@@ -51,8 +51,8 @@ class ActionOutbox:
 
     def __init__(self) -> None:
         self._actions: list[SupervisorAction] = []
-        self._logged: dict[str, object] = {}
-        """By topic, the state for which `once` has last added an event."""
+        self._last_state_by_topic: dict[str, object] = {}
+        """By topic, the state for which `log_if_changed` has last added an event."""
 
     def add(self, *actions: SupervisorAction) -> None:
         self._actions += actions
@@ -60,16 +60,16 @@ class ActionOutbox:
     def log(self, text: str) -> None:
         self.add(SupervisorEvent(text))
 
-    def once(self, topic: str, event: SupervisorEvent, state: object = None) -> None:
+    def log_if_changed(self, topic: str, event: SupervisorEvent, state: object = None) -> None:
         """Adds the event if the `state` of its topic has changed. By default, that is the event."""
-        if self._logged.get(topic) != (state or event):
-            self._logged[topic] = state or event
+        if self._last_state_by_topic.get(topic) != (state or event):
+            self._last_state_by_topic[topic] = state or event
             self.add(event)
 
-    def forget(self, topic: str) -> bool:
+    def reset_topic(self, topic: str) -> bool:
         """Lets the next event of a topic be logged. Returns True if one was logged before."""
-        return self._logged.pop(topic, None) is not None
+        return self._last_state_by_topic.pop(topic, None) is not None
 
-    def take(self) -> list[SupervisorAction]:
+    def take_actions(self) -> list[SupervisorAction]:
         actions, self._actions = self._actions, []
         return actions

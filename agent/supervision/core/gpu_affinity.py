@@ -4,9 +4,9 @@ From slow to fast, a worker runs on a CPU (perhaps in part), on a *small* GPU or
 integrated graphics, or a small APU (an AMD processor with a stronger GPU inside). A worker is a *fallback* if a fresh
 start would give it a faster class. Three rules follow from that:
 
-    faster_nodes      names the nodes to which a fallback could move. `gpu_moves` decides when it does.
-    FastGpuAffinity   keeps an update from replacing a worker on a fast GPU with a fallback.
-    CpuGuard          keeps an update that fails on GPUs from passing its trial on a CPU.
+    faster_free_nodes  names the nodes to which a fallback could move. `gpu_moves` decides when it does.
+    FastGpuAffinity    keeps an update from replacing a worker on a fast GPU with a fallback.
+    CpuFallbackGuard   keeps an update that fails on GPUs from passing its trial on a CPU.
 
 A request that names nodes or has a GPU requirement accepts any GPU, so no GPU counts as small for it. A worker on a
 small APU is no fallback if leaving would crowd more workers on one node, because availability matters more than speed.
@@ -48,16 +48,16 @@ from collections.abc import Collection, Iterable, Sequence
 
 from ....capabilities.values.speeds import NodeGpu, SpeedClass
 from ...protocol.worker_labels import ON_CPU
-from .node_order import Crowding
-from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes, NodeSite
-from .worker_sets import ObservedWorker, WorkerSets, occupancy_of, sites_of
+from .node_order import CrowdingKey
+from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes, NodeTopology
+from .worker_sets import ObservedWorker, WorkerSets, distribution_of, topology_by_node
 
 # Seconds for which a successor waits for a fast GPU after its predecessor has gone.
-_WAIT_SECONDS = 10.0
-CPU_REFUSED = "the new command has failed on a GPU; to run it on a node without one, choose that node with --on"
+_FAST_GPU_WAIT_SECONDS = 10.0
+CPU_REFUSED_MESSAGE = "the new command has failed on a GPU; to run it on a node without one, choose that node with --on"
 
 
-def _is_fallback(small_gpu: NodeGpu | None, *, others_here: Crowding, on_fast_node: Crowding) -> bool:
+def _would_prefer_fast_node(small_gpu: NodeGpu | None, *, others_here: CrowdingKey, on_fast_node: CrowdingKey) -> bool:
     """Compares a worker on a small GPU with one on a fast node. Each crowding leaves this worker out.
 
     A fresh start always prefers the fast node to graphics. It prefers the fast node to a small APU only if the fast
@@ -66,33 +66,34 @@ def _is_fallback(small_gpu: NodeGpu | None, *, others_here: Crowding, on_fast_no
     return small_gpu is NodeGpu.GRAPHICS or on_fast_node <= others_here
 
 
-def faster_nodes(
-    slow: Sequence[ObservedWorker], sets: WorkerSets, free: FreeNodes, failed: Collection[str]
+def faster_free_nodes(
+    slow_workers: Sequence[ObservedWorker], sets: WorkerSets, free: FreeNodes, failed_nodes: Collection[str]
 ) -> list[str]:
     """Returns those of the free, faster nodes that make one of the slow workers a fallback.
 
-    `failed`: the nodes on which the service has failed within 30 minutes. Only a worker on a CPU risks a move there.
+    `failed_nodes`: the nodes on which the service has failed within 30 minutes. Only a worker on a CPU risks a move
+    there.
     """
-    if any(observed.speed < SpeedClass.SMALL_GPU for observed in slow):  # any GPU is better than a CPU
-        return list(free.names)
-    others = occupancy_of(sets.current, free.sites)
+    if any(observed.speed < SpeedClass.SMALL_GPU for observed in slow_workers):  # any GPU is better than a CPU
+        return list(free.names_by_id)
+    others = distribution_of(sets.current, free.topology)
     better: set[str] = set()
-    for observed in slow:
+    for observed in slow_workers:
         here = observed.worker.node_id
-        others.add(here, -1)
-        for node in free.names:
+        others.add_workers(here, -1)
+        for node in free.names_by_id:
             if node == here and observed.gpu is not NodeGpu.GRAPHICS:  # a second worker would crowd this node
                 continue
-            is_fallback = _is_fallback(
-                observed.gpu, others_here=others.crowding(here), on_fast_node=others.crowding(node)
+            is_fallback = _would_prefer_fast_node(
+                observed.gpu, others_here=others.crowding_key(here), on_fast_node=others.crowding_key(node)
             )
-            if is_fallback and not others.conflicts(node):
+            if is_fallback and not others.anti_affinity_conflicts(node):
                 better.add(node)
-        others.add(here)
-    return [node for node in free.names if node in better and node not in failed]
+        others.add_workers(here)
+    return [node for node in free.names_by_id if node in better and node not in failed_nodes]
 
 
-class _Affinity(enum.Enum):
+class _AffinityState(enum.Enum):
     PREFERRED = "the next worker may take any GPU"
     REQUIRED = "the next worker waits for a fast GPU"
     WAIVED = "the wait was in vain, so the next worker may take any GPU"
@@ -102,14 +103,14 @@ class FastGpuAffinity:
     """Decides if the next worker of one update must get a fast GPU."""
 
     def __init__(self) -> None:
-        self._state = _Affinity.PREFERRED
-        self._peak = Counter[str]()
+        self._state = _AffinityState.PREFERRED
+        self._peak_by_node = Counter[str]()
         """By node, the workers on fast GPUs at the time when this update saw the most of them."""
-        self._deficit = Counter[str]()
+        self._deficit_by_node = Counter[str]()
         """By node, the part of the peak that the update has yet to restore."""
-        self._peak_sites: dict[str, NodeSite] = {}
+        self._peak_topology: dict[str, NodeTopology] = {}
         """The sites of the peak's nodes, which may have no worker any more."""
-        self._current: Sequence[ObservedWorker] = ()
+        self._current_workers: Sequence[ObservedWorker] = ()
         """The up-to-date workers on any hardware."""
         self._is_predecessor_gone = False
         """An old worker has given up its fast GPU, and no new worker has taken one in its place."""
@@ -118,85 +119,92 @@ class FastGpuAffinity:
 
     @property
     def is_required(self) -> bool:
-        return self._state is _Affinity.REQUIRED
+        return self._state is _AffinityState.REQUIRED
 
-    def follow(self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, is_vacating: bool) -> None:
+    def update_deficit(
+        self, sets: WorkerSets, count: int, now: float, *, has_failed: bool, has_unlisted_claims: bool
+    ) -> None:
         """Recomputes the deficit from the workers. The next search acts on it.
 
-        `has_failed`: a worker of the trial has failed. `is_vacating`: a worker that is not listed still holds a claim.
+        `has_failed`: a worker of the trial has failed. `has_unlisted_claims`: a worker that is not listed still holds a
+        claim.
         """
-        proven = [observed for observed in sets.current if observed.is_proven]
-        established = _on_fast_gpus(sets.outdated + proven)
-        if established.total() > self._peak.total():
-            self._peak = established
-            self._peak_sites = sites_of(sets.counted)
-        target = min(count, self._peak.total())
+        proven = [observed for observed in sets.current if observed.is_stable]
+        established = _fast_gpu_workers_by_node(sets.outdated + proven)
+        if established.total() > self._peak_by_node.total():
+            self._peak_by_node = established
+            self._peak_topology = topology_by_node(sets.replicas)
+        target = min(count, self._peak_by_node.total())
 
         # A worker that fills a vacancy, as after a higher count, replaces nobody. So the old workers still count.
-        fills_vacancy = len(sets.counted) < count and not has_failed
+        fills_vacancy = len(sets.replicas) < count and not has_failed
         if fills_vacancy:
-            staying = _on_fast_gpus(sets.counted)
+            staying = _fast_gpu_workers_by_node(sets.replicas)
         else:
-            staying = _on_fast_gpus(sets.current)
+            staying = _fast_gpu_workers_by_node(sets.current)
         if staying.total() < target:
-            self._deficit = self._peak - staying
+            self._deficit_by_node = self._peak_by_node - staying
         else:
-            self._deficit = Counter[str]()
+            self._deficit_by_node = Counter[str]()
 
-        self._is_predecessor_gone = _on_fast_gpus(sets.counted).total() < target
-        self._current = sets.current
-        if is_vacating:
+        self._is_predecessor_gone = _fast_gpu_workers_by_node(sets.replicas).total() < target
+        self._current_workers = sets.current
+        if has_unlisted_claims:
             self._vacated_at = now
 
-    def searched(self, search: CapacitySearch, free: FreeNodes, no_capacity_for_s: float, now: float) -> None:
+    def handle_search_result(
+        self, search: CapacitySearch, free: FreeNodes, no_capacity_for_s: float, now: float
+    ) -> None:
         """Takes the answer to a search. `no_capacity_for_s`: for how long the searches have found no free node."""
-        if self._state is _Affinity.WAIVED:
+        if self._state is _AffinityState.WAIVED:
             return
-        if not self._deficit:
-            self._state = _Affinity.PREFERRED
-        elif self._state is _Affinity.PREFERRED:
+        if not self._deficit_by_node:
+            self._state = _AffinityState.PREFERRED
+        elif self._state is _AffinityState.PREFERRED:
             if self._risks_fallback(free):
-                self._state = _Affinity.REQUIRED
-        elif self._is_wait_in_vain(search, free, waited_s=min(no_capacity_for_s, now - self._vacated_at)):
-            self._state = _Affinity.WAIVED
+                self._state = _AffinityState.REQUIRED
+        elif self._should_stop_waiting(search, free, waited_s=min(no_capacity_for_s, now - self._vacated_at)):
+            self._state = _AffinityState.WAIVED
 
-    def queued_start_failed(self) -> None:
+    def handle_queued_start_failure(self) -> None:
         """Notes that a queued start has failed before it got a node, because not every `start` accepts `node=None`.
 
         Such a service cannot wait for a fast GPU, so it takes a small one, unless its old worker has freed a fast one.
         """
         if self.is_required and not self._is_predecessor_gone:
-            self._state = _Affinity.WAIVED
+            self._state = _AffinityState.WAIVED
 
-    def worker_proven(self) -> None:
+    def handle_stable_worker(self) -> None:
         """Resets the state, because each step of the update decides anew."""
-        self._state = _Affinity.PREFERRED
+        self._state = _AffinityState.PREFERRED
 
     def _risks_fallback(self, free: FreeNodes) -> bool:
         """Returns True if the next worker could get a small GPU, and would be a fallback on each of them."""
         if not free.small_gpus:
             return free.may_get_small_gpu  # from the wait queue
-        current = occupancy_of(self._current, {**self._peak_sites, **free.sites})
-        on_emptiest_fast_node = min(current.crowding(node) for node in self._deficit)
+        current = distribution_of(self._current_workers, {**self._peak_topology, **free.topology})
+        on_emptiest_fast_node = min(current.crowding_key(node) for node in self._deficit_by_node)
         return all(
-            _is_fallback(gpu, others_here=current.crowding(node), on_fast_node=on_emptiest_fast_node)
+            _would_prefer_fast_node(gpu, others_here=current.crowding_key(node), on_fast_node=on_emptiest_fast_node)
             for node, gpu in free.small_gpus.items()
         )
 
-    def _is_wait_in_vain(self, search: CapacitySearch, free: FreeNodes, waited_s: float) -> bool:
+    def _should_stop_waiting(self, search: CapacitySearch, free: FreeNodes, waited_s: float) -> bool:
         """Judges the answer to a search for fast GPUs only."""
-        could_fit = bool(free.names) or free.is_busy
+        could_fit = bool(free.names_by_id) or free.has_busy_node
         runs_at_full_speed = free.speed in (None, GPU_SPEED)
-        if not (could_fit and runs_at_full_speed) and not search.avoid:  # a node that is avoided for now may suit
+        if (
+            not (could_fit and runs_at_full_speed) and not search.excluded_nodes
+        ):  # a node that is avoided for now may suit
             return True
-        if free.names or free.swap:  # a fast GPU is free, or an eviction is about to free one
+        if free.names_by_id or free.pending_eviction:  # a fast GPU is free, or an eviction is about to free one
             return False
-        if free.clearable and not self._is_predecessor_gone:  # the update can still free one itself
+        if free.in_place_nodes and not self._is_predecessor_gone:  # the update can still free one itself
             return False
-        return waited_s >= _WAIT_SECONDS
+        return waited_s >= _FAST_GPU_WAIT_SECONDS
 
 
-class CpuGuard:
+class CpuFallbackGuard:
     """Keeps a trial that has failed on a GPU off the nodes without one, where it would pass for healthy.
 
     It applies only if the update replaces a worker on a GPU, and the new model is known to fit a GPU. A first start, or
@@ -206,33 +214,33 @@ class CpuGuard:
     def __init__(self) -> None:
         self._old_gpu_nodes: set[str] = set()
         """The nodes on which an outdated worker has served without falling back to the CPU."""
-        self._has_fitted_gpu = False
+        self._model_fits_gpu = False
         """Some search has said that the new command's model fits a GPU."""
 
     @property
     def replaces_gpu_worker(self) -> bool:
         return bool(self._old_gpu_nodes)
 
-    def follow(self, serving_outdated: Iterable[ObservedWorker]) -> None:
+    def record_old_gpu_nodes(self, serving_outdated: Iterable[ObservedWorker]) -> None:
         for observed in serving_outdated:
             if observed.worker.labels.get(ON_CPU) != "cpu":
                 self._old_gpu_nodes.add(observed.worker.node_id)
 
-    def searched(self, free: FreeNodes) -> None:
+    def handle_search_result(self, free: FreeNodes) -> None:
         if free.speed not in (None, CPU_SPEED):
-            self._has_fitted_gpu = True
+            self._model_fits_gpu = True
 
-    def allowed(self, free: FreeNodes) -> FreeNodes | None:
+    def exclude_cpu_only_nodes(self, free: FreeNodes) -> FreeNodes | None:
         """Returns the answer without the nodes that lack a GPU. Returns None if the model would get only a CPU."""
         # Only a model has the label `ON_CPU`, so the nodes of the old workers may turn out to have no GPU.
-        had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only)
-        if had_no_gpu or not self._has_fitted_gpu:
+        had_no_gpu = self._old_gpu_nodes.issubset(free.cpu_only_nodes)
+        if had_no_gpu or not self._model_fits_gpu:
             return free
-        if free.speed == CPU_SPEED and (free.names or free.is_busy):
+        if free.speed == CPU_SPEED and (free.names_by_id or free.has_busy_node):
             return None
-        with_gpu = {node_id: name for node_id, name in free.names.items() if node_id not in free.cpu_only}
-        return free._replace(names=with_gpu)
+        with_gpu = {node_id: name for node_id, name in free.names_by_id.items() if node_id not in free.cpu_only_nodes}
+        return free._replace(names_by_id=with_gpu)
 
 
-def _on_fast_gpus(workers: Iterable[ObservedWorker]) -> Counter[str]:
+def _fast_gpu_workers_by_node(workers: Iterable[ObservedWorker]) -> Counter[str]:
     return Counter(each.worker.node_id for each in workers if each.gpu and each.speed is SpeedClass.GPU)

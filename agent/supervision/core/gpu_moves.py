@@ -1,4 +1,4 @@
-"""`Mover`: decides when a worker on slow hardware gets a successor on faster hardware. No I/O, and no clock.
+"""`GpuMoveController`: decides when a worker on slow hardware gets a successor on a faster GPU. No I/O, and no clock.
 
 Theory of operation
 -------------------
@@ -48,169 +48,181 @@ from ....capabilities.support.phrases import and_more, exact_time
 from ....capabilities.values.speeds import SpeedClass
 from ...protocol.worker_labels import ON_SMALL_GPU, WHY_ON_CPU
 from .events import ActionOutbox
-from .gpu_affinity import faster_nodes
-from .node_failures import FORGET_SECONDS
-from .node_order import best_preferring_lasting
-from .roles import Role
+from .gpu_affinity import faster_free_nodes
+from .node_failures import FAILURE_EXPIRY_SECONDS
+from .node_order import best_nodes_preferring_permanent
+from .roles import SupervisorRole
 from .values import FreeNodes
-from .worker_sets import ObservedWorker, WorkerSets, occupancy_of
+from .worker_sets import ObservedWorker, WorkerSets, distribution_of
 
 # Seconds for which a GPU must be free before a model moves there. It doubles with each move that fails on that node.
-_FREE_SECONDS = 30
+_MIN_FREE_SECONDS = 30
 # Seconds between two searches for a GPU. In a cluster without one they never end.
-_SEARCH_SECONDS = 5.0
+_SEARCH_INTERVAL_SECONDS = 5.0
 
 
-class _Move(NamedTuple):
+class _RunningMove(NamedTuple):
     node_id: str
     workers_before: int
     """How many workers were on the GPUs of this node when the move began."""
 
 
-class Mover:
+class GpuMoveController:
     """The moves of one supervisor."""
 
-    def __init__(self, role: Role, outbox: ActionOutbox) -> None:
+    def __init__(self, role: SupervisorRole, outbox: ActionOutbox) -> None:
         self._role = role
         self._outbox = outbox
-        self.slow: list[ObservedWorker] = []
+        self.slow_workers: list[ObservedWorker] = []
         """The workers that would move next: all of the slowest class."""
         self.labels: dict[str, str] = {}
         """Tells the cluster why they have not moved."""
-        self._is_watching = False
+        self._is_searching = False
         """This supervisor searches for a faster GPU."""
-        self._may_begin = False
+        self._may_begin_move = False
         """The service is complete and quiet, so that a move would disturb nothing."""
-        self._search_at = -math.inf
+        self._next_search_at = -math.inf
         """When the next search is due."""
         self._free_since: dict[str, float] = {}
         """By node, since when each search has found it free."""
-        self._move: _Move | None = None
+        self._move: _RunningMove | None = None
         """The move that is under way."""
-        self._failures = Counter[str]()
+        self._failed_moves_by_node = Counter[str]()
         """By node, the moves that have failed in a row."""
 
     @property
     def needs_fast_gpu(self) -> bool:
         """True if the slow workers are on small GPUs. Otherwise they are on CPUs, and any GPU will do."""
-        return any(observed.speed is SpeedClass.SMALL_GPU for observed in self.slow)
+        return any(observed.speed is SpeedClass.SMALL_GPU for observed in self.slow_workers)
 
     @property
     def is_moving(self) -> bool:
         return self._move is not None
 
     @property
-    def next_search(self) -> float:
-        if self._is_watching:
-            return self._search_at
+    def next_search_at(self) -> float:
+        if self._is_searching:
+            return self._next_search_at
         return math.inf
 
-    def follow(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
+    def update_from_workers(self, sets: WorkerSets, *, has_starts: bool, may_stop: bool, is_on_demand: bool) -> None:
         """Takes the workers of one view. `may_stop`: no worker is in doubt, so one could be stopped."""
         role = self._role
-        self.slow = _slowest(sets.current)
-        is_settled = not has_starts and all(observed.is_proven or observed in self.slow for observed in sets.current)
+        self.slow_workers = _slowest_workers(sets.current)
+        is_settled = not has_starts and all(
+            observed.is_stable or observed in self.slow_workers for observed in sets.current
+        )
         if is_settled:
-            self._judge_move(sets)
+            self._record_move_result(sets)
         is_complete = len(sets.current) == role.count and not sets.stopping
-        self._may_begin = is_settled and is_complete and may_stop
+        self._may_begin_move = is_settled and is_complete and may_stop
 
         if is_on_demand:  # its next wake tries a GPU anyway, so a move is not worth downtime, or a load for nobody
-            self.slow = [observed for observed in self.slow if observed.is_used_again and not role.stops_first]
-        older_node = role.support.no_moves_on
-        if not self.slow or not self._is_in_charge(sets):
-            self._is_watching = False
+            self.slow_workers = [
+                observed for observed in self.slow_workers if observed.has_repeat_use and not role.stops_first
+            ]
+        older_node = role.common_features.node_lacking_moves
+        if not self.slow_workers or not self._may_move_workers(sets):
+            self._is_searching = False
             self.labels = {}
         elif older_node and not self.needs_fast_gpu:
-            self._is_watching = False
-            self._explain(f"the supervisor on {older_node} has an earlier release, and would undo a move")
-        else:  # from a small GPU, `choose` holds the move back for such a release, but names the free card
-            self._is_watching = True
+            self._is_searching = False
+            self._report_move_status(f"the supervisor on {older_node} has an earlier release, and would undo a move")
+        else:  # from a small GPU, `choose_move_target` holds the move back for such a release, but names the free card
+            self._is_searching = True
 
-    def _is_in_charge(self, sets: WorkerSets) -> bool:
+    def _may_move_workers(self, sets: WorkerSets) -> bool:
         role = self._role
         if not role.is_active or role.is_outdated:
             return False
-        if role.revision.is_trial or sets.outdated:  # an update comes first
+        if role.revision.is_canary or sets.outdated:  # an update comes first
             return False
         # Without --update, this supervisor's command must not replace another one.
-        return all(role.is_like_own(observed.revision) for observed in self.slow)
+        return all(role.matches_own_revision(observed.revision) for observed in self.slow_workers)
 
-    def _judge_move(self, sets: WorkerSets) -> None:
+    def _record_move_result(self, sets: WorkerSets) -> None:
         if self._move is None:
             return
         node = self._move.node_id
-        if _on_gpus_of(node, sets) > self._move.workers_before:
-            del self._failures[node]
+        if _gpu_worker_count(node, sets) > self._move.workers_before:
+            del self._failed_moves_by_node[node]
         else:
-            self._failures[node] += 1
+            self._failed_moves_by_node[node] += 1
             self._free_since.pop(node, None)
         self._move = None
 
-    def choose(self, free: FreeNodes, sets: WorkerSets, failed: Collection[str], now: float) -> str | None:
+    def choose_move_target(
+        self, free: FreeNodes, sets: WorkerSets, failed_nodes: Collection[str], now: float
+    ) -> str | None:
         """Takes the nodes with a free GPU. Returns the id of the one to move to, if it is time for that.
 
-        `failed`: the nodes on which workers of the service have failed within 30 minutes.
+        `failed_nodes`: the nodes on which workers of the service have failed within 30 minutes.
         """
-        nodes = faster_nodes(self.slow, sets, free, failed)
-        if self.needs_fast_gpu and free.sleeper:
+        nodes = faster_free_nodes(self.slow_workers, sets, free, failed_nodes)
+        if self.needs_fast_gpu and free.sleeping_service:
             # The GPU does not count as free. That service is unlisted for a moment whenever its supervisor restarts.
             self._free_since = {}
-        self._note_free(nodes, now)
+        self._record_free_nodes(nodes, now)
         if self.is_moving or len(sets.current) > self._role.count:
             return None
         if not nodes and self.needs_fast_gpu:  # a small GPU may be the best that there is, which needs no remark
             self.labels = {}
             return None
         if not nodes:
-            self._explain(free.why_none)
+            self._report_move_status(free.no_capacity_reason)
             return None
-        due = [node for node in nodes if now >= self._free_since[node] + self._backoff(node)]
-        on_gpus = occupancy_of([each for each in sets.current if each.speed > SpeedClass.OFFLOAD], free.sites)
+        due = [node for node in nodes if now >= self._free_since[node] + self._required_free_seconds(node)]
+        on_gpus = distribution_of([each for each in sets.current if each.speed > SpeedClass.OFFLOAD], free.topology)
 
         def rank_by_rules(node: str) -> tuple[float, ...]:
-            in_domain, dislike, _ = on_gpus.crowding(node)
-            return self._backoff(node), in_domain, dislike
+            in_domain, dislike, _ = on_gpus.crowding_key(node)
+            return self._required_free_seconds(node), in_domain, dislike
 
-        best = min(best_preferring_lasting(due or nodes, rank_by_rules, free), key=on_gpus.crowding)
-        name = free.names[best]
+        best = min(best_nodes_preferring_permanent(due or nodes, rank_by_rules, free), key=on_gpus.crowding_key)
+        name = free.names_by_id[best]
         advice = "to move there, restart the service (--restart)"
-        if self.needs_fast_gpu and free.sleeper:
-            self._explain(f"a faster GPU is free on {name}, but {free.sleeper} may need it when it wakes; {advice}")
+        if self.needs_fast_gpu and free.sleeping_service:
+            self._report_move_status(
+                f"a faster GPU is free on {name}, but {free.sleeping_service} may need it when it wakes; {advice}"
+            )
             return None
-        if self.needs_fast_gpu and not self._role.support.leaves_small_gpus:
-            self._explain(f"a faster GPU is free on {name}; {advice}")
+        if self.needs_fast_gpu and not self._role.common_features.moves_off_small_gpus:
+            self._report_move_status(f"a faster GPU is free on {name}; {advice}")
             return None
-        if not due or not self._may_begin:
+        if not due or not self._may_begin_move:
             plan = f"it moves to {name}"
-            if self._failures[best]:
+            if self._failed_moves_by_node[best]:
                 plan = f"a move to {name} has failed; the next comes"
-            self._explain(f"{plan} when a GPU there has been free for {exact_time(self._backoff(best))}")
+            self._report_move_status(
+                f"{plan} when a GPU there has been free for {exact_time(self._required_free_seconds(best))}"
+            )
             return None
-        self._move = _Move(best, workers_before=_on_gpus_of(best, sets))
-        self._explain(f"it is moving to a GPU of {name}")
+        self._move = _RunningMove(best, workers_before=_gpu_worker_count(best, sets))
+        self._report_move_status(f"it is moving to a GPU of {name}")
         return best
 
-    def _note_free(self, nodes: Sequence[str], now: float) -> None:
-        if now >= self._search_at + _SEARCH_SECONDS:  # a search was skipped, so the nodes may have been busy meanwhile
+    def _record_free_nodes(self, nodes: Sequence[str], now: float) -> None:
+        if (
+            now >= self._next_search_at + _SEARCH_INTERVAL_SECONDS
+        ):  # a search was skipped, so the nodes may have been busy meanwhile
             self._free_since = {}
         self._free_since = {node: self._free_since.get(node, now) for node in nodes}
-        self._search_at = now + _SEARCH_SECONDS
+        self._next_search_at = now + _SEARCH_INTERVAL_SECONDS
 
-    def _backoff(self, node: str) -> int:
+    def _required_free_seconds(self, node: str) -> int:
         """Returns the seconds for which a node must be free before a move."""
-        seconds = _FREE_SECONDS * 2 ** self._failures[node]
+        seconds = _MIN_FREE_SECONDS * 2 ** self._failed_moves_by_node[node]
         if self._role.stops_first:  # each failed move means downtime, so there is no limit
             return seconds
-        return min(seconds, FORGET_SECONDS)
+        return min(seconds, FAILURE_EXPIRY_SECONDS)
 
-    def _explain(self, why: str) -> None:
+    def _report_move_status(self, why: str) -> None:
         """Sets the labels, and logs each new reason."""
         if not why:
             self.labels = {}
             return
         if self.needs_fast_gpu:
-            nodes = sorted({observed.worker.node for observed in self.slow})
+            nodes = sorted({observed.worker.node for observed in self.slow_workers})
             text = f"it runs on the small GPU of {and_more(nodes[:2], len(nodes))}: {why}"
             labels = {ON_SMALL_GPU: text}
         else:
@@ -221,7 +233,7 @@ class Mover:
         self.labels = labels
 
 
-def _slowest(workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
+def _slowest_workers(workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
     """Returns the workers of the slowest class; none if all are on fast GPUs."""
     slowest = min((observed.speed for observed in workers), default=SpeedClass.GPU)
     if slowest is SpeedClass.GPU:
@@ -229,5 +241,5 @@ def _slowest(workers: Sequence[ObservedWorker]) -> list[ObservedWorker]:
     return [observed for observed in workers if observed.speed is slowest]
 
 
-def _on_gpus_of(node_id: str, sets: WorkerSets) -> int:
+def _gpu_worker_count(node_id: str, sets: WorkerSets) -> int:
     return sum(observed.worker.node_id == node_id and observed.speed > SpeedClass.OFFLOAD for observed in sets.current)

@@ -1,10 +1,10 @@
-"""`ClusterContact`: decides how much of its node's view a supervisor may act on. No I/O, and no clock.
+"""`IsolationTracker`: decides how much of its node's view a supervisor may act on. No I/O, and no clock.
 
 A node that hears no other node cannot tell the death of all others from its own cut cable. In the first case the
 service needs new workers here. In the second, the workers elsewhere still serve, and must be left alone. So an isolated
 supervisor first waits, and then looks after its own node only.
 
-    BLIND --a view with other nodes--> LISTENING --0.5 s--> CONNECTED
+  NO_VIEW --a view with other nodes--> LISTENING --0.5 s--> CONNECTED
       |                                 |     ^                 |
       |                  no other node  |     |  another node   |  no other node
       |                                 v     |                 |
@@ -12,15 +12,15 @@ supervisor first waits, and then looks after its own node only.
                                         |
                                         +--10 s--> ALONE --another node--> LISTENING
 
-A supervisor begins BLIND, and returns there from any state when its agent does not answer. It acts only while it is
-CONNECTED, on the whole view, or ALONE, on the workers and supervisors of its own node. A cluster that has only ever had
-one node is not isolated.
+A supervisor begins in NO_VIEW, and returns there from any state when its agent does not answer. It acts only while it
+is CONNECTED, on the whole view, or ALONE, on the workers and supervisors of its own node. A cluster that has only ever
+had one node is not isolated.
 
 Example: the count is 2, with a worker on each of `a` and `b`. The supervisor runs on `a`, whose cable is cut. The
 times count from when the agent on `a` has noticed that, which takes a few seconds.
 
     time    state      the supervisor
-    0 s     CUT_OFF    logs that it is paused; `Supervision` withdraws the starts on other nodes
+    0 s     CUT_OFF    logs that it is paused; `Reconciler` withdraws the starts on other nodes
     10 s    ALONE      counts only the worker on a, and starts a second worker there if a has the capacity
     60 s    LISTENING  sees the three workers, because the cable is back, but does nothing yet
     60.5 s  CONNECTED  acts on the whole view, and stops one worker as a surplus 2 s later
@@ -31,27 +31,27 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 
-from .events import ActionOutbox, warning
-from .values import LISTEN_SECONDS, NodeClosure, WorkersView
+from .events import ActionOutbox, warning_event
+from .values import PEER_DISCOVERY_SECONDS, NodeUnavailability, ServiceView
 
 # Seconds of isolation after which a node looks after itself. Most cuts are shorter.
-_ALONE_SECONDS = 10.0
+_ISOLATION_TIMEOUT_SECONDS = 10.0
 
 
 class _ContactState(enum.Enum):
-    BLIND = "there is no view"
+    NO_VIEW = "there is no view"
     LISTENING = "the view has other nodes, but their supervisors may not be listed yet"
     CONNECTED = "the view is trusted"
     CUT_OFF = "no other node is reachable, perhaps only for a moment"
     ALONE = "no other node has been reachable for 10 s"
 
 
-class ClusterContact:
+class IsolationTracker:
     """The contact of one supervisor with its cluster."""
 
     def __init__(self, outbox: ActionOutbox) -> None:
         self._outbox = outbox
-        self._state = _ContactState.BLIND
+        self._state = _ContactState.NO_VIEW
         self._isolated_on: str | None = None
         """The id of the own node while the state is CUT_OFF or ALONE."""
         self._changed_at = 0.0
@@ -59,49 +59,50 @@ class ClusterContact:
         self._was_connected = False
         """The state has been CONNECTED before. This only chooses the words of the log."""
 
-    def lose_view(self, reason: str) -> None:
-        self._state = _ContactState.BLIND
-        self._warn(f"is paused: {reason}")
+    def handle_view_unavailable(self, reason: str) -> None:
+        self._state = _ContactState.NO_VIEW
+        self._warn_once(f"is paused: {reason}")
 
-    def is_changed_by(self, view: WorkersView) -> bool:
-        """Returns True for the first view after BLIND, and for a view that begins or ends an isolation."""
-        return self._state is _ContactState.BLIND or view.isolated_on != self._isolated_on
+    def has_connectivity_changed(self, view: ServiceView) -> bool:
+        """Returns True for the first view after NO_VIEW, and for a view that begins or ends an isolation."""
+        return self._state is _ContactState.NO_VIEW or view.isolated_node_id != self._isolated_on
 
-    def follow(self, view: WorkersView, now: float) -> None:
-        if self.is_changed_by(view):
-            self._isolated_on = view.isolated_on
+    def update_from_view(self, view: ServiceView, now: float) -> None:
+        if self.has_connectivity_changed(view):
+            self._isolated_on = view.isolated_node_id
             self._changed_at = now
         unchanged_s = now - self._changed_at
 
-        if view.isolated_on is None:
-            if unchanged_s < LISTEN_SECONDS:
+        if view.isolated_node_id is None:
+            if unchanged_s < PEER_DISCOVERY_SECONDS:
                 self._state = _ContactState.LISTENING
             else:
-                self._connect()
-        elif unchanged_s < _ALONE_SECONDS:
+                self._become_connected()
+        elif unchanged_s < _ISOLATION_TIMEOUT_SECONDS:
             self._state = _ContactState.CUT_OFF
-            self._warn("is paused: this node cannot reach any other node")
+            self._warn_once("is paused: this node cannot reach any other node")
         else:
             self._state = _ContactState.ALONE
-            self._warn("manages only this node's workers until another node is reachable again")
+            self._warn_once("manages only this node's workers until another node is reachable again")
 
-    def trusted_part(self, view: WorkersView, worker_nodes: Iterable[str]) -> WorkersView | None:
+    def trusted_view(self, view: ServiceView, worker_nodes: Iterable[str]) -> ServiceView | None:
         """Returns the part of the view to act on, if any. `worker_nodes`: the nodes of the workers followed so far."""
         if self._state is _ContactState.CONNECTED:
             return view
         if self._state is not _ContactState.ALONE:
             return None
         here = self._isolated_on
-        # `closed` gives the reason why a node takes no work. Without it, a lost worker would count as a crash.
-        unreachable = {node: NodeClosure.OUT_OF_REACH for node in worker_nodes if node != here}
+        # `unavailable_nodes` gives the reason why a node takes no work. Without it, a lost worker would count as a
+        # crash.
+        unreachable = {node: NodeUnavailability.UNREACHABLE for node in worker_nodes if node != here}
         return view._replace(
             workers=[each for each in view.workers if each.node_id == here],
             supervisors=[each for each in view.supervisors if each.node_id == here],
-            closed={**view.closed, **unreachable},
+            unavailable_nodes={**view.unavailable_nodes, **unreachable},
         )
 
-    def _connect(self) -> None:
-        had_warned = self._outbox.forget("contact")
+    def _become_connected(self) -> None:
+        had_warned = self._outbox.reset_topic("contact")
         if had_warned and self._was_connected:
             self._outbox.log("sees the cluster again")
         elif had_warned:
@@ -109,5 +110,5 @@ class ClusterContact:
         self._state = _ContactState.CONNECTED
         self._was_connected = True
 
-    def _warn(self, text: str) -> None:
-        self._outbox.once("contact", warning(text))
+    def _warn_once(self, text: str) -> None:
+        self._outbox.log_if_changed("contact", warning_event(text))

@@ -1,4 +1,4 @@
-"""`Tries`: chooses the nodes for the next load of an on-demand model, after loads that have exited.
+"""`LoadAttemptSelector`: chooses the nodes for the next load of an on-demand model, after loads that have exited.
 
 A failed load says little about the next one. The node may lack the model's file or its engine, or the memory estimate
 may be too low for a shared GPU. So the request stays held, and the model is tried elsewhere. No I/O, and no clock.
@@ -10,9 +10,10 @@ other services. All nodes are named by id.
 Choosing a try
 --------------
 
-`_in_order` lists the possible tries, the preferred one first. `best` is the first of the fastest. Only a search can
-tell if a try has a node, and how fast the model would run there. So the caller searches for `best`, reports the answer
-to `searched`, and repeats that until `best` stays the same. During these searches, each try is in one of three states:
+`_attempts_by_preference` lists the possible tries, the preferred one first. `best_attempt` is the first of the fastest.
+Only a search can tell if a try has a node, and how fast the model would run there. So the caller searches for
+`best_attempt`, reports the answer to `handle_search_result`, and repeats that until `best_attempt` stays the same.
+During these searches, each try is in one of three states:
 
     unsearched --a node fits, now or after a wait--> ranked by its speed
         |                                                |
@@ -26,7 +27,7 @@ Two rules protect the neighbours from a model that cannot load:
 
 - After two tries of a round have evicted a neighbour, the round leaves out all nodes with neighbours.
 - If the model has failed twice in a row on a node, and loads elsewhere, it may only take free capacity there. While
-  that node has none, the tries leave it out (`spared`).
+  that node has none, the tries leave it out (`protected_nodes`).
 
 What is remembered
 ------------------
@@ -35,7 +36,7 @@ What is remembered
     the answers to the searches         the next load has ended, or a new request arrives
     the evictions and the try alone     the round ends
     the nodes that have been tried      the model loads, or a later round finds no untried node
-    the failed loads of each node       a worker proves itself there, or 30 minutes after the latest (`FailureMemory`)
+    the failed loads of each node       a worker proves itself there, or 30 minutes after the latest (`node_failures`)
     where and how the model has loaded  the supervisor exits
 
 Example: `a` has a GPU with a neighbour, `b` has a free GPU, and `c` has only a CPU. The model's file is missing on `b`,
@@ -56,213 +57,215 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from .node_failures import FailureMemory
+from .node_failures import NodeFailureTracker
 from .values import CPU_SPEED, GPU_SPEED, CapacitySearch, FreeNodes
 
 # Limit of the tries in one round that evict. Without it, a wrong command would unload a model on each node.
-_MOST_EVICTIONS = 2
+_MAX_EVICTIONS_PER_ROUND = 2
 # Number of loads with the same outcome that rule out chance.
-_CONCLUSIVE = 2
+_CONCLUSIVE_LOAD_COUNT = 2
 
 
-class Try(NamedTuple):
-    """The nodes for one load: `only` this one, or any but those to `avoid`."""
+class LoadAttempt(NamedTuple):
+    """The nodes for one load: `only_node`, or any but the `excluded_nodes`."""
 
-    avoid: frozenset[str] = frozenset()
-    only: str | None = None
-    alone: bool = False
+    excluded_nodes: frozenset[str] = frozenset()
+    only_node: str | None = None
+    needs_exclusive_gpu: bool = False
     """The worker shares its GPU with no neighbour."""
-    is_patient: bool = False
+    waits_behind_jobs: bool = False
     """The start waits even behind a job."""
     needs_free_node: bool = False
     """The try is not worth an eviction or a wait."""
 
-    def allows(self, node_id: str) -> bool:
-        return node_id not in self.avoid and self.only in (None, node_id)
+    def allows_node(self, node_id: str) -> bool:
+        return node_id not in self.excluded_nodes and self.only_node in (None, node_id)
 
-    def narrowed(self, search: CapacitySearch) -> CapacitySearch:
+    def restrict_search(self, search: CapacitySearch) -> CapacitySearch:
         """Returns the search for the nodes that both this try and the search allow."""
-        avoid = self.avoid.union(search.avoid)
+        avoid = self.excluded_nodes.union(search.excluded_nodes)
         # An isolated supervisor searches only its own node. A try for another node must then find nothing.
-        if search.only and self.only not in (None, search.only):
-            avoid |= {search.only}
+        if search.only_node and self.only_node not in (None, search.only_node):
+            avoid |= {search.only_node}
         return search._replace(
-            avoid=tuple(sorted(avoid)),
-            only=search.only or self.only,
-            clearable=tuple(filter(self.allows, search.clearable)),
-            alone=self.alone,
+            excluded_nodes=tuple(sorted(avoid)),
+            only_node=search.only_node or self.only_node,
+            in_place_candidates=tuple(filter(self.allows_node, search.in_place_candidates)),
+            needs_exclusive_gpu=self.needs_exclusive_gpu,
         )
 
 
 @dataclass
-class _Searches:
+class _SearchResults:
     """The answers to all searches for the coming load."""
 
-    speeds: dict[Try, int] = field(default_factory=dict[Try, int])
+    speeds: dict[LoadAttempt, int] = field(default_factory=dict[LoadAttempt, int])
     """For each try that has been searched, the model's speed on the best of its nodes."""
-    skipped: set[Try] = field(default_factory=set[Try])
+    skipped: set[LoadAttempt] = field(default_factory=set[LoadAttempt])
     """The tries that have no node, or that a job has blocked."""
     neighbours: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     """By node, the claim ids of all neighbours that any of the searches has seen."""
-    spared: set[str] = field(default_factory=set[str])
+    protected_nodes: set[str] = field(default_factory=set[str])
     """The nodes without free capacity on which the model keeps failing, while it loads elsewhere."""
 
 
 class _LatestSearch(NamedTuple):
     """The latest search. The last one before a load is for the try that is then made, so it describes that load."""
 
-    was_alone: bool = False
+    was_exclusive: bool = False
     was_estimated_for_gpu: bool = False
     """The model's GPU memory is shoal's estimate, and so may be too low. An amount that the user has stated is not."""
     nodes_with_neighbours: frozenset[str] = frozenset()
 
 
-class Tries:
+class LoadAttemptSelector:
     """The tries of one service."""
 
-    def __init__(self, failures: FailureMemory) -> None:
+    def __init__(self, failures: NodeFailureTracker) -> None:
         self._failures = failures
-        self._loaded_on: str | None = None
+        self._last_loaded_node: str | None = None
         """The node on which the model last loaded. None if it never has, or if that node no longer suits."""
-        self._loaded_alone: set[str] = set()
+        self._exclusive_instances: set[str] = set()
         """The instances of the latest workers, as long as each had its GPU to itself."""
-        self._tried: set[str] = set()
-        """The nodes that have failed since the model last loaded anywhere, or since `start_over`."""
-        self._to_try_alone: list[str] = []
+        self._tried_nodes: set[str] = set()
+        """The nodes that have failed since the model last loaded anywhere, or since `reset_tried_nodes`."""
+        self._nodes_to_try_exclusively: list[str] = []
         """The tried nodes on which the model failed beside neighbours, in the order of their tries."""
-        self._evictions = 0
+        self._eviction_count = 0
         """The number of failed tries in this round that have evicted a neighbour."""
-        self._has_failed_alone = False
+        self._has_exclusive_attempt_failed = False
         """A try of this round has failed although it had the GPU to itself."""
-        self._searches = _Searches()
+        self._search_results = _SearchResults()
         self._latest_search = _LatestSearch()
 
     @property
-    def best(self) -> Try | None:
+    def best_attempt(self) -> LoadAttempt | None:
         """The first of the fastest tries; None if none is left. A try counts as fast until a search says otherwise."""
-        searches = self._searches
-        protected = set(searches.spared)
-        if self._evictions >= _MOST_EVICTIONS:
+        searches = self._search_results
+        protected = set(searches.protected_nodes)
+        if self._eviction_count >= _MAX_EVICTIONS_PER_ROUND:
             protected |= self._latest_search.nodes_with_neighbours
         # A try that leaves out a further node is another try, and so gets a search of its own.
-        tries = [each._replace(avoid=each.avoid | protected) for each in self._in_order()]
+        tries = [
+            each._replace(excluded_nodes=each.excluded_nodes | protected) for each in self._attempts_by_preference()
+        ]
         left = [each for each in tries if each not in searches.skipped]
         return max(left, key=lambda each: searches.speeds.get(each, GPU_SPEED), default=None)
 
     @property
-    def _has_good_node(self) -> bool:
+    def _has_known_good_node(self) -> bool:
         """True if the model has loaded on some node, and has not failed there since."""
-        return self._loaded_on is not None and self._loaded_on not in self._tried
+        return self._last_loaded_node is not None and self._last_loaded_node not in self._tried_nodes
 
-    def _in_order(self) -> Iterator[Try]:
+    def _attempts_by_preference(self) -> Iterator[LoadAttempt]:
         """Yields the possible tries, the preferred one first."""
-        alone = len(self._loaded_alone) >= _CONCLUSIVE
-        tried = frozenset(self._tried)
-        failed = self._failures.failed_nodes() | tried
-        crashed = frozenset(self._failures.blamed_nodes())
-        may_return = bool(tried) and self._has_good_node
+        alone = len(self._exclusive_instances) >= _CONCLUSIVE_LOAD_COUNT
+        tried = frozenset(self._tried_nodes)
+        failed = self._failures.nodes_with_failed_loads() | tried
+        crashed = frozenset(self._failures.penalized_nodes())
+        may_return = bool(tried) and self._has_known_good_node
 
         # 1. After a failure elsewhere, the node on which the model last loaded.
         if may_return:
-            yield Try(only=self._loaded_on, alone=alone)
+            yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=alone)
         # 2. A node on which no worker has recently crashed after its load. The node must be free, because a user's
         #    cancel looks like such a crash.
         if crashed:
-            yield Try(avoid=crashed | failed, alone=alone, needs_free_node=True)
-            yield Try(avoid=crashed | tried, alone=alone, needs_free_node=True)
+            yield LoadAttempt(excluded_nodes=crashed | failed, needs_exclusive_gpu=alone, needs_free_node=True)
+            yield LoadAttempt(excluded_nodes=crashed | tried, needs_exclusive_gpu=alone, needs_free_node=True)
         # 3. A node on which no failed load is remembered.
         if failed != tried:
-            yield Try(avoid=failed, alone=alone)
+            yield LoadAttempt(excluded_nodes=failed, needs_exclusive_gpu=alone)
         # 4. Any node that has not been tried. After a failure, a wait behind a job would hide that failure.
-        yield Try(avoid=tried, alone=alone, is_patient=not tried)
+        yield LoadAttempt(excluded_nodes=tried, needs_exclusive_gpu=alone, waits_behind_jobs=not tried)
         # 5. A node on which the model failed beside neighbours, now with the GPU to itself. A round has one such try.
-        if not self._has_failed_alone:
-            for node_id in self._to_try_alone:
-                yield Try(only=node_id, alone=True)
+        if not self._has_exclusive_attempt_failed:
+            for node_id in self._nodes_to_try_exclusively:
+                yield LoadAttempt(only_node=node_id, needs_exclusive_gpu=True)
         # 6. The node of step 1, even behind a job. The model loads there, so a wait is better than a backoff.
         if may_return:
-            yield Try(only=self._loaded_on, alone=alone, is_patient=True)
+            yield LoadAttempt(only_node=self._last_loaded_node, needs_exclusive_gpu=alone, waits_behind_jobs=True)
 
-    def searched(self, asked: Try, free: FreeNodes, *, is_blocked: bool) -> None:
+    def handle_search_result(self, attempt: LoadAttempt, free: FreeNodes, *, is_blocked: bool) -> None:
         """Takes the answer to the search for a try. `is_blocked`: its start has waited for a job for too long."""
-        self._remember_answer(asked, free)
-        if self._has_good_node:
-            self._spare_failing_nodes(asked, free)
+        self._record_search_result(attempt, free)
+        if self._has_known_good_node:
+            self._protect_failing_nodes(attempt, free)
 
-        is_worth_waiting = free.is_busy and not asked.needs_free_node
-        has_node = bool(free.names) or is_worth_waiting
-        if has_node and (asked.is_patient or not is_blocked):
+        is_worth_waiting = free.has_busy_node and not attempt.needs_free_node
+        has_node = bool(free.names_by_id) or is_worth_waiting
+        if has_node and (attempt.waits_behind_jobs or not is_blocked):
             return
-        is_first_try_on_all_nodes = asked.is_patient and not self._tried
+        is_first_try_on_all_nodes = attempt.waits_behind_jobs and not self._tried_nodes
         if not is_first_try_on_all_nodes:
-            self._searches.skipped.add(asked)
-        elif self._searches.spared:
+            self._search_results.skipped.add(attempt)
+        elif self._search_results.protected_nodes:
             # Only spared nodes are left. So the model no longer loads elsewhere, and may evict there again.
-            self._loaded_on = None
-            self._searches.spared.clear()
+            self._last_loaded_node = None
+            self._search_results.protected_nodes.clear()
 
-    def _remember_answer(self, asked: Try, free: FreeNodes) -> None:
+    def _record_search_result(self, attempt: LoadAttempt, free: FreeNodes) -> None:
         self._latest_search = _LatestSearch(
-            was_alone=asked.alone,
+            was_exclusive=attempt.needs_exclusive_gpu,
             was_estimated_for_gpu=free.speed not in (None, CPU_SPEED),
             nodes_with_neighbours=frozenset(free.neighbours),
         )
-        self._searches.speeds[asked] = GPU_SPEED if free.speed is None else free.speed
+        self._search_results.speeds[attempt] = GPU_SPEED if free.speed is None else free.speed
         for node_id, claim_ids in free.neighbours.items():
-            self._searches.neighbours.setdefault(node_id, set()).update(claim_ids)
+            self._search_results.neighbours.setdefault(node_id, set()).update(claim_ids)
 
-    def _spare_failing_nodes(self, asked: Try, free: FreeNodes) -> None:
+    def _protect_failing_nodes(self, attempt: LoadAttempt, free: FreeNodes) -> None:
         """Spares each node of this try on which the model keeps failing, unless it could load there without harm."""
-        harmless = set(free.names)
-        if asked.alone:  # it would evict the neighbours even where capacity is free
+        harmless = set(free.names_by_id)
+        if attempt.needs_exclusive_gpu:  # it would evict the neighbours even where capacity is free
             harmless.difference_update(free.neighbours)
-        for node_id in self._failures.failed_nodes(times=_CONCLUSIVE):
-            if asked.allows(node_id) and node_id != self._loaded_on and node_id not in harmless:
-                self._searches.spared.add(node_id)
+        for node_id in self._failures.nodes_with_failed_loads(at_least=_CONCLUSIVE_LOAD_COUNT):
+            if attempt.allows_node(node_id) and node_id != self._last_loaded_node and node_id not in harmless:
+                self._search_results.protected_nodes.add(node_id)
 
-    def forget_searches(self) -> None:
+    def clear_search_results(self) -> None:
         """Makes each try unsearched again, because the answers are out of date."""
-        self._searches = _Searches()
+        self._search_results = _SearchResults()
 
-    def failed(self, node_id: str, neighbours: frozenset[str]) -> None:
+    def record_failed_load(self, node_id: str, neighbours: frozenset[str]) -> None:
         """Notes a failed load. `neighbours`: the claim ids of those that the node still has."""
         # No node reports whom a load has evicted. So a neighbour that has gone since the searches counts as evicted.
-        evicted = self._searches.neighbours.get(node_id, set()) - neighbours
+        evicted = self._search_results.neighbours.get(node_id, set()) - neighbours
         if evicted:
-            self._evictions += 1
+            self._eviction_count += 1
 
         load = self._latest_search
-        if node_id in self._to_try_alone:
-            self._to_try_alone.remove(node_id)
-        if load.was_alone:
-            self._has_failed_alone = True
+        if node_id in self._nodes_to_try_exclusively:
+            self._nodes_to_try_exclusively.remove(node_id)
+        if load.was_exclusive:
+            self._has_exclusive_attempt_failed = True
         elif neighbours and load.was_estimated_for_gpu:
-            if node_id == self._loaded_on:  # that node is known to have the model's file and its engine
-                self._to_try_alone.insert(0, node_id)
+            if node_id == self._last_loaded_node:  # that node is known to have the model's file and its engine
+                self._nodes_to_try_exclusively.insert(0, node_id)
             else:
-                self._to_try_alone.append(node_id)
+                self._nodes_to_try_exclusively.append(node_id)
 
-        self._tried.add(node_id)
-        self.forget_searches()
+        self._tried_nodes.add(node_id)
+        self.clear_search_results()
 
-    def loaded(self, node_id: str, instance: str, *, is_alone: bool) -> None:
+    def record_successful_load(self, node_id: str, instance: str, *, has_exclusive_gpu: bool) -> None:
         """Notes a worker that has become ready, whichever supervisor has started it."""
-        self._loaded_on = node_id
-        if not is_alone:
-            self._loaded_alone.clear()
-        elif len(self._loaded_alone) < _CONCLUSIVE:
-            self._loaded_alone.add(instance)
-        self.start_over()
+        self._last_loaded_node = node_id
+        if not has_exclusive_gpu:
+            self._exclusive_instances.clear()
+        elif len(self._exclusive_instances) < _CONCLUSIVE_LOAD_COUNT:
+            self._exclusive_instances.add(instance)
+        self.reset_tried_nodes()
         self.end_round()
 
     def end_round(self) -> None:
         """Renews the limits of a round. The tried nodes stay so, and the next round begins with the others."""
-        self._evictions = 0
-        self._has_failed_alone = False
-        self.forget_searches()
+        self._eviction_count = 0
+        self._has_exclusive_attempt_failed = False
+        self.clear_search_results()
 
-    def start_over(self) -> None:
+    def reset_tried_nodes(self) -> None:
         """Gives each node another try."""
-        self._tried.clear()
-        self._to_try_alone.clear()
-        self.forget_searches()
+        self._tried_nodes.clear()
+        self._nodes_to_try_exclusively.clear()
+        self.clear_search_results()

@@ -1,4 +1,4 @@
-"""`Waker`: says when an on-demand service needs its worker, backs off after failed loads, and names the `Phase`.
+"""`OnDemandController`: says when a service needs its worker, backs off after failed loads, and names the `Phase`.
 
 The supervisor only starts the worker. Its node stops it when it is idle or evicted (`node/claims/eviction`), so that
 needs no supervisor. Such a stop is no failure. No I/O, and no clock.
@@ -30,7 +30,7 @@ ordinary workers, because each try may evict a model that works. Each failed rou
 there is one, which is given up after two.
 
 Two timers run beside the round. `_VanishedWorker` delays the next start until the cause of a loss is known.
-`_StartWait` tells a start that makes progress from one that is blocked.
+`_StartProgress` tells a start that makes progress from one that is blocked.
 
 Each round takes a node that has not been tried since the model last loaded. Once all have been, that list starts over.
 
@@ -57,23 +57,23 @@ from typing import TYPE_CHECKING
 from ....capabilities.support.phrases import exact_time
 from ...protocol.on_demand import ALONE, LOAD_FAILED, DemandState, Phase, demand_state
 from ...protocol.worker_labels import COUNT, IDLE, MISTAKE
-from .load_attempts import Tries, Try
-from .node_failures import FailureMemory
-from .roles import Role
-from .values import CapacitySearch, FreeNodes, Revision, StartFailure, WorkersView
+from .load_attempts import LoadAttempt, LoadAttemptSelector
+from .node_failures import NodeFailureTracker
+from .roles import SupervisorRole
+from .values import CapacitySearch, FreeNodes, Revision, ServiceView, StartFailure
 from .worker_sets import ObservedWorker, WorkerSets
 
 if TYPE_CHECKING:
     from ...client.values import Label, Worker
 
 # Bounds in seconds of the backoff, which doubles with each failed round.
-_FIRST_BACKOFF = 10
-_LONGEST_BACKOFF = 600
+_INITIAL_BACKOFF_SECONDS = 10
+_MAX_BACKOFF_SECONDS = 600
 # Seconds for which no worker is started after an unproven one has vanished.
-_CAUSE_SECONDS = 2.0
+_JOB_RESULT_WAIT_SECONDS = 2.0
 # Seconds for which a start may wait for something other than an eviction before it counts as blocked. A login and the
 # moment between a grant and its worker look like that too.
-_BLOCKED_SECONDS = 10.0
+_BLOCKED_AFTER_SECONDS = 10.0
 
 
 class _FirstTry:
@@ -110,18 +110,18 @@ class _VanishedWorker:
     def delays_start(self, now: float) -> bool:
         return now < self._delay_until
 
-    def await_result(self, observed: ObservedWorker, now: float) -> None:
+    def expect_job_result(self, observed: ObservedWorker, now: float) -> None:
         self.observed = observed
-        self._delay_until = now + _CAUSE_SECONDS
+        self._delay_until = now + _JOB_RESULT_WAIT_SECONDS
 
-    def forget(self) -> None:
+    def forget_worker(self) -> None:
         self.observed = None
 
-    def end_delay(self) -> None:
+    def end_start_delay(self) -> None:
         self._delay_until = -math.inf
 
 
-class _StartWait:
+class _StartProgress:
     """The wait of the next start for a node. It is *blocked* after 10 s without progress, as behind a job."""
 
     def __init__(self) -> None:
@@ -131,206 +131,220 @@ class _StartWait:
         """What the start waits for, in words; "" if that is not known."""
 
     def is_blocked(self, now: float) -> bool:
-        return now >= self._progress_at + _BLOCKED_SECONDS
+        return now >= self._progress_at + _BLOCKED_AFTER_SECONDS
 
-    def progressed(self, now: float) -> None:
+    def record_progress(self, now: float) -> None:
         self._progress_at = now
 
     def restart(self, now: float, reason: str = "") -> None:
-        self.progressed(now)
+        self.record_progress(now)
         self.reason = reason
 
-    def searched(self, free: FreeNodes, now: float) -> None:
-        if free.swap:  # only other on-demand workers are in the way, and those will be evicted
-            self.restart(now, f"in the wait queue: {free.swap}")
-        elif free.behind:
-            self.reason = f"the nodes that fit are busy; it waits for {free.behind}"
+    def handle_search_result(self, free: FreeNodes, now: float) -> None:
+        if free.pending_eviction:  # only other on-demand workers are in the way, and those will be evicted
+            self.restart(now, f"in the wait queue: {free.pending_eviction}")
+        elif free.blocking_jobs:
+            self.reason = f"the nodes that fit are busy; it waits for {free.blocking_jobs}"
         elif not self.is_blocked(now):  # afterwards the text stays, because each change of it is gossiped
-            self.reason = free.why_none
+            self.reason = free.no_capacity_reason
 
 
-class Waker:
-    """The demand for one service. `round_failed` is called with the revision whenever a backoff begins.
+class OnDemandController:
+    """The demand for one service. `on_round_failed` is called with the revision whenever a backoff begins.
 
-    Call `follow` with each view. While `wants_worker` holds, pass each search through `narrowed`, and its answer to
-    `accepts`. The other methods that change something report what has become of a worker.
+    Call `update_demand` with each view. While `wants_worker` holds, pass each search through `restrict_search`, and its
+    answer to `accept_search_result`. The other methods that change something report what has become of a worker.
     """
 
-    def __init__(self, idle_seconds: int, failures: FailureMemory, round_failed: Callable[[Revision], None]) -> None:
+    def __init__(
+        self, idle_seconds: int, failures: NodeFailureTracker, on_round_failed: Callable[[Revision], None]
+    ) -> None:
         self._idle_seconds = idle_seconds
         self._failures = failures
-        self._round_failed = round_failed
+        self._on_round_failed = on_round_failed
         self.is_on_demand: bool = False
         """True if this supervisor or the active one has an idle time. It is False until the first view."""
         self.wants_worker: bool = False
         """True while there is demand, and neither a backoff nor a vanished worker delays the start."""
         self._round: _FirstTry | _Retrying | _BackedOff = _FirstTry()
-        self._tries = Tries(failures)
-        self._searched_try = Try()
+        self._attempts = LoadAttemptSelector(failures)
+        self._searched_attempt = LoadAttempt()
         """The try for which the latest search was made."""
-        self._wait = _StartWait()
+        self._start_progress = _StartProgress()
         self._vanished = _VanishedWorker()
-        self._has_proven_worker = False
+        self._has_stable_worker = False
         """True if a proven, up-to-date worker serves. Any other load is then a move to a faster node."""
-        self._why_asleep = ""
+        self._asleep_reason = ""
         """Why a node has stopped the last worker, in words; "" once there is a worker again."""
 
-    def follow(self, view: WorkersView, role: Role, sets: WorkerSets, now: float, *, is_updating: bool) -> None:
+    def update_demand(
+        self, view: ServiceView, role: SupervisorRole, sets: WorkerSets, now: float, *, is_updating: bool
+    ) -> None:
         """Takes a view, and sets `is_on_demand` and `wants_worker`."""
         active = demand_state(view.supervisors)
         self.is_on_demand = self._idle_seconds > 0 or active is not None
-        self._has_proven_worker = any(observed.is_proven and observed.serves for observed in sets.current)
-        if sets.counted:
-            self._why_asleep = ""
+        self._has_stable_worker = any(observed.is_stable and observed.is_serving for observed in sets.current)
+        if sets.replicas:
+            self._asleep_reason = ""
 
         if role.is_active:
             # An update loads its command once, to try it. A worker in use is replaced before its node drains.
-            needs_successor = view.is_used and bool(sets.retiring)
-            has_demand = view.is_awaited or is_updating or needs_successor
+            needs_successor = view.has_requests and bool(sets.retiring)
+            has_demand = view.has_held_requests or is_updating or needs_successor
         else:
             is_ignored = active is not None and active.phase is Phase.ASLEEP
-            has_demand = view.is_awaited and is_ignored
+            has_demand = view.has_held_requests and is_ignored
 
         # The client has left in the middle of the round. The round counts as failed, or nobody would see the failure.
         if isinstance(self._round, _Retrying) and not has_demand and not sets.loading:
-            self._back_off(self._round.revision, now)
+            self._begin_backoff(self._round.revision, now)
 
         was_wanted = self.wants_worker
-        self.wants_worker = has_demand and not self.is_paused(now)
+        self.wants_worker = has_demand and not self.is_start_delayed(now)
         if self.wants_worker and not was_wanted and not sets.loading:  # the answers are from an earlier request
-            self._tries.forget_searches()
+            self._attempts.clear_search_results()
 
-        if view.old_claims:
-            self._wait.restart(now, "its previous worker is still stopping")
-        elif sets.counted or not was_wanted:  # no start has been waiting
-            self._wait.restart(now)
+        if view.lingering_claims:
+            self._start_progress.restart(now, "its previous worker is still stopping")
+        elif sets.replicas or not was_wanted:  # no start has been waiting
+            self._start_progress.restart(now)
 
-    def is_paused(self, now: float) -> bool:
+    def is_start_delayed(self, now: float) -> bool:
         """Returns True while no worker may start, whatever the demand."""
-        return self._backoff_at(now) is not None or self._vanished.delays_start(now)
+        return self._active_backoff(now) is not None or self._vanished.delays_start(now)
 
-    def _backoff_at(self, now: float) -> _BackedOff | None:
+    def _active_backoff(self, now: float) -> _BackedOff | None:
         """Returns the backoff, unless it is over."""
         if isinstance(self._round, _BackedOff) and now < self._round.until:
             return self._round
         return None
 
-    def narrowed(self, search: CapacitySearch) -> CapacitySearch:
+    def restrict_search(self, search: CapacitySearch) -> CapacitySearch:
         """Returns the search for the next try."""
-        self._searched_try = self._tries.best or Try()
-        return self._searched_try.narrowed(search)
+        self._searched_attempt = self._attempts.best_attempt or LoadAttempt()
+        return self._searched_attempt.restrict_search(search)
 
-    def accepts(self, free: FreeNodes, now: float) -> bool:
+    def accept_search_result(self, free: FreeNodes, now: float) -> bool:
         """Takes the answer to that search. Returns False if another try is better, or if no try is left."""
-        self._wait.searched(free, now)
-        self._tries.searched(self._searched_try, free, is_blocked=self._wait.is_blocked(now))
-        best = self._tries.best
-        if best == self._searched_try:
+        self._start_progress.handle_search_result(free, now)
+        self._attempts.handle_search_result(
+            self._searched_attempt, free, is_blocked=self._start_progress.is_blocked(now)
+        )
+        best = self._attempts.best_attempt
+        if best == self._searched_attempt:
             return True
-        self._wait.restart(now)
+        self._start_progress.restart(now)
         if best is None:
             if isinstance(self._round, _Retrying):
-                self._back_off(self._round.revision, now)
+                self._begin_backoff(self._round.revision, now)
             else:  # a later round has found no untried node, and has yet to make its try
-                self._tries.start_over()
+                self._attempts.reset_tried_nodes()
         return False
 
-    def doubt(self, observed: ObservedWorker, now: float) -> None:
-        """Notes a worker that has vanished before its proof. It has failed only if `job_failed` says so."""
-        self._vanished.await_result(observed, now)
+    def handle_vanished_worker(self, observed: ObservedWorker, now: float) -> None:
+        """Notes a worker that has vanished before its proof. It has failed only if `handle_job_failure` says so."""
+        self._vanished.expect_job_result(observed, now)
 
-    def job_failed(self, number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float) -> bool:
+    def handle_job_failure(
+        self, start_number: int, failure: StartFailure, listed: Iterable[ObservedWorker], now: float
+    ) -> bool:
         """Takes the failure of a start whose worker is `listed` or has vanished. Returns True if that was a load."""
         for observed in (*listed, self._vanished.observed):
-            if observed is not None and _is_failed_load(observed, number, failure):
+            if observed is not None and _is_failed_load(observed, start_number, failure):
                 observed.stop_sent_at = now  # it counts as stopped, so that its exit is no second failure
                 if observed.has_served or MISTAKE in observed.worker.labels:
-                    self.failed(observed.worker.node_id, observed.revision, now)
+                    self.record_failed_load(observed.worker.node_id, observed.revision, now)
                 else:
-                    self.failed(observed.worker.node_id, observed.revision, now, exited=failure)
+                    self.record_failed_load(observed.worker.node_id, observed.revision, now, exit_result=failure)
                 return True
         return False
 
-    def failed(self, node_id: str | None, revision: Revision, now: float, exited: StartFailure | None = None) -> None:
+    def record_failed_load(
+        self, node_id: str | None, revision: Revision, now: float, exit_result: StartFailure | None = None
+    ) -> None:
         """Notes a failed load.
 
-        `exited`: the result of its job, if the load has exited, and so may work elsewhere. Its `neighbours` are the
-        other on-demand workers on that node.
+        `exit_result`: the result of its job, if the load has exited, and so may work elsewhere. Its `neighbours` are
+        the other on-demand workers on that node.
         """
-        self._failures.load_failed(node_id, now)
-        if self._has_proven_worker:  # only a move has failed, and no request with it
+        self._failures.record_failed_load(node_id, now)
+        if self._has_stable_worker:  # only a move has failed, and no request with it
             return
         if node_id is not None:
-            self._tries.failed(node_id, exited.neighbours if exited else frozenset())
+            self._attempts.record_failed_load(node_id, exit_result.neighbours if exit_result else frozenset())
 
-        may_work_elsewhere = node_id is not None and exited is not None
+        may_work_elsewhere = node_id is not None and exit_result is not None
         if may_work_elsewhere and not isinstance(self._round, _BackedOff):
             self._round = _Retrying(revision)
-            self._vanished.forget()
-            self._vanished.end_delay()  # the cause is known, so the next try starts at once
-            self._wait.progressed(now)
+            self._vanished.forget_worker()
+            self._vanished.end_start_delay()  # the cause is known, so the next try starts at once
+            self._start_progress.record_progress(now)
         else:
-            self._back_off(revision, now)
+            self._begin_backoff(revision, now)
 
-    def _back_off(self, revision: Revision, now: float) -> None:
+    def _begin_backoff(self, revision: Revision, now: float) -> None:
         """Ends the round as failed."""
-        seconds = _FIRST_BACKOFF
+        seconds = _INITIAL_BACKOFF_SECONDS
         if isinstance(self._round, _BackedOff):
-            seconds = min(2 * self._round.seconds, _LONGEST_BACKOFF)
+            seconds = min(2 * self._round.seconds, _MAX_BACKOFF_SECONDS)
         self._round = _BackedOff(seconds, until=now + seconds)
         self.wants_worker = False
-        self._vanished.forget()
-        self._tries.end_round()
-        self._round_failed(revision)
+        self._vanished.forget_worker()
+        self._attempts.end_round()
+        self._on_round_failed(revision)
 
-    def loaded(self, worker: Worker) -> None:
-        """Notes a worker that has become ready. It may still crash, so a backoff is reset only by `succeeded`."""
+    def record_successful_load(self, worker: Worker) -> None:
+        """Notes a worker that has become ready. It may still crash, so a backoff is reset only by `reset_backoff`."""
         # The label says that the worker has its GPU to itself.
-        self._tries.loaded(worker.node_id, worker.instance, is_alone=ALONE in worker.labels)
-        self._vanished.forget()
+        self._attempts.record_successful_load(worker.node_id, worker.instance, has_exclusive_gpu=ALONE in worker.labels)
+        self._vanished.forget_worker()
         if isinstance(self._round, _Retrying):
             self._round = _FirstTry()
 
-    def succeeded(self) -> None:
+    def reset_backoff(self) -> None:
         """Notes a worker that has proven itself, or that was ready until its node stopped it."""
         if isinstance(self._round, _BackedOff):
             self._round = _FirstTry()
 
-    def stopped(self, observed: ObservedWorker, why: str) -> None:
+    def record_stop_by_node(self, observed: ObservedWorker, reason: str) -> None:
         """Notes a worker that its node has stopped, as for an eviction. That is no failure."""
-        self._why_asleep = f"its worker on {observed.worker.node} {why}"
+        self._asleep_reason = f"its worker on {observed.worker.node} {reason}"
 
-    def labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
+    def phase_labels(self, sets: WorkerSets, now: float) -> dict[str, Label]:
         """Returns the labels from which proxies and `shoal workers` read the phase."""
         if not self._idle_seconds:
             return {}
         # A standby of an earlier release goes by the count. So the count is 1 only while there is a worker.
-        labels: dict[str, Label] = {IDLE: self._idle_seconds, COUNT: int(any(sets)), **self._state(sets, now).labels}
+        labels: dict[str, Label] = {
+            IDLE: self._idle_seconds,
+            COUNT: int(any(sets)),
+            **self._demand_state(sets, now).labels,
+        }
         if isinstance(self._round, _BackedOff):
             labels[LOAD_FAILED] = True
         return labels
 
-    def _state(self, sets: WorkerSets, now: float) -> DemandState:
+    def _demand_state(self, sets: WorkerSets, now: float) -> DemandState:
         if sets.serving:
             return DemandState(Phase.AWAKE)
-        if backoff := self._backoff_at(now):
+        if backoff := self._active_backoff(now):
             return DemandState(Phase.FAILED, f"its load has failed, so it backs off for {exact_time(backoff.seconds)}")
         if self._vanished.delays_start(now):  # proxies keep holding their requests until the cause is known
             return DemandState(Phase.WAKING)
         if sets.loading:
             return DemandState(Phase.WAKING, f"it is loading on {sets.loading[0].worker.node}")
-        if sets.counted:  # the worker has loaded, but fails its health check now
+        if sets.replicas:  # the worker has loaded, but fails its health check now
             return DemandState(Phase.AWAKE)
         if not self.wants_worker:
-            return DemandState(Phase.ASLEEP, self._why_asleep)
-        if self._wait.is_blocked(now):
-            return DemandState(Phase.BLOCKED, self._wait.reason or "its job has not started; see shoal jobs")
-        return DemandState(Phase.WAKING, self._wait.reason)
+            return DemandState(Phase.ASLEEP, self._asleep_reason)
+        if self._start_progress.is_blocked(now):
+            return DemandState(Phase.BLOCKED, self._start_progress.reason or "its job has not started; see shoal jobs")
+        return DemandState(Phase.WAKING, self._start_progress.reason)
 
 
 def _is_failed_load(observed: ObservedWorker, start_number: int, failure: StartFailure) -> bool:
     """Returns True if the failure of a start is that of this worker, and has not been counted yet."""
-    if observed.is_proven or observed.stop_sent_at is not None:
+    if observed.is_stable or observed.stop_sent_at is not None:
         return False
     # The node is compared too, because the worker's start may have been guessed.
     return observed.start_number == start_number and failure.node_id in (None, observed.worker.node_id)

@@ -1,4 +1,4 @@
-"""`Origins`: tells from a worker's claim which start the worker came from.
+"""`StartOrigins`: tells from a worker's claim which start the worker came from.
 
 Order and node cannot tell that: starts overtake each other, and workers return from a partition or come from another
 supervisor. An *identified* start is one whose worker will have a known claim, so other workers do not end it.
@@ -10,8 +10,8 @@ supervisor. An *identified* start is one whose worker will have a known claim, s
     submits to a queue before release 0.14         nowhere                    no
     runs a process that claims for itself          nowhere                    no
 
-`Starter._guess_start` matches the workers with unknown claims to the starts that are not identified. If there is
-none, a new worker ends a presumably identified start on its own node, but never a queued start.
+`WorkerStarter._guess_start_number` matches the workers with unknown claims to the starts that are not identified. If
+there is none, a new worker ends a presumably identified start on its own node, but never a queued start.
 """
 
 from __future__ import annotations
@@ -26,23 +26,25 @@ ClaimKey = tuple[str | None, str]
 """A node's id and a claim's id. Users may choose the same claim id on each node. A job's is unique, and has no node."""
 
 
-class Origins(NamedTuple):
+class StartOrigins(NamedTuple):
     """The claims of a supervisor's open and recent starts. Each start is given by its number."""
 
-    start_of_claim: Mapping[ClaimKey, int] = {}
-    identified: Collection[int] = ()
-    granted: Collection[int] = ()
+    start_number_by_claim: Mapping[ClaimKey, int] = {}
+    identified_starts: Collection[int] = ()
+    granted_starts: Collection[int] = ()
     """The starts whose function has itself been granted a claim."""
-    presumed: Collection[int] = ()
+    presumed_starts: Collection[int] = ()
     """The identified starts whose known claim could also be that of a helper, such as a cache."""
 
-    def start_of(self, worker: Worker) -> int | None:
+    def start_number_of(self, worker: Worker) -> int | None:
         claim_id = worker.claim_id or ""
-        return self.start_of_claim.get((worker.node_id, claim_id)) or self.start_of_claim.get((None, claim_id))
+        return self.start_number_by_claim.get((worker.node_id, claim_id)) or self.start_number_by_claim.get(
+            (None, claim_id)
+        )
 
     def starts_with_claim_id(self, claim_id: str | None) -> list[int]:
         """Returns the starts that have a claim with this id on any node, oldest first."""
-        return sorted(number for (_, each), number in self.start_of_claim.items() if each == claim_id)
+        return sorted(number for (_, each), number in self.start_number_by_claim.items() if each == claim_id)
 
 
-NO_ORIGINS = Origins()
+NO_ORIGINS = StartOrigins()

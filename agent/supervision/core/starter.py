@@ -1,4 +1,4 @@
-"""`Starter`: chooses the nodes for a supervisor's new workers, and follows each start until its worker appears."""
+"""`WorkerStarter`: chooses the nodes for new workers, and follows each start until its worker appears."""
 
 from __future__ import annotations
 
@@ -7,217 +7,227 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from .events import ActionOutbox, SupervisorEvent
-from .node_failures import FailureMemory
-from .node_order import Occupancy, best_node
-from .start_origins import Origins
+from .node_failures import NodeFailureTracker
+from .node_order import WorkerDistribution, best_node_for_worker
+from .start_origins import StartOrigins
 from .values import (
-    STEADY_SECONDS,
+    GOSSIP_SETTLE_SECONDS,
     CapacitySearch,
     FreeNodes,
-    NodeClosure,
-    NodeSite,
+    NodeTopology,
+    NodeUnavailability,
     StartWorker,
     WithdrawStart,
     WorkerClaim,
 )
-from .worker_sets import WorkerSets, occupancy_of
+from .worker_sets import WorkerSets, distribution_of
 
 if TYPE_CHECKING:
     from ...client.values import Worker
 
 # Seconds between two searches for free capacity while there is none.
-_SEARCH_SECONDS = 1.0
+_SEARCH_INTERVAL_SECONDS = 1.0
 
 
-class Starter:
+class WorkerStarter:
     """The open starts of one supervisor, and what its searches for free capacity have found."""
 
-    def __init__(self, failures: FailureMemory, outbox: ActionOutbox) -> None:
+    def __init__(self, failures: NodeFailureTracker, outbox: ActionOutbox) -> None:
         self._failures, self._outbox = failures, outbox
-        self._open: dict[StartWorker, float] = {}
+        self._pending_since: dict[StartWorker, float] = {}
         """Oldest first, each with its time."""
-        self._last_number = 0
+        self._last_start_number = 0
         """The number of the latest start."""
         self._handovers: Mapping[int, WorkerClaim] = {}
         """By the number of a start, the claim that it has made for an actor that is loading."""
-        self._sites: Mapping[str, NodeSite] = {}
+        self._topology: Mapping[str, NodeTopology] = {}
         """Those of the latest view."""
-        self._outcome: tuple[bool, float] | None = None
+        self._search_streak: tuple[bool, float] | None = None
         """True if the searches have found a free node, False if none; and since when. None after a change."""
-        self.next_search: float = -math.inf
+        self.next_search_at: float = -math.inf
         """The earliest time for the next search."""
 
     @property
-    def placed(self) -> list[StartWorker]:
-        return [start for start in self._open if start.node_id is not None]
+    def placed_starts(self) -> list[StartWorker]:
+        return [start for start in self._pending_since if start.node_id is not None]
 
     @property
-    def queued(self) -> list[StartWorker]:
-        return [start for start in self._open if start.node_id is None]
+    def queued_starts(self) -> list[StartWorker]:
+        return [start for start in self._pending_since if start.node_id is None]
 
-    def age(self, start: StartWorker, now: float) -> float:
-        return now - self._open[start]
+    def seconds_pending(self, start: StartWorker, now: float) -> float:
+        return now - self._pending_since[start]
 
     def may_search(self, now: float) -> bool:
-        return now >= self.next_search and not self._failures.pauses_all(now)
+        return now >= self.next_search_at and not self._failures.is_in_cluster_backoff(now)
 
-    def forget_searches(self) -> None:
-        self._outcome, self.next_search = None, -math.inf
+    def reset_search_timers(self) -> None:
+        self._search_streak, self.next_search_at = None, -math.inf
 
-    def forget_no_capacity(self) -> None:
+    def reset_no_capacity_timer(self) -> None:
         """Notes that capacity is about to become free, so that the time without it does not count."""
-        if self._outcome is not None and not self._outcome[0]:
-            self._outcome = None
+        if self._search_streak is not None and not self._search_streak[0]:
+            self._search_streak = None
 
-    def searched(self, free: FreeNodes, now: float) -> float:
+    def record_search_result(self, free: FreeNodes, now: float) -> float:
         """Returns for how many seconds the searches have found a free node, or none."""
-        if self._outcome is None or self._outcome[0] != bool(free.names):
-            self._outcome = bool(free.names), now
-        if not free.names:
-            self.next_search = now + _SEARCH_SECONDS
-        return now - self._outcome[1]
+        if self._search_streak is None or self._search_streak[0] != bool(free.names_by_id):
+            self._search_streak = bool(free.names_by_id), now
+        if not free.names_by_id:
+            self.next_search_at = now + _SEARCH_INTERVAL_SECONDS
+        return now - self._search_streak[1]
 
-    def staying(self, sets: WorkerSets, free: FreeNodes | None = None) -> Occupancy:
+    def planned_distribution(self, sets: WorkerSets, free: FreeNodes | None = None) -> WorkerDistribution:
         """Counts the current workers and the starts on nodes. With `free`, the result can judge those nodes too."""
-        sites = dict(self._sites)
+        sites = dict(self._topology)
         if free is not None:
-            sites |= free.sites
-        return Occupancy(self._staying_nodes(sets), sites)
+            sites |= free.topology
+        return WorkerDistribution(self._planned_worker_nodes(sets), sites)
 
-    def _staying_nodes(self, sets: WorkerSets) -> list[str]:
-        return [each.node_id or "" for each in (*(observed.worker for observed in sets.current), *self.placed)]
+    def _planned_worker_nodes(self, sets: WorkerSets) -> list[str]:
+        return [each.node_id or "" for each in (*(observed.worker for observed in sets.current), *self.placed_starts)]
 
-    def start_on_best(self, free: FreeNodes, sets: WorkerSets, number: int, now: float) -> list[str]:
+    def start_on_best_nodes(self, free: FreeNodes, sets: WorkerSets, max_workers: int, now: float) -> list[str]:
         """Starts up to `number` workers, and returns their nodes' names."""
         names: list[str] = []
-        staying = self.staying(sets, free)
-        outdated = occupancy_of(sets.outdated, free.sites)
+        staying = self.planned_distribution(sets, free)
+        outdated = distribution_of(sets.outdated, free.topology)
         # The free capacity of a node that has just got a start may be gone. Another node would spoil the spread.
-        recent = {start.node_id for start in self.placed if self.age(start, now) < STEADY_SECONDS}
+        recent = {
+            start.node_id for start in self.placed_starts if self.seconds_pending(start, now) < GOSSIP_SETTLE_SECONDS
+        }
         # For a moment, the view lacks the real GPU of a worker that has just stopped.
-        is_early = self.searched(free, now) < STEADY_SECONDS
+        is_early = self.record_search_result(free, now) < GOSSIP_SETTLE_SECONDS
 
         fewest = math.inf
-        for _ in range(number):
-            best = best_node(free, staying, outdated, self._failures, recent)
-            if best is None or best in recent or (is_early and best in free.graphics):
+        for _ in range(max_workers):
+            best = best_node_for_worker(free, staying, outdated, self._failures, recent)
+            if best is None or best in recent or (is_early and best in free.integrated_gpu_nodes):
                 break
-            if staying.in_spread_domain(best) > fewest:  # the answer may lack other domains that are as empty
+            if staying.count_in_spread_domain(best) > fewest:  # the answer may lack other domains that are as empty
                 break
-            fewest = staying.in_spread_domain(best)
-            staying.add(best)
+            fewest = staying.count_in_spread_domain(best)
+            staying.add_workers(best)
             recent.add(best)
-            names.append(free.names[best])
-            self.begin(best, free.names[best], CapacitySearch(), now)
+            names.append(free.names_by_id[best])
+            self.begin_start(best, free.names_by_id[best], CapacitySearch(), now)
         return names
 
-    def enqueue(self, within: CapacitySearch, now: float) -> bool:
+    def enqueue_start(self, search: CapacitySearch, now: float) -> bool:
         """Returns True if it has queued a start. One is enough, because the next follows it at once."""
-        if self._open or self._failures.is_paused(None, now):
+        if self._pending_since or self._failures.is_in_backoff(None, now):
             return False
-        self.begin(None, None, within, now)
+        self.begin_start(None, None, search, now)
         return True
 
-    def follow(self, handovers: Mapping[int, WorkerClaim], sites: Mapping[str, NodeSite], now: float) -> None:
+    def update_from_view(
+        self, handovers: Mapping[int, WorkerClaim], topology: Mapping[str, NodeTopology], now: float
+    ) -> None:
         """Notes the starts whose actors are loading. Such a start has left the wait queue, and has a node."""
         self._handovers = handovers
-        self._sites = sites
-        for start in self.queued:
+        self._topology = topology
+        for start in self.queued_starts:
             if (claim := handovers.get(start.number)) is not None:
-                del self._open[start]
-                self._open[start._replace(node_id=claim.node_id, node=claim.node)] = now
+                del self._pending_since[start]
+                self._pending_since[start._replace(node_id=claim.node_id, node=claim.node)] = now
 
-    def withdraw_beyond(self, needed: int, starts: Sequence[StartWorker]) -> None:
+    def withdraw_surplus_starts(self, needed: int, starts: Sequence[StartWorker]) -> None:
         """Withdraws the newest of these starts. An actor that is loading will appear anyway, so its start counts on."""
         revocable = [start for start in starts if start.number not in self._handovers]
         loading = len(starts) - len(revocable)
-        self.withdraw(*revocable[max(0, needed - loading) :])
+        self.withdraw_starts(*revocable[max(0, needed - loading) :])
 
-    def withdraw_for_other_domains(self, sets: WorkerSets) -> None:
+    def withdraw_starts_with_stale_domains(self, sets: WorkerSets) -> None:
         """Withdraws a queued start that could break anti-affinity, or that leaves out a domain without a worker."""
-        for start in self.queued:
+        for start in self.queued_starts:
             # Another try on a failing node must not cost the queued start its turn each time.
-            lasting = (node for node in self._staying_nodes(sets) if not self._failures.streak(node))
-            must_be_taken = set(Occupancy(lasting, self._sites).by_anti_affinity)
-            may_be_taken = set(self.staying(sets).by_anti_affinity)
-            if not must_be_taken <= start.within.taken <= may_be_taken:
-                self.withdraw(start)
+            lasting = (
+                node for node in self._planned_worker_nodes(sets) if not self._failures.consecutive_failures(node)
+            )
+            must_be_taken = set(WorkerDistribution(lasting, self._topology).by_anti_affinity_domain)
+            may_be_taken = set(self.planned_distribution(sets).by_anti_affinity_domain)
+            if not must_be_taken <= start.search.taken_domains <= may_be_taken:
+                self.withdraw_starts(start)
 
-    def start_of(self, worker: Worker, origins: Origins, *, has_returned: bool) -> int | None:
+    def match_worker_to_start(self, worker: Worker, origins: StartOrigins, *, has_returned: bool) -> int | None:
         """Returns the number of the start that a newly listed worker came from. That start may have been withdrawn."""
-        known = origins.start_of(worker)
+        known = origins.start_number_of(worker)
         is_unknown = known is None and not has_returned
         if is_unknown:
-            known = self._start_at_gpu_owner(worker, origins)
-        guessed = self._guess_start(worker, origins, may_have_own_claim=is_unknown)
+            known = self._match_start_by_claim_id(worker, origins)
+        guessed = self._guess_start_number(worker, origins, may_have_own_claim=is_unknown)
         # A function may keep a claim for a later start: in a pool, or to restart an actor on the same claim.
-        is_passed_on = known in origins.granted and not self._is_open(known) and not has_returned
-        if known is None or (is_passed_on and self._is_open(guessed)):
+        is_passed_on = known in origins.granted_starts and not self._is_pending(known) and not has_returned
+        if known is None or (is_passed_on and self._is_pending(guessed)):
             return guessed
         return known
 
-    def _start_at_gpu_owner(self, worker: Worker, origins: Origins) -> int | None:
+    def _match_start_by_claim_id(self, worker: Worker, origins: StartOrigins) -> int | None:
         """Finds the start of a worker on an embedded agent, whose claim the owner of the machine's GPUs has granted.
 
         Only the claim's id tells that start. If users choose one id on each machine, an open start is the likeliest.
         """
-        on_node = [start.number for start in self.placed if start.node_id == worker.node_id]
+        on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
         numbers = origins.starts_with_claim_id(worker.claim_id)
-        return max(numbers, key=lambda number: (number in on_node, self._is_open(number)), default=None)
+        return max(numbers, key=lambda number: (number in on_node, self._is_pending(number)), default=None)
 
-    def _is_open(self, number: int | None) -> bool:
-        return any(start.number == number for start in self._open)
+    def _is_pending(self, start_number: int | None) -> bool:
+        return any(start.number == start_number for start in self._pending_since)
 
-    def _guess_start(self, worker: Worker, origins: Origins, *, may_have_own_claim: bool) -> int | None:
+    def _guess_start_number(self, worker: Worker, origins: StartOrigins, *, may_have_own_claim: bool) -> int | None:
         """Guesses the start of a worker whose claim does not tell it.
 
         A wrong guess usually causes a surplus. But if a later job has overtaken the guessed job, the guessed job is
         cancelled, and a worker is missing until the later start's time is over.
         """
-        on_node = [start.number for start in self.placed if start.node_id == worker.node_id]
+        on_node = [start.number for start in self.placed_starts if start.node_id == worker.node_id]
         # 1. Among the starts that are not identified: the oldest on the worker's node, or else the queued one.
-        for number in (*on_node, *(start.number for start in self.queued)):
-            if number not in origins.identified:
+        for number in (*on_node, *(start.number for start in self.queued_starts)):
+            if number not in origins.identified_starts:
                 return number
         # 2. A start on that node whose own claim may be a helper's, while its worker has claimed for itself.
         if may_have_own_claim:
             for number in on_node:
-                if number in origins.presumed:
+                if number in origins.presumed_starts:
                     return number
         # 3. The latest start, if it is closed. It may have had its claim when it was withdrawn.
-        latest = self._last_number
-        if latest and not self._is_open(latest) and latest not in origins.identified:
+        latest = self._last_start_number
+        if latest and not self._is_pending(latest) and latest not in origins.identified_starts:
             return latest
         return None
 
-    def settle(self, number: int, now: float) -> bool:
+    def complete_start(self, start_number: int, now: float) -> bool:
         """Closes a start whose worker has appeared. Returns False if the start was closed already."""
-        if self.pop(number) is None:
+        if self.pop_start(start_number) is None:
             return False
-        self._failures.succeeded(None, now)
-        self.forget_searches()
-        self._outbox.add(WithdrawStart(number))
+        self._failures.record_success(None, now)
+        self.reset_search_timers()
+        self._outbox.add(WithdrawStart(start_number))
         return True
 
-    def pop(self, number: int) -> StartWorker | None:
-        start = next((each for each in self._open if each.number == number), None)
+    def pop_start(self, start_number: int) -> StartWorker | None:
+        start = next((each for each in self._pending_since if each.number == start_number), None)
         if start is not None:
-            del self._open[start]
+            del self._pending_since[start]
         return start
 
-    def withdraw(self, *starts: StartWorker, closure: NodeClosure | None = None, is_late: bool = False) -> None:
-        why = "it is no longer needed" if closure is None else f"that node {closure.value}"
+    def withdraw_starts(
+        self, *starts: StartWorker, unavailability: NodeUnavailability | None = None, has_timed_out: bool = False
+    ) -> None:
+        why = "it is no longer needed" if unavailability is None else f"that node {unavailability.value}"
         for start in starts:
-            del self._open[start]
-            text = f"cancels {start.title}: {'no worker appeared within the start time' if is_late else why}"
-            if is_late:
+            del self._pending_since[start]
+            text = (
+                f"cancels {start.description}: {'no worker appeared within the start time' if has_timed_out else why}"
+            )
+            if has_timed_out:
                 self._outbox.add(SupervisorEvent(text, failure=text, failed_start=start.number))
             else:
                 self._outbox.log(text)
             self._outbox.add(WithdrawStart(start.number))
 
-    def begin(self, node_id: str | None, node: str | None, within: CapacitySearch, now: float) -> None:
-        self._last_number += 1
-        start = StartWorker(self._last_number, node_id, node, within)
-        self._open[start] = now
+    def begin_start(self, node_id: str | None, node: str | None, search: CapacitySearch, now: float) -> None:
+        self._last_start_number += 1
+        start = StartWorker(self._last_start_number, node_id, node, search)
+        self._pending_since[start] = now
         self._outbox.add(start)

@@ -1,4 +1,4 @@
-"""`Follower`: follows a supervisor's workers and starts, and judges if each has succeeded, failed or merely stopped.
+"""`WorkerTracker`: follows workers and starts, and judges if each has succeeded, failed or merely stopped.
 
 It reports that outcome to the other parts of `reconciler`, and never starts or stops a worker. No I/O, and no clock.
 """
@@ -11,168 +11,193 @@ from typing import TYPE_CHECKING
 
 from ...protocol.on_demand import EVICTED
 from ...protocol.worker_labels import ADVICE, MISTAKE, REVISION
-from .events import ActionOutbox, SupervisorEvent, named, setback
-from .node_failures import FailureMemory
-from .on_demand import Waker
-from .roles import Role
-from .rollout import Rollout
-from .start_origins import Origins
-from .starter import Starter
-from .values import NO_SITE, Cause, NodeClosure, Revision, StartFailure, WorkersView
+from .events import ActionOutbox, SupervisorEvent, describe_worker, failure_event
+from .node_failures import NodeFailureTracker
+from .on_demand import OnDemandController
+from .roles import SupervisorRole
+from .rollout import RollingUpdate
+from .start_origins import StartOrigins
+from .starter import WorkerStarter
+from .values import NO_TOPOLOGY, NodeUnavailability, Revision, ServiceView, StartFailure, StopCause
 from .worker_sets import ObservedWorker, WorkerSets
 
 if TYPE_CHECKING:
     from ...client.values import Worker
 
 # Limit of the vanished workers that are remembered. A forgotten worker that returns is taken for a new one.
-_VANISHED_WORKERS = 1024
+_MAX_VANISHED_WORKERS = 1024
 
 
 @dataclass
-class Follower:
-    """`observed`: the workers of the last view, by node id and instance."""
+class WorkerTracker:
+    """`observed_workers`: the workers of the last view, by node id and instance."""
 
-    _role: Role
+    _role: SupervisorRole
     _outbox: ActionOutbox
-    _failures: FailureMemory
-    _starter: Starter
-    _rollout: Rollout
-    _waker: Waker
-    _start_seconds: float
-    observed: dict[tuple[str, str], ObservedWorker] = field(default_factory=dict[tuple[str, str], ObservedWorker])
-    _vanished: deque[object] = field(default_factory=lambda: deque(maxlen=_VANISHED_WORKERS))
-    """The `_life_of` the workers that have left the view. Those behind a partition may return."""
+    _failures: NodeFailureTracker
+    _starter: WorkerStarter
+    _rollout: RollingUpdate
+    _on_demand: OnDemandController
+    _start_timeout_s: float
+    observed_workers: dict[tuple[str, str], ObservedWorker] = field(
+        default_factory=dict[tuple[str, str], ObservedWorker]
+    )
+    _vanished_incarnations: deque[object] = field(default_factory=lambda: deque(maxlen=_MAX_VANISHED_WORKERS))
+    """The `_incarnation_key` the workers that have left the view. Those behind a partition may return."""
 
-    def sets(self, now: float) -> WorkerSets:
-        return WorkerSets.of(self.observed.values(), self._role, self._start_seconds, now)
+    def worker_sets(self, now: float) -> WorkerSets:
+        return WorkerSets.classify(self.observed_workers.values(), self._role, self._start_timeout_s, now)
 
-    def follow_workers(self, view: WorkersView, origins: Origins, now: float) -> None:
+    def update_workers(self, view: ServiceView, origins: StartOrigins, now: float) -> None:
         listed = {(worker.node_id, worker.instance): worker for worker in view.workers}
-        for key in [key for key in self.observed if key not in listed]:
-            self._vanished.append(_life_of(self.observed[key].worker))
-            self._note_gone(self.observed.pop(key), view.closed.get(key[0]), view.stops.get(key[1], ""), now)
+        for key in [key for key in self.observed_workers if key not in listed]:
+            self._vanished_incarnations.append(_incarnation_key(self.observed_workers[key].worker))
+            self._handle_vanished_worker(
+                self.observed_workers.pop(key),
+                view.unavailable_nodes.get(key[0]),
+                view.stop_reasons.get(key[1], ""),
+                now,
+            )
         for key, worker in listed.items():
-            if (observed := self.observed.get(key)) is None:
-                observed = self._note_new(worker, view, origins, now)
-                self.observed[key] = observed
-            was_proven, was_unhealthy = observed.is_proven, observed.retires_for is Cause.UNHEALTHY
-            had_served, observed.gpu = observed.has_served, view.gpus.get(key)
-            observed.site = view.sites.get(worker.node_id, NO_SITE)
-            self._outbox.add(*observed.follow(worker, now, is_outdated=self._role.replaces(observed.revision)))
-            observed.follow_use(now, is_used=view.is_used)
+            if (observed := self.observed_workers.get(key)) is None:
+                observed = self._track_new_worker(worker, view, origins, now)
+                self.observed_workers[key] = observed
+            was_proven, was_unhealthy = observed.is_stable, observed.retirement_cause is StopCause.UNHEALTHY
+            had_served, observed.gpu = observed.has_served, view.gpu_by_worker.get(key)
+            observed.topology = view.topology.get(worker.node_id, NO_TOPOLOGY)
+            self._outbox.add(
+                *observed.update_from_listing(worker, now, is_outdated=self._role.should_replace(observed.revision))
+            )
+            observed.record_usage(now, is_used=view.has_requests)
             if observed.has_served and not had_served:
-                self._waker.loaded(worker)
-            if observed.retires_for is Cause.UNHEALTHY and not was_unhealthy:
-                self._failures.blamed(worker.node_id, now)
-            if observed.is_proven and not was_proven:
-                self._note_success(observed, now)
-                self._failures.resume_all()
-                if self._role.is_like_own(observed.revision):
-                    self._rollout.proven()
+                self._on_demand.record_successful_load(worker)
+            if observed.retirement_cause is StopCause.UNHEALTHY and not was_unhealthy:
+                self._failures.penalize(worker.node_id, now)
+            if observed.is_stable and not was_proven:
+                self._record_success(observed, now)
+                self._failures.reset_cluster_backoff()
+                if self._role.matches_own_revision(observed.revision):
+                    self._rollout.handle_stable_worker()
 
-    def _note_new(self, worker: Worker, view: WorkersView, origins: Origins, now: float) -> ObservedWorker:
-        observed = ObservedWorker(worker, Revision.of(worker), now)
-        number = self._starter.start_of(worker, origins, has_returned=_life_of(worker) in self._vanished)
+    def _track_new_worker(self, worker: Worker, view: ServiceView, origins: StartOrigins, now: float) -> ObservedWorker:
+        observed = ObservedWorker(worker, Revision.from_labels(worker), now)
+        number = self._starter.match_worker_to_start(
+            worker, origins, has_returned=_incarnation_key(worker) in self._vanished_incarnations
+        )
         if number is None:
             return observed
-        was_open = self._starter.settle(number, now)
+        was_open = self._starter.complete_start(number, now)
         # A `start` of the user's may drop the labels. Its workers must not be replaced for ever.
         if was_open and REVISION not in worker.labels:
             observed.revision = self._role.revision
         observed.is_handed_over = number in view.handovers
-        if self._role.is_like_own(observed.revision):
+        if self._role.matches_own_revision(observed.revision):
             observed.start_number = number
         return observed
 
-    def _note_success(self, observed: ObservedWorker, now: float) -> None:
-        if observed.has_served and not self._role.replaces(
+    def _record_success(self, observed: ObservedWorker, now: float) -> None:
+        if observed.has_served and not self._role.should_replace(
             observed.revision
         ):  # an old worker says nothing of a new command
-            self._failures.succeeded(observed.worker.node_id, now)
-            self._waker.succeeded()
+            self._failures.record_success(observed.worker.node_id, now)
+            self._on_demand.reset_backoff()
 
-    def _note_gone(self, observed: ObservedWorker, closure: NodeClosure | None, stop: str, now: float) -> None:
+    def _handle_vanished_worker(
+        self, observed: ObservedWorker, unavailability: NodeUnavailability | None, stop_reason: str, now: float
+    ) -> None:
         worker = observed.worker
-        self._starter.forget_searches()
+        self._starter.reset_search_timers()
         if observed.stop_sent_at is not None:
             return
-        if closure or observed.is_proven:
-            self._failures.resume_all()  # failures of other starts must not delay this replacement
-        if closure:
-            text = f"{named(worker)} is gone: its node {closure.value}"
-            is_drained = closure is NodeClosure.DRAINING or (closure is NodeClosure.LEFT and worker.draining)
-            self._outbox.add(SupervisorEvent(text) if is_drained else setback(text))
+        if unavailability or observed.is_stable:
+            self._failures.reset_cluster_backoff()  # failures of other starts must not delay this replacement
+        if unavailability:
+            text = f"{describe_worker(worker)} is gone: its node {unavailability.value}"
+            is_drained = unavailability is NodeUnavailability.DRAINING or (
+                unavailability is NodeUnavailability.LEFT and worker.draining
+            )
+            self._outbox.add(SupervisorEvent(text) if is_drained else failure_event(text))
             return
         # A node evicts a loading worker only for a mistake, and may do so before gossip has spread that label.
-        has_mistake = MISTAKE in worker.labels or (ADVICE in worker.labels and stop.startswith(EVICTED))
-        if self._waker.is_on_demand and has_mistake and not self._role.replaces(observed.revision):
-            self._outbox.add(setback(f"{named(worker)} {observed.advice}"))
-            self.note_failure(worker.node_id, observed.revision, now)
+        has_mistake = MISTAKE in worker.labels or (ADVICE in worker.labels and stop_reason.startswith(EVICTED))
+        if self._on_demand.is_on_demand and has_mistake and not self._role.should_replace(observed.revision):
+            self._outbox.add(failure_event(f"{describe_worker(worker)} {observed.logged_advice}"))
+            self.record_failure(worker.node_id, observed.revision, now)
             return
-        if stop:
-            self._outbox.log(f"{named(worker)} {stop}")
-            self._waker.stopped(observed, stop)
-            self._note_success(observed, now)
+        if stop_reason:
+            self._outbox.log(f"{describe_worker(worker)} {stop_reason}")
+            self._on_demand.record_stop_by_node(observed, stop_reason)
+            self._record_success(observed, now)
             return
-        when = "" if observed.is_proven else f" {'soon after' if observed.has_served else 'before'} it was ready"
-        self._outbox.log(f"{named(worker)} has ended{when}")
-        is_expected = observed.needless_since is not None or (
-            observed.serves and observed.retires_for is Cause.TIME_LIMIT
+        when = "" if observed.is_stable else f" {'soon after' if observed.has_served else 'before'} it was ready"
+        self._outbox.log(f"{describe_worker(worker)} has ended{when}")
+        is_expected = observed.surplus_since is not None or (
+            observed.is_serving and observed.retirement_cause is StopCause.TIME_LIMIT
         )
-        is_of_other_revision = self._role.is_newer(observed.revision) or self._role.replaces(observed.revision)
+        is_of_other_revision = self._role.is_newer_than_own(observed.revision) or self._role.should_replace(
+            observed.revision
+        )
         may_be_updated = self._role.is_outdated and not self._role.is_active  # by the active supervisor
         if is_expected or is_of_other_revision or may_be_updated:
             return
-        if observed.is_proven:
-            self._failures.blamed(worker.node_id, now, is_crash=not observed.health)
-        elif self._waker.is_on_demand:
-            self._waker.doubt(observed, now)
+        if observed.is_stable:
+            self._failures.penalize(worker.node_id, now, is_crash=not observed.health_problem)
+        elif self._on_demand.is_on_demand:
+            self._on_demand.handle_vanished_worker(observed, now)
         else:
-            self.note_failure(worker.node_id, observed.revision, now, has_served=observed.has_served)
+            self.record_failure(worker.node_id, observed.revision, now, has_served=observed.has_served)
             if observed.is_handed_over and not observed.has_served:
-                self._outbox.add(setback(f"an actor did not finish loading on {worker.node}; see its log there"))
+                self._outbox.add(failure_event(f"an actor did not finish loading on {worker.node}; see its log there"))
 
-    def note_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
-        if self._waker.is_on_demand:
-            self._waker.failed(node_id, revision, now)
+    def record_failure(self, node_id: str | None, revision: Revision, now: float, *, has_served: bool = False) -> None:
+        if self._on_demand.is_on_demand:
+            self._on_demand.record_failed_load(node_id, revision, now)
         else:
-            self._failures.failed(node_id, now, has_served=has_served)
-            self._rollout.failed(revision)
+            self._failures.record_failed_worker(node_id, now, has_served=has_served)
+            self._rollout.record_worker_failure(revision)
 
-    def follow_starts(self, view: WorkersView, now: float) -> None:
-        for start in self._starter.placed:
-            if closure := view.closed.get(start.node_id or ""):
-                self._starter.withdraw(start, closure=closure)
-            elif self._starter.age(start, now) >= self._start_seconds:
-                self._starter.withdraw(start, is_late=True)
-                self.note_failure(start.node_id, self._role.revision, now)
+    def withdraw_stale_starts(self, view: ServiceView, now: float) -> None:
+        for start in self._starter.placed_starts:
+            if closure := view.unavailable_nodes.get(start.node_id or ""):
+                self._starter.withdraw_starts(start, unavailability=closure)
+            elif self._starter.seconds_pending(start, now) >= self._start_timeout_s:
+                self._starter.withdraw_starts(start, has_timed_out=True)
+                self.record_failure(start.node_id, self._role.revision, now)
 
-    def start_failed(self, number: int, failure: StartFailure, now: float) -> None:
-        if (start := self._starter.pop(number)) is None:  # its worker's end has counted, but only the start knows why
+    def handle_start_failure(self, start_number: int, failure: StartFailure, now: float) -> None:
+        if (
+            start := self._starter.pop_start(start_number)
+        ) is None:  # its worker's end has counted, but only the start knows why
             if not failure.is_refusal:
-                self._outbox.add(_failure_event(failure.text, number, failure))
-                if self._waker.is_on_demand and self._waker.job_failed(number, failure, self.observed.values(), now):
-                    self._starter.withdraw(*self._starter.queued)  # its nodes were chosen before this failure
+                self._outbox.add(_start_failure_event(failure.text, start_number, failure))
+                if self._on_demand.is_on_demand and self._on_demand.handle_job_failure(
+                    start_number, failure, self.observed_workers.values(), now
+                ):
+                    self._starter.withdraw_starts(
+                        *self._starter.queued_starts
+                    )  # its nodes were chosen before this failure
             return
         if failure.is_refusal:
-            self._failures.refused(start.node_id, now)
-        elif self._waker.is_on_demand:
-            self._waker.failed(failure.node_id, self._role.revision, now, failure)
-            self._starter.forget_searches()
+            self._failures.record_refused_start(start.node_id, now)
+        elif self._on_demand.is_on_demand:
+            self._on_demand.record_failed_load(failure.node_id, self._role.revision, now, failure)
+            self._starter.reset_search_timers()
         else:
-            self.note_failure(start.node_id, self._role.revision, now)
+            self.record_failure(start.node_id, self._role.revision, now)
             if start.node_id is None:  # the wait queue chose the node
-                self._failures.load_failed(failure.node_id, now)
-        text = f"{start.title} has failed: {failure.text}"
-        self._outbox.add(_failure_event(text, number, failure, is_warning=True))
+                self._failures.record_failed_load(failure.node_id, now)
+        text = f"{start.description} has failed: {failure.text}"
+        self._outbox.add(_start_failure_event(text, start_number, failure, is_warning=True))
 
 
-def _life_of(worker: Worker) -> object:
+def _incarnation_key(worker: Worker) -> object:
     """Returns a value that differs for a worker that was started again under the same instance."""
     return worker.node_id, worker.instance, worker.started
 
 
-def _failure_event(text: str, number: int, failure: StartFailure, *, is_warning: bool = False) -> SupervisorEvent:
+def _start_failure_event(
+    text: str, start_number: int, failure: StartFailure, *, is_warning: bool = False
+) -> SupervisorEvent:
     if failure.is_refusal:  # no worker has run
         return SupervisorEvent(text, is_warning, failure.reason, failure.job)
-    return SupervisorEvent(text, is_warning, failure.reason, failure.job, failed_start=number)
+    return SupervisorEvent(text, is_warning, failure.reason, failure.job, failed_start=start_number)

@@ -156,9 +156,9 @@ def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agen
 
     assert "upgrade it to 0.5.0 for --port" in json.dumps(explained()["excluded"])
     with near.client() as shoal, shoal.reserve(cpus=(cpus := scene.PLAIN["cpu_count"]), node="near"):
-        free = CapacityFinder(shoal, {"cpus": cpus, "features": ["serving"]}).find(CapacitySearch(limit=2))
-    assert free.is_busy
-    assert "; far: its agent has the older release 0.4.0" in free.why_none
+        free = CapacityFinder(shoal, {"cpus": cpus, "features": ["serving"]}).find_free_nodes(CapacitySearch(limit=2))
+    assert free.has_busy_node
+    assert "; far: its agent has the older release 0.4.0" in free.no_capacity_reason
     with ending_all_jobs(site, near):
         site.shoal(near, "submit", "--gpus", "1", "--publish", "web", *SERVER)
         before = wait_until(lambda: handles(near), "the first worker")

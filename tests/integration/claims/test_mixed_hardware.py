@@ -19,9 +19,9 @@ from shoal.agent.reserving import wait_group
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.command import WorkerCommand
 from shoal.agent.supervision.core.events import ActionOutbox
-from shoal.agent.supervision.core.node_failures import FailureMemory
-from shoal.agent.supervision.core.starter import Starter
-from shoal.agent.supervision.core.values import CPU_SPEED, GPU_SPEED, STEADY_SECONDS, CapacitySearch
+from shoal.agent.supervision.core.node_failures import NodeFailureTracker
+from shoal.agent.supervision.core.starter import WorkerStarter
+from shoal.agent.supervision.core.values import CPU_SPEED, GOSSIP_SETTLE_SECONDS, GPU_SPEED, CapacitySearch
 from shoal.agent.supervision.core.worker_sets import WorkerSets
 from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
@@ -143,14 +143,19 @@ class Cluster:
         is_on_cpu = answer["need"]["way"] == "cpu" if answer["need"] else not {"gpus", "gpu_memory"} & {*request}
         return ["cpu" if is_on_cpu else node["name"] for node in answer["nodes"]]
 
-    def supervised(self, request, count=1, failed=(), after=STEADY_SECONDS):
+    def supervised(self, request, count=1, failed=(), after=GOSSIP_SETTLE_SECONDS):
         """Returns the nodes of a supervisor's first starts."""
-        free, failures = CapacityFinder(self.agent, request).find(CapacitySearch(9)), FailureMemory(count)
+        free, failures = (
+            CapacityFinder(self.agent, request).find_free_nodes(CapacitySearch(9)),
+            NodeFailureTracker(count),
+        )
         for kind in failed:
-            failures.blamed(self.agent.show(kind).node_id, 0.0)
-        starter = Starter(failures, ActionOutbox())
-        starter.searched(free, 0.0)
-        return starter.start_on_best(free, WorkerSets([], [], [], [], []), count, after) if free.names else []
+            failures.penalize(self.agent.show(kind).node_id, 0.0)
+        starter = WorkerStarter(failures, ActionOutbox())
+        starter.record_search_result(free, 0.0)
+        return (
+            starter.start_on_best_nodes(free, WorkerSets([], [], [], [], []), count, after) if free.names_by_id else []
+        )
 
     def on(self, kinds, request):
         """Returns the answers of `placed` if the request names each of these nodes, as a supervisor's start does."""
@@ -167,7 +172,7 @@ class Cluster:
 
     def speed(self, kind, request):
         """Returns the class of speed that one more copy would get on this node."""
-        rows = CapacityFinder(self.agent, request)._explain(CapacitySearch(9))["eligible"]
+        rows = CapacityFinder(self.agent, request)._explain_placement(CapacitySearch(9))["eligible"]
         ways = [row["way"] for row in rows if row["name"] == kind]
         if not ways:
             return NO_ROOM
@@ -445,7 +450,9 @@ async def test_a_group_that_has_waited_takes_only_the_graphics_that_it_needs(
 async def test_a_supervisor_takes_graphics_if_it_chooses_them_has_failed_or_finds_no_real_gpu(open_cluster):
     async with open_cluster("pair", "desk") as cluster:
         assert cluster.supervised({"gpus": 1}, 2) == ["pair"]
-        assert list(CapacityFinder(cluster.agent, {"gpus": 1}).spare_nodes(CapacitySearch(9)).values()) == ["pair"]
+        assert list(CapacityFinder(cluster.agent, {"gpus": 1}).find_full_speed_nodes(CapacitySearch(9)).values()) == [
+            "pair"
+        ]
         for requirement in ("gpu_count>=1", "node.name=pair or node.name=desk"):
             assert cluster.supervised({"gpus": 1, "requirement": requirement}, 2) == ["pair", "desk"]
         assert cluster.supervised({"gpus": 1}, failed=["pair"]) == ["desk"]
@@ -459,24 +466,26 @@ async def test_a_supervisor_finds_the_same_classes_for_its_workers_its_searches_
         workers = [Worker("w", kind, "-", kind, node_id=cluster.agent.show(kind).node_id) for kind in gpus]
         for request in ({"gpus": 1}, {"gpu_memory": "3GiB"}, SMALL, *PLAIN_VLLM):
             room = CapacityFinder(cluster.agent, await cluster.of_command(request))
-            assert {kind: gpu for (_, kind), gpu in room.hardware.gpus_of(workers).items()} == gpus
-            free = room.find(CapacitySearch(9))
-            small = {free.names[node_id]: gpu for node_id, gpu in free.small_gpus.items()}
-            assert small == {kind: gpus[kind] for kind in free.names.values() if gpus[kind] != "fast"} != {}, request
+            assert {kind: gpu for (_, kind), gpu in room.gpu_classifier.classify_worker_gpus(workers).items()} == gpus
+            free = room.find_free_nodes(CapacitySearch(9))
+            small = {free.names_by_id[node_id]: gpu for node_id, gpu in free.small_gpus.items()}
+            assert small == {kind: gpus[kind] for kind in free.names_by_id.values() if gpus[kind] != "fast"} != {}, (
+                request
+            )
             for is_for_move in (False, True):
-                fast = room.find(CapacitySearch(9, is_for_move=is_for_move, needs_fast_gpu=True))
-                assert set(fast.names.values()) == {"rtx3090", "halo"}, request
-            assert room.hardware.has_small_gpus()
+                fast = room.find_free_nodes(CapacitySearch(9, is_for_move=is_for_move, needs_fast_gpu=True))
+                assert set(fast.names_by_id.values()) == {"rtx3090", "halo"}, request
+            assert room.gpu_classifier.may_get_small_gpu()
         others = "node.name!=raphael, node.name!=radeon780m"
-        avoiding = CapacityFinder(cluster.agent, {"gpus": 1, "requirement": others}).hardware
-        assert (len(avoiding.gpus_of(workers)), avoiding.has_small_gpus()) == (len(gpus), False)
+        avoiding = CapacityFinder(cluster.agent, {"gpus": 1, "requirement": others}).gpu_classifier
+        assert (len(avoiding.classify_worker_gpus(workers)), avoiding.may_get_small_gpu()) == (len(gpus), False)
 
         on_cpu = {"task": {"command": ["llama-server", "-m", "Qwen3-8B-Q4_K_M.gguf", "-ngl", "0"]}}
         chosen = ({"gpus": 1, "requirement": text} for text in ("gpu_count>=1", "node.name=raphael"))
         for request in ({"cpus": 1}, on_cpu, *chosen):
             room = CapacityFinder(cluster.agent, request)
-            room.check()
-            assert not room.hardware.gpus_of(workers), request
+            room.validate_request()
+            assert not room.gpu_classifier.classify_worker_gpus(workers), request
 
 
 async def test_the_fraction_of_vllm_counts_against_unified_memory_and_a_plain_gpu_does_not(open_cluster):
@@ -522,7 +531,11 @@ async def test_hints_name_the_label_that_helps(open_cluster):
     async with open_cluster("arc", "mac", "raphael") as cluster:
         for gib, is_told in ((16, True), (50, False)):  # only graphics have 50 GiB
             for form in ("gpu_vram_mb>={}GiB", "gpu[vram_mb>={}GiB]", "gpu_vram_mb>={}GiB or kind=other"):
-                why = CapacityFinder(cluster.agent, {"requirement": form.format(gib)}).find(CapacitySearch()).why_none
+                why = (
+                    CapacityFinder(cluster.agent, {"requirement": form.format(gib)})
+                    .find_free_nodes(CapacitySearch())
+                    .no_capacity_reason
+                )
                 assert ("--gpu-memory, or require gpu_memory_mb" in why) is is_told, why
         assert "warnings" not in cluster.agent.call("place", SMALL)["need"]
         answer = await cluster.call("reserve", claim_id="c", node="arc", wait_s=True, **SMALL)
@@ -535,6 +548,6 @@ async def test_the_trial_of_a_fixed_service_learns_when_only_a_cpu_is_left(open_
         gpu, cpu = (cluster.agent.show(kind).node_id for kind in cluster.kinds)
         with JobClient(str(cluster.lab.folder / "rtx3090.sock"), 60) as client:
             for avoid, speed, cpu_only in (((), GPU_SPEED, ()), ((gpu,), CPU_SPEED, (cpu,))):
-                search = CapacitySearch(avoid=avoid, wants_speed=True)
-                free = await trio.to_thread.run_sync(CapacityFinder(client, request).find, search)
-                assert (free.speed, free.cpu_only) == (speed, cpu_only)
+                search = CapacitySearch(excluded_nodes=avoid, needs_speed_estimate=True)
+                free = await trio.to_thread.run_sync(CapacityFinder(client, request).find_free_nodes, search)
+                assert (free.speed, free.cpu_only_nodes) == (speed, cpu_only)

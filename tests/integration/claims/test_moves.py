@@ -24,12 +24,14 @@ async def test_only_a_supervised_model_that_lacks_a_gpu_is_marked(open_lab):
 
 async def test_a_gpu_is_free_for_a_move_unless_somebody_waits_for_its_node(open_lab):
     def search():
-        return CapacityFinder(lab["desk"], {"task": {"command": ENGINE}}).find(CapacitySearch(9, is_for_move=True))
+        return CapacityFinder(lab["desk"], {"task": {"command": ENGINE}}).find_free_nodes(
+            CapacitySearch(9, is_for_move=True)
+        )
 
     async with open_lab(desk=0, box=2) as lab, trio.open_nursery() as nursery:
         await lab.call("desk", "claim", node="box", claim_id="first", gpus=1)
-        assert list(search().names.values()) == ["box"]
+        assert list(search().names_by_id.values()) == ["box"]
         nursery.start_soon(lambda: lab.call("desk", "reserve", claim_id="large", gpus=2, wait_s=True))
-        await lab.until(lambda: not search().names)
-        assert search().why_none == "other requests are waiting for the nodes that have a free GPU"
+        await lab.until(lambda: not search().names_by_id)
+        assert search().no_capacity_reason == "other requests are waiting for the nodes that have a free GPU"
         await lab.call("desk", "release", node="box", claim_id="first")

@@ -32,7 +32,7 @@ async def test_a_node_that_cannot_store_claims_promises_no_start(open_lab, monke
 async def test_the_nodes_that_a_supervisor_leaves_out_are_no_cause(open_lab):
     async with open_lab(desk=1, a=0, b=1) as lab:
         finder = CapacityFinder(lab["desk"], {"gpus": 1, "requirement": 'node.name="desk" or node.name="a"'})
-        why = finder.find(CapacitySearch(9, avoid=(lab["desk"].show().node_id,))).why_none
+        why = finder.find_free_nodes(CapacitySearch(9, excluded_nodes=(lab["desk"].show().node_id,))).no_capacity_reason
         assert why.startswith("no available node fits (a: ")
         assert "node." not in why
 

@@ -79,10 +79,10 @@ async def test_a_supervisor_names_the_limit_of_the_node_that_it_asks_for(open_la
     async with open_lab(desk=1, box=1) as lab:
         await with_short_node(lab)
         request = {"gpus": 1, "requirement": f'node.id="{lab["short"].token[0]}"'}
-        why = CapacityFinder(lab["desk"], request).find(CapacitySearch()).why_none
+        why = CapacityFinder(lab["desk"], request).find_free_nodes(CapacitySearch()).no_capacity_reason
         assert why == "no available node fits (short: takes only work with a --time of at most 2h)"
         limited = CapacityFinder(lab["desk"], request | {"options": {"time_s": HOUR}})
-        assert [*limited.find(CapacitySearch()).names.values()] == ["short"]
+        assert [*limited.find_free_nodes(CapacitySearch()).names_by_id.values()] == ["short"]
 
 
 async def test_a_short_waiter_gets_the_short_node_although_a_long_one_has_waited_longer(open_lab):

@@ -12,15 +12,15 @@ async def test_only_a_change_that_frees_the_amounts_brings_the_next_search_soon(
 
     def search_of_one_second(search):
         clock.now, clock.searches = clock.now + 1, clock.searches + 1
-        return capacity.CapacityFinder._free_nodes(finder, search)
+        return capacity.CapacityFinder._search_free_nodes(finder, search)
 
     def after(seconds, *, has_changed):
-        clock.now, finder.has_changed = clock.now + seconds, has_changed
-        return list(finder.find(CapacitySearch()).names.values()), clock.searches
+        clock.now, finder.has_cluster_changed = clock.now + seconds, has_changed
+        return list(finder.find_free_nodes(CapacitySearch()).names_by_id.values()), clock.searches
 
     async with pair() as (_, _, agent):
         finder = capacity.CapacityFinder(agent, {"gpus": 1, "requirement": "shelf=top"})
-        finder._free_nodes = search_of_one_second
+        finder._search_free_nodes = search_of_one_second
         assert after(0, has_changed=False) == after(900, has_changed=False) == ([], 1)
         assert after(100, has_changed=False) == after(90, has_changed=True) == ([], 2)
         assert after(10, has_changed=False) == ([], 3)

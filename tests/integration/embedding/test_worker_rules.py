@@ -85,42 +85,47 @@ def test_a_node_that_is_chosen_by_id_is_asked_for(agent):
 def test_a_chosen_name_that_looks_like_an_id_may_become_ambiguous(agent):
     fill(agent, "ab", name="ada1")
     finder = CapacityFinder(agent, {"cpus": 1, "requirement": "node.name=ada1"}, ["ada1"])
-    assert len(finder.find(CapacitySearch()).names) == 2
+    assert len(finder.find_free_nodes(CapacitySearch()).names_by_id) == 2
 
 
 def test_each_value_of_a_label_is_a_domain_of_its_own(agent):
     racks = [7, "7", -1, True, "a*", "ab", 'x", y) or (z', "", "ü \\", "not", "1..9"]
     fill(agent, racks)
     finder = finder_for(agent, APART)
-    sites = finder.find(CapacitySearch()).sites
+    sites = finder.find_free_nodes(CapacitySearch()).topology
     assert len(sites) == len(racks)
     for node, site in sites.items():
-        free = finder.find(CapacitySearch(taken=frozenset([site.anti_affinity])))
-        assert free.names.keys() == sites.keys() - {node}, free.why_none
+        free = finder.find_free_nodes(CapacitySearch(taken_domains=frozenset([site.anti_affinity_domain])))
+        assert free.names_by_id.keys() == sites.keys() - {node}, free.no_capacity_reason
 
 
 def test_a_spread_works_beyond_the_domains_that_a_requirement_can_name(agent):
     last = 3 * MAX_DOMAINS
     fill(agent, range(last + 1))
     finder = finder_for(agent, {**SPREAD, "prefer": [{"requirement": f"rack<{last}"}]})
-    assert id_of(last) in finder.find(CapacitySearch(domain_loads=tuple((str(n), 1) for n in range(last)))).names
+    assert (
+        id_of(last)
+        in finder.find_free_nodes(
+            CapacitySearch(workers_per_domain=tuple((str(n), 1) for n in range(last)))
+        ).names_by_id
+    )
 
 
 def test_a_node_that_the_agent_has_lost_keeps_its_rack(agent):
     fill(agent, "ab")
-    sites = finder_for(agent, SPREAD).sites
-    sites.follow({id_of(0), id_of(1)})
+    sites = finder_for(agent, SPREAD).topology_reader
+    sites.refresh_cache({id_of(0), id_of(1)})
     fill(agent, "c")
-    assert sorted(site.spread for site in sites.follow({id_of(0), id_of(1)}).values()) == ["b", "c"]
+    assert sorted(site.spread_domain for site in sites.refresh_cache({id_of(0), id_of(1)}).values()) == ["b", "c"]
 
 
 def test_a_shortage_names_the_rule_and_a_mistyped_label_is_refused(agent):
     fill(agent, "aa")
-    free = finder_for(agent, APART).find(CapacitySearch(taken=frozenset("a")))
-    assert free.why_none.startswith("--anti-affinity rack needs another rack")
-    assert not free.is_busy
+    free = finder_for(agent, APART).find_free_nodes(CapacitySearch(taken_domains=frozenset("a")))
+    assert free.no_capacity_reason.startswith("--anti-affinity rack needs another rack")
+    assert not free.has_busy_node
     with pytest.raises(BadRequirement, match="rakc"):
-        finder_for(agent, {"spread": {"label": "rakc"}}).check()
+        finder_for(agent, {"spread": {"label": "rakc"}}).validate_request()
 
 
 @pytest.mark.parametrize(
@@ -138,7 +143,7 @@ def test_a_lost_spread_gets_a_remark(agent, options, racks, workers, remark):
     fill(agent, racks)
     finder = finder_for(agent, options)
     nodes = [id_of(at) for at in range(workers)]
-    finder.sites.follow(nodes)
+    finder.topology_reader.refresh_cache(nodes)
     hint = SpreadHint(finder)
-    hint.follow(nodes, (), 0.0)
+    hint.update_labels(nodes, (), 0.0)
     assert [text.startswith(remark) and "--restart" in text for text in hint.labels.values()] == [True] * bool(remark)

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from shoal.agent.supervision.core.node_failures import FORGET_SECONDS
+from shoal.agent.supervision.core.node_failures import FAILURE_EXPIRY_SECONDS
 from shoal.capabilities.values.speeds import NodeGpu
 from sim_actors import ActorWorld
 from sim_modes import ModesWorld
@@ -69,7 +69,7 @@ def test_after_any_faults_no_command_stays_a_fallback_and_no_actor_has_moved(see
         settle(world)
         world.fewest_serving = world.count
         if world.is_command and has_fallback(world):
-            world.now += FORGET_SECONDS  # all is quiet, so the steps can be skipped
+            world.now += FAILURE_EXPIRY_SECONDS  # all is quiet, so the steps can be skipped
             settle(world)
         assert not (has_fallback(world) if world.is_command else world.moves), story(world)
         assert len(world.ready()) == len(world.running()) == world.fewest_serving == world.count, story(world)
@@ -132,7 +132,7 @@ def test_all_modes_recover_from_faults_beside_small_gpus(seeds):
         world.log.append(f"seed {seed}")
         world.run(30)
         world.run_faults(6)
-        until = world.now + 2 * FORGET_SECONDS
+        until = world.now + 2 * FAILURE_EXPIRY_SECONDS
         while world.what_is_amiss() and world.now < until:
             world.run(STEP)
         assert (world.what_is_amiss(), world.violations) == ("", []), story(world)

@@ -5,7 +5,7 @@ from collections import UserString
 import pytest
 from shoal.agent.jobs.options import job_options
 from shoal.agent.supervision.command import command_digest
-from shoal.agent.supervision.compat_digests import with_digest_texts, with_listed_preferences
+from shoal.agent.supervision.compat_digests import with_preferences_as_list, with_stable_requirement_texts
 from shoal.capabilities import PlacementRequirement, parse_requirement
 from shoal.placement import Options, Preference
 
@@ -13,9 +13,9 @@ CHEAP, DEAR = parse_requirement("price<=0.5, kernel!=6.1"), PlacementRequirement
 
 
 def digest(require, rules):
-    rules = with_listed_preferences(rules)
+    rules = with_preferences_as_list(rules)
     job = job_options(["serve"], require=require, options=rules)
-    return command_digest(with_digest_texts(job, require, rules), [])
+    return command_digest(with_stable_requirement_texts(job, require, rules), [])
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from shoal.agent.jobs.detached.orders import PrepareCopy
 from shoal.agent.jobs.job import JobTerms, Launch
 from shoal.agent.jobs.options import job_options
 from shoal.agent.supervision import command
-from shoal.agent.supervision.command import WorkerCommand, command_digest, node_choice
+from shoal.agent.supervision.command import WorkerCommand, command_digest, node_choice_requirement
 
 IDS = {"a": "aaaa01", "b": "bbbb02"}
 
@@ -63,10 +63,16 @@ def test_a_wrong_option_of_a_worker_is_refused_by_its_name(wrong):
 
 
 def test_a_name_stays_a_name_and_an_id_an_id():
-    assert node_choice(Cluster(), ["a", "bbbb", "down"], []) == 'node.name="a" or node.id="bbbb02" or node.name="down"'
-    assert node_choice(Cluster(), [], ["cafe"], was_checked=True) == 'node.name!="cafe", node.id!=glob("cafe*")'
+    assert (
+        node_choice_requirement(Cluster(), ["a", "bbbb", "down"], [])
+        == 'node.name="a" or node.id="bbbb02" or node.name="down"'
+    )
+    assert (
+        node_choice_requirement(Cluster(), [], ["cafe"], allow_unknown_nodes=True)
+        == 'node.name!="cafe", node.id!=glob("cafe*")'
+    )
     with pytest.raises(UnknownNode):
-        node_choice(Cluster(), [], ["cafe"])
+        node_choice_requirement(Cluster(), [], ["cafe"])
 
 
 def test_the_digest_is_that_of_release_0_5_for_the_command_line_and_for_python():
@@ -103,7 +109,7 @@ def test_an_unknown_field_is_refused_in_code_but_not_from_another_release():
     assert JobTerms.of({"time_s": 5, "later": 1}) == JobTerms(time_s=5)
 
 
-@pytest.mark.parametrize(("how", "insisted"), [({"insists": True}, "ab"), ({}, "")])
+@pytest.mark.parametrize(("how", "insisted"), [({"force_first_login": True}, "ab"), ({}, "")])
 def test_only_a_typed_command_insists_on_a_login_and_only_once_for_each_node(monkeypatch, how, insisted):
     agent, logins = Cluster(), []
     agent.socket_path = "s"

@@ -2,21 +2,21 @@
 
 from shoal.agent.client.values import Worker
 from shoal.agent.supervision.core.events import SupervisorEvent
-from shoal.agent.supervision.core.reconciler import Supervision
-from shoal.agent.supervision.core.start_origins import Origins
+from shoal.agent.supervision.core.reconciler import Reconciler
+from shoal.agent.supervision.core.start_origins import StartOrigins
 from shoal.agent.supervision.core.values import (
     FreeNodes,
     Revision,
-    Service,
+    ServiceSpec,
+    ServiceView,
     StartFailure,
     StartWorker,
     StopWorker,
     WithdrawStart,
-    WorkersView,
 )
 
 STEP = 0.25
-NEW = Revision(1, "new", is_trial=True)
+NEW = Revision(1, "new", is_canary=True)
 
 
 def worker(instance, state="ready", *, started=1, **labels):
@@ -45,11 +45,11 @@ class Scene:
     """
 
     def __init__(self, count, *workers, free="abcd", is_busy=False, supervisors=(), revision=None, **service):
-        self.core, self.now = Supervision("me", Service("w", count, **service), revision), 0.0
+        self.core, self.now = Reconciler("me", ServiceSpec("w", count, **service), revision), 0.0
         self.workers, self.free, self.is_busy = list(workers), free, is_busy
         self.supervisors, self.closed, self.vacating, self.isolated_on, self.lines = supervisors, {}, (), None, []
         self.other_users, self.suits, self.warnings, self.starts = (), "abcd", [], []
-        self.origins = Origins()
+        self.origins = StartOrigins()
         self.demand = {}
         """More fields of the view."""
         self.run(0.5)
@@ -58,13 +58,17 @@ class Scene:
         """Returns what was ordered, such as `start a`, `start None`, `withdraw 1` and `end a1`."""
         orders = []
         for _ in range(round(seconds / STEP)):
-            view = WorkersView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
+            view = ServiceView(self.workers, self.supervisors, self.closed, self.vacating, self.isolated_on)
             view = view._replace(other_users=self.other_users, **self.demand)
-            orders += self.core.observe(view, self.now, self.origins)
-            if search := self.core.search:
-                names = {node: node for node in self.free if node not in search.avoid and search.only in (None, node)}
-                clearable = [node for node in search.clearable if self.is_busy and node in self.suits]
-                orders += self.core.place(
+            orders += self.core.reconcile(view, self.now, self.origins)
+            if search := self.core.pending_search:
+                names = {
+                    node: node
+                    for node in self.free
+                    if node not in search.excluded_nodes and search.only_node in (None, node)
+                }
+                clearable = [node for node in search.in_place_candidates if self.is_busy and node in self.suits]
+                orders += self.core.handle_search_result(
                     self.found(search, FreeNodes(names, "no GPU is free", self.is_busy, clearable)), self.now
                 )
             self.now += STEP
@@ -100,7 +104,7 @@ class Scene:
         return self.now - STEP - began
 
     def fail(self, number, **how):
-        self.told(self.core.start_failed(number, StartFailure("exit code 1", **how), self.now))
+        self.told(self.core.handle_start_failure(number, StartFailure("exit code 1", **how), self.now))
 
     def show(self, *workers, seconds=STEP):
         """Makes these the workers, and returns what is ordered."""
@@ -108,4 +112,4 @@ class Scene:
         return self.run(seconds)
 
     def label(self, key):
-        return self.core.labels(self.now).get(key)
+        return self.core.labels_to_publish(self.now).get(key)

@@ -4,7 +4,7 @@ from supervision_scene import NEW, Scene, new, worker
 
 
 def test_an_actor_with_its_own_health_time_is_replaced_only_when_it_is_overdue():
-    scene = Scene(1, worker("a1", "starting", served=True, health="silent", patient=True), start_seconds=30)
+    scene = Scene(1, worker("a1", "starting", served=True, health="silent", patient=True), start_timeout_s=30)
     assert scene.run(100) == []
     assert "end a1" in scene.show(worker("a1", "starting", served=True, health="overdue", patient=True))
 

@@ -8,10 +8,10 @@ import pytest
 from shoal.agent.client.values import Picture, Worker, Workers
 from shoal.agent.errors import BadRequirement, Unreachable
 from shoal.agent.supervision.capacity import CapacityFinder
-from shoal.agent.supervision.core.node_order import Occupancy, best_node
-from shoal.agent.supervision.core.values import CapacitySearch, NodeSite, Service
+from shoal.agent.supervision.core.node_order import WorkerDistribution, best_node_for_worker
+from shoal.agent.supervision.core.values import CapacitySearch, NodeTopology, ServiceSpec
 from shoal.agent.supervision.observer import ServiceObserver
-from shoal.agent.supervision.reachability import own_port, why_unreachable
+from shoal.agent.supervision.reachability import probe_worker_port, worker_port_on_node
 from shoal.agent.supervision.worker_calls import next_revision
 
 ANNS, BOBS = (Worker("w", user, "-", "a", user=user, claim_id=user) for user in ("ann", "bob"))
@@ -21,7 +21,7 @@ def view_of(found):
     shoal = Mock(
         workers=lambda name: found, show=lambda: SimpleNamespace(name="desk", node_id="a", generation=1), status=dict
     )
-    return ServiceObserver(shoal, "w").view("ann", lambda workers: ())
+    return ServiceObserver(shoal, "w").read_view("ann", lambda workers: ())
 
 
 def test_only_the_own_users_workers_with_a_claim_count():
@@ -30,8 +30,8 @@ def test_only_the_own_users_workers_with_a_claim_count():
 
 
 def test_the_view_shows_isolation():
-    assert view_of(Workers()).isolated_on is None
-    assert view_of(Workers(picture=lambda: Picture(isolated=True))).isolated_on == "a"
+    assert view_of(Workers()).isolated_node_id is None
+    assert view_of(Workers(picture=lambda: Picture(isolated=True))).isolated_node_id == "a"
 
 
 def room_among(*ways, gpus_taken=0):
@@ -39,14 +39,14 @@ def room_among(*ways, gpus_taken=0):
     shoal = Mock(call=Mock(return_value={"explanation": {"eligible": eligible}}))
     shoal.status.return_value = {"version": "0.5.0"}
     shoal.find.return_value = [SimpleNamespace(gpus_taken=gpus_taken)]
-    return CapacityFinder(shoal, {}).find(CapacitySearch(9))
+    return CapacityFinder(shoal, {}).find_free_nodes(CapacitySearch(9))
 
 
 def test_a_model_goes_to_a_cpu_only_where_no_gpu_can_become_free():
-    assert list(room_among("cpu", "offload", "gpu").names) == ["gpu"]
-    assert list(room_among("cpu").names) == ["cpu"]
+    assert list(room_among("cpu", "offload", "gpu").names_by_id) == ["gpu"]
+    assert list(room_among("cpu").names_by_id) == ["cpu"]
     waits = room_among("cpu", "offload", gpus_taken=1)
-    assert (waits.names, waits.is_busy) == ({}, True)
+    assert (waits.names_by_id, waits.has_busy_node) == ({}, True)
 
 
 def room_in(*rows, level="write", **request):
@@ -57,7 +57,7 @@ def room_in(*rows, level="write", **request):
 
     finder = CapacityFinder(Mock(call=call, status=lambda: {"version": "0.7.0"}), request)
     finder.user = "ann"
-    return finder.find(CapacitySearch(2))
+    return finder.find_free_nodes(CapacitySearch(2))
 
 
 def node(name, workers=0, **more):
@@ -78,7 +78,7 @@ def node(name, workers=0, **more):
 )
 def test_a_node_at_its_limit_of_workers_is_skipped_and_the_limit_is_named(published, level, why):
     free = room_in(node("a", published=published), level=level)
-    assert (bool(free.names), free.why_none, free.is_busy) == (
+    assert (bool(free.names_by_id), free.no_capacity_reason, free.has_busy_node) == (
         not why,
         why and f"the nodes that fit are full ({why})",
         False,
@@ -86,15 +86,15 @@ def test_a_node_at_its_limit_of_workers_is_skipped_and_the_limit_is_named(publis
 
 
 def test_a_free_node_is_found_behind_many_full_ones():
-    assert list(room_in(*(node(f"n{at}", 64) for at in range(100)), node("last"), gpus=1).names) == ["last"]
+    assert list(room_in(*(node(f"n{at}", 64) for at in range(100)), node("last"), gpus=1).names_by_id) == ["last"]
 
 
 @pytest.mark.parametrize("unlike", [{"weight": 50}, {"has_gpus": True}, {"tier": "stale"}])
 def test_without_gpus_the_fewest_workers_decide_among_equal_nodes(unlike):
     rows = node("a", 2), node("b", 1), node("c", 1), node("d", 0, **unlike)
-    assert "".join(room_in(*rows, cpus=1).names) == "bcad"
+    assert "".join(room_in(*rows, cpus=1).names_by_id) == "bcad"
     for request in ({"gpus": 0.5}, {"gpu_memory": "4GiB"}, {"task": {"model": "m"}}):
-        assert "".join(room_in(*rows, **request).names) == "abcd"
+        assert "".join(room_in(*rows, **request).names_by_id) == "abcd"
 
 
 @pytest.mark.parametrize(
@@ -112,17 +112,17 @@ def test_without_gpus_the_fewest_workers_decide_among_equal_nodes(unlike):
 def test_a_worker_goes_to_the_fewest_workers_for_each_cpu_and_last_to_a_busy_or_embedded_node(server, other, first):
     rows = node("server", cpus=32, **server), node("other", **{"cpus": 32, **other})
     for order in (rows, rows[::-1]):
-        assert next(iter(room_in(*order, cpus=1).names)) == first
+        assert next(iter(room_in(*order, cpus=1).names_by_id)) == first
 
 
 def test_only_a_port_of_the_workers_own_node_is_dialled():
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         worker = ANNS._replace(handle=f"127.0.0.1:{server.getsockname()[1]}")
-        assert "firewall" in why_unreachable(worker, "127.0.0.1:7931")
-        assert why_unreachable(worker, "127.0.0.2:7931") == why_unreachable(ANNS, "127.0.0.1:7931") == ""
+        assert "firewall" in probe_worker_port(worker, "127.0.0.1:7931")
+        assert probe_worker_port(worker, "127.0.0.2:7931") == probe_worker_port(ANNS, "127.0.0.1:7931") == ""
         server.listen()
-        assert why_unreachable(worker, "127.0.0.1:7931") == ""
+        assert probe_worker_port(worker, "127.0.0.1:7931") == ""
 
 
 @pytest.mark.parametrize(
@@ -130,12 +130,12 @@ def test_only_a_port_of_the_workers_own_node_is_dialled():
     [("h:1", 1), ("h:65535", 65535), ("h:0", None), ("h:65536", None), ("h:x", None), ("g:1", None), (":1", None)],
 )
 def test_only_a_real_port_is_one_to_dial(handle, port):
-    assert own_port(ANNS._replace(handle=handle), "h:7931") == port
+    assert worker_port_on_node(ANNS._replace(handle=handle), "h:7931") == port
 
 
 def test_a_dial_that_times_out_says_so(monkeypatch):
     monkeypatch.setattr(socket, "create_connection", dial := Mock(side_effect=TimeoutError))
-    assert "at h:1 (no answer);" in why_unreachable(ANNS._replace(handle="h:1"), "h:7931")
+    assert "at h:1 (no answer);" in probe_worker_port(ANNS._replace(handle="h:1"), "h:7931")
     dial.assert_called_once_with(("h", 1), 4)
 
 
@@ -170,13 +170,17 @@ def test_a_lack_of_capacity_names_the_nearest_node_that_was_asked_for(cluster, v
     misses = [{"node_id": "near", "lasting": False}, *({"node_id": node, "lasting": True} for node in "ab")]
     answer = {"verdict": verdict, "eligible": [], "near_misses": misses}
     cluster._explain = lambda asked: {"explanation": answer | {"excluded": rows[: asked["limit"]]}}
-    free = CapacityFinder(cluster, {}).find(CapacitySearch(2))
-    assert (free.why_none.endswith(why), free.is_busy, free.names) == (True, verdict == "busy", {}), free
+    free = CapacityFinder(cluster, {}).find_free_nodes(CapacitySearch(2))
+    assert (free.no_capacity_reason.endswith(why), free.has_busy_node, free.names_by_id) == (
+        True,
+        verdict == "busy",
+        {},
+    ), free
 
 
 def test_a_service_whose_node_has_another_name_now_names_its_requirement(cluster):
-    free = CapacityFinder(cluster, {"requirement": 'node.name="box"'}).find(CapacitySearch())
-    assert free.why_none == 'no available node fits (it requires node.name="box")'
+    free = CapacityFinder(cluster, {"requirement": 'node.name="box"'}).find_free_nodes(CapacitySearch())
+    assert free.no_capacity_reason == 'no available node fits (it requires node.name="box")'
 
 
 @pytest.mark.parametrize(("count", "supervised", "warns"), [(1, 0, True), (2, 0, False), (1, 2, False), (2, 2, True)])
@@ -185,22 +189,28 @@ def test_an_update_with_the_same_command_gets_a_warning_unless_the_count_changes
     cluster.add_worker("a", labels=labels)
     if supervised:
         cluster.add_supervisor("b", labels | {"count": supervised})
-    next_revision(cluster, Service("web", count, "same"), hint=hints.append)
+    next_revision(cluster, ServiceSpec("web", count, "same"), report_hint=hints.append)
     assert bool(hints) is warns
 
 
 def test_a_search_asks_for_the_workers_amounts_on_the_nodes_that_are_left(cluster):
     task = {"model": "m", "workload_class": "web"}
     finder = CapacityFinder(cluster, {"gpus": 1, "cpus": 2, "ttl_s": 5, "task": task, "requirement": "x"})
-    finder.learned = "ray"
-    finder.find(CapacitySearch(5000, avoid=("c", "d")))
+    finder.learned_requirement = "ray"
+    finder.find_free_nodes(CapacitySearch(5000, excluded_nodes=("c", "d")))
     task = {"model": "m", "requirement": '((x), (node.id!="c", node.id!="d")), (ray)'}
     assert cluster.arguments_of("call explain") == [
         {"gpus": 1, "cpus": 2, "task": task, "limit": 1000, "features": ["publish"]}
     ]
-    assert finder.requirement(CapacitySearch(avoid=("c",), only="d")) == '(x), (node.id="d")'
-    assert finder.requirement(CapacitySearch(avoid=("c", "d"), only="d")) == '(x), (node.id!="d", node.id="d")'
-    assert finder.find(CapacitySearch(avoid=("d",), only="d")).why_none == "this node cannot take another worker now"
+    assert finder.requirement_for(CapacitySearch(excluded_nodes=("c",), only_node="d")) == '(x), (node.id="d")'
+    assert (
+        finder.requirement_for(CapacitySearch(excluded_nodes=("c", "d"), only_node="d"))
+        == '(x), (node.id!="d", node.id="d")'
+    )
+    assert (
+        finder.find_free_nodes(CapacitySearch(excluded_nodes=("d",), only_node="d")).no_capacity_reason
+        == "this node cannot take another worker now"
+    )
 
 
 def test_a_node_can_be_cleared_if_the_worker_would_fit_there(cluster):
@@ -212,10 +222,10 @@ def test_a_node_can_be_cleared_if_the_worker_would_fit_there(cluster):
     cluster.add_node("c", slots=0)
     for node in "aabb":
         cluster.add_worker(node)
-    cluster._explain, search = explain, CapacitySearch(clearable=("id-a", "id-b", "id-c"))
-    assert CapacityFinder(cluster, {}).find(search).clearable == ["id-a"]
+    cluster._explain, search = explain, CapacitySearch(in_place_candidates=("id-a", "id-b", "id-c"))
+    assert CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes == ["id-a"]
     cluster.rows.pop()
-    assert not CapacityFinder(cluster, {}).find(search).clearable
+    assert not CapacityFinder(cluster, {}).find_free_nodes(search).in_place_nodes
 
 
 def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock):
@@ -224,8 +234,8 @@ def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock
         return explain(asked)
 
     def searches_after(seconds, *, has_changed=False, limit=1):
-        clock.now, finder.has_changed, cluster.asked = clock.now + seconds / 8, has_changed, []
-        finder.find(CapacitySearch(limit))
+        clock.now, finder.has_cluster_changed, cluster.asked = clock.now + seconds / 8, has_changed, []
+        finder.find_free_nodes(CapacitySearch(limit))
         return bool(cluster.arguments_of("call explain"))
 
     cluster._explain, finder = explain, CapacityFinder(cluster, {"gpus": 1, "options": {}, "requirement": "x"})
@@ -240,15 +250,17 @@ def test_a_slow_search_without_a_result_rests_by_what_has_changed(cluster, clock
     assert cluster.arguments_of("call find") == [{"requirement": "x", "limit": 1, "labels": False, "gpus": 1}]
     cluster.errors["call explain"] = Unreachable("away")
     assert searches_after(1)
-    assert finder.find(CapacitySearch()).why_none == "away"
+    assert finder.find_free_nodes(CapacitySearch()).no_capacity_reason == "away"
 
 
 def chosen_among(*rows, workers_on=(), racks=None):
-    sites = {name: NodeSite(spread=rack) for name, rack in (racks or {}).items()}
-    return best_node(room_in(*rows, cpus=1), Occupancy(workers_on, sites), Occupancy((), sites), NO_FAILURES, ())
+    sites = {name: NodeTopology(spread_domain=rack) for name, rack in (racks or {}).items()}
+    return best_node_for_worker(
+        room_in(*rows, cpus=1), WorkerDistribution(workers_on, sites), WorkerDistribution((), sites), NO_FAILURES, ()
+    )
 
 
-NO_FAILURES = Mock(blame=lambda node: 0, streak=lambda node: 0)
+NO_FAILURES = Mock(penalty=lambda node: 0, consecutive_failures=lambda node: 0)
 PROGRAM = node("program", prefers_lasting_node=True, is_overloaded=False, way="one_gpu", gpu="fast")
 SERVER = node("server", is_overloaded=False, way="one_gpu", gpu="fast")
 

@@ -4,27 +4,32 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.supervision.core.domains import DomainGuard
-from shoal.agent.supervision.core.values import STEADY_SECONDS, CapacitySearch, FreeNodes
+from shoal.agent.supervision.core.domains import DomainFilter
+from shoal.agent.supervision.core.values import GOSSIP_SETTLE_SECONDS, CapacitySearch, FreeNodes
 
-IN_RACK_B = SimpleNamespace(site=SimpleNamespace(spread="b"))
+IN_RACK_B = SimpleNamespace(topology=SimpleNamespace(spread_domain="b"))
 
 
 def next_search(guard):
     """Returns the search of an update, with a new worker in rack a, and an outdated one in rack b."""
-    staying = SimpleNamespace(by_spread=Counter(a=1), by_anti_affinity={})
-    return guard.narrowed(CapacitySearch(), SimpleNamespace(outdated=[IN_RACK_B]), staying, vacancies=0)
+    staying = SimpleNamespace(by_spread_domain=Counter(a=1), by_anti_affinity_domain={})
+    return guard.restrict_search(CapacitySearch(), SimpleNamespace(outdated=[IN_RACK_B]), staying, vacancies=0)
 
 
 @pytest.mark.parametrize("is_short", [False, True])
 def test_only_a_service_with_all_its_workers_waits_for_the_update_to_free_a_node(is_short):
-    guard = DomainGuard()
-    free = FreeNodes({}, clearable=("in-b",))
-    assert guard.gives_up(next_search(guard), free, STEADY_SECONDS, is_short=is_short) is is_short
+    guard = DomainFilter()
+    free = FreeNodes({}, in_place_nodes=("in-b",))
+    assert (
+        guard.widen_search_if_timed_out(next_search(guard), free, GOSSIP_SETTLE_SECONDS, is_below_count=is_short)
+        is is_short
+    )
 
 
 @pytest.mark.parametrize(("is_short", "crowded"), [(False, set()), (True, {"a"})])
 def test_a_search_for_a_missing_worker_does_not_write_off_the_domain_of_an_outdated_one(is_short, crowded):
-    guard = DomainGuard()
-    assert guard.gives_up(next_search(guard), FreeNodes({}), STEADY_SECONDS, is_short=is_short)
-    assert next_search(guard).crowded == crowded
+    guard = DomainFilter()
+    assert guard.widen_search_if_timed_out(
+        next_search(guard), FreeNodes({}), GOSSIP_SETTLE_SECONDS, is_below_count=is_short
+    )
+    assert next_search(guard).crowded_domains == crowded

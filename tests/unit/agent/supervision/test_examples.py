@@ -12,9 +12,9 @@ def test_a_lost_stop_is_taken_back_when_the_other_worker_dies():
     assert scene.until("end b1") == 2
     scene.run(3)
     assert scene.show(younger, seconds=6.5) == []
-    assert scene.core.ready(scene.now) == ()
+    assert scene.core.ready_workers(scene.now) == ()
     assert scene.run(0.5) == []
-    assert scene.core.ready(scene.now) == (younger,)
+    assert scene.core.ready_workers(scene.now) == (younger,)
 
 
 MODES = [({}, "start b"), ({"stop_first": True}, "end a1"), ({"idle_seconds": 60}, "start None")]
@@ -24,6 +24,6 @@ MODES = [({}, "start b"), ({"stop_first": True}, "end a1"), ({"idle_seconds": 60
 @pytest.mark.parametrize("free", ["b", ""])
 def test_the_first_step_when_the_node_of_the_only_worker_drains(mode, first, free):
     scene = Scene(1, worker("a1"), free=free, **mode)
-    scene.demand = {"is_used": True}
+    scene.demand = {"has_requests": True}
     scene.run(15)
     assert scene.show(worker("a1", "draining"), seconds=3) == ([first] if free else [])

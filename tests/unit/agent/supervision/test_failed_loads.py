@@ -6,18 +6,18 @@ from supervision_scene import NEW, Scene, new, worker
 
 ON_DEMAND = {"idle_seconds": 600}
 in_both_modes = pytest.mark.parametrize("mode", [{}, ON_DEMAND], ids=["fixed", "on demand"])
-HELD, RUNNING = {"is_used": True, "is_awaited": True}, {"is_used": True}
+HELD, RUNNING = {"has_requests": True, "has_held_requests": True}, {"has_requests": True}
 
 
 class ModelScene(Scene):
     """Every node but c has a GPU."""
 
     def found(self, search, free):
-        if fast := {node: node for node in free.names if node != "c"}:
-            return free._replace(names=fast, speed=GPU_SPEED)
+        if fast := {node: node for node in free.names_by_id if node != "c"}:
+            return free._replace(names_by_id=fast, speed=GPU_SPEED)
         if search.is_for_move:
             return FreeNodes({}, "no GPU")
-        return free._replace(speed=CPU_SPEED, cpu_only="c") if free.names else free
+        return free._replace(speed=CPU_SPEED, cpu_only_nodes="c") if free.names_by_id else free
 
     def next_node(self, seconds=100):
         """Returns the node of the next start, or "" if none comes."""
@@ -27,7 +27,9 @@ class ModelScene(Scene):
                 return ""
             self.run()
         _, node, _, within = self.starts[-1]
-        return node or next(each for each in self.free if each not in within.avoid and within.only in (None, each))
+        return node or next(
+            each for each in self.free if each not in within.excluded_nodes and within.only_node in (None, each)
+        )
 
     def fail_on(self, node):
         self.fail(self.starts[-1].number, node_id=node)
@@ -74,7 +76,7 @@ def test_an_update_is_not_done_merely_because_the_old_worker_has_exited(mode):
 def test_an_update_that_loses_the_gpu_is_rolled_back(mode, labels):
     scene = updating(mode, worker("a1", **labels))
     assert scene.fail_on_gpus() == "aa"
-    assert scene.core.role.is_given_up
+    assert scene.core.role.is_aborted
     assert scene.warnings[-1].endswith("choose that node with --on")
 
 
@@ -83,7 +85,7 @@ def test_it_is_also_rolled_back_if_no_gpu_is_left_for_a_second_try(mode):
     scene = updating(mode, worker("a1"))
     scene.fail_on(scene.next_node())
     scene.free = "c"
-    assert (scene.next_node(), scene.core.role.is_given_up) == ("", True)
+    assert (scene.next_node(), scene.core.role.is_aborted) == ("", True)
 
 
 @in_both_modes

@@ -1,7 +1,7 @@
 """Where and when a supervisor starts again after a failure."""
 
 import pytest
-from shoal.agent.supervision.core.values import NodeClosure
+from shoal.agent.supervision.core.values import NodeUnavailability
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
 
@@ -58,7 +58,7 @@ def test_a_worker_that_dies_of_bad_health_counts_more_than_one_that_crashes():
         assert next_node(scene) == node
 
 
-@pytest.mark.parametrize(("closed", "node"), [({}, "b"), ({"a": NodeClosure.DEAD}, "a")])
+@pytest.mark.parametrize(("closed", "node"), [({}, "b"), ({"a": NodeUnavailability.DEAD}, "a")])
 def test_a_node_that_was_lost_is_not_blamed_for_its_worker(closed, node):
     scene = Scene(2, worker("a1", "starting"), worker("b9"), free="")
     scene.run()
@@ -81,7 +81,7 @@ def test_a_node_that_was_lost_is_not_blamed_for_its_worker(closed, node):
 def test_an_exit_that_another_supervisor_may_have_caused_pauses_no_node(rows, pause):
     scene = Scene(2, *rows, free="")
     scene.run()
-    scene.closed, scene.free, scene.workers = dict.fromkeys("bc", NodeClosure.DEAD), "a", []
+    scene.closed, scene.free, scene.workers = dict.fromkeys("bc", NodeUnavailability.DEAD), "a", []
     assert scene.until("start a") == pause
 
 
@@ -107,7 +107,9 @@ def test_all_starts_pause_when_more_nodes_than_the_count_have_failed(count, paus
     assert failing_everywhere(count, 6, *[worker("z1")][: count - 1])[1] == pauses
 
 
-@pytest.mark.parametrize(("row", "closed"), [(worker("z1", "starting"), {"z": NodeClosure.DEAD}), (worker("z1"), {})])
+@pytest.mark.parametrize(
+    ("row", "closed"), [(worker("z1", "starting"), {"z": NodeUnavailability.DEAD}), (worker("z1"), {})]
+)
 def test_that_pause_does_not_delay_the_replacement_of_a_good_or_lost_worker(row, closed):
     scene = Scene(2, row, worker("y1"))
     scene.run(11)
@@ -153,7 +155,7 @@ def test_a_queued_start_keeps_its_turn_while_a_node_that_has_failed_gets_another
 
 
 def test_a_start_without_a_worker_counts_against_its_node():
-    scene = Scene(2, worker("b9"), free="a", start_seconds=20)
+    scene = Scene(2, worker("b9"), free="a", start_timeout_s=20)
     scene.run()
     assert scene.until("withdraw 1") == 19.75
     assert scene.said("cancels the start on a: no worker appeared within the start time")
@@ -201,7 +203,7 @@ def test_only_the_active_supervisor_counts_failures_against_an_update(senior, is
     ],
 )
 def test_only_its_own_late_or_unhealthy_workers_count_against_an_update(row, is_counted):
-    scene = Scene(1, worker("a1"), row("b1"), row("c1"), free="", revision=NEW, digest="new", start_seconds=1)
+    scene = Scene(1, worker("a1"), row("b1"), row("c1"), free="", revision=NEW, digest="new", start_timeout_s=1)
     scene.run(4)
     assert is_given_up(scene) == is_counted
 

@@ -170,7 +170,7 @@ def of_this_release(*instances, **labels):
         ([slow("a1"), worker("c1", "starting")], {"count": 2}, []),
         ([slow("a1", digest="other")], {}, []),
         ([slow("a1")], {"supervisors": of_this_release("z", "me")}, []),
-        ([slow("a1", "starting")], {"revision": Revision(1, "", is_trial=True)}, []),
+        ([slow("a1", "starting")], {"revision": Revision(1, "", is_canary=True)}, []),
         ([slow("a1")], {"supervisors": of_this_release("me", revision=2, digest="later")}, []),
     ],
 )

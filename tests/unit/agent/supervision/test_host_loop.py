@@ -24,7 +24,7 @@ def played(monkeypatch):
     played.may_begin.set()
 
     @contextlib.contextmanager
-    def supervise_on(shoal, *, awaiting, **arguments):
+    def supervise_with_client(shoal, *, awaiting, **arguments):
         played.shoal, played.awaiting, played.arguments = shoal, awaiting, arguments
         played.may_begin.wait(PATIENCE)
         if played.error:
@@ -35,7 +35,7 @@ def played(monkeypatch):
         finally:
             played.steps.append("ended")
 
-    monkeypatch.setattr(hosted, "supervise_on", supervise_on)
+    monkeypatch.setattr(hosted, "supervise_with_client", supervise_with_client)
     monkeypatch.setattr(hosted, "Client", lambda path: contextlib.nullcontext(f"client of {path}"))
     return played
 
@@ -45,7 +45,7 @@ def in_both(scene):
     def test(library, played):
         async def main():
             with trio.fail_after(PATIENCE) if library is trio else contextlib.nullcontext():
-                await scene(library, played, hosted.HostedSupervision(None, "a.sock", name="web"))
+                await scene(library, played, hosted.SupervisorContextManager(None, "a.sock", name="web"))
 
         trio.run(main) if library is trio else asyncio.run(asyncio.wait_for(main(), PATIENCE))
 
@@ -139,7 +139,7 @@ async def test_a_refusal_reaches_the_host(library, played, block):
 
 def test_a_plain_block_uses_the_embedded_agent_but_never_from_its_own_loop(played):
     agent = Mock(is_in_loop=Mock(side_effect=[False, True]))
-    with (block := hosted.HostedSupervision(agent, "")) as supervisor:
+    with (block := hosted.SupervisorContextManager(agent, "")) as supervisor:
         assert (supervisor, played.shoal, played.awaiting) == (played, agent, None)
     with pytest.raises(UsageError, match="would block the agent's event loop") as refused, block:
         pass

@@ -18,7 +18,9 @@ class Lab(Scene):
         super().__init__(1, idle_seconds=600)
 
     def _fastest(self, search):
-        allowed = [node for node in self.nodes if node not in search.avoid and search.only in (None, node)]
+        allowed = [
+            node for node in self.nodes if node not in search.excluded_nodes and search.only_node in (None, node)
+        ]
         return [node for node in allowed if node not in self.cpus] or allowed
 
     def found(self, search, _free):
@@ -33,20 +35,20 @@ class Lab(Scene):
         self.demand = {}
         while self.run() or self.label("shoal.phase") == "failed":
             pass
-        self.demand, tried, until = {"is_used": True, "is_awaited": True}, "", self.now + 100
+        self.demand, tried, until = {"has_requests": True, "has_held_requests": True}, "", self.now + 100
         while self.label("shoal.phase") != "failed":
             if self.now > until:
                 return f"{tried}?"
             if "start None" not in self.run():
                 continue
             start = self.starts[-1]
-            if not (node := next((each for each in self._fastest(start.within) if each not in self.jobs), "")):
+            if not (node := next((each for each in self._fastest(start.search) if each not in self.jobs), "")):
                 continue
-            alone = {"alone": True} if start.within.alone else {}
+            alone = {"alone": True} if start.search.needs_exclusive_gpu else {}
             tried += node.upper() if alone else node
             if tried[-1] in loads_on:
                 self.show(worker(f"{node}{start.number}", **alone))
-                self.demand = {"stops": {f"{node}{start.number}": "was evicted"}}
+                self.demand = {"stop_reasons": {f"{node}{start.number}": "was evicted"}}
                 self.show()
                 return tried
             stays = node in self.shared and not alone
@@ -131,12 +133,12 @@ def test_it_waits_behind_a_job_where_it_is_known_to_load():
     lab = Lab("ab")
     lab.request("b")
     lab.jobs = "b"
-    assert (lab.request("b"), lab.label("shoal.phase"), lab.starts[-1].within.only) == ("a?", "blocked", "b")
+    assert (lab.request("b"), lab.label("shoal.phase"), lab.starts[-1].search.only_node) == ("a?", "blocked", "b")
 
 
 def loading(**labels):
     scene = Scene(1, idle_seconds=600)
-    scene.demand = {"is_used": True, "is_awaited": True}
+    scene.demand = {"has_requests": True, "has_held_requests": True}
     scene.until("start None")
     scene.show(worker("a1", "starting", **labels))
     return scene
@@ -161,7 +163,7 @@ def test_a_late_result_is_not_blamed_on_the_next_worker():
 @pytest.mark.parametrize("is_result_first", [True, False])
 def test_a_mistake_in_the_command_is_one_failure_and_is_tried_nowhere_else(is_result_first):
     scene = loading(mistake="loopback", advice="listens only on loopback")
-    scene.demand["stops"] = {"a1": "was evicted"}
+    scene.demand["stop_reasons"] = {"a1": "was evicted"}
     if not is_result_first:
         scene.show()
     scene.fail(1, node_id="a")
@@ -172,6 +174,6 @@ def test_a_mistake_in_the_command_is_one_failure_and_is_tried_nowhere_else(is_re
 @pytest.mark.parametrize(("stop", "is_failure"), [("was evicted for chat of ann", True), ("was cancelled", False)])
 def test_an_eviction_that_overtakes_the_label_of_a_mistake_is_still_a_failure(stop, is_failure):
     scene = loading(advice="listens only on loopback")
-    scene.demand["stops"] = {"a1": stop}
+    scene.demand["stop_reasons"] = {"a1": stop}
     scene.show()
     assert (scene.label("shoal.phase") == "failed") is is_failure

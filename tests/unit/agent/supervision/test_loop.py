@@ -2,15 +2,15 @@
 
 import pytest
 from shoal.agent.errors import Unreachable
-from shoal.agent.supervision.core.reconciler import Supervision
-from shoal.agent.supervision.gpu_classes import Hardware
+from shoal.agent.supervision.core.reconciler import Reconciler
+from shoal.agent.supervision.gpu_classes import GpuClassifier
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
 
 @pytest.fixture
 def graphics_only(cluster, monkeypatch):
     """The node a has integrated graphics. The node b has a card, which is taken until the test gives it a slot."""
-    fast = Hardware(cluster, {"gpus": 1}).fast_requirement
+    fast = GpuClassifier(cluster, {"gpus": 1}).fast_gpu_requirement
     find = cluster.find
 
     def find_with_gpus(requirement, *, labels):
@@ -54,14 +54,14 @@ def test_a_new_supervisor_listens_before_it_starts_a_worker_and_then_sleeps(clus
 def stops(clock, monkeypatch):
     """By time, each change of the view's `vacating` and `stopping`."""
     changes = [(0, set(), 0)]
-    observe = Supervision.observe
+    observe = Reconciler.reconcile
 
     def observe_and_record(self, view, *more):
-        if (set(view.vacating), view.stopping) != changes[-1][1:]:
-            changes.append((clock.now, set(view.vacating), view.stopping))
+        if (set(view.vacating_nodes), view.actors_in_grace) != changes[-1][1:]:
+            changes.append((clock.now, set(view.vacating_nodes), view.actors_in_grace))
         return observe(self, view, *more)
 
-    monkeypatch.setattr(Supervision, "observe", observe_and_record)
+    monkeypatch.setattr(Reconciler, "reconcile", observe_and_record)
     return changes
 
 
@@ -163,7 +163,7 @@ def test_a_load_that_fails_beside_a_neighbour_is_repeated_alone(cluster, clock, 
     del cluster.nodes["b"]
     cluster.add_worker("a", labels={"shoal.idle": 60}, name="chat")
     cluster.on_job, cluster.errors["call claims"] = fail_on_a, Unreachable("away")
-    monkeypatch.setattr("shoal.agent.supervision.capacity.CapacityFinder.waking_speed", lambda *_: 2)
+    monkeypatch.setattr("shoal.agent.supervision.capacity.CapacityFinder.estimate_model_speed", lambda *_: 2)
     with on_demand(restart=True):
         assert clock.wait(lambda: len(cluster.jobs) >= 2, 5)
     assert [job.batch.spec.terms.labels.get("shoal.alone") for job in cluster.jobs[:2]] == [None, True]

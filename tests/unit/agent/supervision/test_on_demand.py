@@ -7,7 +7,7 @@ from shoal.agent.protocol.on_demand import DemandState, Phase, demand_state
 from shoal.agent.supervision.core.values import Revision
 from supervision_scene import NEW, Scene, new, supervisor, worker
 
-HELD, RUNNING = {"is_used": True, "is_awaited": True}, {"is_used": True}
+HELD, RUNNING = {"has_requests": True, "has_held_requests": True}, {"has_requests": True}
 
 
 def on_demand(*workers, **more):
@@ -15,7 +15,7 @@ def on_demand(*workers, **more):
 
 
 def state(scene):
-    return demand_state([supervisor("a0", 0)._replace(labels=scene.core.labels(scene.now))])
+    return demand_state([supervisor("a0", 0)._replace(labels=scene.core.labels_to_publish(scene.now))])
 
 
 def wake(scene, instance="a1"):
@@ -29,7 +29,7 @@ def test_only_a_held_request_starts_a_worker_and_always_through_the_wait_queue()
     scene.demand = RUNNING
     assert scene.run(60) == []
     assert (state(scene), scene.label("count")) == (DemandState(Phase.ASLEEP), 0)
-    assert scene.core.next_reconcile(scene.now) == float("inf")
+    assert scene.core.next_reconcile_time(scene.now) == float("inf")
     scene.demand = HELD
     assert scene.run(5) == ["start None"]
     assert (state(scene).phase, scene.label("count")) == (Phase.WAKING, 0)
@@ -54,7 +54,7 @@ def test_an_eviction_soon_after_the_load_is_no_failure():
     scene = on_demand()
     wake(scene)
     scene.show(worker("a1"))
-    scene.demand = RUNNING | {"stops": {"a1": "was evicted for job 7 of bob"}}
+    scene.demand = RUNNING | {"stop_reasons": {"a1": "was evicted for job 7 of bob"}}
     assert scene.show() == []
     assert state(scene) == DemandState(Phase.ASLEEP, "its worker on a was evicted for job 7 of bob")
     scene.demand = HELD
@@ -92,7 +92,7 @@ def test_a_failed_load_is_published_beyond_its_backoff_until_a_load_succeeds():
 def test_the_first_round_tries_each_node_and_later_rounds_try_one():
     def after(seconds):
         scene.run(seconds)
-        return state(scene).phase, scene.starts[-1].number, scene.starts[-1].within.avoid
+        return state(scene).phase, scene.starts[-1].number, scene.starts[-1].search.excluded_nodes
 
     scene = on_demand(free="ab")
     scene.demand = HELD
@@ -151,20 +151,20 @@ def test_a_new_command_is_loaded_once_without_a_request():
     assert scene.run(5) == ["start None"]
     scene.show(new("a1"), seconds=11)
     assert not scene.core.is_updating(scene.now)
-    scene.demand = {"stops": {"a1": "was stopped after 10m without a request"}}
+    scene.demand = {"stop_reasons": {"a1": "was stopped after 10m without a request"}}
     assert scene.show(seconds=60) == []
 
 
 def test_a_new_command_that_fails_two_rounds_is_given_up():
     scene = on_demand(revision=NEW, digest="new", free="abc")
     for instance in ("a1", "b1", "c1", "a2"):
-        assert not scene.core.role.is_given_up
+        assert not scene.core.role.is_aborted
         scene.until("start None")
         scene.show(new(instance, "starting"))
         scene.show()
         scene.fail(scene.starts[-1].number)
     scene.run()
-    assert scene.core.role.is_given_up
+    assert scene.core.role.is_aborted
 
 
 def test_an_update_without_capacity_stops_its_own_worker_and_evicts_no_other():

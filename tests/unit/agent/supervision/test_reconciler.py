@@ -3,15 +3,15 @@
 from itertools import pairwise, permutations
 
 import pytest
-from shoal.agent.supervision.core.roles import revision_after
-from shoal.agent.supervision.core.start_origins import Origins
+from shoal.agent.supervision.core.roles import revision_for_update
+from shoal.agent.supervision.core.start_origins import StartOrigins
 from shoal.agent.supervision.core.values import (
-    NodeClosure,
+    NodeUnavailability,
     Revision,
-    Service,
+    ServiceSpec,
+    ServiceView,
     StartFailure,
     WorkerClaim,
-    WorkersView,
 )
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
@@ -48,7 +48,7 @@ def test_a_suspect_worker_starts_nothing_and_is_replaced_when_it_is_hidden():
     scene.run()
     scene.workers[0] = worker("a1", "suspect")
     assert scene.run(700) == []
-    scene.workers, scene.closed = scene.workers[1:], {"a": NodeClosure.DEAD}
+    scene.workers, scene.closed = scene.workers[1:], {"a": NodeUnavailability.DEAD}
     assert scene.run() == ["start c"]
     assert scene.said("a1 on a is gone: its node is dead")
 
@@ -72,7 +72,7 @@ def test_without_capacity_a_draining_worker_runs_on_and_that_is_logged_once():
 def test_a_failed_start_tries_another_node_at_once():
     scene = Scene(1, free="ab")
     assert scene.run() == ["start a"]
-    scene.told(scene.core.start_failed(1, StartFailure("no such file"), scene.now))
+    scene.told(scene.core.handle_start_failure(1, StartFailure("no such file"), scene.now))
     assert scene.run() == ["start b"]
     assert scene.said("the start on a has failed: no such file")
 
@@ -82,7 +82,7 @@ def test_the_pause_of_a_failing_node_doubles_up_to_a_minute():
     while len(times) < 10:
         if scene.run():
             times.append(scene.now)
-            scene.core.start_failed(len(times), StartFailure("exit code 1"), scene.now)
+            scene.core.handle_start_failure(len(times), StartFailure("exit code 1"), scene.now)
     assert [int(later - earlier) for earlier, later in pairwise(times)] == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
@@ -98,21 +98,21 @@ def test_a_worker_that_crashes_soon_after_each_start_backs_off_too():
 
 
 def test_a_worker_that_is_not_ready_in_time_is_stopped_and_another_node_is_tried():
-    scene = Scene(1, worker("a1", "starting"), start_seconds=20)
+    scene = Scene(1, worker("a1", "starting"), start_timeout_s=20)
     assert scene.run(20) == []
     assert scene.run(0.5) == ["end a1", "start b"]
 
 
 def test_a_start_without_a_worker_is_given_up_after_the_start_time():
-    scene = Scene(1, start_seconds=20)
+    scene = Scene(1, start_timeout_s=20)
     assert scene.run(30) == ["start a", "withdraw 1", "start b"]
 
 
 def test_a_start_on_a_node_that_dies_is_made_again_at_once():
     scene = Scene(1)
     scene.run()
-    assert scene.core.nodes_in_doubt([]) == {"a"}
-    scene.closed, scene.free = {"a": NodeClosure.DEAD}, "b"
+    assert scene.core.nodes_with_start_or_lost_worker([]) == {"a"}
+    scene.closed, scene.free = {"a": NodeUnavailability.DEAD}, "b"
     assert scene.run() == ["withdraw 1", "start b"]
 
 
@@ -222,13 +222,13 @@ def test_a_surplus_that_was_out_of_reach_stays_if_it_is_needed_by_now():
     assert scene.run(3) == ["end b1"]
     del scene.workers[0]
     assert scene.run(60) == []
-    assert scene.core.ready(scene.now) == (worker("b1"),)
+    assert scene.core.ready_workers(scene.now) == (worker("b1"),)
 
 
 def test_a_supervisor_without_its_agent_keeps_its_starts():
     scene = Scene(1)
     scene.run()
-    assert scene.told(scene.core.blind("no agent")) == scene.run(5) == []
+    assert scene.told(scene.core.handle_view_unavailable("no agent")) == scene.run(5) == []
 
 
 def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_stops_the_surplus():
@@ -244,7 +244,7 @@ def test_a_lone_standby_fills_its_own_node_after_10_s_and_the_heal_stops_the_sur
 
 
 def test_a_silent_worker_gets_a_replacement_only_in_free_capacity_and_is_stopped_when_that_serves():
-    assert Scene(1, sick("a1", "silent"), free="", is_busy=True, start_seconds=30).run(100) == []
+    assert Scene(1, sick("a1", "silent"), free="", is_busy=True, start_timeout_s=30).run(100) == []
     scene = Scene(1, sick("a1", "silent"))
     assert scene.run(20) == []
     assert scene.run() == ["start b"]
@@ -255,7 +255,7 @@ def test_a_silent_worker_gets_a_replacement_only_in_free_capacity_and_is_stopped
 
 
 def test_when_no_worker_is_ready_the_overdue_are_stopped_one_at_a_time():
-    scene = Scene(3, *(sick(each, "overdue") for each in ("a1", "b1", "c1")), free="", start_seconds=100)
+    scene = Scene(3, *(sick(each, "overdue") for each in ("a1", "b1", "c1")), free="", start_timeout_s=100)
     assert scene.run(5) == ["end c1"]
     del scene.workers[2]
     assert scene.run(90) == []
@@ -332,17 +332,17 @@ def test_a_corrected_command_is_not_blamed_for_the_workers_that_it_replaces():
 
 
 def test_a_changed_count_replaces_none_and_a_restart_replaces_all():
-    view, service = WorkersView([new("a1")]), Service("w", 1, "new")
-    assert Scene(1, new("a1"), revision=revision_after(service, view, restart=False)).run(60) == []
-    assert Scene(1, new("a1"), revision=revision_after(service, view, restart=True)).run(60) == ["start a"]
+    view, service = ServiceView([new("a1")]), ServiceSpec("w", 1, "new")
+    assert Scene(1, new("a1"), revision=revision_for_update(service, view, restart=False)).run(60) == []
+    assert Scene(1, new("a1"), revision=revision_for_update(service, view, restart=True)).run(60) == ["start a"]
 
 
 def test_the_same_command_on_a_further_machine_shares_its_revision_but_a_given_up_number_is_spent():
-    view = WorkersView([], [supervisor("a", 1, revision=4, digest="x")])
-    assert revision_after(Service("w", 3, "x"), view, restart=False) == Revision(4, "x")
-    assert revision_after(Service("w", 2, "x"), view, restart=False).number == 5
-    view = WorkersView([], [supervisor("a", 1, revision=4, digest="x", given_up="5:y")])
-    assert revision_after(Service("w", 3, "y"), view, restart=False) == Revision(6, "y", is_trial=True)
+    view = ServiceView([], [supervisor("a", 1, revision=4, digest="x")])
+    assert revision_for_update(ServiceSpec("w", 3, "x"), view, restart=False) == Revision(4, "x")
+    assert revision_for_update(ServiceSpec("w", 2, "x"), view, restart=False).number == 5
+    view = ServiceView([], [supervisor("a", 1, revision=4, digest="x", given_up="5:y")])
+    assert revision_for_update(ServiceSpec("w", 3, "y"), view, restart=False) == Revision(6, "y", is_canary=True)
 
 
 def test_another_digest_without_an_update_is_only_warned_of():
@@ -389,7 +389,7 @@ def test_an_update_lasts_until_its_last_worker_has_proven_itself():
 def test_it_sees_the_cluster_again_only_if_it_has_seen_it_before():
     scene = Scene(1, worker("a1"))
     for _ in range(2):
-        scene.core.blind("no agent")
+        scene.core.handle_view_unavailable("no agent")
         scene.run(5)
     assert [line for line in scene.lines if "sees" in line] == ["sees the cluster now", "sees the cluster again"]
 
@@ -400,7 +400,7 @@ def test_a_trial_is_shown_as_an_update_only_if_it_replaces_a_worker(earlier, out
     scene.run(5)
     scene.workers = [new("a2")]
     scene.run(1)
-    assert scene.core.labels(scene.now).get("shoal.outdated") == outdated
+    assert scene.core.labels_to_publish(scene.now).get("shoal.outdated") == outdated
 
 
 @pytest.mark.parametrize(("count", "digest", "warnings", "number"), [(1, "x", 0, 5), (2, "x", 2, 3), (1, "y", 2, 3)])
@@ -415,7 +415,7 @@ def test_an_equal_command_of_a_higher_revision_does_not_outdate(count, digest, w
 
 def test_a_late_or_overdue_worker_is_not_stopped_while_another_is_suspect():
     others = worker("a1", "starting"), sick("b1", "overdue"), worker("c1")
-    scene = Scene(4, *others, worker("d1", "suspect"), free="", start_seconds=20)
+    scene = Scene(4, *others, worker("d1", "suspect"), free="", start_timeout_s=20)
     assert scene.run(60) == []
     assert scene.show(*others, worker("d1")) == ["end a1", "end b1"]
     assert scene.lines[-2:] == [
@@ -430,10 +430,10 @@ def test_an_actor_that_exits_while_it_loads_is_the_last_failure(state, failures)
     scene.until("start a")
     number = scene.starts[0].number
     claim = WorkerClaim(actor.claim_id, "a", "a")
-    scene.origins = Origins({("a", actor.claim_id): number})
+    scene.origins = StartOrigins({("a", actor.claim_id): number})
     scene.demand = {"handovers": {number: claim}}
     scene.show(actor)
-    orders = scene.core.observe(WorkersView([], ()), scene.now)
+    orders = scene.core.reconcile(ServiceView([], ()), scene.now)
     assert sum("did not finish loading on a" in getattr(each, "failure", "") for each in orders) == failures
 
 
@@ -481,11 +481,11 @@ def test_a_worker_that_is_replaced_is_logged_with_its_cause(row, cause):
 
 @pytest.mark.parametrize("row", [sick("a1", "failing"), worker("a1", health="overdue")])
 def test_a_worker_that_answers_its_check_is_left_to_its_keeper(row):
-    assert Scene(1, row, start_seconds=5).run(40) == []
+    assert Scene(1, row, start_timeout_s=5).run(40) == []
 
 
 def test_the_start_time_begins_anew_when_a_worker_ceases_to_be_ready():
-    scene = Scene(1, worker("a1"), start_seconds=20)
+    scene = Scene(1, worker("a1"), start_timeout_s=20)
     scene.run(30)
     scene.workers = [worker("a1", "starting")]
     assert scene.until("end a1") == 20
@@ -495,7 +495,10 @@ def test_only_ready_workers_that_stay_are_ready():
     rows = worker("a1"), worker("b1", "starting"), worker("c1", "suspect"), worker("d1", trouble="gpu")
     scene = Scene(4, *rows, free="")
     scene.run()
-    assert (scene.core.ready(scene.now), scene.core.nodes_in_doubt(rows[2:])) == (rows[:1], {"a", "b"})
+    assert (scene.core.ready_workers(scene.now), scene.core.nodes_with_start_or_lost_worker(rows[2:])) == (
+        rows[:1],
+        {"a", "b"},
+    )
 
 
 def test_a_name_that_others_use_too_is_warned_of_once():
@@ -529,7 +532,7 @@ def test_a_surplus_must_last_2_s_without_a_break():
     scene = Scene(1, worker("a1"), worker("b1"))
     assert scene.run(1.5) + scene.show(worker("a1"), worker("b1", "suspect")) == []
     scene.workers[1] = worker("b1")
-    assert scene.run(1.5) + scene.told(scene.core.blind("no agent")) == []
+    assert scene.run(1.5) + scene.told(scene.core.handle_view_unavailable("no agent")) == []
     assert scene.until("end b1") == 2.5
 
 
@@ -552,7 +555,7 @@ def test_a_queued_start_is_for_the_nodes_that_the_supervisor_hears():
     assert scene.run() == ["start None"]
     scene.isolated_on = "a"
     assert scene.run(11) == ["withdraw 1", "start None"]
-    assert scene.told(scene.core.blind("no agent")) + scene.run(11) == []
+    assert scene.told(scene.core.handle_view_unavailable("no agent")) + scene.run(11) == []
     scene.isolated_on = None
     assert scene.run(1) == ["withdraw 2", "start None"]
     assert scene.said("cancels the queued start: it is no longer needed") == 2
@@ -594,10 +597,10 @@ def test_a_queued_start_leaves_out_the_nodes_that_have_the_fixed_port_in_use():
     assert scene.run() == ["start None"]
     scene.vacating = ["a"]
     assert scene.run(2) == ["withdraw 1", "start None"]
-    assert scene.starts[-1].within.avoid == ("a",)
+    assert scene.starts[-1].search.excluded_nodes == ("a",)
 
 
 def test_a_worker_that_is_stopped_is_not_counted_among_those_that_are_placed():
-    scene = Scene(2, worker("a1", "starting"), worker("b1"), free="a", start_seconds=5)
+    scene = Scene(2, worker("a1", "starting"), worker("b1"), free="a", start_timeout_s=5)
     assert scene.run(7) == ["end a1", "start a"]
     assert scene.said("starts a worker on a (1 of 2 running)")

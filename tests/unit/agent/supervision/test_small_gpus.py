@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 from shoal.agent.supervision.capacity import CapacityFinder
-from shoal.agent.supervision.core.node_failures import FORGET_SECONDS
+from shoal.agent.supervision.core.node_failures import FAILURE_EXPIRY_SECONDS
 from shoal.agent.supervision.core.values import CPU_SPEED, CapacitySearch
 from shoal.capabilities.values.speeds import NodeGpu
 from supervision_scene import NEW, Scene, new, supervisor, worker
@@ -19,19 +19,21 @@ class Lab(Scene):
     def __init__(self, count, *workers, fast=None, **how):
         self.fast = fast or {}
         self.has_small_gpus = True
-        super().__init__(count, *workers, **{"leaves_small_gpus": True, "is_busy": True} | how)
+        super().__init__(count, *workers, **{"moves_off_small_gpus": True, "is_busy": True} | how)
 
     def run(self, *seconds):
-        self.demand["gpus"] = {(it.node, it.instance): SMALL.get(it.node, NodeGpu.FAST) for it in self.workers}
+        self.demand["gpu_by_worker"] = {(it.node, it.instance): SMALL.get(it.node, NodeGpu.FAST) for it in self.workers}
         return super().run(*seconds)
 
     def found(self, search, free):
         if search.needs_fast_gpu:
-            names = {node: node for node in free.names if node not in SMALL}
-            return free._replace(names=names, clearable=set(free.clearable) - SMALL.keys())._replace(**self.fast)
-        small = {node: SMALL[node] for node in free.names if node in SMALL}
-        may_get_small_gpu = self.has_small_gpus and not free.names
-        return free._replace(small_gpus=small, graphics=frozenset("d"), may_get_small_gpu=may_get_small_gpu)
+            names = {node: node for node in free.names_by_id if node not in SMALL}
+            return free._replace(names_by_id=names, in_place_nodes=set(free.in_place_nodes) - SMALL.keys())._replace(
+                **self.fast
+            )
+        small = {node: SMALL[node] for node in free.names_by_id if node in SMALL}
+        may_get_small_gpu = self.has_small_gpus and not free.names_by_id
+        return free._replace(small_gpus=small, integrated_gpu_nodes=frozenset("d"), may_get_small_gpu=may_get_small_gpu)
 
 
 def updating(count, *workers, **how):
@@ -56,7 +58,7 @@ def test_a_card_on_which_the_service_has_failed_is_left_alone_for_30_minutes():
     lab = Lab(1, worker("d1"), free="a")
     lab.until("start a")
     lab.fail(1)
-    lab.now += FORGET_SECONDS - 70
+    lab.now += FAILURE_EXPIRY_SECONDS - 70
     assert (lab.run(70), lab.label(REMARK)) == ([], None)
     assert lab.run(70) == ["start a"]
 
@@ -64,9 +66,9 @@ def test_a_card_on_which_the_service_has_failed_is_left_alone_for_30_minutes():
 @pytest.mark.parametrize(
     "how",
     [
-        {"leaves_small_gpus": False},
+        {"moves_off_small_gpus": False},
         {"stop_first": True},
-        {"fast": {"sleeper": "chat"}},
+        {"fast": {"sleeping_service": "chat"}},
         {"supervisors": [supervisor("me", 1, 1, moves=True, leaves_small_gpus=True), supervisor("b", 2, moves=True)]},
     ],
 )
@@ -80,11 +82,11 @@ def test_a_fallback_that_must_stay_names_the_free_node_and_a_restart(how):
 
 
 def test_a_sleeping_service_keeps_its_card_while_its_supervisor_restarts():
-    lab = Lab(1, worker("d1"), free="a", fast={"sleeper": "chat"})
+    lab = Lab(1, worker("d1"), free="a", fast={"sleeping_service": "chat"})
     assert lab.run(60) == []
     lab.fast = {}
     assert lab.run(20) == []
-    lab.fast = {"sleeper": "chat"}
+    lab.fast = {"sleeping_service": "chat"}
     assert lab.run(60) == []
     lab.fast = {}
     assert 25 <= lab.until("start a") <= 30
@@ -95,11 +97,14 @@ def test_only_a_permanent_worker_leaves_the_card_to_a_sleeping_service(cluster, 
     cluster.add_node("b", way="one_gpu")
     cluster.add_supervisor("a", {"shoal.idle": 60, "count": workers})
     assert (
-        CapacityFinder(cluster, own).find(CapacitySearch(9, is_for_move=True, needs_fast_gpu=True)).sleeper == sleeper
+        CapacityFinder(cluster, own)
+        .find_free_nodes(CapacitySearch(9, is_for_move=True, needs_fast_gpu=True))
+        .sleeping_service
+        == sleeper
     )
 
 
-@pytest.mark.parametrize("how", [{"leaves_small_gpus": False}, {"stop_first": True}])
+@pytest.mark.parametrize("how", [{"moves_off_small_gpus": False}, {"stop_first": True}])
 @pytest.mark.parametrize(("kept", "lost"), list(permutations(["a1", "c1", "d1"], 2)))
 def test_the_class_never_decides_which_actor_survives_a_partition(how, kept, lost):
     replaced = worker(lost), worker(kept, started=9, follows=f"{lost[0]}:1")
@@ -113,7 +118,7 @@ def test_the_class_never_decides_which_actor_survives_a_partition(how, kept, los
 def test_an_update_replaces_in_place_and_waits_for_the_card_until_10_s_after_the_drain(free):
     lab = updating(1, worker("a1"), free=free)
     assert lab.run(4) == ["start None", "end a1"]
-    assert lab.starts[0].within.needs_fast_gpu
+    assert lab.starts[0].search.needs_fast_gpu
     lab.vacating, lab.free = ("a",), "c"
     assert lab.show(seconds=100) == []
     lab.vacating = ()
@@ -121,7 +126,7 @@ def test_an_update_replaces_in_place_and_waits_for_the_card_until_10_s_after_the
     assert lab.run(3) == ["withdraw 1", "start c"]
 
 
-@pytest.mark.parametrize("fast", [{"is_busy": False, "clearable": ()}, {"speed": CPU_SPEED}])
+@pytest.mark.parametrize("fast", [{"has_busy_node": False, "in_place_nodes": ()}, {"speed": CPU_SPEED}])
 def test_a_successor_that_no_fast_gpu_suits_takes_the_small_one_without_downtime(fast):
     assert updating(1, worker("a1"), free="c", fast=fast).run(1) == ["start c"]
 
@@ -140,7 +145,7 @@ def test_a_start_that_failed_before_any_limit_to_fast_gpus_does_not_waive_a_late
     lab.fail(1)
     lab.has_small_gpus, lab.free = True, "c"
     assert lab.run(5) == ["start None", "end a1"]
-    assert lab.starts[-1].within.needs_fast_gpu
+    assert lab.starts[-1].search.needs_fast_gpu
 
 
 def test_a_failed_start_does_not_waive_the_limit_once_the_old_worker_has_given_up_the_card():
@@ -150,12 +155,12 @@ def test_a_failed_start_does_not_waive_the_limit_once_the_old_worker_has_given_u
     lab.show()
     lab.fail(1)
     assert lab.run(5) == ["start None"]
-    assert lab.starts[-1].within.needs_fast_gpu
+    assert lab.starts[-1].search.needs_fast_gpu
 
 
 @pytest.mark.parametrize(("task", "prefers"), [({"workload_class": "web"}, False), ({"model": {}}, True)])
 def test_a_name_alone_makes_no_service_prefer_fast_gpus(cluster, task, prefers):
-    assert bool(CapacityFinder(cluster, {"task": task}).hardware.fast_requirement) is prefers
+    assert bool(CapacityFinder(cluster, {"task": task}).gpu_classifier.fast_gpu_requirement) is prefers
 
 
 def test_a_higher_count_takes_the_small_gpu_before_the_card_is_cleared():

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from shoal.agent.errors import AgentClosed
 from shoal.agent.supervision.core.values import StartFailure
-from shoal.agent.supervision.start_runner import run_start
+from shoal.agent.supervision.start_runner import run_start_function
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from shoal.agent.supervision.start_runner import run_start
 )
 def test_an_error_is_found_inside_nurseries(error, failure):
     start = Mock(side_effect=ExceptionGroup("outer", [ExceptionGroup("inner", [error]), KeyError()]))
-    assert contextvars.copy_context().run(run_start, start, Mock(), has_node=True, cares=bool) == failure
+    assert contextvars.copy_context().run(run_start_function, start, Mock(), has_node=True, is_running=bool) == failure

@@ -225,8 +225,8 @@ def test_a_supervisor_that_would_not_wait_is_named_once(other, words):
 
 def test_a_request_for_an_on_demand_worker_waits_for_the_old_claim():
     scene = Scene(1, stop_first=True, idle_seconds=60)
-    scene.demand = {"is_awaited": True, "old_claims": [WorkerClaim("a1", "a", "a")]}
+    scene.demand = {"has_held_requests": True, "lingering_claims": [WorkerClaim("a1", "a", "a")]}
     assert scene.run(30) == []
-    assert "its previous worker is still stopping" in scene.core.labels(scene.now).values()
-    scene.demand = {"is_awaited": True}
+    assert "its previous worker is still stopping" in scene.core.labels_to_publish(scene.now).values()
+    scene.demand = {"has_held_requests": True}
     assert scene.run() == ["start None"]

@@ -1,8 +1,8 @@
 """Revisions, the pace of an update, and the roles of several supervisors."""
 
 import pytest
-from shoal.agent.supervision.core.roles import revision_after
-from shoal.agent.supervision.core.values import Revision, Service, WorkersView
+from shoal.agent.supervision.core.roles import revision_for_update
+from shoal.agent.supervision.core.values import Revision, ServiceSpec, ServiceView
 from supervision_scene import NEW, Scene, new, sick, supervisor, worker
 
 PROVEN = Revision(1, "new")
@@ -31,13 +31,13 @@ def full(count, *rows, revision=NEW):
     ],
 )
 def test_the_next_revision_is_on_trial_unless_its_command_serves_already(rows, supervisors, how, revision):
-    found = revision_after(Service("w", 1, "new"), WorkersView(rows, supervisors), **{"restart": False} | how)
-    assert (found.digest, (found.number, found.restart, found.is_trial)) == ("new", revision)
+    found = revision_for_update(ServiceSpec("w", 1, "new"), ServiceView(rows, supervisors), **{"restart": False} | how)
+    assert (found.digest, (found.number, found.restart_number, found.is_canary)) == ("new", revision)
 
 
 def test_a_supervisor_tells_the_cluster_its_revision_and_the_last_three_that_were_given_up():
     others = [supervisor("z", 1, given_up="1:a 2:b 3:c 4:d")]
-    scene = Scene(2, worker("a1"), free="", supervisors=others, revision=Revision(5, "new", 5, is_trial=True))
+    scene = Scene(2, worker("a1"), free="", supervisors=others, revision=Revision(5, "new", 5, is_canary=True))
     scene.run()
     told = {"revision": 5, "digest": "new", "restart": 5, "trial": True, "given_up": "2:b 3:c 4:d", "outdated": 1}
     assert {key: scene.label(f"shoal.{key}") for key in told} == told
@@ -149,7 +149,7 @@ def test_an_update_that_is_overtaken_is_over_and_is_not_called_done():
 
 @pytest.mark.parametrize(("state", "ends"), [("ready", []), ("starting", ["end b1"])])
 def test_the_serving_worker_of_an_overtaken_update_stops_no_older_one_before_its_proof(state, ends):
-    scene = Scene(1, worker("a1"), new("b1", state), free="", revision=Revision(2, "x", is_trial=True))
+    scene = Scene(1, worker("a1"), new("b1", state), free="", revision=Revision(2, "x", is_canary=True))
     assert scene.run(10) == ends
     assert ("end a1" in scene.run(2.25)) == (not ends)
 
@@ -254,7 +254,7 @@ def test_the_30_s_of_a_standby_begin_anew_after_a_break(pause):
     scene = standby(free="b")
     scene.run(20)
     if pause == "blind":
-        scene.core.blind("no agent")
+        scene.core.handle_view_unavailable("no agent")
     scene.show(*[worker("a1", "starting")] * (pause == "loading"), seconds=0.5)
     scene.workers = []
     assert scene.until("start b") == 30
