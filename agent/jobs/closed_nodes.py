@@ -1,11 +1,9 @@
-"""Lists the members that satisfy a job's requirement, and leaves out those whose `only_for` keeps the job away."""
+"""Leaves out of a list of members the nodes whose `only_for` keeps a job away."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
-
-from ..client import requests
 
 if TYPE_CHECKING:
     from ..client.client import Client
@@ -13,12 +11,6 @@ if TYPE_CHECKING:
 
 # Limit of the excluded nodes that `explain` lists.
 _EXPLAINED_NODES = 1000
-
-
-def matching_members(agent: Client, requirement: str, **arguments: object) -> Iterable[Node]:
-    """Returns what `agent.members` does, but logs no warnings. A command prints them itself, and only once."""
-    call, args, make = requests.query("members", requirement=requirement, **arguments)
-    return requests.read(make, agent.call(call, args))
 
 
 def open_to(agent: Client, requirement: str, members: Iterable[Node]) -> list[Node]:
