@@ -3,18 +3,18 @@
 Examples are `app>=1.9` and `app>=v1.9`, `ram_mb>=128` and `ram_mb>=128MiB`, and `cuda!=12` and `cuda!=12.0`.
 """
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable
 
 from .faults import bare_majors
 from .misreadings import may_be_decimal
 from .requirement import PlacementRequirement, all_terms
-from .terms import Constraint, Devices, MinInt, without_not
+from .terms import AnyOf, Constraint, Devices, MinInt, Not, without_not
 from .versions import VersionBound
 
 
 def spelling_of(requirement: PlacementRequirement) -> tuple[Hashable, ...]:
     """Returns what `review` knows about how each term was typed. A cache of warnings needs it in its key."""
-    return tuple(_spellings(requirement.constraints))
+    return _spellings(requirement.constraints)
 
 
 def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
@@ -25,11 +25,20 @@ def has_ambiguous_version(requirement: PlacementRequirement) -> bool:
     return False
 
 
-def _spellings(constraints: Iterable[Constraint]) -> Iterator[Hashable]:
-    for term in map(without_not, all_terms(constraints)):
-        if isinstance(term, Devices):
-            yield from _spellings(term.where)
-        elif isinstance(term, VersionBound):
-            yield term.is_bare
-        else:
-            yield isinstance(term, MinInt) and term.has_unit, bare_majors(term)
+def _spellings(constraints: Iterable[Constraint]) -> tuple[Hashable, ...]:
+    spellings: list[Hashable] = []
+    for term in constraints:
+        match term:
+            case MinInt():
+                spellings.append((term.has_unit, bare_majors(term)))
+            case VersionBound():
+                spellings.append(term.is_bare)
+            case Not():
+                spellings += _spellings([term.term])
+            case Devices():
+                spellings += _spellings(term.where)
+            case AnyOf():
+                spellings += map(_spellings, term.alternatives)
+            case _:
+                spellings.append(bare_majors(term))
+    return tuple(spellings)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import attrs
 
@@ -35,6 +35,14 @@ class Preselection:
     """The nodes of `mask` that the evaluator has accepted so far."""
 
 
+class CachedWarnings(NamedTuple):
+    """The value warnings of a requirement. They also apply to an equal one, but only if it has the same spelling."""
+
+    requirement: PlacementRequirement
+    spelling: Hashable
+    texts: tuple[str, ...]
+
+
 @attrs.define(eq=False)
 class Facets:
     """The inverted indexes (facets) for labels and devices. Each is built at its first query, then kept up to date."""
@@ -47,14 +55,10 @@ class Facets:
     """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
     """Answers of `preselect`, by requirement. They are valid until the capabilities of any node change."""
-    warnings: dict[int, tuple[PlacementRequirement, tuple[str, ...]]] = attrs.field(
-        factory=dict[int, tuple[PlacementRequirement, tuple[str, ...]]]
+    warnings: dict[PlacementRequirement, CachedWarnings] = attrs.field(
+        factory=dict[PlacementRequirement, CachedWarnings]
     )
-    """The value warnings of recent requirements, by their `id`. They are valid as long as `answers`.
-
-    Equal requirements can have different warnings, such as `app>=1.9` and `app>=v1.9`. An entry holds its requirement,
-    so that no other object gets the same `id`.
-    """
+    """The value warnings of recent requirements. They are valid as long as `answers`."""
 
     def moved(
         self, nodes: Slots[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
