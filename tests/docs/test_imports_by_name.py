@@ -33,6 +33,7 @@ EXCEPTIONS = {
     "the client parses requirements and tasks only to join several, or to translate them for an older agent": (
         "agent.client.conditions -> attrs",
         "agent.client.conditions -> capabilities",
+        "agent.client.conditions -> capabilities.requirement.spelling",
         "agent.client.conditions -> placement",
         "agent.client.conditions -> placement.request.words",
         "agent.client.conditions -> placement.wire.demands",
