@@ -13,7 +13,7 @@ from ...placement.nodes.node_record import NodeRecord
 from ...placement.request.task import Task
 from ...placement.resources.demand import Demand
 from ...placement.wire.demands import TYPED, demand_of
-from ..cluster.doubts import UNKNOWN_RESOURCE
+from ..cluster.view_uncertainty import UNKNOWN_RESOURCE
 from .arguments import Argument, refuse
 
 DEMAND = tuple(Argument(name, check, default=None) for name, check in TYPED.items())

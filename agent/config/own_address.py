@@ -1,7 +1,7 @@
 """Rules that select an address of this machine, so that all machines can have the same configuration.
 
 `gossip.bind` and `gossip.advertise` accept an address, an interface (`eth0`), or a network (`10.0.0.0/8`: the machine's
-address in this network). `net.choice` finds the address at the start, and again when addresses change.
+address in this network). `net.address_choice` finds the address at the start, and again when addresses change.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sends log entries to the systemd journal with fields, for `journalctl FIELD=value`. Only `logs` uses it.
+"""Sends log entries to the systemd journal with fields, for `journalctl FIELD=value`. Only `log_setup` uses it.
 
 An entry is one datagram with `KEY=value` lines. A value with a line break is written as `KEY`, its length in eight
 bytes (little-endian), and its bytes (systemd.io, "Native Journal Protocol"). The systemd-python library is not used,

@@ -13,7 +13,7 @@ from ..client.protocol import field
 from ..config.addresses import seed
 from ..config.config import Config
 from ..config.seed_sources import seed_text
-from ..daemon.logs import prepare_for_host
+from ..daemon.log_setup import prepare_for_host
 from ..errors import BadConfiguration, Unreachable
 from ..log import Log
 from ..node.keys.source import ring_of

@@ -8,7 +8,7 @@ A busy router gives that evidence with its own queries, and never waits. A rare 
 import logging
 import threading
 
-from ..cluster.doubts import OUTDATED_SECONDS, OUTDATED_WARNING
+from ..cluster.view_uncertainty import OUTDATED_SECONDS, OUTDATED_WARNING
 
 # Least seconds between two chances to read a message, and their number.
 CHANCE_SECONDS = 0.05

@@ -18,8 +18,8 @@ from ..config.addresses import GOSSIP_PORT
 from ..config.settings import GossipConfig
 from ..errors import NoRoute, ShoalError, TryAgain
 from ..log import Log
+from .address_choice import Choice, choose, with_port
 from .advertise import advertised, can_change
-from .choice import Choice, choose, with_port
 from .driver import Driver
 from .seeds import resolve_each, resolve_seeds
 from .udp import UdpSocket, bind_pair, zone_of

@@ -34,7 +34,7 @@ from ...gossip.values.member import Address
 from ...gossip.wire.keyring import KEY_BYTES, key_id
 from ..errors import Refused, TryAgain
 from ..log import Log
-from .stream import JOIN, REFUSED
+from .tcp import JOIN, REFUSED
 from .voucher import SECRET_BYTES, Voucher
 
 log: Log = Log("shoal.agent")

@@ -1,6 +1,6 @@
 """Tests for `shoal doctor` which peers answer now: to small and full-size pings by UDP, and by TCP.
 
-`daemon/examine` calls it.
+`daemon/doctor_collector` calls it.
 """
 
 import random
@@ -12,7 +12,7 @@ import trio
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address, Member
 from .driver import Driver
-from .stream import accepts
+from .tcp import accepts
 
 # Limit of peers to ask, so that the doctor does not flood a large cluster. Above it, a random sample is asked.
 PEERS_ASKED = 64

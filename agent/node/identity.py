@@ -1,6 +1,6 @@
 """The identity of this node: its id, stored in the state directory, and a generation that is larger in each run.
 
-`daemon/parts` loads it at the start, and `cluster/events` stores later changes.
+`daemon/parts` loads it at the start, and `cluster/node_observer` stores later changes.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from ...placement.explain.feasibility import Verdict, verdict_of
 from ...placement.groups.parts import Part
 from ...placement.index.gpu_owners import awaits_handover
 from ...placement.rules.select import Decision
-from ..cluster.doubts import STARTING_SECONDS
+from ..cluster.view_uncertainty import STARTING_SECONDS
 from ..errors import ShoalError, TryAgain
 from ..node.claims.ledger import STOPPING_HINT
 from ..protocol.id_conflicts import OTHER_CLAIM

@@ -26,7 +26,7 @@ import attrs
 import trio
 from packing import Owner, Row
 from shoal.agent.callers import caller as callers
-from shoal.agent.daemon.updates import _SENDER_SECONDS
+from shoal.agent.daemon.section_publisher import _SENDER_SECONDS
 from shoal.agent.node.claims.section import pause_seconds
 from shoal.agent.reserving.owners import Owners
 from shoal.agent.reserving.request import ReserveRequest

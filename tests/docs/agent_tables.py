@@ -79,7 +79,7 @@ def settings() -> str:
     """Lists the settings, with their defaults and flags."""
     from shoal.agent.config.config import Config
     from shoal.agent.config.settings import SETTINGS, flag_of
-    from shoal.agent.config.values import plain_value
+    from shoal.agent.config.validators import plain_value
 
     default = Config(api=attrs.evolve(Config().api, socket=""))
 

@@ -7,7 +7,7 @@ Numbers, widths and the order of fields come from the code. The names of the fie
 import inspect
 import re
 
-from shoal.agent.net import invitations, stream
+from shoal.agent.net import invitations, tcp
 from shoal.gossip import Settings
 from shoal.gossip.state import rate_limits
 from shoal.gossip.values import member, vitals
@@ -133,5 +133,5 @@ def limits():
     of_one = f"{rate_limits.NEW_IDS_A_SECOND_OF_ONE} a second from one member's gossip"
     yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_A_SECOND} a second; {of_one}"
     yield "datagrams from one host and port", f"{rate_limits.PACKETS_A_SECOND} a second"
-    each = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {stream.SERVE_SECONDS:g} s each"
-    yield "TLS handshakes", f"{invitations.HANDSHAKES_A_SECOND} a second, {stream.SERVED_AT_ONCE} at once; {each}"
+    each = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.SERVE_SECONDS:g} s each"
+    yield "TLS handshakes", f"{invitations.HANDSHAKES_A_SECOND} a second, {tcp.SERVED_AT_ONCE} at once; {each}"

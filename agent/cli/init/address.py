@@ -12,8 +12,8 @@ from ...config.addresses import GOSSIP_PORT, is_elsewhere, is_wildcard
 from ...config.own_address import OwnAddress, bind_setting, host_of
 from ...config.settings import GossipConfig
 from ...errors import AddressUnusable, NoRoute, UsageError
+from ...net.address_choice import choose, with_port
 from ...net.advertise import advertised, own_addresses
-from ...net.choice import choose, with_port
 from ...net.interfaces import LocalAddress, local_addresses, source_towards
 
 # VirtualBox and QEMU give every virtual machine this address, behind a NAT of its own.

@@ -47,7 +47,7 @@ class Places:
 
 def places_for(flag: str | None) -> Places:
     """Returns the places for the option `--config`. A user's own places apply only on a machine without the service."""
-    from ...service.contents import LOCAL, PACKAGE  # `shoal run` does not need it
+    from ...service.service_files import LOCAL, PACKAGE  # `shoal run` does not need it
 
     given = configuration_path(flag)
     has_service = any(Path("/", paths.units, "shoal.service").exists() for paths in (LOCAL, PACKAGE))

@@ -70,7 +70,9 @@ async def test_refused_packets_are_reported_with_address_and_likely_reason(
 
 async def test_isolated_cpus_are_named_with_the_setting_that_holds_them_back(monkeypatch, tmp_path):
     cpus = frozenset(range(8))
-    monkeypatch.setattr("shoal.agent.daemon.examine.cpu_sets", lambda: survey.CpuSets(cpus, cpus, frozenset({5, 6, 7})))
+    monkeypatch.setattr(
+        "shoal.agent.daemon.doctor_collector.cpu_sets", lambda: survey.CpuSets(cpus, cpus, frozenset({5, 6, 7}))
+    )
     monkeypatch.setattr(survey, "PROBES", {})
     settings = {"gossip": {"bind": "127.0.0.1:0"}, "api": {"socket": str(tmp_path / "api.sock")}}
     async with open_agent(Config.of({**settings, "labels": {"cpu_count": 8}, "reserve": {"cpus": 1}})) as agent:

@@ -2,12 +2,12 @@
 
 import pytest
 from shoal.agent import AgentThread, Client, Config, NotReserved
-from shoal.agent.cluster.doubts import NOT_JOINED, NOT_JOINED_WARNING
+from shoal.agent.cluster.view_uncertainty import NOT_JOINED, NOT_JOINED_WARNING
 from shoal.agent.errors import BadArgument, DeadlinePassed, UnknownNode
 
 from tests.deadlines import PATIENCE
 
-STARTING = "shoal.agent.cluster.doubts.STARTING_SECONDS"
+STARTING = "shoal.agent.cluster.view_uncertainty.STARTING_SECONDS"
 
 
 @pytest.fixture

@@ -22,8 +22,8 @@ from shoal.agent.config.config import Config
 from shoal.agent.daemon import parts
 from shoal.agent.daemon.agent import Agent
 from shoal.agent.log import Log
-from shoal.agent.net import clones, driver, endpoint, links
-from shoal.agent.net.choice import Choice
+from shoal.agent.net import clone_check, driver, endpoint, links
+from shoal.agent.net.address_choice import Choice
 from shoal.agent.net.udp import Traffic
 from shoal.agent.node import clock, identity, vitals
 from shoal.agent.node.state import directory
@@ -253,7 +253,7 @@ class Lab:
         patch(endpoint, "bind_pair", lambda host, _port: 2 * (Plug(self, host),))
         patch(driver, "StreamServer", Plug.as_server)
         patch(driver, "ask", self._ask)
-        patch(clones, "ask", self._ask)
+        patch(clone_check, "ask", self._ask)
         patch(trio.socket, "getaddrinfo", self._resolve)
         patch(trio.to_thread, "run_sync", in_this_thread)
         patch(links.Links, "to", lambda *_: ("", False))

@@ -22,8 +22,8 @@ import trio
 from shoal.agent import Client, cli
 from shoal.agent.api import remote
 from shoal.agent.errors import ShoalError
-from shoal.agent.net import stream
-from shoal.agent.net.kept_streams import KeptStreams
+from shoal.agent.net import tcp
+from shoal.agent.net.connection_pool import KeptStreams
 from shoal.agent.node.clock import Clock
 
 CONFIG, FORWARDER, TARGET_CONFIG, TARGET = sys.argv[1:]
@@ -68,17 +68,17 @@ def run_forwarder(seed):
         return await between_steps(ask_node, None, "before-answer")(agent, node, name, arguments, caller)
 
     async def send_in_halves(connection, payload):
-        frame = stream._LENGTH.pack(len(payload)) + payload
+        frame = tcp._LENGTH.pack(len(payload)) + payload
         await between_steps(connection.send_all, "before-send", "half-sent")(frame[: len(frame) // 2])
         await connection.send_all(frame[len(frame) // 2 :])
 
-    remote.RemoteCalls.ask, stream._send = ask, send_in_halves
+    remote.RemoteCalls.ask, tcp._send = ask, send_in_halves
     remote.ANSWER_SECONDS = 60  # a call waits at its step until all others have reached theirs
     take = KeptStreams.take
     KeptStreams.take = lambda kept, route: None if current.get().endswith(":before-connect") else take(kept, route)
-    stream._connect = between_steps(stream._connect, "before-connect")
-    stream._next_bytes = between_steps(stream._next_bytes, "before-reply")
-    stream._receive = between_steps(stream._receive, None, "after-reply")
+    tcp._connect = between_steps(tcp._connect, "before-connect")
+    tcp._next_bytes = between_steps(tcp._next_bytes, "before-reply")
+    tcp._receive = between_steps(tcp._receive, None, "after-reply")
     run_agent(CONFIG, "--join", seed)
 
 

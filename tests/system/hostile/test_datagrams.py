@@ -8,7 +8,7 @@ import struct
 
 import psutil
 import pytest
-from shoal.agent.net.stream import FRAME_BYTES, HELD_BYTES
+from shoal.agent.net.tcp import FRAME_BYTES, HELD_BYTES
 from shoal.gossip import Ask, Identity, Node, Settings
 
 HTTP = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nUser-Agent: curl/8\r\nAccept: */*\r\n\r\n"

@@ -12,7 +12,7 @@ from random import Random
 
 import psutil
 import pytest
-from shoal.agent.net.stream import FRAME_BYTES
+from shoal.agent.net.tcp import FRAME_BYTES
 from shoal.gossip import Rank
 from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND_OF_ONE
 from shoal.gossip.values.member import LivenessClaim

@@ -99,7 +99,7 @@ def test_a_disconnected_node_is_dead_only_after_the_normal_suspicion(lan, networ
 
 ASK = """
 import sys, trio
-from shoal.agent.net.stream import ask
+from shoal.agent.net.tcp import ask
 print(trio.run(ask, (sys.argv[1], int(sys.argv[2])), b"question", 5))
 """
 

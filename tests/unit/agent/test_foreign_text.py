@@ -14,7 +14,7 @@ import structlog
 from shoal.agent.cli import columns, output
 from shoal.agent.cli.completer import completions
 from shoal.agent.cli.output import escaped, with_caret
-from shoal.agent.daemon import logs
+from shoal.agent.daemon import log_setup
 from shoal.agent.errors import BadRequirement, ShoalError
 
 TEXTS = [
@@ -70,7 +70,7 @@ def _log(style, text, **more):
     stream = io.StringIO()
     before = structlog.get_config()
     try:
-        logs.configure("debug", style, stream=stream, environ={})
+        log_setup.configure("debug", style, stream=stream, environ={})
         structlog.get_logger("shoal.test").warning("node.name_conflict", name=text, **more)
     finally:
         structlog.configure(**before)
@@ -80,7 +80,7 @@ def _log(style, text, **more):
 def _journal(text):
     """Returns a journal entry: the message, and each field as `journalctl` shows it."""
     fields = {"event": "node.bad_name", "level": "warning", "name": text}
-    (message, _, named), _ = logs._entry(None, "warning", logs._escape_fields(None, "warning", fields))
+    (message, _, named), _ = log_setup._entry(None, "warning", log_setup._escape_fields(None, "warning", fields))
     return "\n".join([message, *map(str, named.values())])
 
 

@@ -7,7 +7,7 @@ import struct
 import pytest
 import structlog
 from shoal.agent.daemon.journal import Journal, is_journal
-from shoal.agent.daemon.logs import configure
+from shoal.agent.daemon.log_setup import configure
 
 
 @pytest.fixture(autouse=True)

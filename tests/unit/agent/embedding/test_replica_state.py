@@ -1,8 +1,8 @@
 """A replica's copy, fed with the messages of an agent."""
 
 import pytest
-from shoal.agent.cluster.doubts import OUTDATED_WARNING
 from shoal.agent.cluster.record_maps import record_to_map
+from shoal.agent.cluster.view_uncertainty import OUTDATED_WARNING
 from shoal.agent.embedding.replica_state import ReplicaState
 from shoal.capabilities.values.labels import LABELS
 from shoal.placement.nodes.node_record import NodeRecord

@@ -9,7 +9,7 @@ from shoal.agent.config.own_address import bind_setting
 from shoal.agent.config.settings import GossipConfig
 from shoal.agent.errors import AddressInUse, NoRoute
 from shoal.agent.net import endpoint
-from shoal.agent.net.choice import Choice
+from shoal.agent.net.address_choice import Choice
 from shoal.agent.net.endpoint import CHECK_SECONDS, RETRY_SECONDS, AddressWatch, Endpoint, open_endpoint
 from shoal.agent.net.udp import bind_pair
 

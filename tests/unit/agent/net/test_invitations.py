@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 from shoal.agent.errors import Refused, TryAgain
-from shoal.agent.net import invitations, stream
+from shoal.agent.net import invitations, tcp
 from shoal.agent.net.invitations import Invitations, fetch_key
 
 from tests.deadlines import PATIENCE
@@ -23,7 +23,7 @@ class Inviter:
         self.invitations = Invitations(lambda: self.now)
         listener = socket.create_server(("127.0.0.1", 0))
         self.address = listener.getsockname()
-        self.server = stream.StreamServer(listener, self._ignore, self.failures.append)
+        self.server = tcp.StreamServer(listener, self._ignore, self.failures.append)
         self.server.serve_join = self.invitations.serve
 
     async def _ignore(self, _request, _source):
@@ -49,7 +49,7 @@ class Inviter:
     @contextlib.asynccontextmanager
     async def greeted(self, answer=b"+"):
         async with await trio.open_tcp_stream(*self.address) as client:
-            await client.send_all(stream.JOIN)
+            await client.send_all(tcp.JOIN)
             assert await client.receive_some(1) == answer
             yield client
 
@@ -83,7 +83,7 @@ async def test_a_single_use_invitation_admits_one_of_two_clients_that_have_finis
 
 
 async def test_more_joiners_than_slots_are_paced_and_all_admitted(inviter, monkeypatch):
-    monkeypatch.setattr(stream, "SERVED_AT_ONCE", 4)
+    monkeypatch.setattr(tcp, "SERVED_AT_ONCE", 4)
     began = trio.current_time()
     assert await inviter.admitted_at_once(inviter.invitations.add(KEY, 60, None), 8) == 8
     assert trio.current_time() - began >= 8 / invitations.HANDSHAKES_A_SECOND
@@ -106,7 +106,7 @@ async def test_waiting_joiners_are_limited_in_total_and_for_each_host(autojump_c
                 nursery.start_soon(join, host)
             await trio.sleep(0.001)
     assert answered.count("10.0.0.1") == invitations.MAX_WAITING_PER_HOST
-    assert len(answered) == invitations.MAX_WAITING < stream.SERVED_AT_ONCE / 2
+    assert len(answered) == invitations.MAX_WAITING < tcp.SERVED_AT_ONCE / 2
     await join("10.0.2.1")
     assert answered[-1] == "10.0.2.1"
 
@@ -148,11 +148,11 @@ async def test_a_large_handshake_is_cut_off(inviter):
 
 
 async def test_a_silent_client_is_cut_off(inviter, monkeypatch):
-    monkeypatch.setattr(stream, "SERVE_SECONDS", 0.2)
+    monkeypatch.setattr(tcp, "SERVE_SECONDS", 0.2)
     inviter.invitations.add(KEY, 60, 1)
     async with await trio.open_tcp_stream(*inviter.address) as client:
         with contextlib.suppress(trio.BrokenResourceError):
-            await client.send_all(stream.JOIN)
+            await client.send_all(tcp.JOIN)
             while await client.receive_some():
                 pass
     assert inviter.failures == ["streams: too slow"]

@@ -4,7 +4,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 from shoal.agent.config.own_address import bind_setting
-from shoal.agent.net import advertise, choice
+from shoal.agent.net import address_choice, advertise
 from shoal.agent.net.interfaces import LocalAddress
 
 LEASE = LocalAddress(host=ip_address("10.0.1.42"), interface="eth0", network=ip_network("10.0.1.0/24"))
@@ -20,7 +20,7 @@ LEASE = LocalAddress(host=ip_address("10.0.1.42"), interface="eth0", network=ip_
     ],
 )
 def test_another_bind_setting_is_offered_only_if_the_current_one_matches_no_address(monkeypatch, bind, source, offered):
-    for module in (advertise, choice):
+    for module in (advertise, address_choice):
         monkeypatch.setattr(module, "local_addresses", lambda: [LEASE])
     monkeypatch.setattr(advertise, "source_towards", lambda _: source)
     assert advertise.bind_in_place_of(bind_setting(bind), [("10.0.0.1", 7931)]) == offered

@@ -3,7 +3,7 @@ import ipaddress
 import pytest
 from shoal.agent.cli.init import address
 from shoal.agent.config.config import Config
-from shoal.agent.net import advertise, choice
+from shoal.agent.net import address_choice, advertise
 from shoal.agent.net.interfaces import LocalAddress
 
 TEMPORARY, STABLE, SEED = "fd00:7::abcd", "fd00:7::1", ("fd00:7::2", 7931)
@@ -19,7 +19,7 @@ def ipv6_only(monkeypatch):
             )
             for host in (TEMPORARY, STABLE)
         ]
-        for module in (address, advertise, choice):
+        for module in (address, advertise, address_choice):
             monkeypatch.setattr(module, "local_addresses", lambda: own)
         for module in (address, advertise):
             monkeypatch.setattr(module, "source_towards", lambda target: source if ":" in target else None)

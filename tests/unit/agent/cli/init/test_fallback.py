@@ -10,9 +10,9 @@ from shoal.agent.cli.init.files import NodeFiles
 from shoal.agent.cli.init.places import Places
 from shoal.agent.cli.init.plan import plan_for
 from shoal.agent.config.config import load
-from shoal.agent.config.values import plain_value
+from shoal.agent.config.validators import plain_value
 from shoal.agent.errors import BadConfiguration
-from shoal.agent.net import advertise, choice
+from shoal.agent.net import address_choice, advertise
 from shoal.agent.net.interfaces import LocalAddress
 
 WIFI, DOCK = "wlan0 192.168.1.31/24", "dock0 192.168.1.30/24"
@@ -45,13 +45,13 @@ class Laptop:
 
     def host_with(self, *links, **how):
         self.links = links
-        return choice.choose(self.bind(**how)).host
+        return address_choice.choose(self.bind(**how)).host
 
 
 @pytest.fixture
 def laptop(tmp_path, monkeypatch):
     laptop = Laptop(tmp_path)
-    for module in (address, advertise, choice):
+    for module in (address, advertise, address_choice):
         monkeypatch.setattr(module, "local_addresses", laptop.addresses)
     monkeypatch.setattr(advertise, "source_towards", lambda _: str(laptop.addresses()[-1].host))
     return laptop

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from shoal.agent.config.values import port_range
+from shoal.agent.config.validators import port_range
 from shoal.agent.errors import TryAgain
 from shoal.agent.jobs.job import Launch
 from shoal.agent.jobs.lifecycle.ports import JobPorts

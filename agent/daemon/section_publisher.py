@@ -3,7 +3,7 @@
 An agent before `DIRECT_SINCE` relays every section that it hears, also by anti-entropy. So one such member makes all
 nodes use gossip, at the rate that it can carry. A member before `BATCHES_SINCE` makes them send whole sections.
 
-`parts` publishes through it, and `cluster/events` feeds it.
+`parts` publishes through it, and `cluster/node_observer` feeds it.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from shoal.agent.cli import entry
 from shoal.agent.errors import Refused, ShoalError
-from shoal.agent.service import install as installing
-from shoal.agent.service.contents import FOR_JOBS, service_files
-from shoal.agent.service.install import Installer, check_program
+from shoal.agent.service import installer as installing
+from shoal.agent.service.installer import Installer, check_program
+from shoal.agent.service.service_files import FOR_JOBS, service_files
 
 DOCUMENTS = {"shoal.1": "page", "shoal.toml.5": "page", "bash": "b", "zsh": "z", "fish": "f"}
 UNITS, CONFIG = "etc/systemd/system", "etc/shoal/shoal.toml"

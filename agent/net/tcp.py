@@ -20,8 +20,8 @@ from ...gossip.values.effects import ConnectionRefused, Outcome, TimedOut
 from ...gossip.values.member import Address
 from ...gossip.wire.codec import STREAM_BYTES
 from ..forks import guarded
+from .connection_pool import KeptStreams
 from .error_queue import report_errors, returned
-from .kept_streams import KeptStreams
 from .udp import Traffic, address_of, limit_segments
 
 _IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on

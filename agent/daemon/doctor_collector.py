@@ -24,8 +24,8 @@ from ...placement.nodes.node_record import NodeRecord
 from .. import __version__
 from ..cluster.doctor import REFUSED_SECONDS
 from ..cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket, gpu_fault_in
-from ..cluster.events import unreachable_text
 from ..cluster.known_peers import MISSED_SECONDS
+from ..cluster.node_observer import unreachable_text
 from ..cluster.roster import Roster
 from ..config.config import Config
 from ..config.own_address import host_of, is_outward

@@ -10,9 +10,9 @@ import sys
 import psutil
 import pytest
 import trio
-from shoal.agent.net import stream as stream_module
-from shoal.agent.net.kept_streams import KEPT_SECONDS, MAX_KEPT, KeptStreams
-from shoal.agent.net.stream import FRAME_BYTES, SERVE_SECONDS, SERVED_AT_ONCE, StreamServer, ask
+from shoal.agent.net import tcp as tcp_module
+from shoal.agent.net.connection_pool import KEPT_SECONDS, MAX_KEPT, KeptStreams
+from shoal.agent.net.tcp import FRAME_BYTES, SERVE_SECONDS, SERVED_AT_ONCE, StreamServer, ask
 from shoal.gossip import ConnectionRefused, TimedOut
 
 HTTP = b"GET / HTTP/1.1\r\nHost: localhost\r\nAccept: */*\r\n\r\n"
@@ -165,7 +165,7 @@ async def test_a_client_that_does_not_read_is_disconnected(served, connect, auto
 @pytest.fixture
 async def crowd(served, monkeypatch):
     """Opens idle connections from an address of loopback. Disables the time limit, because the machine may be slow."""
-    monkeypatch.setattr(stream_module, "SERVE_SECONDS", 3600.0)
+    monkeypatch.setattr(tcp_module, "SERVE_SECONDS", 3600.0)
 
     async with contextlib.AsyncExitStack() as held:
 
@@ -229,7 +229,7 @@ async def test_a_connection_that_waits_for_its_reply_is_not_closed(served, crowd
 
 
 async def test_a_new_connection_is_closed_at_once_if_all_slots_are_sending_replies(served, crowd, monkeypatch):
-    monkeypatch.setattr(stream_module, "SERVED_AT_ONCE", 1)
+    monkeypatch.setattr(tcp_module, "SERVED_AT_ONCE", 1)
     served.reply_more_than_the_kernel_holds()
     (reader,) = await crowd(1)
     await reader.send_all(frame(b"everything"))
@@ -240,7 +240,7 @@ async def test_a_new_connection_is_closed_at_once_if_all_slots_are_sending_repli
 
 async def test_above_the_total_buffer_limit_the_connection_that_holds_most_is_closed(served, crowd, monkeypatch):
     """Each connection is within its limit, but all together exceed theirs. The one that holds the most is closed."""
-    monkeypatch.setattr(stream_module, "HELD_BYTES", 250_000)
+    monkeypatch.setattr(tcp_module, "HELD_BYTES", 250_000)
     first, second, third = await crowd(3)
     for stream, size in ((first, 90_000), (second, 120_000), (third, 35_000)):
         await stream.send_all(frame(bytes(size))[:-1])

@@ -3,7 +3,7 @@ import json
 
 import pytest
 import structlog
-from shoal.agent.daemon.logs import configure, prepare_for_host
+from shoal.agent.daemon.log_setup import configure, prepare_for_host
 from shoal.agent.log import Log
 
 

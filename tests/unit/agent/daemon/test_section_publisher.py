@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.daemon.updates import Updates
+from shoal.agent.daemon.section_publisher import Updates
 from shoal.agent.node.sections import packed
 from shoal.gossip import ChangeKind, SectionKind, State
 from shoal.gossip.values.effects import Changed

@@ -1,6 +1,6 @@
 """Keeps the connections of finished calls open for a moment, because calls to one node come in bursts.
 
-Setting a connection up and closing it takes about as long as the rest of a call. `stream.ask` uses it.
+Setting a connection up and closing it takes about as long as the rest of a call. `tcp.ask` uses it.
 """
 
 import math
@@ -10,7 +10,7 @@ import trio
 
 from .. import forks
 
-# Seconds for which an idle connection is kept. The other side waits longer (`stream.SERVE_SECONDS`), so this side
+# Seconds for which an idle connection is kept. The other side waits longer (`tcp.SERVE_SECONDS`), so this side
 # closes first.
 KEPT_SECONDS = 2.0
 # Limit of idle connections. Each takes a descriptor here, and a slot at the other side.

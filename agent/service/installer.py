@@ -16,7 +16,8 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
 
 from ..errors import NoPermission, Refused, ShoalError
-from .contents import (
+from .file_writing import make_directory, write_draft
+from .service_files import (
     AGENT_ONLY_LINE,
     DROP_INS,
     FOR_JOBS,
@@ -27,7 +28,6 @@ from .contents import (
     File,
     installed_paths,
 )
-from .file_writing import make_directory, write_draft
 
 # This directory exists on systems that run systemd (sd_booted(3)).
 _BOOTED = Path("/run/systemd/system")

@@ -13,7 +13,7 @@ from ...gossip.values.member import Address
 from ..config.seed_sources import Seed
 from .driver import Driver
 from .seeds import resolve_seeds
-from .stream import ask
+from .tcp import ask
 
 # Limit in seconds of the check, by which a start is delayed if nobody answers. TCP repeats a lost handshake after 1 s.
 _CHECK_SECONDS = 2.0

@@ -6,7 +6,7 @@ import socket
 import pytest
 from shoal.agent.config.own_address import bind_setting
 from shoal.agent.errors import AddressUnusable
-from shoal.agent.net.choice import Choice, choose
+from shoal.agent.net.address_choice import Choice, choose
 from shoal.agent.net.interfaces import LocalAddress, _parsed, local_addresses
 
 
