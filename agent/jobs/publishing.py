@@ -10,11 +10,11 @@ from collections.abc import Callable, Generator, Mapping
 
 from ..client import requests
 from ..errors import BadArgument, Refused, TryAgain
-from .agent_client import JobClient
-from .job import JobTerms
+from .claiming.agent_client import JobClient
 from .lifecycle.worker import PublishedWorker, instance_at
-from .options import JobOptions
-from .specify import worker_terms
+from .model.options import JobOptions
+from .model.spec import JobTerms
+from .preparing.build_spec import worker_terms
 
 # Seconds for which an earlier publication of the same port may still be listed after its end.
 _LEAVING_SECONDS = 2.0

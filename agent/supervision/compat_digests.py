@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
-from ..jobs.options import JobOptions
+from ..jobs.model.options import JobOptions
 from ..late_imports import imported
 
 

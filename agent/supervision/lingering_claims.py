@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ..errors import NoMatch, ShoalError
-from ..jobs.job import GRACE_SECONDS, SUPERVISED_TTL_SECONDS
+from ..jobs.model.spec import GRACE_SECONDS, SUPERVISED_TTL_SECONDS
 from .core.events import SupervisorEvent, failure_event
 from .core.stop_first import MachineLiveness
 from .core.values import GOSSIP_SETTLE_SECONDS, ServiceView, WorkerClaim

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 from ..client.values import Worker
-from ..jobs.job import host_of
+from ..jobs.model.spec import host_of
 
 # Limit in seconds of one connection. It allows two lost packets.
 _WORKER_CONNECT_TIMEOUT_SECONDS = 4.0

@@ -6,9 +6,9 @@ import sys
 
 import psutil
 from releases import PACKAGES, ROOT, TODAY, assert_loads, unpacked
-from shoal.agent.jobs import events
-from shoal.agent.jobs.queue.calls import ListJobs, QueueCall
+from shoal.agent.jobs.queue.client_messages import ListJobs, QueueCall
 from shoal.agent.jobs.queue.files import connect, is_listening, pid_at
+from shoal.agent.jobs.system import events
 
 from tests.system.conftest import PATIENCE, environment, wait_until
 

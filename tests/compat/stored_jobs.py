@@ -48,8 +48,8 @@ FIXED = ((("--publish", "fixed", *_TERMS, "--after", "6", *SERVE), "waiting"),)
 # Job 12, of a release that has turns: a waiting on-demand worker, as its supervisor submits it after a failed load.
 _TAKE_TURNS = """
 import sys
-from shoal.agent.jobs.agent_client import JobClient
-from shoal.agent.jobs.options import JobOptions
+from shoal.agent.jobs.claiming.agent_client import JobClient
+from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.supervision.command import WorkerCommand
 
 options = JobOptions(command=("sh", "-c", "touch turn", "{port}"), gpus=1, publish="model")

@@ -18,10 +18,10 @@ from ....capabilities.support.phrases import counted
 from ...client.client import Client
 from ...client.values import Node
 from ...errors import ShoalError
-from ...jobs import ssh
-from ...jobs.detached import places
-from ...jobs.job import host_of
-from ...jobs.queue.far_end import login_failure
+from ...jobs.detached import state_dirs
+from ...jobs.model.spec import host_of
+from ...jobs.queue.remote_process import login_failure
+from ...jobs.system import ssh
 from .. import output
 
 # Limit of the logins of one run. The nodes are drawn at random, so further runs try others.
@@ -36,7 +36,7 @@ _INSIST = "shoal doctor --ssh"
 def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, str]]:
     """Yields the level, the text and the next step of each finding. `insists`: the user has asked for this check."""
     nodes = [node for node in shoal.members(labels=False, states=["alive"]) if not node.here]
-    refusal = Path(places.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
+    refusal = Path(state_dirs.jobs_directory()).with_name(f"ssh-refused.{os.uname().nodename}")
     if not nodes:
         yield "ok", "not tried: no other node is alive", ""
     elif not insists and (why := _why_needless(nodes)):
@@ -78,7 +78,7 @@ def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator
         yield "warning", failure, _next_step(node, failure)
         if ssh.is_refusal(failure):
             with contextlib.suppress(OSError, ShoalError):
-                places.make_private(str(refusal.parent))
+                state_dirs.make_private(str(refusal.parent))
                 refusal.write_text(failure, encoding="utf-8")
             break
     if not tried:

@@ -21,8 +21,8 @@ from ....capabilities.values.errors import ValueRefused
 from ...client import requests
 from ...client.placement_rules import check_for_workers, read_rules, rules_in
 from ...errors import BadArgument, DeadlinePassed, ShoalError
-from ...jobs.options import job_options, listed
-from ...jobs.ssh import own_command
+from ...jobs.model.options import job_options, listed
+from ...jobs.system.ssh import own_command
 from ..command import command_of
 from ..parser import REPEATABLE
 

@@ -13,7 +13,7 @@ from types import UnionType
 from typing import Any, get_args, get_origin
 
 from ...errors import BadConfiguration, BadFrame
-from ...jobs.values import Plain
+from ...jobs.model.plain import Plain
 
 FORMAT = 1
 _JSON_NAMES = {str: "text in quotes", int: "a whole number", bool: "true or false", list: "a list", dict: "an object"}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from ...client.client import Client
-from ...jobs import ssh
-from ...jobs.queue.far_end import login_failure
+from ...jobs.queue.remote_process import login_failure
+from ...jobs.system import ssh
 
 _AGENT_VARIABLE = b"SSH_AUTH_SOCK"
 # Limit of the nodes that are tried, one after the other. Most users have one key for all.

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from ...client.client import Client
 from ...errors import NoMatch, Refused, ShoalError, Unreachable
-from ...jobs.job import JobTerms, as_bytes, at_login
-from ...jobs.messages import SIGNALLED
-from ...jobs.surroundings import set_limits
+from ...jobs.keeper.run_environment import set_limits
+from ...jobs.model.keeper_messages import SIGNALLED
+from ...jobs.model.spec import JobTerms, as_bytes, at_login
 from .. import output
 from .installed_command import CommandStack, InstalledCommand
 from .progress import CopiedStream, ProgressSender

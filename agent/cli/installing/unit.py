@@ -21,9 +21,9 @@ from pathlib import Path
 from ... import __version__
 from ...errors import Refused, ShoalError
 from ...jobs import INSTALLED_FLAG
-from ...jobs.detached.places import make_private, sync_directory
+from ...jobs.detached.state_dirs import make_private, sync_directory
 from ...jobs.queue.process.inheritance import queue_variables
-from ...jobs.ssh import own_command
+from ...jobs.system.ssh import own_command
 from .installed_command import CommandStack
 
 # In the home. The XDG variables do not move them, because systemd has not those of a login.

@@ -11,7 +11,7 @@ import os
 import select
 import threading
 
-from .. import events
+from ..system import events
 
 # Limit of the file's bytes. When it is reached, the older half goes.
 LOG_BYTES = 32 << 20

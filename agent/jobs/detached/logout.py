@@ -10,7 +10,7 @@ import os
 import pwd
 import re
 
-from .. import processes
+from ..system import processes
 from .systemd_tools import GO_ON, OOM_POLICY, output_of, own_scope
 
 _ASK_LOGIND = (

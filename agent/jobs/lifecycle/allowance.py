@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 
-from ..values import Plain
+from ..model.plain import Plain
 
 # Parts of the node's memory: with this much available, memory is plentiful; a job without a claim may grow by the
 # margin at any time; and a change below the noise is no change.

@@ -15,7 +15,7 @@ import time
 from collections.abc import Collection, Iterable
 
 from ...errors import TryAgain
-from ..events import in_thread
+from ..system.events import in_thread
 
 _STDOUT, _STDERR = 1, 2
 # Seconds between two looks at a pipe's readers. The writer waits that long at most, and only if the pipe is full.

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 
 from ...errors import ShoalError
-from .. import events
-from ..detached.orders import RunnerOpened
 from ..detached.runner import greet
-from .calls import KeyedCall, QueueAnswer, QueueCall
-from .everywhere.connections import OwnQueue
+from ..detached.runner_messages import RunnerOpened
+from ..system import events
+from .client_messages import KeyedCall, QueueAnswer, QueueCall
+from .multi_node.connections import OwnQueue
 
 
 def serve() -> int:

@@ -9,7 +9,7 @@ import scene
 import stored_jobs
 from releases import RELEASES, TODAY
 from shoal.agent.jobs.detached.old_logs import remove_old_logs
-from shoal.agent.jobs.detached.orders import RemoveOldLogs
+from shoal.agent.jobs.detached.runner_messages import RemoveOldLogs
 
 
 def ready(agent, name):

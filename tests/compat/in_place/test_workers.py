@@ -12,7 +12,7 @@ import scene
 from installation import Installation
 from releases import RELEASES, TODAY, marks_of, python
 from shoal.agent import __version__
-from shoal.agent.jobs.agent_client import only_with
+from shoal.agent.jobs.claiming.agent_client import only_with
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 

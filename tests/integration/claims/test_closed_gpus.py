@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent import AgentThread, Config
-from shoal.agent.jobs.cards import with_type
-from shoal.agent.jobs.options import job_options
-from shoal.agent.jobs.specify import may_run_unread
+from shoal.agent.jobs.model.options import job_options
+from shoal.agent.jobs.preparing.build_spec import may_run_unread
+from shoal.agent.jobs.preparing.gpu_requirement import with_type
 
 CARD = {"gpu_nvidia": True, "gpu_count": 1, "gpu_vram_mb": 81920, "gpu_name": "NVIDIA A100"}
 

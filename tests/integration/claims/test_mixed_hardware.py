@@ -11,8 +11,8 @@ import pytest
 import trio
 from shoal.agent.client.models.engine_jobs import job_notes
 from shoal.agent.client.values import Worker
-from shoal.agent.jobs.agent_client import JobClient
-from shoal.agent.jobs.options import job_options
+from shoal.agent.jobs.claiming.agent_client import JobClient
+from shoal.agent.jobs.model.options import job_options
 from shoal.agent.node.record import layers
 from shoal.agent.node.record.gpu_inventory import GpuInventory
 from shoal.agent.reserving import wait_group

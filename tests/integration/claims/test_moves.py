@@ -1,8 +1,8 @@
 """What real agents answer about a model on the CPU, as a supervisor and its queue read it."""
 
 import trio
-from shoal.agent.jobs.job import JobTerms
-from shoal.agent.jobs.queue.dispatch.prepare import with_way
+from shoal.agent.jobs.model.spec import JobTerms
+from shoal.agent.jobs.queue.dispatch.prepare_messages import with_way
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 

@@ -3,8 +3,8 @@
 import contextlib
 
 import trio
-from shoal.agent.jobs.events import Events
 from shoal.agent.jobs.queue.waiters import QueueWaiter
+from shoal.agent.jobs.system.events import Events
 
 
 async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):

@@ -17,7 +17,7 @@ from shoal import placement
 from shoal.agent import NotReserved, submit
 from shoal.agent.cli import main
 from shoal.agent.client.placement_rules import rules_text
-from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.model.spec import JobSpec
 from shoal.agent.jobs.submitting import job_request
 from shoal.placement.wire.requests import options_from_map, policy_from_map
 

@@ -11,13 +11,13 @@ import pytest
 from shoal.agent import AgentProcess, Client, Config, ShoalError
 from shoal.agent.client.value_warnings import value_warnings
 from shoal.agent.errors import Unreachable
-from shoal.agent.jobs import events
 from shoal.agent.jobs.queue.batch import JobId
-from shoal.agent.jobs.queue.calls import AwaitJob
-from shoal.agent.jobs.queue.everywhere.connections import FarQueue, OwnQueue
-from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
-from shoal.agent.jobs.queue.everywhere.stores import home_store
-from shoal.agent.jobs.queue.far_end import FarEnd
+from shoal.agent.jobs.queue.client_messages import AwaitJob
+from shoal.agent.jobs.queue.multi_node.connections import FarQueue, OwnQueue
+from shoal.agent.jobs.queue.multi_node.home_queue import HomeQueue
+from shoal.agent.jobs.queue.multi_node.home_stores import home_store
+from shoal.agent.jobs.queue.remote_process import FarEnd
+from shoal.agent.jobs.system import events
 
 from tests.deadlines import PATIENCE
 
@@ -89,7 +89,7 @@ def silent_queue(request, monkeypatch, tmp_path):
 
     monkeypatch.setattr(OwnQueue, "_connect", lambda _: ours)
     monkeypatch.setattr(FarEnd, "open", log_in)
-    monkeypatch.setattr("shoal.agent.jobs.queue.everywhere.connections._hang_up", lambda *_: None)
+    monkeypatch.setattr("shoal.agent.jobs.queue.multi_node.connections._hang_up", lambda *_: None)
     agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
     queues = {"own": OwnQueue("s", "here"), "far": FarQueue(agent, "alpha")}
     monkeypatch.setattr(HomeQueue, "_reach", lambda _: queues[request.param])

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.model.spec import JobSpec
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.store import JobStore
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from shoal.agent.jobs.messages import LEFT_BEHIND
+from shoal.agent.jobs.model.keeper_messages import LEFT_BEHIND
 
 ODD = ["a b", "", "'", '"', "$(touch pwned)", "`touch pwned`", "-o", "json", "--", "\\", "*", "\n", "ü", "\udcff", "!"]
 REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], os.getcwd(), dict(os.environ), sys.stdin.read()]))"

@@ -12,7 +12,7 @@ import venv
 from pathlib import Path
 
 import pytest
-from shoal.agent.jobs.job import WITHDRAW_SECONDS
+from shoal.agent.jobs.model.spec import WITHDRAW_SECONDS
 from shoal.agent.net.interfaces import local_addresses
 
 from tests.deadlines import PATIENCE

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import network_lab
 import pytest
-from shoal.agent.jobs import RUNNER_FLAG, events, ssh
+from shoal.agent.jobs import RUNNER_FLAG
+from shoal.agent.jobs.system import events, ssh
 
 SSHD = "/usr/sbin/sshd"
 pytestmark = pytest.mark.root

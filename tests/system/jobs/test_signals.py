@@ -5,11 +5,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from shoal.agent.jobs.agent_client import JobClient
+from shoal.agent.jobs.claiming.agent_client import JobClient
 from shoal.agent.jobs.detached.logout import is_in_login_scope
-from shoal.agent.jobs.options import JobOptions
+from shoal.agent.jobs.model.options import JobOptions
+from shoal.agent.jobs.preparing.build_spec import job_spec
 from shoal.agent.jobs.queue.batch import Batch
-from shoal.agent.jobs.specify import job_spec
 from shoal.agent.jobs.submitting import hand_in
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere only the process group is known")

@@ -12,7 +12,7 @@ import pytest
 from shoal.agent import Job, NotReserved, submit
 from shoal.agent.cli import main
 from shoal.agent.errors import BadArgument, DeadlinePassed
-from shoal.agent.jobs.messages import LEFT_BEHIND
+from shoal.agent.jobs.model.keeper_messages import LEFT_BEHIND
 
 # Runs until a signal, and says when that comes.
 PATIENT = "trap 'echo saving; sleep 0.3; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done 2>/dev/null"

@@ -14,7 +14,7 @@ from logins import log_in
 from shoal.agent.cli.installing.installed_command import CommandStack, InstalledCommand
 from shoal.agent.cli.installing.unit import UserUnit
 from shoal.agent.jobs import INSTALLED_FLAG
-from shoal.agent.jobs.ssh import own_command
+from shoal.agent.jobs.system.ssh import own_command
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")
 

@@ -3,7 +3,7 @@
 from collections import UserString
 
 import pytest
-from shoal.agent.jobs.options import job_options
+from shoal.agent.jobs.model.options import job_options
 from shoal.agent.supervision.command import command_digest
 from shoal.agent.supervision.compat_digests import with_preferences_as_list, with_stable_requirement_texts
 from shoal.capabilities import PlacementRequirement, parse_requirement

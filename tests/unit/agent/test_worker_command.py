@@ -7,10 +7,10 @@ import pytest
 from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import BadArgument, UnknownNode
-from shoal.agent.jobs.compose import compose
-from shoal.agent.jobs.detached.orders import PrepareCopy
-from shoal.agent.jobs.job import JobTerms, Launch
-from shoal.agent.jobs.options import job_options
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy
+from shoal.agent.jobs.model.options import job_options
+from shoal.agent.jobs.model.spec import JobTerms, Launch
+from shoal.agent.jobs.preparing.submission import compose
 from shoal.agent.supervision import command
 from shoal.agent.supervision.command import WorkerCommand, command_digest, node_choice_requirement
 

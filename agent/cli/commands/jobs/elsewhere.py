@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 from ....errors import NoMatch, Refused, ShoalError, Unreachable
-from ....jobs.agent_client import JobClient
-from ....jobs.events import in_thread
+from ....jobs.claiming.agent_client import JobClient
 from ....jobs.queue.batch import job_id
 from ....jobs.queue.client import AnyQueue, JobQueues
-from ....jobs.queue.everywhere.home_queue import HomeQueue
+from ....jobs.queue.multi_node.home_queue import HomeQueue
+from ....jobs.system.events import in_thread
 from ... import output
 from ...command import TIMEOUT_S
 
@@ -119,7 +119,7 @@ def unfinished_elsewhere(queues: JobQueues, name: str | None) -> list[tuple[list
 
 def take_over_from(node: str, queues: JobQueues, options: argparse.Namespace) -> str:
     """Takes over each store whose ids end with the node, or whose queue that node ran. Returns the name in the ids."""
-    from ....jobs.queue.everywhere.takeover import take_over
+    from ....jobs.queue.multi_node.takeover import take_over
 
     node = node.removeprefix("@")
     meant = [queue for queue in queues.in_home if queue.is_named(node) or queue.store.host_id == queues.id_of(node)]

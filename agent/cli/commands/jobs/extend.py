@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from .....capabilities.support.phrases import counted, exact_time
 from .....capabilities.values.durations import lacks_unit
 from ....errors import NoMatch, UsageError
-from ....jobs.agent_client import JobClient
-from ....jobs.extending import extend_job, require_extend
+from ....jobs.claiming.agent_client import JobClient
 from ....jobs.queue.batch import job_id
 from ....jobs.queue.client import JobQueues
+from ....jobs.queue.extending import extend_job, require_extend
 from ... import claim_texts, output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import Answer

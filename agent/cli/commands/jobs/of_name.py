@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from .....capabilities.values.errors import nearest
 from ....client.services import ask_services
 from ....errors import BadArgument, Refused, ShoalError, UnknownCall, Unreachable, UsageError
-from ....jobs.agent_client import JobClient
-from ....jobs.messages import CANCELLED
+from ....jobs.claiming.agent_client import JobClient
+from ....jobs.model.keeper_messages import CANCELLED
 from ....jobs.queue.batch import JobId, job_id
-from ....jobs.queue.calls import ListJobs
 from ....jobs.queue.client import AnyQueue, FarQueue, JobQueues, is_own
+from ....jobs.queue.client_messages import ListJobs
 from ....protocol.service_status import ServiceStatus
 from ... import claim_texts, output
 from ...output import TableRow

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 
 from ....errors import NoMatch, NoPermission, Partial, Refused, ShoalError, UnknownCall, UsageError
-from ....jobs.agent_client import JobClient
+from ....jobs.claiming.agent_client import JobClient
 from ....jobs.queue.batch import JobId, job_id
 from ....jobs.queue.client import is_own
 from ... import claim_texts, output

@@ -28,8 +28,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from ...left_out import LeftOut
-from ...messages import CopyEnded
+from ...claiming.node_backoff import LeftOut
+from ...model.keeper_messages import CopyEnded
 from ..attempt import TaskAttempt, why_failed
 from ..batch import DONE, FAILED
 from .failing_nodes import FailingNodes

@@ -10,7 +10,7 @@ import contextlib
 import os
 
 from ....errors import StateInUse
-from ...detached.places import try_lock
+from ...detached.state_dirs import try_lock
 from ..files import LOCK, STORE, ids_folder
 
 

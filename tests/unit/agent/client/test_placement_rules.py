@@ -11,7 +11,7 @@ from shoal.agent.cli.rule_flags import typed_rules
 from shoal.agent.client import hints
 from shoal.agent.client.placement_rules import JOB_RULES, RULES, flag_values, read_rules, rules_text
 from shoal.agent.errors import BadArgument
-from shoal.agent.jobs.options import job_options
+from shoal.agent.jobs.model.options import job_options
 from shoal.capabilities import parse_requirement
 from shoal.placement import AntiAffinity, Options, Preference, Spread
 from shoal.placement.wire.requests import options_from_map

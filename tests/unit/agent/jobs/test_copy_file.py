@@ -6,12 +6,12 @@ import subprocess
 import sys
 
 import pytest
-from shoal.agent.jobs import processes
 from shoal.agent.jobs.detached import logout
 from shoal.agent.jobs.detached.copy_file import CopyFile, DeletedCopy, read_copy, remove_copy
-from shoal.agent.jobs.detached.orders import PrepareCopy
-from shoal.agent.jobs.job import Launch
-from shoal.agent.jobs.messages import LOST, CopyEnded, CopyStarted
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy
+from shoal.agent.jobs.model.keeper_messages import LOST, CopyEnded, CopyStarted
+from shoal.agent.jobs.model.spec import Launch
+from shoal.agent.jobs.system import processes
 
 
 def remounted(folder, keeper):

@@ -4,9 +4,9 @@ import random
 import signal
 
 import pytest
-from shoal.agent.jobs.job import JobTerms
 from shoal.agent.jobs.lifecycle.deadlines import NEVER, Deadlines, Step
-from shoal.agent.jobs.messages import CANCELLED, LOST, TIMEOUT
+from shoal.agent.jobs.model.keeper_messages import CANCELLED, LOST, TIMEOUT
+from shoal.agent.jobs.model.spec import JobTerms
 
 OF_SIGTERM, OF_SIGINT = 128 + signal.SIGTERM, 128 + signal.SIGINT
 

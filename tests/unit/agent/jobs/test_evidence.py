@@ -3,10 +3,17 @@
 import random
 
 import pytest
-from shoal.agent.jobs.agent_client import NodeAbsence
-from shoal.agent.jobs.detached.orders import CopyNews, EndKeeper, FollowCopy, FollowEarlier, ForgetCopy, StartKeeper
-from shoal.agent.jobs.job import JobTerms
-from shoal.agent.jobs.messages import LEFT_BEHIND, LOST, CopyEnded, CopyReady, CopyStarted
+from shoal.agent.jobs.claiming.agent_client import NodeAbsence
+from shoal.agent.jobs.detached.runner_messages import (
+    CopyNews,
+    EndKeeper,
+    FollowCopy,
+    FollowEarlier,
+    ForgetCopy,
+    StartKeeper,
+)
+from shoal.agent.jobs.model.keeper_messages import LEFT_BEHIND, LOST, CopyEnded, CopyReady, CopyStarted
+from shoal.agent.jobs.model.spec import JobTerms
 from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, TaskAttempt
 
 DAY = 86400

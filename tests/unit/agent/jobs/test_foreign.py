@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.errors import Refused
-from shoal.agent.jobs import programs
-from shoal.agent.jobs.detached.orders import PrepareCopy
-from shoal.agent.jobs.messages import failed
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy
+from shoal.agent.jobs.keeper import executables
+from shoal.agent.jobs.model.keeper_messages import failed
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs ELF programs")
 FOREIGN = failed(Refused("train is not built for board")).but(is_foreign=True)
@@ -40,19 +40,19 @@ def test_a_program_or_its_interpreter_is_foreign(spec, grant, tmp_path, command,
         (tmp_path / name).chmod(0o755)
     job = spec.but(arguments=command.encode().split(), directory=bytes(tmp_path))
     launch = job.launch(grant("a")["claims"], 0, "")
-    why = programs.why_foreign(launch, {b"PATH": bytes(tmp_path)})
+    why = executables.why_foreign(launch, {b"PATH": bytes(tmp_path)})
     assert why.partition(" (")[0] == (f"{tmp_path}/vax is not built for a" if is_foreign else "")
     if is_foreign:
         variables = {b"PATH": bytes(tmp_path) + b":later"}
-        assert not programs.has_other_on_path(launch, variables)
+        assert not executables.has_other_on_path(launch, variables)
         (tmp_path / "later").mkdir()
         (tmp_path / "later/vax").symlink_to("/bin/sh")
-        assert programs.has_other_on_path(launch, variables) == (command == "vax")
+        assert executables.has_other_on_path(launch, variables) == (command == "vax")
 
 
 @on_linux
 def test_a_program_that_the_kernel_accepts_is_not_run_by_the_check(capfd):
-    assert not programs._is_refused(shutil.which("uname").encode())
+    assert not executables._is_refused(shutil.which("uname").encode())
     assert capfd.readouterr().out == ""
 
 

@@ -13,10 +13,10 @@ import pytest
 from shoal.agent.errors import StateInUse
 from shoal.agent.jobs.queue import database, files
 from shoal.agent.jobs.queue.batch import Batch
-from shoal.agent.jobs.queue.calls import ListTasks
+from shoal.agent.jobs.queue.client_messages import ListTasks
 from shoal.agent.jobs.queue.database import StoreChanged, StoreUnwritable
-from shoal.agent.jobs.queue.everywhere.ids import JobNumbers
-from shoal.agent.jobs.queue.everywhere.stored import StoredJobs
+from shoal.agent.jobs.queue.multi_node.job_ids import JobNumbers
+from shoal.agent.jobs.queue.multi_node.store_snapshot import StoredJobs
 from shoal.agent.jobs.queue.process import listener
 from shoal.agent.jobs.queue.process.lock import QueueLock, is_gone
 from shoal.agent.jobs.queue.store import JobStore

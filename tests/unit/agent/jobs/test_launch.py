@@ -8,8 +8,8 @@ import pytest
 from shoal.agent.cli.command import command_of
 from shoal.agent.cli.commands.jobs.options import split_command
 from shoal.agent.errors import BadConfiguration
-from shoal.agent.jobs import ssh
-from shoal.agent.jobs.job import JobSpec, merged, portable
+from shoal.agent.jobs.model.spec import JobSpec, merged, portable
+from shoal.agent.jobs.system import ssh
 
 
 @pytest.mark.parametrize(

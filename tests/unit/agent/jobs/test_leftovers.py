@@ -4,11 +4,11 @@ import contextlib
 import os
 
 import pytest
-from shoal.agent.jobs.detached import places, runner
+from shoal.agent.jobs.detached import runner, state_dirs
 from shoal.agent.jobs.detached.copy_file import CopyFile
 from shoal.agent.jobs.detached.logout import LateEscape
-from shoal.agent.jobs.detached.orders import CopyNews, OpenRunner, PrepareCopy
-from shoal.agent.jobs.messages import CopyEnded, CopyStarted
+from shoal.agent.jobs.detached.runner_messages import CopyNews, OpenRunner, PrepareCopy
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted
 
 
 @pytest.mark.parametrize("owner", ["nobody", "a living runner", "another machine"])
@@ -38,5 +38,5 @@ def test_a_new_queue_clears_what_a_node_had_before_its_state_was_wiped(queue, tm
         loop._obey(order)
     for lock in locks:
         os.close(lock)
-    left = [name for _, _, names in os.walk(places.jobs_directory()) for name in names if name.endswith(".copy")]
+    left = [name for _, _, names in os.walk(state_dirs.jobs_directory()) for name in names if name.endswith(".copy")]
     assert (left, queue.states()) == ([] if owner == "nobody" else [f"{key}.copy"], ["done"])

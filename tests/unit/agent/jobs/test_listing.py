@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.cli.commands.jobs.listing import _of_queues
-from shoal.agent.jobs.queue import answers
-from shoal.agent.jobs.queue.everywhere.stored import StoredJobs
+from shoal.agent.jobs.queue import request_handler
+from shoal.agent.jobs.queue.multi_node.store_snapshot import StoredJobs
 
 
 @pytest.mark.parametrize(("has_pages", "sizes"), [(True, [3, 3, 1]), (True, [3, 0]), (False, [7])])
@@ -14,7 +14,7 @@ def test_all_jobs_come_in_pages_or_from_an_older_queue_at_once(queue, monkeypatc
         pages.append(StoredJobs(queue.directory).answer(request if has_pages else request.but(after=None), ""))
         return pages[-1]
 
-    monkeypatch.setattr(answers, "_PAGE_TASKS", 3)
+    monkeypatch.setattr(request_handler, "_PAGE_TASKS", 3)
     pages, jobs = [], [str(queue.submit()) for _ in range(sum(sizes))]
     queues = SimpleNamespace(own=SimpleNamespace(ask=ask, exists=True), suffix_of=lambda *_: "")
     rows = _of_queues(queues, "", SimpleNamespace(output="name", all=True, everywhere=False))

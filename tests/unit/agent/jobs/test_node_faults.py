@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.errors import Refused, TryAgain
-from shoal.agent.jobs import surroundings
 from shoal.agent.jobs.detached import logout, systemd_tools
-from shoal.agent.jobs.job import JobTerms
+from shoal.agent.jobs.keeper import run_environment
+from shoal.agent.jobs.model.spec import JobTerms
 
 
 @pytest.mark.parametrize("call", ["chdir", "stat"])
@@ -25,7 +25,7 @@ def test_a_file_server_that_is_away_is_no_missing_directory(spec, grant, monkeyp
         patch.setattr(os, "chdir", lambda _path: None)
         patch.setattr(os, call, fail)
         with pytest.raises((TryAgain, Refused)) as raised:
-            surroundings.enter(launch, JobTerms(venv=b"/venv", needs_venv=True))
+            run_environment.enter(launch, JobTerms(venv=b"/venv", needs_venv=True))
     assert raised.type is expected
 
 
@@ -49,7 +49,7 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
 @pytest.mark.skipif(sys.platform != "linux", reason="only there")
 @pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", b"lo"), ("192.0.2.9", b""), ("2001:db8::9", b"")])
 def test_the_interface_of_an_address_is_found(host, expected):
-    assert surroundings._interface_of(host) == expected
+    assert run_environment._interface_of(host) == expected
 
 
 def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(monkeypatch):
@@ -83,6 +83,8 @@ def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(m
     [("darwin", 256, set()), ("darwin", 4096, {"RLIMIT_NOFILE"}), ("linux", 256, {"RLIMIT_NOFILE", "RLIMIT_NPROC"})],
 )
 def test_the_default_limits_of_a_mac_do_not_follow_a_job(monkeypatch, platform, soft, passed_on):
-    monkeypatch.setattr(surroundings, "sys", SimpleNamespace(platform=platform))
-    monkeypatch.setattr(surroundings.resource, "getrlimit", lambda _: (soft, soft))
-    assert surroundings.callers_terms(b"true", b"/", {}).limits.keys() & {"RLIMIT_NOFILE", "RLIMIT_NPROC"} == passed_on
+    monkeypatch.setattr(run_environment, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr(run_environment.resource, "getrlimit", lambda _: (soft, soft))
+    assert (
+        run_environment.callers_terms(b"true", b"/", {}).limits.keys() & {"RLIMIT_NOFILE", "RLIMIT_NPROC"} == passed_on
+    )

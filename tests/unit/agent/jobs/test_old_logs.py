@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from shoal.agent.jobs.detached import old_logs
 from shoal.agent.jobs.detached.copy_file import CopyFile
-from shoal.agent.jobs.detached.orders import PrepareCopy, RemoveOldLogs
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy, RemoveOldLogs
 from shoal.agent.jobs.queue.batch import JobId
-from shoal.agent.jobs.queue.everywhere.stored import StoredJobs, clean_home
+from shoal.agent.jobs.queue.multi_node.store_snapshot import StoredJobs, clean_home
 
 DAY = 86400
 ALL_OVER = RemoveOldLogs(first_kept_job=100, kept_tasks=[])

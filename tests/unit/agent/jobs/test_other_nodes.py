@@ -7,18 +7,17 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.commands.jobs import control
 from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
-from shoal.agent.jobs import extending
-from shoal.agent.jobs.detached import places
-from shoal.agent.jobs.detached.orders import PrepareCopy
-from shoal.agent.jobs.queue import server
+from shoal.agent.jobs.detached import state_dirs
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy
+from shoal.agent.jobs.queue import extending, server
 from shoal.agent.jobs.queue.batch import Batch, JobId
-from shoal.agent.jobs.queue.calls import LimitJob
 from shoal.agent.jobs.queue.client import JobQueues
+from shoal.agent.jobs.queue.client_messages import LimitJob
 from shoal.agent.jobs.queue.dispatch import Dispatcher
-from shoal.agent.jobs.queue.everywhere import connections
-from shoal.agent.jobs.queue.everywhere.home_queue import HomeQueue
-from shoal.agent.jobs.queue.everywhere.stores import home_store
-from shoal.agent.jobs.queue.far_end import FarEnd
+from shoal.agent.jobs.queue.multi_node import connections
+from shoal.agent.jobs.queue.multi_node.home_queue import HomeQueue
+from shoal.agent.jobs.queue.multi_node.home_stores import home_store
+from shoal.agent.jobs.queue.remote_process import FarEnd
 
 
 def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach(queue, monkeypatch):
@@ -76,7 +75,7 @@ def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tm
 def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
     queue.submit()
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: {"claims": []})
-    monkeypatch.setattr(places, "node_directory", lambda _: queue.directory)
+    monkeypatch.setattr(state_dirs, "node_directory", lambda _: queue.directory)
     monkeypatch.setenv("SHOAL_JOB", "1")
     queues = JobQueues(agent)
     queues.in_home = []

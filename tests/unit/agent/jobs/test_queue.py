@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.errors import Refused
-from shoal.agent.jobs.detached.orders import EndKeeper, FollowCopy, ForgetCopy, StartKeeper
-from shoal.agent.jobs.messages import CopyEnded, CopyReady, CopyStarted, failed
+from shoal.agent.jobs.detached.runner_messages import EndKeeper, FollowCopy, ForgetCopy, StartKeeper
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, CopyStarted, failed
 from shoal.agent.jobs.queue.batch import Batch, JobId
 from shoal.agent.jobs.queue.database import StoreUnwritable
 from shoal.agent.jobs.queue.waiters import ClaimsRefused

@@ -6,14 +6,16 @@ import sys
 import psutil
 import pytest
 from shoal.agent.jobs.queue.batch import Batch
-from shoal.agent.jobs.queue.dispatch import requests
+from shoal.agent.jobs.queue.dispatch import claim_requests
 from shoal.agent.jobs.queue.process.start_lock import StartLock, write_note
 
 
 @pytest.fixture
 def start_lock(monkeypatch):
     start_lock = StartLock()
-    monkeypatch.setattr(requests, "is_released", lambda _: start_lock.is_released)  # a process cannot see its own lock
+    monkeypatch.setattr(
+        claim_requests, "is_released", lambda _: start_lock.is_released
+    )  # a process cannot see its own lock
     yield start_lock
     start_lock.release()
 

@@ -6,10 +6,10 @@ import threading
 
 import pytest
 from shoal.agent.errors import TryAgain, from_wire
-from shoal.agent.jobs import events
 from shoal.agent.jobs.queue import server
-from shoal.agent.jobs.queue.calls import ListJobs, QueueAnswer, QueueCall
+from shoal.agent.jobs.queue.client_messages import ListJobs, QueueAnswer, QueueCall
 from shoal.agent.jobs.queue.database import open_database
+from shoal.agent.jobs.system import events
 
 
 @pytest.fixture

@@ -3,9 +3,9 @@
 import pytest
 from shoal.agent.errors import BadFrame, UsageError
 from shoal.agent.jobs.attached.link import RelayOrder
-from shoal.agent.jobs.messages import CopyEnded
+from shoal.agent.jobs.model.keeper_messages import CopyEnded
+from shoal.agent.jobs.model.plain import JobMessage, read_message
 from shoal.agent.jobs.queue.batch import Batch, checked_lines, indices, job_id
-from shoal.agent.jobs.values import JobMessage, read_message
 
 
 def test_a_message_of_another_release_is_read_as_far_as_it_is_known(spec, grant):

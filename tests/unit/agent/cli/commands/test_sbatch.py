@@ -8,11 +8,11 @@ import pytest
 from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import Unreachable, UsageError
-from shoal.agent.jobs.in_place import PROLOGUE
-from shoal.agent.jobs.job import JobSpec, JobTerms
+from shoal.agent.jobs.keeper.in_place import PROLOGUE
+from shoal.agent.jobs.model.spec import JobSpec, JobTerms
+from shoal.agent.jobs.preparing.slurm.sbatch import Directives, log_pattern
+from shoal.agent.jobs.preparing.slurm.script import script_of
 from shoal.agent.jobs.queue.batch import Batch, check_log
-from shoal.agent.jobs.slurm.sbatch import Directives, log_pattern
-from shoal.agent.jobs.slurm.script import script_of
 from shoal.capabilities import NodeCapabilities
 
 SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho done\n"

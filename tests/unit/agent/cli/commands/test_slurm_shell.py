@@ -7,9 +7,9 @@ import subprocess
 import pytest
 from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
-from shoal.agent.jobs.job import REQUEUE_MARK, JobSpec
+from shoal.agent.jobs.model.spec import REQUEUE_MARK, JobSpec
+from shoal.agent.jobs.preparing.slurm.script import script_of
 from shoal.agent.jobs.queue.batch import Batch
-from shoal.agent.jobs.slurm.script import script_of
 
 
 @pytest.fixture(params=["bash", "dash", "zsh"])

@@ -5,9 +5,9 @@ import shlex
 import pytest
 from shoal.agent.cli.commands.jobs.options import parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
-from shoal.agent.jobs.job import JobSpec
+from shoal.agent.jobs.model.spec import JobSpec
+from shoal.agent.jobs.preparing.build_spec import missing_program, unread_directives
 from shoal.agent.jobs.queue.batch import array_parts, check_log
-from shoal.agent.jobs.specify import missing_program, unread_directives
 
 
 def parsed(line):

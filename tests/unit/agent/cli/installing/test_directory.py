@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.cli.commands.jobs.supervise import _untried_directory
 from shoal.agent.cli.installing.installed_command import CommandRevision, CommandStack, InstalledCommand
-from shoal.agent.jobs.options import JobOptions
+from shoal.agent.jobs.model.options import JobOptions
 from shoal.agent.supervision.command import command_digest
 
 

@@ -14,7 +14,7 @@ from shoal.agent.cli.commands.jobs.options import options_of
 from shoal.agent.cli.installing import functions
 from shoal.agent.client.hints import WorkerKeywords
 from shoal.agent.errors import BadArgument, DeadlinePassed, Refused, ShoalError, UsageError
-from shoal.agent.jobs.options import job_options
+from shoal.agent.jobs.model.options import job_options
 from shoal.agent.supervision.command import command_digest
 
 

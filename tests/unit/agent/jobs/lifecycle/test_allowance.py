@@ -1,10 +1,10 @@
 """Keepers on a simulated node of 100 000 MiB: whom the kernel would kill, when they measure, and what they report."""
 
 import pytest
-from shoal.agent.jobs import processes
 from shoal.agent.jobs.lifecycle import memory
 from shoal.agent.jobs.lifecycle.allowance import MeasuringSchedule, NodeMemory
 from shoal.agent.jobs.lifecycle.memory import MemoryWatch, OomScores, node_memory
+from shoal.agent.jobs.system import processes
 
 USUAL = 100
 

@@ -5,8 +5,8 @@ import sys
 import pytest
 from shoal.agent.config.validators import port_range
 from shoal.agent.errors import TryAgain
-from shoal.agent.jobs.job import Launch
 from shoal.agent.jobs.lifecycle.ports import JobPorts
+from shoal.agent.jobs.model.spec import Launch
 from shoal.capabilities.values.errors import ValueRefused
 
 LAUNCH = Launch(claim={"node": "a", "fence": 7}, assigned={b"SHOAL_NODE": b"alpha"})

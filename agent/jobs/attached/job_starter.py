@@ -1,0 +1,137 @@
+"""Reserves claims for a job and runs it, until a try starts. What is wrong with a node costs the job nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from ...client.claim import NotReserved
+from ...client.models.engine_jobs import job_variables
+from ...errors import NoMatch, Refused, TryAgain, UnknownNode
+from ...protocol.claim_ids import new_id
+from ..claiming.agent_client import JobClient, job_request, waiting
+from ..claiming.node_backoff import LeftOut
+from ..model.keeper_messages import CopyEnded, failed
+from ..model.spec import JobSpec, as_bytes
+from .job_run import JobRun, MakeCopy
+
+_TOO_OLD = "the agent of {} cannot run jobs until it is upgraded"
+# Seconds for which claims are held for a job that does not take them over, if its lease is shorter and a user may have
+# to type a password. So a waiter that is stopped when its turn comes keeps nobody out.
+_TYPING_SECONDS = 120.0
+# Seconds that a job may wait for the release of its own earlier claims.
+_RELEASE_SECONDS = 5.0
+
+
+class JobObserver:
+    """Hears how a job gets to its start."""
+
+    may_type: bool = False
+    """True if ssh can ask the user for a password."""
+
+    def waits(self, text: str, seconds: float) -> None:
+        """Called about once a second while the job waits."""
+
+    def granted(self, answer: Mapping[str, Any]) -> None:
+        """Gets the answer of `reserve`."""
+
+    def skipped(self, reason: str) -> None:
+        """Called when a node is left out for a new reason."""
+
+    def warn(self, text: str) -> None:
+        """Gets a warning of a node on which the job runs all the same."""
+
+
+class JobTries:
+    """The tries of one job. `wait`: the seconds for which it may wait, in line or for a node to recover."""
+
+    def __init__(self, agent: JobClient, spec: JobSpec, wait: float, observer: JobObserver) -> None:
+        self._agent, self._spec, self._observer = agent, spec, observer
+        self._began = time.monotonic()
+        self._until = self._began + wait
+        self._left_out = LeftOut(for_ever=not wait)
+        self._is_first, self._was_foreign = True, False
+        self._skips_foreign = "node" not in spec.request
+
+    def run(self, make_copy: MakeCopy) -> JobRun:
+        """Returns the try that has started, or that a signal has ended.
+
+        Raises:
+            NotReserved: no node fits, or none became free in time.
+            NoMatch: the job could not start on any node that fits.
+            Refused: each node that fits lacks the job's directory or virtual environment.
+        """
+        while True:
+            run = self._try(make_copy)
+            if run is not None:
+                return run
+
+    def _try(self, make_copy: MakeCopy) -> JobRun | None:
+        now = time.monotonic()
+        faults, is_first, self._is_first = self._left_out.at(now), self._is_first, False
+        # The request ends when a node is due for another try.
+        seconds = min(self._until, self._left_out.next_return(now)) - now
+        request = job_request(self._spec, new_id(), [*faults]) | waiting(
+            seconds, 0.0 if is_first else now - self._began
+        )
+        request["adopt_s"] = max(request.get("ttl_s", 60), _TYPING_SECONDS * self._observer.may_type)
+        try:
+            stream, answer = self._agent.wait_in_line(request, self._observer.waits)
+        except NotReserved as refusal:
+            return self._refused(refusal, now)
+        except UnknownNode:
+            if not faults or not seconds > 0:
+                raise
+            self._left_out = LeftOut()  # a node that was left out has been forgotten
+            return None
+        with contextlib.closing(stream):
+            claims, spec = answer["claims"], self._spec
+            old = {rank: _TOO_OLD.format(claim["name"]) for rank, claim in enumerate(claims) if "launch" not in claim}
+            deaf = (rank for rank, claim in enumerate(claims) if rank not in old and not claim["launch"]["socket"])
+            unfit = old | {rank: f"{claims[rank]['name']} is a program that runs no jobs" for rank in deaf}
+            ends = {rank: failed(TryAgain(text), skip=True) for rank, text in unfit.items()}
+            if not ends:
+                self._observer.granted(answer)
+                spec = spec.but(variables={**spec.variables, **as_bytes(job_variables(answer))})
+                spec = spec.but(terms=spec.terms.but(skips_foreign=self._skips_foreign))
+                run = JobRun(spec, claims, request["handover"], make_copy)
+                run.run(warn=self._observer.warn, started=stream.close)
+                ends = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}
+                if not ends or (run.has_started and len(claims) > 1):
+                    return run
+        for rank, end in ends.items():
+            self._leave_out(claims[rank], end)
+        return None
+
+    def _leave_out(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
+        is_news = self._left_out.add(claim["node_id"], claim["name"], end, time.monotonic())
+        self._was_foreign |= end.is_foreign
+        is_last_word = end.lacks_files and "node" in self._spec.request
+        if is_news and not is_last_word:
+            self._observer.skipped(end.text)
+
+    def _refused(self, refusal: NotReserved, asked_at: float) -> None:
+        """Raises the final error, or waits until it is time for the next try."""
+        faults, now = self._left_out.at(asked_at), time.monotonic()
+        if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._until):
+            raise refusal
+        names_node = "node" in self._spec.request
+        lacking = [*self._left_out.all_lack_files([*faults], asked_at, names_node=names_node).values()]
+        if refusal.verdict == "infeasible" and lacking:
+            if self._was_foreign:  # no node can run the program, so it starts all the same, and fails as in a shell
+                self._skips_foreign = self._was_foreign = False
+                self._left_out.forget_files()
+                self._until = max(self._until, now + _RELEASE_SECONDS)
+                return
+            raise Refused("\n".join(fault.reason for fault in lacking), hint=lacking[-1].hint)
+        if now >= self._until:
+            raise NoMatch(
+                f"no other node fits; skipped: {', '.join(fault.name for fault in faults.values())}",
+                hint="a node needs a current agent, and `ssh NODE true` must work; see ~/.ssh/config",
+            )
+        text = f"waiting for another try on {', '.join(fault.name for fault in faults.values())}"
+        while (left := min(self._until, self._left_out.next_return(asked_at)) - time.monotonic()) > 0:
+            self._observer.waits(text, time.monotonic() - self._began)
+            time.sleep(min(left, 1.0))

@@ -1,0 +1,218 @@
+"""A copy of the command on another node, as exec sees it: an ssh process, and the link to the relay behind it."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import signal
+import subprocess
+import threading
+import time
+from functools import partial
+
+from ...errors import ShoalError, Unreachable
+from .. import RELAY_FLAG
+from ..model.keeper_messages import CopyEnded, LinkAlive, LinkPing, PassSignal, StartCopy, failed
+from ..model.plain import JobMessage
+from ..model.spec import ClaimRow, JobSpec, Launch, portable
+from ..system import events, ssh, terminal
+from ..system.events import Events, in_thread
+from .link import BEATS, RelayOrder, SshLink, Suspension, WindowSize
+from .local_copy import STANDARD, JobStreams
+
+# Limit in seconds for a login at which the user may have to type a password.
+_TYPING_SECONDS = 120.0
+# Seconds that ssh gets to end by itself, and that its last output gets to arrive.
+_EXIT_SECONDS = 1.0
+# Seconds between two looks whether a job in the background has got the terminal.
+_BACKGROUND_SECONDS = 0.2
+
+
+class RemoteCopy:
+    """A copy on another node. It posts the keeper's messages to `inbox`, with itself as the source.
+
+    `streams`: its standard descriptors. `is_alone`: there is no other copy, so it may have the terminal.
+    """
+
+    def __init__(  # noqa: PLR0913 - all of a copy
+        self, spec: JobSpec, launch: Launch, claim: ClaimRow, inbox: Events, *, streams: JobStreams, is_alone: bool
+    ) -> None:
+        self._spec, self._launch, self._claim, self._inbox, self._streams = spec, launch, claim, inbox, streams
+        ssh.program(spec.variables)  # raises here, where the caller sees it
+        is_alone = is_alone and streams == STANDARD
+        self._may_ask = is_alone and terminal.foreground() == os.getpgrp()
+        self._modes = terminal.Modes() if is_alone and terminal.is_interactive() else None
+        self._routes = [0, 1, 1 if os.path.sameopenfile(streams.output, streams.errors) else 2]
+        self._lock = threading.Lock()
+        self._login = ssh.Login(may_ask=self._may_ask, show=self._show)
+        self._link: SshLink | None = None
+        self._outputs: list[threading.Thread] = []
+        self._problem: ShoalError | None = None
+        self._has_started = self._has_ended = self._is_closed = False
+        self._unanswered = 0
+        in_thread(self._run)
+        in_thread(self._limit_login)
+
+    def _run(self) -> None:
+        try:
+            why = self._try_hosts()
+        except OSError as error:
+            why = f"{error.strerror}"
+        except (ShoalError, MemoryError) as error:
+            why = str(error) or "this process has no memory left"
+        self._give_up(why)
+
+    def _try_hosts(self) -> str:
+        """Returns when the link has ended, with the reason."""
+        caller = ssh.SshCaller(variables=self._spec.variables, directory=self._spec.directory)
+        hosts, python = ssh.hosts(self._claim), self._claim["launch"]["python"]
+        for connection, first in self._login.greeted(caller, hosts, RELAY_FLAG, python):
+            if self._converse(connection, first):
+                return "the ssh connection has ended"
+        return self._login.failure
+
+    def _show(self, line: bytes) -> None:
+        events.write(self._streams.errors, line)
+
+    def _limit_login(self) -> None:
+        limit = _TYPING_SECONDS if self._may_ask else ssh.LOGIN_SECONDS
+        time.sleep(limit)
+        if self._link is None:
+            self._give_up(f"the login took more than {limit:.0f} s")
+
+    def _converse(self, connection: ssh.Ssh, first: bytes) -> bool:
+        """Carries the messages of one link to its end. Returns False if it has led to another machine."""
+        link = self._link = SshLink(connection.writing)
+        outputs = [stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.descriptor(stream))]
+        order = RelayOrder(
+            job=self._launch,
+            terms=self._spec.terms,
+            variables=portable(self._spec.variables),
+            routes=self._routes,
+            terminals=outputs + ([0] if self._modes else []),
+            size=terminal.size(),
+            patience_s=self._claim["ttl_s"],
+        )
+        link.send(order)
+        in_thread(lambda: self._beat(link))
+        in_thread(lambda: self._watch(connection, link))
+        for message in link.receive(events.messages(connection.reading, first)):
+            self._unanswered = 0
+            if isinstance(message, CopyEnded) and message.is_elsewhere:
+                self._link = None
+                link.close()
+                break
+            if not isinstance(message, LinkAlive):
+                self._post(message)
+        events.close(connection.reading)
+        return self._link is link
+
+    def _beat(self, link: SshLink) -> None:
+        """Sends heartbeats. It counts them instead of reading a clock, because this process may have been stopped."""
+        while self._unanswered < BEATS and not self._is_closed and self._link is link:
+            self._unanswered += 1
+            link.send(LinkPing())
+            time.sleep(self._claim["ttl_s"] / BEATS)
+        if self._link is link:
+            self._give_up(f"no answer for {self._claim['ttl_s']:g} s")
+
+    def _watch(self, connection: ssh.Ssh, link: SshLink) -> None:
+        """Ends the link when ssh ends. The pipes alone do not tell that, if a child of ssh still has them."""
+        connection.process.wait()
+        time.sleep(_EXIT_SECONDS)
+        if self._link is link:
+            self._give_up("the ssh connection has ended")
+
+    def _post(self, message: JobMessage) -> None:
+        with self._lock:
+            if not self._has_ended:
+                self._has_ended = isinstance(message, CopyEnded)
+                self._inbox.post(self, message)
+
+    def _give_up(self, why: str) -> None:
+        self._login.stop()
+        node = self._launch.node
+        if self._has_started:
+            self._post(failed(Unreachable(f"lost the connection to {node}, which ends the command: {why}")))
+        else:
+            self._post(failed(Unreachable(f"cannot start the command on {node} by ssh: {why}"), skip=True))
+        if self._link is not None:
+            self._link.close()
+
+    def _write_output(self, link: SshLink, stream: int) -> None:
+        try:
+            if not link.copy_to(stream, self._streams.descriptor(stream)):
+                self._problem = Unreachable(f"lost the connection to {self._launch.node}; the output is incomplete")
+        except BrokenPipeError:
+            pass  # the command gets SIGPIPE, as it would here
+        except OSError as error:
+            self._problem = ShoalError(f"cannot write the command's output: {error.strerror}")
+
+    def _read_input(self) -> bytes:
+        """Reads standard input. In the background it waits, because the command may never want the terminal."""
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])  # a read then fails, and does not stop the job
+        while self._streams.input is not None:
+            try:
+                return events.read(self._streams.input)
+            except OSError as error:
+                if error.errno != errno.EIO or not terminal.in_background():
+                    raise
+            while terminal.in_background():
+                time.sleep(_BACKGROUND_SECONDS)
+            self._take_terminal()
+        return b""
+
+    def _take_terminal(self) -> None:
+        if self._modes is not None and not self._is_closed:
+            self._modes.raw()
+        if self._link is not None:
+            self._link.send(WindowSize(size=terminal.size()))
+
+    def send(self, message: JobMessage) -> None:
+        link = self._link
+        if link is None:
+            self._give_up("it was not needed any more")
+            return
+        if isinstance(message, StartCopy):
+            self._outputs = [in_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}]
+            self._take_terminal()
+            in_thread(lambda: link.copy_from(0, self._read_input))
+            self._has_started = True
+        elif isinstance(message, PassSignal) and message.name in ("SIGCONT", "SIGWINCH"):
+            link.send(Suspension(is_suspended=False))
+            self._take_terminal()
+            if message.name == "SIGWINCH" and self._modes is not None:
+                return  # the command's own terminal signals the new size
+        elif isinstance(message, Suspension):
+            if self._modes is not None:
+                self._modes.restore()
+            link.send(message)
+            link.flush(_EXIT_SECONDS)
+            return
+        link.send(message)
+
+    def close(self) -> None:
+        """Waits for the rest of the output, and ends ssh. Raises a ShoalError if some output was lost."""
+        try:
+            for thread in self._outputs if self._has_started else ():
+                thread.join()
+        finally:
+            self._is_closed = True
+            if self._modes is not None:
+                self._modes.restore()
+            self._give_up("exec has ended")
+            self._end_ssh()
+        if self._has_started and self._problem is not None:
+            raise self._problem
+
+    def _end_ssh(self) -> None:
+        if (connection := self._login.stop()) is None:
+            return
+        process = connection.process
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(0 if self._link is None else _EXIT_SECONDS)
+        process.terminate()  # at a password prompt, SIGTERM lets ssh switch the terminal's echo on again
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(_EXIT_SECONDS)
+        process.kill()

@@ -1,0 +1,1 @@
+"""Requests a job's claims from the agent, and remembers the nodes on which the job could not start."""

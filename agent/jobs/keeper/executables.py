@@ -1,0 +1,89 @@
+"""Finds a command's program, and tells if it is *foreign*: built for a processor that this node cannot run.
+
+That happens in a home that an ARM board shares with x86 machines. The file's header only raises the suspicion. The
+kernel decides, because it may run 32-bit programs too, or have an emulator.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ..model.spec import Launch, Variables
+
+# Linux reads this much of a `#!` line.
+_HEAD_BYTES = 256
+_PTRACE_TRACEME = 0
+
+
+def path_of(program: bytes, directory: bytes, variables: Variables) -> bytes:
+    """Returns the file that a shell would run, or b""."""
+    places = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
+    paths = (os.path.normpath(os.path.join(directory, place, program)) for place in places)
+    return next((path for path in paths if os.access(path, os.X_OK)), b"")
+
+
+def why_foreign(launch: Launch, variables: Variables) -> str:
+    """Returns the reason if the program or its `#!` interpreter is foreign; otherwise ""."""
+    with contextlib.suppress(OSError, ValueError):  # the start reports what else is wrong
+        path = _binary(launch, variables)
+        if _processor(path) not in (b"", _processor(b"/bin/sh")) and _is_refused(path):
+            return f"{os.fsdecode(path)} is not built for {launch.node} ({os.uname().sysname} {os.uname().machine})"
+    return ""
+
+
+def has_other_on_path(launch: Launch, variables: Variables) -> bool:
+    """Returns True if PATH has a program of the same name that is not foreign. The start goes on to that one."""
+    name, *rest = launch.arguments
+    paths = {path_of(name, launch.directory, {b"PATH": place}) for place in variables.get(b"PATH", b"").split(b":")}
+    return any(not why_foreign(launch.but(arguments=[path, *rest]), variables) for path in paths if path)
+
+
+def _binary(launch: Launch, variables: Variables) -> bytes:
+    """Follows a `#!` line, and then `env PROGRAM`. With other arguments, env might search another PATH."""
+    words = launch.arguments
+    if (head := _head(path_of(words[0], launch.directory, variables))).startswith(b"#!"):
+        words = head[2:].partition(b"\n")[0].split() or words
+    if os.path.basename(words[0]) == b"env":
+        words = b" ".join(words[1:]).removeprefix(b"-S").split() or words
+    return path_of(words[0], launch.directory, variables)
+
+
+def _head(path: bytes) -> bytes:
+    if not os.path.isfile(path):  # a pipe would block
+        return b""
+    with open(path, "rb") as file:
+        return file.read(_HEAD_BYTES)
+
+
+def _processor(path: bytes) -> bytes:
+    """Returns the word size, byte order and `e_machine` of elf(5); b"" for another format."""
+    head = _head(path)
+    return head[4:6] + head[18:20] if head.startswith(b"\x7fELF") else b""
+
+
+def _is_refused(path: bytes) -> bool:
+    """Executes the file in a traced child, which stops before its first instruction. False if ptrace is forbidden."""
+    if sys.platform != "linux":
+        return True
+    try:
+        import ctypes
+    except ImportError:  # Python can be built without ctypes
+        return False
+    ptrace = ctypes.CDLL(None).ptrace
+    if (pid := os.fork()) == 0:
+        try:
+            if ptrace(_PTRACE_TRACEME, 0, None, None) == 0:
+                os.execv(path, [path])  # noqa: S606 - the user's own program
+        except OSError as error:
+            os._exit(error.errno or 0)
+        finally:
+            os._exit(0)
+    while os.WIFSTOPPED(status := os.waitpid(pid, 0)[1]):
+        os.kill(pid, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(status) == errno.ENOEXEC

@@ -1,0 +1,192 @@
+"""The surroundings of a command: read from the caller's process, then checked and set up on the claimed node."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import socket
+import sys
+import zlib
+from collections.abc import Iterable
+
+from ...errors import Refused, ShoalError, TryAgain
+from ..model.spec import JobTerms
+from .executables import path_of
+
+if sys.platform != "linux":
+    from ..system import psutil_fallback
+
+from ..model.spec import Launch, Variables
+
+_LIMITS = tuple(
+    f"RLIMIT_{name}" for name in ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "STACK")
+)
+# Stands for no limit on the link; RLIM_INFINITY differs between systems.
+_UNLIMITED = -1
+# The soft limit of open files that launchd gives every program.
+_MACOS_OPEN_FILES = 256
+_SCRIPTS = (b".py", b".sh", b".bash", b".R", b".r", b".jl", b".pl", b".rb", b".js", b".lua", b".m")
+# Limit of the bytes of a script that are compared, because each start reads them.
+_SCRIPT_BYTES = 1 << 20
+_HINT = "start in a directory that the node has too, name one with --cwd, or choose nodes with --on"
+_VENV_HINT = "put it on a file system that the nodes share, or choose nodes with --on"
+
+
+def working_directory() -> bytes:
+    """Returns the working directory as the shell names it. Behind a symlink, other nodes may mount it elsewhere."""
+    named = os.environb.get(b"PWD", b"")
+    with contextlib.suppress(OSError):
+        if named.startswith(b"/") and os.path.samefile(named, b"."):
+            return named
+    try:
+        return os.getcwdb()
+    except FileNotFoundError:
+        raise Refused("the working directory has been deleted", hint="change to another directory") from None
+
+
+def callers_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
+    """Returns the terms under which this process would run the program itself."""
+    soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _LIMITS}
+    limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft.items()}
+    if sys.platform == "darwin":
+        del limits["RLIMIT_NPROC"]  # Linux would count each thread against it
+        if limits["RLIMIT_NOFILE"] == _MACOS_OPEN_FILES:  # not the user's choice, and too few for a data loader
+            del limits["RLIMIT_NOFILE"]
+    active = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
+    root = os.path.dirname(os.path.dirname(path_of(program, directory, variables)))
+    is_venv = bool(root) and (root == active.rstrip(b"/") or os.path.exists(root + b"/pyvenv.cfg"))
+    return JobTerms(umask=_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
+
+
+def with_script(terms: JobTerms, words: Iterable[bytes], directory: bytes) -> JobTerms:
+    """Notes the first script among the words, so that a task can tell if it was edited while the job waited."""
+    for word in words:
+        if word.endswith(_SCRIPTS) and (checksum := _checksum(os.path.join(directory, word))) is not None:
+            return terms.but(script=word, script_sum=checksum)
+    return terms.but(script=b"", script_sum=None)
+
+
+def edited_script(terms: JobTerms, directory: bytes) -> bytes:
+    """Returns the job's script if it differs from that at `submit`. A touch, or a copy on another node, does not."""
+    is_edited = terms.script and _checksum(os.path.join(directory, terms.script)) != terms.script_sum
+    return terms.script if is_edited else b""
+
+
+def _checksum(path: bytes) -> int | None:
+    with contextlib.suppress(OSError, ValueError):
+        if os.path.isfile(path):  # a pipe would block
+            with open(path, "rb") as file:
+                return zlib.crc32(file.read(_SCRIPT_BYTES))
+    return None
+
+
+def _umask() -> int:
+    with contextlib.suppress(OSError, StopIteration), open("/proc/self/status", "rb") as status:
+        return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
+    mask = os.umask(0o077)  # the only other way to read it; another thread's new file is then too private, not too open
+    os.umask(mask)
+    return mask
+
+
+def enter(launch: Launch, terms: JobTerms) -> str:
+    """Takes the job's directory and umask. Returns a warning, or "". Raises the error of `file_fault`."""
+    try:
+        os.chdir(launch.directory)
+    except OSError as error:
+        what = f"the working directory {os.fsdecode(launch.directory)} {_state(error)} on {launch.node}"
+        raise file_fault(what, error, _HINT) from None
+    if terms.umask is not None:
+        os.umask(terms.umask)
+    try:
+        if terms.venv:
+            os.stat(terms.venv)
+    except OSError as error:
+        what = f"the virtual environment {os.fsdecode(terms.venv)} {_state(error)} on {launch.node}"
+        if terms.needs_venv:
+            raise file_fault(what, error, _VENV_HINT) from None
+        return what
+    return ""
+
+
+def _state(error: OSError) -> str:
+    return "is missing" if isinstance(error, FileNotFoundError) else f"cannot be used ({error.strerror})"
+
+
+def file_fault(what: str, error: OSError, hint: str | None = None) -> ShoalError:
+    """Returns TryAgain if the cause can pass, as with a file server that is away. Only Refused can end a job."""
+    return TryAgain(what) if ShoalError(what).because_of(error).is_temporary else Refused(what, hint=hint)
+
+
+def set_limits(terms: JobTerms) -> None:
+    """Sets the caller's soft limits, as far as the hard limits of this node allow."""
+    for name, wanted in (terms.limits or {}).items():
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            hard = resource.getrlimit(number := getattr(resource, name))[1]
+            is_above = wanted == _UNLIMITED or resource.RLIM_INFINITY != hard < wanted
+            resource.setrlimit(number, (hard if is_above else wanted, hard))
+
+
+def make_tmpdir(environment: Variables) -> bytes:
+    """Makes a private directory in the job's TMPDIR, or in /tmp if this node lacks that. Raises OSError."""
+    name, given = b"shoal-job-" + os.urandom(8).hex().encode(), environment.get(b"TMPDIR", b"")
+    is_usable = os.path.isabs(given) and os.access(given, os.W_OK | os.X_OK)
+    os.mkdir(path := os.path.join(given if is_usable else b"/tmp", name), 0o700)
+    return path
+
+
+def remove_tmpdir(path: bytes) -> None:
+    """Removes also what a job has made read-only, as copies of a data set often are."""
+    if os.path.islink(path):
+        return
+    for directory, inner, _ in os.walk(path):
+        for each in (os.path.join(directory, name) for name in inner):
+            if not os.path.islink(each):
+                with contextlib.suppress(OSError):
+                    os.chmod(each, 0o700)
+    import shutil  # slow to import, and only scripts for Slurm need it
+
+    shutil.rmtree(path, ignore_errors=True)
+
+
+def network_variables(launch: Launch, inherited: Variables, port: int, master_port: int) -> dict[bytes, bytes]:
+    """Returns the variables that only the claimed node can know."""
+    variables = {b"SHOAL_PORT": b"%d" % port}
+    if launch.cluster_host:
+        variables |= dict.fromkeys((b"MASTER_PORT", b"PET_MASTER_PORT"), b"%d" % master_port)
+        # Otherwise gloo takes the address of the host name, which is 127.0.1.1 on Debian. To NCCL, `=` means exactly.
+        if interface := _interface_of(launch.cluster_host):
+            chosen = {b"GLOO_SOCKET_IFNAME": interface, b"NCCL_SOCKET_IFNAME": b"=" + interface}
+            variables |= {name: value for name, value in chosen.items() if name not in inherited}
+    return variables
+
+
+def _interface_of(host: str) -> bytes:
+    """Returns the name of the interface with this address, or b"". It asks getifaddrs(3), as gloo and NCCL do."""
+    if sys.platform != "linux":
+        return psutil_fallback.interface_of(host)
+    # An IPv4 address lies at byte 4 of its sockaddr, and an IPv6 address at byte 8.
+    family, offset = (socket.AF_INET6, 8) if ":" in host else (socket.AF_INET, 4)
+    try:
+        wanted = socket.inet_pton(family, host.partition("%")[0])
+        import ctypes
+    except (OSError, ImportError):  # Python can be built without ctypes
+        return b""
+
+    class InterfaceAddress(ctypes.Structure):
+        _fields_ = (
+            ("next", ctypes.c_void_p), ("name", ctypes.c_char_p), ("flags", ctypes.c_uint), ("address", ctypes.c_void_p)
+        )  # fmt: skip
+
+    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)):
+        return b""
+    name, at = b"", first.value
+    while at and not name:
+        entry = InterfaceAddress.from_address(at)
+        is_of_family = entry.address and ctypes.c_ushort.from_address(entry.address).value == family
+        if is_of_family and ctypes.string_at(entry.address + offset, len(wanted)) == wanted:
+            name = entry.name
+        at = entry.next
+    libc.freeifaddrs(first)
+    return name

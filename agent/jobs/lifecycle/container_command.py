@@ -1,0 +1,81 @@
+"""Parses the command lines `docker run` and `podman run`, as far as the image's name. No I/O."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from ..model.plain import Plain
+
+# The options of both engines that take no value. Any other option takes the next word, unless that is a long option.
+_SHORT_SWITCHES = "DPdiqt"
+_SWITCHES = frozenset({
+    "--debug", "--detach", "--disable-content-trust", "--env-host", "--http-proxy", "--init", "--interactive",
+    "--no-healthcheck", "--no-hosts", "--oom-kill-disable", "--passwd", "--privileged", "--publish-all", "--quiet",
+    "--read-only", "--read-only-tmpfs", "--remote", "--replace", "--rm", "--rmi", "--rootfs", "--sig-proxy", "--tls",
+    "--tls-verify", "--tlsverify", "--unsetenv-all", "--use-api-socket",
+})  # fmt: skip
+
+
+class ContainerCommand(Plain):
+    """`client`: the program with its global options, such as `docker --context lab`.
+
+    `options`: each name after the verb with its value; "true" for a switch. `options_at`: the index of the first one.
+    """
+
+    engine: str
+    client: Sequence[str]
+    verb: str
+    options: Sequence[tuple[str, str]]
+    options_at: int
+
+    def values_of(self, *names: str) -> list[str]:
+        return [value for name, value in self.options if name in names]
+
+    @property
+    def is_detached(self) -> bool:
+        return any(value.lower() in ("true", "t", "1") for value in self.values_of("-d", "--detach"))
+
+    @property
+    def is_attached_docker(self) -> bool:
+        """True if the command is a client that stays with its container, which runs outside the job's processes."""
+        return self.engine == "docker" and self.verb == "run" and not self.is_detached
+
+
+def container_command(words: Sequence[str]) -> ContainerCommand | None:
+    """Returns the parsed command, or None unless it runs or creates a container."""
+    if not words or (engine := os.path.basename(words[0])) not in ("docker", "podman"):
+        return None
+    _, at = _read_options(words, 1)
+    client = words[:at]
+    if at < len(words) and words[at] == "container":
+        at += 1
+    if at == len(words) or words[at] not in ("run", "create"):
+        return None
+    options, _ = _read_options(words, at + 1)
+    return ContainerCommand(engine=engine, client=client, verb=words[at], options=options, options_at=at + 1)
+
+
+def _read_options(words: Sequence[str], at: int) -> tuple[list[tuple[str, str]], int]:
+    """Returns the options that begin at this index, and the index of the first word after them."""
+    options: list[tuple[str, str]] = []
+    while at < len(words) and words[at].startswith(("-", "$")) and words[at] != "--":
+        word = words[at]
+        at += 1
+        if word.startswith("$"):  # a script's variable, which may hold further options
+            continue
+        if word.startswith("--"):
+            name, _, value = word.partition("=")
+            takes_word = word == name and name not in _SWITCHES
+        else:
+            letter, rest = word[1:2], word[2:]
+            while letter in _SHORT_SWITCHES and rest[:1].isalpha():  # as in `-itd`
+                options.append((f"-{letter}", "true"))
+                letter, rest = rest[0], rest[1:]
+            name, value = f"-{letter}", rest.removeprefix("=")
+            takes_word = not rest and letter not in _SHORT_SWITCHES
+        if takes_word and at < len(words) and not words[at].startswith("--"):
+            value = words[at]
+            at += 1
+        options.append((name, value or "true"))
+    return options, at

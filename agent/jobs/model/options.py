@@ -1,0 +1,119 @@
+"""`JobOptions`: a job as a user describes it. The command line and Python both begin with this value. No I/O."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any
+
+from ...client import requests
+from ...client.placement_rules import Rules, as_options, check_for_job, read_rules
+from ...errors import BadArgument
+from .plain import Plain
+
+AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
+_TIMES = ("time", "grace", "ttl", "health_time", "drain_time")
+
+
+class JobOptions(Plain):
+    """The keywords of `submit`, each in one form. Times are seconds. None leaves an option to a script or a default.
+
+    Amounts stay as they were typed, because the agent reads them for every client.
+    """
+
+    command: Sequence[str]
+    cwd: str | None = None
+    env: Mapping[str, str] | None = None
+    name: str | None = None
+
+    cpus: float | str | None = None
+    memory: int | str | None = None
+    gpus: float | str | None = None
+    gpu_memory: int | str | None = None
+    resources: Mapping[str, int | str] | None = None
+    model: str | None = None
+    context: int | str | None = None
+
+    require: str | None = None
+    node: str | None = None
+    rules: Rules = MappingProxyType({})
+    copies: int | None = None
+    strategy: str | None = None
+    distributed: bool = False
+
+    time: float | None = None
+    grace: float | None = None
+    ttl: float | None = None
+
+    publish: str | None = None
+    health: str | None = None
+    labels: Mapping[str, Any] | None = None
+    port: int | None = None
+    health_time: float | None = None
+    drain_time: float | None = None
+
+    array: str | Iterable[int] | None = None
+    each_line: Iterable[str] | None = None
+    max_running: int | None = None
+    retries: int = 0
+    after: Sequence[str] = ()
+    after_any: Sequence[str] = ()
+    log: str | None = None
+    error_log: str | None = None
+
+    @property
+    def avoid(self) -> Sequence[str]:
+        return self.rules.get("avoid", ())
+
+    @property
+    def demand(self) -> dict[str, Any]:
+        return requests.given(**{name: getattr(self, name) for name in AMOUNTS})
+
+    @property
+    def request(self) -> dict[str, Any]:
+        """The demand and the choice of nodes, as arguments of `reserve`. Raises BadArgument."""
+        check_for_job(self.rules, self.copies)
+        return self.demand | requests.given(
+            requirement=self.require,
+            node=self.node,
+            options=as_options(self.rules) or None,
+            copies=self.copies,
+            strategy=self.strategy,
+            ttl_s=None if self.ttl is None else math.ceil(self.ttl),
+        )
+
+    def with_defaults(self, **values: object) -> JobOptions:
+        """Fills in the options that the user has not set. Empty values and 0 are left out."""
+        return self.but(**{name: value for name, value in values.items() if value and getattr(self, name) is None})
+
+
+def job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
+    """Reads the keywords of `submit` in any form that it takes. Raises BadArgument."""
+    given = {name: value for name, value in keywords.items() if value is not None}
+    for name, value in (("command", command), ("each_line", given.get("each_line"))):
+        if isinstance(value, str | bytes | os.PathLike):
+            raise BadArgument(f"argument {name}: expected a list of texts, got one text", path=name)
+    if (require := requests.one_requirement(given.pop("requirement", None), given.get("require"))) is not None:
+        given["require"] = requests.requirement_text(require)
+    given["rules"] = read_rules(given.pop("options", None), listed(requests.plain(given.pop("avoid", ()))))
+    for name, value in given.items():
+        if name in _TIMES:
+            given[name] = requests.duration(value, name)
+        elif name in ("cwd", "log", "error_log"):
+            given[name] = os.fsdecode(value) or None
+        elif name in ("after", "after_any"):
+            given[name] = [str(job) for job in listed(value)]
+        elif name == "each_line":
+            given[name] = (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in value)
+    return JobOptions(command=[_word(each) for each in command], **given)
+
+
+def listed(value: Any) -> list[Any]:
+    """Returns the value of a keyword that takes one thing or several."""
+    return [value] if isinstance(value, str) or not hasattr(value, "__iter__") else [*value]
+
+
+def _word(given: Any) -> str:
+    return os.fsdecode(given) if hasattr(given, "__fspath__") else str(given)

@@ -1,0 +1,65 @@
+"""Narrows a job's requirement to the cards that it implies: those that vLLM runs on, or a Slurm script's GPU type.
+
+A model or compute capability in the user's own requirement wins. If the nodes have no such card, nothing is added.
+"""
+
+from __future__ import annotations
+
+from ....capabilities.language.parser import parse_requirement
+from ....capabilities.requirement import cards
+from ....capabilities.requirement.requirement import PlacementRequirement
+from ....capabilities.requirement.review import WarningKind, review
+from ....capabilities.requirement.terms import OneOf
+from ....capabilities.values.devices import DeviceGroup, is_of_type
+from ....capabilities.values.errors import RequirementError
+from ...client.client import Client
+from ..model.options import JobOptions
+from .closed_nodes import open_to
+
+too_old_text = cards.too_old_text
+
+
+def with_compute(agent: Client, options: JobOptions, least: int) -> JobOptions | None:
+    """Returns the options for cards of this compute capability, or of another vendor. None: all cards are too old."""
+    found, own = _cards(agent, options), _requirement(options)
+    if (usable := cards.with_compute(own, found, least)) is None:
+        return None
+    return options if usable is own else options.but(require=str(usable))
+
+
+def with_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
+    """Returns the options for the cards of a type of Slurm's. None: the job's nodes have no such card."""
+    models = sorted({card.model for card in _cards(agent, options) if card.model and is_of_type(card.model, gpu_type)})
+    if cards.chooses_cards(own := _requirement(options)):
+        return options
+    return options.but(require=str(cards.narrowed(own, OneOf("model", models)))) if models else None
+
+
+def hints_on(text: str, *, has_no_gpu: bool) -> list[str]:
+    try:
+        requirement = parse_requirement(text)
+    except RequirementError:  # the agent reports it
+        return []
+    hints = [str(warning) for warning in review(requirement, ()) if warning.kind is WarningKind.NO_UNIT]
+    if has_no_gpu and any(map(cards.needs_gpu, requirement.constraints)):
+        hints.append("--require only selects the node, so the job gets no GPU; add --gpus 1 (--gpus 0 for the CPU)")
+    return hints
+
+
+def _cards(agent: Client, options: JobOptions) -> list[DeviceGroup]:
+    """Returns the GPUs of the nodes on which the job may run. The agent raises if the requirement is invalid."""
+    nodes = agent.members(options.require or "", states=("alive", "suspect", "dead"))
+    named = options.node or ""
+    if not named:
+        nodes = open_to(agent, options.require or "", nodes)
+    return [
+        group
+        for node in nodes
+        if (node.name.lower() == named.lower() or node.node_id.startswith(named)) and node.name not in options.avoid
+        for group in node.capabilities.devices
+        if group.kind == "gpu"
+    ]
+
+
+def _requirement(options: JobOptions) -> PlacementRequirement:
+    return parse_requirement(options.require or "")

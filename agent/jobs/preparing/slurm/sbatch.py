@@ -1,0 +1,319 @@
+"""Reads the `#SBATCH` lines of a script, with the meanings of sbatch(1), as values for `submit`'s options. No I/O.
+
+The directives that mean nothing without Slurm share one warning. One whose loss may change the result gets its own. One
+that shoal cannot read, or whose loss would change the order of jobs, is an error.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+import signal
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from .....capabilities.values.errors import nearest
+from ....errors import ShoalError, UsageError
+from ...queue.batch import array_parts, job_id
+
+DIRECTIVE = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
+
+_SHORT = {
+    "a": "array", "c": "cpus-per-task", "d": "dependency", "D": "chdir", "e": "error", "G": "gpus", "J": "job-name",
+    "n": "ntasks", "N": "nodes", "o": "output", "t": "time", "w": "nodelist", "x": "exclude",
+}  # fmt: skip
+# Directives whose loss may change a job's result, and what shoal has for them.
+_INSTEAD = {
+    **dict.fromkeys(("--constraint", "-C"), "shoal submit has --require"),
+    **dict.fromkeys(("--licenses", "-L"), "shoal submit has --resource"),
+    **dict.fromkeys(("--begin", "-b", "--hold", "-H"), "the job starts as soon as it can"),
+    **dict.fromkeys(("--input", "-i"), "redirect the input in the script"),
+    **dict.fromkeys(("--container", "--container-image", "--environment"), "start the container in the script"),
+    "--tres-per-task": "write --gpus-per-task or --cpus-per-task",
+    "--exclusive": "ask for all CPUs or GPUs of a node",
+}
+_TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
+_SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(?:([KMGT])(?:I?B)?)?", re.IGNORECASE)
+_MEBIBYTES = {"K": 1 / 1024, "M": 1, "G": 1 << 10, "T": 1 << 20}
+_LONGEST_DAYS = 366
+_SIGNAL = re.compile(r"(?:([RB]{1,2}):)?(?:SIG)?(\w{1,12})(?:@([0-9]{1,5}))?", re.IGNORECASE)
+_SIGNAL_SECONDS = 60
+_HOST = re.compile(r"(?:[^\s,\[\]]++|\[[0-9,-]++\])++")
+_MAX_HOSTS = 10_000
+# One slip in a name of four letters is this similar.
+_SLIP = 0.75
+
+
+def whole(given: object) -> int | None:
+    return int(text) if re.fullmatch("[0-9]{1,20}", text := str(given)) else None
+
+
+def _count(text: str) -> int:
+    if (number := whole(text)) is None:
+        raise ValueError("a whole number")
+    return number
+
+
+def _positive(text: str) -> int:
+    if not (number := whole(text)):
+        raise ValueError("a whole number from 1")
+    return number
+
+
+def _seconds(text: str) -> int | None:
+    if text.lower() in ("unlimited", "infinite", "-1"):
+        return None
+    if (found := _TIME.fullmatch(text)) is None:
+        raise ValueError("minutes, MM:SS, HH:MM:SS, D-HH, D-HH:MM or D-HH:MM:SS")
+    parts = found[2].split(":")
+    lengths = (3600, 60, 1) if found[1] or len(parts) == 3 else (60, 1)
+    seconds = int(found[1] or 0) * 86400 + sum(int(part) * length for part, length in zip(parts, lengths, strict=False))
+    if seconds > _LONGEST_DAYS * 86400:
+        raise ValueError(f"a time of up to {_LONGEST_DAYS} days")
+    return seconds or None
+
+
+def mebibytes(text: str) -> int:
+    if (found := _SIZE.fullmatch(text)) is None:
+        raise ValueError("a size such as 4000 (MiB), 500M or 16G")
+    return math.ceil(float(found[1]) * _MEBIBYTES[(found[2] or "M").upper()])
+
+
+def _signal(text: str) -> tuple[str, int, bool]:
+    """Returns the name of the signal, its seconds before the time limit, and True if it is for the shell alone."""
+    found = _SIGNAL.fullmatch(text)
+    names = {word: each.name for each in signal.Signals for word in (str(each.value), each.name.removeprefix("SIG"))}
+    if found is None or found[2].upper() not in names:
+        raise ValueError("a signal such as USR1@120 or B:USR1@120")
+    return names[found[2].upper()], int(found[3] or _SIGNAL_SECONDS), "B" in (found[1] or "").upper()
+
+
+def _hosts(text: str) -> list[str]:
+    """Returns the names in a list such as `login,gpu[01-03,7],rack[1-2]n[1-4]`."""
+    if _HOST.sub("", text).replace(",", "").strip():
+        raise ValueError("names such as gpu1,gpu[02-04]")
+    names: list[str] = []
+    for host in _HOST.findall(text):
+        first, *pieces = re.split(r"[\[\]]", host)
+        begun = [first]
+        for ranges, after in zip(pieces[::2], pieces[1::2], strict=True):
+            numbers = _numbers(ranges, (_MAX_HOSTS - len(names)) // len(begun))
+            begun = [f"{start}{number}{after}" for start in begun for number in numbers]
+        names += begun
+    return names
+
+
+def _numbers(ranges: str, most: int) -> list[str]:
+    """Returns the numbers in `01-03,7`, each as wide as the first of its range."""
+    numbers: list[str] = []
+    for part in ranges.split(","):
+        first, _, last = part.partition("-")
+        low, high = _count(first), _count(last or first)
+        if not low <= high < low + most - len(numbers):
+            raise ValueError(f"rising ranges, with at most {_MAX_HOSTS} names")
+        numbers += (f"{number:0{len(first)}}" for number in range(low, high + 1))
+    return numbers
+
+
+def _exports(text: str) -> dict[str, str]:
+    return dict(part.split("=", 1) for part in text.split(",") if "=" in part[1:])
+
+
+def _dependency(text: str) -> dict[str, list[str]]:
+    needed: dict[str, list[str]] = {"afterok": [], "afterany": []}
+    for part in text.split(","):
+        kind, *ids = (f"afterany:{part}" if part[:1].isdigit() else part).split(":")
+        if kind.lower() not in needed or not ids or "?" in part:
+            raise ValueError("afterok:JOB or afterany:JOB, the kinds that shoal has")
+        needed[kind.lower()] += (str(job_id(each)) for each in ids)
+    return needed
+
+
+def _gpus(text: str) -> tuple[int, list[str], list[str]]:
+    """Returns the number of GPUs in `[type:]number,...`, their types, and what shoal leaves out."""
+    entries = [entry.rpartition(":") for entry in text.split(",")]
+    return sum(_count(number) for _, _, number in entries), [kind for kind, _, _ in entries if kind], []
+
+
+def _gres(text: str) -> tuple[int, list[str], list[str]]:
+    """Reads `name[:type][:count],...` as `_gpus` does."""
+    total, types, left_out = 0, list[str](), list[str]()
+    for entry in text.split(","):
+        name, *rest = entry.removeprefix("gres/").removeprefix("gres:").split(":")
+        if name.lower() == "gpu":
+            has_count = len(rest) > 1 or (rest and not re.search("[A-Za-z]", rest[0]))
+            count, kinds, _ = _gpus(":".join(rest if has_count else [*rest, "1"]))
+            total, types = total + count, types + kinds
+        elif not re.fullmatch(r"[\w-]+", name):
+            raise ValueError("gpu, gpu:COUNT or gpu:TYPE:COUNT")
+        else:
+            left_out.append(entry)
+    return total, types, left_out
+
+
+_READERS: dict[str, Callable[[str], object]] = {
+    **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node", "ntasks-per-gpu"), _positive),
+    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), mebibytes),
+    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _gpus),
+    **dict.fromkeys(("job-name", "output", "error", "chdir"), str),
+    "nodes": lambda text: _positive(text.partition("-")[0]),
+    "gres": _gres,
+    "time": _seconds,
+    "array": array_parts,
+    "signal": _signal,
+    "export": _exports,
+    **dict.fromkeys(("nodelist", "exclude"), _hosts),
+    "dependency": _dependency,
+}
+# A script runs without these, so one that cannot be read gives only a warning.
+_OPTIONAL = ("signal", "export", "nodelist", "exclude", "ntasks-per-gpu")
+
+
+class Directives:
+    """The directives of a script. `values`: by their long names; a later line wins. Raises UsageError."""
+
+    def __init__(self, text: str, path: str) -> None:
+        self.values: dict[str, Any] = {}
+        self.warnings: list[str] = []
+        self.gpu_types: dict[str, list[str]] = {}
+        """The types of GPUs that each directive names."""
+        self._path = path
+        self._numbers: dict[str, int] = {}
+        self._harmless: list[str] = []
+        is_header = True
+        for number, line in enumerate(text.split("\n"), 1):
+            if not DIRECTIVE.match(line):
+                is_header = is_header and line.lstrip()[:1] in ("", "#")
+            elif not is_header:
+                self.warn(number, "ignored, as by Slurm: #SBATCH after the first command")
+            elif not line.startswith("#SBATCH"):
+                self.warn(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
+            else:
+                self._read(number, line.removeprefix("#SBATCH"))
+        if self._harmless:
+            self.warnings.append(f"{path}: ignored: {', '.join(dict.fromkeys(self._harmless))}")
+
+    def warn_of(self, name: str, text: str) -> None:
+        """Adds a warning about the directive with this long name."""
+        self.warn(self._numbers[name], text)
+
+    def warn(self, number: int, text: str) -> None:
+        self.warnings.append(f"line {number} of {self._path}: {text}")
+
+    def _read(self, number: int, text: str) -> None:
+        try:
+            for option, value in _options(text):
+                self._take(number, option, value)
+        except ValueError as error:
+            raise UsageError(f"line {number} of {self._path}: {error}") from None
+        except ShoalError as error:
+            raise UsageError(f"line {number} of {self._path}: {error.message}", hint=error.hint) from None
+
+    def _take(self, number: int, option: str, text: str) -> None:
+        if option in ("--requeue", "--no-requeue"):
+            self.values["requeue"] = option == "--requeue"
+            return
+        if (name := _long_name(option)) is None:
+            if option in _INSTEAD:
+                self.warn(number, f"{option} is ignored; {_INSTEAD[option]}")
+            elif close := _mistyped(option):
+                self.warn(number, f"{option} is ignored; did you mean --{close}?")
+            else:
+                self._harmless.append(option)
+            return
+        try:
+            value: Any = _value(name, option, text)
+        except ValueError as error:
+            if name not in _OPTIONAL:
+                raise
+            self.warn(number, f"{error}; it is ignored")
+            return
+        if _READERS[name] in (_gpus, _gres):
+            value, self.gpu_types[name], left_out = value
+            for part in left_out:
+                self.warn(number, f"{part} is ignored; shoal submit has --require and --resource")
+        elif name.startswith("mem") and not value:
+            self.warn(number, f"{option}=0, all memory of a node, is ignored; name an amount")
+        self.values[name], self._numbers[name] = value, number
+
+    def demand(self, cpus: int | None, gpus: int | None) -> tuple[int, int, int]:
+        """Returns the CPUs, GPUs and MiB of the one node that runs the script. The arguments outrank the directives."""
+        get = self.values.get
+        nodes, tasks = get("nodes", 1), self.tasks
+        if gpus is None:
+            per_node: int = get("gres", 0) or get("gpus-per-node", 0) or get("gpus-per-task", 0) * tasks
+            gpus = per_node or math.ceil(int(get("gpus", 0)) / int(nodes))
+        if cpus is None:
+            cpus = int(get("cpus-per-task", 0) * tasks or get("cpus-per-gpu", 0) * gpus or tasks)
+        return cpus, gpus, get("mem") or get("mem-per-cpu", 0) * cpus or get("mem-per-gpu", 0) * gpus
+
+    @property
+    def tasks(self) -> int:
+        """The number of Slurm's tasks on one node."""
+        get = self.values.get
+        return get("ntasks-per-node") or math.ceil(get("ntasks", 1) / get("nodes", 1))
+
+    def steps(self, gpus: int) -> tuple[int | None, int, int]:
+        """Returns what `srun` starts by default: the tasks if they are given, else the nodes and the tasks on each."""
+        get = self.values.get
+        return get("ntasks"), get("nodes", 1), get("ntasks-per-node") or get("ntasks-per-gpu", 0) * gpus or 1
+
+
+def _value(name: str, option: str, text: str) -> object:
+    if not text:
+        raise ValueError(f"{option} has no value")
+    try:
+        return _READERS[name](text)
+    except ValueError as error:
+        raise ValueError(f"{option}: expected {error}, got {text!r}") from None
+
+
+def _options(text: str) -> Iterator[tuple[str, str]]:
+    """Yields the options of one directive with their values. Raises ValueError."""
+    try:
+        words = shlex.split(text.replace("\N{NO-BREAK SPACE}", " "), comments=True)[::-1]
+    except ValueError:
+        raise ValueError("a quote is not closed, or the line ends with a backslash") from None
+    while words:
+        found = re.fullmatch(r"(--[A-Za-z][\w-]*(?==|$)|-[A-Za-z])=?(.*)", word := words.pop())
+        if found is None:
+            raise ValueError(f"expected an option such as --time=30, got {word!r}")
+        option, value = found.groups()
+        yield option, words.pop() if not value and words and not re.match("--?[A-Za-z]", words[-1]) else value
+
+
+def _long_name(option: str) -> str | None:
+    """Returns the name of an option that shoal reads. sbatch takes any unique beginning, such as `--depend`."""
+    if not option.startswith("--"):
+        return _SHORT.get(option[1])
+    name = option[2:].replace("_", "-")
+    name = "ntasks-per-node" if name == "tasks-per-node" else name
+    begun = [name] if name in _READERS else [each for each in _READERS if len(name) > 2 and each.startswith(name)]
+    return begun[0] if len(begun) == 1 and name != "node" else None
+
+
+def _mistyped(option: str) -> str | None:
+    """Returns the name that an unknown option misses by a slip. Slurm would refuse it, so it is not harmless."""
+    name = option.removeprefix("--")
+    if name == "ntasks-per-core":  # the one option of Slurm's own that is so close to another
+        return None
+    return nearest(name, [each for each in _READERS if abs(len(each) - len(name)) <= 1], _SLIP)
+
+
+def log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:
+    """Returns a file name pattern of Slurm's as one of `--log`. With a backslash, Slurm replaces nothing."""
+
+    def escaped(text: str) -> str:
+        return text.replace("{", "{{").replace("}", "}}")
+
+    def field(found: re.Match[str]) -> str:
+        width = f":0{min(int(found[1]), 9)}" if found[1].strip("0") else ""
+        job, task, rank = (f"{{{each}{width}}}" for each in ("job", "task", "rank"))
+        own = f"{job}_{{task}}" if is_array else job  # in Slurm, each task of an array has an id of its own
+        fields = {"A": job, "a": task, "j": own, "J": own, "t": rank, "n": rank, "N": "{node}", "s": "batch", "%": "%"}
+        return (fields | {"x": escaped(name.replace("/", "_")), "u": escaped(user)}).get(found[2], found[0])
+
+    if "\\" in pattern:
+        return escaped(pattern.replace("\\", ""))
+    return re.sub(r"%([0-9]{0,3})(.)", field, escaped(pattern))

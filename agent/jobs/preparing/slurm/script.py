@@ -1,0 +1,236 @@
+"""`shoal submit job.sh`: a script that is copied into the queue, and whose `#SBATCH` lines fill in the options."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Container, Sequence
+
+from ....errors import UsageError
+from ...claiming.agent_client import JobClient
+from ...keeper.in_place import PROLOGUE, shell_in
+from ...keeper.run_environment import with_script
+from ...model.options import JobOptions
+from ...model.spec import as_bytes
+from ...queue.batch import Batch
+from ..build_spec import note_of
+from . import script_warnings, shell
+from .sbatch import DIRECTIVE, Directives, log_pattern, mebibytes, whole
+
+# Limit of a script. It is stored with the job, and sent with each task.
+_SCRIPT_BYTES = 1 << 20
+_TASK_VARIABLE = "SLURM_ARRAY_TASK_ID"
+# Limit of the times that `--requeue` runs a lost task again, so that a task which crashes its nodes comes to an end.
+_REQUEUES = 5
+
+
+class JobScript:
+    """The text of a script, with LF as its line end. Raises UsageError."""
+
+    def __init__(self, path: str, text: str) -> None:
+        first = text.lstrip().partition("\n")[0]
+        if not first.startswith("#!") or not first[2:].strip():
+            raise UsageError(f"line 1 of {path}: expected the program that runs the script, such as #!/bin/bash")
+        self._path, self._text, self._directives = path, text, Directives(text, path)
+        self._name, self._amounts = os.path.basename(path), (1, 0, 0)
+        # As in Linux, all that follows the program is one argument.
+        self._interpreter = first[2:].strip().split(None, 1)
+
+    @property
+    def warnings(self) -> list[str]:
+        return self._directives.warnings
+
+    def late_flags(self, arguments: Sequence[str], flags: Container[str]) -> list[str]:
+        """Returns a warning if arguments of a Slurm script look like `flags` that were meant to outrank its lines."""
+        names = dict.fromkeys(word.partition("=")[0] for word in arguments)
+        if not (late := [name for name in names if name in flags]) or not DIRECTIVE.search(self._text):
+            return []
+        return [f"{self._path} gets {', '.join(late)} among its arguments; flags for shoal go before the script"]
+
+    def filled_in(self, options: JobOptions) -> JobOptions:
+        """Sets the options that the user has not set, and makes the interpreter the command."""
+        values = self._directives.values
+        cpus, gpus, memory = self._directives.demand(whole(options.cpus), whole(options.gpus))
+        if options.memory:
+            memory = 0
+            with contextlib.suppress(ValueError):  # the agent judges the flag; this is only for SLURM_MEM_PER_NODE
+                memory = mebibytes(str(options.memory))
+        self._amounts = cpus, gpus, memory
+        if values.get("nodes", 1) > 1 and (options.copies or 1) == 1:
+            self._directives.warn_of(
+                "nodes",
+                "the script gets only one node; for more, add --copies N --strategy strict_spread --distributed",
+            )
+        array, max_running = values.get("array", (None, None))
+        options = options.with_defaults(
+            cpus=str(cpus),
+            gpus=gpus,
+            memory=memory and f"{memory}MiB",
+            time=values.get("time"),
+            name=values.get("job-name"),
+            array=options.each_line is None and array,
+            max_running=max_running,
+        )
+        about = {"name": options.name or self._name, "user": _user()}
+        is_array = options.array is not None or options.each_line is not None
+        log, errors = (log_pattern(values.get(name, ""), **about, is_array=is_array) for name in ("output", "error"))
+        return options.with_defaults(log=log, error_log=errors).but(command=[*self._interpreter, *options.command])
+
+    def shared_node_warnings(self, options: JobOptions) -> list[str]:
+        """Returns a warning if the script asks for several nodes, and its copies may still share a node."""
+        nodes = self._directives.values.get("nodes", 1)
+        if nodes <= 1 or (options.copies or 1) == 1 or _has_node_for_each_copy(options):
+            return []
+        return [f"{self._path} asks for {nodes} nodes, but its copies may share a node; use --strategy strict_spread"]
+
+    def with_nodes(self, agent: JobClient, options: JobOptions) -> JobOptions:
+        """Adds `--nodelist` and `--exclude` to the options, as far as they name nodes of this cluster."""
+        values = self._directives.values
+        if not values.keys() & {"nodelist", "exclude"}:
+            return options
+        known = {node.name for node in agent.members(labels=False)} | set(agent.missed_nodes())
+        named: dict[str, list[str]] = {"nodelist": [], "exclude": []}
+        for directive, flag in (("nodelist", "--on"), ("exclude", "--avoid")):
+            named[directive] = [name for name in values.get(directive, ()) if name in known]
+            if unknown := [name for name in values.get(directive, ()) if name not in known]:
+                shown = ", ".join(unknown[:3]) + (", ..." if len(unknown) > 3 else "")
+                text = f"--{directive} is ignored for {shown}, which this cluster lacks; shoal submit has {flag}"
+                self._directives.warn_of(directive, text)
+        if options.node is not None:
+            return options
+        if named["exclude"]:
+            options = options.but(rules={"avoid": named["exclude"], **options.rules})
+        if len(named["nodelist"]) == 1:
+            return options.but(node=named["nodelist"][0])
+        if named["nodelist"]:
+            listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in named["nodelist"]))
+            return options.but(require=f"({options.require}), {listed}" if options.require else listed)
+        return options
+
+    def with_gpu_type(self, agent: JobClient, options: JobOptions) -> JobOptions:
+        """Adds the type of `--gres=gpu:TYPE:N` to the requirement, if the job's nodes have such cards."""
+        types = {kind: directive for directive, kinds in self._directives.gpu_types.items() for kind in kinds}
+        if not types or not self._amounts[1]:
+            return options
+        from ..gpu_requirement import with_type  # slow to import
+
+        if len(types) == 1 and (narrowed := with_type(agent, options, next(iter(types)))) is not None:
+            return narrowed
+        why = "no node for the job has it" if len(types) == 1 else "the script names several"
+        for kind, directive in types.items():
+            text = f"the GPU type {kind} is ignored, because {why}; shoal submit has --require 'gpu[model=...]'"
+            self._directives.warn_of(directive, text)
+        return options
+
+    def completed(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> Batch:
+        """Returns the job of the filled-in options with the copy of the script, and all that no option expresses."""
+        values, spec = self._directives.values, batch.spec
+        directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
+        exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", {})}
+        if "cpus-per-task" in values:
+            exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks))
+        indices = [each for each in tasks or () if isinstance(each, int)]
+        numbers = indices or range(len(tasks or ()))
+        if numbers:
+            exported |= shell.array_bounds(numbers)
+        visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
+
+        # The job runs a copy of the script, so only an edit of the code that it starts can matter.
+        text = self._text
+        words = (word for line in text.splitlines() if not line.lstrip().startswith("#") for word in line.split())
+        terms = with_script(spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory)
+        if shell_in(self._interpreter):
+            own = shell.job_variables(self._directives, spec.name or self._name, _user(), self._amounts)
+            if numbers:
+                own |= shell.array_ids(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
+            exported["SHOAL_SLURM"] = shell.definitions(own, self._directives, self._amounts[1])
+            given, nodes, each = self._directives.steps(self._amounts[1])
+            steps = given or nodes * each, spec.request.get("copies", 1)
+            found = script_warnings.of_shell(text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps)
+            text, terms = shell.with_prologue(text), terms.but(has_tmpdir=True)
+        else:
+            found = script_warnings.of_program(text, visible)
+        for warning, number in found.items():
+            self._directives.warn(number, warning)
+        if "signal" in values:
+            name, seconds, is_for_shell = values["signal"]
+            terms = terms.but(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
+            if terms.time_s is None:
+                self._directives.warn_of("signal", "--signal never comes, because the job has no --time")
+
+        if not spec.name and not terms.publish:  # else a script with `#!/usr/bin/env bash` would be listed as "env"
+            named = " ".join(self._interpreter).split()
+            program = [word for word in named if not word.startswith("-") and os.path.basename(word) != "env"][:1]
+            note = note_of([*program, self._path], is_found=all(map(os.path.isfile, program)))
+            spec = spec.but(request={**spec.request, "note": note})
+
+        # Those of a surrounding allocation would make Lightning and others take shoal for Slurm.
+        variables = {name: value for name, value in spec.variables.items() if not name.startswith(b"SLURM")}
+        needed: dict[str, Sequence[str]] = {} if batch.after or batch.after_any else values.get("dependency", {})
+        return batch.but(
+            spec=spec.but(variables=variables | as_bytes(exported), directory=os.path.normpath(directory), terms=terms),
+            script=text.encode(errors="surrogateescape"),
+            script_at=len(self._interpreter),
+            task_variables=[_TASK_VARIABLE.encode()],
+            requeues=_REQUEUES if values.get("requeue") else 0,
+            after=needed.get("afterok", batch.after),
+            after_any=needed.get("afterany", batch.after_any),
+        )
+
+
+def _has_node_for_each_copy(options: JobOptions) -> bool:
+    """Returns True if a hard rule puts each copy on a different node. Both kinds of `spread` are only soft rules."""
+    if options.strategy == "strict_spread":
+        return True
+    anti_affinity = options.rules.get("anti_affinity")
+    if not anti_affinity or options.strategy == "strict_pack":
+        return False
+    # With `apart_from`, the rule separates the copies from the listed nodes, and not from each other.
+    return not anti_affinity.get("apart_from")
+
+
+def script_of(path: str, directory: str = "") -> JobScript | None:
+    """Returns the script at `path` if it has `#SBATCH` lines, or could not run as a program. Raises UsageError."""
+    try:
+        with open(os.path.join(directory, path), "rb") as file:
+            data = file.read(_SCRIPT_BYTES + 1)
+    except OSError:
+        return None
+    text = _text_of(data.replace(PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
+    first = text.partition("\n")[0]
+    if "\0" in first:
+        return None
+    is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
+    # Linux cannot run a script whose first line has what Windows adds.
+    is_from_windows = text.startswith("#!") and not data.startswith(first.encode(errors="surrogateescape") + b"\n")
+    if not (DIRECTIVE.search(text) or (is_script and (is_from_windows or not _is_program(path, directory)))):
+        return None
+    if len(data) > _SCRIPT_BYTES:
+        raise UsageError(f"{path} is larger than the limit of {_SCRIPT_BYTES} bytes for a script")
+    return JobScript(path, text)
+
+
+def _text_of(data: bytes) -> str:
+    """Undoes what Windows adds. Other bytes stay, because a script may be in any encoding, or end in an archive."""
+    from .....capabilities.support.saved_text import encoding_of
+
+    encoding = encoding_of(data)
+    text = data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "replace").removeprefix("\ufeff")
+    if "\0" in text:
+        return text
+    return text.replace("\r\n" if "\n" in text else "\r", "\n")
+
+
+def _is_program(path: str, directory: str) -> bool:
+    import shutil
+
+    return shutil.which(os.path.join(directory, path) if "/" in path else path) is not None
+
+
+def _user() -> str:
+    import getpass
+
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        return str(os.getuid())

@@ -1,0 +1,210 @@
+"""Gives a shell script Slurm's variables and `srun`, in a way that the programs which it starts cannot see. No I/O.
+
+Lightning and JAX take an exported SLURM_NTASKS or SLURM_JOB_ID for a Slurm cluster, and submitit an `srun` on the PATH.
+So the variables are the shell's own, and `srun` is a shell function. Their definitions travel in the variable
+SHOAL_SLURM, which the copy of the script evaluates at the start of its second line. That keeps its line numbers, and
+needs nothing of the node's release. A bash that the script starts evaluates them too, through BASH_ENV.
+
+No library detects Slurm by SLURM_TMPDIR or an array's bounds, and a program goes wrong without them. They are exported.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from ...keeper.in_place import PROLOGUE
+from ...model.spec import REQUEUE_MARK
+
+if TYPE_CHECKING:
+    from .sbatch import Directives
+
+# Digits that an array's index takes in SLURM_JOB_ID. Six keep the id below 2**32 for 4000 jobs, as a seed must be.
+_INDEX_DIGITS, _LARGE_INDEX_DIGITS = 6, 16
+
+# A step may run in a subshell, whose exit would not end the script. So it sends SIGSYS, which no script uses.
+_SETUP = r"""
+if [ -z "${SHOAL_SCRIPT_PID-}" ]; then
+    SHOAL_TMPDIR=${SHOAL_TMPDIR:-$(mktemp -d 2>&9)} && mkdir -p "$SHOAL_TMPDIR/tmp" 2>&9 || exit
+    export SHOAL_TMPDIR SHOAL_SCRIPT_PID=$$ SLURM_TMPDIR="$SHOAL_TMPDIR/tmp"
+    printf "[ ! -r '%s' ] || . '%s'\n" "${BASH_ENV-}" "${BASH_ENV-}" >"$SHOAL_TMPDIR/env"
+    echo '{ eval "${SHOAL_SLURM-}"; } 2>/dev/null' >>"$SHOAL_TMPDIR/env"
+    export BASH_ENV="$SHOAL_TMPDIR/env"
+fi
+[ "$SHOAL_SCRIPT_PID" != $$ ] || trap 'exit 2' SYS
+"""
+
+# In `srun ... &`, `$!` is a subshell. It passes signals on, as Slurm's srun does. Its `wait` must stand in
+# the same redirection as its `&`, or zsh loses the exit code of a quick command.
+# That subshell outlives SIGTERM. So the keeper tells it of a stop by SIGURG, or a loop in it would start the next run.
+# A script that requeues its own job goes on, because its trap may yet wait for a checkpoint.
+_FUNCTIONS = r"""
+srun() {
+    { case $- in *x*) shoal_trace=-x ;; *) shoal_trace=+x ;; esac; set +x; } 2>/dev/null
+    shoal_code=0
+    if [ "$(exec /bin/sh -c 'echo $PPID')" = $$ ]; then
+        (shoal_step "$@") || shoal_code=$?
+    else
+        shoal_relay "$@" 9<&0
+    fi
+    { set $shoal_trace; return $shoal_code; } 2>/dev/null
+}
+shoal_relay() {
+    [ -z "${shoal_stopped-}" ] || exit 143
+    trap 'shoal_woken=1 shoal_stopped=1' URG
+    shoal_pid=
+    for shoal_signal in HUP TERM USR1 USR2; do
+        trap "shoal_woken=1; kill -s $shoal_signal \$shoal_pid 2>/dev/null || :" $shoal_signal
+    done
+    shoal_step "$@" <&9 9<&- &
+    shoal_pid=$!
+    while :; do
+        shoal_woken= shoal_code=0
+        wait $shoal_pid || shoal_code=$?
+        [ -n "$shoal_woken" ] && [ $shoal_code -gt 128 ] || break
+    done
+    trap - HUP TERM USR1 USR2
+}
+shoal_refuse() {
+    echo "shoal: $*" >&2
+    kill -s SYS "$SHOAL_SCRIPT_PID"
+    exit 2
+}
+shoal_step() {
+    while :; do
+        shoal_option=${1-} shoal_value=
+        case $shoal_option in
+            --) shift; break ;;
+            --*=*) shoal_option=${1%%=*} shoal_value=${1#*=} ;;
+            @SWITCHES@) ;;
+            --*|-?) [ $# -gt 1 ] || shoal_refuse "srun $1 needs a value"; shoal_value=$2; shift ;;
+            -?*) shoal_value=${1#-?}; shoal_option=${1%"$shoal_value"} ;;
+            *) break ;;
+        esac
+        shift
+        case $shoal_option in
+            -n|--ntasks) shoal_tasks=$shoal_value ;;
+            -N|--nodes) shoal_nodes=${shoal_value%%-*} ;;
+            --ntasks-per-node|--tasks-per-node) shoal_each=$shoal_value ;;
+            -D|--chdir) cd "$shoal_value" || exit ;;
+            -i|--input) [ "$shoal_value" = all ] || [ "$shoal_value" = none ] || exec <"$shoal_value" || exit ;;
+            -o|--output|-e|--error)
+                case $shoal_option:$shoal_value in
+                    *%*) echo "shoal: srun writes into the job's log, not into $shoal_value" >&2 ;;
+                    -o:*|--output:*) exec >"$shoal_value" || exit ;;
+                    *) exec 2>"$shoal_value" || exit ;;
+                esac ;;
+            --export)
+                shoal_value=$shoal_value,
+                while [ -n "$shoal_value" ]; do
+                    case ${shoal_value%%,*} in *=*) export "${shoal_value%%,*}" ;; esac
+                    shoal_value=${shoal_value#*,}
+                done ;;
+            @REFUSED@) shoal_refuse "shoal has no srun $shoal_option" ;;
+        esac
+    done
+    [ $# -gt 0 ] || shoal_refuse "srun got no command"
+    shoal_tasks=${shoal_tasks:-$((shoal_each * shoal_nodes))}
+    [ "$shoal_tasks" -le "$SLURM_NNODES" ] || shoal_refuse "srun would start $shoal_tasks tasks of $1. @SEVERAL@"
+    export SHOAL_STEP=1
+    exec "$@"
+}
+scontrol() {
+    case "${1-} ${2-}" in
+        "show hostname"*) echo "${3:-$SLURM_JOB_NODELIST}" | tr , '\n'; return ;;
+        requeue*)
+            for shoal_id in "$SLURM_JOB_ID" "$SHOAL_JOB" "${SHOAL_JOB}_${SLURM_ARRAY_TASK_ID-}"; do
+                case $(printf %s, "$@") in
+                    *[,=]"$shoal_id",*)
+                        : >>"$SHOAL_TMPDIR/@REQUEUED@"
+                        echo "shoal: scontrol $1 fails this attempt; --retries runs the job again" >&2
+                        return 127 ;;
+                esac
+            done ;;
+    esac
+    echo "shoal: there is no scontrol $*" >&2
+    return 127
+}
+"""
+# Options of srun that take no following word, as a pattern of the shell.
+SWITCHES = (
+    "--bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit|--label|"
+    "--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate|--pty|--quiet|"
+    "--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11|-[EHIKOQXZklsuv]*"
+)
+# Options of srun without which it would run something else. `--environment` names a container too.
+REFUSED = "--multi-prog|--container|--container-image|--environment"
+SEVERAL_TASKS = (
+    "shoal starts one for each copy. For one process a GPU, use torchrun with --ntasks=1; "
+    "for several nodes, add --copies N --strategy strict_spread --distributed to shoal submit"
+)
+
+
+def with_prologue(text: str) -> str:
+    first, line_end, rest = text.lstrip().partition("\n")
+    return f"{text[: len(text) - len(text.lstrip())]}{first}{line_end}{PROLOGUE if line_end else ''}{rest}"
+
+
+def definitions(variables: Mapping[str, str], directives: Directives, gpus: int) -> str:
+    """Returns the value of SHOAL_SLURM. The values of `variables` are words of the shell."""
+    tasks, nodes, each = directives.steps(gpus)
+    # A bash that the script starts keeps what the script has exported, such as SLURM_JOB_NAME=bash for Lightning.
+    assignments = "".join(f'[ -n "${{{name}+set}}" ] || {name}={value}\n' for name, value in variables.items())
+    assignments += '[ "$SLURM_RESTART_COUNT" != 0 ] || unset SLURM_RESTART_COUNT\n'  # scripts resume if it is set
+    assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={each}"
+    functions = _FUNCTIONS.replace("@SWITCHES@", SWITCHES).replace("@REFUSED@", REFUSED)
+    return _SETUP + assignments + functions.replace("@SEVERAL@", SEVERAL_TASKS).replace("@REQUEUED@", REQUEUE_MARK)
+
+
+def job_variables(directives: Directives, name: str, user: str, amounts: tuple[int, int, int]) -> dict[str, str]:
+    """Returns Slurm's variables as words of the shell. They say what the job has: CPUs, GPUs and MiB on each node."""
+    cpus, gpus, memory = amounts
+    nodes, rank, tasks = "${SHOAL_WORLD_SIZE:-1}", "${SHOAL_RANK:-0}", directives.tasks
+    variables = {
+        **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), "$SHOAL_JOB"),
+        **dict.fromkeys(("SLURM_JOB_NODELIST", "SLURM_NODELIST"), "${SHOAL_HOSTS:-$SHOAL_NODE}"),
+        **dict.fromkeys(("SLURM_JOB_NUM_NODES", "SLURM_NNODES"), nodes),
+        **dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), f"$(({tasks} * {nodes}))"),
+        **dict.fromkeys(("SLURM_NTASKS_PER_NODE", "SLURM_TASKS_PER_NODE"), str(tasks)),
+        **dict.fromkeys(("SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"), str(cpus)),
+        **dict.fromkeys(("SLURM_PROCID", "SLURM_NODEID"), rank),
+        "SLURM_LOCALID": "0",
+        "SLURMD_NODENAME": "$SHOAL_NODE",
+        "SLURM_JOB_NAME": shlex.quote(name),
+        "SLURM_JOB_USER": shlex.quote(user),
+        "SLURM_SUBMIT_HOST": shlex.quote(os.uname().nodename),
+        "SLURM_RESTART_COUNT": "$((SHOAL_ATTEMPT - 1))",
+    }
+    if memory:
+        variables["SLURM_MEM_PER_NODE"] = str(memory)
+    if gpus:
+        variables |= dict.fromkeys(("SLURM_GPUS_ON_NODE", "SLURM_GPUS_PER_NODE"), str(gpus))
+        variables["SLURM_GPUS"] = f"$(({gpus} * {nodes}))"
+        variables["SLURM_JOB_GPUS"] = "${CUDA_VISIBLE_DEVICES:-${ROCR_VISIBLE_DEVICES-}}"
+    for directive in ("mem-per-cpu", "mem-per-gpu", "cpus-per-gpu", "gpus-per-task"):
+        if directive in directives.values:
+            variables[f"SLURM_{directive.upper().replace('-', '_')}"] = str(directives.values[directive])
+    return variables
+
+
+def array_ids(numbers: Sequence[int], number: str) -> dict[str, str]:
+    """Returns the ids in an array with these task numbers. `number`: the word of the shell for the running one."""
+    digits = _INDEX_DIGITS if max(numbers) < 10**_INDEX_DIGITS else _LARGE_INDEX_DIGITS
+    return {
+        **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), f"$SHOAL_JOB$(printf %0{digits}d {number})"),
+        "SLURM_ARRAY_JOB_ID": "$SHOAL_JOB",
+    }
+
+
+def array_bounds(numbers: Sequence[int]) -> dict[str, str]:
+    """Returns the variables by which a program picks its share of the data."""
+    steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
+    return {
+        "SLURM_ARRAY_TASK_COUNT": str(len(numbers)),
+        "SLURM_ARRAY_TASK_MIN": str(min(numbers)),
+        "SLURM_ARRAY_TASK_MAX": str(max(numbers)),
+        "SLURM_ARRAY_TASK_STEP": str(steps.pop() if len(steps) == 1 else 1),
+    }

@@ -1,0 +1,58 @@
+"""Makes this node the host of a store whose own host is gone for good.
+
+The directory is renamed, under its lock. That settles a race between two nodes, and ends the old queue if it should
+wake up. Stores are never merged: the queue keeps its id, by which runners find its attempts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from ....errors import Refused, StateInUse, StateUnusable, TryAgain
+from ...claiming.agent_client import JobClient
+from ...detached import state_dirs
+from ..files import TAKEN_OVER, is_listening, unmark_machine
+from ..process.lock import QueueLock
+from .home_queue import HomeQueue, absence, is_living, node_row
+from .home_stores import write_origin
+from .job_ids import JobNumbers
+
+
+def take_over(agent: JobClient, own_id: str, queue: HomeQueue) -> None:
+    """Renames the directory of a queue for this node. The next request starts it here. Raises ShoalError."""
+    store, name = queue.store, queue.name
+    if is_living(host := node_row(agent, store.host_id)) and host:
+        raise Refused(f"the jobs of {name} need no takeover: {host['name']} is up, and runs them")
+    why, is_allowed = absence(agent, store, name, host)
+    if not is_allowed:
+        forget = f"shoal forget {host['name'] if host else name}"
+        raise Refused(f"{why}, and may come back", hint=f"if it is gone for good, an administrator runs: {forget}")
+    target = state_dirs.node_directory(f"{own_id}{TAKEN_OVER}{queue.stored.store.queue_id}")
+    try:
+        with contextlib.closing(QueueLock(store.directory)) as lock:
+            lock.take()
+            JobNumbers(store.directory).note(queue.stored.store.highest_id())
+            write_origin(store.directory, store.origin.but(name=name))
+            os.rename(store.directory, target)
+            unmark_machine(target)
+            _leave_runners_folders(target, store.directory)
+            state_dirs.sync_directory(os.path.dirname(target))
+    except StateInUse:
+        if is_listening(store.directory):
+            raise Refused(f"the jobs of {name} need no takeover: their queue still runs on this machine") from None
+        raise TryAgain(
+            f"the store of {name} is locked: its queue still runs, or the file server has not given that node up yet",
+            hint="make sure that the node is off, and try again in two minutes",
+        ) from None
+    except OSError as error:
+        raise StateUnusable(store.directory, f"{error.strerror}", error.errno) from None
+
+
+def _leave_runners_folders(moved: str, original: str) -> None:
+    """Moves the runners' folders back to the original directory, because stores refer to the logs by those paths."""
+    for name in state_dirs.names_in(moved):
+        if os.path.isdir(folder := os.path.join(moved, name)):
+            with contextlib.suppress(OSError):
+                os.makedirs(original, 0o700, exist_ok=True)
+                os.rename(folder, os.path.join(original, name))

@@ -1,0 +1,199 @@
+"""`QueueAnswers`: serves the requests of `calls`. The queue's loop retries a request until it has a result."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from ...errors import UnknownCall, Unreachable
+from ..detached.runner_messages import LogPart, ReadLog
+from ..model.plain import JobMessage
+from .attempt import TaskAttempt
+from .batch import WAITING, Batch, JobId
+from .client_messages import (
+    AwaitJob,
+    CancelJobs,
+    FetchLog,
+    LimitJob,
+    ListJobs,
+    ListTasks,
+    OpenLinks,
+    RetryJob,
+    SubmitBatch,
+)
+from .reports import JobReports
+from .store import JobStore, kind_of
+
+if TYPE_CHECKING:
+    from .dispatch import Dispatcher
+    from .runner_links import RunnerLinks
+
+_PAGE_TASKS = 1000
+# Limit in seconds for which a restarted queue delays requests, until the nodes have reported on its running tasks.
+_CATCH_UP_SECONDS = 5.0
+# Limits in seconds for which `submit` waits for ssh logins: once one login has succeeded, and while none has.
+_MORE_LOGINS_SECONDS, _LOGIN_SECONDS = 3.0, 15.0
+# A user's command retries a failed ssh login if the failure is at least this many seconds old.
+_RELOGIN_SECONDS = 5.0
+_LOG_SECONDS = 45.0
+
+
+class OpenRequest:
+    """A client's request that is not answered yet. `reply` passes the answer to the thread that serves the client."""
+
+    def __init__(self, request: JobMessage, reply: Callable[[JobMessage], None]) -> None:
+        self.request: JobMessage = request
+        self.reply: Callable[[JobMessage], None] = reply
+        self.began: float = time.monotonic()
+        self.awaited: list[str] | None = None
+        """The ids of the nodes whose replies the request waits for; None until the nodes have been asked."""
+        self.log_part: LogPart | None = None
+        self._taken = threading.Lock()
+
+    def take(self) -> bool:
+        """Returns True only once: to the loop that begins the request, or to the client's thread that refuses it."""
+        return self._taken.acquire(blocking=False)
+
+    @property
+    def due(self) -> float:
+        """The time at which an `AwaitJob` times out. Infinite for other requests, which each tick retries."""
+        seconds = self.request.seconds if isinstance(self.request, AwaitJob) else 0.0
+        return self.began + seconds if self.age < seconds else math.inf
+
+    @property
+    def changes_jobs(self) -> bool:
+        return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob | LimitJob)
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self.began
+
+
+def listing(request: JobMessage, store: JobStore, reports: JobReports, waited: float) -> dict[str, Any] | None:
+    """Answers a request that changes nothing. Returns None if it is to wait longer."""
+    match request:
+        case ListJobs(after=int(after)):
+            ids = store.ids(after, _PAGE_TASKS)
+            following = ids[-1] if len(ids) == _PAGE_TASKS else None
+            return {"jobs": [reports.summary(JobId(job=job)) for job in ids], "next": following}
+        case ListJobs():
+            rows, total = store.jobs(request.limit)
+            return {"jobs": [reports.summary(JobId(job=row["id"])) for row in rows], "total": total}
+        case AwaitJob():
+            is_due = waited >= request.seconds or store.is_over(request.target)
+            return reports.summary(request.target) if is_due else None
+        case ListTasks():
+            if request.target is not None:
+                store.job(request.target)
+            rows = store.tasks(request.target, _PAGE_TASKS, request.after)
+            return reports.page(rows, is_last=len(rows) < _PAGE_TASKS)
+        case _:
+            raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
+
+
+class QueueAnswers:
+    """Computes the results of clients' requests.
+
+    `cancel_claims` stops an attempt through the agents, which may reach a node that ssh cannot. `new_id` returns the id
+    for a new job.
+    """
+
+    def __init__(
+        self,
+        store: JobStore,
+        dispatcher: Dispatcher,
+        links: RunnerLinks,
+        cancel_claims: Callable[[TaskAttempt], None],
+        new_id: Callable[[Batch], int],
+    ) -> None:
+        self._new_id = new_id
+        self._store, self._dispatcher, self._links, self._cancel_claims = store, dispatcher, links, cancel_claims
+        self._catch_up_until = time.monotonic() + _CATCH_UP_SECONDS
+
+    def answer(self, call: OpenRequest) -> dict[str, Any] | None:
+        """Returns the result; None if it is not there yet. Raises ShoalError."""
+        request = call.request
+        match request:
+            case SubmitBatch():
+                job = self._store.add(request.batch, request.tasks, request.token, time.time(), self._new_id)
+                self._dispatcher.start_afresh(kind_of(request.batch))
+                return {"id": job}
+            case OpenLinks():
+                return self._open_links(call, request)
+            case FetchLog():
+                return self._fetch_log(call, request)
+            case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_catching_up:
+                return None
+            case CancelJobs():
+                return self._cancel(request)
+            case LimitJob():
+                return self._limit(request)
+            case RetryJob(target=target):
+                count = self._store.retry(target)
+                self._dispatcher.start_afresh(self._store.job(target)["kind"], target.job)
+                return {"tasks": count, "request": self._store.batch(target.job).spec.request}
+            case _:
+                return listing(request, self._store, JobReports(self._store, self._dispatcher, time.time()), call.age)
+
+    def _limit(self, request: LimitJob) -> dict[str, Any]:
+        target, job = request.target, self._store.job(request.target)
+        if request.time_s is not None:
+            self._store.set_time(target.job, request.time_s)
+        claims = {
+            str(JobId(job=each.job, task=each.task if job["is_array"] else None)): each.claim_id
+            for each in self._dispatcher.attempts.values()
+            if each.job == target.job and target.task in (None, each.task) and self._store.is_current(each)
+        }
+        spec = self._store.batch(target.job).spec.but(variables={})
+        return {"spec": spec.to_map(), "waiting": self._store.counts(target)[WAITING], "claims": claims}
+
+    def _cancel(self, request: CancelJobs) -> dict[str, Any]:
+        if request.target is not None:
+            self._store.job(request.target)
+        targets = (
+            [request.target] if request.target else [JobId(job=job) for job in self._store.unfinished(request.name)]
+        )
+        cancelled: dict[str, int] = {}
+        # Newest first, so that a dependent job shows "cancelled by you", and not a failed dependency.
+        for target in reversed(targets):
+            cancelled[str(target)], unknown = self._dispatcher.cancel(target)
+            for attempt in unknown:
+                self._cancel_claims(attempt)
+        return {"cancelled": dict(reversed(cancelled.items()))}
+
+    def _open_links(self, call: OpenRequest, request: OpenLinks) -> dict[str, Any] | None:
+        links = self._links
+        if call.awaited is None:
+            is_any_up = any(map(links.is_up, request.nodes))
+            skips_failed = is_any_up and not request.insists
+            call.awaited = [node_id for node_id in request.nodes if not (skips_failed and links.problem(node_id))]
+            for node_id, name in request.nodes.items():
+                if request.insists:
+                    links.end_pause(node_id)
+                links.want(node_id, name, patience=0.0 if links.was_absent(node_id) else _RELOGIN_SECONDS)
+        up = [node_id for node_id in request.nodes if links.is_up(node_id)]
+        if any(map(links.is_opening, call.awaited)) and call.age < (_MORE_LOGINS_SECONDS if up else _LOGIN_SECONDS):
+            return None
+        # The caller has just found these nodes in the cluster, so an earlier absence is probably over.
+        tried = (node_id for node_id in request.nodes if not (links.was_absent(node_id) and links.is_opening(node_id)))
+        problems = [problem for node_id in tried if (problem := links.problem(node_id))]
+        return {"open": len(up), "problems": problems, "warnings": [*filter(None, map(links.warning, up))]}
+
+    def _fetch_log(self, call: OpenRequest, request: FetchLog) -> dict[str, Any] | None:
+        links, node_id = self._links, request.node_id
+        if call.log_part is not None:
+            return {"data": call.log_part.data, "problem": call.log_part.problem}
+        if call.awaited is None:
+            call.awaited = []
+            links.want(node_id, request.node, patience=0.0)
+        if not links.is_up(node_id):
+            call.awaited = []
+        elif not call.awaited:
+            call.awaited = [node_id]
+            links.send(node_id, ReadLog(path=request.path, offset=request.offset))
+        if call.age > _LOG_SECONDS or not (links.is_up(node_id) or links.is_opening(node_id)):
+            raise Unreachable(links.problem(node_id) or f"{request.node} does not answer")
+        return None

@@ -1,0 +1,1 @@
+"""Access to the operating system: processes, signals and pipes, the terminal, and ssh."""

@@ -1,0 +1,89 @@
+"""Real interpreters run a script with an #SBATCH line, as the keeper of a job from Python starts it."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.jobs.detached.copy_file import CopyFile
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy
+from shoal.agent.jobs.model.options import JobOptions
+from shoal.agent.jobs.model.spec import Launch
+from shoal.agent.jobs.preparing.submission import compose
+
+AGENT = SimpleNamespace(hello=lambda: {"calls": ["models"], "version": "0.6.0"})
+SHELLS = ["/bin/bash -eu", "/usr/bin/env bash", "/usr/bin/env -S bash -e", "/bin/sh -", "/usr/bin/env zsh"]
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """Returns the output of `project/job` as job 17. `meanwhile` gets its path while the job waits."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("project", "ann's runner"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "project/beside.py").write_text("print('found')\n")
+    (tmp_path / ".bashrc").write_text("echo bashrc\n")
+    variables = {"PATH": os.defpath, "HOME": str(tmp_path), "TMPDIR": str(tmp_path), "SSH_CLIENT": "::1 1 22"}
+
+    def run(interpreter, body, meanwhile=lambda _: None, **how):
+        if "zsh" in interpreter and not shutil.which("zsh"):
+            pytest.skip("needs zsh")
+        (script := tmp_path / "project/job").write_text(f"#!{interpreter}\n#SBATCH -c 1\n{body}\n")
+        script.chmod(0o755)
+        batch = compose(AGENT, JobOptions(command=["project/job", "a b"], env=variables), **how).batch
+        meanwhile(script)
+        spec, named = batch.task_spec(17, 0, None, 1)
+        order = PrepareCopy(key="a", log=b"log", is_local=False, variables=spec.variables)
+        order = order.but(script=batch.script, script_at=batch.script_at)
+        with contextlib.closing(CopyFile(str(tmp_path / "ann's runner"), order)) as file:
+            arguments = file.completed(Launch(arguments=spec.arguments)).arguments
+        given = spec.variables | named | {b"SHOAL_NODE": b"alpha"}
+        return subprocess.check_output(arguments, env=given, text=True, timeout=60, start_new_session=True).splitlines()
+
+    return run
+
+
+def test_a_program_imports_the_module_beside_it(run, tmp_path):
+    python = tmp_path / "python"  # the path in a #! line ends at its first space
+    python.symlink_to(sys.executable)
+    assert run(str(python), "import beside, sys; print(sys.argv)") == ["found", "['project/job', 'a b']"]
+
+
+@pytest.mark.parametrize("shell", SHELLS)
+def test_a_shell_script_knows_its_place_and_still_has_what_slurm_gives(run, shell):
+    body = 'srun echo "$0" "$SLURM_JOB_ID" $# "$1" "${BASH_SOURCE-$0}"'
+    assert run(shell, body) == ["project/job 17 1 a b project/job"]
+
+
+@pytest.mark.parametrize("shell", ["/bin/bash -i", "/bin/bash -ie", "/usr/bin/env -S bash -e -i"])
+def test_an_interactive_script_reads_bashrc(run, shell):
+    assert run(shell, 'echo "$0"') == ["bashrc", "project/job"]
+
+
+@pytest.mark.parametrize("shell", SHELLS[:-1])
+def test_a_shell_script_that_is_written_anew_while_it_runs_goes_on_as_it_was(run, shell):
+    body = 'yes "echo new" | head -n 9999 >"$0"\n' + "#\n" * 9999 + "echo old"
+    assert run(shell, body) == ["old"]
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [
+        pytest.param(lambda path: path.unlink(), id="missing"),
+        pytest.param(lambda path: path.chmod(0o644), id="not executable"),
+        pytest.param(lambda path: path.write_text(path.read_text() + "echo more\n"), id="edited"),
+    ],
+)
+def test_a_node_without_that_same_executable_file_runs_the_copy(run, meanwhile):
+    assert run("/bin/sh", 'echo "${0##*/}"', meanwhile) == ["a.script"]
+
+
+def test_the_command_line_always_runs_the_copy(run):
+    assert run("/bin/sh", 'echo "${0##*/}"', in_place=False) == ["a.script"]
+
+
+def test_a_script_that_asks_if_it_is_sourced_does_its_work(run):
+    assert run("/bin/bash", "(return 0 2>/dev/null) || echo main") == ["main"]

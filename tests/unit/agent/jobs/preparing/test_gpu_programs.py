@@ -1,0 +1,215 @@
+"""A job gets cards that its program can use, or its user a warning."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.cli.requirement_hints import job_hints
+from shoal.agent.jobs.model.options import JobOptions
+from shoal.agent.jobs.preparing.gpu_programs import thread_hints
+from shoal.agent.jobs.preparing.gpu_requirement import is_of_type
+from shoal.agent.jobs.preparing.submission import compose
+from shoal.capabilities import DeviceGroup, NodeCapabilities
+
+CARDS = {"old": ("tesla-p40", 601), "new": ("a100-sxm4-80gb", 800)}
+VLLM = "vllm serve Qwen/Qwen3-4B"
+
+
+class Cluster:
+    def hello(self):
+        return {"calls": ["models"]}
+
+    def members(self, *_requirement, **_options):
+        for name, (model, compute) in CARDS.items():
+            have = NodeCapabilities({}, [DeviceGroup(kind="gpu", model=model, compute=compute)])
+            yield SimpleNamespace(name=name, only_for=None, node_id="0" * 32, capabilities=have)
+
+
+@pytest.fixture
+def job(tmp_path):
+    """Returns the requirement and the warnings of a command, or of a script with these lines."""
+
+    def job(text, **options):
+        (tmp_path / "job").write_text(f"#!/bin/bash\n{text}")
+        (tmp_path / "job").chmod(0o755)
+        command = ["./job"] if "\n" in text else ["env", *text.split()]
+        made = compose(Cluster(), JobOptions(command=command, cwd=str(tmp_path), **options))
+        return made.batch.spec.request.get("requirement"), "\n".join(made.warnings)
+
+    return job
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "warning"),
+    [
+        ("ollama serve", {}, "ollama gets no GPU; add --gpus 1"),
+        ("text-generation-launcher --model-id a/b", {"cpus": 4}, "TGI gets no GPU"),
+        ("python -m sglang.launch_server", {"model": "qwen3:8b"}, "SGLang fills each GPU"),
+        (VLLM, {"gpus": "0.5"}, "--gpu-memory-utilization 0.5"),
+        (VLLM, {"gpu_memory": "8GiB"}, "--gpu-memory-utilization,"),
+        (VLLM, {"node": "old"}, "compute capability 7.5"),
+        ("exec vllm \\\r\n  serve a/b\r\n", {"model": "qwen3:8b"}, "vLLM fills each GPU"),
+        ("python app.py", {"model": "qwen3:8b", "publish": "web"}, "may share a GPU"),
+        ("docker run --rm --gpus=all image", {"gpus": 1}, "SHOAL_GPU_UUIDS"),
+        ("#SBATCH --gres=gpu:h100:1\n", {}, "line 2 of ./job: the GPU type h100 is ignored"),
+        ("#SBATCH -N 2\n", {}, "only one node"),
+        ("#SBATCH -n 2\nfor i in 1 2 3; do srun -n1 work >log 2>&1 & done\n", {}, "line 3 of ./job: each srun in the"),
+        ("#SBATCH -N 2\nip=$(srun -N1 -n1 -w $first hostname -i)\n", {"copies": 2}, "srun -w is ignored"),
+        ("#SBATCH -N 2\nexport MASTER_ADDR=$(hostname -s)\n", {"copies": 2}, "$(hostname) differs"),
+        ("#SBATCH -c 1\npython -c 'os.getenv(\"SLURM_JOB_ID\", 0)'\n", {}, "add: export SLURM_JOB_ID"),
+        ("#SBATCH -c 1\npython -c '\"SLURM_STEP_ID\" in os.environ'\n", {}, "SLURM_STEP_ID will not be set"),
+    ],
+)
+def test_what_cannot_work_gives_a_warning(job, text, options, warning):
+    assert warning in job(text, **options)[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        (VLLM, {}),
+        ("ollama serve", {"gpus": 0}),
+        ("ollama serve", {"gpus": 0.5}),
+        ("python -m sglang.launch_server", {"gpus": "8"}),
+        (f"{VLLM} --gpu_memory_utilization=0.4", {"gpus": 0.5}),
+        ("# ollama serve\npkill -f 'vllm serve'\n", {}),
+        ("python app.py", {"model": "qwen3:8b"}),
+        ("#SBATCH -N 2\necho on $(hostname)\nsrun work -w 3\n", {"copies": 2, "strategy": "strict_spread"}),
+        ("#SBATCH -N 2\n", {"copies": 2, "rules": {"anti_affinity": {"label": "rack"}}}),
+        ("#SBATCH -N 1\n", {"copies": 2}),
+        ("#SBATCH -c 1\nhead=$(hostname)\nsrun work &\nwait\n", {}),
+        ("#SBATCH -c 1\nsrun a 'b&c' 2>&1 && srun d &>log\n", {}),
+    ],
+)
+def test_what_works_gives_none(job, text, options):
+    assert job(text, **options)[1] == ""
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"strategy": "spread"},
+        {"rules": {"spread": {"label": "rack"}}},
+        {"rules": {"anti_affinity": {"label": "rack", "apart_from": ["old"]}}},
+        {"rules": {"anti_affinity": {"label": "rack"}}, "strategy": "strict_pack"},
+    ],
+)
+def test_copies_that_may_share_one_of_a_scripts_nodes_get_only_a_printed_warning(tmp_path, options):
+    (tmp_path / "job").write_text("#!/bin/bash\n#SBATCH --nodes=2\n")
+    made = compose(Cluster(), JobOptions(command=["./job"], cwd=str(tmp_path), copies=2, **options))
+    assert made.warnings == ["./job asks for 2 nodes, but its copies may share a node; use --strategy strict_spread"]
+    assert made.python_warnings == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "deepspeed train.py",
+        "A=1 .venv/bin/deepspeed --master_port 1 train.py",
+        "conda run -n lab deepspeed train.py",
+        "#SBATCH -c 1\ncd work && srun deepspeed $FLAGS train.py\n",
+        "torchrun --nproc-per-node 2 \\\n  --standalone train.py\n",
+        "python -m torch.distributed.run --standalone train.py",
+    ],
+)
+def test_distributed_copies_that_would_train_alone_give_a_warning(job, text):
+    assert "each copy trains alone" in job(text, copies=2, distributed=True)[1]
+    assert job(text, copies=2)[1] == job(text, distributed=True)[1] == ""
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "torchrun train.py --standalone",
+        "python train.py --strategy deepspeed --deepspeed zero.py",
+        "conda run -n deepspeed python train.py",
+        "deepspeed -H hosts --no_ssh train.py",
+        "FLAGS=--hostfile=hosts\ndeepspeed $FLAGS train.py\n",
+        "if several; then torchrun train.py; else torchrun --standalone train.py; fi\n",
+        "pip install deepspeed -q\necho deepspeed train.py\npython train.py  # torchrun --standalone\n",
+    ],
+)
+def test_distributed_copies_that_meet_give_none(job, text):
+    assert job(text, copies=2, distributed=True)[1] == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "options", "threads"),
+    [
+        ("torchrun --nproc-per-node 2 train.py", {}, 4),
+        ("python -m torch.distributed.run --nproc_per_node=3 train.py", {"cpus": "8500m"}, 2),
+        ("torchrun --nproc-per-node 16 train.py", {}, 1),
+        ("torchrun --nproc-per-node gpu train.py", {}, 2),
+        ("torchrun --nproc-per-node $GPUS train.py", {}, 2),
+        ("torchrun train.py", {"distributed": True}, 2),
+        ("torchrun --nproc-per-node 2 train.py", {"env": {"OMP_NUM_THREADS": "16", "SHOAL_THREADS": "16"}}, 4),
+        ("torchrun --nproc-per-node 2 train.py", {"env": {"OMP_NUM_THREADS": "8"}}, None),
+        ("OMP_NUM_THREADS=8 torchrun --nproc-per-node 2 train.py", {}, None),
+        ("torchrun --nproc-per-node 2 train.py", {"cpus": None}, None),
+        ("torchrun --nproc-per-node 2 train.py", {"cpus": 1}, None),
+        ("torchrun --nproc-per-node 1 train.py", {"distributed": True}, None),
+        ("torchrun train.py --nproc-per-node 2", {}, None),
+        ("torchrun train.py", {"distributed": True, "gpus": 1}, None),
+        ("echo torchrun --nproc-per-node 2 train.py", {}, None),
+    ],
+)
+def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command, options, threads):
+    options = {"cpus": 8, "gpus": 4, "env": {"PATH": os.defpath}} | options
+    made = compose(Cluster(), JobOptions(command=["env", *command.split()], **options))
+    shares = [hint.rpartition(", set ")[2] for hint in thread_hints(made.batch.spec)]
+    assert shares == ([f"OMP_NUM_THREADS={threads}"] if threads else [])
+    assert "OMP_NUM_THREADS" not in " ".join(made.warnings)
+
+
+def test_the_warning_about_lone_copies_is_not_among_the_warnings_of_python():
+    made = compose(Cluster(), JobOptions(command=["env", "deepspeed", "train.py"], copies=2, distributed=True))
+    assert (len(made.warnings), made.python_warnings) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "requirement"),
+    [
+        (VLLM, {}, "gpu[not compute<=7.4]"),
+        (f"{VLLM}\n", {"gpus": 2, "require": "gpu[numa=0]*2"}, "gpu[numa=0, not compute<=7.4]*2"),
+        (VLLM, {"require": "gpu[model=*P40]"}, "gpu[model=*P40]"),
+        (VLLM, {"node": "old"}, None),
+        (VLLM, {"gpus": 0}, None),
+        ("#SBATCH --gres=gpu:A100:2\n", {}, "gpu[model in (a100-sxm4-80gb)]"),
+        ("#SBATCH --gres=gpu:a100:2\n", {"require": "gpu_name=*P40"}, "gpu_name=*P40"),
+        ("#SBATCH --gpus=a100:2\n", {"node": "old"}, None),
+    ],
+)
+def test_the_cards_are_narrowed_unless_the_user_has_chosen(job, text, options, requirement):
+    assert job(text, **options)[0] == requirement
+
+
+@pytest.mark.parametrize(
+    ("model", "types", "others"),
+    [
+        ("a100-sxm4-80gb", "a100 A100_80GB nvidia_a100-sxm4-80gb", "a10 a100_40gb nvidia"),
+        ("geforce-rtx-2080-ti", "rtx2080ti 2080ti rtx_2080", "rtx3080 208"),
+        ("a100-sxm4-40gb-mig-1g-5gb", "1g.5gb a100_1g.5gb", "a100"),
+    ],
+)
+def test_a_type_of_slurm_matches_whole_words(model, types, others):
+    assert [each for each in f"{types} {others}".split() if is_of_type(model, each)] == types.split()
+
+
+@pytest.mark.parametrize(
+    ("require", "options", "hint"),
+    [
+        *((text, {}, "add --gpus 1") for text in ("gpu_nvidia", "gpu[mig]", "cuda>=12", "gpu_nvidia | gpu_amd_count")),
+        *((text, {}, "") for text in ("!gpu_nvidia", "gpu_count=0", "gpu_nvidia | big", "gpu_room=a", "gpu[")),
+        *(("gpu_nvidia", given, "") for given in ({"gpus": 0}, {"gpu_memory": "1GiB"}, {"model": "qwen3:8b"})),
+        ("cuda>=130", {"gpus": 1}, "did you mean cuda>=13.0?"),
+        ("cuda<130", {"gpus": 1}, "did you mean cuda<=12.9?"),
+        ("gpu_compute_capability in (8.9, 120)", {"gpus": 1}, "12.0?"),
+        ("gpu[not compute>=100]", {"gpus": 1}, "10.0?"),
+        ("cuda>=13.0, cpu_count>=128, gpu[compute>=809]", {"gpus": 1}, ""),
+    ],
+)
+def test_hints_on_a_requirement_are_not_among_the_warnings_of_python(require, options, hint):
+    made = compose(Cluster(), JobOptions(command=["true"], require=require, **options))
+    assert [hint in text for text in job_hints(made.batch.spec.request)] == ([True] if hint else [])
+    assert not made.warnings

@@ -1,0 +1,39 @@
+"""The note that all users see of a job without a name."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.jobs.model.options import JobOptions
+from shoal.agent.jobs.preparing.build_spec import job_spec
+
+
+def note_of(command, **options):
+    return job_spec(SimpleNamespace(hello=dict), JobOptions(command=command, **options)).request["note"]
+
+
+@pytest.mark.parametrize(
+    ("command", "note"),
+    [
+        (["HF_TOKEN=secret", "python3"], "HF_TOKEN=..."),
+        (["KEY=se/cret==", "python3"], "KEY=..."),
+        (["/usr/bin/env KEY=se/cret python3"], "env KEY=..."),
+        (["train --token=secret"], "train --token=..."),
+        (["env", "KEY=secret", "python3"], "env"),
+        (["runs/lr=0.1/train.sh"], "train.sh"),
+        (["lr=0.2/train.sh"], "train.sh"),
+        (["lr={}/train.sh"], "train.sh"),
+        (["./my runs lr={}/train.sh"], "train.sh"),
+        (["https_proxy=http://ann:secret@proxy.lab"], "https_proxy=..."),
+        (["HOOK=https://secret.lab"], "HOOK=..."),
+        (["train --token=secret {}"], "train --token=..."),
+    ],
+)
+def test_a_note_has_no_value_of_a_variable(command, note):
+    assert note_of(command) == note
+
+
+def test_a_program_that_the_job_will_find_keeps_its_name(tmp_path):
+    (tmp_path / "lr=0.1").mkdir()
+    (tmp_path / "lr=0.1/n=1.sh").touch()
+    assert note_of(["lr=0.1/n=1.sh"], cwd=tmp_path) == "n=1.sh"
+    assert note_of(["n=1.sh"], env={"PATH": f"{tmp_path}/lr=0.1"}) == "n=1.sh"

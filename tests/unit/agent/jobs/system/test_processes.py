@@ -1,0 +1,61 @@
+import os
+import signal
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.jobs.lifecycle.launchers import find_launchers
+from shoal.agent.jobs.system import processes, psutil_fallback
+from shoal.agent.jobs.system.process_entry import ProcessEntry
+
+
+@pytest.mark.parametrize(("system", "family"), [("linux", {-1, -2, -3}), ("darwin", {-1, -2, -4, -5})])
+def test_orphans_are_searched_for_only_where_the_keeper_does_not_adopt_them(monkeypatch, system, family):
+    orphan = ProcessEntry(parent=0, group=0, born=7, cpu_s=0, is_zombie=False)
+    everyone = {
+        -1: orphan._replace(parent=os.getpid()),
+        -2: orphan._replace(parent=-1),
+        -3: orphan._replace(parent=-1, is_zombie=True),
+        -4: orphan,  # has the claim's variable
+        -5: orphan,  # was seen earlier
+        -6: orphan._replace(born=8),  # has only the pid of a process that was seen earlier
+    }
+    monkeypatch.setattr(processes, "sys", SimpleNamespace(platform=system))
+    monkeypatch.setattr(processes, "all_processes", everyone.copy)
+    monkeypatch.setattr(processes, "under_claim", lambda _: [-4])
+    monkeypatch.setattr(processes, "proc_file", lambda *_: b"")
+    assert processes.family_of("claim", {-5: orphan, -6: orphan}).keys() == family
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("entry", [psutil_fallback.entry, processes._entry], ids=["psutil", "proc"])
+def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as child:
+        alive = entry(child.pid)
+        assert (alive.parent, alive.group, alive.is_zombie) == (os.getpid(), child.pid, False)
+        child.kill()
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        assert (entry(child.pid).born, entry(child.pid).is_zombie) == (alive.born, True)
+    assert entry(child.pid) is None
+
+
+@pytest.mark.parametrize(
+    ("files", "is_expected"),
+    [
+        ({"status": b"SigCgt:\t1"}, True),
+        ({"status": b"SigBlk:\t1"}, True),
+        ({"wchan": b"do_sigtimedwait.isra.0"}, True),
+        ({"status": b"SigBlk:\t2\nSigCgt:\t2", "wchan": b"do_wait"}, False),
+    ],
+)
+def test_a_signal_is_expected_by_a_handler_or_by_sigwait(monkeypatch, files, is_expected):
+    monkeypatch.setattr(processes, "proc_file", lambda _, name: files.get(name, b""))
+    assert processes.expects(7, signal.SIGHUP) == is_expected
+
+
+@pytest.mark.parametrize(("line", "launchers"), [(b"python /opt/bin/mamba run train", [7]), (b"python -m mamba", [])])
+def test_a_model_called_mamba_is_no_launcher(monkeypatch, line, launchers):
+    files = {"comm": b"python", "cmdline": line.replace(b" ", b"\0")}
+    monkeypatch.setattr(processes, "proc_file", lambda _, name: files.get(name, b""))
+    assert [*find_launchers({7: ProcessEntry(parent=1, group=7, born=0, cpu_s=0, is_zombie=False)})] == launchers

@@ -1,0 +1,233 @@
+"""What a queue asks the nodes for: whose turn it is, which nodes it avoids, and that passing faults pass."""
+
+import pytest
+from shoal.agent.errors import BadArgument, Refused, TryAgain
+from shoal.agent.jobs.detached.runner_messages import PrepareCopy
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted, failed
+from shoal.agent.jobs.queue import server
+from shoal.agent.jobs.queue.batch import Batch, JobId, check_log
+from shoal.agent.jobs.queue.reports import JobReports
+
+NO_DIRECTORY = failed(Refused("no directory"))
+
+
+def run(queue, node="a", code=0):
+    """Runs the task that is next for a node, and returns its id."""
+    queue.now += 1
+    queue.end(queue.start(node), code)
+    return queue.links.last(PrepareCopy).log.decode().removesuffix(".log")
+
+
+@pytest.mark.parametrize("gpus", [(1, 1, 1, 1), (1, 2, 3, 4), (1, 1, 2, 2), (1, 2, 1, 2)])
+def test_jobs_that_have_not_started_go_first_and_then_arrays_take_turns(queue, gpus):
+    queue.submit(9, gpus=gpus[0])
+    order = [run(queue), run(queue)]
+    queue.now += 60
+    for tasks, each in zip((1, 9, 1), gpus[1:], strict=True):
+        queue.submit(tasks, gpus=each)
+    order += [run(queue) for _ in range(7)]
+    assert order == ["1_0", "1_1", "2", "3_0", "4", "1_2", "3_1", "1_3", "3_2"]
+
+
+@pytest.mark.parametrize("gpus", [1, 2])
+def test_the_job_that_goes_first_has_the_age_of_the_sweep_and_no_more(queue, gpus):
+    queue.submit(9)
+    run(queue)
+    queue.now += 600
+    queue.submit(gpus=gpus)
+    assert queue.line()["2"].args["waited_s"] == 605
+    assert sorted(each.args["waited_s"] for each in queue.line().values())[:-1] in ([], [0])
+
+
+def test_a_retry_avoids_the_nodes_where_it_has_failed_and_keeps_no_other_task_from_them(queue):
+    queue.submit(3, retries=3)
+    run(queue, "a", 1)
+    assert queue.avoided() == {"1_0": ["a"], "1_1": []}
+    assert run(queue, "b", 1) == "1_0"
+    queue.restart()
+    queue.dispatcher.plan()
+    assert queue.avoided() == {"1_0": ["a", "b"], "1_1": []}
+
+
+def test_the_retry_of_a_single_job_keeps_no_other_job_from_its_node(queue):
+    queue.submit(retries=1)
+    queue.submit()
+    run(queue, "a", 1)
+    queue.dispatcher.tick()
+    assert queue.avoided() == {"1": ["a"], "2": []}
+
+
+@pytest.mark.parametrize("are_others_down", [False, True])
+def test_a_retry_goes_anywhere_if_no_other_node_fits(queue, are_others_down):
+    queue.submit(retries=1)
+    run(queue, "a", 1)
+    if are_others_down:
+        queue.line()["1"].has_no_open_node = True
+        queue.dispatcher.tick()
+    else:
+        queue.refuse("1")
+    assert queue.avoided() == {"1": []}
+
+
+def test_two_requests_of_one_job_do_not_pass_its_limit_of_running_tasks(queue):
+    queue.submit(3, retries=1, max_running=1)
+    run(queue, "a", 1)
+    queue.start("a")
+    assert queue.line() == {}
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_node_where_tasks_fail_at_once_is_left_out_for_that_job_alone(queue, has_ended):
+    queue.submit(20)
+    key = queue.start("a")
+    if has_ended:
+        queue.end(key, 0)
+    for _ in range(3):
+        run(queue, "b", 127)
+    assert "b is left out: 3 tasks in a row failed there at once, with exit code 127" in queue.tasks("reason")[-1][0]
+    queue.submit()
+    assert queue.avoided() == {"2": [], "1_4": ["b"]}
+    run(queue, "b")
+    for seconds in (300, 600):
+        queue.wait(seconds - 10)
+        assert list(queue.avoided().values()) == [["b"]]
+        queue.wait(10)
+        run(queue, "b", 127)
+    queue.dispatcher.start_afresh("", 1)
+    queue.dispatcher.plan()
+    assert list(queue.avoided().values()) == [[]]
+
+
+def test_no_node_is_left_out_if_the_job_fails_everywhere(queue):
+    queue.submit(20)
+    run(queue, "a")
+    for node in "bbbaaa":
+        run(queue, node, 1)
+    assert queue.avoided() == {"1_7": []}
+
+
+def test_failures_after_which_a_node_succeeds_were_the_tasks_own(queue):
+    queue.submit(20)
+    for node, code in zip("abbbaaa", (0, 1, 1, 1, 1, 1, 0), strict=True):
+        run(queue, node, code)
+    assert queue.avoided() == {"1_7": []}
+
+
+def test_slow_failures_do_not_count_against_a_node(queue):
+    queue.submit(20)
+    run(queue, "a")
+    for _ in range(5):
+        queue.hear(queue.start("b"), started=CopyStarted(at=queue.now), ended=CopyEnded(code=1, wall_ms=60_000))
+    assert queue.avoided() == {"1_6": []}
+
+
+def without_directory(queue, seconds):
+    """Plays two nodes that lack the directory of every job."""
+    for _ in range(seconds):
+        for node in "ab":
+            if any(node not in avoid for avoid in queue.avoided().values()):
+                queue.hear(queue.prepare(node), node, ended=NO_DIRECTORY)
+        for task in list(queue.line()):
+            queue.refuse(task)
+        queue.wait(1)
+
+
+def test_the_directory_of_a_job_that_has_run_may_be_away_for_two_minutes_each_time(queue):
+    queue.submit(4)
+    for _ in range(2):
+        run(queue)
+        without_directory(queue, 120)
+        assert "failed" not in queue.states()
+        queue.wait(15)
+    without_directory(queue, 20)
+    assert queue.states() == ["done", "done", "failed", "failed"]
+
+
+def test_a_long_outage_of_the_directory_fails_each_waiting_job_only_after_its_own_try(queue):
+    for _ in range(3):
+        queue.submit()
+    queue.now += 600
+    without_directory(queue, 120)
+    assert queue.states() == ["waiting"] * 3
+    without_directory(queue, 20)
+    tried = {each.log for each in queue.links.sent if isinstance(each, PrepareCopy)}
+    assert (queue.states(), tried) == (["failed"] * 3, {b"1.log", b"2.log", b"3.log"})
+
+
+def test_a_job_does_not_fail_for_the_files_of_another(queue):
+    queue.submit()
+    queue.submit()
+    queue.hear(queue.prepare(), ended=NO_DIRECTORY)
+    queue.dispatcher.cancel(JobId(job=1))
+    queue.dispatcher.plan()
+    queue.refuse("2")
+    assert (queue.states(), queue.avoided()) == (["cancelled", "waiting"], {"2": []})
+
+
+def test_a_job_whose_start_always_fails_lets_the_next_one_go_first(queue):
+    queue.submit()
+    queue.submit()
+    for _ in range(5):
+        assert list(queue.line()) == ["1"]
+        queue.hear(queue.prepare(), ended=failed(TryAgain("the log does not answer"), skip=True))
+        queue.wait(60)
+    assert (run(queue), queue.states()) == ("2", ["waiting", "done"])
+
+
+def test_a_task_that_no_link_could_carry_fails_alone(queue, spec):
+    batch = Batch(spec=spec.but(arguments=[b"echo", b"{}" * 200]), is_array=True)
+    queue.store.add(batch, [b"x" * 100_000, b"short"], "token", queue.now)
+    queue.dispatcher.plan()
+    queue.dispatcher.granted(first := queue.line()["1_0"], queue._grant("a"))
+    queue.dispatcher.plan()
+    run(queue)
+    assert (queue.states(), first.is_closed) == (["failed", "done"], True)
+    assert "cannot be sent to a node" in queue.tasks("reason")[0][0]
+
+
+def test_a_job_whose_definition_is_damaged_fails_alone(queue, spec):
+    queue.store.add(Batch(spec=spec), [0], "token", queue.now)
+    queue.store._database.execute("UPDATE definitions SET batch = x'80'")
+    queue.submit()
+    queue.dispatcher.tick()
+    run(queue)
+    assert queue.states() == ["failed", "done"]
+
+
+@pytest.mark.parametrize("damage", ["x'80'", "x'c1'", "x'81a47370656305'"], ids=["empty", "no msgpack", "wrong type"])
+def test_a_queue_starts_lists_and_goes_on_although_its_newest_job_is_damaged_while_it_runs(queue, damage):
+    queue.submit()
+    queue.submit(2, retries=1)
+    keys = queue.start(), queue.start()
+    queue.store._database.execute(f"UPDATE definitions SET batch = {damage} WHERE job = 2")
+    queue.restart()
+    assert server._first_login(queue.store).directory == b"/work"
+    queue.dispatcher.tick()
+    queue.end(keys[1], 1)
+    queue.end(keys[0], 0)
+    page = JobReports(queue.store, queue.dispatcher, queue.now).page(queue.store.tasks(None, 9), is_last=True)
+    assert [task["state"] for task in page["tasks"]] == ["done", "failed", "failed"]
+    assert "its definition cannot be read" in page["tasks"][2]["reason"]
+
+
+def test_a_log_that_no_file_can_be_named_is_refused():
+    with pytest.raises(BadArgument, match="the limit is 4095"):
+        check_log(b"logs/" * 4000)
+
+
+def test_a_pause_ends_although_the_wall_clock_is_set_back(queue):
+    queue.submit()
+    queue.refuse("1", verdict="")
+    assert queue.line() == {}
+    queue.step = -3600
+    queue.wait(2)
+    assert list(queue.line()) == ["1"]
+
+
+def test_a_waiting_job_does_not_blame_a_node_that_it_excludes(queue):
+    queue.links.down |= {"a": "no login at a", "b": "no login at b"}
+    queue.submit()
+    queue.line()["1"].ruled_out = frozenset({"a"})
+    assert queue.tasks("reason") == [("waiting; no login at b",)]
+    queue.refuse("1")
+    assert queue.tasks("reason") == [("no login at b",)]

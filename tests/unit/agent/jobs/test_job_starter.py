@@ -1,0 +1,100 @@
+"""The tries of exec, with a fake agent and fake copies: a node's fault never uses up a job."""
+
+import contextlib
+
+import pytest
+from shoal.agent.client.claim import NotReserved
+from shoal.agent.errors import NoMatch, Refused, Unreachable
+from shoal.agent.jobs.attached import job_starter
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, EndCopy, StartCopy, failed
+
+NO_LOGIN, NO_DIRECTORY = failed(Unreachable("no login"), skip=True), failed(Refused("no directory"))
+FOREIGN = failed(Refused("not built for it")).but(is_foreign=True)
+
+
+class Cluster(job_starter.JobObserver):
+    """Grants the first nodes that are not avoided. `faults`: the ends of a node's next copies, before any is ready."""
+
+    def __init__(self, grant, **faults):
+        self._grant, self._faults = grant, faults
+        self.now, self.requests, self.started, self.told = 0.0, [], [], []
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def skipped(self, reason):
+        self.told.append(reason)
+
+    def wait_in_line(self, args, on_wait):
+        self.requests.append(args)
+        free = [node for node in self._faults if node not in args.get("options", {}).get("avoid", ())]
+        if len(free) < args.get("copies", 1):
+            raise NotReserved.of({"verdict": "infeasible"})
+        return contextlib.ExitStack(), self._grant(*free[: args.get("copies", 1)])
+
+    def make_copy(self, spec, launch, claim, inbox, rank):
+        cluster = self
+
+        class Copy:
+            def send(self, message):
+                cluster.started += [claim["name"]] * isinstance(message, StartCopy)
+                if isinstance(message, StartCopy | EndCopy):
+                    inbox.post(self, CopyEnded(code=0))
+
+            def close(self):
+                pass
+
+        faults = self._faults[claim["name"]]
+        if FOREIGN in faults and not spec.terms.skips_foreign:
+            faults = []
+        inbox.post(copy := Copy(), faults.pop(0) if faults else CopyReady())
+        return copy
+
+
+@pytest.fixture
+def run(spec, grant, monkeypatch):
+    def run(wait, copies=None, **faults):
+        cluster = Cluster(grant, **faults)
+        monkeypatch.setattr(job_starter, "time", cluster)
+        job = spec.but(request={"copies": copies}) if copies else spec
+        assert job_starter.JobTries(cluster, job, wait, cluster).run(cluster.make_copy).code == 0
+        return cluster
+
+    return run
+
+
+@pytest.mark.parametrize("fault", [NO_LOGIN, NO_DIRECTORY, FOREIGN])
+def test_the_next_node_gets_the_job(run, fault):
+    cluster = run(0, a=[fault], b=[])
+    assert (cluster.started, cluster.told) == (["b"], [fault.text])
+
+
+def test_a_waiter_tries_its_only_node_again_with_longer_pauses_and_keeps_its_age(run):
+    cluster = run(3600, a=[NO_LOGIN] * 3)
+    assert (cluster.started, cluster.told, cluster.now) == (["a"], ["no login"], 2 + 4 + 8)
+    assert cluster.requests[-1]["waited_s"] == 14
+
+
+@pytest.mark.parametrize("wait", [0, 5])
+def test_without_time_left_the_skipped_nodes_are_named(run, wait):
+    with pytest.raises(NoMatch, match="skipped: a"):
+        run(wait, a=[NO_LOGIN] * 9)
+
+
+def test_a_job_fails_only_if_every_node_lacks_its_directory(run):
+    with pytest.raises(Refused, match="no directory"):
+        run(3600, a=[NO_DIRECTORY], b=[NO_DIRECTORY])
+    assert run(3600, a=[NO_DIRECTORY] * 9, b=[NO_LOGIN]).started == ["b"]
+
+
+def test_no_copy_starts_in_a_try_in_which_another_cannot(run):
+    assert run(0, copies=2, a=[], b=[NO_LOGIN], c=[]).started == ["a", "c"]
+
+
+@pytest.mark.parametrize("wait", [0, 3600])
+def test_a_program_that_no_node_can_run_starts_at_once_for_its_exit_code(run, wait):
+    cluster = run(wait, a=[NO_DIRECTORY] * 9, b=[FOREIGN] * 9)
+    assert (cluster.started, cluster.now) == (["b"], 0)

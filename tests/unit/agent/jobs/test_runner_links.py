@@ -1,0 +1,173 @@
+"""When a queue logs in again. No login is made: the tests end each one themselves."""
+
+from types import SimpleNamespace
+
+import pytest
+from shoal.agent.jobs import submitting
+from shoal.agent.jobs.queue import runner_links
+from shoal.agent.jobs.queue.client_messages import OpenLinks
+from shoal.agent.jobs.queue.request_handler import OpenRequest, QueueAnswers
+from shoal.agent.jobs.system.ssh import SshCaller
+
+DENIED = "Permission denied (publickey)."
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(runner_links, "time", clock)
+    monkeypatch.setattr(runner_links, "in_thread", lambda _work: None)
+    return clock
+
+
+def logins(made, clock, reason, seconds, **how):
+    """Returns the times of the logins at a node that is wanted each second, and that fails each for this reason."""
+    times = []
+    for _ in range(seconds):
+        made.want("a", "alpha", **how)
+        if made.is_opening():
+            times.append(clock.now)
+            made.take(made._nodes["a"].opening, runner_links.LinkEnded(reason=reason))
+        clock.now += 1
+    return times
+
+
+@pytest.fixture
+def fresh(clock):
+    return runner_links.RunnerLinks(None, "", "", SshCaller(variables={}, directory=b"/"))
+
+
+@pytest.fixture
+def denied(fresh, clock):
+    """Links whose key a node has refused so often that the next login is minutes away."""
+    logins(fresh, clock, DENIED, 400)
+    return fresh
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        DENIED,
+        "Received disconnect from 10.0.0.2 port 22:2: Too many authentication failures",
+        "Host key verification failed.",
+        "Connection closed by 10.0.0.2 port 22",
+    ],
+)
+def test_each_kind_of_refusal_backs_off_to_the_long_pause(fresh, clock, reason):
+    assert logins(fresh, clock, reason, 1600) == [0, 5, 45, 345, 945, 1545]
+
+
+def test_a_node_that_is_down_is_tried_often(fresh, clock):
+    assert logins(fresh, clock, "ssh: connect to host alpha port 22: Connection refused", 50) == [
+        0,
+        1,
+        3,
+        7,
+        15,
+        30,
+        45,
+    ]
+
+
+def test_a_command_tries_a_refused_key_at_once_but_a_loop_of_commands_does_not(denied, clock):
+    assert logins(denied, clock, DENIED, 200, patience=0.0) == [400, 520]
+
+
+def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_path):
+    def logs_in_after(variables):
+        denied.take_login(SshCaller(variables=variables, directory=b"/"))
+        denied.tick(None)
+        return denied.is_opening()
+
+    keys = {runner_links.KEYS_VARIABLE: bytes(tmp_path / "agent")}
+    assert not logs_in_after({})
+    assert not logs_in_after(keys)
+    (tmp_path / "agent").touch()
+    assert logs_in_after(keys)
+    denied.take(denied._nodes["a"].opening, runner_links.LinkEnded(reason="Permission denied (publickey)."))
+    assert not logs_in_after(keys)
+
+
+@pytest.mark.parametrize(
+    ("problem", "blames_ssh"),
+    [
+        (f"cannot start shoal on alpha: {DENIED}", True),
+        ("alpha is dead", False),
+        ("alpha is not in the cluster", False),
+    ],
+)
+def test_ssh_is_not_blamed_for_a_node_that_was_down(monkeypatch, problem, blames_ssh):
+    monkeypatch.setattr(submitting, "_nodes_for", lambda *_: {"a": "alpha"})
+    queue = SimpleNamespace(warnings=list, ask=lambda _: {"open": 0, "problems": [problem], "warnings": []})
+    told = submitting.log_in(None, queue, {})
+    assert problem in told
+    assert ("without a prompt" in told[-1]) == blames_ssh
+
+
+class OldRunner:
+    """A node with an open link to a runner of 0.4.0, whose agent now has 0.5.0."""
+
+    def __init__(self, warning="", agent_at_login="0.4.0"):
+        self._sent, inbox = [], SimpleNamespace(post=lambda *_: None)
+        self.links = runner_links.RunnerLinks(inbox, "", "", SshCaller(variables={}, directory=b"/"))
+        self.links.want("a", "alpha")
+        self.links._nodes["a"].opening.far_end.agent_release = agent_at_login
+        self.end_login(runner_links.RunnerOpened(warning=warning))
+
+    def end_login(self, message):
+        session = self.links._nodes["a"].opening
+        session.writer = SimpleNamespace(send=self._sent.append)
+        self.links.take(session, message)
+
+    def gets(self, *features):
+        self._sent.clear()
+        order = runner_links.PrepareCopy(key="k", launch=None, terms=None, variables={}, is_local=False, log=b"")
+        self.links.send("a", order.but(features=features, agent_release="0.5.0"))
+        return bool(self._sent)
+
+
+def test_jobs_wait_for_the_new_runner_of_an_upgraded_node(clock):
+    node = OldRunner()
+    assert [node.gets(), node.gets()] == [False, False]
+    node.end_login(runner_links.RunnerOpened(release="0.5.0"))
+    assert (node.gets("serving"), node.links.is_opening()) == (True, False)
+
+
+@pytest.mark.parametrize("outcome", [runner_links.LinkEnded(reason=DENIED), runner_links.RunnerOpened(release="0.4.0")])
+def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outcome):
+    node = OldRunner()
+    node.gets()
+    node.end_login(outcome)
+    assert (node.gets(), node.links.is_opening(), node.gets("serving")) == (True, False, False)
+
+
+@pytest.mark.parametrize("agent", ["0.5.0", "0.6.0"])  # an agent may ask for a runner that is older than itself
+def test_a_runner_that_was_older_than_its_agent_at_the_login_gets_the_first_job_at_once(clock, agent):
+    node = OldRunner(agent_at_login=agent)
+    assert (node.gets(), node.links.is_opening()) == (True, False)
+
+
+def test_a_runner_whose_jobs_would_end_with_it_is_not_renewed_without_need(clock):
+    node = OldRunner(warning="systemd ends your processes at logout")
+    assert (node.gets(), node.links.is_opening()) == (True, False)
+
+
+def test_a_node_that_was_absent_is_tried_again_before_a_command_is_told_so(fresh):
+    absent = runner_links.LinkEnded(reason="alpha is not in the cluster", is_unknown=True)
+    fresh.want("a", "alpha")
+    fresh.take(fresh._nodes["a"].opening, absent)
+    answers, call = QueueAnswers(None, None, fresh, None, None), OpenRequest(OpenLinks(nodes={"a": "alpha"}), None)
+    assert answers.answer(call) is None
+    call.began -= 60  # the login is slow
+    assert answers.answer(call)["problems"] == []
+    fresh.take(fresh._nodes["a"].opening, absent)
+    assert answers.answer(call)["problems"] == [absent.reason]
+
+
+@pytest.mark.parametrize("insists", [False, True])
+def test_a_person_who_has_mended_ssh_gets_a_new_login_and_not_the_old_failure(denied, clock, insists):
+    logins(denied, clock, DENIED, 1, patience=0.0)  # the earlier supervisor has used up the one try of commands
+    answers = QueueAnswers(None, None, denied, None, None)
+    call = OpenRequest(OpenLinks(nodes={"a": "alpha"}, insists=insists), None)
+    answer = answers.answer(call)
+    assert (answer and answer["problems"], denied.is_opening()) == ((None, True) if insists else ([DENIED], False))
