@@ -19,15 +19,15 @@ from ..client import requests
 from ..client.value_warnings import log_once, value_warnings
 from ..errors import ShoalError
 from ..jobs import (
-    AGENT_SECONDS,
-    Batch,
+    AGENT_TIMEOUT_SECONDS,
+    BatchJob,
     Job,
     JobClient,
-    check_request,
-    hand_in,
-    host_of,
-    job_options,
-    job_spec,
+    build_job_spec,
+    host_of_address,
+    parse_job_options,
+    submit_batch,
+    validate_request,
 )
 
 if TYPE_CHECKING:
@@ -47,10 +47,12 @@ _log = logging.getLogger("distributed.deploy.shoal")
 class _WorkerJob(ProcessInterface):
     """One worker. `batch` lacks the last arguments of its command. `options`: those of Dask's `Nanny`."""
 
-    def __init__(self, scheduler: str, *, batch: Batch, **options: Any) -> None:
+    def __init__(self, scheduler: str, *, batch: BatchJob, **options: Any) -> None:
         super().__init__()  # pyright: ignore[reportUnknownMemberType]
         words = (scheduler, "--spec", json.dumps({"cls": "distributed.Nanny", "opts": options}))
-        self._batch = batch.but(spec=batch.spec.but(arguments=[*batch.spec.arguments, *map(os.fsencode, words)]))
+        self._batch = batch.replace(
+            spec=batch.spec.replace(arguments=[*batch.spec.arguments, *map(os.fsencode, words)])
+        )
         self._watch: asyncio.Task[None] | None = None
         self.job: Job | None = None
 
@@ -60,8 +62,8 @@ class _WorkerJob(ProcessInterface):
         await super().start()
 
     def _submit(self) -> Job:
-        with JobClient(None, AGENT_SECONDS) as agent:
-            return hand_in(agent, self._batch, None)
+        with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
+            return submit_batch(agent, self._batch, None)
 
     async def _report_failure(self, job: Job) -> None:
         """Dask would wait for ever, and silently, for a worker that fails before it connects."""
@@ -123,16 +125,16 @@ class ShoalCluster(SpecCluster):
         **demand: Unpack[DemandKeywords],
     ) -> None:
         keys = security if isinstance(security, Security) else Security.temporary() if security else Security()  # pyright: ignore[reportUnknownMemberType]
-        worker = job_options(
+        worker = parse_job_options(
             [sys.executable, "-m", "distributed.cli.dask_spec"],
             env=os.environ | _variables_of(keys), name=name, time=time, ttl=ttl,
             require=require, requirement=requirement, node=node, avoid=avoid, **requests.demand(demand),
         )  # fmt: skip
-        with JobClient(None, AGENT_SECONDS) as agent:
-            spec = job_spec(agent, worker)
+        with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
+            spec = build_job_spec(agent, worker)
             log_once(value_warnings(agent, spec.request, typed=worker.require))
-            check_request(agent, batch := Batch(spec=spec))
-            host = host_of(agent.call("show", {})["node"]["addr"])
+            validate_request(agent, batch := BatchJob(spec=spec))
+            host = host_of_address(agent.call("show", {})["node"]["addr"])
         options: dict[str, Any] = {
             "nthreads": max(1, thousandths(spec.request.get("cpus", 1)) // 1000),
             "death_timeout": _DEATH_SECONDS,

@@ -31,7 +31,7 @@ except ModuleNotFoundError as _error:
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from ..jobs import Job, JobQueues
+    from ..jobs import Job, QueueFinder
 
 __all__ = ["ShoalExecutor"]
 
@@ -54,13 +54,13 @@ _QUEUE = "SHOAL_SUBMITIT_QUEUE"
 
 
 @functools.cache
-def _queues(node: str, _thread: int) -> JobQueues:
+def _queues(node: str, _thread: int) -> QueueFinder:
     """The queue of another node is an ssh connection. So the jobs of a thread share it."""
-    from ..jobs import JobClient, JobQueues
+    from ..jobs import JobClient, QueueFinder
 
     with JobClient(None) as agent:
-        queues = JobQueues(agent)
-        queues.all_at(node)  # now they need the agent no more
+        queues = QueueFinder(agent)
+        queues.all_queues_at(node)  # now they need the agent no more
     return queues
 
 
@@ -69,7 +69,7 @@ def _job(job_id: str) -> Generator[Job]:
     from ..jobs import Job
 
     job = Job(job_id)
-    job._known = _queues(job_id.partition("@")[2], threading.get_ident()).of(job._target)
+    job._known = _queues(job_id.partition("@")[2], threading.get_ident()).queue_of_job(job._target)
     try:
         yield job
     except (Unreachable, KeyboardInterrupt):  # the connection is lost, or in the middle of an answer
@@ -227,14 +227,14 @@ class ShoalExecutor(core.Executor):
     def _submit(self, staging: Path, count: int, retries: int) -> tuple[str, str, int]:
         """Returns the job's number, the node of its queue, and the number of copies of each task."""
         from ..client.value_warnings import log_once, value_warnings
-        from ..jobs import AGENT_SECONDS, Batch, JobClient, hand_in, job_options, job_spec
+        from ..jobs import AGENT_TIMEOUT_SECONDS, BatchJob, JobClient, build_job_spec, parse_job_options, submit_batch
 
         get, request = self.parameters.get, _request(self.parameters)
-        with JobClient(None, AGENT_SECONDS) as agent:
+        with JobClient(None, AGENT_TIMEOUT_SECONDS) as agent:
             node = agent.show().name
             # Not arguments, in which `{}` would stand for the index.
             own = {"SUBMITIT_EXECUTOR": self.name(), "SUBMITIT_FOLDER": str(self.folder), _QUEUE: node}
-            options = job_options(
+            options = parse_job_options(
                 [self.python, "-u", "-m", __name__, staging.name],
                 name=get("name") or "submitit",
                 time=(get("timeout_min") or 0) * 60 or None,
@@ -243,14 +243,14 @@ class ShoalExecutor(core.Executor):
                 env=os.environ | own,
                 **request,
             )
-            spec = job_spec(agent, options)
+            spec = build_job_spec(agent, options)
             log_once(value_warnings(agent, spec.request, typed=options.require))
             job_id = f"{{job}}{'_{task}' * (count > 1)}@{_escaped(node)}"
             paths = utils.JobPaths(_escaped(str(self.folder)), job_id, "{rank}")  # pyright: ignore[reportArgumentType]
-            batch = Batch(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)
+            batch = BatchJob(spec=spec, max_running=get("max_running") or 0, retries=retries, retries_failures=False)
             errors = b"" if get("stderr_to_stdout") else os.fsencode(paths.stderr)
-            batch = batch.but(log=os.fsencode(paths.stdout), error_log=errors)
-            return hand_in(agent, batch, [*range(count)] if count > 1 else None).id, node, request.get("copies", 1)
+            batch = batch.replace(log=os.fsencode(paths.stdout), error_log=errors)
+            return submit_batch(agent, batch, [*range(count)] if count > 1 else None).id, node, request.get("copies", 1)
 
 
 def _request(parameters: dict[str, Any]) -> dict[str, Any]:

@@ -11,10 +11,10 @@ from collections.abc import Callable, Generator, Mapping
 from ..client import requests
 from ..errors import BadArgument, Refused, TryAgain
 from .claiming.agent_client import JobClient
-from .lifecycle.worker import PublishedWorker, instance_at
+from .lifecycle.worker import PublishedWorker, instance_name_for_port
 from .model.options import JobOptions
 from .model.spec import JobTerms
-from .preparing.build_spec import worker_terms
+from .preparing.build_spec import validated_worker_terms
 
 # Seconds for which an earlier publication of the same port may still be listed after its end.
 _LEAVING_SECONDS = 2.0
@@ -25,23 +25,25 @@ _LISTING_SECONDS = 15.0
 class PublishedServer:
     """A server during the block of `publish`."""
 
-    def __init__(self, worker: PublishedWorker, news: threading.Condition) -> None:
-        self._worker, self._news = worker, news
+    def __init__(self, worker: PublishedWorker, changed: threading.Condition) -> None:
+        self._worker, self._news = worker, changed
 
     def wait(self, timeout: float | str | None = None) -> bool:
         """Waits until the worker is ready. Returns False after the timeout."""
         with self._news:
-            return self._news.wait_for(lambda: self._worker.listing.is_ready, requests.duration(timeout, "timeout"))
+            return self._news.wait_for(
+                lambda: self._worker.publications.is_ready, requests.duration(timeout, "timeout")
+            )
 
 
-def server_terms(
+def validated_server_terms(
     name: str, port: int | None, health: str | None, labels: Mapping[str, object] | None = None
 ) -> JobTerms:
     """Checks the arguments of `publish`. Raises BadArgument."""
     if port is None:
         raise BadArgument("the server's port is missing", hint="give it with --port N", path="port")
-    return JobTerms().but(
-        **worker_terms(JobOptions(command=(), publish=name or "", port=port, health=health, labels=labels))
+    return JobTerms().replace(
+        **validated_worker_terms(JobOptions(command=(), publish=name or "", port=port, health=health, labels=labels))
     )
 
 
@@ -64,7 +66,7 @@ def publish(  # noqa: PLR0913 - the options of the command
     Raises:
         Refused: this port is already published under the name, or the node has too many workers.
     """
-    terms, news = server_terms(name, port, health, labels), threading.Condition()
+    terms, news = validated_server_terms(name, port, health, labels), threading.Condition()
 
     def changed() -> None:
         with news:
@@ -76,23 +78,23 @@ def publish(  # noqa: PLR0913 - the options of the command
                 report(text)
 
     with JobClient(socket_path) as agent:
-        _refuse_double(agent, name, port)
+        _check_not_yet_published(agent, name, port)
         worker = PublishedWorker(agent, terms, "", changed, tell)
         try:
             with news:
-                if not news.wait_for(lambda: worker.listing.is_listed or worker.failure, _LISTING_SECONDS):
+                if not news.wait_for(lambda: worker.publications.is_listed or worker.failure, _LISTING_SECONDS):
                     raise TryAgain(f"cannot publish {name}: this node has no address, or its agent does not answer")
             if worker.failure:
                 raise Refused(worker.failure)
-            worker.started(port, knows_port=True)
+            worker.start_health_checks(port, knows_port=True)
             yield PublishedServer(worker, news)
         finally:
             worker.withdraw()
 
 
-def _refuse_double(agent: JobClient, name: str, port: int) -> None:
+def _check_not_yet_published(agent: JobClient, name: str, port: int) -> None:
     """The agent would take a second publisher for another edition of the first."""
-    own, until = (agent.hello()["node_id"], instance_at(port)), time.monotonic() + _LEAVING_SECONDS
+    own, until = (agent.hello()["node_id"], instance_name_for_port(port)), time.monotonic() + _LEAVING_SECONDS
     while any((each.node_id, each.instance) == own and each.state != "suspect" for each in agent.workers(name)):
         if time.monotonic() > until:
             raise Refused(f"port {port} of this node is already published as {name}")

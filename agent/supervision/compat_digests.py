@@ -25,7 +25,7 @@ def with_stable_requirement_texts(job: JobOptions, require: object, options: obj
             preference = rules["prefer"][at]
             text = _stable_requirement_text(preference["requirement"], _get_key_or_attribute(given, "requirement"))
             rules["prefer"][at] = {**preference, "requirement": text}
-    return job.but(require=_stable_requirement_text(job.require, require), rules=rules)
+    return job.replace(require=_stable_requirement_text(job.require, require), rules=rules)
 
 
 def with_preferences_as_list(options: Any) -> Any:

@@ -7,7 +7,7 @@ import sys
 import psutil
 from releases import PACKAGES, ROOT, TODAY, assert_loads, unpacked
 from shoal.agent.jobs.queue.client_messages import ListJobs, QueueCall
-from shoal.agent.jobs.queue.files import connect, is_listening, pid_at
+from shoal.agent.jobs.queue.files import connect_to_queue, is_queue_listening, peer_pid
 from shoal.agent.jobs.system import events
 
 from tests.system.conftest import PATIENCE, environment, wait_until
@@ -58,11 +58,11 @@ class Installation:
 
     def queue_release(self, agent):
         """Asks the queue without a client, which would replace it. Release 0.3 passes for 0.4."""
-        with connect(self._store(agent)) as connection:
-            events.send(connection.fileno(), QueueCall(request=ListJobs(limit=1).to_map()))
-            return next(events.messages(connection.fileno())).release
+        with connect_to_queue(self._store(agent)) as connection:
+            events.send_message(connection.fileno(), QueueCall(request=ListJobs(limit=1).to_map()))
+            return next(events.read_messages(connection.fileno())).release
 
     def end_queue(self, agent):
-        with connect(self._store(agent)) as connection:
-            psutil.Process(pid_at(connection)).terminate()
-        wait_until(lambda: not is_listening(self._store(agent)), "the end of the queue")
+        with connect_to_queue(self._store(agent)) as connection:
+            psutil.Process(peer_pid(connection)).terminate()
+        wait_until(lambda: not is_queue_listening(self._store(agent)), "the end of the queue")

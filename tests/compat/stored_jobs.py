@@ -48,9 +48,8 @@ FIXED = ((("--publish", "fixed", *_TERMS, "--after", "6", *SERVE), "waiting"),)
 # Job 12, of a release that has turns: a waiting on-demand worker, as its supervisor submits it after a failed load.
 _TAKE_TURNS = """
 import sys
-from shoal.agent.jobs.claiming.agent_client import JobClient
-from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.supervision.command import WorkerCommand
+# Releases define JobClient and JobOptions in different modules, but this one imports both.
+from shoal.agent.supervision.command import JobClient, JobOptions, WorkerCommand
 
 options = JobOptions(command=("sh", "-c", "touch turn", "{port}"), gpus=1, publish="model")
 WorkerCommand(JobClient(sys.argv[1]), options, (), print, idle_seconds=60).start(None, "", {"shoal.alone": True})

@@ -19,8 +19,8 @@ from ...client.client import Client
 from ...client.values import Node
 from ...errors import ShoalError
 from ...jobs.detached import state_dirs
-from ...jobs.model.spec import host_of
-from ...jobs.queue.remote_process import login_failure
+from ...jobs.model.spec import host_of_address
+from ...jobs.queue.remote_process import probe_login
 from ...jobs.system import ssh
 from .. import output
 
@@ -49,9 +49,9 @@ def check_logins(shoal: Client, *, insists: bool) -> Iterator[tuple[str, str, st
 
 def _why_needless(nodes: Sequence[Node]) -> str:
     """Returns why this user probably starts no job by ssh, or "". Such a login would only alarm an administrator."""
-    if os.environ.get(ssh.VARIABLE):
+    if os.environ.get(ssh.PROGRAM_VARIABLE):
         return ""
-    if all(node.addr.startswith("127.") or host_of(node.addr) == "::1" for node in nodes):
+    if all(node.addr.startswith("127.") or host_of_address(node.addr) == "::1" for node in nodes):
         return "all nodes are on this machine"
     if os.geteuid() == 0:
         return "you are root"
@@ -61,7 +61,7 @@ def _why_needless(nodes: Sequence[Node]) -> str:
 
 
 def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator[tuple[str, str, str]]:
-    ssh.program(os.environb)  # a missing ssh is one finding, and not one for each node
+    ssh.client_command(os.environb)  # a missing ssh is one finding, and not one for each node
     deadline, tried, reached = time.monotonic() + _SECONDS, 0, 0
     with contextlib.suppress(OSError):
         refusal.unlink()
@@ -71,14 +71,14 @@ def _try_logins(shoal: Client, nodes: Sequence[Node], refusal: Path) -> Iterator
         if not _takes_jobs(shoal, node):
             continue
         tried += 1
-        failure = login_failure(shoal, node, dict(os.environb), _SECONDS)
+        failure = probe_login(shoal, node, dict(os.environb), _SECONDS)
         if not failure:
             reached += 1
             continue
         yield "warning", failure, _next_step(node, failure)
-        if ssh.is_refusal(failure):
+        if ssh.is_login_denied(failure):
             with contextlib.suppress(OSError, ShoalError):
-                state_dirs.make_private(str(refusal.parent))
+                state_dirs.make_private_directory(str(refusal.parent))
                 refusal.write_text(failure, encoding="utf-8")
             break
     if not tried:

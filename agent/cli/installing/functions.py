@@ -21,8 +21,8 @@ from ....capabilities.values.errors import ValueRefused
 from ...client import requests
 from ...client.placement_rules import check_for_workers, read_rules, rules_in
 from ...errors import BadArgument, DeadlinePassed, ShoalError
-from ...jobs.model.options import job_options, listed
-from ...jobs.system.ssh import own_command
+from ...jobs.model.options import as_list, parse_job_options
+from ...jobs.system.ssh import shoal_command_line
 from ..command import command_of
 from ..parser import REPEATABLE
 
@@ -111,7 +111,7 @@ def command_line(kind: str, names: Sequence[str], action: str, options: Mapping[
         raise BadArgument(f"argument {stray}: an installed service cannot have it", hint=hint, path=stray)
     if "requirement" in given:
         given["require"] = requests.requirement_text(given.pop("requirement"))
-    command = job_options(given.pop("command", ())).command if kind == "supervise" else ()
+    command = parse_job_options(given.pop("command", ())).command if kind == "supervise" else ()
     rules = _rule_flags(given.pop("options", None)) if kind == "supervise" else ()
     return [*words, *_flags(kind, given), *rules, *(["--", *command] if command else [])]
 
@@ -135,7 +135,7 @@ def _flags(kind: str, given: Mapping[str, Any]) -> list[str]:
         if actions[flag].nargs == 0:
             words += [flag] if value else []
             continue
-        values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else listed(value)
+        values = [f"{name}={count}" for name, count in value.items()] if hasattr(value, "items") else as_list(value)
         # Reject several values for an option that cannot be repeated, because the parser would keep only the last one.
         if len(values) > 1 and not isinstance(actions[flag], REPEATABLE):
             raise BadArgument(f"argument {keyword}: expected one text or number, got {given[keyword]!r}", path=keyword)
@@ -158,7 +158,7 @@ def _run(
     env: Mapping[str, str] | None = None,
     seconds: float | None = None,
 ) -> None:
-    argv = own_command(*words)
+    argv = shoal_command_line(*words)
     if sys.flags.ignore_environment:
         argv.insert(1, "-E")
     try:

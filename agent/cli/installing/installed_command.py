@@ -13,13 +13,13 @@ from types import UnionType
 from typing import Any, get_args, get_origin
 
 from ...errors import BadConfiguration, BadFrame
-from ...jobs.model.plain import Plain
+from ...jobs.model.plain import PlainValue
 
 FORMAT = 1
 _JSON_NAMES = {str: "text in quotes", int: "a whole number", bool: "true or false", list: "a list", dict: "an object"}
 
 
-class CommandRevision(Plain):
+class CommandRevision(PlainValue):
     """Identifies one version of an installed `supervise` command.
 
     The revision is stored with the command, so that a reboot cannot bring back an older version of the command.
@@ -32,7 +32,7 @@ class CommandRevision(Plain):
     needs_proof: bool = False
 
 
-class InstalledCommand(Plain):
+class InstalledCommand(PlainValue):
     """One installed command, with the directory and environment in which it was installed.
 
     `words` are the command's arguments after `shoal`. `token` is a value that is unique to each run of `--install`.
@@ -50,7 +50,7 @@ class InstalledCommand(Plain):
     is_trial: bool = True
 
 
-class CommandStack(Plain):
+class CommandStack(PlainValue):
     """The installed commands of one systemd unit, oldest first.
 
     The last command in `lines` is the one that runs. Until that command has proved to work, the earlier commands are
@@ -92,12 +92,12 @@ class CommandStack(Plain):
             for each in self.lines
             if not (each.is_trial and (each.revision or each.words) == (command.revision or command.words))
         ]
-        return self.but(lines=[*earlier, command])
+        return self.replace(lines=[*earlier, command])
 
     def proven(self) -> CommandStack:
         command = self.lines[-1]
-        revision = command.revision and command.revision.but(needs_proof=False)
-        return self.but(lines=[command.but(is_trial=False, revision=revision)])
+        revision = command.revision and command.revision.replace(needs_proof=False)
+        return self.replace(lines=[command.replace(is_trial=False, revision=revision)])
 
     def popped(self) -> CommandStack:
         *earlier, failed = self.lines
@@ -120,7 +120,7 @@ class CommandStack(Plain):
             if stored["format"] > FORMAT:
                 raise BadConfiguration(f"{path} is from a later release of shoal", hint=f"upgrade, or {hint}")
             _check_types(stored, cls, "")
-            return cls(lines=[InstalledCommand.of(each) for each in stored["lines"]], given_up=stored["given_up"])
+            return cls(lines=[InstalledCommand.from_map(each) for each in stored["lines"]], given_up=stored["given_up"])
         except (ValueError, KeyError, TypeError, BadFrame) as error:
             raise BadConfiguration(f"{path} is damaged: {error}", hint=hint) from None
 

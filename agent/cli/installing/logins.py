@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from ...client.client import Client
-from ...jobs.queue.remote_process import login_failure
+from ...jobs.queue.remote_process import probe_login
 from ...jobs.system import ssh
 
 _AGENT_VARIABLE = b"SSH_AUTH_SOCK"
@@ -20,8 +20,8 @@ def agent_only_logins(shoal: Client, requirement: str) -> list[str]:
     without = {name: value for name, value in os.environb.items() if name != _AGENT_VARIABLE}
     here, nodes = shoal.show().node_id, shoal.find(requirement, labels=False)
     for node in [each for each in nodes if each.node_id != here][:_MOST_NODES]:
-        if ssh.is_refusal(login_failure(shoal, node, without)):
-            if login_failure(shoal, node, dict(os.environb)):
+        if ssh.is_login_denied(probe_login(shoal, node, without)):
+            if probe_login(shoal, node, dict(os.environb)):
                 return []  # the supervisor says that, with the reason
             advice = f"use a key without a passphrase, so that `SSH_AUTH_SOCK= ssh {node.name} true` works"
             return [f"ssh to {node.name} works only through this login's ssh agent, which the unit lacks; {advice}"]

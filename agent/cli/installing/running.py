@@ -14,9 +14,9 @@ from pathlib import Path
 
 from ...client.client import Client
 from ...errors import NoMatch, Refused, ShoalError, Unreachable
-from ...jobs.keeper.run_environment import set_limits
-from ...jobs.model.keeper_messages import SIGNALLED
-from ...jobs.model.spec import JobTerms, as_bytes, at_login
+from ...jobs.keeper.run_environment import apply_rlimits
+from ...jobs.model.keeper_messages import SIGNAL_EXIT_BASE
+from ...jobs.model.spec import JobTerms, encode_variables, replace_login_variables
 from .. import output
 from .installed_command import CommandStack, InstalledCommand
 from .progress import CopiedStream, ProgressSender
@@ -111,17 +111,17 @@ def run_installed(folder: str, main: Callable[[Sequence[str], Mapping[str, objec
     else:
         # The stored arguments still contain `--install`, so override that flag.
         code = main(installed.words, {"install": False, "unit_run": run})
-    if 0 < code < SIGNALLED:
+    if 0 < code < SIGNAL_EXIT_BASE:
         run.fail(code)
     return code if unit.is_installed else 0  # systemd would list a removed unit as failed
 
 
 def _enter(installed: InstalledCommand) -> None:
-    variables = at_login(as_bytes(installed.variables), os.environb)
+    variables = replace_login_variables(encode_variables(installed.variables), os.environb)
     os.environb.clear()
     os.environb.update(variables)
     time.tzset()
-    set_limits(JobTerms(limits=installed.limits))
+    apply_rlimits(JobTerms(limits=installed.limits))
     if installed.umask is not None:
         os.umask(installed.umask)
     os.chdir(installed.directory)

@@ -21,9 +21,9 @@ from pathlib import Path
 from ... import __version__
 from ...errors import Refused, ShoalError
 from ...jobs import INSTALLED_FLAG
-from ...jobs.detached.state_dirs import make_private, sync_directory
-from ...jobs.queue.process.inheritance import queue_variables
-from ...jobs.system.ssh import own_command
+from ...jobs.detached.state_dirs import make_private_directory, sync_directory
+from ...jobs.queue.process.inheritance import queue_environment
+from ...jobs.system.ssh import shoal_command_line
 from .installed_command import CommandStack
 
 # In the home. The XDG variables do not move them, because systemd has not those of a login.
@@ -91,9 +91,9 @@ class UserUnit:
     def enable(self) -> None:
         # The interpreter may need these to start at all, or to find shoal. The locale decides how it reads paths.
         needed = (b"PYTHON", b"LD_LIBRARY_PATH", b"LANG", b"LC_")
-        pairs = (b"=".join(pair) for pair in queue_variables().items() if pair[0].startswith(needed))
+        pairs = (b"=".join(pair) for pair in queue_environment().items() if pair[0].startswith(needed))
         exports = "".join(f"export {shlex.quote(os.fsdecode(pair))}\n" for pair in pairs)
-        argv = own_command(INSTALLED_FLAG, str(self._folder))
+        argv = shoal_command_line(INSTALLED_FLAG, str(self._folder))
         if sys.flags.ignore_environment:  # so that a queue which the unit starts ignores the user's PYTHONHOME too
             argv.insert(1, "-E")
         _write(self._folder / _START, f"{exports}exec {shlex.join(argv)}\n")
@@ -186,7 +186,7 @@ def _home() -> Path:
 
 def _write(path: Path, text: str, mode: int = 0o600) -> None:
     """Replaces a file, so that a power cut leaves the old content or the new."""
-    make_private(str(path.parent))
+    make_private_directory(str(path.parent))
     descriptor, draft = tempfile.mkstemp(dir=path.parent, prefix=".")
     try:
         with open(descriptor, "wb") as file:  # noqa: PTH123 - no path

@@ -11,11 +11,11 @@ from ...client.claim import NotReserved
 from ...client.models.engine_jobs import job_variables
 from ...errors import NoMatch, Refused, TryAgain, UnknownNode
 from ...protocol.claim_ids import new_id
-from ..claiming.agent_client import JobClient, job_request, waiting
-from ..claiming.node_backoff import LeftOut
-from ..model.keeper_messages import CopyEnded, failed
-from ..model.spec import JobSpec, as_bytes
-from .job_run import JobRun, MakeCopy
+from ..claiming.agent_client import JobClient, reserve_arguments, wait_arguments
+from ..claiming.node_backoff import NodeBackoff
+from ..model.keeper_messages import CopyEnded, end_with_error
+from ..model.spec import JobSpec, encode_variables
+from .job_run import CopyFactory, JobRun
 
 _TOO_OLD = "the agent of {} cannot run jobs until it is upgraded"
 # Seconds for which claims are held for a job that does not take them over, if its lease is shorter and a user may have
@@ -25,37 +25,37 @@ _TYPING_SECONDS = 120.0
 _RELEASE_SECONDS = 5.0
 
 
-class JobObserver:
+class StartObserver:
     """Hears how a job gets to its start."""
 
-    may_type: bool = False
+    may_prompt: bool = False
     """True if ssh can ask the user for a password."""
 
-    def waits(self, text: str, seconds: float) -> None:
+    def on_waiting(self, text: str, seconds: float) -> None:
         """Called about once a second while the job waits."""
 
-    def granted(self, answer: Mapping[str, Any]) -> None:
+    def on_granted(self, answer: Mapping[str, Any]) -> None:
         """Gets the answer of `reserve`."""
 
-    def skipped(self, reason: str) -> None:
+    def on_node_skipped(self, reason: str) -> None:
         """Called when a node is left out for a new reason."""
 
-    def warn(self, text: str) -> None:
+    def on_warning(self, text: str) -> None:
         """Gets a warning of a node on which the job runs all the same."""
 
 
-class JobTries:
-    """The tries of one job. `wait`: the seconds for which it may wait, in line or for a node to recover."""
+class JobStarter:
+    """The tries of one job. `wait_s`: the seconds for which it may wait, in line or for a node to recover."""
 
-    def __init__(self, agent: JobClient, spec: JobSpec, wait: float, observer: JobObserver) -> None:
+    def __init__(self, agent: JobClient, spec: JobSpec, wait_s: float, observer: StartObserver) -> None:
         self._agent, self._spec, self._observer = agent, spec, observer
         self._began = time.monotonic()
-        self._until = self._began + wait
-        self._left_out = LeftOut(for_ever=not wait)
+        self._until = self._began + wait_s
+        self._backoff = NodeBackoff(never_retry=not wait_s)
         self._is_first, self._was_foreign = True, False
         self._skips_foreign = "node" not in spec.request
 
-    def run(self, make_copy: MakeCopy) -> JobRun:
+    def reserve_and_run(self, make_copy: CopyFactory) -> JobRun:
         """Returns the try that has started, or that a signal has ended.
 
         Raises:
@@ -64,65 +64,65 @@ class JobTries:
             Refused: each node that fits lacks the job's directory or virtual environment.
         """
         while True:
-            run = self._try(make_copy)
+            run = self._try_once(make_copy)
             if run is not None:
                 return run
 
-    def _try(self, make_copy: MakeCopy) -> JobRun | None:
+    def _try_once(self, make_copy: CopyFactory) -> JobRun | None:
         now = time.monotonic()
-        faults, is_first, self._is_first = self._left_out.at(now), self._is_first, False
+        faults, is_first, self._is_first = self._backoff.active_faults(now), self._is_first, False
         # The request ends when a node is due for another try.
-        seconds = min(self._until, self._left_out.next_return(now)) - now
-        request = job_request(self._spec, new_id(), [*faults]) | waiting(
+        seconds = min(self._until, self._backoff.next_retry_at(now)) - now
+        request = reserve_arguments(self._spec, new_id(), [*faults]) | wait_arguments(
             seconds, 0.0 if is_first else now - self._began
         )
-        request["adopt_s"] = max(request.get("ttl_s", 60), _TYPING_SECONDS * self._observer.may_type)
+        request["adopt_s"] = max(request.get("ttl_s", 60), _TYPING_SECONDS * self._observer.may_prompt)
         try:
-            stream, answer = self._agent.wait_in_line(request, self._observer.waits)
+            stream, answer = self._agent.wait_for_claims(request, self._observer.on_waiting)
         except NotReserved as refusal:
-            return self._refused(refusal, now)
+            return self._handle_refusal(refusal, now)
         except UnknownNode:
             if not faults or not seconds > 0:
                 raise
-            self._left_out = LeftOut()  # a node that was left out has been forgotten
+            self._backoff = NodeBackoff()  # a node that was left out has been forgotten
             return None
         with contextlib.closing(stream):
             claims, spec = answer["claims"], self._spec
             old = {rank: _TOO_OLD.format(claim["name"]) for rank, claim in enumerate(claims) if "launch" not in claim}
             deaf = (rank for rank, claim in enumerate(claims) if rank not in old and not claim["launch"]["socket"])
             unfit = old | {rank: f"{claims[rank]['name']} is a program that runs no jobs" for rank in deaf}
-            ends = {rank: failed(TryAgain(text), skip=True) for rank, text in unfit.items()}
+            ends = {rank: end_with_error(TryAgain(text), skip=True) for rank, text in unfit.items()}
             if not ends:
-                self._observer.granted(answer)
-                spec = spec.but(variables={**spec.variables, **as_bytes(job_variables(answer))})
-                spec = spec.but(terms=spec.terms.but(skips_foreign=self._skips_foreign))
+                self._observer.on_granted(answer)
+                spec = spec.replace(variables={**spec.variables, **encode_variables(job_variables(answer))})
+                spec = spec.replace(terms=spec.terms.replace(skips_foreign=self._skips_foreign))
                 run = JobRun(spec, claims, request["handover"], make_copy)
-                run.run(warn=self._observer.warn, started=stream.close)
+                run.run(warn=self._observer.on_warning, on_started=stream.close)
                 ends = {rank: end for rank, end in run.ends.items() if end.skip or end.lacks_files}
                 if not ends or (run.has_started and len(claims) > 1):
                     return run
         for rank, end in ends.items():
-            self._leave_out(claims[rank], end)
+            self._record_node_fault(claims[rank], end)
         return None
 
-    def _leave_out(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
-        is_news = self._left_out.add(claim["node_id"], claim["name"], end, time.monotonic())
+    def _record_node_fault(self, claim: Mapping[str, Any], end: CopyEnded) -> None:
+        is_news = self._backoff.record_fault(claim["node_id"], claim["name"], end, time.monotonic())
         self._was_foreign |= end.is_foreign
         is_last_word = end.lacks_files and "node" in self._spec.request
         if is_news and not is_last_word:
-            self._observer.skipped(end.text)
+            self._observer.on_node_skipped(end.error_message)
 
-    def _refused(self, refusal: NotReserved, asked_at: float) -> None:
+    def _handle_refusal(self, refusal: NotReserved, asked_at: float) -> None:
         """Raises the final error, or waits until it is time for the next try."""
-        faults, now = self._left_out.at(asked_at), time.monotonic()
+        faults, now = self._backoff.active_faults(asked_at), time.monotonic()
         if not faults or refusal.verdict == "cancelled" or (refusal.verdict == "busy" and now >= self._until):
             raise refusal
         names_node = "node" in self._spec.request
-        lacking = [*self._left_out.all_lack_files([*faults], asked_at, names_node=names_node).values()]
+        lacking = [*self._backoff.faults_if_all_lack_files([*faults], asked_at, names_node=names_node).values()]
         if refusal.verdict == "infeasible" and lacking:
             if self._was_foreign:  # no node can run the program, so it starts all the same, and fails as in a shell
                 self._skips_foreign = self._was_foreign = False
-                self._left_out.forget_files()
+                self._backoff.clear_missing_file_faults()
                 self._until = max(self._until, now + _RELEASE_SECONDS)
                 return
             raise Refused("\n".join(fault.reason for fault in lacking), hint=lacking[-1].hint)
@@ -132,6 +132,6 @@ class JobTries:
                 hint="a node needs a current agent, and `ssh NODE true` must work; see ~/.ssh/config",
             )
         text = f"waiting for another try on {', '.join(fault.name for fault in faults.values())}"
-        while (left := min(self._until, self._left_out.next_return(asked_at)) - time.monotonic()) > 0:
-            self._observer.waits(text, time.monotonic() - self._began)
+        while (left := min(self._until, self._backoff.next_retry_at(asked_at)) - time.monotonic()) > 0:
+            self._observer.on_waiting(text, time.monotonic() - self._began)
             time.sleep(min(left, 1.0))

@@ -6,37 +6,37 @@ import os
 import sys
 
 from ...errors import TryAgain
-from ..keeper.process import KeeperProcess, KeeperSite
-from ..model.keeper_messages import CopyEnded, failed
-from ..model.plain import JobMessage, Plain
-from ..model.spec import JobTerms, Launch, Variables
+from ..keeper.process import KeeperHooks, KeeperProcess
+from ..model.keeper_messages import CopyEnded, end_with_error
+from ..model.plain import JobMessage, PlainValue
+from ..model.spec import CopyLaunch, JobTerms, Variables
 from ..system import events, processes, terminal
-from ..system.events import Events, in_thread
+from ..system.events import EventQueue, start_daemon_thread
 
 
-class JobStreams(Plain):
+class JobStreams(PlainValue):
     """The descriptors that a command gets as its standard streams. Without `input`, it reads nothing."""
 
     input: int | None = 0
     output: int = 1
     errors: int = 2
 
-    def descriptor(self, stream: int) -> int:
+    def output_descriptor(self, stream: int) -> int:
         return self.output if stream == 1 else self.errors
 
 
-STANDARD = JobStreams()
+STANDARD_STREAMS = JobStreams()
 
 
-class CallersSite(KeeperSite):
-    """A keeper beside its caller. `is_alone`: there is no other copy, so it may have the terminal."""
+class LocalExecHooks(KeeperHooks):
+    """A keeper beside its caller. `is_only_copy`: there is no other copy, so it may have the terminal."""
 
-    def __init__(self, streams: JobStreams, *, is_alone: bool) -> None:
+    def __init__(self, streams: JobStreams, *, is_only_copy: bool) -> None:
         self._streams, self._caller = streams, os.getpgrp()
         is_leader = self._caller == os.getpid()
-        self._foreground = is_alone and is_leader and streams == STANDARD and terminal.is_interactive()
+        self._foreground = is_only_copy and is_leader and streams == STANDARD_STREAMS and terminal.is_interactive()
 
-    def arrange(self) -> tuple[int, bool]:
+    def set_up_process(self) -> tuple[int, bool]:
         os.setpgid(0, 0)
         streams = self._streams
         os.dup2(os.open(os.devnull, os.O_RDONLY) if streams.input is None else streams.input, 0)
@@ -48,20 +48,22 @@ class CallersSite(KeeperSite):
 class LocalCopy:
     """Posts the keeper's messages to `inbox`, with itself as the source."""
 
-    def __init__(self, launch: Launch, terms: JobTerms, inherited: Variables, inbox: Events, site: KeeperSite) -> None:
-        self._node, self._claim_id, self._was_killed = launch.node, launch.claim["claim_id"], False
-        self._keeper = KeeperProcess(launch, terms, inherited, site)
-        in_thread(lambda: self._read(inbox))
+    def __init__(
+        self, launch: CopyLaunch, terms: JobTerms, inherited: Variables, inbox: EventQueue, hooks: KeeperHooks
+    ) -> None:
+        self._node, self._claim_id, self._was_killed = launch.node_name, launch.claim["claim_id"], False
+        self._keeper = KeeperProcess(launch, terms, inherited, hooks)
+        start_daemon_thread(lambda: self._forward_keeper_reports(inbox))
 
-    def _read(self, inbox: Events) -> None:
-        for message in events.messages(self._keeper.reports):
+    def _forward_keeper_reports(self, inbox: EventQueue) -> None:
+        for message in events.read_messages(self._keeper.report_pipe):
             inbox.post(self, message)
             if isinstance(message, CopyEnded):
                 break
         else:
             self._was_killed = True
-            inbox.post(self, failed(TryAgain(f"the process that held the claim on {self._node} was killed")))
-        events.close(self._keeper.reports)
+            inbox.post(self, end_with_error(TryAgain(f"the process that held the claim on {self._node} was killed")))
+        events.close_descriptors(self._keeper.report_pipe)
 
     def send(self, message: JobMessage) -> None:
         self._keeper.send(message)

@@ -13,13 +13,13 @@ from functools import partial
 
 from ...errors import ShoalError, Unreachable
 from .. import RELAY_FLAG
-from ..model.keeper_messages import CopyEnded, LinkAlive, LinkPing, PassSignal, StartCopy, failed
+from ..model.keeper_messages import CopyEnded, ForwardSignal, LinkPing, LinkPong, StartCopy, end_with_error
 from ..model.plain import JobMessage
-from ..model.spec import ClaimRow, JobSpec, Launch, portable
+from ..model.spec import ClaimRow, CopyLaunch, JobSpec, without_login_variables
 from ..system import events, ssh, terminal
-from ..system.events import Events, in_thread
-from .link import BEATS, RelayOrder, SshLink, Suspension, WindowSize
-from .local_copy import STANDARD, JobStreams
+from ..system.events import EventQueue, start_daemon_thread
+from .link import HEARTBEATS_PER_LEASE, CallerSuspended, RelayRequest, SshLink, WindowSize
+from .local_copy import STANDARD_STREAMS, JobStreams
 
 # Limit in seconds for a login at which the user may have to type a password.
 _TYPING_SECONDS = 120.0
@@ -32,118 +32,133 @@ _BACKGROUND_SECONDS = 0.2
 class RemoteCopy:
     """A copy on another node. It posts the keeper's messages to `inbox`, with itself as the source.
 
-    `streams`: its standard descriptors. `is_alone`: there is no other copy, so it may have the terminal.
+    `streams`: its standard descriptors. `is_only_copy`: there is no other copy, so it may have the terminal.
     """
 
     def __init__(  # noqa: PLR0913 - all of a copy
-        self, spec: JobSpec, launch: Launch, claim: ClaimRow, inbox: Events, *, streams: JobStreams, is_alone: bool
+        self,
+        spec: JobSpec,
+        launch: CopyLaunch,
+        claim: ClaimRow,
+        inbox: EventQueue,
+        *,
+        streams: JobStreams,
+        is_only_copy: bool,
     ) -> None:
         self._spec, self._launch, self._claim, self._inbox, self._streams = spec, launch, claim, inbox, streams
-        ssh.program(spec.variables)  # raises here, where the caller sees it
-        is_alone = is_alone and streams == STANDARD
-        self._may_ask = is_alone and terminal.foreground() == os.getpgrp()
-        self._modes = terminal.Modes() if is_alone and terminal.is_interactive() else None
+        ssh.client_command(spec.variables)  # raises here, where the caller sees it
+        is_only_copy = is_only_copy and streams == STANDARD_STREAMS
+        self._may_ask = is_only_copy and terminal.foreground_group() == os.getpgrp()
+        self._modes = terminal.RawMode() if is_only_copy and terminal.is_interactive() else None
         self._routes = [0, 1, 1 if os.path.sameopenfile(streams.output, streams.errors) else 2]
         self._lock = threading.Lock()
-        self._login = ssh.Login(may_ask=self._may_ask, show=self._show)
+        self._login = ssh.NodeLogin(may_prompt=self._may_ask, on_stderr=self._print_ssh_error)
         self._link: SshLink | None = None
         self._outputs: list[threading.Thread] = []
         self._problem: ShoalError | None = None
         self._has_started = self._has_ended = self._is_closed = False
         self._unanswered = 0
-        in_thread(self._run)
-        in_thread(self._limit_login)
+        start_daemon_thread(self._run_connection)
+        start_daemon_thread(self._enforce_login_timeout)
 
-    def _run(self) -> None:
+    def _run_connection(self) -> None:
         try:
-            why = self._try_hosts()
+            why = self._connect_and_serve()
         except OSError as error:
             why = f"{error.strerror}"
         except (ShoalError, MemoryError) as error:
             why = str(error) or "this process has no memory left"
-        self._give_up(why)
+        self._abort_connection(why)
 
-    def _try_hosts(self) -> str:
+    def _connect_and_serve(self) -> str:
         """Returns when the link has ended, with the reason."""
-        caller = ssh.SshCaller(variables=self._spec.variables, directory=self._spec.directory)
-        hosts, python = ssh.hosts(self._claim), self._claim["launch"]["python"]
-        for connection, first in self._login.greeted(caller, hosts, RELAY_FLAG, python):
-            if self._converse(connection, first):
+        caller = ssh.SshEnvironment(variables=self._spec.variables, directory=self._spec.directory)
+        hosts, python = ssh.candidate_hosts(self._claim), self._claim["launch"]["python"]
+        for connection, first in self._login.connect_to_hosts(caller, hosts, RELAY_FLAG, python):
+            if self._serve_link(connection, first):
                 return "the ssh connection has ended"
-        return self._login.failure
+        return self._login.failure_reason
 
-    def _show(self, line: bytes) -> None:
-        events.write(self._streams.errors, line)
+    def _print_ssh_error(self, line: bytes) -> None:
+        events.write_all(self._streams.errors, line)
 
-    def _limit_login(self) -> None:
-        limit = _TYPING_SECONDS if self._may_ask else ssh.LOGIN_SECONDS
+    def _enforce_login_timeout(self) -> None:
+        limit = _TYPING_SECONDS if self._may_ask else ssh.LOGIN_TIMEOUT_SECONDS
         time.sleep(limit)
         if self._link is None:
-            self._give_up(f"the login took more than {limit:.0f} s")
+            self._abort_connection(f"the login took more than {limit:.0f} s")
 
-    def _converse(self, connection: ssh.Ssh, first: bytes) -> bool:
+    def _serve_link(self, connection: ssh.SshProcess, first: bytes) -> bool:
         """Carries the messages of one link to its end. Returns False if it has led to another machine."""
-        link = self._link = SshLink(connection.writing)
-        outputs = [stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.descriptor(stream))]
-        order = RelayOrder(
+        link = self._link = SshLink(connection.write_fd)
+        outputs = [
+            stream for stream in sorted({*self._routes} - {0}) if os.isatty(self._streams.output_descriptor(stream))
+        ]
+        order = RelayRequest(
             job=self._launch,
             terms=self._spec.terms,
-            variables=portable(self._spec.variables),
+            variables=without_login_variables(self._spec.variables),
             routes=self._routes,
             terminals=outputs + ([0] if self._modes else []),
-            size=terminal.size(),
+            size=terminal.window_size(),
             patience_s=self._claim["ttl_s"],
         )
         link.send(order)
-        in_thread(lambda: self._beat(link))
-        in_thread(lambda: self._watch(connection, link))
-        for message in link.receive(events.messages(connection.reading, first)):
+        start_daemon_thread(lambda: self._send_heartbeats(link))
+        start_daemon_thread(lambda: self._watch_ssh_exit(connection, link))
+        for message in link.demultiplex(events.read_messages(connection.read_fd, first)):
             self._unanswered = 0
             if isinstance(message, CopyEnded) and message.is_elsewhere:
                 self._link = None
                 link.close()
                 break
-            if not isinstance(message, LinkAlive):
-                self._post(message)
-        events.close(connection.reading)
+            if not isinstance(message, LinkPong):
+                self._post_to_inbox(message)
+        events.close_descriptors(connection.read_fd)
         return self._link is link
 
-    def _beat(self, link: SshLink) -> None:
+    def _send_heartbeats(self, link: SshLink) -> None:
         """Sends heartbeats. It counts them instead of reading a clock, because this process may have been stopped."""
-        while self._unanswered < BEATS and not self._is_closed and self._link is link:
+        while self._unanswered < HEARTBEATS_PER_LEASE and not self._is_closed and self._link is link:
             self._unanswered += 1
             link.send(LinkPing())
-            time.sleep(self._claim["ttl_s"] / BEATS)
+            time.sleep(self._claim["ttl_s"] / HEARTBEATS_PER_LEASE)
         if self._link is link:
-            self._give_up(f"no answer for {self._claim['ttl_s']:g} s")
+            self._abort_connection(f"no answer for {self._claim['ttl_s']:g} s")
 
-    def _watch(self, connection: ssh.Ssh, link: SshLink) -> None:
+    def _watch_ssh_exit(self, connection: ssh.SshProcess, link: SshLink) -> None:
         """Ends the link when ssh ends. The pipes alone do not tell that, if a child of ssh still has them."""
         connection.process.wait()
         time.sleep(_EXIT_SECONDS)
         if self._link is link:
-            self._give_up("the ssh connection has ended")
+            self._abort_connection("the ssh connection has ended")
 
-    def _post(self, message: JobMessage) -> None:
+    def _post_to_inbox(self, message: JobMessage) -> None:
         with self._lock:
             if not self._has_ended:
                 self._has_ended = isinstance(message, CopyEnded)
                 self._inbox.post(self, message)
 
-    def _give_up(self, why: str) -> None:
+    def _abort_connection(self, why: str) -> None:
         self._login.stop()
-        node = self._launch.node
+        node = self._launch.node_name
         if self._has_started:
-            self._post(failed(Unreachable(f"lost the connection to {node}, which ends the command: {why}")))
+            self._post_to_inbox(
+                end_with_error(Unreachable(f"lost the connection to {node}, which ends the command: {why}"))
+            )
         else:
-            self._post(failed(Unreachable(f"cannot start the command on {node} by ssh: {why}"), skip=True))
+            self._post_to_inbox(
+                end_with_error(Unreachable(f"cannot start the command on {node} by ssh: {why}"), skip=True)
+            )
         if self._link is not None:
             self._link.close()
 
     def _write_output(self, link: SshLink, stream: int) -> None:
         try:
-            if not link.copy_to(stream, self._streams.descriptor(stream)):
-                self._problem = Unreachable(f"lost the connection to {self._launch.node}; the output is incomplete")
+            if not link.receive_stream(stream, self._streams.output_descriptor(stream)):
+                self._problem = Unreachable(
+                    f"lost the connection to {self._launch.node_name}; the output is incomplete"
+                )
         except BrokenPipeError:
             pass  # the command gets SIGPIPE, as it would here
         except OSError as error:
@@ -154,37 +169,39 @@ class RemoteCopy:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])  # a read then fails, and does not stop the job
         while self._streams.input is not None:
             try:
-                return events.read(self._streams.input)
+                return events.read_chunk(self._streams.input)
             except OSError as error:
-                if error.errno != errno.EIO or not terminal.in_background():
+                if error.errno != errno.EIO or not terminal.is_in_background():
                     raise
-            while terminal.in_background():
+            while terminal.is_in_background():
                 time.sleep(_BACKGROUND_SECONDS)
             self._take_terminal()
         return b""
 
     def _take_terminal(self) -> None:
         if self._modes is not None and not self._is_closed:
-            self._modes.raw()
+            self._modes.enable()
         if self._link is not None:
-            self._link.send(WindowSize(size=terminal.size()))
+            self._link.send(WindowSize(size=terminal.window_size()))
 
     def send(self, message: JobMessage) -> None:
         link = self._link
         if link is None:
-            self._give_up("it was not needed any more")
+            self._abort_connection("it was not needed any more")
             return
         if isinstance(message, StartCopy):
-            self._outputs = [in_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}]
+            self._outputs = [
+                start_daemon_thread(partial(self._write_output, link, stream)) for stream in {*self._routes} - {0}
+            ]
             self._take_terminal()
-            in_thread(lambda: link.copy_from(0, self._read_input))
+            start_daemon_thread(lambda: link.send_stream(0, self._read_input))
             self._has_started = True
-        elif isinstance(message, PassSignal) and message.name in ("SIGCONT", "SIGWINCH"):
-            link.send(Suspension(is_suspended=False))
+        elif isinstance(message, ForwardSignal) and message.name in ("SIGCONT", "SIGWINCH"):
+            link.send(CallerSuspended(is_suspended=False))
             self._take_terminal()
             if message.name == "SIGWINCH" and self._modes is not None:
                 return  # the command's own terminal signals the new size
-        elif isinstance(message, Suspension):
+        elif isinstance(message, CallerSuspended):
             if self._modes is not None:
                 self._modes.restore()
             link.send(message)
@@ -201,12 +218,12 @@ class RemoteCopy:
             self._is_closed = True
             if self._modes is not None:
                 self._modes.restore()
-            self._give_up("exec has ended")
-            self._end_ssh()
+            self._abort_connection("exec has ended")
+            self._terminate_ssh()
         if self._has_started and self._problem is not None:
             raise self._problem
 
-    def _end_ssh(self) -> None:
+    def _terminate_ssh(self) -> None:
         if (connection := self._login.stop()) is None:
             return
         process = connection.process

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from ..model.keeper_messages import CopyEnded, CopyReady, CopyStarted
 from ..model.plain import JobMessage
-from ..model.spec import JobTerms, Launch, Variables
+from ..model.spec import CopyLaunch, JobTerms, Variables
 
 _LOG_PART_BYTES = 1 << 20
 
@@ -33,7 +33,7 @@ class RunnerOpened(JobMessage, kind="opened"):
     release: str = "0.4.0"
 
 
-class WarningOver(JobMessage, kind="warning-over"):
+class WarningCleared(JobMessage, kind="warning-over"):
     """The warning of `RunnerOpened` holds no more."""
 
 
@@ -45,7 +45,7 @@ class PrepareCopy(JobMessage, kind="prepare"):
     """
 
     key: str
-    launch: Launch
+    launch: CopyLaunch
     terms: JobTerms
     variables: Variables
     is_local: bool
@@ -57,14 +57,14 @@ class PrepareCopy(JobMessage, kind="prepare"):
     features: Sequence[str] = ()
     agent_release: str = ""
 
-    def moved_to(self, directory: bytes) -> PrepareCopy:
+    def with_directory(self, directory: bytes) -> PrepareCopy:
         """Returns the order with another working directory. Logs below the first one move along."""
         old = os.path.join(self.launch.directory, b"")
         log, error_log = (
             os.path.join(directory, path.removeprefix(old)) if path.startswith(old) else path
             for path in (self.log, self.error_log)
         )
-        return self.but(launch=self.launch.but(directory=directory), log=log, error_log=error_log)
+        return self.replace(launch=self.launch.replace(directory=directory), log=log, error_log=error_log)
 
 
 class StartKeeper(JobMessage, kind="start-copy"):
@@ -86,7 +86,7 @@ class FollowCopy(JobMessage, kind="follow"):
     key: str
 
 
-class FollowEarlier(JobMessage, kind="follow-earlier"):
+class FollowPreviousNode(JobMessage, kind="follow-earlier"):
     """`FollowCopy` for these copies of the node `node_id`, and all that it has left. Only that machine answers."""
 
     keys: Sequence[str]
@@ -110,7 +110,7 @@ class RemoveOldLogs(JobMessage, kind="remove-old-logs"):
     served_nodes: Sequence[str] = ()
 
 
-class CopyNews(JobMessage, kind="news"):
+class CopyStatus(JobMessage, kind="news"):
     """All that is known of a copy. It is also the content of the copy's file, where `pid` is the keeper's."""
 
     key: str
@@ -138,14 +138,14 @@ class LogPart(JobMessage, kind="log-part"):
     problem: str = ""
 
 
-def log_part(order: ReadLog) -> LogPart:
+def read_log_part(request: ReadLog) -> LogPart:
     """Reads the part of a log on this machine."""
-    part = LogPart(path=order.path, offset=order.offset)
+    part = LogPart(path=request.path, offset=request.offset)
     try:
-        if not stat.S_ISREG(os.stat(order.path).st_mode):  # /dev/null, or a pipe whose reader would wait
+        if not stat.S_ISREG(os.stat(request.path).st_mode):  # /dev/null, or a pipe whose reader would wait
             return part
-        with open(order.path, "rb") as log:
-            log.seek(order.offset)
-            return part.but(data=log.read(_LOG_PART_BYTES))
+        with open(request.path, "rb") as log:
+            log.seek(request.offset)
+            return part.replace(data=log.read(_LOG_PART_BYTES))
     except OSError as error:
-        return part.but(problem=f"{os.fsdecode(order.path)}: {error.strerror}")
+        return part.replace(problem=f"{os.fsdecode(request.path)}: {error.strerror}")

@@ -10,9 +10,9 @@ import os
 from ...errors import StateUnusable
 
 # Seconds for which finished jobs and their default logs are kept.
-KEPT_SECONDS = 30 * 86400
+RETENTION_SECONDS = 30 * 86400
 # The suffix of an empty file beside a `--log` that its user has put among the default logs.
-KEEP_MARK = ".keep"
+KEEP_MARKER_SUFFIX = ".keep"
 
 
 def jobs_directory() -> str:
@@ -24,17 +24,17 @@ def node_directory(node_id: str) -> str:
     return os.path.join(jobs_directory(), node_id)
 
 
-def names_in(directory: str) -> list[str]:
+def list_directory(directory: str) -> list[str]:
     with contextlib.suppress(OSError):
         return sorted(os.listdir(directory))
     return []
 
 
-def make_private(path: str) -> None:
+def make_private_directory(path: str) -> None:
     """Makes a directory and those above it for this user alone. Raises StateUnusable."""
     try:
         if not os.path.isdir(parent := os.path.dirname(path)):
-            make_private(parent)
+            make_private_directory(parent)
         os.makedirs(path, 0o700, exist_ok=True)
     except OSError as error:
         raise StateUnusable(path, f"{error.strerror}", error.errno) from None

@@ -9,22 +9,22 @@ _OWN_SCOPE = ("systemd-run", "--user", "--scope", "--quiet", "--collect")
 # By default, systemd stops a scope when the kernel kills one of its processes for want of memory, and so all other jobs
 # in it (systemd.scope(5)). An older systemd does not, and refuses the property.
 OOM_POLICY = "OOMPolicy"
-GO_ON = "continue"
+OOM_CONTINUE = "continue"
 
 
-def own_scope(*wrapper: str) -> list[str]:
+def new_scope_prefix(*wrapper: str) -> list[str]:
     """Returns the words that run a command in a new scope of the user's systemd; none if that does not work.
 
     `wrapper`: a command that runs systemd-run, such as `env` with a variable.
     """
     plain = [*wrapper, *_OWN_SCOPE]
-    for words in ([*plain, f"--property={OOM_POLICY}={GO_ON}"], plain):
-        if output_of(*words, "true") is not None:
+    for words in ([*plain, f"--property={OOM_POLICY}={OOM_CONTINUE}"], plain):
+        if command_output(*words, "true") is not None:
             return words
     return []
 
 
-def output_of(*words: str) -> bytes | None:
+def command_output(*words: str) -> bytes | None:
     """Returns the output of a program; None if it is missing or fails."""
     if shutil.which(words[0]) is None:
         return None

@@ -25,18 +25,18 @@ class TruncationWatch:
         self._page: mmap.mmap | None = None
         with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
             page = mmap.mmap(file.fileno(), len(_CHANGE), access=mmap.ACCESS_COPY)
-            _copy(_CHANGE, page)
+            _copy_through_pipe(_CHANGE, page)
             self._page = page
 
-    def has_seen_one(self) -> bool:
+    def was_truncated(self) -> bool:
         found = bytearray(_CHANGE)
         if self._page is not None:
             with contextlib.suppress(OSError):  # the file is empty at present, which its size tells too
-                _copy(self._page, found)
+                _copy_through_pipe(self._page, found)
         return bytes(found) != _CHANGE
 
 
-def _copy(source: bytes | mmap.mmap, target: bytearray | mmap.mmap) -> None:
+def _copy_through_pipe(source: bytes | mmap.mmap, target: bytearray | mmap.mmap) -> None:
     outlet, inlet = os.pipe()
     try:
         os.write(inlet, source)

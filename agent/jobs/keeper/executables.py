@@ -14,60 +14,64 @@ import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..model.spec import Launch, Variables
+    from ..model.spec import CopyLaunch, Variables
 
 # Linux reads this much of a `#!` line.
 _HEAD_BYTES = 256
 _PTRACE_TRACEME = 0
 
 
-def path_of(program: bytes, directory: bytes, variables: Variables) -> bytes:
+def find_executable(program: bytes, directory: bytes, variables: Variables) -> bytes:
     """Returns the file that a shell would run, or b""."""
     places = [b""] if b"/" in program else variables.get(b"PATH", b"").split(b":")
     paths = (os.path.normpath(os.path.join(directory, place, program)) for place in places)
     return next((path for path in paths if os.access(path, os.X_OK)), b"")
 
 
-def why_foreign(launch: Launch, variables: Variables) -> str:
+def architecture_mismatch(launch: CopyLaunch, variables: Variables) -> str:
     """Returns the reason if the program or its `#!` interpreter is foreign; otherwise ""."""
     with contextlib.suppress(OSError, ValueError):  # the start reports what else is wrong
-        path = _binary(launch, variables)
-        if _processor(path) not in (b"", _processor(b"/bin/sh")) and _is_refused(path):
-            return f"{os.fsdecode(path)} is not built for {launch.node} ({os.uname().sysname} {os.uname().machine})"
+        path = _resolve_binary(launch, variables)
+        if _elf_architecture(path) not in (b"", _elf_architecture(b"/bin/sh")) and _kernel_refuses_format(path):
+            return (
+                f"{os.fsdecode(path)} is not built for {launch.node_name} ({os.uname().sysname} {os.uname().machine})"
+            )
     return ""
 
 
-def has_other_on_path(launch: Launch, variables: Variables) -> bool:
+def has_runnable_alternative_on_path(launch: CopyLaunch, variables: Variables) -> bool:
     """Returns True if PATH has a program of the same name that is not foreign. The start goes on to that one."""
     name, *rest = launch.arguments
-    paths = {path_of(name, launch.directory, {b"PATH": place}) for place in variables.get(b"PATH", b"").split(b":")}
-    return any(not why_foreign(launch.but(arguments=[path, *rest]), variables) for path in paths if path)
+    paths = {
+        find_executable(name, launch.directory, {b"PATH": place}) for place in variables.get(b"PATH", b"").split(b":")
+    }
+    return any(not architecture_mismatch(launch.replace(arguments=[path, *rest]), variables) for path in paths if path)
 
 
-def _binary(launch: Launch, variables: Variables) -> bytes:
+def _resolve_binary(launch: CopyLaunch, variables: Variables) -> bytes:
     """Follows a `#!` line, and then `env PROGRAM`. With other arguments, env might search another PATH."""
     words = launch.arguments
-    if (head := _head(path_of(words[0], launch.directory, variables))).startswith(b"#!"):
+    if (head := _read_file_header(find_executable(words[0], launch.directory, variables))).startswith(b"#!"):
         words = head[2:].partition(b"\n")[0].split() or words
     if os.path.basename(words[0]) == b"env":
         words = b" ".join(words[1:]).removeprefix(b"-S").split() or words
-    return path_of(words[0], launch.directory, variables)
+    return find_executable(words[0], launch.directory, variables)
 
 
-def _head(path: bytes) -> bytes:
+def _read_file_header(path: bytes) -> bytes:
     if not os.path.isfile(path):  # a pipe would block
         return b""
     with open(path, "rb") as file:
         return file.read(_HEAD_BYTES)
 
 
-def _processor(path: bytes) -> bytes:
+def _elf_architecture(path: bytes) -> bytes:
     """Returns the word size, byte order and `e_machine` of elf(5); b"" for another format."""
-    head = _head(path)
+    head = _read_file_header(path)
     return head[4:6] + head[18:20] if head.startswith(b"\x7fELF") else b""
 
 
-def _is_refused(path: bytes) -> bool:
+def _kernel_refuses_format(path: bytes) -> bool:
     """Executes the file in a traced child, which stops before its first instruction. False if ptrace is forbidden."""
     if sys.platform != "linux":
         return True

@@ -12,12 +12,12 @@ from collections.abc import Iterable
 
 from ...errors import Refused, ShoalError, TryAgain
 from ..model.spec import JobTerms
-from .executables import path_of
+from .executables import find_executable
 
 if sys.platform != "linux":
     from ..system import psutil_fallback
 
-from ..model.spec import Launch, Variables
+from ..model.spec import CopyLaunch, Variables
 
 _LIMITS = tuple(
     f"RLIMIT_{name}" for name in ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "STACK")
@@ -45,7 +45,7 @@ def working_directory() -> bytes:
         raise Refused("the working directory has been deleted", hint="change to another directory") from None
 
 
-def callers_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
+def capture_caller_terms(program: bytes, directory: bytes, variables: Variables) -> JobTerms:
     """Returns the terms under which this process would run the program itself."""
     soft = {name: resource.getrlimit(getattr(resource, name))[0] for name in _LIMITS}
     limits = {name: _UNLIMITED if limit == resource.RLIM_INFINITY else limit for name, limit in soft.items()}
@@ -54,20 +54,20 @@ def callers_terms(program: bytes, directory: bytes, variables: Variables) -> Job
         if limits["RLIMIT_NOFILE"] == _MACOS_OPEN_FILES:  # not the user's choice, and too few for a data loader
             del limits["RLIMIT_NOFILE"]
     active = variables.get(b"VIRTUAL_ENV") or variables.get(b"CONDA_PREFIX") or b""
-    root = os.path.dirname(os.path.dirname(path_of(program, directory, variables)))
+    root = os.path.dirname(os.path.dirname(find_executable(program, directory, variables)))
     is_venv = bool(root) and (root == active.rstrip(b"/") or os.path.exists(root + b"/pyvenv.cfg"))
-    return JobTerms(umask=_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
+    return JobTerms(umask=_current_umask(), limits=limits, venv=root if is_venv else active, needs_venv=is_venv)
 
 
-def with_script(terms: JobTerms, words: Iterable[bytes], directory: bytes) -> JobTerms:
+def with_script_checksum(terms: JobTerms, words: Iterable[bytes], directory: bytes) -> JobTerms:
     """Notes the first script among the words, so that a task can tell if it was edited while the job waited."""
     for word in words:
         if word.endswith(_SCRIPTS) and (checksum := _checksum(os.path.join(directory, word))) is not None:
-            return terms.but(script=word, script_sum=checksum)
-    return terms.but(script=b"", script_sum=None)
+            return terms.replace(script=word, script_sum=checksum)
+    return terms.replace(script=b"", script_sum=None)
 
 
-def edited_script(terms: JobTerms, directory: bytes) -> bytes:
+def script_if_edited(terms: JobTerms, directory: bytes) -> bytes:
     """Returns the job's script if it differs from that at `submit`. A touch, or a copy on another node, does not."""
     is_edited = terms.script and _checksum(os.path.join(directory, terms.script)) != terms.script_sum
     return terms.script if is_edited else b""
@@ -81,7 +81,7 @@ def _checksum(path: bytes) -> int | None:
     return None
 
 
-def _umask() -> int:
+def _current_umask() -> int:
     with contextlib.suppress(OSError, StopIteration), open("/proc/self/status", "rb") as status:
         return next(int(line.split()[1], 8) for line in status if line.startswith(b"Umask:"))
     mask = os.umask(0o077)  # the only other way to read it; another thread's new file is then too private, not too open
@@ -89,36 +89,38 @@ def _umask() -> int:
     return mask
 
 
-def enter(launch: Launch, terms: JobTerms) -> str:
-    """Takes the job's directory and umask. Returns a warning, or "". Raises the error of `file_fault`."""
+def enter_job_environment(launch: CopyLaunch, terms: JobTerms) -> str:
+    """Takes the job's directory and umask. Returns a warning, or "". Raises the error of `classify_file_error`."""
     try:
         os.chdir(launch.directory)
     except OSError as error:
-        what = f"the working directory {os.fsdecode(launch.directory)} {_state(error)} on {launch.node}"
-        raise file_fault(what, error, _HINT) from None
+        what = (
+            f"the working directory {os.fsdecode(launch.directory)} {_describe_path_error(error)} on {launch.node_name}"
+        )
+        raise classify_file_error(what, error, _HINT) from None
     if terms.umask is not None:
         os.umask(terms.umask)
     try:
         if terms.venv:
             os.stat(terms.venv)
     except OSError as error:
-        what = f"the virtual environment {os.fsdecode(terms.venv)} {_state(error)} on {launch.node}"
+        what = f"the virtual environment {os.fsdecode(terms.venv)} {_describe_path_error(error)} on {launch.node_name}"
         if terms.needs_venv:
-            raise file_fault(what, error, _VENV_HINT) from None
+            raise classify_file_error(what, error, _VENV_HINT) from None
         return what
     return ""
 
 
-def _state(error: OSError) -> str:
+def _describe_path_error(error: OSError) -> str:
     return "is missing" if isinstance(error, FileNotFoundError) else f"cannot be used ({error.strerror})"
 
 
-def file_fault(what: str, error: OSError, hint: str | None = None) -> ShoalError:
+def classify_file_error(what: str, error: OSError, hint: str | None = None) -> ShoalError:
     """Returns TryAgain if the cause can pass, as with a file server that is away. Only Refused can end a job."""
     return TryAgain(what) if ShoalError(what).because_of(error).is_temporary else Refused(what, hint=hint)
 
 
-def set_limits(terms: JobTerms) -> None:
+def apply_rlimits(terms: JobTerms) -> None:
     """Sets the caller's soft limits, as far as the hard limits of this node allow."""
     for name, wanted in (terms.limits or {}).items():
         with contextlib.suppress(AttributeError, OSError, ValueError):
@@ -149,22 +151,22 @@ def remove_tmpdir(path: bytes) -> None:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def network_variables(launch: Launch, inherited: Variables, port: int, master_port: int) -> dict[bytes, bytes]:
+def network_variables(launch: CopyLaunch, inherited: Variables, port: int, master_port: int) -> dict[bytes, bytes]:
     """Returns the variables that only the claimed node can know."""
     variables = {b"SHOAL_PORT": b"%d" % port}
     if launch.cluster_host:
         variables |= dict.fromkeys((b"MASTER_PORT", b"PET_MASTER_PORT"), b"%d" % master_port)
         # Otherwise gloo takes the address of the host name, which is 127.0.1.1 on Debian. To NCCL, `=` means exactly.
-        if interface := _interface_of(launch.cluster_host):
+        if interface := _interface_with_address(launch.cluster_host):
             chosen = {b"GLOO_SOCKET_IFNAME": interface, b"NCCL_SOCKET_IFNAME": b"=" + interface}
             variables |= {name: value for name, value in chosen.items() if name not in inherited}
     return variables
 
 
-def _interface_of(host: str) -> bytes:
+def _interface_with_address(host: str) -> bytes:
     """Returns the name of the interface with this address, or b"". It asks getifaddrs(3), as gloo and NCCL do."""
     if sys.platform != "linux":
-        return psutil_fallback.interface_of(host)
+        return psutil_fallback.interface_with_address(host)
     # An IPv4 address lies at byte 4 of its sockaddr, and an IPv6 address at byte 8.
     family, offset = (socket.AF_INET6, 8) if ":" in host else (socket.AF_INET, 4)
     try:

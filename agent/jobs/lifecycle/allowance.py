@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 
-from ..model.plain import Plain
+from ..model.plain import PlainValue
 
 # Parts of the node's memory: with this much available, memory is plentiful; a job without a claim may grow by the
 # margin at any time; and a change below the noise is no change.
@@ -38,7 +38,7 @@ _MB_PER_SECOND = 2500
 _POLL_SECONDS, _STEADY_POLL_SECONDS = 0.1, 1.0
 
 
-class NodeMemory(Plain):
+class NodeMemory(PlainValue):
     """The memory of a node. `available_mb` includes the caches that the kernel can drop."""
 
     total_mb: int
@@ -51,7 +51,7 @@ class NodeMemory(Plain):
         return max(0.0, _PLENTIFUL * self.total_mb - self.available_mb)
 
 
-class JobMemory(Plain):
+class JobMemory(PlainValue):
     """The memory of a job's processes, in which shared pages count once.
 
     `used_mb` includes swap, but no mapped files, which the kernel can drop. `resident_mb` is the other way round.
@@ -70,7 +70,7 @@ class Allowance:
         self._claimed_mb, self._earned_mb = claimed_mb, 0.0
         self._level_mb, self._level_since, self._began = 0, math.inf, math.inf
 
-    def note(self, job: JobMemory, node: NodeMemory, now: float) -> None:
+    def record_usage(self, job: JobMemory, node: NodeMemory, now: float) -> None:
         self._began = min(self._began, now)
         # Memory may have become scarce between two measurements. The job took all but the shortage before that.
         self._earned_mb = max(self._earned_mb, job.used_mb - node.shortage_mb)
@@ -102,17 +102,17 @@ class MeasuringSchedule:
         self._most_available_mb = self._used_mb = self._rss = 0
         self._paid_at = now  # the time at which the token bucket of the early measurements is full again
 
-    def polled(self, node: NodeMemory, rss: int, now: float) -> bool:
+    def should_measure(self, node: NodeMemory, rss: int, now: float) -> bool:
         """Returns True if the job is to be measured now."""
         self._is_steady &= math.isclose(rss, self._rss, rel_tol=_CHANGE)
         self._most_available_mb = max(self._most_available_mb, node.available_mb)
         gone_mb = self._most_available_mb - node.available_mb
         has_dropped = gone_mb >= max(_DROP * self._most_available_mb, _NOISE * node.total_mb)
         has_budget = self._paid_at <= now + _BURST * self._cpu_s / _CPU_BUDGET
-        return now >= self._regular_at() or (has_dropped and has_budget)
+        return now >= self._next_regular_measurement_at() or (has_dropped and has_budget)
 
-    def measured(self, node: NodeMemory, used_mb: int, rss: int, now: float, cpu_s: float) -> None:
-        if now < self._regular_at():
+    def record_measurement(self, node: NodeMemory, used_mb: int, rss: int, now: float, cpu_s: float) -> None:
+        if now < self._next_regular_measurement_at():
             self._paid_at = max(self._paid_at, now) + cpu_s / _CPU_BUDGET
         self._is_steady = math.isclose(used_mb, self._used_mb, rel_tol=_CHANGE, abs_tol=1)
         self._most_available_mb, self._used_mb, self._rss = node.available_mb, used_mb, rss
@@ -121,9 +121,9 @@ class MeasuringSchedule:
     def next_poll_at(self, node: NodeMemory, now: float) -> float:
         shortest = _STEADY_POLL_SECONDS if self._is_steady else _POLL_SECONDS
         pause = max(shortest, _DROP * node.available_mb / _MB_PER_SECOND)
-        return min(now + pause, now + MEASURE_SECONDS, self._regular_at())
+        return min(now + pause, now + MEASURE_SECONDS, self._next_regular_measurement_at())
 
-    def _regular_at(self) -> float:
+    def _next_regular_measurement_at(self) -> float:
         pause = max(MEASURE_SECONDS, self._cpu_s / _CPU_BUDGET)
         if self._is_steady:
             pause = max(pause, min(self._cpu_s / _STEADY_CPU_BUDGET, _LONGEST_SECONDS))

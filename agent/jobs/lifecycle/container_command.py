@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from ..model.plain import Plain
+from ..model.plain import PlainValue
 
 # The options of both engines that take no value. Any other option takes the next word, unless that is a long option.
 _SHORT_SWITCHES = "DPdiqt"
@@ -17,7 +17,7 @@ _SWITCHES = frozenset({
 })  # fmt: skip
 
 
-class ContainerCommand(Plain):
+class ContainerCommand(PlainValue):
     """`client`: the program with its global options, such as `docker --context lab`.
 
     `options`: each name after the verb with its value; "true" for a switch. `options_at`: the index of the first one.
@@ -29,12 +29,12 @@ class ContainerCommand(Plain):
     options: Sequence[tuple[str, str]]
     options_at: int
 
-    def values_of(self, *names: str) -> list[str]:
+    def option_values(self, *names: str) -> list[str]:
         return [value for name, value in self.options if name in names]
 
     @property
     def is_detached(self) -> bool:
-        return any(value.lower() in ("true", "t", "1") for value in self.values_of("-d", "--detach"))
+        return any(value.lower() in ("true", "t", "1") for value in self.option_values("-d", "--detach"))
 
     @property
     def is_attached_docker(self) -> bool:
@@ -42,7 +42,7 @@ class ContainerCommand(Plain):
         return self.engine == "docker" and self.verb == "run" and not self.is_detached
 
 
-def container_command(words: Sequence[str]) -> ContainerCommand | None:
+def parse_container_command(words: Sequence[str]) -> ContainerCommand | None:
     """Returns the parsed command, or None unless it runs or creates a container."""
     if not words or (engine := os.path.basename(words[0])) not in ("docker", "podman"):
         return None

@@ -12,7 +12,7 @@ class CpuActivity:
     def __init__(self, now: float, cpu_s: float) -> None:
         self._worked_at, self._window_at, self._cpu_s = now, now, cpu_s
 
-    def note(self, now: float, cpu_s: float, *, is_working: bool = False) -> float:
+    def update_idle_time(self, now: float, cpu_s: float, *, is_working: bool = False) -> float:
         """Takes a measurement, and returns the seconds since they last computed. `is_working`: known otherwise."""
         if is_working or cpu_s - self._cpu_s >= _WORK_SECONDS:
             self._worked_at = now

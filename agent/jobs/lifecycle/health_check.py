@@ -18,23 +18,23 @@ _SUCCESSES = range(200, 300)
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing listens here
 
 
-def address_of(host: str, port: int) -> str:
+def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _family(host: str) -> socket.AddressFamily:
+def _address_family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 def _socket_address(host: str, port: int) -> tuple[object, ...]:
     """As bytes, the host needs no codec, which Python would import now."""
-    return socket.getaddrinfo(host.encode(), port, _family(host), socket.SOCK_STREAM)[0][4]
+    return socket.getaddrinfo(host.encode(), port, _address_family(host), socket.SOCK_STREAM)[0][4]
 
 
-def is_local(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Returns True if this machine has the address at present."""
     try:
-        with socket.socket(_family(host)) as probe:
+        with socket.socket(_address_family(host)) as probe:
             probe.bind(_socket_address(host, 0))
     except OSError:
         return False
@@ -45,63 +45,63 @@ def _is_loopback(host: str) -> bool:
     return host == "::1" or host.startswith("127.")
 
 
-def host_to_check(host: str, port: int) -> str:
+def locally_reachable_host(host: str, port: int) -> str:
     """Returns where this machine reaches the server that callers reach at `host`; "" if it has no such address.
 
     A node may have lost `host`, or a router may forward it. Neither is the server's fault.
     """
-    if is_local(host):
+    if is_local_address(host):
         return host
     listening = sockets.listening_hosts(port) or ["127.0.0.1"]
-    return next(filter(is_local, (_WILDCARDS.get(each, each) for each in listening)), "")
+    return next(filter(is_local_address, (_WILDCARDS.get(each, each) for each in listening)), "")
 
 
-def only_on_loopback(host: str, port: int) -> str:
+def loopback_only_address(host: str, port: int) -> str:
     """Returns the loopback address on which the port listens, if callers of `host` cannot reach it; otherwise ""."""
-    if not is_local(host):
+    if not is_local_address(host):
         listening = sockets.listening_hosts(port)
         return listening[0] if listening and all(map(_is_loopback, listening)) else ""
-    if accepts(host, port):
+    if accepts_connections(host, port):
         return ""
-    loopback = next((each for each in _WILDCARDS.values() if accepts(each, port)), "")
+    loopback = next((each for each in _WILDCARDS.values() if accepts_connections(each, port)), "")
     # With `docker run -p`, a proxy listens on all addresses, but gets only loopback's connections. The others are
     # forwarded to the container, which refuses them while its server loads.
     if loopback and any(
-        each in _WILDCARDS and _family(each) == _family(host) for each in sockets.listening_hosts(port)
+        each in _WILDCARDS and _address_family(each) == _address_family(host) for each in sockets.listening_hosts(port)
     ):
         return ""
     # The server may have begun to listen a moment ago.
-    return loopback if loopback and not accepts(host, port) else ""
+    return loopback if loopback and not accepts_connections(host, port) else ""
 
 
-def accepts(host: str, port: int) -> bool:
-    return ServerCheck(host, port).run(1.0) == ""
+def accepts_connections(host: str, port: int) -> bool:
+    return HealthCheck(host, port).run(1.0) == ""
 
 
-class ServerCheck:
+class HealthCheck:
     """The server must accept, and answer a GET of `path`, if any, with 2xx.
 
-    `own_port`: that of the check's end. `status`: that of the answer, if one has come.
+    `client_port`: that of the check's end. `status`: that of the answer, if one has come.
     """
 
     def __init__(self, host: str, port: int, path: str = "") -> None:
         self._host, self._port, self._path = host, port, path
-        self.own_port: int = 0
+        self.client_port: int = 0
         self.status: int | None = None
 
-    def run(self, seconds: float) -> str | None:
+    def run(self, timeout_s: float) -> str | None:
         """Returns why the server does not serve, or "". Returns None if it was silent for all that time."""
-        address, path, until = address_of(self._host, self._port), self._path, time.monotonic() + seconds
+        address, path, until = format_address(self._host, self._port), self._path, time.monotonic() + timeout_s
         try:
-            with socket.socket(_family(self._host)) as connection:
-                connection.settimeout(seconds)
+            with socket.socket(_address_family(self._host)) as connection:
+                connection.settimeout(timeout_s)
                 connection.connect(_socket_address(self._host, self._port))
-                self.own_port = connection.getsockname()[1]
+                self.client_port = connection.getsockname()[1]
                 if not path:
                     return ""
                 request = f"GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: shoal\r\nConnection: close\r\n\r\n"
                 connection.sendall(request.encode())
-                found = _STATUS.match(_answer(connection, until))
+                found = _STATUS.match(_read_response_start(connection, until))
         except ConnectionRefusedError:
             return f"nothing listens on {address}"
         except TimeoutError:
@@ -115,10 +115,10 @@ class ServerCheck:
         return "" if self.status in _SUCCESSES else f"{address} answers GET {path} with {self.status}"
 
 
-def _answer(connection: socket.socket, until: float) -> bytes:
+def _read_response_start(connection: socket.socket, deadline: float) -> bytes:
     """Returns the beginning of an answer. Once its status is known, the rest gets only a moment, and may fail."""
     answer = b""
-    while len(answer) < _ANSWER_BYTES and (left := until - time.monotonic()) > 0:
+    while len(answer) < _ANSWER_BYTES and (left := deadline - time.monotonic()) > 0:
         has_status = _STATUS.match(answer) is not None
         connection.settimeout(min(left, _REST_SECONDS) if has_status else left)
         try:

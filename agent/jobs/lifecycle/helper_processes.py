@@ -3,7 +3,8 @@
 A program that handles SIGTERM wants to finish its step and save. It needs its helpers for that: one may write the
 checkpoint, and PyTorch raises an error in the trainer as soon as a process of a data loader dies. But forks may be
 trainers themselves, whose parent only joins them. Such a trainer has a handler too, and its parent is idle.
-The table in `Sparing.take_due` is the rule. In case it errs, `Deadlines` ends their wait at two thirds of the grace.
+The table in `SparedHelpers.take_due_for_sigterm` is the rule. In case it errs, `CommandDeadlines` ends their wait at
+two thirds of the grace.
 
 A helper is a child that continues its parent's program, with no command of its own. A shell has none: its forks are
 parts of the script, and a loop in one of them would start the next run. Nor has a launcher, whose children are the
@@ -38,50 +39,57 @@ _DATA_LOADER = "pt_data_worker"
 _LATELY_SECONDS = 2.0
 
 
-def helpers(family: ProcessTable, launchers: Container[int]) -> dict[int, set[int]]:
-    """Returns the pid of each helper with those of the programs that it serves. `family` lists parents first."""
-    savers = {pid for pid in family if pid not in launchers and can_save(pid) and not _is_shell(pid)}
+def find_helpers(job_processes: ProcessTable, launchers: Container[int]) -> dict[int, set[int]]:
+    """Returns the pid of each helper with those of the programs that it serves. `job_processes` lists parents first."""
+    savers = {pid for pid in job_processes if pid not in launchers and may_save_on_sigterm(pid) and not _is_shell(pid)}
     served: dict[int, set[int]] = {}
-    for pid, process in family.items():
-        parent, is_service = process.parent, processes.name_of(pid) in _SERVICES
-        if parent in family and parent not in launchers:
-            if is_service or _continues_parent(pid, process) or _is_pool_helper(pid, family):
+    for pid, process in job_processes.items():
+        parent, is_service = process.parent, processes.process_name(pid) in _SERVICES
+        if parent in job_processes and parent not in launchers:
+            if is_service or _runs_parents_program(pid, process) or _is_pool_helper(pid, job_processes):
                 served[pid] = served.get(parent, set()) | (savers & {parent})
         elif is_service:  # an orphan: a data loader of the first epoch starts the service that all later epochs use
             served[pid] = savers
-    mounts = {pid for pid in family if "/dev/fuse" in processes.open_files(pid)}
+    mounts = {pid for pid in job_processes if "/dev/fuse" in processes.open_files(pid)}
     served = {pid: programs - mounts for pid, programs in served.items()}
-    served |= {pid: family.keys() - mounts for pid in mounts}
+    served |= {pid: job_processes.keys() - mounts for pid in mounts}
     return {pid: programs for pid, programs in served.items() if programs}
 
 
-def can_save(pid: int) -> bool:
+def may_save_on_sigterm(pid: int) -> bool:
     """Returns True if a process has a handler of SIGTERM with which it might save."""
-    return processes.handles(pid, signal.SIGTERM) and processes.name_of(pid) not in (_DATA_LOADER, *_SERVICES)
+    return processes.handles_signal(pid, signal.SIGTERM) and processes.process_name(pid) not in (
+        _DATA_LOADER,
+        *_SERVICES,
+    )
 
 
-class Sparing:
-    """Decides when helpers get SIGTERM, without I/O. `spared`: those that have not got it, as `helpers` gives them."""
+class SparedHelpers:
+    """Decides when helpers get SIGTERM, without I/O.
 
-    def __init__(self, family: Iterable[int], spared: Mapping[int, set[int]]) -> None:
+    `spared`: those that have not got it, as `find_helpers` gives them.
+    """
+
+    def __init__(self, job_processes: Iterable[int], spared: Mapping[int, set[int]]) -> None:
         self.spared: dict[int, set[int]] = dict(spared)
-        self._first = frozenset(family)
+        self._first = frozenset(job_processes)
         self._activity: dict[int, CpuActivity] = {}
 
-    def take_due(
-        self, now: float, family: ProcessTable, joining: Container[int], handling: Container[int]
+    def take_due_for_sigterm(
+        self, now: float, job_processes: ProcessTable, joining: Container[int], handling: Container[int]
     ) -> list[int]:
         """Returns the helpers that are no longer needed.
 
-        `joining`: the processes that wait for a child's end. `handling`: the helpers for which `can_save` holds.
+        `joining`: the processes that wait for a child's end. `handling`: the helpers for which `may_save_on_sigterm`
+        holds.
         """
-        living = {pid: process for pid, process in family.items() if not process.is_zombie}
+        living = {pid: process for pid, process in job_processes.items() if not process.is_zombie}
         # A program that has started another since the signal, such as an upload, is still saving.
         starters = {process.parent for pid, process in living.items() if pid not in self._first and not process.is_fork}
         idle_s: dict[int, float] = {}
         for pid, process in living.items():
             activity = self._activity.setdefault(pid, CpuActivity(now, process.cpu_s))
-            idle_s[pid] = activity.note(now, process.cpu_s, is_working=process.is_active or pid in starters)
+            idle_s[pid] = activity.update_idle_time(now, process.cpu_s, is_working=process.is_active or pid in starters)
 
         def needs(program: int, helper: int) -> bool:
             # The first row that applies says for how many seconds the program may be idle.
@@ -102,40 +110,42 @@ class Sparing:
             del self._activity[pid]
         return due
 
-    def take_all(self) -> list[int]:
+    def take_all_remaining(self) -> list[int]:
         """Returns the remaining helpers, needed or not."""
         due, self.spared = list(self.spared), {}
         return due
 
 
-def steps(family: ProcessTable) -> list[int]:
+def find_srun_steps(job_processes: ProcessTable) -> list[int]:
     """Returns the commands of `srun`: the topmost processes that have `SHOAL_STEP=1`."""
     within: set[int] = set()
-    for pid, process in family.items():
-        if process.parent in within or b"SHOAL_STEP=1" in processes.proc_file(pid, "environ").split(b"\0"):
+    for pid, process in job_processes.items():
+        if process.parent in within or b"SHOAL_STEP=1" in processes.read_proc_file(pid, "environ").split(b"\0"):
             within.add(pid)
-    return [pid for pid in within if family[pid].parent not in within]
+    return [pid for pid in within if job_processes[pid].parent not in within]
 
 
-def _continues_parent(pid: int, process: ProcessEntry) -> bool:
-    line = processes.proc_file(pid, "cmdline")
+def _runs_parents_program(pid: int, process: ProcessEntry) -> bool:
+    line = processes.read_proc_file(pid, "cmdline")
     if process.is_fork or any(code in line for code in _OF_MULTIPROCESSING):
         return True
     is_title = b"\0" not in line.rstrip(b"\0 ")  # it has overwritten its arguments, as vLLM's engines do
-    return is_title and _executable(pid) == _executable(process.parent)
+    return is_title and _executable_path(pid) == _executable_path(process.parent)
 
 
-def _is_pool_helper(pid: int, family: ProcessTable) -> bool:
+def _is_pool_helper(pid: int, job_processes: ProcessTable) -> bool:
     """Returns True for a pool's worker, unless it is or runs a trainer. That is a sweep, which must stop at once."""
-    line = processes.proc_file(pid, "cmdline")
-    return any(code in line for code in _OF_POOLS) and not any(map(can_save, processes.trees([pid], family)))
+    line = processes.read_proc_file(pid, "cmdline")
+    return any(code in line for code in _OF_POOLS) and not any(
+        map(may_save_on_sigterm, processes.with_descendants([pid], job_processes))
+    )
 
 
 def _is_shell(pid: int) -> bool:
-    return os.path.basename(_executable(pid)) in SHELLS
+    return os.path.basename(_executable_path(pid)) in SHELLS
 
 
-def _executable(pid: int) -> bytes:
+def _executable_path(pid: int) -> bytes:
     try:
         return os.readlink(b"/proc/%d/exe" % pid).removesuffix(b" (deleted)")
     except OSError:

@@ -1,4 +1,4 @@
-"""`OutputPipes`: keeps a saving program alive when SIGTERM has ended the reader of its output. Linux only.
+"""`OutputPipeGuard`: keeps a saving program alive when SIGTERM has ended the reader of its output. Linux only.
 
 In `train | tee log`, the trainer would die of SIGPIPE at its next line. Sparing the reader is no solution: in
 `dump | upload`, the reader would take the cut input for the whole. So the keeper opens the pipe too, through /proc.
@@ -15,7 +15,7 @@ import time
 from collections.abc import Collection, Iterable
 
 from ...errors import TryAgain
-from ..system.events import in_thread
+from ..system.events import start_daemon_thread
 
 _STDOUT, _STDERR = 1, 2
 # Seconds between two looks at a pipe's readers. The writer waits that long at most, and only if the pipe is full.
@@ -24,23 +24,23 @@ _LOOK_SECONDS = 0.05
 _FLUSH_SECONDS = 1.0
 
 
-class OutputPipes:
+class OutputPipeGuard:
     """Copies what is written as standard error to the job's own. Drops standard output, which may be bulk data."""
 
     def __init__(self) -> None:
         self._threads: list[threading.Thread] = []
 
-    def hold_open(self, found: Iterable[int], writers: Collection[int]) -> None:
-        """Opens each pipe from a writer's standard output or error to a process in `found`. Call it before SIGTERM."""
-        errors = _pipes_at(_STDERR, writers)
-        pipes = _pipes_at(_STDOUT, writers) | errors
+    def hold_open(self, pids: Iterable[int], writers: Collection[int]) -> None:
+        """Opens each pipe from a writer's standard output or error to a process in `pids`. Call it before SIGTERM."""
+        errors = _pipes_at_descriptor(_STDERR, writers)
+        pipes = _pipes_at_descriptor(_STDOUT, writers) | errors
         if not pipes:
             return
-        inputs = {pid: _files_read_by(pid) for pid in found}
+        inputs = {pid: _files_read_by(pid) for pid in pids}
         for name, path in pipes.items():
             if readers := [pid for pid in inputs if name in inputs[pid]]:
                 with contextlib.suppress(OSError):  # the writer has exited
-                    self._hold(os.open(path, os.O_RDONLY), name, readers, is_logged=name in errors)
+                    self._drain_after_readers_exit(os.open(path, os.O_RDONLY), name, readers, is_logged=name in errors)
 
     def flush(self) -> None:
         """Waits for the last lines, after all writers have exited."""
@@ -48,25 +48,25 @@ class OutputPipes:
         for thread in self._threads:
             thread.join(deadline - time.monotonic())
 
-    def _hold(self, pipe: int, name: str, readers: list[int], *, is_logged: bool) -> None:
+    def _drain_after_readers_exit(self, pipe: int, name: str, readers: list[int], *, is_logged: bool) -> None:
         def read() -> None:
             while any(name in _files_read_by(pid) for pid in readers):
                 time.sleep(_LOOK_SECONDS)
             while data := os.read(pipe, 1 << 16):
                 if is_logged:
-                    _log(data)
+                    _write_to_stderr(data)
 
         with contextlib.suppress(TryAgain):  # without a thread, the writer still has the pipe's buffer
-            self._threads.append(in_thread(read))
+            self._threads.append(start_daemon_thread(read))
 
 
-def _log(data: bytes) -> None:
+def _write_to_stderr(data: bytes) -> None:
     with contextlib.suppress(OSError):
         while data:
             data = data[os.write(_STDERR, data) :]
 
 
-def _pipes_at(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
+def _pipes_at_descriptor(descriptor: int, pids: Iterable[int]) -> dict[str, str]:
     """Returns the name of each pipe that one of the processes has as this descriptor, with its path in /proc."""
     pipes: dict[str, str] = {}
     for pid in pids:

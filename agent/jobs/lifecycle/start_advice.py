@@ -1,11 +1,11 @@
-"""`StartAdvice`: finds the likely mistake that keeps a server from becoming ready."""
+"""`StartupDiagnosis`: finds the likely mistake that keeps a server from becoming ready."""
 
 from __future__ import annotations
 
 from ...protocol.worker_labels import ADVICE, LOOPBACK, MISTAKE_SECONDS, REFUSED_PATH, SYMPTOM
 from ..system import processes
 from . import sockets
-from .health_check import accepts, address_of, host_to_check, only_on_loopback
+from .health_check import accepts_connections, format_address, locally_reachable_host, loopback_only_address
 
 # Seconds after which the advice is whatever the check finds.
 _PATIENT_SECONDS = 60.0
@@ -19,7 +19,7 @@ _PATH_REFUSED = frozenset({*range(300, 400), 401, 403, 404, 405})
 _LABEL_BYTES = 256
 
 
-class StartAdvice:
+class StartupDiagnosis:
     """`text` continues "the worker". Without a `claim_id`, the server is said to run already, so it gets no time.
 
     `knows_port`: its command names its port. `mistake`: the value of the label `MISTAKE`, or "".
@@ -35,19 +35,19 @@ class StartAdvice:
         self._search_at = _SEARCH_SECONDS
         self._other_port: int | None = None
 
-    def look(self, host: str, problem: str, waited: float, status: int | None = None) -> bool:
+    def diagnose(self, host: str, problem: str, waited_s: float, status: int | None = None) -> bool:
         """Returns True if there is new advice. `problem` and `status`: what the check has found."""
-        before, loopback = self.text, only_on_loopback(host, self._port)
-        self.label, text = ADVICE, self._find(host, loopback, problem, waited, status)
-        if not text and waited >= _PATIENT_SECONDS:
+        before, loopback = self.text, loopback_only_address(host, self._port)
+        self.label, text = ADVICE, self._advice_text(host, loopback, problem, waited_s, status)
+        if not text and waited_s >= _PATIENT_SECONDS:
             self.label, text = SYMPTOM, f"is not ready yet: {problem}"
             if not self._knows_port:
                 text += "; it gets its port as {port} and as SHOAL_PORT"
         self.text = text.encode()[:_LABEL_BYTES].decode(errors="ignore")
-        self._time_mistake(loopback, status, waited)
+        self._confirm_lasting_mistake(loopback, status, waited_s)
         return self.text not in ("", before)
 
-    def _time_mistake(self, loopback: str, status: int | None, waited: float) -> None:
+    def _confirm_lasting_mistake(self, loopback: str, status: int | None, waited: float) -> None:
         suspected = ""
         if loopback:
             suspected = LOOPBACK
@@ -58,15 +58,15 @@ class StartAdvice:
         elif waited >= self._suspected_at + MISTAKE_SECONDS:
             self.mistake = suspected
 
-    def _find(self, host: str, loopback: str, problem: str, waited: float, status: int | None) -> str:
+    def _advice_text(self, host: str, loopback: str, problem: str, waited: float, status: int | None) -> str:
         if loopback:
             everywhere = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - only advice
             return (
-                f"listens only on loopback ({address_of(loopback, self._port)}), where other nodes cannot reach it;"
+                f"listens only on loopback ({format_address(loopback, self._port)}), where other nodes cannot reach it;"
                 f" let it listen on all addresses, for example with --host {everywhere}"
             )
         if not self._knows_port and waited >= self._search_at:
-            self._search_at, self._other_port = waited + _SEARCH_SECONDS, self._search(host)
+            self._search_at, self._other_port = waited + _SEARCH_SECONDS, self._find_other_listening_port(host)
         if self._other_port:
             return (
                 f"listens on port {self._other_port}, but callers are sent to {self._port};"
@@ -79,13 +79,13 @@ class StartAdvice:
             return f"is not ready yet: {problem}"
         return ""
 
-    def _search(self, host: str) -> int | None:
+    def _find_other_listening_port(self, host: str) -> int | None:
         """Returns a port that the command has chosen itself, while nothing listens on its own.
 
         Silence proves nothing, because the command may read SHOAL_PORT once its model is loaded.
         """
-        ports = sockets.listening_ports(processes.under_claim(self._claim_id))
+        ports = sockets.listening_ports(processes.pids_under_claim(self._claim_id))
         # A container's port is opened by its daemon.
-        if self._port in ports or accepts(host_to_check(host, self._port), self._port):
+        if self._port in ports or accepts_connections(locally_reachable_host(host, self._port), self._port):
             return None
         return min((port for port in ports if port < _FIRST_EPHEMERAL_PORT), default=None)

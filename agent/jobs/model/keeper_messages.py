@@ -9,16 +9,18 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ...errors import Refused, ShoalError
-from .plain import JobMessage, Plain
+from .plain import JobMessage, PlainValue
 
 # Why shoal ended a command. Each is also the state of a task that ended so.
 TIMEOUT, CANCELLED, LOST, FAILED = "timeout", "cancelled", "lost", "failed"
 # The exit codes of timeout(1), and of shells for signal N, which they add to this.
-TIMED_OUT, SIGNALLED = 124, 128
-LEFT_BEHIND = "shoal stopped processes that the command left behind; if they should finish, end the script with `wait`"
+TIMEOUT_EXIT_CODE, SIGNAL_EXIT_BASE = 124, 128
+LEFTOVER_PROCESSES_WARNING = (
+    "shoal stopped processes that the command left behind; if they should finish, end the script with `wait`"
+)
 
 
-class LogSpan(Plain):
+class LogSpan(PlainValue):
     """The bytes of a log that were written while one command ran. `end` is None as long as it runs.
 
     `is_mixed`: some of them did not come through the command's output.
@@ -41,7 +43,7 @@ class StartCopy(JobMessage, kind="start"):
     master_port: int = 0
 
 
-class PassSignal(JobMessage, kind="signal"):
+class ForwardSignal(JobMessage, kind="signal"):
     """A signal for this process, or for the command. It goes by name, because numbers differ between systems."""
 
     name: str
@@ -61,7 +63,7 @@ class CopyReady(JobMessage, kind="ready"):
 
 
 class CopyStarted(JobMessage, kind="started"):
-    """The command starts now. `at`: by the node's wall clock. `keeper`: the `fingerprint` of that process.
+    """The command starts now. `at`: by the node's wall clock. `keeper`: the `process_fingerprint` of that process.
 
     `edited_script`: the job's script, if it is no longer as it was at `submit`.
     `tmpdir`: the job's temporary directory, which a runner removes if the keeper is killed.
@@ -74,7 +76,7 @@ class CopyStarted(JobMessage, kind="started"):
     log: LogSpan | None = None
 
 
-class CopyStopped(JobMessage, kind="stopped"):
+class CopySuspended(JobMessage, kind="stopped"):
     """The command was stopped by the signal `name`. `whole_job`: the caller's process group must stop too."""
 
     name: str
@@ -111,7 +113,7 @@ class CopyEnded(JobMessage, kind="ended"):
     log: LogSpan | None = None
 
     @property
-    def text(self) -> str:
+    def error_message(self) -> str:
         return self.problem["msg"] if self.problem else ""
 
     @property
@@ -119,7 +121,7 @@ class CopyEnded(JobMessage, kind="ended"):
         """True if the node has no directory or virtual environment for the job, which seldom changes by itself."""
         return self.problem is not None and self.problem["kind"] == Refused.kind
 
-    def gpu_excess(self, claimed_mb: int) -> str:
+    def gpu_overuse_warning(self, claimed_mb: int) -> str:
         """Returns a warning if the command took more memory of a GPU than its claim had; otherwise ""."""
         if self.strayed:
             return self.strayed
@@ -128,7 +130,7 @@ class CopyEnded(JobMessage, kind="ended"):
         return f"the job took {self.peak_gpu_mb}MiB of a GPU, but had claimed {claimed_mb}MiB; raise --gpu-memory"
 
 
-def stray_text(stray_gpus: Sequence[Mapping[str, int]]) -> str:
+def stray_gpu_warning(stray_gpus: Sequence[Mapping[str, int]]) -> str:
     """Returns the warning for the field `stray_gpus` of a claim; empty if it has none."""
     taken = " and ".join(
         (f"{gpu['memory_mb']}MiB of " if gpu["memory_mb"] else "") + f"GPU {gpu['index']}" for gpu in stray_gpus
@@ -137,10 +139,10 @@ def stray_text(stray_gpus: Sequence[Mapping[str, int]]) -> str:
 
 
 class LinkPing(JobMessage, kind="ping"):
-    """Asks the far end of a link for `LinkAlive`."""
+    """Asks the far end of a link for `LinkPong`."""
 
 
-class LinkAlive(JobMessage, kind="alive"):
+class LinkPong(JobMessage, kind="alive"):
     """The far end of a link still answers."""
 
 
@@ -151,16 +153,16 @@ class StartBarrier:
         self._copies = copies
         self._ready: dict[int, CopyReady] = {}
 
-    def arrive(self, rank: int, ready: CopyReady) -> None:
+    def mark_ready(self, rank: int, ready: CopyReady) -> None:
         self._ready[rank] = ready
 
     @property
-    def arrived(self) -> int:
+    def ready_count(self) -> int:
         return len(self._ready)
 
     @property
     def is_open(self) -> bool:
-        return self.arrived == self._copies
+        return self.ready_count == self._copies
 
     @property
     def master_port(self) -> int:
@@ -171,5 +173,5 @@ class StartBarrier:
         return list(dict.fromkeys(ready.warning for ready in self._ready.values() if ready.warning))
 
 
-def failed(error: ShoalError, *, skip: bool = False) -> CopyEnded:
+def end_with_error(error: ShoalError, *, skip: bool = False) -> CopyEnded:
     return CopyEnded(code=error.exit_code, problem=error.to_wire(), skip=skip)

@@ -11,13 +11,13 @@ from typing import Any
 from ...client import requests
 from ...client.placement_rules import Rules, as_options, check_for_job, read_rules
 from ...errors import BadArgument
-from .plain import Plain
+from .plain import PlainValue
 
-AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
-_TIMES = ("time", "grace", "ttl", "health_time", "drain_time")
+RESOURCE_OPTIONS = ("cpus", "memory", "gpus", "gpu_memory", "resources")
+_DURATION_OPTIONS = ("time", "grace", "ttl", "health_time", "drain_time")
 
 
-class JobOptions(Plain):
+class JobOptions(PlainValue):
     """The keywords of `submit`, each in one form. Times are seconds. None leaves an option to a script or a default.
 
     Amounts stay as they were typed, because the agent reads them for every client.
@@ -69,7 +69,7 @@ class JobOptions(Plain):
 
     @property
     def demand(self) -> dict[str, Any]:
-        return requests.given(**{name: getattr(self, name) for name in AMOUNTS})
+        return requests.given(**{name: getattr(self, name) for name in RESOURCE_OPTIONS})
 
     @property
     def request(self) -> dict[str, Any]:
@@ -86,10 +86,10 @@ class JobOptions(Plain):
 
     def with_defaults(self, **values: object) -> JobOptions:
         """Fills in the options that the user has not set. Empty values and 0 are left out."""
-        return self.but(**{name: value for name, value in values.items() if value and getattr(self, name) is None})
+        return self.replace(**{name: value for name, value in values.items() if value and getattr(self, name) is None})
 
 
-def job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
+def parse_job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
     """Reads the keywords of `submit` in any form that it takes. Raises BadArgument."""
     given = {name: value for name, value in keywords.items() if value is not None}
     for name, value in (("command", command), ("each_line", given.get("each_line"))):
@@ -97,23 +97,23 @@ def job_options(command: Iterable[object], **keywords: Any) -> JobOptions:
             raise BadArgument(f"argument {name}: expected a list of texts, got one text", path=name)
     if (require := requests.one_requirement(given.pop("requirement", None), given.get("require"))) is not None:
         given["require"] = requests.requirement_text(require)
-    given["rules"] = read_rules(given.pop("options", None), listed(requests.plain(given.pop("avoid", ()))))
+    given["rules"] = read_rules(given.pop("options", None), as_list(requests.plain(given.pop("avoid", ()))))
     for name, value in given.items():
-        if name in _TIMES:
+        if name in _DURATION_OPTIONS:
             given[name] = requests.duration(value, name)
         elif name in ("cwd", "log", "error_log"):
             given[name] = os.fsdecode(value) or None
         elif name in ("after", "after_any"):
-            given[name] = [str(job) for job in listed(value)]
+            given[name] = [str(job) for job in as_list(value)]
         elif name == "each_line":
             given[name] = (str(line).removeprefix("\ufeff").rstrip("\r\n") for line in value)
-    return JobOptions(command=[_word(each) for each in command], **given)
+    return JobOptions(command=[_argument_text(each) for each in command], **given)
 
 
-def listed(value: Any) -> list[Any]:
+def as_list(value: Any) -> list[Any]:
     """Returns the value of a keyword that takes one thing or several."""
     return [value] if isinstance(value, str) or not hasattr(value, "__iter__") else [*value]
 
 
-def _word(given: Any) -> str:
+def _argument_text(given: Any) -> str:
     return os.fsdecode(given) if hasattr(given, "__fspath__") else str(given)

@@ -11,13 +11,16 @@ from typing import Any, ClassVar, Self, dataclass_transform
 
 from ...errors import BadFrame
 
-_CLASSES: dict[str, type[Plain]] = {}
+_CLASSES: dict[str, type[PlainValue]] = {}
 _KINDS: dict[str, type[JobMessage]] = {}
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
-class Plain:  # noqa: PLW1641 - its fields may be lists
-    """A value whose annotations are its fields. Each is what msgpack can carry, or is annotated as another `Plain`."""
+class PlainValue:  # noqa: PLW1641 - its fields may be lists
+    """A value whose annotations are its fields.
+
+    Each is what msgpack can carry, or is annotated as another `PlainValue`.
+    """
 
     _types: ClassVar[Mapping[str, str]] = {}
 
@@ -39,31 +42,31 @@ class Plain:  # noqa: PLW1641 - its fields may be lists
     def __repr__(self) -> str:
         return f"{type(self).__name__}({vars(self)})"
 
-    def but(self, **changes: object) -> Self:
+    def replace(self, **changes: object) -> Self:
         return type(self)(**vars(self) | changes)
 
     def to_map(self) -> dict[str, Any]:
         """Leaves out what is None, which readers of release 0.2 expect."""
         return {
-            name: value.to_map() if isinstance(value, Plain) else value
+            name: value.to_map() if isinstance(value, PlainValue) else value
             for name in self._types
             if (value := getattr(self, name)) is not None
         }
 
     @classmethod
-    def of(cls, given: Mapping[str, Any]) -> Self:
+    def from_map(cls, mapping: Mapping[str, Any]) -> Self:
         """Reads the result of `to_map`, also that of other releases. Raises BadFrame if a needed field is missing."""
         fields: dict[str, object] = {}
         for name, kind in cls._types.items():
-            if name in given:
+            if name in mapping:
                 inner = _CLASSES.get(kind.removesuffix(" | None"))
-                fields[name] = given[name] if inner is None else inner.of(given[name])
+                fields[name] = mapping[name] if inner is None else inner.from_map(mapping[name])
             elif not hasattr(cls, name):
                 raise BadFrame(f"{cls.__name__} lacks the field {name!r}")
         return cls(**fields)
 
 
-class JobMessage(Plain):
+class JobMessage(PlainValue):
     """A message between two processes of this package. The class statement names its `kind` on the wire."""
 
     _kind: ClassVar[str] = ""
@@ -78,6 +81,6 @@ class JobMessage(Plain):
         return {**super().to_map(), "kind": self._kind}
 
 
-def read_message(given: Mapping[str, Any]) -> JobMessage:
+def message_from_map(mapping: Mapping[str, Any]) -> JobMessage:
     """Returns the message in a map. One of an unknown kind becomes a bare `JobMessage`, which no reader matches."""
-    return _KINDS.get(given.get("kind", ""), JobMessage).of(given)
+    return _KINDS.get(mapping.get("kind", ""), JobMessage).from_map(mapping)

@@ -13,7 +13,7 @@ from typing import Any
 from ....capabilities.support.phrases import exact_time
 from ...protocol.environment import set_by_claim, without_claim
 from ...protocol.worker_labels import IDLE, REVISION
-from .plain import Plain
+from .plain import PlainValue
 
 Variables = Mapping[bytes, bytes]
 ClaimRow = Mapping[str, Any]
@@ -28,28 +28,28 @@ DRAIN_SECONDS = 120.0
 # the notice in which the command ends.
 SUPERVISED_TTL_SECONDS = 330
 # Stands for the port in the arguments of a worker. A shell's `${port}` is something else.
-PORT_MARK = rb"(?<!\$)\{port\}"
+PORT_PLACEHOLDER = rb"(?<!\$)\{port\}"
 # Asks for a script to run in place. It is a variable, because an older queue passes those on, but drops a new field.
-IN_PLACE = b"SHOAL_IN_PLACE"
+IN_PLACE_VARIABLE = b"SHOAL_IN_PLACE"
 # The file in SHOAL_TMPDIR by which a Slurm script says that it has requeued its own job, and so is not done.
-REQUEUE_MARK = "requeued"
+REQUEUE_MARKER_FILE = "requeued"
 # Variables that a command never inherits: they are about the job from which it was started.
-_STALE = frozenset(
+_PARENT_JOB_VARIABLES = frozenset(
     b"SHOAL_" + name
     for name in (b"RANK", b"WORLD_SIZE", b"HOSTS", b"ADDRESSES", b"JOB", b"TASK", b"ATTEMPT", b"STEP", b"TMPDIR")
-) | {IN_PLACE}
+) | {IN_PLACE_VARIABLE}
 # Variables that describe the caller's machine or login. On another node, the values of the login there apply.
-_OF_LOGINS = frozenset(
+_LOGIN_VARIABLES = frozenset(
     {
         b"HOME", b"USER", b"LOGNAME", b"SHELL", b"MAIL", b"HOST", b"HOSTNAME", b"TMPDIR", b"DISPLAY", b"XAUTHORITY",
         b"WAYLAND_DISPLAY", b"KRB5CCNAME", b"STY", b"TMUX", b"TMUX_PANE", b"MAKEFLAGS", b"NOTIFY_SOCKET",
     }
 )  # fmt: skip
-_OF_LOGINS_BEGINNINGS = (b"SSH_", b"DBUS_", b"XDG_RUNTIME_", b"XDG_SESSION_")
+_LOGIN_VARIABLE_PREFIXES = (b"SSH_", b"DBUS_", b"XDG_RUNTIME_", b"XDG_SESSION_")
 _AMOUNTS = ("cpus", "memory", "gpus", "gpu_memory")
 
 
-class JobTerms(Plain):
+class JobTerms(PlainValue):
     """How each copy of a command runs. `limits`: the caller's soft limits, by their names in `resource`.
 
     `venv`: the caller's virtual environment. `needs_venv`: the command lies in it.
@@ -61,7 +61,7 @@ class JobTerms(Plain):
     `health_time_s`: for how long it may fail its check. `drain_time_s`: for how long SIGTERM waits for its requests.
     `script`: the file of the user's code, as the command names it. `script_sum`: its checksum at `submit`.
     `follows_home`: the directory is the caller's home, and stands for the home of the login on each node.
-    `skips_foreign`: the keeper refuses a foreign program (see `programs`), because its caller can try another node.
+    `skips_foreign`: the keeper refuses a foreign program (see `executables`), because its caller can try another node.
     """
 
     time_s: float | None = None
@@ -86,7 +86,7 @@ class JobTerms(Plain):
     skips_foreign: bool = False
 
     @property
-    def ending_s(self) -> float:
+    def stop_timeout_s(self) -> float:
         """The seconds that the claim must last after a cancel or the time limit."""
         return self.grace_s + self.longest_drain_s
 
@@ -104,17 +104,17 @@ class JobTerms(Plain):
         return max(wanted, WITHDRAW_SECONDS) if self.publish else 0.0
 
     @property
-    def needs_serving(self) -> bool:
+    def needs_serving_feature(self) -> bool:
         """True if a keeper of release 0.4 would run it wrongly. Until an update, shoal's own labels may be missing."""
         labels = self.labels or {}
         has_labels = labels.get(REVISION) or any(not key.startswith("shoal.") for key in labels)
         return bool(has_labels or self.port or self.health_time_s or self.drain_time_s is not None)
 
-    def time_up_text(self, extended_s: float | None = None) -> str:
+    def time_limit_message(self, extended_s: float | None = None) -> str:
         return f"the job reached its time limit of {exact_time(extended_s or self.time_s or 0)}"
 
 
-class JobSpec(Plain):
+class JobSpec(PlainValue):
     """All that a job is. `request`: the arguments of `reserve` that say which claims it needs."""
 
     arguments: Sequence[bytes]
@@ -126,7 +126,7 @@ class JobSpec(Plain):
     is_distributed: bool = False
 
     @property
-    def features(self) -> list[str]:
+    def required_features(self) -> list[str]:
         """The names in `FEATURES` that the release of each node must have. An older keeper ignores unknown terms."""
         names: list[str] = []
         if self.is_distributed:
@@ -135,14 +135,14 @@ class JobSpec(Plain):
             names.append("signal")
         if self.terms.publish:
             names.append("publish")
-        if self.terms.needs_serving:
+        if self.terms.needs_serving_feature:
             names.append("serving")
         return names
 
-    def launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> Launch:
+    def build_launch(self, claims: Sequence[ClaimRow], rank: int, handover: str) -> CopyLaunch:
         """Returns the copy that runs under `claims[rank]`."""
         claim = claims[rank]
-        assigned = set_by_claim(claim, without_claim(_texts(self.variables)))
+        assigned = set_by_claim(claim, without_claim(_decode_variables(self.variables)))
         assigned |= {"SHOAL_NODE": claim["name"], "SHOAL_CLAIM": claim["claim_id"]}
         if "copies" in self.request or self.is_distributed:
             assigned |= _group_variables(claims, rank)
@@ -151,17 +151,17 @@ class JobSpec(Plain):
         held = {"claim_id": claim["claim_id"], "node": claim["node_id"], "fence": claim["fence"]}
         if "version" in claim["launch"]:  # 0.2.0 states no version, and its keeper refuses any further field
             held["memory_mb"] = claim.get("memory_mb", 0)
-        return Launch(
+        return CopyLaunch(
             arguments=self.arguments,
             directory=self.directory,
-            assigned=as_bytes(assigned),
+            assigned=encode_variables(assigned),
             claim=held,
             handover=handover,
             socket=claim["launch"]["socket"],
         )
 
 
-class Launch(Plain):
+class CopyLaunch(PlainValue):
     """One copy of a command. `assigned`: the variables that shoal sets. `socket`: that of the claim's agent.
 
     The relay of release 0.2 fails on any further field here, so new ones belong in `JobTerms`.
@@ -175,7 +175,7 @@ class Launch(Plain):
     socket: str
 
     @property
-    def node(self) -> str:
+    def node_name(self) -> str:
         return self.assigned[b"SHOAL_NODE"].decode()
 
     @property
@@ -185,23 +185,25 @@ class Launch(Plain):
             return ""
         return self.assigned[b"SHOAL_ADDRESSES"].decode().split(",")[int(self.assigned[b"SHOAL_RANK"])]
 
-    def with_port(self, port: bytes) -> Launch:
+    def with_port(self, port: bytes) -> CopyLaunch:
         """Returns the copy with this in place of `{port}` in its arguments."""
-        return self.but(arguments=[re.sub(PORT_MARK, port, word) for word in self.arguments])
+        return self.replace(arguments=[re.sub(PORT_PLACEHOLDER, port, word) for word in self.arguments])
 
-    def environment(self, inherited: Variables) -> dict[bytes, bytes]:
-        dropped = _STALE | {b"LOCAL_RANK"} if self.cluster_host else _STALE
+    def build_environment(self, inherited: Variables) -> dict[bytes, bytes]:
+        dropped = _PARENT_JOB_VARIABLES | {b"LOCAL_RANK"} if self.cluster_host else _PARENT_JOB_VARIABLES
         kept = {
-            name: value for name, value in as_bytes(without_claim(_texts(inherited))).items() if name not in dropped
+            name: value
+            for name, value in encode_variables(without_claim(_decode_variables(inherited))).items()
+            if name not in dropped
         }
         return {**kept, **self.assigned, b"PWD": self.directory, b"SHOAL_API_SOCKET": self.socket.encode()}
 
 
-def as_bytes(variables: Mapping[str, str]) -> dict[bytes, bytes]:
+def encode_variables(variables: Mapping[str, str]) -> dict[bytes, bytes]:
     return {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
 
 
-def _texts(variables: Variables) -> dict[str, str]:
+def _decode_variables(variables: Variables) -> dict[str, str]:
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
@@ -210,13 +212,13 @@ def _group_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
         "SHOAL_RANK": str(rank),
         "SHOAL_WORLD_SIZE": str(len(claims)),
         "SHOAL_HOSTS": ",".join(each["name"] for each in claims),
-        "SHOAL_ADDRESSES": ",".join(host_of(each["addr"]) for each in claims),
+        "SHOAL_ADDRESSES": ",".join(host_of_address(each["addr"]) for each in claims),
     }
 
 
 def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     """Each copy is a node to PyTorch, because it sees only its own GPUs. torchrun reads `PET_FLAG` for `--flag`."""
-    master, gpus = host_of(claims[0]["addr"]), len(claims[rank]["gpus"])
+    master, gpus = host_of_address(claims[0]["addr"]), len(claims[rank]["gpus"])
     variables: dict[str, object] = {
         **dict.fromkeys(("RANK", "NODE_RANK", "PET_NODE_RANK"), rank),
         **dict.fromkeys(("WORLD_SIZE", "PET_NNODES"), len(claims)),
@@ -228,33 +230,33 @@ def _torch_variables(claims: Sequence[ClaimRow], rank: int) -> dict[str, str]:
     return {name: str(value) for name, value in variables.items()}
 
 
-def is_nothing(request: Mapping[str, Any]) -> bool:
+def requests_no_resources(request: Mapping[str, Any]) -> bool:
     """Returns True if no amount is above 0, as in `--gpus 0`."""
     amounts = (*(request.get(name, 0) for name in _AMOUNTS), *request.get("resources", {}).values())
     return set("123456789").isdisjoint("".join(map(str, amounts)))
 
 
-def host_of(address: str) -> str:
+def host_of_address(address: str) -> str:
     """Returns the host of a gossip address, without the port and the brackets of IPv6."""
     return address.rpartition(":")[0].strip("[]")
 
 
-def portable(variables: Variables) -> dict[bytes, bytes]:
+def without_login_variables(variables: Variables) -> dict[bytes, bytes]:
     """Returns the caller's variables that go along to another node, so that a virtual environment stays active."""
     return {
         name: value
         for name, value in variables.items()
-        if name not in _OF_LOGINS and not name.startswith(_OF_LOGINS_BEGINNINGS)
+        if name not in _LOGIN_VARIABLES and not name.startswith(_LOGIN_VARIABLE_PREFIXES)
     }
 
 
-def at_login(variables: Variables, login: Variables) -> dict[bytes, bytes]:
+def replace_login_variables(variables: Variables, login: Variables) -> dict[bytes, bytes]:
     """Returns the variables with those that describe a machine or login taken from `login`."""
-    others = portable(login)
-    return portable(variables) | {name: value for name, value in login.items() if name not in others}
+    others = without_login_variables(login)
+    return without_login_variables(variables) | {name: value for name, value in login.items() if name not in others}
 
 
-def merged(login: Variables, caller: Variables) -> dict[bytes, bytes]:
+def merge_variables(login: Variables, caller: Variables) -> dict[bytes, bytes]:
     """Returns the variables of a login, overlaid with the caller's. PATH has the directories of both."""
     variables = {**login, **caller}
     if b"PATH" in login and b"PATH" in caller:

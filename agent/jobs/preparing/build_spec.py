@@ -14,8 +14,8 @@ from ...client import requests
 from ...client.models.engine_jobs import job_task
 from ...errors import BadArgument, UsageError
 from ..keeper import run_environment
-from ..model.spec import IN_PLACE, PORT_MARK, JobSpec, as_bytes, is_nothing
-from .closed_nodes import open_to
+from ..model.spec import IN_PLACE_VARIABLE, PORT_PLACEHOLDER, JobSpec, encode_variables, requests_no_resources
+from .closed_nodes import without_closed_nodes
 
 if TYPE_CHECKING:
     from ...client.client import Client
@@ -28,7 +28,7 @@ _PATH_OF_SCRIPT = re.compile(r"[^/]/[\w.-]+\.\w+$")
 # Bytes at the beginning of a script in which its first `#SBATCH` line is expected.
 _HEAD_BYTES = 4096
 # A job that a Slurm script submits must not take that script's definitions for its own.
-_OF_SLURM_SCRIPTS = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID", IN_PLACE)
+_OF_SLURM_SCRIPTS = (b"SHOAL_SLURM", b"SHOAL_SCRIPT_PID", IN_PLACE_VARIABLE)
 _OF_SLURM = re.compile(rb"^[^#\n]*?(?:(?<![\w.-])(srun)\s|\$\{?(SLURM_\w++)(?!:?[-=+]))", re.MULTILINE)
 # Visible ASCII, as a request's line needs it. The first slash may be missing, unless a scheme or port stands there.
 _HEALTH_PATH = r"(?![^/?]*:|//)[!-~]{1,1024}"
@@ -45,41 +45,47 @@ _LONGEST_LIMIT_SECONDS = 86400
 _MOST_LABELS = 24
 
 
-def job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) -> JobSpec:
+def build_job_spec(agent: Client, options: JobOptions, *, reads_command: bool = True) -> JobSpec:
     """Returns the job. `reads_command`: the command of an engine tells what the job needs."""
     command, name, model = options.command, options.name, options.model
     if not command:
         example = "llama-server -m model.gguf --host 0.0.0.0 --port {port}" if options.publish else "python train.py"
         raise UsageError("no command was given", hint=f"put it after --, as in: --gpus 1 -- {example}")
-    as_worker = worker_terms(options)
+    as_worker = validated_worker_terms(options)
     directory = os.fsencode(os.path.abspath(options.cwd)) if options.cwd else None
-    given = os.environb if options.env is None else as_bytes(options.env)
+    given = os.environb if options.env is None else encode_variables(options.env)
     request, words = options.request, command if reads_command else ()
     task = job_task(words, model, options.context, request, agent.hello, directory=directory, variables=given) or {}
     # A job without amounts still takes something, so that a loop of such jobs does not pile up on one node.
-    if model is None and is_nothing(request):
+    if model is None and requests_no_resources(request):
         request.setdefault("cpus", 1)
     if name:
         task = task | {"workload_class": name}
     arguments = [os.fsencode(word) for word in command]
     directory = directory or run_environment.working_directory()
     variables = {key: value for key, value in given.items() if key not in _OF_SLURM_SCRIPTS}
-    note = name or options.publish or note_of(command, is_found=_is_found(arguments[0], directory, variables))
+    note = (
+        name
+        or options.publish
+        or command_summary(command, program_exists=_program_exists(arguments[0], directory, variables))
+    )
     request |= {"note": note} | ({"task": task} if task else {})
-    terms = run_environment.callers_terms(arguments[0], directory, variables).but(time_s=options.time, **as_worker)
-    terms = run_environment.with_script(terms, arguments, directory)
+    terms = run_environment.capture_caller_terms(arguments[0], directory, variables).replace(
+        time_s=options.time, **as_worker
+    )
+    terms = run_environment.with_script_checksum(terms, arguments, directory)
     return JobSpec(
         arguments=arguments,
         directory=directory,
         variables=variables,
         request=request,
-        terms=terms if options.grace is None else terms.but(grace_s=options.grace),
+        terms=terms if options.grace is None else terms.replace(grace_s=options.grace),
         name=name or "",
         is_distributed=options.distributed,
     )
 
 
-def worker_terms(options: JobOptions) -> dict[str, object]:
+def validated_worker_terms(options: JobOptions) -> dict[str, object]:
     """Returns the `JobTerms` that make the command a worker. Raises BadArgument."""
     if options.publish is None:
         for name, what in _OF_WORKERS.items():
@@ -95,21 +101,21 @@ def worker_terms(options: JobOptions) -> dict[str, object]:
         raise BadArgument(f"argument port: expected a number from 1 to 65535, got {shown(port)}", path="port")
     return {
         "publish": name,
-        "health": health_path(options.health),
-        "labels": checked_labels(options.labels) or None,
+        "health": validated_health_path(options.health),
+        "labels": validated_labels(options.labels) or None,
         "port": port or 0,
-        "health_time_s": _limit(options.health_time, "health_time", least=1),
-        "drain_time_s": _limit(options.drain_time, "drain_time", least=0),
+        "health_time_s": _validated_duration(options.health_time, "health_time", minimum=1),
+        "drain_time_s": _validated_duration(options.drain_time, "drain_time", minimum=0),
     }
 
 
-def _limit(seconds: object, name: str, least: int) -> float | None:
-    if seconds is None or (isinstance(seconds, int | float) and least <= seconds <= _LONGEST_LIMIT_SECONDS):
+def _validated_duration(seconds: object, name: str, minimum: int) -> float | None:
+    if seconds is None or (isinstance(seconds, int | float) and minimum <= seconds <= _LONGEST_LIMIT_SECONDS):
         return seconds
-    raise BadArgument(f"argument {name}: expected a time from {least}s to 24h, got {shown(seconds)}", path=name)
+    raise BadArgument(f"argument {name}: expected a time from {minimum}s to 24h, got {shown(seconds)}", path=name)
 
 
-def checked_labels(labels: object) -> dict[str, Any]:
+def validated_labels(labels: object) -> dict[str, Any]:
     """Returns the labels of a worker. Raises BadArgument now, where its agent would refuse them after the wait."""
     if labels is None:
         return {}
@@ -122,7 +128,7 @@ def checked_labels(labels: object) -> dict[str, Any]:
         raise BadArgument(f"argument {error}", path="labels") from None
 
 
-def health_path(health: object) -> str:
+def validated_health_path(health: object) -> str:
     """Returns the path of a health check as it is meant, or "" for None. Raises BadArgument."""
     if health is None:
         return ""
@@ -135,14 +141,14 @@ def health_path(health: object) -> str:
     return health if health.startswith("/") else f"/{health}"
 
 
-def unreplaced_port(spec: JobSpec) -> list[str]:
+def port_placeholder_warnings(spec: JobSpec) -> list[str]:
     """Returns a warning if `{port}` stays in the command. It is no error, because a program may mean it so."""
-    if spec.terms.publish or not any(re.search(PORT_MARK, word) for word in spec.arguments):
+    if spec.terms.publish or not any(re.search(PORT_PLACEHOLDER, word) for word in spec.arguments):
         return []
     return ["{port} is replaced only with --publish NAME, so the command gets it as it is; SHOAL_PORT has a free port"]
 
 
-def may_run_unread(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
+def may_run_without_inferred_needs(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
     """Returns True if the job is an engine's command that may work although no node has what was read from it.
 
     ollama may ask a server elsewhere, and llama.cpp maps a file that exceeds the memory. vLLM needs its GPUs, except on
@@ -160,11 +166,11 @@ def may_run_unread(agent: Client, spec: JobSpec, *, has_model: bool) -> bool:
     if node := spec.request.get("node"):
         return not agent.show(node).get("gpu_count")
     requirement = spec.request.get("requirement", "")
-    nodes = open_to(agent, requirement, agent.members(requirement, labels=["gpu_count"]))
+    nodes = without_closed_nodes(agent, requirement, agent.members(requirement, labels=["gpu_count"]))
     return not any(each.get("gpu_count") for each in nodes)
 
 
-def unread_directives(spec: JobSpec) -> list[str]:
+def ignored_sbatch_warnings(spec: JobSpec) -> list[str]:
     """Returns a warning if the command, or its first argument, is a script for Slurm. It would run without its GPUs."""
     for word in spec.arguments[:2]:
         with contextlib.suppress(OSError, ValueError):
@@ -181,15 +187,15 @@ def unread_directives(spec: JobSpec) -> list[str]:
     return []
 
 
-def _is_found(program: bytes, directory: bytes, variables: Mapping[bytes, bytes]) -> bool:
+def _program_exists(program: bytes, directory: bytes, variables: Mapping[bytes, bytes]) -> bool:
     folders = [b""] if b"/" in program else variables.get(b"PATH", os.fsencode(os.defpath)).split(b":")
     return any(os.path.isfile(os.path.join(directory, each, program)) for each in folders)
 
 
-def missing_program(spec: JobSpec) -> list[str]:
+def missing_program_warnings(spec: JobSpec) -> list[str]:
     """Returns a warning if the command's program is not on this machine. The job's node may have it."""
     program = spec.arguments[0]
-    if b"{}" in program or _is_found(program, spec.directory, spec.variables):
+    if b"{}" in program or _program_exists(program, spec.directory, spec.variables):
         return []
     name = os.fsdecode(program)
     if b" " in program:
@@ -203,11 +209,11 @@ def missing_program(spec: JobSpec) -> list[str]:
     return [f"the program {name!r} is not found on this machine; {advice}"]
 
 
-def note_of(command: Sequence[str], *, is_found: bool) -> str:
+def command_summary(command: Sequence[str], *, program_exists: bool) -> str:
     """Returns the program and its script, such as `python train.py`. Other arguments may be secret."""
     program = command[0]
     is_path_in_array = "{}" in program and " " not in program
-    is_path = is_found or is_path_in_array or _PATH_OF_SCRIPT.search(program)
+    is_path = program_exists or is_path_in_array or _PATH_OF_SCRIPT.search(program)
     if not is_path:  # by mistake, it may be TOKEN=VALUE, or a whole command line in quotes
         program = re.sub(r"(?s)(^\w+|\s[\w.-]+)=.*", r"\1=...", program)
     words = [program, *filter(os.path.isfile, command[1:2])]

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _EXPLAINED_NODES = 1000
 
 
-def open_to(agent: Client, requirement: str, members: Iterable[Node]) -> list[Node]:
+def without_closed_nodes(agent: Client, requirement: str, members: Iterable[Node]) -> list[Node]:
     """Returns the nodes that take any work, or that the requirement asks for.
 
     `find` cannot tell, because it also leaves out the nodes that are down or cordoned, for which a job would wait.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ....capabilities.engines.commands import VLLM_COMPUTE
 from ...protocol.environment import without_claim
-from ..model.plain import Plain
+from ..model.plain import PlainValue
 
 if TYPE_CHECKING:
     from ...client.client import Client
@@ -31,7 +31,7 @@ _DEEPSPEED = rf"(?m){_COMMAND_START}(?:\S*bin/)?deepspeed | deepspeed \S+\.py\b"
 _TORCHRUN = r"\b(?:torchrun|torch\.distributed\.run) [^;&|\n]*"
 
 
-class _Program(Plain):
+class _GpuProgram(PlainValue):
     """`limit`: the flag without which it fills a card. `least_compute`: of NVIDIA's cards; 705 is 7.5."""
 
     name: str
@@ -41,37 +41,41 @@ class _Program(Plain):
 
 
 _PROGRAMS = (
-    _Program(
+    _GpuProgram(
         name="vLLM",
         commands=("vllm serve", "vllm.entrypoints."),
         limit="--gpu-memory-utilization",
         least_compute=VLLM_COMPUTE,
     ),
-    _Program(name="SGLang", commands=("sglang serve", "sglang.launch_server"), limit="--mem-fraction-static"),
-    _Program(name="TGI", commands=("text-generation-launcher",), limit="--cuda-memory-fraction"),
-    _Program(name="ollama", commands=("ollama serve", "ollama start")),
+    _GpuProgram(name="SGLang", commands=("sglang serve", "sglang.launch_server"), limit="--mem-fraction-static"),
+    _GpuProgram(name="TGI", commands=("text-generation-launcher",), limit="--cuda-memory-fraction"),
+    _GpuProgram(name="ollama", commands=("ollama serve", "ollama start")),
 )
 
 
-def checked_for_gpus(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+def check_gpu_needs(agent: Client, options: JobOptions, spec: JobSpec) -> tuple[JobSpec, list[str]]:
     """Returns the job of these options, kept from cards that its program cannot use, and the warnings about it."""
-    text = _text_of(spec)
-    program = _program_in(text)
+    text = _command_and_script_text(spec)
+    program = _find_gpu_program(text)
     is_read = "command" in spec.request.get("task", {})
-    warnings = [] if is_read else _of_amounts(program, options, text)
-    if program and program.least_compute and (is_read or options.model or options.gpu_memory or _gpus(options)):
-        from .gpu_requirement import too_old_text, with_compute  # slow to import
+    warnings = [] if is_read else _gpu_amount_warnings(program, options, text)
+    if (
+        program
+        and program.least_compute
+        and (is_read or options.model or options.gpu_memory or _requested_gpus(options))
+    ):
+        from .gpu_requirement import require_compute_capability, too_old_text  # slow to import
 
-        if (narrowed := with_compute(agent, options, program.least_compute)) is None:
+        if (narrowed := require_compute_capability(agent, options, program.least_compute)) is None:
             warnings.append(too_old_text(program.name, program.least_compute))
         elif narrowed.require:
-            spec = spec.but(request={**spec.request, "requirement": narrowed.require})
+            spec = spec.replace(request={**spec.request, "requirement": narrowed.require})
     return spec, warnings
 
 
-def of_containers(spec: JobSpec) -> list[str]:
+def job_container_warnings(spec: JobSpec) -> list[str]:
     """Returns the warnings about the containers that a job starts."""
-    text = _text_of(spec)
+    text = _command_and_script_text(spec)
     if "docker" not in text and "podman" not in text:
         return []
     from .container_warnings import container_warnings  # slow to import
@@ -80,11 +84,11 @@ def of_containers(spec: JobSpec) -> list[str]:
     return container_warnings(arguments, re.sub(_MENTION, "", text), is_worker=bool(spec.terms.publish))
 
 
-def of_launchers(spec: JobSpec) -> list[str]:
+def launcher_warnings(spec: JobSpec) -> list[str]:
     """Returns the warning about a launcher that ignores the variables of --distributed."""
     if not spec.is_distributed or spec.request.get("copies", 1) == 1:
         return []
-    text = re.sub(_MENTION, "", _text_of(spec))
+    text = re.sub(_MENTION, "", _command_and_script_text(spec))
     torchruns = re.findall(_TORCHRUN, text)
     has_joining_torchrun = any("--standalone" not in command.partition(".py ")[0] for command in torchruns)
     if has_joining_torchrun or re.search(r"(?i:hostfile)|deepspeed.* -H|accelerate.launch", text):
@@ -96,26 +100,26 @@ def of_launchers(spec: JobSpec) -> list[str]:
     return []
 
 
-def thread_hints(spec: JobSpec) -> list[str]:
+def thread_count_hints(spec: JobSpec) -> list[str]:
     """Returns the hint for a job in which each of torchrun's ranks would start a thread for each of the job's CPUs.
 
     torchrun gives each of several ranks one thread, but only if OMP_NUM_THREADS is unset, and a claim of CPUs sets it.
     """
-    text = _text_of(spec)
+    text = _command_and_script_text(spec)
     if "torch" not in text:
         return []
     text = re.sub(_MENTION, "", text)
     inherited = without_claim({os.fsdecode(name): os.fsdecode(value) for name, value in spec.variables.items()})
     if "OMP_NUM_THREADS" in inherited or "OMP_NUM_THREADS" in text:
         return []
-    ranks = max((_ranks_of(command, spec) for command in re.findall(_TORCHRUN, text)), default=0)
+    ranks = max((_torchrun_rank_count(command, spec) for command in re.findall(_TORCHRUN, text)), default=0)
     if ranks < 2 or (threads := _whole_amount(spec, "cpus")) < 2:
         return []
     advice = f"to share the CPUs among {ranks} ranks, set OMP_NUM_THREADS={max(1, threads // ranks)}"
     return [f"each of torchrun's ranks starts {threads} threads; {advice}"]
 
 
-def _ranks_of(torchrun: str, spec: JobSpec) -> int:
+def _torchrun_rank_count(torchrun: str, spec: JobSpec) -> int:
     """Returns the number of ranks that a torchrun command starts in one copy."""
     flag = re.search(r"""--nproc[-_]per[-_]node[= ]["']?([0-9]{0,6})""", torchrun.partition(".py ")[0])
     if flag is None and not spec.is_distributed:
@@ -136,27 +140,33 @@ def _whole_amount(spec: JobSpec, name: str) -> int:
     return int(amount[1])
 
 
-def for_python(spec: JobSpec, warnings: list[str]) -> list[str]:
+def warnings_for_python_api(spec: JobSpec, warnings: list[str]) -> list[str]:
     """Returns those of the containers' warnings that every release has issued in Python, for the same commands."""
-    return [text for text in warnings if text.startswith("with --gpus all,") and re.search(_ALL_GPUS, _text_of(spec))]
+    return [
+        text
+        for text in warnings
+        if text.startswith("with --gpus all,") and re.search(_ALL_GPUS, _command_and_script_text(spec))
+    ]
 
 
-def cpu_fallback_server(spec: JobSpec) -> str:
+def cpu_fallback_server_name(spec: JobSpec) -> str:
     """Returns the name of the job's server if that runs on the CPU without an error when it gets no GPU, or ""."""
-    found = re.search(r"\b(?:llama-server|transformers serve)(?!\S)", re.sub(_MENTION, "", _text_of(spec)))
+    found = re.search(
+        r"\b(?:llama-server|transformers serve)(?!\S)", re.sub(_MENTION, "", _command_and_script_text(spec))
+    )
     return found[0] if found else ""
 
 
-def _program_in(text: str) -> _Program | None:
+def _find_gpu_program(text: str) -> _GpuProgram | None:
     for program in _PROGRAMS:
         if any(command in text and command in re.sub(_MENTION, "", text) for command in program.commands):
             return program
     return None
 
 
-def _of_amounts(program: _Program | None, options: JobOptions, text: str) -> list[str]:
+def _gpu_amount_warnings(program: _GpuProgram | None, options: JobOptions, text: str) -> list[str]:
     """Returns the warning for a command that the agent does not read."""
-    gpus = _gpus(options)
+    gpus = _requested_gpus(options)
     if gpus is not None and not 0 < gpus < 1:  # the user has asked for none, or for whole ones
         return []
     is_stated = bool(gpus or options.gpu_memory)
@@ -173,14 +183,14 @@ def _of_amounts(program: _Program | None, options: JobOptions, text: str) -> lis
     return []
 
 
-def _gpus(options: JobOptions) -> float | None:
+def _requested_gpus(options: JobOptions) -> float | None:
     try:
         return None if options.gpus is None else float(str(options.gpus).replace(",", "."))
     except ValueError:  # the agent judges it
         return 1
 
 
-def _text_of(spec: JobSpec) -> str:
+def _command_and_script_text(spec: JobSpec) -> str:
     """Returns the command as a line, and the lines of a shell script among its first words, as in `env bash job.sh`."""
     parts = [b" ".join(spec.arguments)]
     for word in spec.arguments[:3]:
@@ -188,11 +198,11 @@ def _text_of(spec: JobSpec) -> str:
             if os.path.isfile(path := os.path.join(spec.directory, word)):
                 with open(path, "rb") as file:
                     lines = file.read(_SCRIPT_BYTES).removeprefix(b"\xef\xbb\xbf").splitlines()
-                if word.endswith(b".sh") or (lines and lines[0].startswith(b"#!") and _names_shell(lines[0])):
+                if word.endswith(b".sh") or (lines and lines[0].startswith(b"#!") and _is_shell_shebang(lines[0])):
                     parts += (line for line in lines if not line.lstrip().startswith(b"#"))
     lines = os.fsdecode(b"\n".join(parts)).replace("\\\n", " ").split("\n")
     return "\n".join(" ".join(line.split()) for line in lines)
 
 
-def _names_shell(first_line: bytes) -> bool:
+def _is_shell_shebang(first_line: bytes) -> bool:
     return any(word.endswith(b"sh") for word in first_line.split())

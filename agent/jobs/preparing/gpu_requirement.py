@@ -14,28 +14,30 @@ from ....capabilities.values.devices import DeviceGroup, is_of_type
 from ....capabilities.values.errors import RequirementError
 from ...client.client import Client
 from ..model.options import JobOptions
-from .closed_nodes import open_to
+from .closed_nodes import without_closed_nodes
 
 too_old_text = cards.too_old_text
 
 
-def with_compute(agent: Client, options: JobOptions, least: int) -> JobOptions | None:
+def require_compute_capability(agent: Client, options: JobOptions, minimum: int) -> JobOptions | None:
     """Returns the options for cards of this compute capability, or of another vendor. None: all cards are too old."""
-    found, own = _cards(agent, options), _requirement(options)
-    if (usable := cards.with_compute(own, found, least)) is None:
+    found, own = _candidate_gpus(agent, options), _parsed_requirement(options)
+    if (usable := cards.with_compute(own, found, minimum)) is None:
         return None
-    return options if usable is own else options.but(require=str(usable))
+    return options if usable is own else options.replace(require=str(usable))
 
 
-def with_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
+def require_gpu_type(agent: Client, options: JobOptions, gpu_type: str) -> JobOptions | None:
     """Returns the options for the cards of a type of Slurm's. None: the job's nodes have no such card."""
-    models = sorted({card.model for card in _cards(agent, options) if card.model and is_of_type(card.model, gpu_type)})
-    if cards.chooses_cards(own := _requirement(options)):
+    models = sorted(
+        {card.model for card in _candidate_gpus(agent, options) if card.model and is_of_type(card.model, gpu_type)}
+    )
+    if cards.chooses_cards(own := _parsed_requirement(options)):
         return options
-    return options.but(require=str(cards.narrowed(own, OneOf("model", models)))) if models else None
+    return options.replace(require=str(cards.narrowed(own, OneOf("model", models)))) if models else None
 
 
-def hints_on(text: str, *, has_no_gpu: bool) -> list[str]:
+def requirement_warnings(text: str, *, has_no_gpu: bool) -> list[str]:
     try:
         requirement = parse_requirement(text)
     except RequirementError:  # the agent reports it
@@ -46,12 +48,12 @@ def hints_on(text: str, *, has_no_gpu: bool) -> list[str]:
     return hints
 
 
-def _cards(agent: Client, options: JobOptions) -> list[DeviceGroup]:
+def _candidate_gpus(agent: Client, options: JobOptions) -> list[DeviceGroup]:
     """Returns the GPUs of the nodes on which the job may run. The agent raises if the requirement is invalid."""
     nodes = agent.members(options.require or "", states=("alive", "suspect", "dead"))
     named = options.node or ""
     if not named:
-        nodes = open_to(agent, options.require or "", nodes)
+        nodes = without_closed_nodes(agent, options.require or "", nodes)
     return [
         group
         for node in nodes
@@ -61,5 +63,5 @@ def _cards(agent: Client, options: JobOptions) -> list[DeviceGroup]:
     ]
 
 
-def _requirement(options: JobOptions) -> PlacementRequirement:
+def _parsed_requirement(options: JobOptions) -> PlacementRequirement:
     return parse_requirement(options.require or "")

@@ -13,23 +13,23 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ...errors import DeadlinePassed, ShoalError
-from ..keeper.in_place import is_executable_with
+from ..keeper.in_place import is_executable_with_content
 
 if TYPE_CHECKING:
-    from ..queue.batch import Batch
+    from ..queue.batch import BatchJob
 
 # The last jobs of this process that may run in place: the script's path, the hash of its text, and `Job.wait`.
 _submitted: deque[tuple[bytes, int, Callable[[float], object]]] = deque(maxlen=1000)
 
 
-def remember_script(batch: Batch, wait: Callable[[float], object]) -> None:
-    if batch.script and is_executable_with(path := _path(batch), batch.script):
+def remember_script(batch: BatchJob, wait: Callable[[float], object]) -> None:
+    if batch.script and is_executable_with_content(path := _script_path(batch), batch.script):
         _submitted.append((path, hash(batch.script), wait))
 
 
-def rewritten_script(batch: Batch) -> list[str]:
+def rewritten_script_warnings(batch: BatchJob) -> list[str]:
     """Returns a warning if an unfinished job has this script with another text. It is the same for a whole sweep."""
-    path = _path(batch) if batch.script else b""
+    path = _script_path(batch) if batch.script else b""
     for entry in reversed(_submitted.copy()):
         if entry[0] != path or entry[1] == hash(batch.script):
             continue
@@ -45,5 +45,5 @@ def rewritten_script(batch: Batch) -> list[str]:
     return []
 
 
-def _path(batch: Batch) -> bytes:
+def _script_path(batch: BatchJob) -> bytes:
     return os.path.realpath(os.path.join(batch.spec.directory, batch.spec.arguments[batch.script_at]))

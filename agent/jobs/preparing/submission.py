@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ...errors import BadArgument
-from ..model.plain import Plain
-from ..model.spec import IN_PLACE
-from ..queue.batch import Batch, array_parts, check_log, checked_lines, indices
-from .build_spec import job_spec, missing_program, unread_directives, unreplaced_port
-from .gpu_programs import checked_for_gpus, for_python, of_containers, of_launchers
+from ..model.plain import PlainValue
+from ..model.spec import IN_PLACE_VARIABLE
+from ..queue.batch import BatchJob, parse_array_indices, split_array_spec, validated_log_pattern, validated_task_lines
+from .build_spec import build_job_spec, ignored_sbatch_warnings, missing_program_warnings, port_placeholder_warnings
+from .gpu_programs import check_gpu_needs, job_container_warnings, launcher_warnings, warnings_for_python_api
 
 if TYPE_CHECKING:
     from ..claiming.agent_client import JobClient
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from .slurm.script import JobScript
 
 
-class Submission(Plain):
+class Submission(PlainValue):
     """A job that is ready for the queue. `tasks`: the indices or lines of an array, or None for a single job.
 
     `python_warnings`: those of the `warnings` that Python's `submit` issues. Add none: `-W error` would raise it.
     """
 
-    batch: Batch
+    batch: BatchJob
     tasks: Sequence[int] | Sequence[bytes] | None = None
     warnings: Sequence[str] = ()
     python_warnings: Sequence[str] = ()
 
 
-def compose(
+def build_submission(
     agent: JobClient, options: JobOptions, lines_from: str = "each_line", *, in_place: bool = True
 ) -> Submission:
     """Returns the job, and queues nothing. Raises UsageError.
@@ -39,14 +39,14 @@ def compose(
     `lines_from` names the lines in an error. `in_place`: a script's copy is only for a node that lacks the file.
     """
     if isinstance(options.array, str):
-        ranges, limit = array_parts(options.array)
-        options = options.but(array=ranges).with_defaults(max_running=limit)
-    if script := script_in(options):
-        options = script.with_gpu_type(agent, script.with_nodes(agent, script.filled_in(options)))
-    spec, of_gpus = checked_for_gpus(agent, options, job_spec(agent, options))
+        ranges, limit = split_array_spec(options.array)
+        options = options.replace(array=ranges).with_defaults(max_running=limit)
+    if script := find_job_script(options):
+        options = script.apply_gpu_type(agent, script.apply_node_lists(agent, script.apply_directives(options)))
+    spec, of_gpus = check_gpu_needs(agent, options, build_job_spec(agent, options))
     if script and in_place:
-        spec = spec.but(variables={**spec.variables, IN_PLACE: b"1"})
-    batch = Batch(
+        spec = spec.replace(variables={**spec.variables, IN_PLACE_VARIABLE: b"1"})
+    batch = BatchJob(
         spec=spec,
         max_running=options.max_running or 0,
         retries=options.retries,
@@ -55,35 +55,37 @@ def compose(
         log=_log_pattern(options.log),
         error_log=_log_pattern(options.error_log),
     )
-    tasks = _tasks(options, batch.spec.arguments, lines_from)
+    tasks = _array_tasks(options, batch.spec.arguments, lines_from)
     if script:
-        batch = script.completed(batch, tasks)
-    of_script = script.warnings if script else unread_directives(batch.spec)
-    warnings = [*of_script, *of_gpus, *missing_program(batch.spec), *unreplaced_port(batch.spec)]
-    containers = of_containers(spec)
-    of_all_gpus = for_python(spec, containers)
-    printed = warnings + containers + of_launchers(spec)
+        batch = script.attach_to_batch(batch, tasks)
+    of_script = script.warnings if script else ignored_sbatch_warnings(batch.spec)
+    warnings = [*of_script, *of_gpus, *missing_program_warnings(batch.spec), *port_placeholder_warnings(batch.spec)]
+    containers = job_container_warnings(spec)
+    of_all_gpus = warnings_for_python_api(spec, containers)
+    printed = warnings + containers + launcher_warnings(spec)
     if script:
         printed += script.shared_node_warnings(options)
     return Submission(batch=batch, tasks=tasks, warnings=printed, python_warnings=warnings + of_all_gpus)
 
 
-def script_in(options: JobOptions) -> JobScript | None:
+def find_job_script(options: JobOptions) -> JobScript | None:
     """Returns the command's script, if it is one that the queue copies. Raises UsageError."""
     if not options.command or not os.path.isfile(os.path.join(options.cwd or "", options.command[0])):
         return None
-    from .slurm.script import script_of  # slow to import
+    from .slurm.script import load_job_script  # slow to import
 
-    return script_of(options.command[0], options.cwd or "")
+    return load_job_script(options.command[0], options.cwd or "")
 
 
 def _log_pattern(typed: str | None) -> bytes:
-    return check_log(os.fsencode(os.path.expanduser(typed or "")))
+    return validated_log_pattern(os.fsencode(os.path.expanduser(typed or "")))
 
 
-def _tasks(options: JobOptions, arguments: Sequence[bytes], lines_from: str) -> Sequence[int] | Sequence[bytes] | None:
+def _array_tasks(
+    options: JobOptions, arguments: Sequence[bytes], lines_from: str
+) -> Sequence[int] | Sequence[bytes] | None:
     if options.each_line is None:
-        return None if options.array is None else indices(options.array)
+        return None if options.array is None else parse_array_indices(options.array)
     if options.array is not None:
         raise BadArgument("an array has indices or lines, not both", path="array")
-    return checked_lines(options.each_line, arguments, lines_from)
+    return validated_task_lines(options.each_line, arguments, lines_from)

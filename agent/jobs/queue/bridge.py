@@ -5,24 +5,24 @@ from __future__ import annotations
 import os
 
 from ...errors import ShoalError
-from ..detached.runner import greet
+from ..detached.runner import accept_link
 from ..detached.runner_messages import RunnerOpened
 from ..system import events
-from .client_messages import KeyedCall, QueueAnswer, QueueCall
-from .multi_node.connections import OwnQueue
+from .client_messages import KeyedQueueCall, QueueAnswer, QueueCall
+from .multi_node.connections import LocalQueue
 
 
 def serve() -> int:
-    if (order := greet()) is None:
+    if (order := accept_link()) is None:
         return 0
-    events.send(1, RunnerOpened())
-    for call in events.messages(0):
+    events.send_message(1, RunnerOpened())
+    for call in events.read_messages(0):
         try:
-            if isinstance(call, QueueCall | KeyedCall):
-                key = os.path.basename(call.key) if isinstance(call, KeyedCall) else ""
-                events.send(1, OwnQueue(order.socket, order.node_id, key).exchange(call.request))
+            if isinstance(call, QueueCall | KeyedQueueCall):
+                key = os.path.basename(call.key) if isinstance(call, KeyedQueueCall) else ""
+                events.send_message(1, LocalQueue(order.socket, order.node_id, key).send_raw_request(call.request))
             else:
-                events.send(1, QueueAnswer())
+                events.send_message(1, QueueAnswer())
         except ShoalError as error:
-            events.send(1, QueueAnswer(error=error.to_wire()))
+            events.send_message(1, QueueAnswer(error=error.to_wire()))
     return 0

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ..model.plain import JobMessage, Plain
-from ..system.ssh import SshCaller
-from .batch import Batch, JobId
+from ..model.plain import JobMessage, PlainValue
+from ..system.ssh import SshEnvironment
+from .batch import BatchJob, JobId
 
 
-class Inheritance(Plain):
+class ProcessLimits(PlainValue):
     """The restrictions that a process passes to its children. `hard_limits`: by their names in `resource`.
 
     `namespaces`: a queue that was started in a container would end with it.
@@ -23,7 +23,7 @@ class Inheritance(Plain):
     niceness: int
     namespaces: Sequence[str] = ()
 
-    def is_within(self, other: Inheritance) -> bool:
+    def is_at_least_as_strict_as(self, other: ProcessLimits) -> bool:
         """Returns True if the other process may do all that this one may."""
         limits = (limit <= other.hard_limits.get(name, limit) for name, limit in self.hard_limits.items())
         return self.niceness >= other.niceness and all(limits)
@@ -37,11 +37,11 @@ class QueueCall(JobMessage, kind="call"):
     """
 
     request: Mapping[str, Any]
-    caller: SshCaller | None = None
-    inheritance: Inheritance | None = None
+    caller: SshEnvironment | None = None
+    inheritance: ProcessLimits | None = None
 
 
-class KeyedCall(JobMessage, kind="keyed-call"):
+class KeyedQueueCall(JobMessage, kind="keyed-call"):
     """Asks a bridge to pass a `request` to the queue in the directory `key`.
 
     It is a kind of its own, because a bridge of release 0.3 would ignore a field and ask its node's own queue.
@@ -62,24 +62,24 @@ class QueueAnswer(JobMessage, kind="answer"):
 class SubmitBatch(JobMessage, kind="submit"):
     """Stores a job with its indices or lines. Answer: `id`."""
 
-    batch: Batch
+    batch: BatchJob
     tasks: Sequence[int] | Sequence[bytes]
     token: str
 
 
-class SubmitNewBatch(SubmitBatch, kind="submit-0.4"):
-    """The same for a job with terms that a queue of release 0.3 would drop (`Batch.beyond_0_3`).
+class SubmitBatchV04(SubmitBatch, kind="submit-0.4"):
+    """The same for a job with terms that a queue of release 0.3 would drop (`BatchJob.features_beyond_0_3`).
 
     Such a queue refuses this kind.
     """
 
 
-class SubmitServingBatch(SubmitNewBatch, kind="submit-0.5"):
+class SubmitBatchV05(SubmitBatchV04, kind="submit-0.5"):
     """The same for a job with terms that a queue of release 0.4 would drop."""
 
 
-SUBMISSIONS: dict[str, type[SubmitNewBatch]] = {"0.4.0": SubmitNewBatch, "0.5.0": SubmitServingBatch}
-"""By `Batch.release`, the kind of request that all older queues refuse."""
+SUBMIT_REQUEST_BY_RELEASE: dict[str, type[SubmitBatchV04]] = {"0.4.0": SubmitBatchV04, "0.5.0": SubmitBatchV05}
+"""By `BatchJob.min_queue_release`, the kind of request that all older queues refuse."""
 
 
 def is_submission(request: Mapping[str, Any]) -> bool:
@@ -87,7 +87,7 @@ def is_submission(request: Mapping[str, Any]) -> bool:
     return request.get("kind", "").partition("-")[0] == "submit"
 
 
-class LimitJob(JobMessage, kind="limit"):
+class SetTimeLimit(JobMessage, kind="limit"):
     """Sets the time limit of a job's later tasks, if `time_s` is given.
 
     Answer: the job's `spec`, the number of `waiting` tasks of the id, and the `claims` of its active ones by task id.

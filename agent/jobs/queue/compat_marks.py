@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from .database import Database
 
 _KNOWN = ", ".join(sorted({f"'{release}'" for release, _ in FEATURES.values()}))
-BINDS: str = f"must_succeed NOT IN ({_KNOWN})"
+IS_BINDING_SQL: str = f"must_succeed NOT IN ({_KNOWN})"
 """The condition for the rows of `needs` that this release heeds: real needs, and the marks of later releases."""
 
 _TRIGGERS = (
@@ -31,7 +31,7 @@ _TRIGGERS = (
 )
 
 
-def mark(database: Database, job: int, release: str) -> None:
+def mark_required_release(database: Database, job: int, release: str) -> None:
     """Call it inside the transaction that adds the job."""
     for trigger in _TRIGGERS:
         database.execute(trigger)
@@ -39,7 +39,7 @@ def mark(database: Database, job: int, release: str) -> None:
     database.execute("INSERT INTO needs VALUES (?, ?, NULL, ?)", (job, needed, release))
 
 
-def later_release(database: Database, job: int) -> str:
+def required_later_release(database: Database, job: int) -> str:
     """Returns the release that a job needs, if this one is too old for it; otherwise ""."""
-    query = f"SELECT must_succeed FROM needs WHERE job = ? AND typeof(needed) = 'text' AND {BINDS}"  # noqa: S608
+    query = f"SELECT must_succeed FROM needs WHERE job = ? AND typeof(needed) = 'text' AND {IS_BINDING_SQL}"  # noqa: S608
     return next((row[0] for row in database.execute(query, (job,))), "")

@@ -8,23 +8,23 @@ from ....capabilities.record.features import lacking
 from ...client.claim import NotReserved
 from ...errors import BadArgument, NoMatch, Refused, ShoalError, TryAgain
 from ...protocol.claim_ids import new_id
-from ..claiming.agent_client import ANY_PEAK, JobClient, job_request
+from ..claiming.agent_client import IGNORE_PEAK_MEMORY, JobClient, reserve_arguments
 from ..model.spec import JobSpec
 from .batch import UNKNOWN, JobId
-from .client_messages import AwaitJob, LimitJob
+from .client_messages import AwaitJob, SetTimeLimit
 
 if TYPE_CHECKING:
-    from .client import AnyQueue
+    from .client import QueueClient
 
-_LONGEST_SECONDS = 1 << 30
+_MAX_EXTENSION_SECONDS = 1 << 30
 
 
-def require_extend(agent: JobClient) -> None:
+def check_agent_can_extend(agent: JobClient) -> None:
     if why := lacking(agent.version(), "extend", "the agent of this node"):
         raise Refused(why)
 
 
-def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) -> dict[str, Any]:
+def extend_job(agent: JobClient, queue: QueueClient, target: JobId, by_s: float) -> dict[str, Any]:
     """Adds time to each unfinished task of an id. If one of them cannot have it, none gets it.
 
     Returns the numbers of `running` and `waiting` tasks, and their shortest limit as `time_s`. `left_s` is the least
@@ -35,11 +35,11 @@ def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) ->
         Refused: with the reason.
         TryAgain: the node of a task does not answer.
     """
-    if type(by_s) not in (int, float) or not 0 < by_s < _LONGEST_SECONDS:
+    if type(by_s) not in (int, float) or not 0 < by_s < _MAX_EXTENSION_SECONDS:
         raise BadArgument(f"argument time: expected a time above 0, such as 2h, got {by_s!r}", path="time")
-    require_extend(agent)
-    found = queue.ask(LimitJob(target=target))
-    spec = JobSpec.of(found["spec"])
+    check_agent_can_extend(agent)
+    found = queue.call(SetTimeLimit(target=target))
+    spec = JobSpec.from_map(found["spec"])
     if not found["claims"] and not found["waiting"]:
         raise Refused(f"job {target} has already ended", hint=f"shoal retry {target} runs it again")
     if spec.terms.time_s is None:
@@ -49,17 +49,17 @@ def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) ->
     time_s = spec.terms.time_s + by_s
     if found["waiting"]:
         if target.task is not None:
-            whole = target.but(task=None)
+            whole = target.replace(task=None)
             raise Refused(f"task {target} still waits, and has the limit of its array", hint=f"extend {whole}")
-        _check_fit(agent, spec.but(terms=spec.terms.but(time_s=time_s)))
-    if len(_on_claims(agent, found["claims"], {"by_s": by_s, "check": True})) < len(found["claims"]):
-        _check_ended(queue, target)
+        _check_extended_job_fits(agent, spec.replace(terms=spec.terms.replace(time_s=time_s)))
+    if len(_extend_claims(agent, found["claims"], {"by_s": by_s, "check": True})) < len(found["claims"]):
+        _check_no_unknown_tasks(queue, target)
     claims, waiting = found["claims"], 0
     if target.task is None:
         # The answer also names a task that has started meanwhile, still with the old limit.
-        found = queue.ask(LimitJob(target=target, time_s=time_s))
+        found = queue.call(SetTimeLimit(target=target, time_s=time_s))
         claims, waiting = found["claims"], found["waiting"]
-    extended = _on_claims(agent, claims, {"by_s": by_s})
+    extended = _extend_claims(agent, claims, {"by_s": by_s})
     return {
         "running": len(extended),
         "waiting": waiting,
@@ -68,24 +68,24 @@ def extend_job(agent: JobClient, queue: AnyQueue, target: JobId, by_s: float) ->
     }
 
 
-def _check_fit(agent: JobClient, longer: JobSpec) -> None:
+def _check_extended_job_fits(agent: JobClient, longer: JobSpec) -> None:
     """Raises Refused if the waiting tasks could then start nowhere."""
     try:
-        agent.check(job_request(longer, new_id(), [], is_submitted=True) | ANY_PEAK)
+        agent.dry_run_request(reserve_arguments(longer, new_id(), [], is_submitted=True) | IGNORE_PEAK_MEMORY)
     except NotReserved as refusal:
         if refusal.verdict == "infeasible":
             raise Refused(f"with that limit the job could not start: {refusal.answer['reason']}") from None
 
 
-def _check_ended(queue: AnyQueue, target: JobId) -> None:
+def _check_no_unknown_tasks(queue: QueueClient, target: JobId) -> None:
     """Raises TryAgain if a claim that the agent cannot find may be on a node that it does not know."""
-    summary = queue.ask(AwaitJob(target=target))
+    summary = queue.call(AwaitJob(target=target))
     if UNKNOWN in summary["counts"]:
         task = summary["shown"]
         raise TryAgain(f"{task['id']} cannot be extended now: {task['reason']}", hint="nothing was extended")
 
 
-def _on_claims(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:
+def _extend_claims(agent: JobClient, claims: dict[str, str], args: dict[str, Any]) -> list[dict[str, Any]]:
     answers: list[dict[str, Any]] = []
     for task, claim_id in claims.items():
         try:

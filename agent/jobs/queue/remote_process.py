@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from ...client.values import Node
 
 
-class FarEnd:
-    """A process on the node `wanted`. After `open`, it takes messages on `writing`, and answers in `messages`."""
+class RemoteProcess:
+    """A process on the node `node`. After `connect`, it takes messages on `write_fd`, and answers in `messages`."""
 
-    def __init__(self, wanted: str) -> None:
-        self._wanted, self._login = wanted, ssh.Login()
-        self.writing: int = -1
+    def __init__(self, node: str) -> None:
+        self._wanted, self._login = node, ssh.NodeLogin()
+        self.write_fd: int = -1
         self.messages: Iterator[JobMessage] = iter(())
         self.agent_release: str = ""
         """The release that the node's agent had at the login; "" before it, or if the agent does not say."""
 
-    def open(self, agent: Client, caller: ssh.SshCaller, flag: str, queue_id: str = "") -> RunnerOpened:
+    def connect(self, agent: Client, caller: ssh.SshEnvironment, flag: str, queue_id: str = "") -> RunnerOpened:
         """Logs in, and returns the far end's answer. Raises ShoalError, also UnknownNode."""
         node = agent.call("show", {"node": self._wanted})["node"]
         name, is_here = node["name"], node["here"]
@@ -41,35 +41,35 @@ class FarEnd:
         self.agent_release = launch.get("version", "")
         order = OpenRunner(queue_id=queue_id, node_id=node["node_id"], socket=launch["socket"])
         if is_here:  # a runner with another HOME would not find the starts of the last one
-            caller = ssh.SshCaller(variables=dict(os.environb), directory=b"/")
-        hosts = [None] if is_here else ssh.hosts(node)
+            caller = ssh.SshEnvironment(variables=dict(os.environb), directory=b"/")
+        hosts = [None] if is_here else ssh.candidate_hosts(node)
         try:
-            for connection, first in self._login.greeted(caller, hosts, flag, launch["python"]):
-                opened = self._introduce(connection, first, order)
+            for connection, first in self._login.connect_to_hosts(caller, hosts, flag, launch["python"]):
+                opened = self._handshake(connection, first, order)
                 if not opened.problem:
                     return opened
-                self._login.failure = opened.problem
+                self._login.failure_reason = opened.problem
                 if not opened.is_elsewhere:
                     break
         except OSError as error:
-            if events.is_alarm(error):
+            if events.is_signal_timeout(error):
                 raise
-            self._login.failure = f"{error.strerror}"
-        raise Unreachable(f"{ssh.LOGIN_FAILED} {name}: {self._login.failure}")
+            self._login.failure_reason = f"{error.strerror}"
+        raise Unreachable(f"{ssh.LOGIN_FAILED_PREFIX} {name}: {self._login.failure_reason}")
 
-    def _introduce(self, connection: ssh.Ssh, first: bytes, order: OpenRunner) -> RunnerOpened:
+    def _handshake(self, connection: ssh.SshProcess, first: bytes, order: OpenRunner) -> RunnerOpened:
         """Returns the far end's answer to the order. After a problem, the connection is closed."""
-        events.send(connection.writing, order)
-        messages = events.messages(connection.reading, first)
+        events.send_message(connection.write_fd, order)
+        messages = events.read_messages(connection.read_fd, first)
         if isinstance(opened := next(messages, None), RunnerOpened) and not opened.problem:
-            self.writing, self.messages = connection.writing, itertools.chain(messages, self._finish(connection))
+            self.write_fd, self.messages = connection.write_fd, itertools.chain(messages, self._reap_ssh(connection))
             return opened
-        events.close(connection.writing)
-        list(self._finish(connection))
-        return opened if isinstance(opened, RunnerOpened) else RunnerOpened(problem=connection.failure())
+        events.close_descriptors(connection.write_fd)
+        list(self._reap_ssh(connection))
+        return opened if isinstance(opened, RunnerOpened) else RunnerOpened(problem=connection.failure_reason())
 
-    def _finish(self, connection: ssh.Ssh) -> Iterator[JobMessage]:
-        events.close(connection.reading)
+    def _reap_ssh(self, connection: ssh.SshProcess) -> Iterator[JobMessage]:
+        events.close_descriptors(connection.read_fd)
         connection.process.kill()
         connection.process.wait()
         yield from ()
@@ -81,22 +81,25 @@ class FarEnd:
                 connection.process.kill()
 
 
-def login_failure(agent: Client, node: Node, variables: Variables, seconds: float = ssh.LOGIN_SECONDS) -> str:
+def probe_login(agent: Client, node: Node, variables: Variables, seconds: float = ssh.LOGIN_TIMEOUT_SECONDS) -> str:
     """Logs in at a node as a job would, and leaves nothing there. Returns why that failed, or ""."""
-    far_end, failure = FarEnd(node.node_id), f"cannot start shoal on {node.name}: the login took over {seconds:g} s"
+    far_end, failure = (
+        RemoteProcess(node.node_id),
+        f"cannot start shoal on {node.name}: the login took over {seconds:g} s",
+    )
 
     def log_in() -> None:
         nonlocal failure
         try:
-            far_end.open(agent, ssh.SshCaller(variables=variables, directory=b"."), BRIDGE_FLAG)
+            far_end.connect(agent, ssh.SshEnvironment(variables=variables, directory=b"."), BRIDGE_FLAG)
             failure = ""
-            events.close(far_end.writing)
+            events.close_descriptors(far_end.write_fd)
             list(far_end.messages)  # up to the end of ssh
         except ShoalError as error:
             failure = error.message
 
     try:
-        events.in_thread(log_in).join(seconds)  # a child of ssh can keep the pipes open after the kill
+        events.start_daemon_thread(log_in).join(seconds)  # a child of ssh can keep the pipes open after the kill
         return failure
     finally:
         far_end.kill()

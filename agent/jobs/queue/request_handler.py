@@ -1,4 +1,4 @@
-"""`QueueAnswers`: serves the requests of `calls`. The queue's loop retries a request until it has a result."""
+"""`QueueRequestHandler`: serves `client_messages`. The queue's loop retries a request until it has a result."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from ...errors import UnknownCall, Unreachable
 from ..detached.runner_messages import LogPart, ReadLog
 from ..model.plain import JobMessage
 from .attempt import TaskAttempt
-from .batch import WAITING, Batch, JobId
+from .batch import WAITING, BatchJob, JobId
 from .client_messages import (
     AwaitJob,
     CancelJobs,
     FetchLog,
-    LimitJob,
     ListJobs,
     ListTasks,
     OpenLinks,
     RetryJob,
+    SetTimeLimit,
     SubmitBatch,
 )
 from .reports import JobReports
-from .store import JobStore, kind_of
+from .store import JobStore, job_kind_digest
 
 if TYPE_CHECKING:
     from .dispatch import Dispatcher
@@ -41,60 +41,62 @@ _RELOGIN_SECONDS = 5.0
 _LOG_SECONDS = 45.0
 
 
-class OpenRequest:
+class PendingRequest:
     """A client's request that is not answered yet. `reply` passes the answer to the thread that serves the client."""
 
     def __init__(self, request: JobMessage, reply: Callable[[JobMessage], None]) -> None:
         self.request: JobMessage = request
         self.reply: Callable[[JobMessage], None] = reply
-        self.began: float = time.monotonic()
-        self.awaited: list[str] | None = None
+        self.received_at: float = time.monotonic()
+        self.awaited_nodes: list[str] | None = None
         """The ids of the nodes whose replies the request waits for; None until the nodes have been asked."""
         self.log_part: LogPart | None = None
         self._taken = threading.Lock()
 
-    def take(self) -> bool:
+    def try_take_ownership(self) -> bool:
         """Returns True only once: to the loop that begins the request, or to the client's thread that refuses it."""
         return self._taken.acquire(blocking=False)
 
     @property
-    def due(self) -> float:
+    def deadline(self) -> float:
         """The time at which an `AwaitJob` times out. Infinite for other requests, which each tick retries."""
         seconds = self.request.seconds if isinstance(self.request, AwaitJob) else 0.0
-        return self.began + seconds if self.age < seconds else math.inf
+        return self.received_at + seconds if self.age_s < seconds else math.inf
 
     @property
     def changes_jobs(self) -> bool:
-        return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob | LimitJob)
+        return isinstance(self.request, SubmitBatch | CancelJobs | RetryJob | SetTimeLimit)
 
     @property
-    def age(self) -> float:
-        return time.monotonic() - self.began
+    def age_s(self) -> float:
+        return time.monotonic() - self.received_at
 
 
-def listing(request: JobMessage, store: JobStore, reports: JobReports, waited: float) -> dict[str, Any] | None:
+def answer_read_only_request(
+    request: JobMessage, store: JobStore, reports: JobReports, waited_s: float
+) -> dict[str, Any] | None:
     """Answers a request that changes nothing. Returns None if it is to wait longer."""
     match request:
         case ListJobs(after=int(after)):
-            ids = store.ids(after, _PAGE_TASKS)
+            ids = store.job_ids(after, _PAGE_TASKS)
             following = ids[-1] if len(ids) == _PAGE_TASKS else None
-            return {"jobs": [reports.summary(JobId(job=job)) for job in ids], "next": following}
+            return {"jobs": [reports.job_summary(JobId(job=job)) for job in ids], "next": following}
         case ListJobs():
-            rows, total = store.jobs(request.limit)
-            return {"jobs": [reports.summary(JobId(job=row["id"])) for row in rows], "total": total}
+            rows, total = store.list_jobs(request.limit)
+            return {"jobs": [reports.job_summary(JobId(job=row["id"])) for row in rows], "total": total}
         case AwaitJob():
-            is_due = waited >= request.seconds or store.is_over(request.target)
-            return reports.summary(request.target) if is_due else None
+            is_due = waited_s >= request.seconds or store.is_finished(request.target)
+            return reports.job_summary(request.target) if is_due else None
         case ListTasks():
             if request.target is not None:
-                store.job(request.target)
-            rows = store.tasks(request.target, _PAGE_TASKS, request.after)
-            return reports.page(rows, is_last=len(rows) < _PAGE_TASKS)
+                store.job_row(request.target)
+            rows = store.task_rows(request.target, _PAGE_TASKS, request.after)
+            return reports.task_page(rows, is_last=len(rows) < _PAGE_TASKS)
         case _:
             raise UnknownCall("your queue is of an earlier release", hint="it ends a minute after its last job")
 
 
-class QueueAnswers:
+class QueueRequestHandler:
     """Computes the results of clients' requests.
 
     `cancel_claims` stops an attempt through the agents, which may reach a node that ssh cannot. `new_id` returns the id
@@ -107,19 +109,19 @@ class QueueAnswers:
         dispatcher: Dispatcher,
         links: RunnerLinks,
         cancel_claims: Callable[[TaskAttempt], None],
-        new_id: Callable[[Batch], int],
+        new_id: Callable[[BatchJob], int],
     ) -> None:
         self._new_id = new_id
         self._store, self._dispatcher, self._links, self._cancel_claims = store, dispatcher, links, cancel_claims
         self._catch_up_until = time.monotonic() + _CATCH_UP_SECONDS
 
-    def answer(self, call: OpenRequest) -> dict[str, Any] | None:
+    def try_answer(self, call: PendingRequest) -> dict[str, Any] | None:
         """Returns the result; None if it is not there yet. Raises ShoalError."""
         request = call.request
         match request:
             case SubmitBatch():
-                job = self._store.add(request.batch, request.tasks, request.token, time.time(), self._new_id)
-                self._dispatcher.start_afresh(kind_of(request.batch))
+                job = self._store.add_job(request.batch, request.tasks, request.token, time.time(), self._new_id)
+                self._dispatcher.clear_node_faults(job_kind_digest(request.batch))
                 return {"id": job}
             case OpenLinks():
                 return self._open_links(call, request)
@@ -128,33 +130,37 @@ class QueueAnswers:
             case _ if time.monotonic() < self._catch_up_until and self._dispatcher.is_catching_up:
                 return None
             case CancelJobs():
-                return self._cancel(request)
-            case LimitJob():
-                return self._limit(request)
+                return self._cancel_jobs(request)
+            case SetTimeLimit():
+                return self._handle_time_limit(request)
             case RetryJob(target=target):
-                count = self._store.retry(target)
-                self._dispatcher.start_afresh(self._store.job(target)["kind"], target.job)
-                return {"tasks": count, "request": self._store.batch(target.job).spec.request}
+                count = self._store.retry_tasks(target)
+                self._dispatcher.clear_node_faults(self._store.job_row(target)["kind"], target.job)
+                return {"tasks": count, "request": self._store.load_batch(target.job).spec.request}
             case _:
-                return listing(request, self._store, JobReports(self._store, self._dispatcher, time.time()), call.age)
+                return answer_read_only_request(
+                    request, self._store, JobReports(self._store, self._dispatcher, time.time()), call.age_s
+                )
 
-    def _limit(self, request: LimitJob) -> dict[str, Any]:
-        target, job = request.target, self._store.job(request.target)
+    def _handle_time_limit(self, request: SetTimeLimit) -> dict[str, Any]:
+        target, job = request.target, self._store.job_row(request.target)
         if request.time_s is not None:
-            self._store.set_time(target.job, request.time_s)
+            self._store.set_time_limit(target.job, request.time_s)
         claims = {
             str(JobId(job=each.job, task=each.task if job["is_array"] else None)): each.claim_id
             for each in self._dispatcher.attempts.values()
-            if each.job == target.job and target.task in (None, each.task) and self._store.is_current(each)
+            if each.job == target.job and target.task in (None, each.task) and self._store.is_current_attempt(each)
         }
-        spec = self._store.batch(target.job).spec.but(variables={})
-        return {"spec": spec.to_map(), "waiting": self._store.counts(target)[WAITING], "claims": claims}
+        spec = self._store.load_batch(target.job).spec.replace(variables={})
+        return {"spec": spec.to_map(), "waiting": self._store.task_counts(target)[WAITING], "claims": claims}
 
-    def _cancel(self, request: CancelJobs) -> dict[str, Any]:
+    def _cancel_jobs(self, request: CancelJobs) -> dict[str, Any]:
         if request.target is not None:
-            self._store.job(request.target)
+            self._store.job_row(request.target)
         targets = (
-            [request.target] if request.target else [JobId(job=job) for job in self._store.unfinished(request.name)]
+            [request.target]
+            if request.target
+            else [JobId(job=job) for job in self._store.unfinished_job_ids(request.name)]
         )
         cancelled: dict[str, int] = {}
         # Newest first, so that a dependent job shows "cancelled by you", and not a failed dependency.
@@ -164,36 +170,46 @@ class QueueAnswers:
                 self._cancel_claims(attempt)
         return {"cancelled": dict(reversed(cancelled.items()))}
 
-    def _open_links(self, call: OpenRequest, request: OpenLinks) -> dict[str, Any] | None:
+    def _open_links(self, call: PendingRequest, request: OpenLinks) -> dict[str, Any] | None:
         links = self._links
-        if call.awaited is None:
+        if call.awaited_nodes is None:
             is_any_up = any(map(links.is_up, request.nodes))
             skips_failed = is_any_up and not request.insists
-            call.awaited = [node_id for node_id in request.nodes if not (skips_failed and links.problem(node_id))]
+            call.awaited_nodes = [
+                node_id for node_id in request.nodes if not (skips_failed and links.link_error(node_id))
+            ]
             for node_id, name in request.nodes.items():
                 if request.insists:
-                    links.end_pause(node_id)
-                links.want(node_id, name, patience=0.0 if links.was_absent(node_id) else _RELOGIN_SECONDS)
+                    links.end_backoff(node_id)
+                links.ensure_link(
+                    node_id, name, max_backoff_s=0.0 if links.was_node_absent(node_id) else _RELOGIN_SECONDS
+                )
         up = [node_id for node_id in request.nodes if links.is_up(node_id)]
-        if any(map(links.is_opening, call.awaited)) and call.age < (_MORE_LOGINS_SECONDS if up else _LOGIN_SECONDS):
+        if any(map(links.is_logging_in, call.awaited_nodes)) and call.age_s < (
+            _MORE_LOGINS_SECONDS if up else _LOGIN_SECONDS
+        ):
             return None
         # The caller has just found these nodes in the cluster, so an earlier absence is probably over.
-        tried = (node_id for node_id in request.nodes if not (links.was_absent(node_id) and links.is_opening(node_id)))
-        problems = [problem for node_id in tried if (problem := links.problem(node_id))]
-        return {"open": len(up), "problems": problems, "warnings": [*filter(None, map(links.warning, up))]}
+        tried = (
+            node_id
+            for node_id in request.nodes
+            if not (links.was_node_absent(node_id) and links.is_logging_in(node_id))
+        )
+        problems = [problem for node_id in tried if (problem := links.link_error(node_id))]
+        return {"open": len(up), "problems": problems, "warnings": [*filter(None, map(links.runner_warning, up))]}
 
-    def _fetch_log(self, call: OpenRequest, request: FetchLog) -> dict[str, Any] | None:
+    def _fetch_log(self, call: PendingRequest, request: FetchLog) -> dict[str, Any] | None:
         links, node_id = self._links, request.node_id
         if call.log_part is not None:
             return {"data": call.log_part.data, "problem": call.log_part.problem}
-        if call.awaited is None:
-            call.awaited = []
-            links.want(node_id, request.node, patience=0.0)
+        if call.awaited_nodes is None:
+            call.awaited_nodes = []
+            links.ensure_link(node_id, request.node, max_backoff_s=0.0)
         if not links.is_up(node_id):
-            call.awaited = []
-        elif not call.awaited:
-            call.awaited = [node_id]
+            call.awaited_nodes = []
+        elif not call.awaited_nodes:
+            call.awaited_nodes = [node_id]
             links.send(node_id, ReadLog(path=request.path, offset=request.offset))
-        if call.age > _LOG_SECONDS or not (links.is_up(node_id) or links.is_opening(node_id)):
-            raise Unreachable(links.problem(node_id) or f"{request.node} does not answer")
+        if call.age_s > _LOG_SECONDS or not (links.is_up(node_id) or links.is_logging_in(node_id)):
+            raise Unreachable(links.link_error(node_id) or f"{request.node} does not answer")
         return None

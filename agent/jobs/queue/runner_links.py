@@ -14,13 +14,13 @@ from ....capabilities.record.features import is_older, lacking
 from ...errors import ShoalError, TryAgain, UnknownNode, Unreachable
 from .. import RUNNER_FLAG
 from ..claiming.agent_client import JobClient, NodeAbsence
-from ..detached.runner_messages import CopyNews, PrepareCopy, RunnerOpened, WarningOver
-from ..model.keeper_messages import LinkPing, failed
+from ..detached.runner_messages import CopyStatus, PrepareCopy, RunnerOpened, WarningCleared
+from ..model.keeper_messages import LinkPing, end_with_error
 from ..model.plain import JobMessage
 from ..model.spec import Variables
-from ..system.events import Events, MessageWriter, in_thread
-from ..system.ssh import LOGIN_SECONDS, SshCaller, is_refusal
-from .remote_process import FarEnd
+from ..system.events import EventQueue, MessageWriter, start_daemon_thread
+from ..system.ssh import LOGIN_TIMEOUT_SECONDS, SshEnvironment, is_login_denied
+from .remote_process import RemoteProcess
 
 PING_SECONDS = 3.0
 # Unanswered pings after which a node counts as silent. A timeout would also expire while this machine is suspended.
@@ -32,13 +32,13 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 15.0
 _DENIED_PAUSES = (5.0, 40.0, 300.0, 600.0)
 # Least seconds between two logins that a user's commands force during such a pause, as a loop of `submit` would.
 _URGED_SECONDS = 120.0
-KEYS_VARIABLE = b"SSH_AUTH_SOCK"
+SSH_AGENT_VARIABLE = b"SSH_AUTH_SOCK"
 
 
-def keys_since(variables: Variables) -> float:
+def ssh_agent_started_at(variables: Variables) -> float:
     """Returns the time at which the socket of the ssh agent in these variables was made; 0 if there is no socket."""
     try:
-        return os.stat(variables.get(KEYS_VARIABLE, b"")).st_mtime
+        return os.stat(variables.get(SSH_AGENT_VARIABLE, b"")).st_mtime
     except OSError:
         return 0.0
 
@@ -56,25 +56,25 @@ class RunnerSession:
 
     def __init__(self, node_id: str, name: str) -> None:
         self.node_id: str = node_id
-        self.began: float = time.monotonic()
+        self.started_at: float = time.monotonic()
         self.writer: MessageWriter | None = None
-        self.far_end: FarEnd = FarEnd(node_id)
+        self.runner: RemoteProcess = RemoteProcess(node_id)
         self._name = name
 
-    def run(self, inbox: Events, socket: str, caller: SshCaller, queue_id: str) -> None:
+    def run(self, inbox: EventQueue, socket: str, caller: SshEnvironment, queue_id: str) -> None:
         ended = LinkEnded(reason=f"the connection to {self._name} has ended")
         try:
             with JobClient(socket) as agent:
                 try:
-                    opened = self.far_end.open(agent, caller, RUNNER_FLAG, queue_id)
+                    opened = self.runner.connect(agent, caller, RUNNER_FLAG, queue_id)
                 except (UnknownNode, Unreachable) as error:
-                    ended = LinkEnded(reason=error.message, absence=agent.absence(self.node_id, self._name))
+                    ended = LinkEnded(reason=error.message, absence=agent.node_absence(self.node_id, self._name))
                     if isinstance(error, UnknownNode):
-                        ended = ended.but(reason=f"{self._name} is not in the cluster", is_unknown=True)
+                        ended = ended.replace(reason=f"{self._name} is not in the cluster", is_unknown=True)
                     return
-            self.writer = MessageWriter(self.far_end.writing)
+            self.writer = MessageWriter(self.runner.write_fd)
             inbox.post(self, opened)
-            for message in self.far_end.messages:
+            for message in self.runner.messages:
                 inbox.post(self, message)
             self.writer.close()
         except ShoalError as error:
@@ -104,50 +104,53 @@ class _NodeLink:
 
 
 class RunnerLinks:
-    """The links by node id. `caller`: the login whose ssh opens the next ones."""
+    """The links by node id. `ssh_environment`: the login whose ssh opens the next ones."""
 
-    def __init__(self, inbox: Events, socket: str, queue_id: str, caller: SshCaller) -> None:
+    def __init__(self, inbox: EventQueue, socket: str, queue_id: str, caller: SshEnvironment) -> None:
         self._inbox, self._socket, self._queue_id = inbox, socket, queue_id
         self._nodes: dict[str, _NodeLink] = {}
         self._ping_at = 0.0
-        self._caller, self._newest_keys = caller, keys_since(caller.variables)
+        self._caller, self._newest_keys = caller, ssh_agent_started_at(caller.variables)
 
     @property
-    def caller(self) -> SshCaller:
+    def ssh_environment(self) -> SshEnvironment:
         return self._caller
 
-    def take_login(self, caller: SshCaller) -> None:
+    def adopt_ssh_environment(self, caller: SshEnvironment) -> None:
         """Uses this caller's ssh settings for later logins.
 
         A caller without an ssh agent, such as a job or cron, does not replace a caller whose ssh agent still runs.
         """
-        if (since := keys_since(caller.variables)) or not keys_since(self._caller.variables):
+        if (since := ssh_agent_started_at(caller.variables)) or not ssh_agent_started_at(self._caller.variables):
             self._caller = caller
         if since > self._newest_keys:  # the user may log out again before a long pause is over
             self._newest_keys = since
             for node in self._nodes.values():
                 node.pause = 0.0
 
-    def end_pause(self, node_id: str) -> None:
+    def end_backoff(self, node_id: str) -> None:
         if node_id in self._nodes:
             self._nodes[node_id].tried_at = -math.inf
 
-    def want(self, node_id: str, name: str, *, patience: float = math.inf) -> None:
-        """Opens a link, unless there is one. `patience` shortens the backoff after a failure to that many seconds."""
+    def ensure_link(self, node_id: str, name: str, *, max_backoff_s: float = math.inf) -> None:
+        """Opens a link, unless there is one.
+
+        `max_backoff_s` shortens the backoff after a failure to that many seconds.
+        """
         node = self._nodes.setdefault(node_id, _NodeLink(name))
         now = time.monotonic()
-        if not node.is_down or now < node.tried_at + min(patience, node.pause):
+        if not node.is_down or now < node.tried_at + min(max_backoff_s, node.pause):
             return
         if node.refusals and now < node.tried_at + node.pause:
             if now < node.urged_at + _URGED_SECONDS:
                 return
             node.urged_at = now
-        self._open(node_id, node)
+        self._start_login(node_id, node)
 
-    def _open(self, node_id: str, node: _NodeLink) -> None:
+    def _start_login(self, node_id: str, node: _NodeLink) -> None:
         if node.opening is None:
             session = node.opening = RunnerSession(node_id, node.name)
-            in_thread(lambda: session.run(self._inbox, self._socket, self._caller, self._queue_id))
+            start_daemon_thread(lambda: session.run(self._inbox, self._socket, self._caller, self._queue_id))
 
     def send(self, node_id: str, message: JobMessage) -> bool:
         """Returns False if there is no link."""
@@ -155,14 +158,15 @@ class RunnerLinks:
         if node is None or node.open is None or node.open.writer is None:
             return False
         if isinstance(message, PrepareCopy) and (
-            why := self._outdated(node_id, node, message) or self._lacking(node_id, node, message)
+            why := self._replace_outdated_runner(node_id, node, message)
+            or self._check_runner_features(node_id, node, message)
         ):
-            self._inbox.post(node.open, CopyNews(key=message.key, ended=failed(TryAgain(why), skip=True)))
+            self._inbox.post(node.open, CopyStatus(key=message.key, ended=end_with_error(TryAgain(why), skip=True)))
         else:
             node.open.writer.send(message)
         return True
 
-    def _outdated(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
+    def _replace_outdated_runner(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
         """Replaces a runner that has outlived an upgrade, and meanwhile says why the order waits.
 
         Otherwise its keepers would have the old code for as long as the link lasts. If that one login fails, the old
@@ -173,34 +177,34 @@ class RunnerLinks:
         # One login for each newer release. `is_older` is False for an unknown release, so that case is separate.
         if not node.renewed_for or is_older(node.renewed_for, order.agent_release):
             node.renewed_for = order.agent_release
-            self._open(node_id, node)
+            self._start_login(node_id, node)
         return f"{node.name} was upgraded, so your queue logs in there again" if node.opening else ""
 
-    def _lacking(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
+    def _check_runner_features(self, node_id: str, node: _NodeLink, order: PrepareCopy) -> str:
         """Says why the runner would ignore terms of the job, and then keeps trying to replace it."""
         reasons = (lacking(node.release, name, f"the shoal that ssh started on {node.name}") for name in order.features)
         why = next(filter(None, reasons), "")
         if why and time.monotonic() > node.urged_at + max(node.pause, _URGED_SECONDS):
             node.urged_at = time.monotonic()
-            self._open(node_id, node)
+            self._start_login(node_id, node)
         return why
 
-    def problem(self, node_id: str) -> str:
+    def link_error(self, node_id: str) -> str:
         """Says why a node is not heard; "" if it is, or if the first login is under way."""
         node = self._nodes.get(node_id)
         if node is None or not node.is_down:
             return ""
         return node.failure.reason if node.failure else f"{node.name} does not answer" if node.open else ""
 
-    def problems(self) -> dict[str, str]:
+    def link_errors(self) -> dict[str, str]:
         """Returns the nodes that should get no job, with the reasons.
 
         Nodes that the agent does not know are omitted, because the agent refuses a request that avoids such a node.
         """
         known = (node_id for node_id, node in self._nodes.items() if not (node.failure and node.failure.is_unknown))
-        return {node_id: problem for node_id in known if (problem := self.problem(node_id))}
+        return {node_id: problem for node_id in known if (problem := self.link_error(node_id))}
 
-    def was_absent(self, node_id: str) -> bool:
+    def was_node_absent(self, node_id: str) -> bool:
         """Returns True if the last login found the node dead or unknown. While it is so, another try costs no ssh."""
         failure = self._nodes[node_id].failure if node_id in self._nodes else None
         return failure is not None and (failure.is_unknown or failure.absence is not None)
@@ -208,62 +212,62 @@ class RunnerLinks:
     def is_up(self, node_id: str) -> bool:
         return node_id in self._nodes and not self._nodes[node_id].is_down
 
-    def served_nodes(self) -> list[str]:
+    def connected_nodes(self) -> list[str]:
         return list(filter(self.is_up, self._nodes))
 
-    def is_opening(self, node_id: str | None = None) -> bool:
+    def is_logging_in(self, node_id: str | None = None) -> bool:
         """Returns True during a login at this node, or at any."""
         return any(node.opening for each, node in self._nodes.items() if node_id in (None, each))
 
-    def warning(self, node_id: str) -> str:
+    def runner_warning(self, node_id: str) -> str:
         node = self._nodes[node_id]
         return node.warning and f"on {node.name}, {node.warning}"
 
-    def take(self, session: RunnerSession, message: JobMessage) -> bool:
+    def handle_session_message(self, session: RunnerSession, message: JobMessage) -> bool:
         """Notes a message of a session. Returns False if it is of a link that was replaced, or changes nothing."""
         node = self._nodes.get(session.node_id)
         if node is None or session not in (node.open, node.opening):
             return False
         if isinstance(message, RunnerOpened):
             if node.open is not None:
-                node.open.far_end.kill()
+                node.open.runner.kill()
             node.open, node.opening, node.failure, node.warning = session, None, None, message.warning
             node.refusals, node.release = 0, message.release
             # A runner may be older than its agent from the start, as is that of a program's own virtual environment.
             # Another login would find the same runner, and only delay the first job.
-            node.renewed_for = session.far_end.agent_release or node.renewed_for
-        elif isinstance(message, WarningOver):
+            node.renewed_for = session.runner.agent_release or node.renewed_for
+        elif isinstance(message, WarningCleared):
             node.warning = ""
         elif isinstance(message, LinkEnded):
-            return self._ended(node, session, message)
+            return self._handle_link_ended(node, session, message)
         node.unanswered = 0
         return True
 
-    def _ended(self, node: _NodeLink, session: RunnerSession, ended: LinkEnded) -> bool:
+    def _handle_link_ended(self, node: _NodeLink, session: RunnerSession, ended: LinkEnded) -> bool:
         now = time.monotonic()
         if session is node.open:
             node.open = None
             # The link has worked for a while, so a new login will probably succeed.
-            if now > session.began + _LONGEST_PAUSE:
+            if now > session.started_at + _LONGEST_PAUSE:
                 node.pause = 0.0
-                self._open(session.node_id, node)
+                self._start_login(session.node_id, node)
                 return True
         else:
             node.opening = None
         node.failure, node.tried_at = ended, now
-        if is_refusal(ended.reason):
+        if is_login_denied(ended.reason):
             node.pause = _DENIED_PAUSES[min(node.refusals, len(_DENIED_PAUSES) - 1)]
             node.refusals += 1
         else:
             node.pause = min(max(2 * node.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
         if ended.absence is not None and ended.absence.is_forgotten and node.is_down:
-            self._drop(session.node_id)
+            self._drop_link(session.node_id)
         return node.is_down
 
-    def _drop(self, node_id: str) -> None:
+    def _drop_link(self, node_id: str) -> None:
         node = self._nodes.pop(node_id)
         for session in filter(None, (node.open, node.opening)):
-            session.far_end.kill()
+            session.runner.kill()
 
     def tick(self, needed: Container[str] | None) -> None:
         """Sends pings, and logs in again where that is due. `needed`: the nodes to do that for; None for all."""
@@ -272,11 +276,11 @@ class RunnerLinks:
         for node_id, node in self._nodes.items():
             if is_ping_due and self.send(node_id, LinkPing()):
                 node.unanswered += 1
-            if node.opening is not None and now > node.opening.began + LOGIN_SECONDS:
-                node.opening.far_end.kill()
+            if node.opening is not None and now > node.opening.started_at + LOGIN_TIMEOUT_SECONDS:
+                node.opening.runner.kill()
             if needed is None or node_id in needed:
-                self.want(node_id, node.name)
+                self.ensure_link(node_id, node.name)
 
     def close(self) -> None:
         for node_id in list(self._nodes):
-            self._drop(node_id)
+            self._drop_link(node_id)

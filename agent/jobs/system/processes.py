@@ -1,4 +1,4 @@
-"""Finds and ends all processes of a command. Outside Linux, `other_systems` stands in for /proc."""
+"""Finds and ends all processes of a command. Outside Linux, `psutil_fallback` stands in for /proc."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _PF_FORKNOEXEC = 0x40
 ProcessTable = Mapping[int, ProcessEntry]
 
 
-def _entry(pid: int) -> ProcessEntry | None:
+def _read_process_entry(pid: int) -> ProcessEntry | None:
     if sys.platform != "linux":
-        return psutil_fallback.entry(pid)
-    fields = proc_file(pid, "stat").rpartition(b")")[2].split()  # the program's name, in brackets, can be anything
+        return psutil_fallback.process_entry(pid)
+    fields = read_proc_file(pid, "stat").rpartition(b")")[2].split()  # the program's name, in brackets, can be anything
     if not fields:
         return None
     return ProcessEntry(
@@ -48,18 +48,18 @@ def _all_pids() -> list[int]:
 
 
 def all_processes() -> dict[int, ProcessEntry]:
-    return {pid: entry for pid in _all_pids() if (entry := _entry(pid)) is not None}
+    return {pid: entry for pid in _all_pids() if (entry := _read_process_entry(pid)) is not None}
 
 
-def fingerprint(pid: int) -> str:
+def process_fingerprint(pid: int) -> str:
     """Returns a text that no other process of this machine has had, also before a reboot; "" if the process is dead."""
-    entry = _entry(pid)
+    entry = _read_process_entry(pid)
     if entry is None or entry.is_zombie:
         return ""
-    return f"{proc_file('sys', 'kernel/random/boot_id').decode().strip()} {pid} {entry.born}"
+    return f"{read_proc_file('sys', 'kernel/random/boot_id').decode().strip()} {pid} {entry.born}"
 
 
-def adopt_orphans() -> None:
+def become_subreaper() -> None:
     """Makes this process the parent of each descendant whose own parent ends.
 
     A process group is not enough: torchrun and many other launchers start their workers in new sessions.
@@ -71,104 +71,109 @@ def adopt_orphans() -> None:
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
-def descendants(without: Container[int] = ()) -> dict[int, ProcessEntry]:
-    """Returns the descendants of this process by pid, parents first, but none below the children `without`.
+def own_descendants(excluded_children: Container[int] = ()) -> dict[int, ProcessEntry]:
+    """Returns the descendants of this process by pid, parents first, but none below the children `excluded_children`.
 
     A queue is left out too. A job that submits the next one may have started it, and it must outlive that job.
     """
     everyone, own = all_processes(), os.getpid()
-    children = (pid for pid, entry in everyone.items() if entry.parent == own and pid not in without)
-    return trees([pid for pid in children if not _is_queue(pid)], everyone)
+    children = (pid for pid, entry in everyone.items() if entry.parent == own and pid not in excluded_children)
+    return with_descendants([pid for pid in children if not _is_queue_process(pid)], everyone)
 
 
-def trees(roots: list[int], everyone: ProcessTable) -> dict[int, ProcessEntry]:
+def with_descendants(roots: list[int], table: ProcessTable) -> dict[int, ProcessEntry]:
     """Returns the roots with all their descendants, parents first."""
     children: dict[int, list[int]] = {}
-    for pid, entry in everyone.items():
+    for pid, entry in table.items():
         children.setdefault(entry.parent, []).append(pid)
     found = [*roots]
     for pid in found:
         found.extend(children.pop(pid, ()))  # a breadth-first walk
-    return {pid: everyone[pid] for pid in found}
+    return {pid: table[pid] for pid in found}
 
 
-def family_of(claim_id: str, earlier: ProcessTable) -> dict[int, ProcessEntry]:
+def command_processes(claim_id: str, earlier: ProcessTable) -> dict[int, ProcessEntry]:
     """Returns the processes of this keeper's command, parents first. `earlier`: the result of the last call.
 
     Only Linux gives orphans to the keeper. Elsewhere they are known by the claim's variable, or from the last call.
     """
     if sys.platform == "linux":
-        return descendants()
-    known, everyone = set(under_claim(claim_id)), all_processes()
+        return own_descendants()
+    known, everyone = set(pids_under_claim(claim_id)), all_processes()
     everyone.pop(os.getpid(), None)  # so the command does not count as a descendant of the keeper's own queue
     known |= {pid for pid, entry in everyone.items() if entry.parent == os.getpid()}
     known |= {pid for pid, entry in everyone.items() if pid in earlier and earlier[pid].born == entry.born}
-    found = trees([pid for pid in everyone if pid in known and everyone[pid].parent not in known], everyone)
-    of_queues = trees([*filter(_is_queue, everyone)], everyone)  # a queue's ssh has the variables of a job
+    found = with_descendants([pid for pid in everyone if pid in known and everyone[pid].parent not in known], everyone)
+    # A queue's ssh has the variables of a job.
+    of_queues = with_descendants([*filter(_is_queue_process, everyone)], everyone)
     return {pid: entry for pid, entry in found.items() if pid not in of_queues and not entry.is_zombie}
 
 
-def _is_queue(pid: int) -> bool:
-    return f"\0jobs\0{QUEUE_FLAG}\0".encode() in proc_file(pid, "cmdline")
+def _is_queue_process(pid: int) -> bool:
+    return f"\0jobs\0{QUEUE_FLAG}\0".encode() in read_proc_file(pid, "cmdline")
 
 
-def name_of(pid: int) -> str:
+def process_name(pid: int) -> str:
     """Returns the name that `ps` shows, which has 15 characters at most; "" outside Linux."""
-    name = os.fsdecode(proc_file(pid, "comm")).removesuffix("\n")
+    name = os.fsdecode(read_proc_file(pid, "comm")).removesuffix("\n")
     if name == "exe":  # the program has started itself again through /proc/self/exe, as rootless Podman does
-        return os.path.basename(arguments_of(pid)[0])
+        return os.path.basename(process_arguments(pid)[0])
     return name
 
 
-def arguments_of(pid: int) -> list[str]:
-    return os.fsdecode(proc_file(pid, "cmdline")).removesuffix("\0").split("\0")
+def process_arguments(pid: int) -> list[str]:
+    return os.fsdecode(read_proc_file(pid, "cmdline")).removesuffix("\0").split("\0")
 
 
-def ignores(pid: int, number: int) -> bool:
+def ignores_signal(pid: int, number: int) -> bool:
     """Returns True if a process ignores the signal, as the background jobs of a script do with SIGINT."""
-    return _is_in_mask(pid, b"SigIgn:", number)
+    return _is_in_signal_mask(pid, b"SigIgn:", number)
 
 
-def handles(pid: int, number: int) -> bool:
-    return _is_in_mask(pid, b"SigCgt:", number)
+def handles_signal(pid: int, number: int) -> bool:
+    return _is_in_signal_mask(pid, b"SigCgt:", number)
 
 
-def expects(pid: int, number: int) -> bool:
+def handles_or_awaits_signal(pid: int, number: int) -> bool:
     """Returns True if a process handles the signal, or may take it by sigwait(3), which unblocks it while it waits."""
-    return handles(pid, number) or b"sigtimedwait" in proc_file(pid, "wchan") or _is_in_mask(pid, b"SigBlk:", number)
+    return (
+        handles_signal(pid, number)
+        or b"sigtimedwait" in read_proc_file(pid, "wchan")
+        or _is_in_signal_mask(pid, b"SigBlk:", number)
+    )
 
 
-def is_joining(pid: int) -> bool:
+def is_waiting_for_child(pid: int) -> bool:
     """Returns True if the main thread of a process sleeps in wait(2)."""
-    return proc_file(pid, "wchan").partition(b".")[0] in (b"do_wait", b"kernel_wait4", b"kernel_waitid")
+    return read_proc_file(pid, "wchan").partition(b".")[0] in (b"do_wait", b"kernel_wait4", b"kernel_waitid")
 
 
-def _is_in_mask(pid: int, label: bytes, number: int) -> bool:
-    masks = (line.split()[1] for line in proc_file(pid, "status").splitlines() if line.startswith(label))
+def _is_in_signal_mask(pid: int, label: bytes, number: int) -> bool:
+    masks = (line.split()[1] for line in read_proc_file(pid, "status").splitlines() if line.startswith(label))
     return bool(int(next(masks, b"0"), 16) >> (number - 1) & 1)
 
 
 def kill_orphans(keepers: Container[int] = ()) -> None:
     """Kills what a killed keeper has left to this process. `keepers`: the children that are no orphans."""
-    while orphans := [pid for pid in descendants(keepers) if kill(pid, signal.SIGKILL)]:
+    while orphans := [pid for pid in own_descendants(keepers) if send_signal(pid, signal.SIGKILL)]:
         for pid in orphans:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, 0)
 
 
-def under_claim(claim_id: str) -> Iterator[int]:
+def pids_under_claim(claim_id: str) -> Iterator[int]:
     """Yields the processes that have the claim's mark or its `SHOAL_CLAIM`, except a queue and what serves it."""
     variable, spared = f"SHOAL_CLAIM={claim_id}".encode(), {QUEUE_FLAG.encode(), RUNNER_FLAG.encode()}
     marked = set(claim_marks.under_claim(claim_id, os.getuid()))
     for pid in _all_pids():
-        is_under = pid in marked or variable in proc_file(pid, "environ").split(b"\0")
-        if is_under and spared.isdisjoint(proc_file(pid, "cmdline").split(b"\0")):
+        is_under = pid in marked or variable in read_proc_file(pid, "environ").split(b"\0")
+        if is_under and spared.isdisjoint(read_proc_file(pid, "cmdline").split(b"\0")):
             yield pid
 
 
 def kill_under_claim(claim_id: str) -> None:
-    for pid in under_claim(claim_id):
-        kill(pid, signal.SIGKILL)
+    for pid in pids_under_claim(claim_id):
+        send_signal(pid, signal.SIGKILL)
 
 
 def open_files(pid: int) -> dict[str, str]:
@@ -181,7 +186,7 @@ def open_files(pid: int) -> dict[str, str]:
     return files
 
 
-def open_deleted(name: str) -> int | None:
+def open_deleted_file(name: str) -> int | None:
     """Opens a deleted file with this name, if a process still has it open (proc(5): /proc/PID/fd)."""
     for pid in _all_pids():
         for opened, path in open_files(pid).items():
@@ -191,10 +196,10 @@ def open_deleted(name: str) -> int | None:
     return None
 
 
-def proc_file(pid: int | str, name: str) -> bytes:
+def read_proc_file(pid: int | str, name: str) -> bytes:
     """Returns a file of /proc/PID; nothing if the process has ended, or is another user's."""
     if sys.platform != "linux":
-        return psutil_fallback.proc_file(pid, name)
+        return psutil_fallback.read_proc_file(pid, name)
     try:
         descriptor = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)  # `open` would double the system calls of a scan
         try:
@@ -205,7 +210,7 @@ def proc_file(pid: int | str, name: str) -> bytes:
         return b""
 
 
-def kill(pid: int, number: int) -> bool:
+def send_signal(pid: int, number: int) -> bool:
     """Sends a signal to a process, or to the group `-pid`. Returns False if there is none that this user may signal."""
     try:
         os.kill(pid, number)
@@ -223,7 +228,7 @@ class ProcessGroup:
 
     def signal(self, number: int) -> bool:
         """Sends a signal to the group. Returns False if the group is empty."""
-        self._exists = self._exists and kill(-self.leader, number)
+        self._exists = self._exists and send_signal(-self.leader, number)
         return self._exists
 
 
@@ -239,7 +244,7 @@ class DeadMansSwitch:
     def __init__(self) -> None:
         self._ends = os.pipe()
 
-    def aim_at_own_group(self) -> None:
+    def arm_for_own_group(self) -> None:
         """Arms the switch. The forked child calls this before `exec`, so the command never runs without it."""
         if sys.platform == "linux":
             for end in self._ends:

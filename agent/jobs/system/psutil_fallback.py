@@ -14,11 +14,11 @@ import psutil
 
 from .process_entry import ProcessEntry
 
-ESTABLISHED, LISTENS = psutil.CONN_ESTABLISHED, psutil.CONN_LISTEN
+ESTABLISHED, LISTENING = psutil.CONN_ESTABLISHED, psutil.CONN_LISTEN
 all_pids = psutil.pids
 
 
-def proc_file(pid: int | str, name: str) -> bytes:
+def read_proc_file(pid: int | str, name: str) -> bytes:
     """Returns `cmdline` or `environ` in the format of proc(5); nothing for any other file."""
     if isinstance(pid, int):
         with contextlib.suppress(psutil.Error, OSError):
@@ -30,7 +30,7 @@ def proc_file(pid: int | str, name: str) -> bytes:
     return b""
 
 
-def entry(pid: int) -> ProcessEntry | None:
+def process_entry(pid: int) -> ProcessEntry | None:
     """Returns None if the process has exited."""
     with contextlib.suppress(psutil.Error, OSError):
         process, cpu_s = psutil.Process(pid), 0.0
@@ -51,6 +51,6 @@ def tcp_sockets(state: str, pids: Iterable[int] | None = None) -> Iterator[Any]:
             yield from (each for each in sockets("tcp") if each.status == state)
 
 
-def interface_of(host: str) -> bytes:
+def interface_with_address(host: str) -> bytes:
     names = (name for name, addresses in psutil.net_if_addrs().items() for each in addresses if each.address == host)
     return os.fsencode(next(names, ""))

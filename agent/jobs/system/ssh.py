@@ -20,15 +20,15 @@ from typing import Any
 
 from ... import forks
 from ...errors import BadConfiguration
-from ..model.plain import Plain
-from ..model.spec import Variables, host_of
+from ..model.plain import PlainValue
+from ..model.spec import Variables, host_of_address
 from . import events
 
-VARIABLE = "SHOAL_SSH"
+PROGRAM_VARIABLE = "SHOAL_SSH"
 # The first output of the far end. What comes before it is from the login.
 GREETING = b"\0shoal exec link 1\0"
 # Limit in seconds of a login at which nobody types.
-LOGIN_SECONDS = 30.0
+LOGIN_TIMEOUT_SECONDS = 30.0
 # Each option is one word, so that a simple replacement of ssh can skip them. Like scp, exec switches off the parts of
 # the user's configuration that are meant for logins. It may use a shared connection but never offers one,
 # which would end with this job. And it needs ssh's reasons: below INFO, a failed negotiation is silent.
@@ -41,7 +41,7 @@ _NAME, _ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*"), re.compile(r"[0-9A-
 # OpenSSH's words for a name that is neither in the user's configuration nor in DNS.
 _UNRESOLVED = b"Could not resolve hostname"
 # Begins the reason of a failed login, as against that of a node which is down.
-LOGIN_FAILED = "cannot start shoal on"
+LOGIN_FAILED_PREFIX = "cannot start shoal on"
 # OpenSSH's words for a login that a server has counted against this machine. A connection that is closed without a
 # word after the key exchange is one too: so ends an expired account, or one that PAM denies.
 _REFUSAL = re.compile(
@@ -81,49 +81,49 @@ _LOGIN_LINES = 200
 _NO_SHOAL = 127
 
 
-def command(flag: str) -> str:
+def remote_shell_command(flag: str) -> str:
     """Returns the COMMAND that starts `shoal exec FLAG`."""
     return f"exec sh -c '{_FIND_SHOAL.replace('FLAG', flag)}'"
 
 
-def own_command(*words: str) -> list[str]:
+def shoal_command_line(*words: str) -> list[str]:
     """Returns the line that runs this very shoal. -P keeps the working directory out of the module path."""
     return [sys.executable, "-P", "-m", "shoal.agent.cli", *words]
 
 
-def program(variables: Variables) -> list[str]:
+def client_command(variables: Variables) -> list[str]:
     """Returns the words that start ssh. `SHOAL_SSH` is the path of a program, or a program with arguments."""
-    given = os.fsdecode(variables.get(VARIABLE.encode()) or b"ssh")
+    given = os.fsdecode(variables.get(PROGRAM_VARIABLE.encode()) or b"ssh")
     path = os.fsdecode(variables.get(b"PATH") or os.defpath)
     try:
         words = [given] if shutil.which(given, path=path) else shlex.split(given)
     except ValueError as error:
-        raise BadConfiguration(f"{VARIABLE} is not a valid command line: {error}") from None
+        raise BadConfiguration(f"{PROGRAM_VARIABLE} is not a valid command line: {error}") from None
     if not words or shutil.which(words[0], path=path) is None:
         raise BadConfiguration(
             f"cannot reach other nodes: there is no program {given!r}",
-            hint=f"install the OpenSSH client, or name another program in {VARIABLE}",
+            hint=f"install the OpenSSH client, or name another program in {PROGRAM_VARIABLE}",
         )
     return words
 
 
-def is_refusal(failure: str) -> bool:
+def is_login_denied(failure: str) -> bool:
     """Returns True if a login that failed so should not be repeated soon, because labs ban addresses for that."""
     return _REFUSAL.search(failure) is not None
 
 
-def _without_prompts(variables: Variables) -> Variables:
+def _disable_prompts(variables: Variables) -> Variables:
     """Before OpenSSH 8.4, only a DISPLAY makes an ssh without a terminal use SSH_ASKPASS."""
     kept = {name: value for name, value in variables.items() if not name.startswith(b"SSH_ASKPASS")}
-    return kept | {b"SSH_ASKPASS": _askpass(os.getpid()), b"DISPLAY": kept.get(b"DISPLAY") or b"none"}
+    return kept | {b"SSH_ASKPASS": _askpass_script_path(os.getpid()), b"DISPLAY": kept.get(b"DISPLAY") or b"none"}
 
 
 @functools.cache
-def _askpass(pid: int) -> bytes:
+def _askpass_script_path(pid: int) -> bytes:
     """Returns the path of `_NO_PROMPTS`. On Linux it is in memory, which no full disk or `noexec` can spoil."""
     with contextlib.suppress(AttributeError, OSError):  # macOS and conda's Python have no memfd
         os.write(descriptor := os.memfd_create("askpass"), _NO_PROMPTS)
-        path = _path_by_descriptor(pid, f"/proc/self/fd/{descriptor}")
+        path = _proc_fd_path(pid, f"/proc/self/fd/{descriptor}")
         os.close(descriptor)
         if os.access(path, os.X_OK):
             return path
@@ -137,67 +137,79 @@ def _askpass(pid: int) -> bytes:
     if sys.platform != "linux":
         atexit.register(os.unlink, name)
         return os.fsencode(name)
-    path = _path_by_descriptor(pid, name)
+    path = _proc_fd_path(pid, name)
     os.unlink(name)
     return path
 
 
-def _path_by_descriptor(pid: int, name: str) -> bytes:
+def _proc_fd_path(pid: int, name: str) -> bytes:
     """Returns a path that lasts as long as this process. A file that is open for writing could not be executed."""
     return b"/proc/%d/fd/%d" % (pid, os.open(name, os.O_RDONLY))
 
 
-def hosts(claim: Mapping[str, Any]) -> list[str]:
+def candidate_hosts(claim: Mapping[str, Any]) -> list[str]:
     """Returns the HOSTs to try: first the node's name, which ~/.ssh/config and known_hosts know, then its address."""
-    candidates = ((_NAME, claim["name"]), (_ADDRESS, host_of(claim["addr"])))
+    candidates = ((_NAME, claim["name"]), (_ADDRESS, host_of_address(claim["addr"])))
     return [host for pattern, host in candidates if pattern.fullmatch(host)]
 
 
-def launch_lines(python: str) -> bytes:
-    """Returns the input of `command`. The caller's own interpreter needs no check, because the user has chosen it."""
+def interpreter_stdin_lines(python: str) -> bytes:
+    """Returns the input of `remote_shell_command`.
+
+    The caller's own interpreter needs no check, because the user has chosen it.
+    """
     if not python.startswith("/") or "\n" in python:
         return b"\n\n"
     return os.fsencode(f"{python}\n{'' if python == sys.executable else python}\n")
 
 
-class SshCaller(Plain):
+class SshEnvironment(PlainValue):
     """The variables and the directory that ssh runs with."""
 
     variables: Variables
     directory: bytes
 
 
-class Ssh:
-    """One run of ssh, as a process of `caller` with its variables. `flag`: see `command`. No `host` means here.
+class SshProcess:
+    """One run of ssh, as a process of `caller` with its variables.
 
-    `may_ask`: it shares the terminal, so that it can ask for a password or about a host key. `show` gets its errors,
-    but not the banner and notices of a login that succeeds. `failure` has the line that explains most.
+    `flag`: see `remote_shell_command`. No `host` means here.
+
+    `may_prompt`: it shares the terminal, so that it can ask for a password or about a host key. `on_stderr` gets its
+    errors, but not the banner and notices of a login that succeeds. `failure_reason` has the line that explains most.
     """
 
     def __init__(
         self,
-        caller: SshCaller,
+        caller: SshEnvironment,
         host: str | None,
         flag: str,
         *,
-        may_ask: bool = False,
-        show: Callable[[bytes], None] | None = None,
+        may_prompt: bool = False,
+        on_stderr: Callable[[bytes], None] | None = None,
     ) -> None:
         variables, self._finds_shoal = caller.variables, True
-        if host is not None and may_ask:
-            line = [*_IGNORING_KEYS, *program(variables), *_OPTIONS, host, command(flag)]
+        if host is not None and may_prompt:
+            line = [*_IGNORING_KEYS, *client_command(variables), *_OPTIONS, host, remote_shell_command(flag)]
         elif host is not None:
             options = [*_OPTIONS, "-oBatchMode=yes"]
             if not variables.get(b"DISPLAY"):
                 options.append("-oForwardX11=no")
-            line, variables = [*program(variables), *options, host, command(flag)], _without_prompts(variables)
+            line, variables = (
+                [*client_command(variables), *options, host, remote_shell_command(flag)],
+                _disable_prompts(variables),
+            )
         elif os.path.exists(sys.executable) and os.path.exists(__file__):
-            line, self._finds_shoal = own_command("exec", flag), False
+            line, self._finds_shoal = shoal_command_line("exec", flag), False
         else:  # this process has outlived its virtual environment
-            line = ["/bin/sh", "-c", command(flag)]
-        (stdin, writing), (reading, stdout), (errors, stderr) = events.pipe(), events.pipe(), events.pipe()
-        self.writing: int = writing
-        self.reading: int = reading
+            line = ["/bin/sh", "-c", remote_shell_command(flag)]
+        (stdin, writing), (reading, stdout), (errors, stderr) = (
+            events.open_private_pipe(),
+            events.open_private_pipe(),
+            events.open_private_pipe(),
+        )
+        self.write_fd: int = writing
+        self.read_fd: int = reading
         try:
             with forks.passed_on(stdin, stdout, stderr):
                 self.process: subprocess.Popen[bytes] = subprocess.Popen(  # noqa: S603 - the user's own ssh
@@ -207,21 +219,21 @@ class Ssh:
                     stderr=stderr,
                     env=variables,
                     cwd=caller.directory if os.path.isdir(caller.directory) else None,
-                    start_new_session=not may_ask,
+                    start_new_session=not may_prompt,
                 )
         except OSError:
-            events.close(writing, reading, errors)
+            events.close_descriptors(writing, reading, errors)
             raise
         finally:
-            events.close(stdin, stdout, stderr)
-        self._show = show
+            events.close_descriptors(stdin, stdout, stderr)
+        self._on_stderr = on_stderr
         self.is_unresolved: bool = False
         self._noise = b""
         self._of_login: list[bytes] | None = []
-        """The lines that `show` gets if the login fails; None once it has succeeded."""
-        self._errors = events.in_thread(lambda: self._pass_errors(errors))
+        """The lines that `on_stderr` gets if the login fails; None once it has succeeded."""
+        self._errors = events.start_daemon_thread(lambda: self._read_stderr(errors))
 
-    def _pass_errors(self, descriptor: int) -> None:
+    def _read_stderr(self, descriptor: int) -> None:
         """Shows what ssh says. It gets no direct access, because it would make the shared descriptor non-blocking."""
         is_explained = False
         with open(descriptor, "rb", closefd=False) as lines:
@@ -230,27 +242,27 @@ class Ssh:
                     self.is_unresolved, self._noise = True, line
                     continue
                 if (held := self._of_login) is None:
-                    self._tell(line)
+                    self._forward_stderr_line(line)
                 elif len(held) < _LOGIN_LINES:
                     held.append(line)
                 if line.strip() and not (self.is_unresolved or is_explained):
                     # After a refusal, or a jump host's own error, ssh only adds that the connection was closed.
                     is_early = line.startswith(b"kex_exchange_identification")
-                    is_explained = is_early or is_refusal(line.decode(errors="replace"))
+                    is_explained = is_early or is_login_denied(line.decode(errors="replace"))
                     self._noise = self._noise if is_early and self._noise else line[-_NOISE_BYTES:]
-        events.close(descriptor)
+        events.close_descriptors(descriptor)
 
-    def _tell(self, line: bytes) -> None:
-        if self._show is not None:
+    def _forward_stderr_line(self, line: bytes) -> None:
+        if self._on_stderr is not None:
             with contextlib.suppress(OSError):
-                self._show(line)
+                self._on_stderr(line)
 
-    def greet(self, python: str) -> bytes | None:
+    def await_greeting(self, python: str) -> bytes | None:
         """Starts the far end, and skips the login's output. Returns what follows the greeting; None if none came."""
         with contextlib.suppress(OSError):
-            events.write(self.writing, launch_lines(python) if self._finds_shoal else b"")
+            events.write_all(self.write_fd, interpreter_stdin_lines(python) if self._finds_shoal else b"")
         seen = b""
-        while data := events.read(self.reading):
+        while data := events.read_chunk(self.read_fd):
             seen = seen[-_NOISE_BYTES:] + data
             if GREETING in seen:
                 self._of_login = None
@@ -261,33 +273,33 @@ class Ssh:
         self._noise = (seen or self._noise) if self.process.returncode == _NO_SHOAL else (self._noise or seen)
         for line in self._of_login or ():
             if line != self._noise:
-                self._tell(line)
+                self._forward_stderr_line(line)
         return None
 
-    def failure(self) -> str:
+    def failure_reason(self) -> str:
         """Says why no greeting came."""
         last = self._noise.decode(errors="replace").strip().rpartition("\n")[2]
         return f"ssh ended with {self.process.returncode}" + (f": {last}" if last else "")
 
 
-class Login:
-    """The way to shoal on one node, for exec and for the queue. The arguments are those of `Ssh`.
+class NodeLogin:
+    """The way to shoal on one node, for exec and for the queue. The arguments are those of `SshProcess`.
 
     A node has up to two hosts: its name and its address. The second is tried only if the first cannot be resolved, or
     leads to another machine. Any other failure would repeat itself, and each refused key counts towards a ban.
 
-    `failure`: why no host has led to the node.
+    `failure_reason`: why no host has led to the node.
     """
 
-    def __init__(self, *, may_ask: bool = False, show: Callable[[bytes], None] | None = None) -> None:
-        self._may_ask, self._show = may_ask, show
+    def __init__(self, *, may_prompt: bool = False, on_stderr: Callable[[bytes], None] | None = None) -> None:
+        self._may_prompt, self._on_stderr = may_prompt, on_stderr
         self._lock, self._is_stopped = threading.Lock(), False
-        self._current: Ssh | None = None
-        self.failure: str = "neither its name nor its address can be given to ssh"
+        self._current: SshProcess | None = None
+        self.failure_reason: str = "neither its name nor its address can be given to ssh"
 
-    def greeted(
-        self, caller: SshCaller, hosts: Sequence[str | None], flag: str, python: str
-    ) -> Iterator[tuple[Ssh, bytes]]:
+    def connect_to_hosts(
+        self, caller: SshEnvironment, hosts: Sequence[str | None], flag: str, python: str
+    ) -> Iterator[tuple[SshProcess, bytes]]:
         """Yields a connection on which shoal has greeted, and what followed the greeting. Raises OSError.
 
         The caller closes that connection, and asks for the next one only if it has reached another machine.
@@ -296,19 +308,21 @@ class Login:
             with self._lock:
                 if self._is_stopped:
                     break
-                connection = self._current = Ssh(caller, host, flag, may_ask=self._may_ask, show=self._show)
-            if (first := connection.greet(python)) is not None:
-                self.failure = "it leads to another machine"
+                connection = self._current = SshProcess(
+                    caller, host, flag, may_prompt=self._may_prompt, on_stderr=self._on_stderr
+                )
+            if (first := connection.await_greeting(python)) is not None:
+                self.failure_reason = "it leads to another machine"
                 yield connection, first
                 continue
-            events.close(connection.reading, connection.writing)
-            self.failure = connection.failure()
+            events.close_descriptors(connection.read_fd, connection.write_fd)
+            self.failure_reason = connection.failure_reason()
             if not connection.is_unresolved:
                 break
         if self._is_stopped:
-            self.failure = "the login took too long"
+            self.failure_reason = "the login took too long"
 
-    def stop(self) -> Ssh | None:
+    def stop(self) -> SshProcess | None:
         """Lets no further ssh start, from any thread. Returns the last one, for the caller to end."""
         with self._lock:
             self._is_stopped = True

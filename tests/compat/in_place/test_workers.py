@@ -12,7 +12,7 @@ import scene
 from installation import Installation
 from releases import RELEASES, TODAY, marks_of, python
 from shoal.agent import __version__
-from shoal.agent.jobs.claiming.agent_client import only_with
+from shoal.agent.jobs.claiming.agent_client import feature_filter_arguments
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 
@@ -152,7 +152,9 @@ def test_a_node_gets_new_terms_only_when_its_agent_and_its_runner_know_them(agen
         return int(lock.read_text())
 
     def explained():
-        return near.call("explain", {"task": {}, "gpus": 1, **only_with(__version__, ["serving"])})["explanation"]
+        return near.call("explain", {"task": {}, "gpus": 1, **feature_filter_arguments(__version__, ["serving"])})[
+            "explanation"
+        ]
 
     assert "upgrade it to 0.5.0 for --port" in json.dumps(explained()["excluded"])
     with near.client() as shoal, shoal.reserve(cpus=(cpus := scene.PLAIN["cpu_count"]), node="near"):

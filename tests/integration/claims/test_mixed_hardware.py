@@ -12,7 +12,7 @@ import trio
 from shoal.agent.client.models.engine_jobs import job_notes
 from shoal.agent.client.values import Worker
 from shoal.agent.jobs.claiming.agent_client import JobClient
-from shoal.agent.jobs.model.options import job_options
+from shoal.agent.jobs.model.options import parse_job_options
 from shoal.agent.node.record import layers
 from shoal.agent.node.record.gpu_inventory import GpuInventory
 from shoal.agent.reserving import wait_group
@@ -166,7 +166,7 @@ class Cluster:
         """Returns the request as the supervisor of a command makes it."""
         given = {**request, **request.get("task", {}), "publish": "web"}
         given.pop("task", None)
-        options = job_options(given.pop("command", ["true"]), **given)
+        options = parse_job_options(given.pop("command", ["true"]), **given)
         with JobClient(str(self.lab.folder / f"{self.kinds[0]}.sock"), 60) as client:
             return (await trio.to_thread.run_sync(WorkerCommand, client, options, [], print)).request
 

@@ -2,7 +2,7 @@
 
 import trio
 from shoal.agent.jobs.model.spec import JobTerms
-from shoal.agent.jobs.queue.dispatch.prepare_messages import with_way
+from shoal.agent.jobs.queue.dispatch.prepare_messages import with_cpu_fallback_label
 from shoal.agent.supervision.capacity import CapacityFinder
 from shoal.agent.supervision.core.values import CapacitySearch
 
@@ -14,7 +14,7 @@ async def test_only_a_supervised_model_that_lacks_a_gpu_is_marked(open_lab):
     async def mark(*flags, labels=SUPERVISED):
         answer = await lab.call("desk", "reserve", claim_id="model", task={"command": [*ENGINE, *flags]}, wait_s=True)
         await lab.call("desk", "release", claim_id="model")
-        return (with_way(JobTerms(labels=labels), answer["need"]).labels or {}).get("shoal.on_cpu")
+        return (with_cpu_fallback_label(JobTerms(labels=labels), answer["need"]).labels or {}).get("shoal.on_cpu")
 
     async with open_lab(desk=0) as lab:
         assert [await mark(), await mark("-ngl", "0"), await mark(labels=None)] == ["cpu", None, None]

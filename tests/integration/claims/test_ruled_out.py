@@ -3,8 +3,8 @@
 import contextlib
 
 import trio
-from shoal.agent.jobs.queue.waiters import QueueWaiter
-from shoal.agent.jobs.system.events import Events
+from shoal.agent.jobs.queue.waiters import ClaimWaiter
+from shoal.agent.jobs.system.events import EventQueue
 
 
 async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):
@@ -15,11 +15,11 @@ async def test_a_waiter_knows_the_faulty_nodes_that_its_job_excludes(open_lab):
 
         async def ruled_out(*own, **conditions):
             args = {"claim_id": "c1", "cpus": 1, "wait_s": True, "options": {"avoid": [*own, left, right]}}
-            waiter = QueueWaiter(str(lab.folder / "desk.sock"), Events(), args | conditions)
+            waiter = ClaimWaiter(str(lab.folder / "desk.sock"), EventQueue(), args | conditions)
             with contextlib.closing(waiter):
-                while waiter.ruled_out is None:  # noqa: ASYNC110 - the waiter's thread has no event for it
+                while waiter.unusable_avoided_nodes is None:  # noqa: ASYNC110 - the waiter's thread has no event for it
                     await trio.sleep(0.01)
-            return waiter.ruled_out & {left, right}
+            return waiter.unusable_avoided_nodes & {left, right}
 
         assert await ruled_out("desk") == set()
         for word in ("left", left, left[:8]):

@@ -18,7 +18,7 @@ from shoal.agent import NotReserved, submit
 from shoal.agent.cli import main
 from shoal.agent.client.placement_rules import rules_text
 from shoal.agent.jobs.model.spec import JobSpec
-from shoal.agent.jobs.submitting import job_request
+from shoal.agent.jobs.submitting import reserve_arguments
 from shoal.placement.wire.requests import options_from_map, policy_from_map
 
 from tests.deadlines import PATIENCE
@@ -290,14 +290,14 @@ def by_job(kind, cluster, given):
         raise Composed(next(spec for spec in specs if isinstance(spec, JobSpec)))
 
     with (
-        mock.patch("shoal.agent.jobs.submitting.hand_in", stop),
-        mock.patch("shoal.agent.cli.commands.jobs.submit.enqueue", stop),
-        mock.patch("shoal.agent.cli.commands.jobs.exec.JobTries", stop),
+        mock.patch("shoal.agent.jobs.submitting.submit_batch", stop),
+        mock.patch("shoal.agent.cli.commands.jobs.submit.validate_and_enqueue", stop),
+        mock.patch("shoal.agent.cli.commands.jobs.exec.JobStarter", stop),
         mock.patch("threading.stack_size"),
         pytest.raises(Composed) as composed,
     ):
         start_job(kind, cluster, given)
-    request = job_request(composed.value.args[0], new_id(), [], is_submitted=kind != "command exec")
+    request = reserve_arguments(composed.value.args[0], new_id(), [], is_submitted=kind != "command exec")
     return outcome_of(cluster, cluster.client.call("reserve", request | {"claim_id": new_id()}))
 
 

@@ -13,10 +13,10 @@ from shoal.agent.client.value_warnings import value_warnings
 from shoal.agent.errors import Unreachable
 from shoal.agent.jobs.queue.batch import JobId
 from shoal.agent.jobs.queue.client_messages import AwaitJob
-from shoal.agent.jobs.queue.multi_node.connections import FarQueue, OwnQueue
-from shoal.agent.jobs.queue.multi_node.home_queue import HomeQueue
-from shoal.agent.jobs.queue.multi_node.home_stores import home_store
-from shoal.agent.jobs.queue.remote_process import FarEnd
+from shoal.agent.jobs.queue.multi_node.connections import LocalQueue, RemoteQueue
+from shoal.agent.jobs.queue.multi_node.home_queue import SharedHomeQueue
+from shoal.agent.jobs.queue.multi_node.home_stores import read_store_location
+from shoal.agent.jobs.queue.remote_process import RemoteProcess
 from shoal.agent.jobs.system import events
 
 from tests.deadlines import PATIENCE
@@ -84,22 +84,22 @@ def silent_queue(request, monkeypatch, tmp_path):
     ours, theirs = socket.socketpair()
 
     def log_in(far_end, *_):
-        far_end.writing = ours.fileno()
-        far_end.messages = events.messages(ours.fileno())
+        far_end.write_fd = ours.fileno()
+        far_end.messages = events.read_messages(ours.fileno())
 
-    monkeypatch.setattr(OwnQueue, "_connect", lambda _: ours)
-    monkeypatch.setattr(FarEnd, "open", log_in)
-    monkeypatch.setattr("shoal.agent.jobs.queue.multi_node.connections._hang_up", lambda *_: None)
+    monkeypatch.setattr(LocalQueue, "_connect_or_start", lambda _: ours)
+    monkeypatch.setattr(RemoteProcess, "connect", log_in)
+    monkeypatch.setattr("shoal.agent.jobs.queue.multi_node.connections._close_bridge", lambda *_: None)
     agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
-    queues = {"own": OwnQueue("s", "here"), "far": FarQueue(agent, "alpha")}
-    monkeypatch.setattr(HomeQueue, "_reach", lambda _: queues[request.param])
+    queues = {"own": LocalQueue("s", "here"), "far": RemoteQueue(agent, "alpha")}
+    monkeypatch.setattr(SharedHomeQueue, "_connect_to_process", lambda _: queues[request.param])
     with ours, theirs:
-        yield HomeQueue("s", "here", home_store(str(tmp_path)), "alpha")
+        yield SharedHomeQueue("s", "here", read_store_location(str(tmp_path)), "alpha")
 
 
 def test_an_alarm_is_not_taken_for_an_absent_queue(silent_queue):
     with alarm() as error, pytest.raises(Unreachable) as caught:
-        silent_queue.ask(AwaitJob(target=JobId(job=1)))
+        silent_queue.call(AwaitJob(target=JobId(job=1)))
     assert caught.value.__cause__ is error
     assert silent_queue.problem is None
 
@@ -116,8 +116,8 @@ def test_an_alarm_during_the_sending_of_a_request_ends_the_call(silent_queue, mo
     def ring(*_):
         raise error
 
-    monkeypatch.setattr(events, "write", ring)
+    monkeypatch.setattr(events, "write_all", ring)
     with pytest.raises((TimeoutError, Unreachable)) as caught:
-        silent_queue.ask(AwaitJob(target=JobId(job=1)))
+        silent_queue.call(AwaitJob(target=JobId(job=1)))
     assert error in (caught.value, caught.value.__cause__)
     assert silent_queue.problem is None

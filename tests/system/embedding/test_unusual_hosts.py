@@ -15,7 +15,7 @@ import pytest
 from fake_nvidia import FakeDriver, gpu
 from shoal.agent import AgentProcess, Config
 from shoal.agent.errors import UsageError
-from shoal.agent.jobs.queue.process.launch import launch
+from shoal.agent.jobs.queue.process.launch import launch_queue
 
 from tests.deadlines import PATIENCE
 
@@ -107,10 +107,10 @@ def test_with_sockets_of_gevent_and_real_threads_a_claim_is_kept_and_greenlets_r
 
 def test_under_gevent_a_login_gets_its_pipes():
     body = """
-        from shoal.agent.jobs import events, ssh
-        ssh.own_command = lambda *_: ["/bin/echo", "hello"]
-        login = ssh.Ssh(ssh.SshCaller(variables={}, directory=b"/"), None, "")
-        print(events.read(login.reading))
+        from shoal.agent.jobs.system import events, ssh
+        ssh.shoal_command_line = lambda *_: ["/bin/echo", "hello"]
+        login = ssh.SshProcess(ssh.SshEnvironment(variables={}, directory=b"/"), None, "")
+        print(events.read_chunk(login.read_fd))
     """
     assert run(body, first="from gevent import monkey; monkey.patch_all(thread=False, queue=False)") == "b'hello\\n'\n"
 
@@ -124,7 +124,7 @@ def test_a_frozen_program_does_not_start_itself(monkeypatch, tmp_path, executabl
         AgentProcess(Config.of(SETTINGS)).start()
     assert "AgentThread" in caught.value.hint
     with pytest.raises(UsageError, match="frozen program"):
-        launch(str(tmp_path), "agent.sock")
+        launch_queue(str(tmp_path), "agent.sock")
 
 
 def test_a_frozen_program_with_a_real_interpreter_starts_an_agent_process(monkeypatch):

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 from shoal.agent.jobs.model.spec import JobSpec
-from shoal.agent.jobs.queue.batch import Batch, JobId
+from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.store import JobStore
 
 # Puts a Python's clocks forward by as many days as a file has bytes. A fork keeps its day, so no keeper's lease jumps.
@@ -111,9 +111,9 @@ def test_job_commands_work_with_more_stores_than_descriptors(lab, tmp_path, stor
         (directory := tmp_path / f"shoal/jobs/{job:08x}{0:024}").mkdir(parents=True)
         shutil.copy(tmp_path / "jobs.sqlite", directory)
         with contextlib.closing(JobStore(str(directory))) as store:
-            store.add(Batch(spec=spec), [0], "token", time.time(), lambda _, job=job: job)
+            store.add_job(BatchJob(spec=spec), [0], "token", time.time(), lambda _, job=job: job)
             if job % 2:
-                store.give_up(JobId(job=job), "cancelled", "", time.time())
+                store.end_waiting_tasks(JobId(job=job), "cancelled", "", time.time())
 
     def run(command, *words):
         limit = {"preexec_fn": lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))}

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from shoal.agent.jobs.model.keeper_messages import LEFT_BEHIND
+from shoal.agent.jobs.model.keeper_messages import LEFTOVER_PROCESSES_WARNING
 
 ODD = ["a b", "", "'", '"', "$(touch pwned)", "`touch pwned`", "-o", "json", "--", "\\", "*", "\n", "ü", "\udcff", "!"]
 REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], os.getcwd(), dict(os.environ), sys.stdin.read()]))"
@@ -78,7 +78,7 @@ def test_signals_reach_the_command_once_also_behind_unread_input(lab, node):
 
 def test_processes_that_the_command_leaves_end_before_its_claim(lab):
     family = lab.family("--on", "home")
-    assert family.finish() == (0, b"got line\n", f"shoal: warning: {LEFT_BEHIND}\n".encode())
+    assert family.finish() == (0, b"got line\n", f"shoal: warning: {LEFTOVER_PROCESSES_WARNING}\n".encode())
     assert (family.alive(), lab.claims()) == ([], [])
 
 

@@ -50,10 +50,10 @@ def log_in(keys, tmp_path):
             + "".join(f"IdentityFile {keys}/{name}\n" for name in identities)
         )
         variables = {b"PATH": os.environb[b"PATH"], b"SHOAL_SSH": os.fsencode(f"ssh -F {tmp_path}/config")}
-        connection = ssh.Ssh(ssh.SshCaller(variables=variables, directory=b"/"), host, RUNNER_FLAG)
-        assert connection.greet("") is None
-        events.close(connection.reading, connection.writing)
-        return connection.failure(), (tmp_path / "log").read_text()
+        connection = ssh.SshProcess(ssh.SshEnvironment(variables=variables, directory=b"/"), host, RUNNER_FLAG)
+        assert connection.await_greeting("") is None
+        events.close_descriptors(connection.read_fd, connection.write_fd)
+        return connection.failure_reason(), (tmp_path / "log").read_text()
 
     return log_in
 
@@ -66,7 +66,7 @@ def log_in(keys, tmp_path):
 )
 def test_a_refusal_is_known_as_one_and_no_password_is_sent(log_in, host, client, server):
     failure, log = log_in(host, ["wrong"], client, server)
-    assert ssh.is_refusal(failure), failure
+    assert ssh.is_login_denied(failure), failure
     assert "Failed password" not in log
 
 

@@ -8,9 +8,9 @@ import pytest
 from shoal.agent.jobs.claiming.agent_client import JobClient
 from shoal.agent.jobs.detached.logout import is_in_login_scope
 from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.jobs.preparing.build_spec import job_spec
-from shoal.agent.jobs.queue.batch import Batch
-from shoal.agent.jobs.submitting import hand_in
+from shoal.agent.jobs.preparing.build_spec import build_job_spec
+from shoal.agent.jobs.queue.batch import BatchJob
+from shoal.agent.jobs.submitting import submit_batch
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere only the process group is known")
 
@@ -124,8 +124,10 @@ def submit(lab, monkeypatch):
 
     def submit(script, node="home", **terms):
         with JobClient(lab.home.socket) as agent:
-            spec = job_spec(agent, JobOptions(command=["bash", "-c", script], node=node))
-            return hand_in(agent, Batch(spec=spec.but(terms=spec.terms.but(**terms))), None, lab.home.socket)
+            spec = build_job_spec(agent, JobOptions(command=["bash", "-c", script], node=node))
+            return submit_batch(
+                agent, BatchJob(spec=spec.replace(terms=spec.terms.replace(**terms))), None, lab.home.socket
+            )
 
     return submit
 

@@ -12,7 +12,7 @@ import psutil
 import pytest
 import stop_stand_ins
 from shoal.agent.jobs.lifecycle.containers import JobContainers
-from shoal.agent.jobs.lifecycle.drain import PAUSE_SECONDS
+from shoal.agent.jobs.lifecycle.drain import STREAM_PAUSE_SECONDS
 
 from tests.deadlines import PATIENCE
 
@@ -184,7 +184,7 @@ def test_the_cpu_time_of_a_container_is_measured_with_one_inspection(variables, 
     subprocess.run([*containers.arguments, "-d"], env=variables, check=True)
     first = eventually(containers.cpu_seconds, "a measurement")
     eventually(lambda: containers.cpu_seconds() > first, "more CPU time")
-    os.waitpid(*containers.calls, 0)
+    os.waitpid(*containers.docker_calls, 0)
     assert noted("calls") == ["run", "ps", "inspect"]
 
 
@@ -194,7 +194,7 @@ def test_a_drain_waits_for_a_container_that_computes_its_response(start, cancel)
     job = start("docker run image serve {port}", "--publish", "chat")
     ready = next(line for line in job.stderr if b"is ready at" in line)
     with socket.create_connection(("127.0.0.1", int(ready.rpartition(b":")[2])), PATIENCE) as client:
-        client.sendall(b"%d" % (PAUSE_SECONDS + 3))
+        client.sendall(b"%d" % (STREAM_PAUSE_SECONDS + 3))
         assert client.recv(5) == b"first"
         cancel(job)
         assert client.recv(5) == b"rest"

@@ -12,7 +12,7 @@ import pytest
 from shoal.agent import Job, NotReserved, submit
 from shoal.agent.cli import main
 from shoal.agent.errors import BadArgument, DeadlinePassed
-from shoal.agent.jobs.model.keeper_messages import LEFT_BEHIND
+from shoal.agent.jobs.model.keeper_messages import LEFTOVER_PROCESSES_WARNING
 
 # Runs until a signal, and says when that comes.
 PATIENT = "trap 'echo saving; sleep 0.3; echo saved; exit' TERM; echo up; while :; do sleep 0.05; done 2>/dev/null"
@@ -234,16 +234,16 @@ def test_only_the_reason_says_that_shoal_stopped_what_a_script_left_behind(shoal
     job = submitted(shoal, "--array 0-2 -- sh -c", script)
     job.wait(60)
     assert [(task["state"], task["exit_code"], task["reason"]) for task in job.tasks()] == [
-        ("done", 0, LEFT_BEHIND),
-        ("failed", 1, f"exit code 1; {LEFT_BEHIND}"),
+        ("done", 0, LEFTOVER_PROCESSES_WARNING),
+        ("failed", 1, f"exit code 1; {LEFTOVER_PROCESSES_WARNING}"),
         ("done", 0, None),
     ]
-    assert [shoal(f"logs {job}_{task}")[1].count(LEFT_BEHIND) for task in range(3)] == [0, 0, 0]
+    assert [shoal(f"logs {job}_{task}")[1].count(LEFTOVER_PROCESSES_WARNING) for task in range(3)] == [0, 0, 0]
 
 
 def test_exec_warns_once_about_what_a_script_left_behind(lab, node):
     code, _, err = lab.run("--on", node, "--", "sh", "-c", "sleep 300 &")
-    assert (code, err.decode()) == (0, f"shoal: warning: {LEFT_BEHIND}\n")
+    assert (code, err.decode()) == (0, f"shoal: warning: {LEFTOVER_PROCESSES_WARNING}\n")
 
 
 @pytest.mark.parametrize("command", ["exec", "submit"])

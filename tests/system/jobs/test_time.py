@@ -4,7 +4,7 @@ import json
 
 import pytest
 from shoal.agent.cli.commands.jobs import listing
-from shoal.agent.jobs.queue.client import JobQueues
+from shoal.agent.jobs.queue.client import QueueFinder
 
 from tests.system.jobs.test_submit import shoal, states, submitted  # noqa: F401
 
@@ -67,12 +67,12 @@ def test_the_daily_questions(shoal, eventually, monkeypatch):
     assert "next, within" in shoal("jobs --everyone")[1].splitlines()[-1]
 
     # Simulated GPUs report no utilisation.
-    class IdleQueues(JobQueues):
+    class IdleQueues(QueueFinder):
         @property
-        def own_claims(self):
-            return [row | {"idle_s": 750.0} for row in super().own_claims]
+        def user_job_claims(self):
+            return [row | {"idle_s": 750.0} for row in super().user_job_claims]
 
-    monkeypatch.setattr(listing, "JobQueues", IdleQueues)
+    monkeypatch.setattr(listing, "QueueFinder", IdleQueues)
     for line in ("jobs", f"jobs {running}"):
         (row,) = (row for row in shoal(line)[1].splitlines() if "idle" in row)
         assert (row.split()[0], row.endswith("GPU idle for 12m")) == (running.id, True)

@@ -14,7 +14,7 @@ from logins import log_in
 from shoal.agent.cli.installing.installed_command import CommandStack, InstalledCommand
 from shoal.agent.cli.installing.unit import UserUnit
 from shoal.agent.jobs import INSTALLED_FLAG
-from shoal.agent.jobs.system.ssh import own_command
+from shoal.agent.jobs.system.ssh import shoal_command_line
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")
 
@@ -27,7 +27,7 @@ def test_the_next_process_takes_the_socket_while_the_earlier_one_drains(cluster,
         line = InstalledCommand(token="t", words=["proxy", *words], directory="/", variables=variables)
         UserUnit(directory / "unit").store(CommandStack().pushed(line))
         script = 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@" 3<&0' if stored else 'exec "$@"'
-        command = ["sh", "-c", script, "sh", *own_command(INSTALLED_FLAG, str(directory / "unit"))]
+        command = ["sh", "-c", script, "sh", *shoal_command_line(INSTALLED_FLAG, str(directory / "unit"))]
         environment = clean_environment(NOTIFY_SOCKET=manager.getsockname())
         process = stack.enter_context(subprocess.Popen(command, env=environment, stdin=stored, stdout=subprocess.PIPE))
         stack.callback(process.kill)

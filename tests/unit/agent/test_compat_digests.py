@@ -3,7 +3,7 @@
 from collections import UserString
 
 import pytest
-from shoal.agent.jobs.model.options import job_options
+from shoal.agent.jobs.model.options import parse_job_options
 from shoal.agent.supervision.command import command_digest
 from shoal.agent.supervision.compat_digests import with_preferences_as_list, with_stable_requirement_texts
 from shoal.capabilities import PlacementRequirement, parse_requirement
@@ -14,7 +14,7 @@ CHEAP, DEAR = parse_requirement("price<=0.5, kernel!=6.1"), PlacementRequirement
 
 def digest(require, rules):
     rules = with_preferences_as_list(rules)
-    job = job_options(["serve"], require=require, options=rules)
+    job = parse_job_options(["serve"], require=require, options=rules)
     return command_digest(with_stable_requirement_texts(job, require, rules), [])
 
 
@@ -26,7 +26,7 @@ def test_an_object_is_hashed_as_the_text_that_it_had(rules):
 
 
 def test_a_text_is_hashed_as_it_is():
-    assert digest("price<2", None) == command_digest(job_options(["serve"], require="price<2"), [])
+    assert digest("price<2", None) == command_digest(parse_job_options(["serve"], require="price<2"), [])
 
 
 @pytest.mark.parametrize("collect", [iter, lambda items: dict(enumerate(items)).values()], ids=["iterator", "view"])

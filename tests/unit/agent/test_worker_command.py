@@ -8,9 +8,9 @@ from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import BadArgument, UnknownNode
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
-from shoal.agent.jobs.model.options import job_options
-from shoal.agent.jobs.model.spec import JobTerms, Launch
-from shoal.agent.jobs.preparing.submission import compose
+from shoal.agent.jobs.model.options import parse_job_options
+from shoal.agent.jobs.model.spec import CopyLaunch, JobTerms
+from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.agent.supervision import command
 from shoal.agent.supervision.command import WorkerCommand, command_digest, node_choice_requirement
 
@@ -38,14 +38,16 @@ def typed(line):
 def test_python_reads_a_slurm_script_and_a_tilde_as_the_command_line_does(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/ann")
     (tmp_path / "job.sh").write_text("#!/bin/sh\n#SBATCH -G 2 --mem-per-cpu=1G\nrm -r scratch/$SLURM_JOB_ID\n")
-    batch = compose(Cluster(), job_options(["./job.sh"], cwd=tmp_path, cpus=3, log="~/x", array="0-3%2")).batch
+    batch = build_submission(
+        Cluster(), parse_job_options(["./job.sh"], cwd=tmp_path, cpus=3, log="~/x", array="0-3%2")
+    ).batch
     assert (batch.spec.request["gpus"], batch.spec.request["memory"]) == (2, "3072MiB")
     assert (batch.log, batch.max_running) == (b"/home/ann/x", 2)
     assert b"SLURM_JOB_ID=" in batch.spec.variables[b"SHOAL_SLURM"]
 
 
 def test_a_supervisor_asks_for_what_an_engine_needs():
-    options = job_options(["llama-server", "-m", "qwen3-8b-q4_k_m.gguf"], publish="chat", require="x", avoid="b")
+    options = parse_job_options(["llama-server", "-m", "qwen3-8b-q4_k_m.gguf"], publish="chat", require="x", avoid="b")
     request = WorkerCommand(Cluster(), options, [], print).request
     assert request["task"]["command"][0] == "llama-server"
     assert (request["requirement"], request["ttl_s"] > 300) == ('(x), (node.name!="b")', True)
@@ -57,9 +59,9 @@ def test_a_supervisor_asks_for_what_an_engine_needs():
 )
 def test_a_wrong_option_of_a_worker_is_refused_by_its_name(wrong):
     with pytest.raises(BadArgument, match=f"argument {next(iter(wrong))}"):
-        compose(Cluster(), job_options(["true"], publish="web", **wrong))
+        build_submission(Cluster(), parse_job_options(["true"], publish="web", **wrong))
     with pytest.raises(BadArgument, match="only for a worker"):
-        compose(Cluster(), job_options(["true"], **wrong))
+        build_submission(Cluster(), parse_job_options(["true"], **wrong))
 
 
 def test_a_name_stays_a_name_and_an_id_an_id():
@@ -78,14 +80,16 @@ def test_a_name_stays_a_name_and_an_id_an_id():
 def test_the_digest_is_that_of_release_0_5_for_the_command_line_and_for_python():
     line = typed("--cpus 2 --gpus 1 --resource x=1 --health up --port 80 --require r --avoid c,d --grace 5s -- run a")
     amounts = {"cpus": 2, "gpus": 1, "resources": {"x": 1}}
-    python = job_options(["run", "a"], health="/up", port=80, require="r", avoid=["d", "c"], cwd="/else", **amounts)
+    python = parse_job_options(
+        ["run", "a"], health="/up", port=80, require="r", avoid=["d", "c"], cwd="/else", **amounts
+    )
     assert command_digest(line, ["a", "b"]) == command_digest(python, ["b", "a"]) == "c4fe63ff0598"
 
 
 def test_rules_give_the_same_digest_on_the_command_line_and_in_python():
     rules = {"spread": {"label": "rack"}, "prefer": [{"requirement": "b", "weight": 1}, {"requirement": "a"}]}
     line = typed("--prefer a --prefer b --spread rack:1 -- run")
-    assert command_digest(line, []) == command_digest(job_options(["run"], options=rules), [])
+    assert command_digest(line, []) == command_digest(parse_job_options(["run"], options=rules), [])
 
 
 def test_each_part_of_a_line_changes_the_digest():
@@ -98,25 +102,29 @@ def test_each_part_of_a_line_changes_the_digest():
 
 
 def test_only_the_logs_in_a_home_move_to_another_one():
-    order = PrepareCopy(launch=Launch(directory=b"/home/ann"), log=b"/home/ann/l", error_log=b"/home/anna/e")
-    moved = order.moved_to(b"/u/bob")
+    order = PrepareCopy(launch=CopyLaunch(directory=b"/home/ann"), log=b"/home/ann/l", error_log=b"/home/anna/e")
+    moved = order.with_directory(b"/u/bob")
     assert (moved.launch.directory, moved.log, moved.error_log) == (b"/u/bob", b"/u/bob/l", b"/home/anna/e")
 
 
 def test_an_unknown_field_is_refused_in_code_but_not_from_another_release():
     with pytest.raises(TypeError, match="has no field 'time'"):
-        JobTerms().but(time=5)
-    assert JobTerms.of({"time_s": 5, "later": 1}) == JobTerms(time_s=5)
+        JobTerms().replace(time=5)
+    assert JobTerms.from_map({"time_s": 5, "later": 1}) == JobTerms(time_s=5)
 
 
 @pytest.mark.parametrize(("how", "insisted"), [({"force_first_login": True}, "ab"), ({}, "")])
 def test_only_a_typed_command_insists_on_a_login_and_only_once_for_each_node(monkeypatch, how, insisted):
     agent, logins = Cluster(), []
     agent.socket_path = "s"
-    monkeypatch.setattr(command, "JobQueues", lambda _agent: SimpleNamespace(own=None))
-    monkeypatch.setattr(command, "enqueue", lambda *_: 1)
-    monkeypatch.setattr(command, "log_in", lambda *given, insists: logins.append(given[2]["node"] * insists) or [])
-    workers = WorkerCommand(agent, job_options(["true"], publish="chat"), [], print, **how)
+    monkeypatch.setattr(command, "QueueFinder", lambda _agent: SimpleNamespace(local_queue=None))
+    monkeypatch.setattr(command, "validate_and_enqueue", lambda *_: 1)
+    monkeypatch.setattr(
+        command,
+        "open_runner_links",
+        lambda *given, ignore_backoff: logins.append(given[2]["node"] * ignore_backoff) or [],
+    )
+    workers = WorkerCommand(agent, parse_job_options(["true"], publish="chat"), [], print, **how)
     for node in "aabab":
         workers.start(node, "", {})
     assert "".join(logins) == insisted

@@ -10,10 +10,10 @@ from typing import TypeVar
 
 from ....errors import NoMatch, Refused, ShoalError, Unreachable
 from ....jobs.claiming.agent_client import JobClient
-from ....jobs.queue.batch import job_id
-from ....jobs.queue.client import AnyQueue, JobQueues
-from ....jobs.queue.multi_node.home_queue import HomeQueue
-from ....jobs.system.events import in_thread
+from ....jobs.queue.batch import parse_job_id
+from ....jobs.queue.client import QueueClient, QueueFinder
+from ....jobs.queue.multi_node.home_queue import SharedHomeQueue
+from ....jobs.system.events import start_daemon_thread
 from ... import output
 from ...command import TIMEOUT_S
 
@@ -31,10 +31,10 @@ def listed(ids: Sequence[str]) -> str:
     return ", ".join(ids[:_NAMED]) + more
 
 
-def _readable(queues: JobQueues) -> list[HomeQueue]:
+def _readable(queues: QueueFinder) -> list[SharedHomeQueue]:
     """Returns the other queues of the home that may still have jobs, and warns of those that cannot be read."""
-    found: list[HomeQueue] = []
-    for queue in queues.in_home:
+    found: list[SharedHomeQueue] = []
+    for queue in queues.home_queues:
         try:
             if not queue.is_expired:
                 found.append(queue)
@@ -43,31 +43,31 @@ def _readable(queues: JobQueues) -> list[HomeQueue]:
     return found
 
 
-def home_queues(queues: JobQueues) -> list[AnyQueue]:
+def home_queues(queues: QueueFinder) -> list[QueueClient]:
     """Returns the other queues of the home. One that has finished is read from its store, which needs no login."""
-    return [queue if queue.has_unfinished() else queue.as_stored("") for queue in _readable(queues)]
+    return [queue if queue.has_unfinished_jobs() else queue.offline_copy("") for queue in _readable(queues)]
 
 
-def other_queues(queues: JobQueues, *, logs_in: bool) -> list[AnyQueue]:
+def other_queues(queues: QueueFinder, *, logs_in: bool) -> list[QueueClient]:
     """Returns the queues to list besides this node's. Without `logs_in`, it only names those outside the home."""
     found = home_queues(queues)
-    nodes = sorted(queues.out_of_sight())
+    nodes = sorted(queues.claims_of_unshared_queues())
     if nodes and not logs_in:
         output.warn(f"you also have jobs that were submitted on {listed(nodes)}; to list them, add --everywhere")
         return found
     for node in nodes:
         try:
-            found.append(queues.at(node))
+            found.append(queues.queue_at(node))
         except ShoalError as error:
             output.warn(f"your jobs of {node} are left out: {error.message}")
     return found
 
 
-def from_each(queues: Sequence[AnyQueue], read: Callable[[AnyQueue], T]) -> list[tuple[AnyQueue, T]]:
+def from_each(queues: Sequence[QueueClient], read: Callable[[QueueClient], T]) -> list[tuple[QueueClient, T]]:
     """Reads all queues side by side. A node that is slow or fails gets a warning, and its store answers if it can."""
-    outcomes: dict[AnyQueue, tuple[T] | ShoalError] = {}
+    outcomes: dict[QueueClient, tuple[T] | ShoalError] = {}
 
-    def work(queue: AnyQueue) -> None:
+    def work(queue: QueueClient) -> None:
         try:
             outcomes[queue] = (read(queue),)
         except ShoalError as error:
@@ -78,15 +78,15 @@ def from_each(queues: Sequence[AnyQueue], read: Callable[[AnyQueue], T]) -> list
             work(queue)
 
     # Queues without a store in the home go first, because nothing can answer for them after the deadline.
-    unread = iter(sorted(queues, key=lambda queue: isinstance(queue, HomeQueue)))
+    unread = iter(sorted(queues, key=lambda queue: isinstance(queue, SharedHomeQueue)))
     until = time.monotonic() + _ANSWER_SECONDS
-    for thread in [in_thread(work_through) for _ in queues[:_READERS]]:
+    for thread in [start_daemon_thread(work_through) for _ in queues[:_READERS]]:
         thread.join(max(0.0, until - time.monotonic()))
-    found: list[tuple[AnyQueue, T]] = []
+    found: list[tuple[QueueClient, T]] = []
     for asked in queues:
-        queue, node = asked, asked.suffix.removeprefix("@")
-        if queue not in outcomes and isinstance(queue, HomeQueue):
-            work(queue := queue.as_stored(f"{node} does not answer"))
+        queue, node = asked, asked.job_id_suffix.removeprefix("@")
+        if queue not in outcomes and isinstance(queue, SharedHomeQueue):
+            work(queue := queue.offline_copy(f"{node} does not answer"))
         outcome = outcomes.get(queue, Unreachable("it does not answer"))
         if isinstance(outcome, ShoalError):
             output.warn(f"your jobs of {node} are left out: {outcome.message}")
@@ -96,42 +96,50 @@ def from_each(queues: Sequence[AnyQueue], read: Callable[[AnyQueue], T]) -> list
     return found
 
 
-def warn_of_problems(queues: Iterable[AnyQueue]) -> None:
+def warn_of_problems(queues: Iterable[QueueClient]) -> None:
     """Says which unfinished jobs are shown without their queue, and what to do."""
     for queue in queues:
-        if isinstance(queue, HomeQueue) and (problem := queue.problem) is not None and queue.has_unfinished():
+        if (
+            isinstance(queue, SharedHomeQueue)
+            and (problem := queue.problem) is not None
+            and queue.has_unfinished_jobs()
+        ):
             hint = f"; {problem.hint}" if problem.hint else ""
             output.warn(f"your jobs of {queue.name} are shown as they were last stored: {problem.message}{hint}")
 
 
-def unfinished_elsewhere(queues: JobQueues, name: str | None) -> list[tuple[list[str], Callable[[], AnyQueue]]]:
+def unfinished_elsewhere(queues: QueueFinder, name: str | None) -> list[tuple[list[str], Callable[[], QueueClient]]]:
     """Returns for each other queue the ids of its unfinished jobs, or of those with a name, and a way to reach it."""
-    found: list[tuple[list[str], Callable[[], AnyQueue]]] = []
+    found: list[tuple[list[str], Callable[[], QueueClient]]] = []
     for queue in _readable(queues):
-        ids = [f"{job}{queues.suffix_of(queue, job)}" for job in queue.stored.store.unfinished(name)]
+        ids = [f"{job}{queues.job_id_suffix(queue, job)}" for job in queue.snapshot.store.unfinished_job_ids(name)]
         if ids:
             found.append((ids, lambda queue=queue: queue))
-    for node, rows in sorted(queues.out_of_sight().items()):
-        if jobs := sorted({job_id(row["job"]).job for row in rows if name in (None, row["note"])}):
-            found.append(([f"{job}@{node}" for job in jobs], functools.partial(queues.at, node)))
+    for node, rows in sorted(queues.claims_of_unshared_queues().items()):
+        if jobs := sorted({parse_job_id(row["job"]).job for row in rows if name in (None, row["note"])}):
+            found.append(([f"{job}@{node}" for job in jobs], functools.partial(queues.queue_at, node)))
     return found
 
 
-def take_over_from(node: str, queues: JobQueues, options: argparse.Namespace) -> str:
+def take_over_from(node: str, queues: QueueFinder, options: argparse.Namespace) -> str:
     """Takes over each store whose ids end with the node, or whose queue that node ran. Returns the name in the ids."""
-    from ....jobs.queue.multi_node.takeover import take_over
+    from ....jobs.queue.multi_node.takeover import take_over_queue
 
     node = node.removeprefix("@")
-    meant = [queue for queue in queues.in_home if queue.is_named(node) or queue.store.host_id == queues.id_of(node)]
+    meant = [
+        queue
+        for queue in queues.home_queues
+        if queue.matches_node(node) or queue.store.host_id == queues.current_node_id(node)
+    ]
     if not meant:
         hint = "a takeover needs a home that both nodes share; shoal jobs lists the jobs in yours"
         raise NoMatch(f"your home has no jobs of {node} that this node could take over", hint=hint)
-    taken = [queue for queue in meant if queue.store.host_id == queues.own.node_id]
+    taken = [queue for queue in meant if queue.store.host_id == queues.local_queue.node_id]
     errors: list[ShoalError] = []
     with JobClient(options.socket or None, TIMEOUT_S) as agent:
         for queue in (queue for queue in meant if queue not in taken):
             try:
-                take_over(agent, queues.own.node_id, queue)
+                take_over_queue(agent, queues.local_queue.node_id, queue)
                 taken.append(queue)
             except ShoalError as error:
                 errors.append(error)

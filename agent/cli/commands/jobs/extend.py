@@ -10,9 +10,9 @@ from .....capabilities.support.phrases import counted, exact_time
 from .....capabilities.values.durations import lacks_unit
 from ....errors import NoMatch, UsageError
 from ....jobs.claiming.agent_client import JobClient
-from ....jobs.queue.batch import job_id
-from ....jobs.queue.client import JobQueues
-from ....jobs.queue.extending import extend_job, require_extend
+from ....jobs.queue.batch import parse_job_id
+from ....jobs.queue.client import QueueFinder
+from ....jobs.queue.extending import check_agent_can_extend, extend_job
 from ... import claim_texts, output
 from ...command import TIMEOUT_S, Subcommand
 from ...output import Answer
@@ -42,7 +42,7 @@ class _Extend(Subcommand):
 
 def _extend(options: argparse.Namespace) -> None:
     agent = JobClient(options.socket or None, TIMEOUT_S)
-    require_extend(agent)
+    check_agent_can_extend(agent)
     found = _of_job(agent, options.id, options.time) or _of_claim(agent, options.id, options.time)
     parts = [f"{options.id}: the time limit is now {exact_time(found['time_s'])}"]
     if found["running"] + found["waiting"] > 1:
@@ -55,11 +55,11 @@ def _extend(options: argparse.Namespace) -> None:
 def _of_job(agent: JobClient, word: str, by_s: float) -> Answer | None:
     """Returns None if the word is no job of this user, and so may be a claim."""
     try:
-        target = job_id(word)
+        target = parse_job_id(word)
     except UsageError:
         return None
     try:
-        queue = JobQueues(agent).of(target)
+        queue = QueueFinder(agent).queue_of_job(target)
         return extend_job(agent, queue, target, by_s) if queue.exists else None
     except NoMatch:
         if target.node:

@@ -14,8 +14,8 @@ from ....client.services import ask_services
 from ....errors import BadArgument, Refused, ShoalError, UnknownCall, Unreachable, UsageError
 from ....jobs.claiming.agent_client import JobClient
 from ....jobs.model.keeper_messages import CANCELLED
-from ....jobs.queue.batch import JobId, job_id
-from ....jobs.queue.client import AnyQueue, FarQueue, JobQueues, is_own
+from ....jobs.queue.batch import JobId, parse_job_id
+from ....jobs.queue.client import QueueClient, QueueFinder, RemoteQueue, belongs_to_current_user
 from ....jobs.queue.client_messages import ListJobs
 from ....protocol.service_status import ServiceStatus
 from ... import claim_texts, output
@@ -30,7 +30,7 @@ _SEARCHED_JOBS = 1000
 class NamedJobs:
     """The user's jobs that are workers of a name, or are called so."""
 
-    def __init__(self, agent: JobClient, queues: JobQueues, name: str) -> None:
+    def __init__(self, agent: JobClient, queues: QueueFinder, name: str) -> None:
         self._agent, self._queues, self._name = agent, queues, name
         self._known_claims: set[str | None] = {None}
 
@@ -53,7 +53,7 @@ class NamedJobs:
     def new_workers(self) -> list[JobId]:
         """Returns the jobs of the workers that no earlier call has seen."""
         found: set[str] = set()
-        for worker in filter(is_own, self._published()["workers"]):
+        for worker in filter(belongs_to_current_user, self._published()["workers"]):
             if worker["claim_id"] in self._known_claims:
                 continue
             self._known_claims.add(worker["claim_id"])
@@ -63,16 +63,16 @@ class NamedJobs:
                 output.warn(f"the worker on {worker['node']} is left out: {error.message}")
             else:
                 found |= {claim_texts.job(claim) for claim in answer["claims"] if claim.get("job")}
-        return [job_id(each) for each in sorted(found)]
+        return [parse_job_id(each) for each in sorted(found)]
 
     def is_published(self) -> bool:
         answer = self._published()
-        return any(map(is_own, (*answer["workers"], *answer["supervisors"])))
+        return any(map(belongs_to_current_user, (*answer["workers"], *answer["supervisors"])))
 
     def _warn_if_down(self) -> None:
         """While workers fail in a row, the log of the one that runs does not have the error yet."""
         for service in ask_services(self._agent, self._name):
-            if service.state == "down" and service.failure and is_own(service.to_map()):
+            if service.state == "down" and service.failure and belongs_to_current_user(service.to_map()):
                 output.warn(f"{self._name} is down; {service.unhealthy or last_failure(service, time.time())}")
 
     def _published(self) -> TableRow:
@@ -81,22 +81,22 @@ class NamedJobs:
         return {"workers": [], "supervisors": []}
 
     def _supervisor_nodes(self) -> list[str]:
-        return sorted({row["node"] for row in self._published()["supervisors"] if is_own(row)})
+        return sorted({row["node"] for row in self._published()["supervisors"] if belongs_to_current_user(row)})
 
     def _in_queues(self) -> list[tuple[JobId, TableRow]]:
-        queues = [self._queues.own, *home_queues(self._queues)]
+        queues = [self._queues.local_queue, *home_queues(self._queues)]
         for node in self._supervisor_nodes():
             try:
-                if isinstance(queue := self._queues.at(node), FarQueue):
+                if isinstance(queue := self._queues.queue_at(node), RemoteQueue):
                     queues.append(queue)
             except ShoalError as error:
                 output.warn(f"your jobs of {node} are left out: {error.message}")
 
-        def read(queue: AnyQueue) -> Sequence[TableRow]:
-            return queue.ask(ListJobs(limit=_SEARCHED_JOBS))["jobs"] if queue.exists else ()
+        def read(queue: QueueClient) -> Sequence[TableRow]:
+            return queue.call(ListJobs(limit=_SEARCHED_JOBS))["jobs"] if queue.exists else ()
 
         return [
-            (job_id(job["id"] + self._queues.suffix_of(queue, job["shown"]["job"])), job)
+            (parse_job_id(job["id"] + self._queues.job_id_suffix(queue, job["shown"]["job"])), job)
             for queue, jobs in from_each(queues, read)
             for job in jobs
             if job["shown"]["name"] == self._name
@@ -107,7 +107,7 @@ class NamedJobs:
         with contextlib.suppress(UnknownCall):
             services = ask_services(self._agent)
         named = [each for each in services if each.name == name]
-        own = next((each for each in named if is_own(each.to_map())), None)
+        own = next((each for each in named if belongs_to_current_user(each.to_map())), None)
         if own and own.lost_on:
             return Unreachable(f"the jobs of {name} were started from {listed(own.lost_on)}, which does not answer")
         if own and own.supervisor:

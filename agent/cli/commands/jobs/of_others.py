@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 from ....errors import NoMatch, NoPermission, Partial, Refused, ShoalError, UnknownCall, UsageError
 from ....jobs.claiming.agent_client import JobClient
-from ....jobs.queue.batch import JobId, job_id
-from ....jobs.queue.client import is_own
+from ....jobs.queue.batch import JobId, parse_job_id
+from ....jobs.queue.client import belongs_to_current_user
 from ... import claim_texts, output
 from ...output import Answer, TableRow
 from .elsewhere import listed
@@ -31,9 +31,9 @@ def _shown_as(agent: JobClient, target: JobId) -> list[TableRow]:
     answer, rows = agent.call("claims", {"all": True}), list[TableRow]()
     for row in (*answer.get("waiters", ()), *answer["claims"]):
         with contextlib.suppress(UsageError):  # any program may give its claim a text as `job`
-            shown = job_id(claim_texts.job(row))
-            shown = shown if target.node else shown.but(node="")
-            if target in (shown, shown.but(task=None)):
+            shown = parse_job_id(claim_texts.job(row))
+            shown = shown if target.node else shown.replace(node="")
+            if target in (shown, shown.replace(task=None)):
                 rows.append(row)
     return rows
 
@@ -42,7 +42,7 @@ def is_only_of_others(agent: JobClient, target: JobId) -> bool:
     """Returns True if the caller is an administrator, and the cluster shows this id for other users alone."""
     with contextlib.suppress(ShoalError):
         rows = _shown_as(agent, target) if agent.hello()["level"] == "admin" else []
-        return bool(rows) and not any(map(is_own, rows))
+        return bool(rows) and not any(map(belongs_to_current_user, rows))
     return False
 
 
@@ -52,9 +52,9 @@ def owner_hint(agent: JobClient, target: JobId) -> str | None:
         rows, is_admin = _shown_as(agent, target), agent.hello()["level"] == "admin"
     except ShoalError:
         return None
-    if not rows or any(map(is_own, rows)):
+    if not rows or any(map(belongs_to_current_user, rows)):
         return None
-    user, shown = rows[0]["user"], target.but(node=job_id(claim_texts.job(rows[0])).node)
+    user, shown = rows[0]["user"], target.replace(node=parse_job_id(claim_texts.job(rows[0])).node)
     how = "to cancel it: shoal" if is_admin else f"only {user} or an administrator can cancel it: sudo shoal"
     return f"{user} has a job {shown}; {how} cancel {shown}"
 
@@ -67,7 +67,7 @@ def cancel_shown(agent: JobClient, target: JobId, user: str | None) -> Answer:
     if len(users) > 1:
         raise UsageError(f"{' and '.join(users)} each have a job {target}", hint=f"add --user {users[0]}, or another")
     if target.task is not None and any(row.get("count", 1) > 1 for row in rows):
-        whole = target.but(task=None)
+        whole = target.replace(task=None)
         raise UsageError(f"{target} waits for its whole array", hint=f"to cancel all its tasks, write {whole}")
     tasks: dict[str, int] = {}
     seen, is_ending = set[str](), False
@@ -97,7 +97,7 @@ def cancel_all_of(agent: JobClient, user: str) -> tuple[list[Answer], int]:
 
     The waiters go first, so that none of them gets what the claims free.
     """
-    if agent.hello()["level"] != "admin" and not is_own({"user": user}):
+    if agent.hello()["level"] != "admin" and not belongs_to_current_user({"user": user}):
         raise NoPermission(f"only an administrator can cancel the work of {user}", hint="use sudo")
     answer, rows, code = agent.call("claims", {"all": True}), list[Answer](), 0
     # A waiter is ended by the agent of its caller, and a claim by the node that has granted it.

@@ -25,7 +25,7 @@ def publish(options: argparse.Namespace) -> int:
 
     if options.uninstall:
         return uninstall("publish", [options.name])
-    publishing.server_terms(options.name, options.port, options.health)
+    publishing.validated_server_terms(options.name, options.port, options.health)
     if options.install:
         return install("publish", [options.name], options)
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))

@@ -15,9 +15,9 @@ from typing import Any
 
 from .....capabilities.values.errors import nearest
 from ....errors import ShoalError, UsageError
-from ...queue.batch import array_parts, job_id
+from ...queue.batch import parse_job_id, split_array_spec
 
-DIRECTIVE = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
+DIRECTIVE_PATTERN = re.compile(r"^[^\S\n]*#SBATCH(?!\w)", re.MULTILINE | re.IGNORECASE)
 
 _SHORT = {
     "a": "array", "c": "cpus-per-task", "d": "dependency", "D": "chdir", "e": "error", "G": "gpus", "J": "job-name",
@@ -45,23 +45,23 @@ _MAX_HOSTS = 10_000
 _SLIP = 0.75
 
 
-def whole(given: object) -> int | None:
-    return int(text) if re.fullmatch("[0-9]{1,20}", text := str(given)) else None
+def parse_whole_number(value: object) -> int | None:
+    return int(text) if re.fullmatch("[0-9]{1,20}", text := str(value)) else None
 
 
-def _count(text: str) -> int:
-    if (number := whole(text)) is None:
+def _parse_count(text: str) -> int:
+    if (number := parse_whole_number(text)) is None:
         raise ValueError("a whole number")
     return number
 
 
-def _positive(text: str) -> int:
-    if not (number := whole(text)):
+def _parse_positive_count(text: str) -> int:
+    if not (number := parse_whole_number(text)):
         raise ValueError("a whole number from 1")
     return number
 
 
-def _seconds(text: str) -> int | None:
+def _parse_time_limit(text: str) -> int | None:
     if text.lower() in ("unlimited", "infinite", "-1"):
         return None
     if (found := _TIME.fullmatch(text)) is None:
@@ -74,13 +74,13 @@ def _seconds(text: str) -> int | None:
     return seconds or None
 
 
-def mebibytes(text: str) -> int:
+def parse_mebibytes(text: str) -> int:
     if (found := _SIZE.fullmatch(text)) is None:
         raise ValueError("a size such as 4000 (MiB), 500M or 16G")
     return math.ceil(float(found[1]) * _MEBIBYTES[(found[2] or "M").upper()])
 
 
-def _signal(text: str) -> tuple[str, int, bool]:
+def _parse_signal(text: str) -> tuple[str, int, bool]:
     """Returns the name of the signal, its seconds before the time limit, and True if it is for the shell alone."""
     found = _SIGNAL.fullmatch(text)
     names = {word: each.name for each in signal.Signals for word in (str(each.value), each.name.removeprefix("SIG"))}
@@ -89,7 +89,7 @@ def _signal(text: str) -> tuple[str, int, bool]:
     return names[found[2].upper()], int(found[3] or _SIGNAL_SECONDS), "B" in (found[1] or "").upper()
 
 
-def _hosts(text: str) -> list[str]:
+def _parse_hostlist(text: str) -> list[str]:
     """Returns the names in a list such as `login,gpu[01-03,7],rack[1-2]n[1-4]`."""
     if _HOST.sub("", text).replace(",", "").strip():
         raise ValueError("names such as gpu1,gpu[02-04]")
@@ -98,52 +98,52 @@ def _hosts(text: str) -> list[str]:
         first, *pieces = re.split(r"[\[\]]", host)
         begun = [first]
         for ranges, after in zip(pieces[::2], pieces[1::2], strict=True):
-            numbers = _numbers(ranges, (_MAX_HOSTS - len(names)) // len(begun))
+            numbers = _expand_number_ranges(ranges, (_MAX_HOSTS - len(names)) // len(begun))
             begun = [f"{start}{number}{after}" for start in begun for number in numbers]
         names += begun
     return names
 
 
-def _numbers(ranges: str, most: int) -> list[str]:
+def _expand_number_ranges(ranges: str, most: int) -> list[str]:
     """Returns the numbers in `01-03,7`, each as wide as the first of its range."""
     numbers: list[str] = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
-        low, high = _count(first), _count(last or first)
+        low, high = _parse_count(first), _parse_count(last or first)
         if not low <= high < low + most - len(numbers):
             raise ValueError(f"rising ranges, with at most {_MAX_HOSTS} names")
         numbers += (f"{number:0{len(first)}}" for number in range(low, high + 1))
     return numbers
 
 
-def _exports(text: str) -> dict[str, str]:
+def _parse_exports(text: str) -> dict[str, str]:
     return dict(part.split("=", 1) for part in text.split(",") if "=" in part[1:])
 
 
-def _dependency(text: str) -> dict[str, list[str]]:
+def _parse_dependency(text: str) -> dict[str, list[str]]:
     needed: dict[str, list[str]] = {"afterok": [], "afterany": []}
     for part in text.split(","):
         kind, *ids = (f"afterany:{part}" if part[:1].isdigit() else part).split(":")
         if kind.lower() not in needed or not ids or "?" in part:
             raise ValueError("afterok:JOB or afterany:JOB, the kinds that shoal has")
-        needed[kind.lower()] += (str(job_id(each)) for each in ids)
+        needed[kind.lower()] += (str(parse_job_id(each)) for each in ids)
     return needed
 
 
-def _gpus(text: str) -> tuple[int, list[str], list[str]]:
+def _parse_gpus(text: str) -> tuple[int, list[str], list[str]]:
     """Returns the number of GPUs in `[type:]number,...`, their types, and what shoal leaves out."""
     entries = [entry.rpartition(":") for entry in text.split(",")]
-    return sum(_count(number) for _, _, number in entries), [kind for kind, _, _ in entries if kind], []
+    return sum(_parse_count(number) for _, _, number in entries), [kind for kind, _, _ in entries if kind], []
 
 
-def _gres(text: str) -> tuple[int, list[str], list[str]]:
-    """Reads `name[:type][:count],...` as `_gpus` does."""
+def _parse_gres(text: str) -> tuple[int, list[str], list[str]]:
+    """Reads `name[:type][:count],...` as `_parse_gpus` does."""
     total, types, left_out = 0, list[str](), list[str]()
     for entry in text.split(","):
         name, *rest = entry.removeprefix("gres/").removeprefix("gres:").split(":")
         if name.lower() == "gpu":
             has_count = len(rest) > 1 or (rest and not re.search("[A-Za-z]", rest[0]))
-            count, kinds, _ = _gpus(":".join(rest if has_count else [*rest, "1"]))
+            count, kinds, _ = _parse_gpus(":".join(rest if has_count else [*rest, "1"]))
             total, types = total + count, types + kinds
         elif not re.fullmatch(r"[\w-]+", name):
             raise ValueError("gpu, gpu:COUNT or gpu:TYPE:COUNT")
@@ -153,24 +153,26 @@ def _gres(text: str) -> tuple[int, list[str], list[str]]:
 
 
 _READERS: dict[str, Callable[[str], object]] = {
-    **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node", "ntasks-per-gpu"), _positive),
-    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), mebibytes),
-    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _gpus),
+    **dict.fromkeys(
+        ("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node", "ntasks-per-gpu"), _parse_positive_count
+    ),
+    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), parse_mebibytes),
+    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task"), _parse_gpus),
     **dict.fromkeys(("job-name", "output", "error", "chdir"), str),
-    "nodes": lambda text: _positive(text.partition("-")[0]),
-    "gres": _gres,
-    "time": _seconds,
-    "array": array_parts,
-    "signal": _signal,
-    "export": _exports,
-    **dict.fromkeys(("nodelist", "exclude"), _hosts),
-    "dependency": _dependency,
+    "nodes": lambda text: _parse_positive_count(text.partition("-")[0]),
+    "gres": _parse_gres,
+    "time": _parse_time_limit,
+    "array": split_array_spec,
+    "signal": _parse_signal,
+    "export": _parse_exports,
+    **dict.fromkeys(("nodelist", "exclude"), _parse_hostlist),
+    "dependency": _parse_dependency,
 }
 # A script runs without these, so one that cannot be read gives only a warning.
 _OPTIONAL = ("signal", "export", "nodelist", "exclude", "ntasks-per-gpu")
 
 
-class Directives:
+class SbatchDirectives:
     """The directives of a script. `values`: by their long names; a later line wins. Raises UsageError."""
 
     def __init__(self, text: str, path: str) -> None:
@@ -183,64 +185,64 @@ class Directives:
         self._harmless: list[str] = []
         is_header = True
         for number, line in enumerate(text.split("\n"), 1):
-            if not DIRECTIVE.match(line):
+            if not DIRECTIVE_PATTERN.match(line):
                 is_header = is_header and line.lstrip()[:1] in ("", "#")
             elif not is_header:
-                self.warn(number, "ignored, as by Slurm: #SBATCH after the first command")
+                self.warn_at_line(number, "ignored, as by Slurm: #SBATCH after the first command")
             elif not line.startswith("#SBATCH"):
-                self.warn(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
+                self.warn_at_line(number, "ignored, as by Slurm: #SBATCH must begin the line, in capitals")
             else:
-                self._read(number, line.removeprefix("#SBATCH"))
+                self._parse_line(number, line.removeprefix("#SBATCH"))
         if self._harmless:
             self.warnings.append(f"{path}: ignored: {', '.join(dict.fromkeys(self._harmless))}")
 
-    def warn_of(self, name: str, text: str) -> None:
+    def warn_about_directive(self, name: str, text: str) -> None:
         """Adds a warning about the directive with this long name."""
-        self.warn(self._numbers[name], text)
+        self.warn_at_line(self._numbers[name], text)
 
-    def warn(self, number: int, text: str) -> None:
+    def warn_at_line(self, number: int, text: str) -> None:
         self.warnings.append(f"line {number} of {self._path}: {text}")
 
-    def _read(self, number: int, text: str) -> None:
+    def _parse_line(self, number: int, text: str) -> None:
         try:
-            for option, value in _options(text):
-                self._take(number, option, value)
+            for option, value in _split_options(text):
+                self._apply_option(number, option, value)
         except ValueError as error:
             raise UsageError(f"line {number} of {self._path}: {error}") from None
         except ShoalError as error:
             raise UsageError(f"line {number} of {self._path}: {error.message}", hint=error.hint) from None
 
-    def _take(self, number: int, option: str, text: str) -> None:
+    def _apply_option(self, number: int, option: str, text: str) -> None:
         if option in ("--requeue", "--no-requeue"):
             self.values["requeue"] = option == "--requeue"
             return
-        if (name := _long_name(option)) is None:
+        if (name := _long_option_name(option)) is None:
             if option in _INSTEAD:
-                self.warn(number, f"{option} is ignored; {_INSTEAD[option]}")
-            elif close := _mistyped(option):
-                self.warn(number, f"{option} is ignored; did you mean --{close}?")
+                self.warn_at_line(number, f"{option} is ignored; {_INSTEAD[option]}")
+            elif close := _suggest_option_name(option):
+                self.warn_at_line(number, f"{option} is ignored; did you mean --{close}?")
             else:
                 self._harmless.append(option)
             return
         try:
-            value: Any = _value(name, option, text)
+            value: Any = _parse_option_value(name, option, text)
         except ValueError as error:
             if name not in _OPTIONAL:
                 raise
-            self.warn(number, f"{error}; it is ignored")
+            self.warn_at_line(number, f"{error}; it is ignored")
             return
-        if _READERS[name] in (_gpus, _gres):
+        if _READERS[name] in (_parse_gpus, _parse_gres):
             value, self.gpu_types[name], left_out = value
             for part in left_out:
-                self.warn(number, f"{part} is ignored; shoal submit has --require and --resource")
+                self.warn_at_line(number, f"{part} is ignored; shoal submit has --require and --resource")
         elif name.startswith("mem") and not value:
-            self.warn(number, f"{option}=0, all memory of a node, is ignored; name an amount")
+            self.warn_at_line(number, f"{option}=0, all memory of a node, is ignored; name an amount")
         self.values[name], self._numbers[name] = value, number
 
-    def demand(self, cpus: int | None, gpus: int | None) -> tuple[int, int, int]:
+    def resources_per_node(self, cpus: int | None, gpus: int | None) -> tuple[int, int, int]:
         """Returns the CPUs, GPUs and MiB of the one node that runs the script. The arguments outrank the directives."""
         get = self.values.get
-        nodes, tasks = get("nodes", 1), self.tasks
+        nodes, tasks = get("nodes", 1), self.tasks_per_node
         if gpus is None:
             per_node: int = get("gres", 0) or get("gpus-per-node", 0) or get("gpus-per-task", 0) * tasks
             gpus = per_node or math.ceil(int(get("gpus", 0)) / int(nodes))
@@ -249,18 +251,18 @@ class Directives:
         return cpus, gpus, get("mem") or get("mem-per-cpu", 0) * cpus or get("mem-per-gpu", 0) * gpus
 
     @property
-    def tasks(self) -> int:
+    def tasks_per_node(self) -> int:
         """The number of Slurm's tasks on one node."""
         get = self.values.get
         return get("ntasks-per-node") or math.ceil(get("ntasks", 1) / get("nodes", 1))
 
-    def steps(self, gpus: int) -> tuple[int | None, int, int]:
+    def srun_defaults(self, gpus: int) -> tuple[int | None, int, int]:
         """Returns what `srun` starts by default: the tasks if they are given, else the nodes and the tasks on each."""
         get = self.values.get
         return get("ntasks"), get("nodes", 1), get("ntasks-per-node") or get("ntasks-per-gpu", 0) * gpus or 1
 
 
-def _value(name: str, option: str, text: str) -> object:
+def _parse_option_value(name: str, option: str, text: str) -> object:
     if not text:
         raise ValueError(f"{option} has no value")
     try:
@@ -269,7 +271,7 @@ def _value(name: str, option: str, text: str) -> object:
         raise ValueError(f"{option}: expected {error}, got {text!r}") from None
 
 
-def _options(text: str) -> Iterator[tuple[str, str]]:
+def _split_options(text: str) -> Iterator[tuple[str, str]]:
     """Yields the options of one directive with their values. Raises ValueError."""
     try:
         words = shlex.split(text.replace("\N{NO-BREAK SPACE}", " "), comments=True)[::-1]
@@ -283,7 +285,7 @@ def _options(text: str) -> Iterator[tuple[str, str]]:
         yield option, words.pop() if not value and words and not re.match("--?[A-Za-z]", words[-1]) else value
 
 
-def _long_name(option: str) -> str | None:
+def _long_option_name(option: str) -> str | None:
     """Returns the name of an option that shoal reads. sbatch takes any unique beginning, such as `--depend`."""
     if not option.startswith("--"):
         return _SHORT.get(option[1])
@@ -293,7 +295,7 @@ def _long_name(option: str) -> str | None:
     return begun[0] if len(begun) == 1 and name != "node" else None
 
 
-def _mistyped(option: str) -> str | None:
+def _suggest_option_name(option: str) -> str | None:
     """Returns the name that an unknown option misses by a slip. Slurm would refuse it, so it is not harmless."""
     name = option.removeprefix("--")
     if name == "ntasks-per-core":  # the one option of Slurm's own that is so close to another
@@ -301,7 +303,7 @@ def _mistyped(option: str) -> str | None:
     return nearest(name, [each for each in _READERS if abs(len(each) - len(name)) <= 1], _SLIP)
 
 
-def log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:
+def convert_log_pattern(pattern: str, *, name: str, user: str, is_array: bool) -> str:
     """Returns a file name pattern of Slurm's as one of `--log`. With a backslash, Slurm replaces nothing."""
 
     def escaped(text: str) -> str:

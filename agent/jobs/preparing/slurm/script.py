@@ -8,14 +8,14 @@ from collections.abc import Container, Sequence
 
 from ....errors import UsageError
 from ...claiming.agent_client import JobClient
-from ...keeper.in_place import PROLOGUE, shell_in
-from ...keeper.run_environment import with_script
+from ...keeper.in_place import SLURM_PROLOGUE, posix_shell_name
+from ...keeper.run_environment import with_script_checksum
 from ...model.options import JobOptions
-from ...model.spec import as_bytes
-from ...queue.batch import Batch
-from ..build_spec import note_of
+from ...model.spec import encode_variables
+from ...queue.batch import BatchJob
+from ..build_spec import command_summary
 from . import script_warnings, shell
-from .sbatch import DIRECTIVE, Directives, log_pattern, mebibytes, whole
+from .sbatch import DIRECTIVE_PATTERN, SbatchDirectives, convert_log_pattern, parse_mebibytes, parse_whole_number
 
 # Limit of a script. It is stored with the job, and sent with each task.
 _SCRIPT_BYTES = 1 << 20
@@ -31,7 +31,7 @@ class JobScript:
         first = text.lstrip().partition("\n")[0]
         if not first.startswith("#!") or not first[2:].strip():
             raise UsageError(f"line 1 of {path}: expected the program that runs the script, such as #!/bin/bash")
-        self._path, self._text, self._directives = path, text, Directives(text, path)
+        self._path, self._text, self._directives = path, text, SbatchDirectives(text, path)
         self._name, self._amounts = os.path.basename(path), (1, 0, 0)
         # As in Linux, all that follows the program is one argument.
         self._interpreter = first[2:].strip().split(None, 1)
@@ -40,24 +40,26 @@ class JobScript:
     def warnings(self) -> list[str]:
         return self._directives.warnings
 
-    def late_flags(self, arguments: Sequence[str], flags: Container[str]) -> list[str]:
+    def misplaced_flag_warnings(self, arguments: Sequence[str], flags: Container[str]) -> list[str]:
         """Returns a warning if arguments of a Slurm script look like `flags` that were meant to outrank its lines."""
         names = dict.fromkeys(word.partition("=")[0] for word in arguments)
-        if not (late := [name for name in names if name in flags]) or not DIRECTIVE.search(self._text):
+        if not (late := [name for name in names if name in flags]) or not DIRECTIVE_PATTERN.search(self._text):
             return []
         return [f"{self._path} gets {', '.join(late)} among its arguments; flags for shoal go before the script"]
 
-    def filled_in(self, options: JobOptions) -> JobOptions:
+    def apply_directives(self, options: JobOptions) -> JobOptions:
         """Sets the options that the user has not set, and makes the interpreter the command."""
         values = self._directives.values
-        cpus, gpus, memory = self._directives.demand(whole(options.cpus), whole(options.gpus))
+        cpus, gpus, memory = self._directives.resources_per_node(
+            parse_whole_number(options.cpus), parse_whole_number(options.gpus)
+        )
         if options.memory:
             memory = 0
             with contextlib.suppress(ValueError):  # the agent judges the flag; this is only for SLURM_MEM_PER_NODE
-                memory = mebibytes(str(options.memory))
+                memory = parse_mebibytes(str(options.memory))
         self._amounts = cpus, gpus, memory
         if values.get("nodes", 1) > 1 and (options.copies or 1) == 1:
-            self._directives.warn_of(
+            self._directives.warn_about_directive(
                 "nodes",
                 "the script gets only one node; for more, add --copies N --strategy strict_spread --distributed",
             )
@@ -71,10 +73,12 @@ class JobScript:
             array=options.each_line is None and array,
             max_running=max_running,
         )
-        about = {"name": options.name or self._name, "user": _user()}
+        about = {"name": options.name or self._name, "user": _user_name()}
         is_array = options.array is not None or options.each_line is not None
-        log, errors = (log_pattern(values.get(name, ""), **about, is_array=is_array) for name in ("output", "error"))
-        return options.with_defaults(log=log, error_log=errors).but(command=[*self._interpreter, *options.command])
+        log, errors = (
+            convert_log_pattern(values.get(name, ""), **about, is_array=is_array) for name in ("output", "error")
+        )
+        return options.with_defaults(log=log, error_log=errors).replace(command=[*self._interpreter, *options.command])
 
     def shared_node_warnings(self, options: JobOptions) -> list[str]:
         """Returns a warning if the script asks for several nodes, and its copies may still share a node."""
@@ -83,92 +87,98 @@ class JobScript:
             return []
         return [f"{self._path} asks for {nodes} nodes, but its copies may share a node; use --strategy strict_spread"]
 
-    def with_nodes(self, agent: JobClient, options: JobOptions) -> JobOptions:
+    def apply_node_lists(self, agent: JobClient, options: JobOptions) -> JobOptions:
         """Adds `--nodelist` and `--exclude` to the options, as far as they name nodes of this cluster."""
         values = self._directives.values
         if not values.keys() & {"nodelist", "exclude"}:
             return options
-        known = {node.name for node in agent.members(labels=False)} | set(agent.missed_nodes())
+        known = {node.name for node in agent.members(labels=False)} | set(agent.missing_node_names())
         named: dict[str, list[str]] = {"nodelist": [], "exclude": []}
         for directive, flag in (("nodelist", "--on"), ("exclude", "--avoid")):
             named[directive] = [name for name in values.get(directive, ()) if name in known]
             if unknown := [name for name in values.get(directive, ()) if name not in known]:
                 shown = ", ".join(unknown[:3]) + (", ..." if len(unknown) > 3 else "")
                 text = f"--{directive} is ignored for {shown}, which this cluster lacks; shoal submit has {flag}"
-                self._directives.warn_of(directive, text)
+                self._directives.warn_about_directive(directive, text)
         if options.node is not None:
             return options
         if named["exclude"]:
-            options = options.but(rules={"avoid": named["exclude"], **options.rules})
+            options = options.replace(rules={"avoid": named["exclude"], **options.rules})
         if len(named["nodelist"]) == 1:
-            return options.but(node=named["nodelist"][0])
+            return options.replace(node=named["nodelist"][0])
         if named["nodelist"]:
             listed = "node.name in ({})".format(", ".join(f'"{name}"' for name in named["nodelist"]))
-            return options.but(require=f"({options.require}), {listed}" if options.require else listed)
+            return options.replace(require=f"({options.require}), {listed}" if options.require else listed)
         return options
 
-    def with_gpu_type(self, agent: JobClient, options: JobOptions) -> JobOptions:
+    def apply_gpu_type(self, agent: JobClient, options: JobOptions) -> JobOptions:
         """Adds the type of `--gres=gpu:TYPE:N` to the requirement, if the job's nodes have such cards."""
         types = {kind: directive for directive, kinds in self._directives.gpu_types.items() for kind in kinds}
         if not types or not self._amounts[1]:
             return options
-        from ..gpu_requirement import with_type  # slow to import
+        from ..gpu_requirement import require_gpu_type  # slow to import
 
-        if len(types) == 1 and (narrowed := with_type(agent, options, next(iter(types)))) is not None:
+        if len(types) == 1 and (narrowed := require_gpu_type(agent, options, next(iter(types)))) is not None:
             return narrowed
         why = "no node for the job has it" if len(types) == 1 else "the script names several"
         for kind, directive in types.items():
             text = f"the GPU type {kind} is ignored, because {why}; shoal submit has --require 'gpu[model=...]'"
-            self._directives.warn_of(directive, text)
+            self._directives.warn_about_directive(directive, text)
         return options
 
-    def completed(self, batch: Batch, tasks: Sequence[int] | Sequence[bytes] | None) -> Batch:
+    def attach_to_batch(self, batch: BatchJob, tasks: Sequence[int] | Sequence[bytes] | None) -> BatchJob:
         """Returns the job of the filled-in options with the copy of the script, and all that no option expresses."""
         values, spec = self._directives.values, batch.spec
         directory = os.path.join(spec.directory, os.fsencode(os.path.expanduser(values.get("chdir", ""))))
         exported = {"SLURM_SUBMIT_DIR": os.fsdecode(spec.directory), **values.get("export", {})}
         if "cpus-per-task" in values:
-            exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks))
+            exported["SLURM_CPUS_PER_TASK"] = str(max(1, self._amounts[0] // self._directives.tasks_per_node))
         indices = [each for each in tasks or () if isinstance(each, int)]
         numbers = indices or range(len(tasks or ()))
         if numbers:
-            exported |= shell.array_bounds(numbers)
+            exported |= shell.array_bound_variables(numbers)
         visible = [*exported] if tasks is None else [*exported, _TASK_VARIABLE]
 
         # The job runs a copy of the script, so only an edit of the code that it starts can matter.
         text = self._text
         words = (word for line in text.splitlines() if not line.lstrip().startswith("#") for word in line.split())
-        terms = with_script(spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory)
-        if shell_in(self._interpreter):
-            own = shell.job_variables(self._directives, spec.name or self._name, _user(), self._amounts)
+        terms = with_script_checksum(
+            spec.terms, (os.fsencode(word) for word in words if word.endswith(".py")), directory
+        )
+        if posix_shell_name(self._interpreter):
+            own = shell.slurm_job_variables(self._directives, spec.name or self._name, _user_name(), self._amounts)
             if numbers:
-                own |= shell.array_ids(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
-            exported["SHOAL_SLURM"] = shell.definitions(own, self._directives, self._amounts[1])
-            given, nodes, each = self._directives.steps(self._amounts[1])
+                own |= shell.array_id_variables(numbers, '"$SHOAL_TASK"' if indices else '"${SHOAL_TASK_NUMBER:-0}"')
+            exported["SHOAL_SLURM"] = shell.shell_definitions(own, self._directives, self._amounts[1])
+            given, nodes, each = self._directives.srun_defaults(self._amounts[1])
             steps = given or nodes * each, spec.request.get("copies", 1)
-            found = script_warnings.of_shell(text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps)
-            text, terms = shell.with_prologue(text), terms.but(has_tmpdir=True)
+            found = script_warnings.shell_script_warnings(
+                text, [*visible, "SLURM_TMPDIR"], own, os.fsdecode(directory), steps=steps
+            )
+            text, terms = shell.with_prologue(text), terms.replace(has_tmpdir=True)
         else:
-            found = script_warnings.of_program(text, visible)
+            found = script_warnings.program_warnings(text, visible)
         for warning, number in found.items():
-            self._directives.warn(number, warning)
+            self._directives.warn_at_line(number, warning)
         if "signal" in values:
             name, seconds, is_for_shell = values["signal"]
-            terms = terms.but(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
+            terms = terms.replace(warning_signal=name, warning_s=seconds, warns_shell=is_for_shell)
             if terms.time_s is None:
-                self._directives.warn_of("signal", "--signal never comes, because the job has no --time")
+                self._directives.warn_about_directive("signal", "--signal never comes, because the job has no --time")
 
         if not spec.name and not terms.publish:  # else a script with `#!/usr/bin/env bash` would be listed as "env"
             named = " ".join(self._interpreter).split()
             program = [word for word in named if not word.startswith("-") and os.path.basename(word) != "env"][:1]
-            note = note_of([*program, self._path], is_found=all(map(os.path.isfile, program)))
-            spec = spec.but(request={**spec.request, "note": note})
+            note = command_summary([*program, self._path], program_exists=all(map(os.path.isfile, program)))
+            spec = spec.replace(request={**spec.request, "note": note})
 
         # Those of a surrounding allocation would make Lightning and others take shoal for Slurm.
         variables = {name: value for name, value in spec.variables.items() if not name.startswith(b"SLURM")}
         needed: dict[str, Sequence[str]] = {} if batch.after or batch.after_any else values.get("dependency", {})
-        return batch.but(
-            spec=spec.but(variables=variables | as_bytes(exported), directory=os.path.normpath(directory), terms=terms),
+        return batch.replace(
+            spec=spec.replace(
+                variables=variables | encode_variables(exported), directory=os.path.normpath(directory), terms=terms
+            ),
             script=text.encode(errors="surrogateescape"),
             script_at=len(self._interpreter),
             task_variables=[_TASK_VARIABLE.encode()],
@@ -189,28 +199,28 @@ def _has_node_for_each_copy(options: JobOptions) -> bool:
     return not anti_affinity.get("apart_from")
 
 
-def script_of(path: str, directory: str = "") -> JobScript | None:
+def load_job_script(path: str, directory: str = "") -> JobScript | None:
     """Returns the script at `path` if it has `#SBATCH` lines, or could not run as a program. Raises UsageError."""
     try:
         with open(os.path.join(directory, path), "rb") as file:
             data = file.read(_SCRIPT_BYTES + 1)
     except OSError:
         return None
-    text = _text_of(data.replace(PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
+    text = _decode_script(data.replace(SLURM_PROLOGUE.encode(), b"", 1))  # a job may submit its own copy
     first = text.partition("\n")[0]
     if "\0" in first:
         return None
     is_script = text.lstrip().startswith("#!") or path.endswith(".sh")
     # Linux cannot run a script whose first line has what Windows adds.
     is_from_windows = text.startswith("#!") and not data.startswith(first.encode(errors="surrogateescape") + b"\n")
-    if not (DIRECTIVE.search(text) or (is_script and (is_from_windows or not _is_program(path, directory)))):
+    if not (DIRECTIVE_PATTERN.search(text) or (is_script and (is_from_windows or not _is_program(path, directory)))):
         return None
     if len(data) > _SCRIPT_BYTES:
         raise UsageError(f"{path} is larger than the limit of {_SCRIPT_BYTES} bytes for a script")
     return JobScript(path, text)
 
 
-def _text_of(data: bytes) -> str:
+def _decode_script(data: bytes) -> str:
     """Undoes what Windows adds. Other bytes stay, because a script may be in any encoding, or end in an archive."""
     from .....capabilities.support.saved_text import encoding_of
 
@@ -227,7 +237,7 @@ def _is_program(path: str, directory: str) -> bool:
     return shutil.which(os.path.join(directory, path) if "/" in path else path) is not None
 
 
-def _user() -> str:
+def _user_name() -> str:
     import getpass
 
     try:

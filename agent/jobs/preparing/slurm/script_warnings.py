@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Collection, Iterator
 
-from .shell import REFUSED, SEVERAL_TASKS, SWITCHES
+from .shell import SEVERAL_TASKS_ADVICE, SRUN_SWITCHES, UNSUPPORTED_SRUN_OPTIONS
 
 # Limits of the files that a script names and that are read: their number, and the bytes of each.
 _FILES, _FILE_BYTES = 20, 1 << 18
@@ -33,10 +33,10 @@ _BEHIND = re.compile(
 )
 _OTHER_SHELL = re.compile(r"\b(?:sh|dash|zsh|ksh)\s+-\w*c\s+'[^']*")
 # The options of srun, up to its command: switches, options that include their value, and those that it follows.
-_SWITCH = SWITCHES.replace("*", r"\S*")
+_SWITCH = SRUN_SWITCHES.replace("*", r"\S*")
 _OPTIONS = re.compile(rf"(?<![\w.$-])srun(?=\s)((?:\s+(?:(?:{_SWITCH})(?!\S)|--\S+=\S*|-\w\S+|-\S+\s+\S+))*+)")
 _TASKS = re.compile(r"\s(?:-n\s*|--ntasks[=\s])([0-9]{1,9})\b")
-_REFUSED = re.compile(rf"\s({REFUSED})(?![\w-])")
+_REFUSED = re.compile(rf"\s({UNSUPPORTED_SRUN_OPTIONS})(?![\w-])")
 _ON_NODE = re.compile(r"\s(-w|--nodelist|-r|--relative)")
 # The rest of a command, up to an `&` that is no part of `&&` or of a redirection.
 _IN_BACKGROUND = re.compile(r"""(?:"[^"]*"|'[^']*'|&&|[<>|]&|&>|;\s*[})]|[^;&"'])*+&""")
@@ -60,7 +60,7 @@ _FOLDER = re.compile(r""""?\$\{?(HOME|PWD|SLURM_SUBMIT_DIR)\}?"?(?=/)""")
 _COMMENT = re.compile(r"""\s#[^"'#]*$""")
 
 
-def _code(text: str) -> Iterator[tuple[int, str]]:
+def _code_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yields the lines that are no comments with their numbers. A line that ends in a backslash includes the next."""
     number = 1
     for line in re.split(r"(?<!\\)\n", text):
@@ -69,47 +69,47 @@ def _code(text: str) -> Iterator[tuple[int, str]]:
         number += line.count("\n") + 1
 
 
-def of_shell(
-    text: str, exported: Collection[str], own: Collection[str], directory: str | None, *, steps: tuple[int, int]
+def shell_script_warnings(
+    text: str, exported: Collection[str], shell_only: Collection[str], directory: str | None, *, steps: tuple[int, int]
 ) -> dict[str, int]:
     """Returns warnings, each with its first line.
 
-    `own`: the variables that only the shell has. `directory`: where the files that the script names are read; None
-    reads none. `steps`: the tasks that `srun` starts by default, and the copies of the job.
+    `shell_only`: the variables that only the shell has. `directory`: where the files that the script names are read;
+    None reads none. `steps`: the tasks that `srun` starts by default, and the copies of the job.
     """
     found: dict[str, int] = {}
     exported = {*exported, *_NAME.findall(" ".join(_EXPORT.findall(text)).replace("$SLURM", "").replace("{SLURM", ""))}
-    known, files = {*exported, *own, *_ASSIGNED.findall(text)}, set[str]()
-    code = "\n".join(line for _, line in _code(text))
+    known, files = {*exported, *shell_only, *_ASSIGNED.findall(text)}, set[str]()
+    code = "\n".join(line for _, line in _code_lines(text))
     is_only_step = len(_SRUN.findall(code)) == 1 and not re.search(r"(?m)(?:^|;)[ \t]*do\s", code)
-    for number, line in _code(text):
+    for number, line in _code_lines(text):
         warnings = [f"{name} will be empty" for name in _USE.findall(line) if name not in known]
         warnings += (
             f"only this script and bash see {name}; for other programs, add: export {name}"
             for name in (*_READ.findall(line), *_USE.findall(" ".join(_OTHER_SHELL.findall(line))))
-            if name in own and name not in exported
+            if name in shell_only and name not in exported
         )
         warnings += (f"{name} will not be set" for name in _READ.findall(line) if name not in known)
         if steps[1] > 1 and _OWN_HOST.search(_MESSAGE.sub("", line)):
             warnings.append(f"each copy runs this script, so $(hostname) differs between them; {_FIRST_NODE}")
         warnings += (f"shoal has no {name}; {_INSTEAD[name]}" for name in _COMMAND.findall(line))
-        warnings += _of_srun(line, *steps, is_only_step=is_only_step)
+        warnings += _srun_warnings(line, *steps, is_only_step=is_only_step)
         for runner, path in _FILE.findall(_FOLDER.sub(lambda folder: "~" if folder[1] == "HOME" else ".", line)):
             if directory is None or path in files or len(files) == _FILES:
                 continue
             files.add(path)
-            named = _text(os.path.join(directory, os.path.expanduser(path)))
+            named = _read_text_or_empty(os.path.join(directory, os.path.expanduser(path)))
             if runner == "sh" or not (runner or "bash" in named.partition("\n")[0]):
-                inner = of_program(named, exported, own)
+                inner = program_warnings(named, exported, shell_only)
             else:
-                inner = of_shell(named, exported, known, None, steps=steps)
+                inner = shell_script_warnings(named, exported, known, None, steps=steps)
             warnings += (f"{path}: {warning}" for warning in inner)
         for warning in warnings:
             found.setdefault(warning, number)
     return found
 
 
-def _of_srun(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
+def _srun_warnings(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[str]:
     if behind := _BEHIND.search(line):
         what = "a path" if behind[1] == "/" else behind[1].strip()
         return [f"srun is a function of the shell, and is not found behind {what}; leave srun out"]
@@ -118,7 +118,7 @@ def _of_srun(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[
     if refused := _REFUSED.search(options[1]):
         return [f"shoal has no srun {refused[1]}, so it will fail the job"]
     if (int(given[1]) if (given := _TASKS.search(options[1])) else tasks) > copies:
-        return [f"srun of several tasks will fail the job; {SEVERAL_TASKS}"]
+        return [f"srun of several tasks will fail the job; {SEVERAL_TASKS_ADVICE}"]
     if copies > 1 and (chosen := _ON_NODE.search(options[1])):
         return [f"srun {chosen[1]} is ignored, and each copy runs this step on its own node; {_FIRST_NODE}"]
     if not _IN_BACKGROUND.match(line, options.end()):
@@ -130,20 +130,23 @@ def _of_srun(line: str, tasks: int, copies: int, *, is_only_step: bool) -> list[
     return ["each srun in the background starts at once, free CPUs or not; submit an --array with --max-running"]
 
 
-def of_program(text: str, exported: Collection[str], own: Collection[str] = ()) -> dict[str, int]:
-    """Returns the warnings for a script that gets only the exported variables. `own`: those that its caller has."""
+def program_warnings(text: str, exported: Collection[str], shell_only: Collection[str] = ()) -> dict[str, int]:
+    """Returns the warnings for a script that gets only the exported variables.
+
+    `shell_only`: those that its caller has.
+    """
     found: dict[str, int] = {}
-    for number, line in _code(text):
+    for number, line in _code_lines(text):
         for name in (*_USE.findall(line), *_READ.findall(line)):
             if name not in exported:
-                advice = f"; in the job's script, add: export {name}" if name in own else ""
+                advice = f"; in the job's script, add: export {name}" if name in shell_only else ""
                 found.setdefault(f"{name} will not be set{advice}", number)
         if _SRUN.search(line):
             found.setdefault("srun will not be found; only a shell script with #SBATCH lines has it", number)
     return found
 
 
-def _text(path: str) -> str:
+def _read_text_or_empty(path: str) -> str:
     try:
         if os.path.isfile(path):
             with open(path, "rb") as file:

@@ -16,11 +16,11 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from ...keeper.in_place import PROLOGUE
-from ...model.spec import REQUEUE_MARK
+from ...keeper.in_place import SLURM_PROLOGUE
+from ...model.spec import REQUEUE_MARKER_FILE
 
 if TYPE_CHECKING:
-    from .sbatch import Directives
+    from .sbatch import SbatchDirectives
 
 # Digits that an array's index takes in SLURM_JOB_ID. Six keep the id below 2**32 for 4000 jobs, as a seed must be.
 _INDEX_DIGITS, _LARGE_INDEX_DIGITS = 6, 16
@@ -130,14 +130,14 @@ scontrol() {
 }
 """
 # Options of srun that take no following word, as a pattern of the shell.
-SWITCHES = (
+SRUN_SWITCHES = (
     "--bcast|--compress|--contiguous|--disable-status|--exact|--exclusive|--immediate|--kill-on-bad-exit|--label|"
     "--multi-prog|--nice|--no-*|--overcommit|--overlap|--oversubscribe|--preserve-env|--propagate|--pty|--quiet|"
     "--quit-on-interrupt|--resv-ports|--spread-job|--unbuffered|--verbose|--whole|--x11|-[EHIKOQXZklsuv]*"
 )
 # Options of srun without which it would run something else. `--environment` names a container too.
-REFUSED = "--multi-prog|--container|--container-image|--environment"
-SEVERAL_TASKS = (
+UNSUPPORTED_SRUN_OPTIONS = "--multi-prog|--container|--container-image|--environment"
+SEVERAL_TASKS_ADVICE = (
     "shoal starts one for each copy. For one process a GPU, use torchrun with --ntasks=1; "
     "for several nodes, add --copies N --strategy strict_spread --distributed to shoal submit"
 )
@@ -145,24 +145,30 @@ SEVERAL_TASKS = (
 
 def with_prologue(text: str) -> str:
     first, line_end, rest = text.lstrip().partition("\n")
-    return f"{text[: len(text) - len(text.lstrip())]}{first}{line_end}{PROLOGUE if line_end else ''}{rest}"
+    return f"{text[: len(text) - len(text.lstrip())]}{first}{line_end}{SLURM_PROLOGUE if line_end else ''}{rest}"
 
 
-def definitions(variables: Mapping[str, str], directives: Directives, gpus: int) -> str:
+def shell_definitions(variables: Mapping[str, str], directives: SbatchDirectives, gpus: int) -> str:
     """Returns the value of SHOAL_SLURM. The values of `variables` are words of the shell."""
-    tasks, nodes, each = directives.steps(gpus)
+    tasks, nodes, each = directives.srun_defaults(gpus)
     # A bash that the script starts keeps what the script has exported, such as SLURM_JOB_NAME=bash for Lightning.
     assignments = "".join(f'[ -n "${{{name}+set}}" ] || {name}={value}\n' for name, value in variables.items())
     assignments += '[ "$SLURM_RESTART_COUNT" != 0 ] || unset SLURM_RESTART_COUNT\n'  # scripts resume if it is set
     assignments += f"shoal_tasks={tasks or ''} shoal_nodes={nodes} shoal_each={each}"
-    functions = _FUNCTIONS.replace("@SWITCHES@", SWITCHES).replace("@REFUSED@", REFUSED)
-    return _SETUP + assignments + functions.replace("@SEVERAL@", SEVERAL_TASKS).replace("@REQUEUED@", REQUEUE_MARK)
+    functions = _FUNCTIONS.replace("@SWITCHES@", SRUN_SWITCHES).replace("@REFUSED@", UNSUPPORTED_SRUN_OPTIONS)
+    return (
+        _SETUP
+        + assignments
+        + functions.replace("@SEVERAL@", SEVERAL_TASKS_ADVICE).replace("@REQUEUED@", REQUEUE_MARKER_FILE)
+    )
 
 
-def job_variables(directives: Directives, name: str, user: str, amounts: tuple[int, int, int]) -> dict[str, str]:
+def slurm_job_variables(
+    directives: SbatchDirectives, name: str, user: str, amounts: tuple[int, int, int]
+) -> dict[str, str]:
     """Returns Slurm's variables as words of the shell. They say what the job has: CPUs, GPUs and MiB on each node."""
     cpus, gpus, memory = amounts
-    nodes, rank, tasks = "${SHOAL_WORLD_SIZE:-1}", "${SHOAL_RANK:-0}", directives.tasks
+    nodes, rank, tasks = "${SHOAL_WORLD_SIZE:-1}", "${SHOAL_RANK:-0}", directives.tasks_per_node
     variables = {
         **dict.fromkeys(("SLURM_JOB_ID", "SLURM_JOBID"), "$SHOAL_JOB"),
         **dict.fromkeys(("SLURM_JOB_NODELIST", "SLURM_NODELIST"), "${SHOAL_HOSTS:-$SHOAL_NODE}"),
@@ -190,7 +196,7 @@ def job_variables(directives: Directives, name: str, user: str, amounts: tuple[i
     return variables
 
 
-def array_ids(numbers: Sequence[int], number: str) -> dict[str, str]:
+def array_id_variables(numbers: Sequence[int], number: str) -> dict[str, str]:
     """Returns the ids in an array with these task numbers. `number`: the word of the shell for the running one."""
     digits = _INDEX_DIGITS if max(numbers) < 10**_INDEX_DIGITS else _LARGE_INDEX_DIGITS
     return {
@@ -199,7 +205,7 @@ def array_ids(numbers: Sequence[int], number: str) -> dict[str, str]:
     }
 
 
-def array_bounds(numbers: Sequence[int]) -> dict[str, str]:
+def array_bound_variables(numbers: Sequence[int]) -> dict[str, str]:
     """Returns the variables by which a program picks its share of the data."""
     steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
     return {

@@ -1,8 +1,8 @@
 """Decides which task asks for claims next, and takes each granted task to its end.
 
-dispatcher ─┬─ requests                           before the grant: whose turn it is
+dispatcher ─┬─ claim_requests                     before the grant: whose turn it is
             │     └─ avoidance ── failing_nodes   and which nodes to avoid
-            └─ prepare                            at the grant: the orders for the copies
+            └─ prepare_messages                   at the grant: the orders for the copies
 """
 
 from .dispatcher import Dispatcher

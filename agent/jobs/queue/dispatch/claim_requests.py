@@ -1,20 +1,21 @@
-"""`QueueRequests`: the requests for claims that a job queue has in the nodes' wait queue. It decides whose turn it is.
+"""`ClaimRequests`: the requests for claims that a job queue has in the nodes' wait queue. It decides whose turn it is.
 
 A job queue may hold 100 000 tasks, but a waiting request is a thread and a connection. So all tasks that the same grant
-would serve share one request, which names the next of them. They are the tasks of one *kind* of job (`store.kind_of`)
-that avoid the same nodes (see `avoidance`). A retry that avoids a node thus has its own request, and does not keep
-other tasks from that node.
+would serve share one request, which names the next of them. They are the tasks of one *kind* of job
+(`store.job_kind_digest`) that avoid the same nodes (see `avoidance`). A retry that avoids a node thus has its own
+request, and does not keep other tasks from that node.
 
-`plan` compares the requests with the tasks that may start, and makes, replaces or withdraws them. A request is:
+`reconcile` compares the requests with the tasks that may start, and makes, replaces or withdraws them. A request is:
 
-    state      it begins when                       the next `plan`
+    state      it begins when                       the next `reconcile`
     unsent     the request is new, or was granted   sends it
-    waiting    `plan` has sent it                   replaces it if its task, its age or its avoided nodes have changed
+    waiting    `reconcile` has sent it              replaces it if its task, its age or its avoided nodes have changed
     paused     it was refused                       sends it after 2 s, or at once if one of those has changed
 
-A grant is open until it is `used` (the task starts) or `unused` (the job gets its turn and its age back). Meanwhile the
-request already waits for the next task. An answer to a request that was withdrawn or replaced is ignored. `unused` can
-also pause the request, for 10 s.
+A grant is open until it is `mark_grant_used` (the task starts) or `release_unused_grant` (the job gets its turn and its
+age back). Meanwhile the request already waits for the next task. An answer to a request that was withdrawn or replaced
+is ignored.
+`release_unused_grant` can also pause the request, for 10 s.
 
 **Turns.** Jobs that have not started a task go first, oldest first. Then comes the array whose last turn is longest
 ago. Within one request, the queue simply names the task whose turn it is. Between two requests the nodes decide, by
@@ -38,20 +39,20 @@ from typing import TYPE_CHECKING, Any
 
 from ....client.placement_rules import among_copies, rules_text
 from ....errors import BadFrame
-from ...claiming.agent_client import ANY_PEAK, job_request, new_secret, waiting
-from ...claiming.node_backoff import LeftOut
+from ...claiming.agent_client import IGNORE_PEAK_MEMORY, new_secret, reserve_arguments, wait_arguments
+from ...claiming.node_backoff import NodeBackoff
 from ...model.keeper_messages import CANCELLED, CopyEnded
-from ...model.plain import Plain
+from ...model.plain import PlainValue
 from ..attempt import TaskAttempt
 from ..batch import FAILED, WAITING, JobId
 from ..database import StoreUnwritable
-from ..process.start_lock import is_released, write_note
-from ..store import JobStore, failed_on
-from .avoidance import JobFaults, KindFaults
+from ..process.start_lock import is_lock_file_released, write_claim_note
+from ..store import JobStore, nodes_where_task_failed
+from .avoidance import JobFaults, JobKindFaults
 
 if TYPE_CHECKING:
     from ..runner_links import RunnerLinks
-    from ..waiters import ClaimsRefused, QueueWaiter
+    from ..waiters import ClaimsRefused, ClaimWaiter
 
 RequestKey = tuple[str, frozenset[str]]
 """A kind, and the nodes that the job or the task avoids."""
@@ -72,7 +73,7 @@ _FALSE_STARTS = 5
 _PRUNE_SECONDS = 60.0
 
 
-class _NextTask(Plain):
+class _RequestContent(PlainValue):
     """The task that a request names, and all else whose change makes the queue replace the request."""
 
     job: int
@@ -87,7 +88,7 @@ class _NextTask(Plain):
     """True if it avoids some nodes only because this task has failed there."""
 
 
-class _OwnRequest:
+class _SharedRequest:
     """One request, which lasts over many grants: as long as any task waits behind it."""
 
     def __init__(self, key: RequestKey, since: float) -> None:
@@ -95,17 +96,20 @@ class _OwnRequest:
         self.kind: str = key[0]
         self.since: float = since
         """The time from which its age counts. A grant resets it, and `_put_new_jobs_first` moves it."""
-        self.waiter: QueueWaiter | None = None
+        self.waiter: ClaimWaiter | None = None
         """The open call to the agent; None while the request is unsent or paused."""
         self.paused_until: float = -math.inf
         """Before this time, the request is sent again only if it has changed."""
         self.refusal: str = ""
         """The reason of the last refusal since the last grant, to show to the user."""
         self._ruled_out: frozenset[str] = frozenset()
-        """The value of `ruled_out` from the previous call to the agent. It is used until `waiter` has a new value."""
+        """The value of `unusable_avoided_nodes` from the previous call to the agent.
+
+        It is used until `waiter` has a new value.
+        """
 
         # These describe what was last sent.
-        self.asked: _NextTask = _NextTask(job=0, task=0, avoid=(), tasks=0, since=since)
+        self.asked: _RequestContent = _RequestContent(job=0, task=0, avoid=(), tasks=0, since=since)
         self.args: Mapping[str, Any] = {}
         self.asked_at: float = -math.inf
         self.start_lock: bytes = b""
@@ -115,24 +119,24 @@ class _OwnRequest:
         """
 
     @property
-    def ruled_out(self) -> frozenset[str]:
+    def unusable_avoided_nodes(self) -> frozenset[str]:
         """The nodes on the request's avoid list that the job could not use even if they were healthy.
 
         A fault on one of these nodes therefore does not explain why the job is waiting.
         """
-        if self.waiter is None or self.waiter.ruled_out is None:
+        if self.waiter is None or self.waiter.unusable_avoided_nodes is None:
             return self._ruled_out
-        return self.waiter.ruled_out
+        return self.waiter.unusable_avoided_nodes
 
     def withdraw(self) -> None:
-        self._ruled_out = self.ruled_out
+        self._ruled_out = self.unusable_avoided_nodes
         if self.waiter is not None:
             self.waiter.close()
         self.waiter = None
 
-    def must_send(self, wanted: _NextTask, now: float) -> bool:
+    def must_send(self, wanted: _RequestContent, now: float) -> bool:
         """Returns True if the request must be sent now, so that it asks for what is `wanted`."""
-        if wanted.but(tasks=0) != self.asked.but(tasks=0):
+        if wanted.replace(tasks=0) != self.asked.replace(tasks=0):
             return True
         if self.waiter is None:
             return now >= self.paused_until
@@ -140,7 +144,7 @@ class _OwnRequest:
         return wanted.tasks != self.asked.tasks and now >= self.asked_at + _PAUSE_SECONDS
 
 
-class _JobRecord:
+class _JobHistory:
     """The history of one job. An array has one from its first grant; any other job only after a fault."""
 
     def __init__(self) -> None:
@@ -151,7 +155,7 @@ class _JobRecord:
         self.faults = JobFaults()
 
 
-class _Wish:
+class _DesiredRequest:
     """A request that should be waiting: for this `task` of this `job`. `is_new`: the job has not started a task."""
 
     def __init__(self, job: sqlite3.Row, task: int, *, is_new: bool, spares_retry: bool) -> None:
@@ -160,14 +164,14 @@ class _Wish:
         self.is_new = is_new
         self.spares_retry = spares_retry
         self.tasks = 0
-        """The number of tasks for which the request stands. `_wishes` adds them up."""
+        """The number of tasks for which the request stands. `_desired_requests` adds them up."""
 
 
-class QueueGrant:
+class PendingGrant:
     """A granted request. The `waiter` holds the claims. `since` and `turn` are given back if nothing comes of it."""
 
-    def __init__(self, request: _OwnRequest, waiter: QueueWaiter, turn: int) -> None:
-        self.waiter: QueueWaiter = waiter
+    def __init__(self, request: _SharedRequest, waiter: ClaimWaiter, turn: int) -> None:
+        self.waiter: ClaimWaiter = waiter
         self.key: RequestKey = request.key
         self.args: Mapping[str, Any] = request.args
         self.job: int = request.asked.job
@@ -176,74 +180,74 @@ class QueueGrant:
         self.turn: int = turn
 
 
-class QueueRequests:
-    """The requests of one job queue. `ask` sends one. `attempts`: those that are under way, by claim id."""
+class ClaimRequests:
+    """The requests of one job queue. `request_claims` sends one. `attempts`: those that are under way, by claim id."""
 
     def __init__(  # noqa: PLR0913 - its surroundings
         self,
         store: JobStore,
         links: RunnerLinks,
-        ask: Callable[[Mapping[str, Any]], QueueWaiter],
+        request_claims: Callable[[Mapping[str, Any]], ClaimWaiter],
         attempts: Mapping[str, TaskAttempt],
         *,
-        clock: Callable[[], float],
-        steady: Callable[[], float],
+        wall_clock: Callable[[], float],
+        monotonic_clock: Callable[[], float],
     ) -> None:
         self._store = store
         self._links = links
-        self._ask = ask
+        self._request_claims = request_claims
         self._attempts = attempts
-        self._clock = clock
-        self._steady = steady
-        self._requests: dict[RequestKey, _OwnRequest] = {}
-        self._grants: dict[str, QueueGrant] = {}
+        self._wall_clock = wall_clock
+        self._monotonic_clock = monotonic_clock
+        self._requests: dict[RequestKey, _SharedRequest] = {}
+        self._grants: dict[str, PendingGrant] = {}
         """The open grants, by claim id."""
-        self._kinds: dict[str, KindFaults] = {}
+        self._kinds: dict[str, JobKindFaults] = {}
         """The kinds that have a request or an open grant, or that still leave a node out."""
-        self._jobs: dict[int, _JobRecord] = {}
+        self._jobs: dict[int, _JobHistory] = {}
         """The jobs that have a history. The store lists each of them apart from the others of its kind."""
         self._turns = itertools.count(1)
-        self._prune_at = steady() + _PRUNE_SECONDS
+        self._prune_at = monotonic_clock() + _PRUNE_SECONDS
         """The time at which the records of finished jobs are next dropped."""
         self.disk_problem: str = ""
         """The error of the store's last write, to show to the user. The dispatcher clears it after a write succeeds."""
-        self.reasons_elsewhere: Mapping[int, str] = {}
+        self.remote_dependency_reasons: Mapping[int, str] = {}
         """By job, the text about the job of another node that it waits for. The dispatcher sets it."""
 
     @property
-    def is_asking(self) -> bool:
+    def is_requesting_claims(self) -> bool:
         return bool(self._kinds)
 
-    def plan(self) -> None:
+    def reconcile(self) -> None:
         """Makes the requests match the tasks that may start."""
-        now = self._steady()
-        wishes = self._wishes(now)
+        now = self._monotonic_clock()
+        wishes = self._desired_requests(now)
         for key in self._requests.keys() - wishes.keys():
             self._requests.pop(key).withdraw()
         for key, wish in wishes.items():
             if key not in self._requests:
-                self._requests[key] = _OwnRequest(key, self._submitted(wish.job, now))
+                self._requests[key] = _SharedRequest(key, self._monotonic_submit_time(wish.job, now))
         self._put_new_jobs_first(wishes, now)
         for key, wish in wishes.items():
-            self._keep_in_line(self._requests[key], wish, now)
-        self._prune(now)
+            self._send_request_if_due(self._requests[key], wish, now)
+        self._prune_histories(now)
 
-    def _submitted(self, job: sqlite3.Row, now: float) -> float:
+    def _monotonic_submit_time(self, job: sqlite3.Row, now: float) -> float:
         """Returns the time of a job's submission by the steady clock."""
-        return now - max(0.0, self._clock() - job["submitted_at"])
+        return now - max(0.0, self._wall_clock() - job["submitted_at"])
 
-    def _record_of(self, job: int) -> _JobRecord:
+    def _job_history(self, job: int) -> _JobHistory:
         """Returns a job's record, and creates it if the job has none."""
-        return self._jobs.setdefault(job, _JobRecord())
+        return self._jobs.setdefault(job, _JobHistory())
 
-    def _wishes(self, now: float) -> dict[RequestKey, _Wish]:
+    def _desired_requests(self, now: float) -> dict[RequestKey, _DesiredRequest]:
         """Returns the requests that should be waiting, in the order of their turns. Each names its first job."""
-        rows = self._store.ready_jobs(apart=self._jobs)
+        rows = self._store.ready_jobs(ungrouped=self._jobs)
         kinds = set(itertools.islice(dict.fromkeys(row["kind"] for row in rows), MAX_KINDS))
-        wishes: dict[RequestKey, _Wish] = {}
-        for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_of):
+        wishes: dict[RequestKey, _DesiredRequest] = {}
+        for row in sorted((row for row in rows if row["kind"] in kinds), key=self._turn_order_key):
             has_failed = row["id"] in self._jobs and self._jobs[row["id"]].faults.has_failed
-            job_avoids = frozenset(self._avoided_by_job(row["id"], now))
+            job_avoids = frozenset(self._nodes_avoided_by_job(row["id"], now))
             if not has_failed and (earlier := wishes.get((row["kind"], job_avoids))) is not None:
                 earlier.tasks += row["tasks"]  # they all wait behind an earlier job, so none need be read
                 continue
@@ -251,14 +255,16 @@ class QueueRequests:
             for task, task_avoids in self._next_tasks(row["id"]):
                 key = (row["kind"], job_avoids | task_avoids)
                 if key not in wishes and len(wishes) < _MAX_REQUESTS:
-                    has_started, _ = self._turn_of(row)
-                    wishes[key] = _Wish(row, task, is_new=not has_started, spares_retry=not task_avoids <= job_avoids)
+                    has_started, _ = self._turn_order_key(row)
+                    wishes[key] = _DesiredRequest(
+                        row, task, is_new=not has_started, spares_retry=not task_avoids <= job_avoids
+                    )
                 if key in wishes:
                     wishes[key].tasks += 1 if task_avoids else max(1, rest)  # a retry stands only for itself
                 rest -= 1
         return wishes
 
-    def _turn_of(self, job: sqlite3.Row) -> tuple[bool, int]:
+    def _turn_order_key(self, job: sqlite3.Row) -> tuple[bool, int]:
         """Returns whether a job has started a task, and when its last turn was. The smaller pair goes first."""
         turn = self._jobs[job["id"]].turn if job["id"] in self._jobs else 0
         return bool(turn or job["has_started"]), turn
@@ -268,24 +274,24 @@ class QueueRequests:
 
         If there are any, the first task that has never run follows, because it can use those nodes.
         """
-        first = self._store.first(job, WAITING)
-        task_avoids = frozenset(failed_on(first))
+        first = self._store.first_task(job, WAITING)
+        task_avoids = frozenset(nodes_where_task_failed(first))
         if task_avoids:
-            faults = self._record_of(job).faults
+            faults = self._job_history(job).faults
             faults.has_failed = True
-            if first["number"] in faults.anywhere:
+            if first["number"] in faults.unrestricted_retries:
                 task_avoids = frozenset[str]()
         yield first["number"], task_avoids
-        if task_avoids and (untried := self._store.first_untried(job)) is not None:
+        if task_avoids and (untried := self._store.first_untried_task(job)) is not None:
             yield untried["number"], frozenset()
 
-    def _avoided_by_job(self, job: int, now: float) -> dict[str, str]:
+    def _nodes_avoided_by_job(self, job: int, now: float) -> dict[str, str]:
         if job not in self._jobs:
             return {}
         busy = (node_id for each in self._attempts.values() if each.job == job for node_id in each.node_ids)
-        return self._jobs[job].faults.avoided(now, busy)
+        return self._jobs[job].faults.avoided_nodes(now, busy)
 
-    def _put_new_jobs_first(self, wishes: Mapping[RequestKey, _Wish], now: float) -> None:
+    def _put_new_jobs_first(self, wishes: Mapping[RequestKey, _DesiredRequest], now: float) -> None:
         """Sets the ages so that the nodes serve the requests in turn. No request becomes older than the oldest."""
         new = [(self._requests[key], wish) for key, wish in wishes.items() if wish.is_new]
         if not new or len(wishes) == 1:
@@ -293,7 +299,7 @@ class QueueRequests:
         # A request that now names a new job is at least as old as that job.
         for request, wish in new:
             # A second of tolerance, because the two clocks are not read at the same instant.
-            if (submitted := self._submitted(wish.job, now)) < request.since - 1:
+            if (submitted := self._monotonic_submit_time(wish.job, now)) < request.since - 1:
                 request.since = submitted
         # A started job that would come before any new job gives its age to the first new job, and goes last.
         youngest = max(request.since for request, _ in new)
@@ -303,113 +309,119 @@ class QueueRequests:
                 first.since = min(first.since, request.since)
                 request.since = now
 
-    def _keep_in_line(self, request: _OwnRequest, wish: _Wish, now: float) -> None:
+    def _send_request_if_due(self, request: _SharedRequest, wish: _DesiredRequest, now: float) -> None:
         """Sends the request, unless the same is waiting already, or was refused a moment ago."""
-        if self._cancel_if_unwanted(request, wish.job["id"]):
+        if self._cancel_if_start_lock_released(request, wish.job["id"]):
             return
         job = wish.job
-        kind = self._kinds.setdefault(request.kind, KindFaults())
-        kind.waits(now)
-        wanted = _NextTask(
+        kind = self._kinds.setdefault(request.kind, JobKindFaults())
+        kind.record_waiting(now)
+        wanted = _RequestContent(
             job=job["id"],
             task=wish.task,
-            avoid=sorted({*request.key[1], *kind.left_out.at(now), *self._links.problems()}),
+            avoid=sorted({*request.key[1], *kind.backoff.active_faults(now), *self._links.link_errors()}),
             tasks=wish.tasks,
             since=request.since,
-            heeds_peaks=bool(job["name"]) and kind.heeds_peaks(now),
+            heeds_peaks=bool(job["name"]) and kind.uses_peak_memory(now),
             spares_retry=wish.spares_retry,
         )
         if request.must_send(wanted, now):
-            self._send(request, wanted, job, now)
+            self._send_request(request, wanted, job, now)
 
-    def _send(self, request: _OwnRequest, wanted: _NextTask, job: sqlite3.Row, now: float) -> None:
+    def _send_request(self, request: _SharedRequest, wanted: _RequestContent, job: sqlite3.Row, now: float) -> None:
         """Withdraws the request, and asks anew with the age that it has."""
         request.withdraw()
         try:
-            batch = self._store.batch(wanted.job)
+            batch = self._store.load_batch(wanted.job)
         except BadFrame as error:
-            self.give_up(JobId(job=wanted.job), FAILED, f"its definition cannot be read: {error.message}")
+            self.end_waiting_tasks(JobId(job=wanted.job), FAILED, f"its definition cannot be read: {error.message}")
             return
         request.start_lock = batch.tie
-        if self._cancel_if_unwanted(request, wanted.job):
+        if self._cancel_if_start_lock_released(request, wanted.job):
             return
         # The claim's id ends with the queue's id, because a job's number does not identify its queue.
-        args = job_request(batch.spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid], is_submitted=True)
+        args = reserve_arguments(
+            batch.spec, new_secret()[:8] + self._store.queue_id, [*wanted.avoid], is_submitted=True
+        )
         shown = JobId(job=wanted.job, task=wanted.task if job["is_array"] else None)
-        args |= waiting(math.inf, now - request.since if now > request.since + _MOMENT_SECONDS else 0.0)
+        args |= wait_arguments(math.inf, now - request.since if now > request.since + _MOMENT_SECONDS else 0.0)
         args |= {"job": str(shown), "tasks": wanted.tasks, "adopt_s": _ADOPT_SECONDS}
         if job["name"] and not wanted.heeds_peaks:
-            args |= ANY_PEAK
+            args |= IGNORE_PEAK_MEMORY
         has_one_claim = not job["is_array"] and args.get("copies", 1) == 1
         if batch.tie and has_one_claim:
-            write_note(batch.tie, args["claim_id"], batch.spec.terms.publish)
-        request.waiter = self._ask(args)
+            write_claim_note(batch.tie, args["claim_id"], batch.spec.terms.publish)
+        request.waiter = self._request_claims(args)
         request.asked = wanted
         request.args = args
         request.asked_at = now
         request.paused_until = -math.inf
 
-    def _cancel_if_unwanted(self, request: _OwnRequest, job: int) -> bool:
+    def _cancel_if_start_lock_released(self, request: _SharedRequest, job: int) -> bool:
         """Cancels a supervisor's start that has no claim yet, if it was withdrawn or its supervisor has ended."""
-        if not request.start_lock or not is_released(request.start_lock):
+        if not request.start_lock or not is_lock_file_released(request.start_lock):
             return False
         request.withdraw()
-        self.give_up(JobId(job=job), CANCELLED, "its supervisor has withdrawn it, or has ended")
+        self.end_waiting_tasks(JobId(job=job), CANCELLED, "its supervisor has withdrawn it, or has ended")
         return True
 
-    def _prune(self, now: float) -> None:
+    def _prune_histories(self, now: float) -> None:
         """Drops the records of the kinds that are not needed any more, and of the jobs that are over."""
         in_use = {request.kind for request in self._requests.values()} | {each.key[0] for each in self._grants.values()}
         for name in self._kinds.keys() - in_use:
-            if not self._kinds[name].left_out.at(now):
+            if not self._kinds[name].backoff.active_faults(now):
                 del self._kinds[name]
         if now >= self._prune_at and self._jobs:
             self._prune_at = now + _PRUNE_SECONDS
-            self._jobs = {job: self._jobs[job] for job in self._store.unfinished() if job in self._jobs}
+            self._jobs = {job: self._jobs[job] for job in self._store.unfinished_job_ids() if job in self._jobs}
 
     def tick(self) -> None:
         """Lets a retry go anywhere if the other nodes that fit are all down or cordoned."""
         for request in self._requests.values():
-            if request.asked.spares_retry and request.waiter is not None and request.waiter.has_no_open_node:
-                self._go_anywhere(request.asked)
+            if (
+                request.asked.spares_retry
+                and request.waiter is not None
+                and request.waiter.are_all_fitting_nodes_unavailable
+            ):
+                self._allow_retry_on_any_node(request.asked)
 
-    def _go_anywhere(self, asked: _NextTask) -> None:
-        self._record_of(asked.job).faults.anywhere.add(asked.task)
+    def _allow_retry_on_any_node(self, asked: _RequestContent) -> None:
+        self._job_history(asked.job).faults.unrestricted_retries.add(asked.task)
 
-    def start_afresh(self, kind: str, job: int | None = None) -> None:
+    def clear_node_faults(self, kind: str, job: int | None = None) -> None:
         """Forgets the faults of nodes for a kind, and for a retried `job`. The user may have fixed them."""
         if kind in self._kinds:
-            self._kinds[kind].left_out.forget_files()
+            self._kinds[kind].backoff.clear_missing_file_faults()
         if job in self._jobs:
-            self._jobs[job].faults.start_afresh()
+            self._jobs[job].faults.clear_node_faults()
 
-    def _request_of(self, waiter: QueueWaiter) -> _OwnRequest | None:
+    def _request_of_waiter(self, waiter: ClaimWaiter) -> _SharedRequest | None:
         return next((request for request in self._requests.values() if request.waiter is waiter), None)
 
-    def refused(self, waiter: QueueWaiter, refusal: ClaimsRefused) -> None:
+    def handle_refusal(self, waiter: ClaimWaiter, refusal: ClaimsRefused) -> None:
         """Pauses a request, and drops one reason to avoid nodes if that may be what stands in its way.
 
         Only a cancellation or missing files end a job, because absent nodes and a stopped agent may come back.
         """
-        if (request := self._request_of(waiter)) is None:
+        if (request := self._request_of_waiter(waiter)) is None:
             return
         asked = request.asked
         kind = self._kinds[request.kind]
         request.withdraw()
         request.refusal = refusal.reason
-        request.paused_until = self._steady() + _PAUSE_SECONDS
+        request.paused_until = self._monotonic_clock() + _PAUSE_SECONDS
         if refusal.verdict == CANCELLED:
-            self.give_up(JobId(job=asked.job), CANCELLED, "its request in line was cancelled")
+            self.end_waiting_tasks(JobId(job=asked.job), CANCELLED, "its request in line was cancelled")
         elif not refusal.verdict:  # an error, and no placement: the agent may have forgotten an avoided node
-            kind.left_out = LeftOut()
+            kind.backoff = NodeBackoff()
             if asked.job in self._jobs:
-                self._jobs[asked.job].faults.foreign.clear()
+                self._jobs[asked.job].faults.wrong_arch_nodes.clear()
         elif asked.spares_retry:
-            self._go_anywhere(asked)
+            self._allow_retry_on_any_node(asked)
         elif refusal.verdict == "infeasible":
-            self._no_other_node_fits(request, kind)
+            self._handle_infeasible_request(request, kind)
 
-    def _no_other_node_fits(self, request: _OwnRequest, kind: KindFaults) -> None:
+    def _handle_infeasible_request(self, request: _SharedRequest, kind: JobKindFaults) -> None:
         """Gives up one reason to avoid nodes at each refusal, and last finds out if the job's files are nowhere.
 
         First go the *peaks*, which rule out nodes with less free memory than earlier runs took. Then come the *foreign*
@@ -418,60 +430,65 @@ class QueueRequests:
         asked = request.asked
         record = self._jobs.get(asked.job)
         if asked.heeds_peaks:
-            kind.ignore_peaks()
-        elif record is not None and record.faults.foreign:
-            record.faults.no_other_node_fits(kind, asked.avoid, request.asked_at)
+            kind.ignore_peak_memory()
+        elif record is not None and record.faults.wrong_arch_nodes:
+            record.faults.handle_infeasible_request(kind, asked.avoid, request.asked_at)
         else:
             names_node = "node" in request.args
-            why = kind.no_other_node_fits(
-                asked.job, asked.avoid, request.asked_at, self._steady(), names_node=names_node
+            why = kind.handle_infeasible_request(
+                asked.job, asked.avoid, request.asked_at, self._monotonic_clock(), names_node=names_node
             )
             if why is not None:
-                self.give_up(JobId(job=asked.job), FAILED, why)
+                self.end_waiting_tasks(JobId(job=asked.job), FAILED, why)
 
-    def skips_foreign(self, grant: QueueGrant) -> bool:
+    def should_skip_wrong_arch(self, grant: PendingGrant) -> bool:
         """Returns True if a node that cannot run the program should hand the task back, instead of failing it."""
         if "node" in grant.args:
             return False
-        return grant.job not in self._jobs or self._jobs[grant.job].faults.skips_foreign
+        return grant.job not in self._jobs or self._jobs[grant.job].faults.skips_wrong_arch
 
-    def give_up(self, target: JobId, state: str, reason: str) -> None:
+    def end_waiting_tasks(self, target: JobId, state: str, reason: str) -> None:
         """Ends the waiting tasks that an id means. If the disk refuses that, the cause will come up again."""
         try:
-            self._store.give_up(target, state, reason, self._clock())
+            self._store.end_waiting_tasks(target, state, reason, self._wall_clock())
         except StoreUnwritable as error:
             self.disk_problem = error.message
 
-    def granted(self, waiter: QueueWaiter) -> QueueGrant | None:
-        """Returns None if the request was withdrawn meanwhile. Any other grant ends with `used` or `unused`."""
-        if (request := self._request_of(waiter)) is None or self._cancel_if_unwanted(request, request.asked.job):
+    def accept_grant(self, waiter: ClaimWaiter) -> PendingGrant | None:
+        """Returns None if the request was withdrawn meanwhile.
+
+        Any other grant ends with `mark_grant_used` or `release_unused_grant`.
+        """
+        if (request := self._request_of_waiter(waiter)) is None or self._cancel_if_start_lock_released(
+            request, request.asked.job
+        ):
             return None
-        now = self._steady()
+        now = self._monotonic_clock()
         is_array = "_" in request.args["job"]  # as in 7_0
-        record = self._record_of(request.asked.job) if is_array else self._jobs.get(request.asked.job)
+        record = self._job_history(request.asked.job) if is_array else self._jobs.get(request.asked.job)
         last_turn = 0
         if record is not None:
-            record.faults.anywhere.discard(request.asked.task)
+            record.faults.unrestricted_retries.discard(request.asked.task)
             last_turn = record.turn
             record.turn = next(self._turns)
-        grant = QueueGrant(request, waiter, last_turn)
+        grant = PendingGrant(request, waiter, last_turn)
         self._grants[request.args["claim_id"]] = grant
         request.waiter = None  # the grant has it now, and it stays open to hold the claims
         request.refusal = ""
         request.since = now
-        self._kinds[request.kind].granted(now)
+        self._kinds[request.kind].record_grant(now)
         return grant
 
-    def used(self, attempt: TaskAttempt) -> None:
+    def mark_grant_used(self, attempt: TaskAttempt) -> None:
         """Notes that the keepers of an attempt hold its claims, and start."""
         grant = self._grants.pop(attempt.claim_id)
         if attempt.job in self._jobs:
             self._jobs[attempt.job].false_starts = 0
             self._jobs[attempt.job].faults.started_on.update(attempt.node_ids)
-        self._kinds[grant.key[0]].left_out.started_on(attempt.node_ids)
+        self._kinds[grant.key[0]].backoff.clear_faults(attempt.node_ids)
         grant.waiter.close()
 
-    def unused(self, claim_id: str, *, must_pause: bool = False) -> None:
+    def release_unused_grant(self, claim_id: str, *, must_pause: bool = False) -> None:
         """Gives a grant back, if it is still open. Its job keeps its turn and its age."""
         if (grant := self._grants.pop(claim_id, None)) is None:
             return
@@ -481,54 +498,56 @@ class QueueRequests:
         if (request := self._requests.get(grant.key)) is not None:
             request.since = min(request.since, grant.since)
             if must_pause:
-                request.paused_until = self._steady() + 5 * _PAUSE_SECONDS
+                request.paused_until = self._monotonic_clock() + 5 * _PAUSE_SECONDS
 
-    def could_not_start(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
+    def record_start_failure(self, attempt: TaskAttempt, rank: int, end: CopyEnded) -> None:
         """Leaves a node out. Files that are missing for a job that was just submitted are most likely a mistake."""
-        job = self._store.job(JobId(job=attempt.job))
+        job = self._store.job_row(JobId(job=attempt.job))
         if end.is_foreign:  # only this job avoids the node, because other jobs of the kind run other programs
-            self._record_of(attempt.job).faults.foreign[attempt.node_ids[rank]] = end.text
+            self._job_history(attempt.job).faults.wrong_arch_nodes[attempt.node_ids[rank]] = end.error_message
             return
-        may_come_back = self._store.has_run(attempt.job) or self._clock() > job["submitted_at"] + _AWAY_SECONDS
+        may_come_back = self._store.has_run(attempt.job) or self._wall_clock() > job["submitted_at"] + _AWAY_SECONDS
         patience = _AWAY_SECONDS if may_come_back else 0.0
-        kind = self._kinds.setdefault(job["kind"], KindFaults())
-        kind.could_not_start(attempt, rank, end, self._steady(), patience)
+        kind = self._kinds.setdefault(job["kind"], JobKindFaults())
+        kind.record_start_failure(attempt, rank, end, self._monotonic_clock(), patience)
 
-    def ended(self, attempt: TaskAttempt) -> None:
+    def record_attempt_end(self, attempt: TaskAttempt) -> None:
         """Notes the end of an attempt, whether or not it has started."""
         end = attempt.verdict
         is_false_start = (
-            attempt.state == WAITING and end is not None and end.problem is not None and not end.lacks_files
+            attempt.task_state == WAITING and end is not None and end.problem is not None and not end.lacks_files
         )
         if is_false_start:
-            record = self._record_of(attempt.job)
+            record = self._job_history(attempt.job)
             record.false_starts += 1
             if record.false_starts >= _FALSE_STARTS:
                 record.turn = next(self._turns)
         if attempt.job in self._jobs:
-            self._jobs[attempt.job].faults.ended(attempt, self._steady())
+            self._jobs[attempt.job].faults.record_attempt_end(attempt, self._monotonic_clock())
 
-    def why_waiting(self, job: sqlite3.Row) -> str:
+    def waiting_reason(self, job: sqlite3.Row) -> str:
         """Says what the next task of a job waits for."""
-        if needed := self._store.needed_by(job["id"]):
+        if needed := self._store.unmet_dependencies(job["id"]):
             return f"waiting for job {', '.join(map(str, needed))}"
-        if self._store.waiting_for_others(job["id"]):
-            return self.reasons_elsewhere.get(job["id"], "waiting for a job of another node")
-        now = self._steady()
-        failing = self._avoided_by_job(job["id"], now)
+        if self._store.jobs_with_remote_dependencies(job["id"]):
+            return self.remote_dependency_reasons.get(job["id"], "waiting for a job of another node")
+        now = self._monotonic_clock()
+        failing = self._nodes_avoided_by_job(job["id"], now)
         if 0 < job["max_running"] <= job["starting"] + job["running"]:
             return "; ".join((f"at most {job['max_running']} of its tasks may run at a time", *failing.values()))
         if (kind := self._kinds.get(job["kind"])) is None:
             return f"waiting behind {MAX_KINDS} other kinds of your jobs"
-        faults = [*failing.values(), *(each.reason for each in kind.left_out.at(now).values())]
-        request = self._request_for(job, frozenset(failing))
-        ruled_out = frozenset[str]() if request is None else request.ruled_out
-        faults += (problem for node_id, problem in self._links.problems().items() if node_id not in ruled_out)
+        faults = [*failing.values(), *(each.reason for each in kind.backoff.active_faults(now).values())]
+        request = self._request_for_job(job, frozenset(failing))
+        ruled_out = frozenset[str]() if request is None else request.unusable_avoided_nodes
+        faults += (problem for node_id, problem in self._links.link_errors().items() if node_id not in ruled_out)
         if len(faults) > 2:
             faults[2:] = [f"and {len(faults) - 2} more nodes are left out"]
-        text = request.waiter.text if request and request.waiter else ""
-        if request and request.waiter and request.waiter.prospect:
-            text = request.waiter.prospect if request.asked.job == job["id"] else f"behind job {request.asked.job}"
+        text = request.waiter.waiting_text if request and request.waiter else ""
+        if request and request.waiter and request.waiter.start_forecast:
+            text = (
+                request.waiter.start_forecast if request.asked.job == job["id"] else f"behind job {request.asked.job}"
+            )
             # Unlike the agent's full text, a prospect does not say why free capacity is of no use to the job.
             if rules := among_copies(request.args.get("options", {})):
                 text += f" (with {rules_text(rules)})"
@@ -536,14 +555,14 @@ class QueueRequests:
             text = (request and request.refusal) or "waiting for its turn"
         return "; ".join(filter(None, (self.disk_problem, text, *faults)))
 
-    def next_start(self, job: int) -> tuple[int, float | None] | None:
+    def next_start_estimate(self, job: int) -> tuple[int, float | None] | None:
         """Returns the task of a job that stands in line, with the seconds within which it starts if they are known."""
         for request in self._requests.values():
-            if request.asked.job == job and request.waiter is not None and request.waiter.prospect:
+            if request.asked.job == job and request.waiter is not None and request.waiter.start_forecast:
                 return request.asked.task, request.waiter.starts_within_s
         return None
 
-    def _request_for(self, job: sqlite3.Row, left_out: frozenset[str]) -> _OwnRequest | None:
+    def _request_for_job(self, job: sqlite3.Row, avoided: frozenset[str]) -> _SharedRequest | None:
         """Returns the request that names a job, or else the one behind which it waits."""
         own = (request for request in self._requests.values() if request.asked.job == job["id"])
-        return next(own, self._requests.get((job["kind"], left_out)))
+        return next(own, self._requests.get((job["kind"], avoided)))

@@ -9,8 +9,8 @@ from ....client.models.engine_jobs import SLOW_WAYS, job_notes, job_variables
 from ....protocol.frames import REPLY_BYTES, encode
 from ....protocol.worker_labels import DIGEST, ON_CPU
 from ...detached.runner_messages import PrepareCopy
-from ...model.spec import JobTerms, Variables, as_bytes, at_login, portable
-from ..batch import Batch, JobId
+from ...model.spec import JobTerms, Variables, encode_variables, replace_login_variables, without_login_variables
+from ..batch import BatchJob, JobId
 
 if TYPE_CHECKING:
     import sqlite3
@@ -18,26 +18,26 @@ if TYPE_CHECKING:
     from ..attempt import TaskAttempt
 
 
-def prepare_orders(  # noqa: PLR0913 - the parts of an order
-    batch: Batch,
+def build_prepare_messages(  # noqa: PLR0913 - the parts of an order
+    batch: BatchJob,
     task: sqlite3.Row,
     attempt: TaskAttempt,
     answer: Mapping[str, Any],
     handover: str,
     *,
-    login: Variables | None,
+    login_variables: Variables | None,
 ) -> list[PrepareCopy]:
     """Returns the orders by rank. `answer`: that of `reserve`. Raises BadFrame if no link could carry them.
 
-    `login`: as for `Dispatcher`.
+    `login_variables`: as for `Dispatcher`.
     """
     claims, number = answer["claims"], task["attempt"] + 1
     spec, named = batch.task_spec(attempt.job, attempt.task, task["line"], number)
     shown = JobId(job=attempt.job, task=attempt.task if batch.is_array else None)
-    local = spec.variables if login is None else at_login(spec.variables, login)
+    local = spec.variables if login_variables is None else replace_login_variables(spec.variables, login_variables)
     orders: list[PrepareCopy] = []
     for rank, claim in enumerate(claims):
-        launch, is_local = spec.launch(claims, rank, handover), claim["node_id"] == claim["holder"]
+        launch, is_local = spec.build_launch(claims, rank, handover), claim["node_id"] == claim["holder"]
         fields = {"job": attempt.job, "task": attempt.task, "rank": rank, "attempt": number}
         fields |= {"name": spec.name or "job", "node": claim["name"]}
         notes = job_notes(answer, spec.request)
@@ -45,17 +45,17 @@ def prepare_orders(  # noqa: PLR0913 - the parts of an order
             notes = [f"attempt {number} on {claim['name']}", *notes]
         default = f"{shown}{f'.{rank}' if len(claims) > 1 else ''}.log".encode()
         order = PrepareCopy(
-            key=attempt.key(rank),
-            launch=launch.but(assigned={**launch.assigned, **named, **as_bytes(job_variables(answer))}),
-            terms=with_way(spec.terms, answer.get("need") or {}),
-            variables=local if is_local else portable(spec.variables),
+            key=attempt.copy_key(rank),
+            launch=launch.replace(assigned={**launch.assigned, **named, **encode_variables(job_variables(answer))}),
+            terms=with_cpu_fallback_label(spec.terms, answer.get("need") or {}),
+            variables=local if is_local else without_login_variables(spec.variables),
             is_local=is_local,
             log=batch.log_path(batch.log, fields) if batch.log else default,
             error_log=batch.error_log and batch.log_path(batch.error_log, fields),
             heading="".join(f"shoal: {note}\n" for note in notes),
             script=batch.script,
             script_at=batch.script_at,
-            features=spec.features,
+            features=spec.required_features,
             agent_release=claim["launch"].get("version", ""),
         )
         encode(order.to_map(), REPLY_BYTES)  # in the link's own thread, this error would silence the node for all jobs
@@ -63,9 +63,9 @@ def prepare_orders(  # noqa: PLR0913 - the parts of an order
     return orders
 
 
-def with_way(terms: JobTerms, need: Mapping[str, Any]) -> JobTerms:
+def with_cpu_fallback_label(terms: JobTerms, need: Mapping[str, Any]) -> JobTerms:
     """Marks a supervised worker that is on the CPU for want of a GPU. Only the grant tells that."""
     labels = terms.labels or {}
     if DIGEST in labels and need.get("way") in SLOW_WAYS and need.get("may_use_gpus", True):
-        return terms.but(labels={**labels, ON_CPU: need["way"]})
+        return terms.replace(labels={**labels, ON_CPU: need["way"]})
     return terms

@@ -12,14 +12,14 @@ import os
 
 from ....errors import BadFrame
 from ....protocol.frames import decode, pack_fields
-from ...detached.state_dirs import names_in
-from ...model.plain import Plain
-from ..files import STORE, TAKEN_OVER, machine_of
+from ...detached.state_dirs import list_directory
+from ...model.plain import PlainValue
+from ..files import STORE_FILE, TAKEOVER_SEPARATOR, read_machine_marker
 
 _ORIGIN = "origin"
 
 
-class StoreOrigin(Plain):
+class StoreOrigin(PlainValue):
     """The node on which the jobs of a store were submitted, and its cluster; "" if that is not known."""
 
     node_id: str
@@ -27,8 +27,8 @@ class StoreOrigin(Plain):
     cluster: str = ""
 
 
-class HomeStore(Plain):
-    """A store in the home. `shares_ids`: its queue takes its ids from `JobNumbers`, which release 0.3 does not."""
+class StoreLocation(PlainValue):
+    """A store in the home. `shares_ids`: its queue takes its ids from `JobIdAllocator`, which release 0.3 does not."""
 
     directory: str
     origin: StoreOrigin
@@ -40,26 +40,26 @@ class HomeStore(Plain):
 
     @property
     def host_id(self) -> str:
-        return self.key.partition(TAKEN_OVER)[0]
+        return self.key.partition(TAKEOVER_SEPARATOR)[0]
 
     @property
     def is_taken_over(self) -> bool:
-        return TAKEN_OVER in self.key
+        return TAKEOVER_SEPARATOR in self.key
 
 
-def home_stores(jobs_directory: str) -> list[HomeStore]:
-    directories = (os.path.join(jobs_directory, name) for name in names_in(jobs_directory))
-    return [home_store(each) for each in directories if os.path.exists(os.path.join(each, STORE))]
+def find_home_stores(jobs_directory: str) -> list[StoreLocation]:
+    directories = (os.path.join(jobs_directory, name) for name in list_directory(jobs_directory))
+    return [read_store_location(each) for each in directories if os.path.exists(os.path.join(each, STORE_FILE))]
 
 
-def home_store(directory: str) -> HomeStore:
+def read_store_location(directory: str) -> StoreLocation:
     try:
         with open(os.path.join(directory, _ORIGIN), "rb") as file:
-            return HomeStore(directory=directory, origin=StoreOrigin.of(decode(file.read())), shares_ids=True)
+            return StoreLocation(directory=directory, origin=StoreOrigin.from_map(decode(file.read())), shares_ids=True)
     except (OSError, BadFrame):  # guess the node's name, which is the host name by default
-        node_id = os.path.basename(directory).partition(TAKEN_OVER)[0]
-        name = os.fsdecode(machine_of(directory)).partition(" ")[0].partition(".")[0]
-        return HomeStore(
+        node_id = os.path.basename(directory).partition(TAKEOVER_SEPARATOR)[0]
+        name = os.fsdecode(read_machine_marker(directory)).partition(" ")[0].partition(".")[0]
+        return StoreLocation(
             directory=directory, origin=StoreOrigin(node_id=node_id, name=name or node_id), shares_ids=False
         )
 

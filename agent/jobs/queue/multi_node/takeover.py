@@ -12,34 +12,34 @@ import os
 from ....errors import Refused, StateInUse, StateUnusable, TryAgain
 from ...claiming.agent_client import JobClient
 from ...detached import state_dirs
-from ..files import TAKEN_OVER, is_listening, unmark_machine
+from ..files import TAKEOVER_SEPARATOR, is_queue_listening, remove_machine_marker
 from ..process.lock import QueueLock
-from .home_queue import HomeQueue, absence, is_living, node_row
+from .home_queue import SharedHomeQueue, explain_host_absence, find_node_row, is_alive_or_suspect
 from .home_stores import write_origin
-from .job_ids import JobNumbers
+from .job_ids import JobIdAllocator
 
 
-def take_over(agent: JobClient, own_id: str, queue: HomeQueue) -> None:
+def take_over_queue(agent: JobClient, own_id: str, queue: SharedHomeQueue) -> None:
     """Renames the directory of a queue for this node. The next request starts it here. Raises ShoalError."""
     store, name = queue.store, queue.name
-    if is_living(host := node_row(agent, store.host_id)) and host:
+    if is_alive_or_suspect(host := find_node_row(agent, store.host_id)) and host:
         raise Refused(f"the jobs of {name} need no takeover: {host['name']} is up, and runs them")
-    why, is_allowed = absence(agent, store, name, host)
+    why, is_allowed = explain_host_absence(agent, store, name, host)
     if not is_allowed:
         forget = f"shoal forget {host['name'] if host else name}"
         raise Refused(f"{why}, and may come back", hint=f"if it is gone for good, an administrator runs: {forget}")
-    target = state_dirs.node_directory(f"{own_id}{TAKEN_OVER}{queue.stored.store.queue_id}")
+    target = state_dirs.node_directory(f"{own_id}{TAKEOVER_SEPARATOR}{queue.snapshot.store.queue_id}")
     try:
         with contextlib.closing(QueueLock(store.directory)) as lock:
-            lock.take()
-            JobNumbers(store.directory).note(queue.stored.store.highest_id())
-            write_origin(store.directory, store.origin.but(name=name))
+            lock.acquire()
+            JobIdAllocator(store.directory).mark_taken(queue.snapshot.store.highest_id())
+            write_origin(store.directory, store.origin.replace(name=name))
             os.rename(store.directory, target)
-            unmark_machine(target)
-            _leave_runners_folders(target, store.directory)
+            remove_machine_marker(target)
+            _move_runner_folders_back(target, store.directory)
             state_dirs.sync_directory(os.path.dirname(target))
     except StateInUse:
-        if is_listening(store.directory):
+        if is_queue_listening(store.directory):
             raise Refused(f"the jobs of {name} need no takeover: their queue still runs on this machine") from None
         raise TryAgain(
             f"the store of {name} is locked: its queue still runs, or the file server has not given that node up yet",
@@ -49,9 +49,9 @@ def take_over(agent: JobClient, own_id: str, queue: HomeQueue) -> None:
         raise StateUnusable(store.directory, f"{error.strerror}", error.errno) from None
 
 
-def _leave_runners_folders(moved: str, original: str) -> None:
+def _move_runner_folders_back(moved: str, original: str) -> None:
     """Moves the runners' folders back to the original directory, because stores refer to the logs by those paths."""
-    for name in state_dirs.names_in(moved):
+    for name in state_dirs.list_directory(moved):
         if os.path.isdir(folder := os.path.join(moved, name)):
             with contextlib.suppress(OSError):
                 os.makedirs(original, 0o700, exist_ok=True)

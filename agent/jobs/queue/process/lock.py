@@ -11,17 +11,17 @@ import os
 
 from ....errors import StateInUse
 from ...detached.state_dirs import try_lock
-from ..files import LOCK, STORE, ids_folder
+from ..files import LOCK_FILE, STORE_FILE, ids_folder
 
 
 class QueueLock:
     """The lock of a directory; not taken yet."""
 
     def __init__(self, directory: str) -> None:
-        self._directory, self._path = directory, os.path.join(directory, LOCK)
+        self._directory, self._path = directory, os.path.join(directory, LOCK_FILE)
         self.descriptor: int = -1
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Takes the lock, or takes it anew. Raises StateInUse or OSError."""
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         self.close()
@@ -46,14 +46,14 @@ class QueueLock:
         self.descriptor = -1
 
 
-def is_gone(directory: str, descriptor: int) -> bool:
+def is_store_gone(directory: str, descriptor: int) -> bool:
     """Returns True if the store was moved or deleted. Raises OSError if the home is away, so that nobody can tell.
 
     A home that is not mounted lacks the store too, but also the folder of ids beside its directory. If that is missing,
     a file of the directory that is still open as `descriptor` shows whether all was deleted.
     """
     try:
-        os.stat(os.path.join(directory, STORE))
+        os.stat(os.path.join(directory, STORE_FILE))
     except FileNotFoundError:
         if os.path.isdir(ids_folder(directory)) or os.fstat(descriptor).st_nlink == 0:
             return True

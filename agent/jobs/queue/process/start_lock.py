@@ -46,7 +46,7 @@ class StartLock:
         self._lock = allocate_lock()
         self._at_release: list[Callable[[], object]] = []
         self._files: list[int] = []
-        """The open descriptors of the files that `lock_file` has locked.
+        """The open descriptors of the files that `create_lock_file` has locked.
 
         The files must be read through these descriptors, because closing any other descriptor of the same file would
         drop its POSIX lock.
@@ -63,23 +63,23 @@ class StartLock:
             while self._at_release:
                 self._at_release.pop()()
 
-    def _add(self, callback: Callable[[], object]) -> None:
+    def _add_release_callback(self, callback: Callable[[], object]) -> None:
         with self._lock:
             self._at_release.append(callback)
         if self.is_released:
             self.release()
 
     @contextlib.contextmanager
-    def interrupting(self, interrupt: Callable[[], object]) -> Generator[None]:
+    def interrupt_on_release(self, interrupt: Callable[[], object]) -> Generator[None]:
         """Calls `interrupt` if the lock is released before the end of the block."""
-        self._add(interrupt)
+        self._add_release_callback(interrupt)
         try:
             yield
         finally:
             with self._lock, contextlib.suppress(ValueError):
                 self._at_release.remove(interrupt)
 
-    def lock_file(self, directory: str) -> bytes:
+    def create_lock_file(self, directory: str) -> bytes:
         """Creates a file that stays locked until `release`, and returns its path. Raises StateUnusable."""
         path = os.path.join(directory, f"tie-{os.urandom(8).hex()}")
 
@@ -90,7 +90,7 @@ class StartLock:
                 fcntl.lockf(descriptor, fcntl.LOCK_UN)
             # The job queue writes the id of each claim that it requests for the job into this file. The queue accepts
             # no new claim once the file is unlocked, so the id that is read here is final.
-            self._final_notes |= _read_note(descriptor)
+            self._final_notes |= _read_claim_note(descriptor)
             self._files.remove(descriptor)
             with contextlib.suppress(OSError):
                 os.close(descriptor)
@@ -102,7 +102,7 @@ class StartLock:
             raise StateUnusable(directory, f"{error.strerror}", error.errno) from None
         with self._lock:
             self._files.append(descriptor)
-        self._add(remove)
+        self._add_release_callback(remove)
         return os.fsencode(path)
 
     def job_claims(self) -> dict[str, str]:
@@ -113,14 +113,14 @@ class StartLock:
         with self._lock:
             notes = dict(self._final_notes)
             for descriptor in self._files:
-                notes |= _read_note(descriptor)
+                notes |= _read_claim_note(descriptor)
             return notes
 
 
 CURRENT_START_LOCK: ContextVar[StartLock | None] = ContextVar("start_lock", default=None)
 
 
-def is_released(path: bytes) -> bool:
+def is_lock_file_released(path: bytes) -> bool:
     """Returns True if the supervisor no longer locks this file, and removes the file in that case."""
     try:
         with open(path, "rb") as file:
@@ -133,7 +133,7 @@ def is_released(path: bytes) -> bool:
     return True
 
 
-def write_note(path: bytes, claim_id: str, publishes: str) -> None:
+def write_claim_note(path: bytes, claim_id: str, publishes: str) -> None:
     """Writes a claim id into the lock file at `path`, to tell a job's supervisor which claim the job will request.
 
     Errors are ignored, because a supervisor that finds the file empty falls back to guessing the job's claim.
@@ -147,7 +147,7 @@ def write_note(path: bytes, claim_id: str, publishes: str) -> None:
             os.truncate(path, 0)  # erase the previous note, which names a claim that the job no longer asks for
 
 
-def _read_note(descriptor: int) -> dict[str, str]:
+def _read_claim_note(descriptor: int) -> dict[str, str]:
     try:
         text = os.pread(descriptor, _NOTE_BYTES, 0).decode(errors="replace")
     except OSError:

@@ -11,7 +11,7 @@ from shoal.agent.cli.rule_flags import typed_rules
 from shoal.agent.client import hints
 from shoal.agent.client.placement_rules import JOB_RULES, RULES, flag_values, read_rules, rules_text
 from shoal.agent.errors import BadArgument
-from shoal.agent.jobs.model.options import job_options
+from shoal.agent.jobs.model.options import parse_job_options
 from shoal.capabilities import parse_requirement
 from shoal.placement import AntiAffinity, Options, Preference, Spread
 from shoal.placement.wire.requests import options_from_map
@@ -47,7 +47,7 @@ def test_a_flag_means_the_same_everywhere(rule):
     sent = [typed_rules(parsed(command, line)) for command in ("place", "explain")]
     sent += [options_of(parsed(command, f"{line} --copies 2")).request["options"] for command in ("exec", "submit")]
     sent.append(request_of(parsed("claim", f"{line} --copies 2"), {})["options"])
-    sent.append(job_options(["true"], copies=2, options=rules).request["options"])
+    sent.append(parse_job_options(["true"], copies=2, options=rules).request["options"])
     if not rule.hint_for_workers:
         installed = command_line("supervise", ["web"], "--install", {"options": rules})
         sent.append(options_of(parsed("supervise", shlex.join(installed[1:]))).rules)
@@ -72,8 +72,8 @@ def test_flags_maps_and_objects_give_one_digest():
 
 @pytest.mark.parametrize("unset", [None, {}, Options(), {"same": (), "spread": None}])
 def test_a_job_without_new_rules_asks_what_every_release_takes(unset):
-    assert job_options(["true"], options=unset).request == {}
-    assert job_options(["true"], options=unset, avoid="pi").request == {"options": {"avoid": ["pi"]}}
+    assert parse_job_options(["true"], options=unset).request == {}
+    assert parse_job_options(["true"], options=unset, avoid="pi").request == {"options": {"avoid": ["pi"]}}
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_a_job_without_new_rules_asks_what_every_release_takes(unset):
 )
 def test_a_job_refuses_what_it_would_not_obey(options, cause):
     with pytest.raises(BadArgument, match=cause):
-        _ = job_options(["true"], array="1-2", options=options).request
+        _ = parse_job_options(["true"], array="1-2", options=options).request
 
 
 @pytest.mark.parametrize("options", [{"same": "rack"}, {"anti_affinity": {"label": "rack", "apart_from": ["db"]}}])

@@ -29,13 +29,13 @@ class Agent:
 
 
 def cancel(agent, word, user=None):
-    without_jobs = SimpleNamespace(of=lambda _: SimpleNamespace(exists=False))
+    without_jobs = SimpleNamespace(queue_of_job=lambda _: SimpleNamespace(exists=False))
     return control._cancel_one(agent, without_jobs, word, user)
 
 
 @pytest.fixture(autouse=True)
 def as_root(monkeypatch):
-    monkeypatch.setattr(of_others, "is_own", lambda row: row["user"] == "root")
+    monkeypatch.setattr(of_others, "belongs_to_current_user", lambda row: row["user"] == "root")
 
 
 def test_only_the_task_with_the_shown_id_is_cancelled():

@@ -3,12 +3,12 @@
 import pytest
 from shoal.agent.errors import BadArgument, Refused, TryAgain
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
-from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted, failed
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyStarted, end_with_error
 from shoal.agent.jobs.queue import server
-from shoal.agent.jobs.queue.batch import Batch, JobId, check_log
+from shoal.agent.jobs.queue.batch import BatchJob, JobId, validated_log_pattern
 from shoal.agent.jobs.queue.reports import JobReports
 
-NO_DIRECTORY = failed(Refused("no directory"))
+NO_DIRECTORY = end_with_error(Refused("no directory"))
 
 
 def run(queue, node="a", code=0):
@@ -45,7 +45,7 @@ def test_a_retry_avoids_the_nodes_where_it_has_failed_and_keeps_no_other_task_fr
     assert queue.avoided() == {"1_0": ["a"], "1_1": []}
     assert run(queue, "b", 1) == "1_0"
     queue.restart()
-    queue.dispatcher.plan()
+    queue.dispatcher.reconcile_requests()
     assert queue.avoided() == {"1_0": ["a", "b"], "1_1": []}
 
 
@@ -62,7 +62,7 @@ def test_a_retry_goes_anywhere_if_no_other_node_fits(queue, are_others_down):
     queue.submit(retries=1)
     run(queue, "a", 1)
     if are_others_down:
-        queue.line()["1"].has_no_open_node = True
+        queue.line()["1"].are_all_fitting_nodes_unavailable = True
         queue.dispatcher.tick()
     else:
         queue.refuse("1")
@@ -93,8 +93,8 @@ def test_a_node_where_tasks_fail_at_once_is_left_out_for_that_job_alone(queue, h
         assert list(queue.avoided().values()) == [["b"]]
         queue.wait(10)
         run(queue, "b", 127)
-    queue.dispatcher.start_afresh("", 1)
-    queue.dispatcher.plan()
+    queue.dispatcher.clear_node_faults("", 1)
+    queue.dispatcher.reconcile_requests()
     assert list(queue.avoided().values()) == [[]]
 
 
@@ -159,7 +159,7 @@ def test_a_job_does_not_fail_for_the_files_of_another(queue):
     queue.submit()
     queue.hear(queue.prepare(), ended=NO_DIRECTORY)
     queue.dispatcher.cancel(JobId(job=1))
-    queue.dispatcher.plan()
+    queue.dispatcher.reconcile_requests()
     queue.refuse("2")
     assert (queue.states(), queue.avoided()) == (["cancelled", "waiting"], {"2": []})
 
@@ -169,24 +169,24 @@ def test_a_job_whose_start_always_fails_lets_the_next_one_go_first(queue):
     queue.submit()
     for _ in range(5):
         assert list(queue.line()) == ["1"]
-        queue.hear(queue.prepare(), ended=failed(TryAgain("the log does not answer"), skip=True))
+        queue.hear(queue.prepare(), ended=end_with_error(TryAgain("the log does not answer"), skip=True))
         queue.wait(60)
     assert (run(queue), queue.states()) == ("2", ["waiting", "done"])
 
 
 def test_a_task_that_no_link_could_carry_fails_alone(queue, spec):
-    batch = Batch(spec=spec.but(arguments=[b"echo", b"{}" * 200]), is_array=True)
-    queue.store.add(batch, [b"x" * 100_000, b"short"], "token", queue.now)
-    queue.dispatcher.plan()
-    queue.dispatcher.granted(first := queue.line()["1_0"], queue._grant("a"))
-    queue.dispatcher.plan()
+    batch = BatchJob(spec=spec.replace(arguments=[b"echo", b"{}" * 200]), is_array=True)
+    queue.store.add_job(batch, [b"x" * 100_000, b"short"], "token", queue.now)
+    queue.dispatcher.reconcile_requests()
+    queue.dispatcher.handle_grant(first := queue.line()["1_0"], queue._grant("a"))
+    queue.dispatcher.reconcile_requests()
     run(queue)
     assert (queue.states(), first.is_closed) == (["failed", "done"], True)
     assert "cannot be sent to a node" in queue.tasks("reason")[0][0]
 
 
 def test_a_job_whose_definition_is_damaged_fails_alone(queue, spec):
-    queue.store.add(Batch(spec=spec), [0], "token", queue.now)
+    queue.store.add_job(BatchJob(spec=spec), [0], "token", queue.now)
     queue.store._database.execute("UPDATE definitions SET batch = x'80'")
     queue.submit()
     queue.dispatcher.tick()
@@ -201,18 +201,18 @@ def test_a_queue_starts_lists_and_goes_on_although_its_newest_job_is_damaged_whi
     keys = queue.start(), queue.start()
     queue.store._database.execute(f"UPDATE definitions SET batch = {damage} WHERE job = 2")
     queue.restart()
-    assert server._first_login(queue.store).directory == b"/work"
+    assert server._initial_ssh_environment(queue.store).directory == b"/work"
     queue.dispatcher.tick()
     queue.end(keys[1], 1)
     queue.end(keys[0], 0)
-    page = JobReports(queue.store, queue.dispatcher, queue.now).page(queue.store.tasks(None, 9), is_last=True)
+    page = JobReports(queue.store, queue.dispatcher, queue.now).task_page(queue.store.task_rows(None, 9), is_last=True)
     assert [task["state"] for task in page["tasks"]] == ["done", "failed", "failed"]
     assert "its definition cannot be read" in page["tasks"][2]["reason"]
 
 
 def test_a_log_that_no_file_can_be_named_is_refused():
     with pytest.raises(BadArgument, match="the limit is 4095"):
-        check_log(b"logs/" * 4000)
+        validated_log_pattern(b"logs/" * 4000)
 
 
 def test_a_pause_ends_although_the_wall_clock_is_set_back(queue):
@@ -227,7 +227,7 @@ def test_a_pause_ends_although_the_wall_clock_is_set_back(queue):
 def test_a_waiting_job_does_not_blame_a_node_that_it_excludes(queue):
     queue.links.down |= {"a": "no login at a", "b": "no login at b"}
     queue.submit()
-    queue.line()["1"].ruled_out = frozenset({"a"})
+    queue.line()["1"].unusable_avoided_nodes = frozenset({"a"})
     assert queue.tasks("reason") == [("waiting; no login at b",)]
     queue.refuse("1")
     assert queue.tasks("reason") == [("no login at b",)]

@@ -7,19 +7,19 @@ import sys
 
 import pytest
 from shoal.agent.jobs.detached import logout
-from shoal.agent.jobs.detached.copy_file import CopyFile, DeletedCopy, read_copy, remove_copy
+from shoal.agent.jobs.detached.copy_file import CopyStatusFile, CopyWithoutFile, read_copy_status, remove_copy_files
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.model.keeper_messages import LOST, CopyEnded, CopyStarted
-from shoal.agent.jobs.model.spec import Launch
+from shoal.agent.jobs.model.spec import CopyLaunch
 from shoal.agent.jobs.system import processes
 
 
 def remounted(folder, keeper):
     """Returns the file of a started copy whose descriptor has lost its lock, and takes no more writes."""
-    file = CopyFile(
-        str(folder), PrepareCopy(key="a", log=b"a.log", is_local=False, launch=Launch(claim={"claim_id": "c"}))
+    file = CopyStatusFile(
+        str(folder), PrepareCopy(key="a", log=b"a.log", is_local=False, launch=CopyLaunch(claim={"claim_id": "c"}))
     )
-    file.record(CopyStarted(at=1.0, keeper=keeper))
+    file.record_status(CopyStarted(at=1.0, keeper=keeper))
     with open(os.devnull) as unwritable:  # noqa: PTH123
         os.dup2(unwritable.fileno(), file._descriptor)
     return file
@@ -27,16 +27,16 @@ def remounted(folder, keeper):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_keeper_that_has_lost_its_lock_still_counts_and_its_result_arrives(tmp_path):
-    file = remounted(tmp_path, processes.fingerprint(os.getpid()))
-    assert read_copy(str(tmp_path), "a").ended is None
-    file.record(CopyEnded(code=7))
+    file = remounted(tmp_path, processes.process_fingerprint(os.getpid()))
+    assert read_copy_status(str(tmp_path), "a").ended is None
+    file.record_status(CopyEnded(code=7))
     file.close()
-    assert read_copy(str(tmp_path), "a").ended.code == 7
+    assert read_copy_status(str(tmp_path), "a").ended.code == 7
 
 
 def test_another_process_with_the_keepers_pid_does_not_count(tmp_path):
     remounted(tmp_path, f"an-earlier-boot {os.getpid()} 1").close()
-    assert read_copy(str(tmp_path), "a").ended.cause == LOST
+    assert read_copy_status(str(tmp_path), "a").ended.cause == LOST
 
 
 def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_removed(tmp_path):
@@ -44,11 +44,11 @@ def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_rem
     file = remounted(folder, "")
     shutil.move(folder, tmp_path / "away")
     with pytest.raises(FileNotFoundError):
-        file.record(CopyEnded(code=7))
+        file.record_status(CopyEnded(code=7))
     shutil.move(tmp_path / "away", folder)
-    remove_copy(str(folder), "a")
-    file.record(CopyEnded(code=7))
-    file.sync()
+    remove_copy_files(str(folder), "a")
+    file.record_status(CopyEnded(code=7))
+    file.sync_to_disk()
     file.close()
     assert list(folder.iterdir()) == []
 
@@ -57,17 +57,17 @@ def test_a_result_is_owed_while_the_folder_is_away_but_not_once_the_file_was_rem
 @pytest.mark.parametrize("rank", ["", ".0"], ids=["one copy", "one of several"])
 def test_a_copy_whose_file_is_out_of_reach_runs_while_a_process_under_its_claim_lives(rank):
     attempt = os.urandom(8).hex()
-    never_began = DeletedCopy(f"{attempt}.0").read()
+    never_began = CopyWithoutFile(f"{attempt}.0").read_status()
     assert (never_began.started, never_began.ended) == (None, CopyEnded(code=0))
     variables = {"SHOAL_CLAIM": attempt + rank}
     with subprocess.Popen(["/bin/cat"], env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as task:
         os.write(task.stdin.fileno(), b"x")
         task.stdout.read(1)
-        copy = DeletedCopy(f"{attempt}.0")
-        assert (copy.read().started is not None, copy.read().ended) == (True, None)
+        copy = CopyWithoutFile(f"{attempt}.0")
+        assert (copy.read_status().started is not None, copy.read_status().ended) == (True, None)
         copy.kill()
         assert task.wait(30) == -9
-    assert copy.read().ended.cause == LOST
+    assert copy.read_status().ended.cause == LOST
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_copy_whose_file_is_out_of_reach_runs_while_a_process_under_its_claim_
     ],
 )
 def test_a_local_job_expects_a_hangup_only_in_the_scope_of_a_login(tmp_path, monkeypatch, cgroup, is_expected):
-    monkeypatch.setattr(logout.processes, "proc_file", lambda *_: cgroup)
-    file = CopyFile(str(tmp_path), PrepareCopy(key="a", log=b"a.log", is_local=True))
+    monkeypatch.setattr(logout.processes, "read_proc_file", lambda *_: cgroup)
+    file = CopyStatusFile(str(tmp_path), PrepareCopy(key="a", log=b"a.log", is_local=True))
     file.close()
     assert file.expects_hangup == is_expected

@@ -8,11 +8,11 @@ import pytest
 from shoal.agent.errors import UnknownCall
 from shoal.agent.jobs import submitting
 from shoal.agent.jobs.model.spec import JobTerms
-from shoal.agent.jobs.queue.batch import Batch, JobId, NeededJob
-from shoal.agent.jobs.queue.client_messages import SubmitNewBatch
+from shoal.agent.jobs.queue.batch import BatchJob, JobId, RemoteDependency
+from shoal.agent.jobs.queue.client_messages import SubmitBatchV04
 from shoal.agent.jobs.queue.multi_node import dependencies
-from shoal.agent.jobs.queue.multi_node.home_queue import HomeQueue
-from shoal.agent.jobs.queue.multi_node.home_stores import StoreOrigin, home_store, write_origin
+from shoal.agent.jobs.queue.multi_node.home_queue import SharedHomeQueue
+from shoal.agent.jobs.queue.multi_node.home_stores import StoreOrigin, read_store_location, write_origin
 
 
 class Home:
@@ -24,19 +24,24 @@ class Home:
             (self.directory / name).mkdir()
         self.alpha, self.beta = (type(queue)(self.directory / name, spec, grant) for name in ("alpha", "beta"))
         write_origin(self.alpha.directory, StoreOrigin(node_id="alpha", name="alpha"))
-        self.needs = dependencies.NeedsElsewhere(self.beta.directory, str(self.directory / "no.sock"), lambda: None)
+        self.needs = dependencies.RemoteDependencyPoller(
+            self.beta.directory, str(self.directory / "no.sock"), lambda: None
+        )
 
     def submit(self, **after):
-        alpha = HomeQueue("", "beta", home_store(self.alpha.directory), "alpha")
-        queues = SimpleNamespace(own="own", of=lambda _: alpha)
-        batch, _ = submitting._with_needs_elsewhere(queues, Batch(spec=self._spec, **after))
+        alpha = SharedHomeQueue("", "beta", read_store_location(self.alpha.directory), "alpha")
+        queues = SimpleNamespace(local_queue="own", queue_of_job=lambda _: alpha)
+        batch, _ = submitting._split_remote_dependencies(queues, BatchJob(spec=self._spec, **after))
         return self.beta.submit(needs_elsewhere=batch.needs_elsewhere)
 
     def look(self):
         store = self.beta.store
-        wanted = {job: [*map(NeededJob.of, store.batch(job).needs_elsewhere)] for job in store.waiting_for_others()}
-        self.beta.dispatcher.needs_seen(**vars(self.needs.look(wanted)))
-        self.beta.dispatcher.plan()
+        wanted = {
+            job: [*map(RemoteDependency.from_map, store.load_batch(job).needs_elsewhere)]
+            for job in store.jobs_with_remote_dependencies()
+        }
+        self.beta.dispatcher.apply_remote_dependencies(**vars(self.needs.check_dependencies(wanted)))
+        self.beta.dispatcher.reconcile_requests()
         return self.beta.tasks("state", "reason")
 
 
@@ -55,7 +60,7 @@ def test_jobs_wait_for_another_queue_also_over_a_restart_and_follow_its_result(h
     home.beta.submit(after=[str(first)])
     home.submit(after_any=["1"])
     home.beta.restart()
-    home.beta.store.remove_old(home.beta.now)
+    home.beta.store.remove_expired_jobs(home.beta.now)
     assert home.look()[0] == ("waiting", "waiting for job 1@alpha")
     assert not home.beta.line()
     home.alpha.end(key, 1)
@@ -65,8 +70,8 @@ def test_jobs_wait_for_another_queue_also_over_a_restart_and_follow_its_result(h
     ]
     assert list(home.beta.line()) == ["3"]
     for each in (home.alpha, home.beta):
-        each.store.retry(JobId(job=1))
-        each.dispatcher.plan()
+        each.store.retry_tasks(JobId(job=1))
+        each.dispatcher.reconcile_requests()
     assert home.look()[0] == ("waiting", "waiting for job 1@alpha")
     home.alpha.end(home.alpha.start(), 0)
     home.look()
@@ -95,8 +100,10 @@ def test_a_queue_is_asked_when_its_node_is_back_and_seldom_otherwise(home, monke
     node, logins = {"name": "alpha", "state": "dead"}, []
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "beta"}, call=lambda *_: {"node": node})
     monkeypatch.setattr(dependencies, "JobClient", lambda *_: contextlib.nullcontext(agent))
-    monkeypatch.setattr(dependencies.NeedsElsewhere, "_ask", lambda _self, queue: logins.append(queue.name))
-    monkeypatch.setattr(dependencies, "in_thread", lambda work: work())
+    monkeypatch.setattr(
+        dependencies.RemoteDependencyPoller, "_wake_queue", lambda _self, queue: logins.append(queue.name)
+    )
+    monkeypatch.setattr(dependencies, "start_daemon_thread", lambda work: work())
     home.alpha.submit()
     home.submit(after=["1"])
     assert home.look()[0][1].startswith("waiting for job 1@alpha; alpha is down; if it is gone for good")
@@ -107,8 +114,8 @@ def test_a_queue_is_asked_when_its_node_is_back_and_seldom_otherwise(home, monke
 
 
 class EarlierQueue:
-    def ask(self, request):
-        if isinstance(request, SubmitNewBatch):
+    def call(self, request):
+        if isinstance(request, SubmitBatchV04):
             raise UnknownCall("your queue is of an earlier release")
         return {"id": 7}
 
@@ -117,7 +124,7 @@ def test_each_field_that_an_earlier_queue_would_drop_is_refused_or_warned_of(spe
     of_0_3 = {"spec", "is_array", "max_running", "retries", "retries_failures", "after", "after_any", "log"}
     of_0_3 |= {"error_log", "task_variables", "script", "script_at"}
     refused = {"tie": b"/tie", "needs_elsewhere": [{}]}
-    assert Batch._types.keys() - of_0_3 == {*refused, "requeues"}
+    assert BatchJob._types.keys() - of_0_3 == {*refused, "requeues"}
     of_0_3 = {"time_s", "grace_s", "umask", "limits", "venv", "needs_venv"}
     refused_terms = {"warning_signal": "SIGUSR1", "publish": "chat"}
     only_with_those = {"warning_s", "warns_shell", "health", "labels", "port", "health_time_s", "drain_time_s"}
@@ -126,16 +133,16 @@ def test_each_field_that_an_earlier_queue_would_drop_is_refused_or_warned_of(spe
     submitted = JobTerms._types.keys() - {"skips_foreign"}  # the queue sets that itself
     assert submitted - of_0_3 - only_with_those - only_for_a_remark == {*refused_terms, "has_tmpdir"}
 
-    batches = [Batch(spec=spec, **{name: value}) for name, value in refused.items()]
-    batches += [Batch(spec=spec.but(terms=JobTerms(**{name: value}))) for name, value in refused_terms.items()]
+    batches = [BatchJob(spec=spec, **{name: value}) for name, value in refused.items()]
+    batches += [BatchJob(spec=spec.replace(terms=JobTerms(**{name: value}))) for name, value in refused_terms.items()]
     warnings = []
     for batch in batches:
         with pytest.raises(UnknownCall, match="which lacks"):
-            submitting._store(EarlierQueue(), batch, [0], warnings.append)
+            submitting._send_submission(EarlierQueue(), batch, [0], warnings.append)
     for batch in (
-        Batch(spec=spec),
-        Batch(spec=spec, requeues=1),
-        Batch(spec=spec.but(terms=JobTerms(has_tmpdir=True))),
+        BatchJob(spec=spec),
+        BatchJob(spec=spec, requeues=1),
+        BatchJob(spec=spec.replace(terms=JobTerms(has_tmpdir=True))),
     ):
-        assert submitting._store(EarlierQueue(), batch, [0], warnings.append) == 7
+        assert submitting._send_submission(EarlierQueue(), batch, [0], warnings.append) == 7
     assert [("--requeue" in each, "SLURM_TMPDIR" in each) for each in warnings] == [(True, False), (False, True)]

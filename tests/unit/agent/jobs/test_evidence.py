@@ -5,14 +5,14 @@ import random
 import pytest
 from shoal.agent.jobs.claiming.agent_client import NodeAbsence
 from shoal.agent.jobs.detached.runner_messages import (
-    CopyNews,
+    CopyStatus,
     EndKeeper,
     FollowCopy,
-    FollowEarlier,
+    FollowPreviousNode,
     ForgetCopy,
     StartKeeper,
 )
-from shoal.agent.jobs.model.keeper_messages import LEFT_BEHIND, LOST, CopyEnded, CopyReady, CopyStarted
+from shoal.agent.jobs.model.keeper_messages import LEFTOVER_PROCESSES_WARNING, LOST, CopyEnded, CopyReady, CopyStarted
 from shoal.agent.jobs.model.spec import JobTerms
 from shoal.agent.jobs.queue.attempt import ENDED, GIVEN_UP, ORDERED, UNSENT, TaskAttempt
 
@@ -23,10 +23,10 @@ FORGOTTEN = NodeAbsence(name="a", is_forgotten=True)
 
 def miss(queue, absence, seconds=0, every=60):
     queue.links.down["a"] = "a is not in the cluster"
-    queue.dispatcher.link_ended("a", absence)
+    queue.dispatcher.handle_link_ended("a", absence)
     for _ in range(seconds // every):
         queue.now += every
-        queue.dispatcher.link_ended("a", absence)
+        queue.dispatcher.handle_link_ended("a", absence)
     queue.dispatcher.tick()
 
 
@@ -46,7 +46,7 @@ def test_a_whole_day_of_silence_loses_the_task(queue):
     queue.submit()
     queue.start()
     miss(queue, SILENT, DAY // 2)
-    queue.dispatcher.link_opened("a")
+    queue.dispatcher.handle_link_opened("a")
     miss(queue, SILENT, DAY - 60)
     assert queue.states() == ["unknown"]
     miss(queue, SILENT, 60)
@@ -65,10 +65,10 @@ def test_the_attempt_on_a_forgotten_node_is_ended_when_that_returns(queue, resta
     queue.wait(5)
     assert (queue.links.wanted, queue.dispatcher.attempts) == ({"a"}, {})
     queue.links.down.clear()
-    queue.dispatcher.link_opened("a")
+    queue.dispatcher.handle_link_opened("a")
     assert queue.links.sent[-2:] == [FollowCopy(key=old), EndKeeper(key=old)]
     queue.end(old, 143)
-    assert (queue.links.sent[-1], queue.store.attempts()) == (ForgetCopy(key=old), [])
+    assert (queue.links.sent[-1], queue.store.load_attempts()) == (ForgetCopy(key=old), [])
     assert queue.tasks("state", "node", "attempt") == [("done", "b", 2)]
 
 
@@ -76,9 +76,9 @@ def test_a_forgotten_node_is_looked_for_only_while_its_job_is_kept(queue):
     queue.submit()
     queue.start()
     miss(queue, FORGOTTEN)
-    queue.store.remove_old(queue.now + 31 * DAY)
+    queue.store.remove_expired_jobs(queue.now + 31 * DAY)
     queue.wait(5)
-    assert queue.store.attempts() == []
+    assert queue.store.load_attempts() == []
 
 
 def test_the_other_copies_end_before_a_task_with_a_forgotten_node_runs_again(queue):
@@ -90,14 +90,14 @@ def test_the_other_copies_end_before_a_task_with_a_forgotten_node_runs_again(que
     miss(queue, FORGOTTEN)
     assert (queue.links.sent[-1], queue.line()) == (EndKeeper(key=second), {})
     queue.end(second, 143)
-    assert (list(queue.line()), queue.store.attempts()[0].stages) == (["1"], [GIVEN_UP, ENDED])
+    assert (list(queue.line()), queue.store.load_attempts()[0].stages) == (["1"], [GIVEN_UP, ENDED])
 
 
 def test_a_node_with_the_same_name_is_asked_and_only_its_answer_counts(queue):
     queue.submit()
     key = queue.start()
-    miss(queue, SILENT.but(successor_id="new"))
-    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], FollowEarlier(keys=[key], node_id="a"))
+    miss(queue, SILENT.replace(successor_id="new"))
+    assert (queue.states(), queue.links.sent[-1]) == (["unknown"], FollowPreviousNode(keys=[key], node_id="a"))
     queue.hear(key, "new", started=CopyStarted(at=queue.now), ended=CopyEnded(code=0, wall_ms=5))
     assert (queue.states(), queue.links.sent[-1]) == (["done"], ForgetCopy(key=key))
 
@@ -116,8 +116,8 @@ def test_a_link_that_breaks_just_after_the_last_result_is_opened_again_to_remove
 def test_the_files_that_a_machine_has_left_under_its_earlier_id_are_asked_for(queue):
     queue.submit()
     queue.prepare()
-    miss(queue, SILENT.but(successor_id="new"))
-    assert (queue.states(), queue.links.sent[-1]) == (["waiting"], FollowEarlier(keys=[], node_id="a"))
+    miss(queue, SILENT.replace(successor_id="new"))
+    assert (queue.states(), queue.links.sent[-1]) == (["waiting"], FollowPreviousNode(keys=[], node_id="a"))
 
 
 @pytest.mark.parametrize("key", ["unknown.0", "no-rank"])
@@ -141,35 +141,45 @@ def test_no_doubt_ends_a_copy_that_was_ordered_to_start_and_no_event_changes_an_
     news += [{"started": started, "ended": CopyEnded(code=code, wall_ms=1)} for code in (0, 0, 3)]
     for _ in range(100):
         nodes = {"node_ids": "ab", "nodes": "ab", "stages": [UNSENT] * 2, "logs": [b""] * 2}
-        attempt = TaskAttempt(claim_id="c", job=1, task=0, **nodes).sent(0).sent(1).ordered()
+        attempt = (
+            TaskAttempt(claim_id="c", job=1, task=0, **nodes)
+            .with_prepare_sent(0)
+            .with_prepare_sent(1)
+            .with_start_sent()
+        )
         for _ in range(8):
             rank, before = chance.randrange(2), attempt
-            assert attempt.dropped(rank) == attempt == TaskAttempt.of(attempt.to_map())
-            heard = attempt.after(rank, CopyNews(key="", **chance.choice(news)))
-            attempt = chance.choice([heard, heard, attempt.given_up(rank, "gone")])
-            assert not before.is_over or (attempt.state, attempt.exit_code) == (before.state, before.exit_code)
+            assert attempt.with_copy_dropped(rank) == attempt == TaskAttempt.from_map(attempt.to_map())
+            heard = attempt.with_copy_status(rank, CopyStatus(key="", **chance.choice(news)))
+            attempt = chance.choice([heard, heard, attempt.with_copy_given_up(rank, "gone")])
+            assert not before.is_over or (attempt.task_state, attempt.exit_code) == (
+                before.task_state,
+                before.exit_code,
+            )
 
 
 def test_an_attempt_that_was_stored_while_it_got_ready_may_have_started(queue):
     queue.submit()
     queue.prepare()
-    assert queue.store.attempts()[0].stages == [ORDERED]
+    assert queue.store.load_attempts()[0].stages == [ORDERED]
 
 
 def test_processes_that_any_copy_left_behind_are_in_the_reason():
     attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="ab", nodes="ab", stages=[ORDERED] * 2, logs=[b""] * 2)
     for rank in (0, 1):
         end = CopyEnded(code=0, wall_ms=1, left_processes=rank == 0)
-        attempt = attempt.after(rank, CopyNews(key=attempt.key(rank), started=CopyStarted(at=1), ended=end))
-    assert (attempt.state, attempt.reason(JobTerms())) == ("done", LEFT_BEHIND)
+        attempt = attempt.with_copy_status(
+            rank, CopyStatus(key=attempt.copy_key(rank), started=CopyStarted(at=1), ended=end)
+        )
+    assert (attempt.task_state, attempt.explain_state(JobTerms())) == ("done", LEFTOVER_PROCESSES_WARNING)
 
 
 def test_a_failed_job_is_told_of_both_overruns_and_a_done_job_only_of_the_gpu():
     def reason(code):
         attempt = TaskAttempt(claim_id="c", job=1, task=0, node_ids="a", nodes="a", stages=[ORDERED], logs=[b""])
         end = CopyEnded(code=code, wall_ms=1, peak_gpu_mb=20, memory_warning="raise --memory")
-        news = CopyNews(key=attempt.key(0), started=CopyStarted(at=1), ended=end)
-        return attempt.but(gpu_memory_mb=4).after(0, news).reason(JobTerms())
+        news = CopyStatus(key=attempt.copy_key(0), started=CopyStarted(at=1), ended=end)
+        return attempt.replace(gpu_memory_mb=4).with_copy_status(0, news).explain_state(JobTerms())
 
     assert reason(0) == "the job took 20MiB of a GPU, but had claimed 4MiB; raise --gpu-memory"
     assert reason(1) == f"exit code 1; raise --memory; {reason(0)}"

@@ -8,10 +8,10 @@ import pytest
 from shoal.agent.errors import Refused
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.keeper import executables
-from shoal.agent.jobs.model.keeper_messages import failed
+from shoal.agent.jobs.model.keeper_messages import end_with_error
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs ELF programs")
-FOREIGN = failed(Refused("train is not built for board")).but(is_foreign=True)
+FOREIGN = end_with_error(Refused("train is not built for board")).replace(is_foreign=True)
 
 
 @on_linux
@@ -38,21 +38,21 @@ def test_a_program_or_its_interpreter_is_foreign(spec, grant, tmp_path, command,
     for name, content in {"vax": native[:18] + bytes([75, 0]) + native[20:], "script": line.encode()}.items():
         (tmp_path / name).write_bytes(content)
         (tmp_path / name).chmod(0o755)
-    job = spec.but(arguments=command.encode().split(), directory=bytes(tmp_path))
-    launch = job.launch(grant("a")["claims"], 0, "")
-    why = executables.why_foreign(launch, {b"PATH": bytes(tmp_path)})
+    job = spec.replace(arguments=command.encode().split(), directory=bytes(tmp_path))
+    launch = job.build_launch(grant("a")["claims"], 0, "")
+    why = executables.architecture_mismatch(launch, {b"PATH": bytes(tmp_path)})
     assert why.partition(" (")[0] == (f"{tmp_path}/vax is not built for a" if is_foreign else "")
     if is_foreign:
         variables = {b"PATH": bytes(tmp_path) + b":later"}
-        assert not executables.has_other_on_path(launch, variables)
+        assert not executables.has_runnable_alternative_on_path(launch, variables)
         (tmp_path / "later").mkdir()
         (tmp_path / "later/vax").symlink_to("/bin/sh")
-        assert executables.has_other_on_path(launch, variables) == (command == "vax")
+        assert executables.has_runnable_alternative_on_path(launch, variables) == (command == "vax")
 
 
 @on_linux
 def test_a_program_that_the_kernel_accepts_is_not_run_by_the_check(capfd):
-    assert not executables._is_refused(shutil.which("uname").encode())
+    assert not executables._kernel_refuses_format(shutil.which("uname").encode())
     assert capfd.readouterr().out == ""
 
 
@@ -68,10 +68,10 @@ def test_only_the_job_with_the_foreign_program_avoids_the_node(queue):
     refuse_on(queue, "board")
     queue.wait(3600)
     assert queue.avoided() == {"1": ["board"], "2": []}
-    assert queue.tasks("state", "attempt", "reason")[0] == ("waiting", 0, f"waiting; {FOREIGN.text}")
+    assert queue.tasks("state", "attempt", "reason")[0] == ("waiting", 0, f"waiting; {FOREIGN.error_message}")
 
 
-@pytest.mark.parametrize("other", [FOREIGN, failed(Refused("no directory"))])
+@pytest.mark.parametrize("other", [FOREIGN, end_with_error(Refused("no directory"))])
 def test_a_program_that_no_node_can_run_starts_for_its_exit_code(queue, other):
     queue.submit()
     refuse_on(queue, "board")

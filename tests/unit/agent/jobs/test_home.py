@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 from shoal.agent.errors import StateInUse
 from shoal.agent.jobs.queue import database, files
-from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.batch import BatchJob
 from shoal.agent.jobs.queue.client_messages import ListTasks
-from shoal.agent.jobs.queue.database import StoreChanged, StoreUnwritable
-from shoal.agent.jobs.queue.multi_node.job_ids import JobNumbers
-from shoal.agent.jobs.queue.multi_node.store_snapshot import StoredJobs
+from shoal.agent.jobs.queue.database import StoreChangedExternally, StoreUnwritable
+from shoal.agent.jobs.queue.multi_node.job_ids import JobIdAllocator
+from shoal.agent.jobs.queue.multi_node.store_snapshot import StoreSnapshot
 from shoal.agent.jobs.queue.process import listener
-from shoal.agent.jobs.queue.process.lock import QueueLock, is_gone
+from shoal.agent.jobs.queue.process.lock import QueueLock, is_store_gone
 from shoal.agent.jobs.queue.store import JobStore
 
 DAY = 86400
@@ -55,7 +55,7 @@ def test_a_read_waits_until_the_home_is_back(queue):
         if len(problems) < 3:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
-    queue.store._database.regain = regain
+    queue.store._database.regain_lock = regain
     queue.store._database.execute("PRAGMA shrink_memory")
     make_stale(queue.directory)
     assert queue.states() == ["waiting"] * 3
@@ -81,10 +81,10 @@ def test_a_queue_does_not_go_on_with_a_store_that_another_has_written(queue, spe
     def other_queue(_problem):
         queue.store.close()
         with contextlib.closing(JobStore(queue.directory)) as other:
-            other.add(Batch(spec=spec), [0], "other", 0)
+            other.add_job(BatchJob(spec=spec), [0], "other", 0)
 
-    queue.store._database.regain = other_queue
-    with pytest.raises(StoreChanged):
+    queue.store._database.regain_lock = other_queue
+    with pytest.raises(StoreChangedExternally):
         queue.store._database.reopen()
 
 
@@ -92,11 +92,11 @@ def test_a_queue_does_not_go_on_with_a_store_that_another_has_written(queue, spe
 def test_a_store_that_cannot_be_read_is_not_set_aside(queue, monkeypatch, failures):
     """SQLite reports EIO as a corrupt file."""
     queue.submit()
-    sound, left = database._open_if_sound, [None] * failures
+    sound, left = database._try_open_once, [None] * failures
     with monkeypatch.context() as patch, contextlib.suppress(StoreUnwritable):
         patch.setattr(
             database,
-            "_open_if_sound",
+            "_try_open_once",
             lambda path, **how: left.pop() if left and path.startswith(queue.directory) else sound(path, **how),
         )
         queue.restart()
@@ -107,21 +107,21 @@ def test_a_store_that_cannot_be_read_is_not_set_aside(queue, monkeypatch, failur
 def test_a_lock_counts_only_at_its_path_and_a_home_that_is_away_is_not_a_moved_store(tmp_path):
     directory = tmp_path / "home/jobs/node"
     directory.mkdir(parents=True)
-    (directory / files.STORE).touch()
-    JobNumbers(str(directory)).take(0)
+    (directory / files.STORE_FILE).touch()
+    JobIdAllocator(str(directory)).allocate(0)
     with contextlib.closing(QueueLock(str(directory))) as lock, contextlib.closing(QueueLock(str(directory))) as other:
-        lock.take()
+        lock.acquire()
         with pytest.raises(StateInUse):
-            other.take()
+            other.acquire()
         (tmp_path / "home").rename(tmp_path / "unmounted")
         assert not lock.is_intact
         with pytest.raises(FileNotFoundError):
-            is_gone(str(directory), lock.descriptor)
+            is_store_gone(str(directory), lock.descriptor)
         (tmp_path / "unmounted").rename(tmp_path / "home")
-        lock.take()
-        assert (lock.is_intact, is_gone(str(directory), lock.descriptor)) == (True, False)
+        lock.acquire()
+        assert (lock.is_intact, is_store_gone(str(directory), lock.descriptor)) == (True, False)
         directory.rename(directory.with_name("taken"))
-        assert (lock.is_intact, is_gone(str(directory), lock.descriptor)) == (False, True)
+        assert (lock.is_intact, is_store_gone(str(directory), lock.descriptor)) == (False, True)
 
 
 @pytest.mark.parametrize("has_links", [True, False])
@@ -129,32 +129,38 @@ def test_a_home_that_holds_no_socket_leads_to_one_elsewhere(tmp_path, monkeypatc
     def refuse(*_args):
         raise OSError(errno.EPERM, "Operation not permitted")
 
-    bound, reached = listener._bound, threading.Semaphore(0)
-    monkeypatch.setattr(listener, "_bound", lambda path: bound(path) if "/shoal-queue-" in path else refuse())
+    bound, reached = listener._listening_socket, threading.Semaphore(0)
+    monkeypatch.setattr(
+        listener, "_listening_socket", lambda path: bound(path) if "/shoal-queue-" in path else refuse()
+    )
     if not has_links:
         monkeypatch.setattr(os, "symlink", refuse)
     with contextlib.closing(
         listener.QueueListener(str(tmp_path), lambda each: (each.close(), reached.release()))
     ) as own:
         own.listen()
-        assert (files.is_listening(str(tmp_path)), reached.acquire(timeout=30), own.is_intact) == (True, True, True)
+        assert (files.is_queue_listening(str(tmp_path)), reached.acquire(timeout=30), own.is_intact) == (
+            True,
+            True,
+            True,
+        )
         if has_links:  # as a client of release 0.3
             with socket.socket(socket.AF_UNIX) as client, contextlib.chdir(tmp_path):
-                client.connect(files.SOCKET)
+                client.connect(files.SOCKET_FILE)
         with files.socket_address(str(tmp_path)) as address:
             Path(address).unlink()  # by a cleaner of /tmp
         assert not own.is_intact
         own.listen()
-        assert files.is_listening(str(tmp_path))
+        assert files.is_queue_listening(str(tmp_path))
         with monkeypatch.context() as patch:
             patch.setattr(os, "getuid", lambda: -1)
-            assert not files.is_listening(str(tmp_path))
+            assert not files.is_queue_listening(str(tmp_path))
 
 
 def test_queues_that_share_a_home_never_take_the_same_id(tmp_path):
     def hundred(node):
-        numbers = JobNumbers(str(tmp_path / node))
-        return [numbers.take(0) for _ in range(100)]
+        numbers = JobIdAllocator(str(tmp_path / node))
+        return [numbers.allocate(0) for _ in range(100)]
 
     with ThreadPoolExecutor() as pool:
         assert sorted(number for each in pool.map(hundred, "abcd") for number in each) == list(range(1, 401))
@@ -162,18 +168,18 @@ def test_queues_that_share_a_home_never_take_the_same_id(tmp_path):
 
 def test_a_new_id_is_above_those_of_a_running_queue_of_an_earlier_release(tmp_path, spec):
     (tmp_path / "old").mkdir()
-    numbers = JobNumbers(str(tmp_path / "new"))
+    numbers = JobIdAllocator(str(tmp_path / "new"))
     with contextlib.closing(JobStore(str(tmp_path / "old"))) as old:
         for expected in (4, 7):
             for token in range(3):
-                old.add(Batch(spec=spec), [0], f"{expected} {token}", 0)
-            assert numbers.take(0) == expected
-    assert numbers.take(0, unlike=8) == 9
+                old.add_job(BatchJob(spec=spec), [0], f"{expected} {token}", 0)
+            assert numbers.allocate(0) == expected
+    assert numbers.allocate(0, excluded=8) == 9
 
 
 def test_the_files_of_old_ids_go_but_their_numbers_never_return(tmp_path):
     for number in range(1, 6):
-        assert JobNumbers(str(tmp_path / "a")).take(0) == number
+        assert JobIdAllocator(str(tmp_path / "a")).allocate(0) == number
         os.utime(tmp_path / "ids" / str(number), (0, 2 * DAY * number))
     assert sorted(path.name for path in (tmp_path / "ids").iterdir()) == ["4", "5"]
 
@@ -186,7 +192,7 @@ def test_the_store_of_another_node_is_read_without_a_change(queue, is_running):
     if not is_running:
         queue.store.close()
     before = {path: path.read_bytes() for path in Path(queue.directory).iterdir()}
-    tasks = StoredJobs(queue.directory).answer(ListTasks(), "alpha is down")["tasks"]
+    tasks = StoreSnapshot(queue.directory).try_answer(ListTasks(), "alpha is down")["tasks"]
     expected = [("done", None), ("unknown", "alpha is down"), ("waiting", "alpha is down")]
     assert [(task["state"], task["reason"]) for task in tasks] == expected
     assert {path: path.read_bytes() for path in Path(queue.directory).iterdir()} == before
@@ -196,10 +202,10 @@ def test_the_store_of_another_node_is_read_without_a_change(queue, is_running):
 def test_a_damaged_store_of_another_node_stops_no_submit_and_is_left_alone(tmp_path, kept_bytes):
     (old := tmp_path / "old").mkdir()
     JobStore(str(old)).close()
-    whole = (old / files.STORE).read_bytes()
+    whole = (old / files.STORE_FILE).read_bytes()
     damaged = whole[:kept_bytes].ljust(len(whole), b"\xff") if kept_bytes else b""
-    (old / files.STORE).write_bytes(damaged)
-    assert JobNumbers(str(tmp_path / "new")).take(0) == 1
+    (old / files.STORE_FILE).write_bytes(damaged)
+    assert JobIdAllocator(str(tmp_path / "new")).allocate(0) == 1
     with pytest.raises(StoreUnwritable, match="cannot be read"):
-        StoredJobs(str(old))
-    assert {path.name: path.read_bytes() for path in old.iterdir()} == {files.STORE: damaged}
+        StoreSnapshot(str(old))
+    assert {path.name: path.read_bytes() for path in old.iterdir()} == {files.STORE_FILE: damaged}

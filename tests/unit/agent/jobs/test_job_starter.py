@@ -6,13 +6,13 @@ import pytest
 from shoal.agent.client.claim import NotReserved
 from shoal.agent.errors import NoMatch, Refused, Unreachable
 from shoal.agent.jobs.attached import job_starter
-from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, EndCopy, StartCopy, failed
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, EndCopy, StartCopy, end_with_error
 
-NO_LOGIN, NO_DIRECTORY = failed(Unreachable("no login"), skip=True), failed(Refused("no directory"))
-FOREIGN = failed(Refused("not built for it")).but(is_foreign=True)
+NO_LOGIN, NO_DIRECTORY = end_with_error(Unreachable("no login"), skip=True), end_with_error(Refused("no directory"))
+FOREIGN = end_with_error(Refused("not built for it")).replace(is_foreign=True)
 
 
-class Cluster(job_starter.JobObserver):
+class Cluster(job_starter.StartObserver):
     """Grants the first nodes that are not avoided. `faults`: the ends of a node's next copies, before any is ready."""
 
     def __init__(self, grant, **faults):
@@ -25,10 +25,10 @@ class Cluster(job_starter.JobObserver):
     def sleep(self, seconds):
         self.now += seconds
 
-    def skipped(self, reason):
+    def on_node_skipped(self, reason):
         self.told.append(reason)
 
-    def wait_in_line(self, args, on_wait):
+    def wait_for_claims(self, args, on_wait):
         self.requests.append(args)
         free = [node for node in self._faults if node not in args.get("options", {}).get("avoid", ())]
         if len(free) < args.get("copies", 1):
@@ -59,8 +59,8 @@ def run(spec, grant, monkeypatch):
     def run(wait, copies=None, **faults):
         cluster = Cluster(grant, **faults)
         monkeypatch.setattr(job_starter, "time", cluster)
-        job = spec.but(request={"copies": copies}) if copies else spec
-        assert job_starter.JobTries(cluster, job, wait, cluster).run(cluster.make_copy).code == 0
+        job = spec.replace(request={"copies": copies}) if copies else spec
+        assert job_starter.JobStarter(cluster, job, wait, cluster).reserve_and_run(cluster.make_copy).exit_code == 0
         return cluster
 
     return run
@@ -69,7 +69,7 @@ def run(spec, grant, monkeypatch):
 @pytest.mark.parametrize("fault", [NO_LOGIN, NO_DIRECTORY, FOREIGN])
 def test_the_next_node_gets_the_job(run, fault):
     cluster = run(0, a=[fault], b=[])
-    assert (cluster.started, cluster.told) == (["b"], [fault.text])
+    assert (cluster.started, cluster.told) == (["b"], [fault.error_message])
 
 
 def test_a_waiter_tries_its_only_node_again_with_longer_pauses_and_keeps_its_age(run):

@@ -8,7 +8,7 @@ import pytest
 from shoal.agent.cli.command import command_of
 from shoal.agent.cli.commands.jobs.options import split_command
 from shoal.agent.errors import BadConfiguration
-from shoal.agent.jobs.model.spec import JobSpec, merged, portable
+from shoal.agent.jobs.model.spec import JobSpec, merge_variables, without_login_variables
 from shoal.agent.jobs.system import ssh
 
 
@@ -42,7 +42,7 @@ def test_the_command_is_split_from_the_options(line, own, command):
     ],
 )
 def test_only_a_plain_name_or_address_becomes_the_host(name, address, expected):
-    assert ssh.hosts({"name": name, "addr": address}) == expected
+    assert ssh.candidate_hosts({"name": name, "addr": address}) == expected
 
 
 def test_a_claim_sets_only_the_variables_of_devices():
@@ -50,13 +50,17 @@ def test_a_claim_sets_only_the_variables_of_devices():
     claim["env"] = {"CUDA_VISIBLE_DEVICES": "", "LD_PRELOAD": "/x", "OMP_NUM_THREADS": "8"}
     spec = JobSpec(arguments=[b"x"], directory=b"/", variables={b"OMP_NUM_THREADS": b"1"}, request={})
     expected = {b"CUDA_VISIBLE_DEVICES": b"", b"SHOAL_GPU_UUIDS": b"", b"SHOAL_NODE": b"n", b"SHOAL_CLAIM": b"c"}
-    assert spec.launch([claim], 0, "secret").assigned == expected | {b"APPTAINERENV_CUDA_VISIBLE_DEVICES": b""}
+    assert spec.build_launch([claim], 0, "secret").assigned == expected | {b"APPTAINERENV_CUDA_VISIBLE_DEVICES": b""}
 
 
 def test_the_callers_variables_go_along_but_not_those_of_the_login():
     caller = {b"PATH": b"/venv:/bin", b"HOME": b"/a", b"SSH_AUTH_SOCK": b"/s", b"LR": b"3"}
     login = {b"PATH": b"/bin:/opt", b"HOME": b"/b"}
-    assert merged(login, portable(caller)) == {b"PATH": b"/venv:/bin:/opt", b"HOME": b"/b", b"LR": b"3"}
+    assert merge_variables(login, without_login_variables(caller)) == {
+        b"PATH": b"/venv:/bin:/opt",
+        b"HOME": b"/b",
+        b"LR": b"3",
+    }
 
 
 def program(path):
@@ -68,8 +72,8 @@ def program(path):
 
 def launched(python, path="/usr/bin:/bin"):
     done = subprocess.run(
-        ["/bin/sh", "-c", ssh.command("--relay")],
-        input=ssh.launch_lines(python),
+        ["/bin/sh", "-c", ssh.remote_shell_command("--relay")],
+        input=ssh.interpreter_stdin_lines(python),
         env={"PATH": path},
         capture_output=True,
         check=False,
@@ -99,8 +103,8 @@ def test_shoal_ssh_is_a_path_or_a_command_line(tmp_path, monkeypatch):
     path = program(tmp_path / "my ssh")
     for given, words in ((path, [path]), ("sh -c 'a b'", ["sh", "-c", "a b"])):
         monkeypatch.setenv("SHOAL_SSH", given)
-        assert ssh.program(os.environb) == words
+        assert ssh.client_command(os.environb) == words
     for given in ("no-such-program", "sh '", " "):
         monkeypatch.setenv("SHOAL_SSH", given)
         with pytest.raises(BadConfiguration):
-            ssh.program(os.environb)
+            ssh.client_command(os.environb)

@@ -5,17 +5,19 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.commands.jobs.listing import _of_queues
 from shoal.agent.jobs.queue import request_handler
-from shoal.agent.jobs.queue.multi_node.store_snapshot import StoredJobs
+from shoal.agent.jobs.queue.multi_node.store_snapshot import StoreSnapshot
 
 
 @pytest.mark.parametrize(("has_pages", "sizes"), [(True, [3, 3, 1]), (True, [3, 0]), (False, [7])])
 def test_all_jobs_come_in_pages_or_from_an_older_queue_at_once(queue, monkeypatch, has_pages, sizes):
-    def ask(request):
-        pages.append(StoredJobs(queue.directory).answer(request if has_pages else request.but(after=None), ""))
+    def call(request):
+        pages.append(
+            StoreSnapshot(queue.directory).try_answer(request if has_pages else request.replace(after=None), "")
+        )
         return pages[-1]
 
     monkeypatch.setattr(request_handler, "_PAGE_TASKS", 3)
     pages, jobs = [], [str(queue.submit()) for _ in range(sum(sizes))]
-    queues = SimpleNamespace(own=SimpleNamespace(ask=ask, exists=True), suffix_of=lambda *_: "")
+    queues = SimpleNamespace(local_queue=SimpleNamespace(call=call, exists=True), job_id_suffix=lambda *_: "")
     rows = _of_queues(queues, "", SimpleNamespace(output="name", all=True, everywhere=False))
     assert ([row["id"] for row in rows], [len(page["jobs"]) for page in pages]) == (jobs, sizes)

@@ -20,12 +20,12 @@ def test_a_file_server_that_is_away_is_no_missing_directory(spec, grant, monkeyp
     def fail(*_path, **_how):
         raise OSError(number, os.strerror(number))
 
-    launch = spec.launch(grant("a")["claims"], 0, "")
+    launch = spec.build_launch(grant("a")["claims"], 0, "")
     with monkeypatch.context() as patch:
         patch.setattr(os, "chdir", lambda _path: None)
         patch.setattr(os, call, fail)
         with pytest.raises((TryAgain, Refused)) as raised:
-            run_environment.enter(launch, JobTerms(venv=b"/venv", needs_venv=True))
+            run_environment.enter_job_environment(launch, JobTerms(venv=b"/venv", needs_venv=True))
     assert raised.type is expected
 
 
@@ -40,8 +40,8 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
         return b""
 
     for module in (logout, systemd_tools):
-        monkeypatch.setattr(module, "output_of", systemd)
-    assert " ".join((*systemd_tools.own_scope(), "true")) == made[0]
+        monkeypatch.setattr(module, "command_output", systemd)
+    assert " ".join((*systemd_tools.new_scope_prefix(), "true")) == made[0]
     assert logout._move_to_new_scope([1])
     assert ["OOMPolicy" in line for line in made] == [has_policy] * 2
 
@@ -49,7 +49,7 @@ def test_a_scope_outlasts_a_kill_for_want_of_memory_where_systemd_has_that_polic
 @pytest.mark.skipif(sys.platform != "linux", reason="only there")
 @pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", b"lo"), ("192.0.2.9", b""), ("2001:db8::9", b"")])
 def test_the_interface_of_an_address_is_found(host, expected):
-    assert run_environment._interface_of(host) == expected
+    assert run_environment._interface_with_address(host) == expected
 
 
 def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(monkeypatch):
@@ -59,21 +59,21 @@ def test_a_move_out_of_the_session_is_repeated_until_all_processes_have_arrived(
         moves.append(pids)
         cgroups[pids[0]] = b"0::/user@1000.service/app.slice/shoal-0123456789abcdef.scope"
 
-    monkeypatch.setattr(logout, "lingers", lambda: True)
+    monkeypatch.setattr(logout, "is_linger_enabled", lambda: True)
     monkeypatch.setattr(logout, "_move_to_new_scope", move_only_the_first)
-    monkeypatch.setattr(logout.processes, "descendants", lambda: {1: SimpleNamespace(is_zombie=False)})
-    monkeypatch.setattr(logout.processes, "proc_file", lambda pid, _name: cgroups[pid])
-    escape = logout.LateEscape(logout._ADVICE)
-    assert [escape.attempt() for _ in range(4)] == [False, False, True, False]
+    monkeypatch.setattr(logout.processes, "own_descendants", lambda: {1: SimpleNamespace(is_zombie=False)})
+    monkeypatch.setattr(logout.processes, "read_proc_file", lambda pid, _name: cgroups[pid])
+    escape = logout.SessionScopeEscape(logout._ADVICE)
+    assert [escape.try_leave_session() for _ in range(4)] == [False, False, True, False]
     assert moves == [[os.getpid(), 1], [1]]
 
 
 @pytest.mark.parametrize(("unit", "has_own_scope"), [("tmux-spawn-0d1f.scope", True), ("shoal-queue.service", False)])
 def test_a_queue_leaves_its_terminal_so_that_an_oom_kill_spares_the_other_jobs(monkeypatch, unit, has_own_scope):
-    monkeypatch.setattr(logout.processes, "proc_file", lambda *_: f"0::/user@1000.service/{unit}".encode())
-    monkeypatch.setattr(logout, "lingers", lambda: False)
-    monkeypatch.setattr(systemd_tools, "output_of", lambda *_: b"")
-    prefix, warning = logout.way_to_outlive()
+    monkeypatch.setattr(logout.processes, "read_proc_file", lambda *_: f"0::/user@1000.service/{unit}".encode())
+    monkeypatch.setattr(logout, "is_linger_enabled", lambda: False)
+    monkeypatch.setattr(systemd_tools, "command_output", lambda *_: b"")
+    prefix, warning = logout.logout_survival_prefix()
     assert ("--property=OOMPolicy=continue" in prefix) == has_own_scope
     assert "enable-linger" in warning
 
@@ -86,5 +86,6 @@ def test_the_default_limits_of_a_mac_do_not_follow_a_job(monkeypatch, platform, 
     monkeypatch.setattr(run_environment, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr(run_environment.resource, "getrlimit", lambda _: (soft, soft))
     assert (
-        run_environment.callers_terms(b"true", b"/", {}).limits.keys() & {"RLIMIT_NOFILE", "RLIMIT_NPROC"} == passed_on
+        run_environment.capture_caller_terms(b"true", b"/", {}).limits.keys() & {"RLIMIT_NOFILE", "RLIMIT_NPROC"}
+        == passed_on
     )

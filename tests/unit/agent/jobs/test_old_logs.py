@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 from shoal.agent.jobs.detached import old_logs
-from shoal.agent.jobs.detached.copy_file import CopyFile
+from shoal.agent.jobs.detached.copy_file import CopyStatusFile
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy, RemoveOldLogs
 from shoal.agent.jobs.queue.batch import JobId
-from shoal.agent.jobs.queue.multi_node.store_snapshot import StoredJobs, clean_home
+from shoal.agent.jobs.queue.multi_node.store_snapshot import StoreSnapshot, remove_old_logs_in_home
 
 DAY = 86400
 ALL_OVER = RemoveOldLogs(first_kept_job=100, kept_tasks=[])
@@ -37,19 +37,21 @@ def test_each_task_counts_from_its_end_and_not_from_its_last_output(queue, folde
     early, late, _, retried = (queue.start() for _ in range(4))
     queue.end(early, 0)
     queue.end(retried, 1)
-    queue.store.retry(JobId(job=1, task=3))
+    queue.store.retry_tasks(JobId(job=1, task=3))
     attempt = queue.dispatcher.attempts[late.partition(".")[0]]
-    queue.store.cancel(JobId(job=1, task=1), [], [attempt], queue.now + 45 * DAY)
+    queue.store.cancel_tasks(JobId(job=1, task=1), [], [attempt], queue.now + 45 * DAY)
     running, waiting, not_yet_submitted = "1_2.log", "1_3.log", "2.log"
     kept, of_late = {running, waiting, not_yet_submitted}, {"1_1.0.log", "1_1.1.log"}
     for days, expected in ((29, {"1_0.log", *of_late}), (31, of_late), (74, of_late), (76, set())):
-        assert left(folder, queue.store.old_logs(queue.now + days * DAY), *kept, *expected) == kept | expected
+        assert (
+            left(folder, queue.store.log_cleanup_request(queue.now + days * DAY), *kept, *expected) == kept | expected
+        )
 
 
 def test_a_job_from_a_wrong_clock_keeps_only_its_own_log(queue, folder):
     for queue.now in (900 * DAY, DAY):
-        queue.store.give_up(JobId(job=queue.submit()), "cancelled", "", queue.now)
-    assert left(folder, queue.store.old_logs(40 * DAY), "1.log", "2.log") == {"1.log"}
+        queue.store.end_waiting_tasks(JobId(job=queue.submit()), "cancelled", "", queue.now)
+    assert left(folder, queue.store.log_cleanup_request(40 * DAY), "1.log", "2.log") == {"1.log"}
 
 
 def test_other_files_stay(folder):
@@ -60,20 +62,20 @@ def test_other_files_stay(folder):
 
 
 def test_a_task_that_was_given_up_keeps_its_log_while_it_runs(folder):
-    with contextlib.closing(CopyFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))):
+    with contextlib.closing(CopyStatusFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))):
         assert "1.log" in left(folder, ALL_OVER, "1.log", "a.0.copy")
     assert left(folder, ALL_OVER) == {"a.0.copy"}
 
 
 def test_a_retry_that_begins_after_the_order_keeps_its_log(folder):
-    left(folder, ALL_OVER.but(kept_tasks=["1"]), "1.log")
-    with contextlib.closing(CopyFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))) as file:
-        os.close(file._open_log(file.news.log))
+    left(folder, ALL_OVER.replace(kept_tasks=["1"]), "1.log")
+    with contextlib.closing(CopyStatusFile(str(folder), PrepareCopy(key="a.0", log=b"1.log", is_local=False))) as file:
+        os.close(file._open_log(file.status.log))
         assert "1.log" in left(folder, ALL_OVER)
 
 
 def test_nothing_goes_while_a_copy_file_cannot_be_read(folder, monkeypatch):
-    monkeypatch.setattr(old_logs, "read_copy", lambda *_: os.read(-1, 1))
+    monkeypatch.setattr(old_logs, "read_copy_status", lambda *_: os.read(-1, 1))
     assert "1.log" in left(folder, ALL_OVER, "1.log", "a.0.copy")
 
 
@@ -81,14 +83,14 @@ def test_nothing_goes_while_a_copy_file_cannot_be_read(folder, monkeypatch):
 def test_a_departed_node_of_an_earlier_release_loses_only_the_logs_of_old_tasks(released, tmp_path, monkeypatch):
     def files_after(days):
         monkeypatch.setattr(time, "time", lambda: last_end + days * DAY)
-        clean_home(str(node.with_name("here")), "own", ALL_OVER)
+        remove_old_logs_in_home(str(node.with_name("here")), "own", ALL_OVER)
         return {path: path.read_bytes() for path in node.rglob("*") if path.is_file()}
 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     node = shutil.copytree(released, tmp_path / "shoal/jobs/departed")
-    store = StoredJobs(str(node)).store
+    store = StoreSnapshot(str(node)).store
     shutil.copytree(node / store.queue_id, node / "of_another_home")
-    last_end, unfinished = store.last_end(), set(map(str, store.unfinished()))
+    last_end, unfinished = store.last_end_time(), set(map(str, store.unfinished_job_ids()))
     before = {path: path.read_bytes() for path in node.rglob("*") if path.is_file()}
     for path in before:
         os.utime(path, (0, 0))

@@ -10,14 +10,14 @@ from shoal.agent.errors import NoMatch, TryAgain, Unreachable, UsageError
 from shoal.agent.jobs.detached import state_dirs
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.queue import extending, server
-from shoal.agent.jobs.queue.batch import Batch, JobId
-from shoal.agent.jobs.queue.client import JobQueues
-from shoal.agent.jobs.queue.client_messages import LimitJob
+from shoal.agent.jobs.queue.batch import BatchJob, JobId
+from shoal.agent.jobs.queue.client import QueueFinder
+from shoal.agent.jobs.queue.client_messages import SetTimeLimit
 from shoal.agent.jobs.queue.dispatch import Dispatcher
 from shoal.agent.jobs.queue.multi_node import connections
-from shoal.agent.jobs.queue.multi_node.home_queue import HomeQueue
-from shoal.agent.jobs.queue.multi_node.home_stores import home_store
-from shoal.agent.jobs.queue.remote_process import FarEnd
+from shoal.agent.jobs.queue.multi_node.home_queue import SharedHomeQueue
+from shoal.agent.jobs.queue.multi_node.home_stores import read_store_location
+from shoal.agent.jobs.queue.remote_process import RemoteProcess
 
 
 def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach(queue, monkeypatch):
@@ -25,10 +25,12 @@ def test_an_administrators_own_job_comes_first_also_if_its_queue_is_out_of_reach
         raise Unreachable("ssh ended with 255")
 
     queue.submit()
-    monkeypatch.setattr(HomeQueue, "_reach", refuse)
+    monkeypatch.setattr(SharedHomeQueue, "_connect_to_process", refuse)
     monkeypatch.setattr(control, "is_only_of_others", lambda *_: True)
     monkeypatch.setattr(control, "cancel_shown", lambda _agent, target, _user: f"another user's {target}")
-    queues = SimpleNamespace(of=lambda _: HomeQueue("", "here", home_store(queue.directory), "alpha"))
+    queues = SimpleNamespace(
+        queue_of_job=lambda _: SharedHomeQueue("", "here", read_store_location(queue.directory), "alpha")
+    )
     with pytest.raises(Unreachable):
         control._cancel_one(None, queues, "1@alpha", None)
     assert control._cancel_one(None, queues, "2@alpha", None) == "another user's 2@alpha"
@@ -40,14 +42,18 @@ def test_extend_does_not_take_a_task_on_a_node_that_the_agent_has_missed_for_end
 
     def ask(request):
         asked.append(request)
-        if isinstance(request, LimitJob):
-            return {"spec": spec.but(terms=spec.terms.but(time_s=60)).to_map(), "waiting": 0, "claims": {"1": "c"}}
+        if isinstance(request, SetTimeLimit):
+            return {
+                "spec": spec.replace(terms=spec.terms.replace(time_s=60)).to_map(),
+                "waiting": 0,
+                "claims": {"1": "c"},
+            }
         return {"counts": {"unknown": 1}, "shown": {"id": "1", "reason": "alpha is not in the cluster"}}
 
     asked, agent = [], SimpleNamespace(version=lambda: "0.4.0", call=call)
     with pytest.raises(TryAgain, match="alpha is not in the cluster"):
-        extending.extend_job(agent, SimpleNamespace(ask=ask), JobId(job=1), 60)
-    assert [each.time_s for each in asked if isinstance(each, LimitJob)] == [None]
+        extending.extend_job(agent, SimpleNamespace(call=ask), JobId(job=1), 60)
+    assert [each.time_s for each in asked if isinstance(each, SetTimeLimit)] == [None]
 
 
 @pytest.mark.parametrize("here", ["new-id", "beta"])
@@ -56,20 +62,22 @@ def test_a_claim_leads_to_its_queue_after_that_has_outlived_the_id_of_its_node(q
     claim = {"claim_id": queue.line()["1"].args["claim_id"], "job": "1", "holder": "new-id", "holder_name": "alpha"}
     answers = {"claims": {"claims": [claim]}, "show": {"node": {"node_id": "new-id", "name": "alpha"}}}
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": here}, call=lambda name, _args: answers[name])
-    queues, earlier = JobQueues(agent), HomeQueue("s", here, home_store(queue.directory), "alpha")
-    queues.in_home, queues.own_claims = [earlier], [claim]
+    queues, earlier = QueueFinder(agent), SharedHomeQueue("s", here, read_store_location(queue.directory), "alpha")
+    queues.home_queues, queues.user_job_claims = [earlier], [claim]
     monkeypatch.setenv("SHOAL_JOB", "1")
     monkeypatch.setenv("SHOAL_CLAIM", claim["claim_id"])
-    assert queues.out_of_sight() == {}
-    assert queues.of(JobId(job=1)) is earlier
+    assert queues.claims_of_unshared_queues() == {}
+    assert queues.queue_of_job(JobId(job=1)) is earlier
 
 
 def test_the_name_of_a_node_means_its_present_queue_and_then_its_earlier_ones(tmp_path):
     shown = {"node": {"node_id": "new-id", "name": "alpha"}}
-    queues = JobQueues(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: shown))
+    queues = QueueFinder(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: shown))
     names = {"old-id": "alpha", "new-id": "alpha", "other-id": "beta"}
-    queues.in_home = [HomeQueue("s", "here", home_store(str(tmp_path / key)), name) for key, name in names.items()]
-    assert [queue.store.key for queue in queues.all_at("alpha")] == ["new-id", "old-id"]
+    queues.home_queues = [
+        SharedHomeQueue("s", "here", read_store_location(str(tmp_path / key)), name) for key, name in names.items()
+    ]
+    assert [queue.store.key for queue in queues.all_queues_at("alpha")] == ["new-id", "old-id"]
 
 
 def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(queue, monkeypatch):
@@ -77,45 +85,45 @@ def test_a_job_that_has_lost_its_claim_never_means_another_job_by_its_own_id(que
     agent = SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=lambda *_: {"claims": []})
     monkeypatch.setattr(state_dirs, "node_directory", lambda _: queue.directory)
     monkeypatch.setenv("SHOAL_JOB", "1")
-    queues = JobQueues(agent)
-    queues.in_home = []
+    queues = QueueFinder(agent)
+    queues.home_queues = []
     monkeypatch.setenv("SHOAL_CLAIM", "0123456789abcdef")
     with pytest.raises(UsageError, match="its claim has ended"):
-        queues.of(JobId(job=1))
+        queues.queue_of_job(JobId(job=1))
     monkeypatch.setenv("SHOAL_CLAIM", queue.line()["1"].args["claim_id"])
-    assert queues.of(JobId(job=1)) is queues.own
+    assert queues.queue_of_job(JobId(job=1)) is queues.local_queue
 
 
 def test_the_queue_of_a_node_that_falls_silent_is_given_up(monkeypatch):
     def log_in(self, *_how):
-        self.writing, self.messages = os.open(os.devnull, os.O_WRONLY), iter(answers.get, None)
+        self.write_fd, self.messages = os.open(os.devnull, os.O_WRONLY), iter(answers.get, None)
 
     answers = SimpleQueue()
-    monkeypatch.setattr(FarEnd, "open", log_in)
-    monkeypatch.setattr(FarEnd, "kill", lambda _: answers.put(None))
+    monkeypatch.setattr(RemoteProcess, "connect", log_in)
+    monkeypatch.setattr(RemoteProcess, "kill", lambda _: answers.put(None))
     monkeypatch.setattr(connections, "_FAR_SECONDS", 0.01)
     agent = SimpleNamespace(call=lambda *_: {"node": {"name": "alpha", "node_id": "a"}})
     with pytest.raises(Unreachable, match="lost the connection to alpha"):
-        connections.FarQueue(agent, "alpha").ask(LimitJob(target=JobId(job=1)))
+        connections.RemoteQueue(agent, "alpha").call(SetTimeLimit(target=JobId(job=1)))
 
 
 def test_a_job_is_shown_with_the_id_of_its_node_if_two_nodes_have_the_name(tmp_path):
     def call(_name, args):
         raise UsageError(f"2 nodes match {args['node']!r}")
 
-    queues = JobQueues(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=call))
-    queue = HomeQueue("s", "here", home_store(str(tmp_path / "0123456789abcdef")), "ubuntu")
-    assert queues.suffix_of(queue, 1) == "@01234567"
+    queues = QueueFinder(SimpleNamespace(socket_path="s", hello=lambda: {"node_id": "here"}, call=call))
+    queue = SharedHomeQueue("s", "here", read_store_location(str(tmp_path / "0123456789abcdef")), "ubuntu")
+    assert queues.job_id_suffix(queue, 1) == "@01234567"
 
 
 def test_after_a_takeover_tasks_and_ssh_get_the_login_of_the_new_host(queue, spec, monkeypatch):
     old = {b"TMPDIR": b"/old", b"DISPLAY": b":0", b"SSH_AUTH_SOCK": b"/old/keys", b"SEED": b"1"}
-    queue.store.add(Batch(spec=spec.but(variables=old)), [0], "token", queue.now)
+    queue.store.add_job(BatchJob(spec=spec.replace(variables=old)), [0], "token", queue.now)
     login = {b"TMPDIR": b"/new", b"SEED": b"2", b"OF_THE_SHELL": b"x"}
-    queue.dispatcher = Dispatcher(queue.store, queue.links, queue._ask, lambda: queue.now, login=login)
-    queue.dispatcher.plan()
+    queue.dispatcher = Dispatcher(queue.store, queue.links, queue._ask, lambda: queue.now, login_variables=login)
+    queue.dispatcher.reconcile_requests()
     queue.prepare("here")
     assert queue.links.last(PrepareCopy).variables == {b"TMPDIR": b"/new", b"SEED": b"1"}
     monkeypatch.setenv("TMPDIR", "/new")
-    for_ssh = server._first_login(queue.store, is_taken_over=True).variables
+    for_ssh = server._initial_ssh_environment(queue.store, is_taken_over=True).variables
     assert (for_ssh[b"TMPDIR"], for_ssh[b"SEED"]) == (b"/new", b"1")

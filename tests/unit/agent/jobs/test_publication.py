@@ -8,16 +8,16 @@ from shoal.agent.jobs.lifecycle import publication
 
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_the_first_publication_lasts_until_the_agent_has_taken_a_later_one(monkeypatch, is_answered):
-    monkeypatch.setattr(publication, "in_thread", lambda work: work())
+    monkeypatch.setattr(publication, "start_daemon_thread", lambda work: work())
     made = []
-    listing = publication.WorkerPublications(Mock(maintain=made.append), {"labels": {}}, lambda: None)
-    listing.show("h:1", {}, is_ready=False)
+    listing = publication.WorkerPublications(Mock(keep_renewing=made.append), {"labels": {}}, lambda: None)
+    listing.publish_state("h:1", {}, is_ready=False)
     if is_answered:
         made[0].take({})
 
-    listing.show("h:1", {"served": True}, is_ready=True)
+    listing.publish_state("h:1", {"served": True}, is_ready=True)
     assert [each.is_over for each in made] == [False, False, False]
 
     made[1].take({})
-    listing.show("h:1", {"served": True}, is_ready=True)
+    listing.publish_state("h:1", {"served": True}, is_ready=True)
     assert [each.is_over for each in made] == [True, False, False]

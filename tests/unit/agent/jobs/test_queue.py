@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from shoal.agent.errors import Refused
 from shoal.agent.jobs.detached.runner_messages import EndKeeper, FollowCopy, ForgetCopy, StartKeeper
-from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, CopyStarted, failed
-from shoal.agent.jobs.queue.batch import Batch, JobId
+from shoal.agent.jobs.model.keeper_messages import CopyEnded, CopyReady, CopyStarted, end_with_error
+from shoal.agent.jobs.queue.batch import BatchJob, JobId
 from shoal.agent.jobs.queue.database import StoreUnwritable
 from shoal.agent.jobs.queue.waiters import ClaimsRefused
 
@@ -44,7 +44,7 @@ def test_the_wrong_clock_of_a_node_neither_dates_its_task_nor_removes_the_job(qu
     queue.now += 60
     assert is_heard_late or queue.tasks("run_s") == [(60,)]
     queue.hear(key, started=started, ended=CopyEnded(code=0, wall_ms=60_000))
-    queue.store.remove_old(queue.now)
+    queue.store.remove_expired_jobs(queue.now)
     assert queue.tasks("state", "started_at", "ended_at") == [("done", began, began + 60)]
 
 
@@ -68,7 +68,7 @@ def test_a_cancelled_attempt_is_never_ordered_to_start(queue):
 def test_a_link_that_ends_before_the_order_to_start_costs_neither_an_attempt_nor_the_place(queue):
     queue.submit()
     key = queue.prepare()
-    queue.dispatcher.link_ended("a")
+    queue.dispatcher.handle_link_ended("a")
     queue.hear(key, ready=CopyReady())
     assert (queue.tasks("state", "attempt"), queue.waiters[-1].args["waited_s"]) == ([("waiting", 0)], 5)
     assert (queue.links.sent[-1], any(isinstance(each, StartKeeper) for each in queue.links.sent)) == (
@@ -83,15 +83,15 @@ def test_after_a_crash_only_the_node_says_whether_an_attempt_began(queue, has_be
     queue.hear(key := queue.prepare(), ready=CopyReady())
     queue.restart()
     queue.links.down["a"] = "a is dead"
-    queue.dispatcher.link_ended("a")
+    queue.dispatcher.handle_link_ended("a")
     queue.dispatcher.tick()
-    assert (queue.tasks("state", "reason"), queue.waiters, queue.store.retry(FIRST)) == (
+    assert (queue.tasks("state", "reason"), queue.waiters, queue.store.retry_tasks(FIRST)) == (
         [("unknown", "a is dead")],
         [],
         0,
     )
     queue.links.down.clear()
-    queue.dispatcher.link_opened("a")
+    queue.dispatcher.handle_link_opened("a")
     assert queue.links.sent == [FollowCopy(key=key)]
     queue.end(key, 0) if has_begun else queue.hear(key, ended=CopyEnded(code=0))
     assert (queue.tasks("state", "attempt"), queue.links.sent[-1]) == ([expected], ForgetCopy(key=key))
@@ -102,11 +102,11 @@ def test_the_late_end_of_a_cancelled_unknown_task_does_not_touch_its_next_attemp
     old = queue.start()
     queue.links.down["a"] = "silent"
     queue.dispatcher.cancel(FIRST)
-    assert (queue.states(), queue.store.retry(FIRST)) == (["cancelled"], 1)
-    queue.dispatcher.plan()
+    assert (queue.states(), queue.store.retry_tasks(FIRST)) == (["cancelled"], 1)
+    queue.dispatcher.reconcile_requests()
     queue.start("b")
     queue.links.down.clear()
-    queue.dispatcher.link_opened("a")
+    queue.dispatcher.handle_link_opened("a")
     assert queue.links.sent[-1] == EndKeeper(key=old)
     queue.end(old, 143)
     assert queue.tasks("state", "node", "attempt") == [("running", "b", 2)]
@@ -114,13 +114,13 @@ def test_the_late_end_of_a_cancelled_unknown_task_does_not_touch_its_next_attemp
 
 def test_a_job_fails_when_no_node_is_left_that_might_have_its_directory(queue):
     queue.submit(2)
-    queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason="the nodes are away"))
+    queue.dispatcher.handle_refusal(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason="the nodes are away"))
     assert queue.tasks("state", "reason") == [("waiting", "the nodes are away")] * 2
     queue.now += 5
-    queue.dispatcher.plan()
-    queue.hear(queue.prepare(), ended=failed(Refused("no directory")))
+    queue.dispatcher.reconcile_requests()
+    queue.hear(queue.prepare(), ended=end_with_error(Refused("no directory")))
     assert queue.waiters[-1].args["options"] == {"avoid": ["a"]}
-    queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
+    queue.dispatcher.handle_refusal(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
     assert queue.tasks("state", "reason", "attempt") == [("failed", "no directory", 0)] * 2
 
 
@@ -132,7 +132,7 @@ def test_the_peak_memory_of_an_earlier_run_holds_a_sweep_up_only_for_minutes(que
     queue.dispatcher.tick()
     assert "policy" not in queue.waiters[-1].args
     if is_refused:
-        queue.dispatcher.refused(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
+        queue.dispatcher.handle_refusal(queue.waiters[-1], ClaimsRefused(verdict="infeasible", reason=""))
     else:
         queue.now += 300
     queue.dispatcher.tick()
@@ -147,8 +147,8 @@ def test_a_failure_cancels_the_chain_behind_it_but_frees_a_job_that_takes_any_en
     queue.end(queue.start(), 1)
     assert (queue.states(), queue.waiters[-1].args["job"]) == (["failed", "cancelled", "cancelled", "waiting"], "4")
     with pytest.raises(Refused, match="job 2 needs 1"):
-        queue.store.retry(JobId(job=2))
-    assert [queue.store.retry(JobId(job=job)) for job in (1, 2, 3)] == [1, 1, 1]
+        queue.store.retry_tasks(JobId(job=2))
+    assert [queue.store.retry_tasks(JobId(job=job)) for job in (1, 2, 3)] == [1, 1, 1]
 
 
 def test_an_end_that_the_disk_refuses_is_not_acknowledged_and_is_stored_later(queue):
@@ -168,7 +168,7 @@ def test_a_start_that_was_given_up_while_the_disk_was_full_is_not_made_after_all
     queue.submit()
     key = queue.prepare()
     queue.store._database.execute("PRAGMA query_only = ON")
-    queue.dispatcher.link_ended("a")
+    queue.dispatcher.handle_link_ended("a")
     queue.hear(key, ready=CopyReady())
     queue.store._database.execute("PRAGMA query_only = OFF")
     queue.dispatcher.tick()
@@ -176,7 +176,7 @@ def test_a_start_that_was_given_up_while_the_disk_was_full_is_not_made_after_all
 
 
 def test_a_repeated_submit_is_stored_once_and_a_full_queue_refuses(queue, spec):
-    assert [queue.store.add(Batch(spec=spec), [0], "same", 0) for _ in range(2)] == [1, 1]
+    assert [queue.store.add_job(BatchJob(spec=spec), [0], "same", 0) for _ in range(2)] == [1, 1]
     with pytest.raises(Refused, match="limit of 100000"):
         queue.submit(100_000)
 
@@ -185,7 +185,7 @@ def test_finished_jobs_are_kept_for_30_days_and_their_ids_for_ever(queue):
     queue.submit()
     queue.end(queue.start(), 0)
     for days, expected in ((29, ["done"]), (31, [])):
-        queue.store.remove_old(days * DAY)
+        queue.store.remove_expired_jobs(days * DAY)
         assert queue.states() == expected
     assert queue.submit() == 2
 
@@ -197,7 +197,7 @@ def test_fresh_jobs_are_kept_although_the_clock_was_years_behind_at_their_end(qu
         queue.now = ended * DAY
         queue.end(queue.start(), 0)
     for days, expected in ((1001, ["done", "done"]), (1031, [])):
-        queue.store.remove_old(days * DAY)
+        queue.store.remove_expired_jobs(days * DAY)
         assert queue.states() == expected
 
 

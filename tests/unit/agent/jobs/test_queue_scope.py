@@ -44,32 +44,32 @@ class Machine:
 def machine(monkeypatch, tmp_path):
     machine = Machine()
     monkeypatch.setenv("SHOAL_QUEUE_SCOPE", "user")
-    monkeypatch.setattr(processes, "proc_file", machine.proc_file)
-    monkeypatch.setattr(logout, "lingers", lambda: machine.lingers)
+    monkeypatch.setattr(processes, "read_proc_file", machine.proc_file)
+    monkeypatch.setattr(logout, "is_linger_enabled", lambda: machine.lingers)
     monkeypatch.setattr(systemd_scope, "_BOOTED", tmp_path)
     monkeypatch.setattr(systemd_scope, "_queue_pid", lambda _: QUEUE_PID)
     for module in (systemd_scope, systemd_tools):
-        monkeypatch.setattr(module, "output_of", machine.output_of)
+        monkeypatch.setattr(module, "command_output", machine.output_of)
     return machine
 
 
 def test_by_default_the_queue_stays_in_the_service_and_no_tool_runs(machine, monkeypatch):
     monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
-    assert (systemd_scope.scope_prefix(), systemd_scope.scope_warnings("node"), machine.ran) == ([], [], [])
+    assert (systemd_scope.queue_scope_prefix(), systemd_scope.scope_warnings("node"), machine.ran) == ([], [], [])
 
 
 @pytest.mark.parametrize("mounts_of_init", [SHARED_MOUNTS, ""], ids=["plain", "hidepid"])
 def test_on_request_the_queue_starts_in_a_scope(machine, mounts_of_init):
     machine.mounts_of_init = mounts_of_init
     assert f"XDG_RUNTIME_DIR=/run/user/{os.getuid()} systemd-run --user --scope" in " ".join(
-        systemd_scope.scope_prefix()
+        systemd_scope.queue_scope_prefix()
     )
 
 
 def test_another_value_is_an_error_that_names_the_allowed_one(machine, monkeypatch):
     monkeypatch.setenv("SHOAL_QUEUE_SCOPE", "1")
     with pytest.raises(UsageError, match="SHOAL_QUEUE_SCOPE: expected 'user', got '1'"):
-        systemd_scope.scope_prefix()
+        systemd_scope.queue_scope_prefix()
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_another_value_is_an_error_that_names_the_allowed_one(machine, monkeypat
 )
 def test_if_no_scope_is_possible_the_queue_starts_in_place_with_a_warning(machine, situation, reason):
     vars(machine).update(situation)
-    assert systemd_scope.scope_prefix() == []
+    assert systemd_scope.queue_scope_prefix() == []
     (warning,) = systemd_scope.scope_warnings("node")
     assert reason in warning
 
@@ -116,14 +116,17 @@ def test_a_queue_that_is_safe_causes_no_warning_even_in_a_sandbox(machine, unit)
         ({"queue_cgroup": "2:cpu:/\n1:name=systemd:/system.slice/hub.service\n0::/\n"}, "in that service"),
         ({"queue_cgroup": f"1:name=systemd:/\n{HUB}"}, "in that service"),
         ({"lingers": False}, "in that service, and run: loginctl enable-linger $USER"),
-        ({"lingers": False, "queue_cgroup": f"{OF_USER}/hub.service"}, "it, run: loginctl enable-linger $USER"),
+        (
+            {"lingers": False, "queue_cgroup": f"{OF_USER}/hub.service"},
+            "it, run: loginctl enable-linger $USER",
+        ),
         ({"mounts": PRIVATE_MOUNTS}, "over ssh"),
     ],
 )
 def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monkeypatch, situation, remedy):
     monkeypatch.delenv("SHOAL_QUEUE_SCOPE")
     vars(machine).update(situation)
-    (hint,) = systemd_scope.service_hints("node")
+    (hint,) = systemd_scope.enclosing_service_hints("node")
     assert "inside hub.service" in hint
     assert hint.endswith(remedy)
 
@@ -131,4 +134,4 @@ def test_the_hint_names_the_service_and_a_remedy_that_works_there(machine, monke
 @pytest.mark.parametrize("cgroup", ["", "0::/\n", SESSION, "0::/system.slice/cron.service", f"{OF_USER}/run-r1.scope"])
 def test_a_queue_that_stops_with_no_service_causes_no_hint(machine, cgroup):
     machine.queue_cgroup = cgroup
-    assert systemd_scope.service_hints("node") == []
+    assert systemd_scope.enclosing_service_hints("node") == []

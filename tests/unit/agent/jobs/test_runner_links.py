@@ -6,8 +6,8 @@ import pytest
 from shoal.agent.jobs import submitting
 from shoal.agent.jobs.queue import runner_links
 from shoal.agent.jobs.queue.client_messages import OpenLinks
-from shoal.agent.jobs.queue.request_handler import OpenRequest, QueueAnswers
-from shoal.agent.jobs.system.ssh import SshCaller
+from shoal.agent.jobs.queue.request_handler import PendingRequest, QueueRequestHandler
+from shoal.agent.jobs.system.ssh import SshEnvironment
 
 DENIED = "Permission denied (publickey)."
 
@@ -16,7 +16,7 @@ DENIED = "Permission denied (publickey)."
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(runner_links, "time", clock)
-    monkeypatch.setattr(runner_links, "in_thread", lambda _work: None)
+    monkeypatch.setattr(runner_links, "start_daemon_thread", lambda _work: None)
     return clock
 
 
@@ -24,17 +24,17 @@ def logins(made, clock, reason, seconds, **how):
     """Returns the times of the logins at a node that is wanted each second, and that fails each for this reason."""
     times = []
     for _ in range(seconds):
-        made.want("a", "alpha", **how)
-        if made.is_opening():
+        made.ensure_link("a", "alpha", **how)
+        if made.is_logging_in():
             times.append(clock.now)
-            made.take(made._nodes["a"].opening, runner_links.LinkEnded(reason=reason))
+            made.handle_session_message(made._nodes["a"].opening, runner_links.LinkEnded(reason=reason))
         clock.now += 1
     return times
 
 
 @pytest.fixture
 def fresh(clock):
-    return runner_links.RunnerLinks(None, "", "", SshCaller(variables={}, directory=b"/"))
+    return runner_links.RunnerLinks(None, "", "", SshEnvironment(variables={}, directory=b"/"))
 
 
 @pytest.fixture
@@ -70,21 +70,23 @@ def test_a_node_that_is_down_is_tried_often(fresh, clock):
 
 
 def test_a_command_tries_a_refused_key_at_once_but_a_loop_of_commands_does_not(denied, clock):
-    assert logins(denied, clock, DENIED, 200, patience=0.0) == [400, 520]
+    assert logins(denied, clock, DENIED, 200, max_backoff_s=0.0) == [400, 520]
 
 
 def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_path):
     def logs_in_after(variables):
-        denied.take_login(SshCaller(variables=variables, directory=b"/"))
+        denied.adopt_ssh_environment(SshEnvironment(variables=variables, directory=b"/"))
         denied.tick(None)
-        return denied.is_opening()
+        return denied.is_logging_in()
 
-    keys = {runner_links.KEYS_VARIABLE: bytes(tmp_path / "agent")}
+    keys = {runner_links.SSH_AGENT_VARIABLE: bytes(tmp_path / "agent")}
     assert not logs_in_after({})
     assert not logs_in_after(keys)
     (tmp_path / "agent").touch()
     assert logs_in_after(keys)
-    denied.take(denied._nodes["a"].opening, runner_links.LinkEnded(reason="Permission denied (publickey)."))
+    denied.handle_session_message(
+        denied._nodes["a"].opening, runner_links.LinkEnded(reason="Permission denied (publickey).")
+    )
     assert not logs_in_after(keys)
 
 
@@ -97,9 +99,9 @@ def test_only_a_new_ssh_agent_ends_the_pause_after_a_refused_key(denied, tmp_pat
     ],
 )
 def test_ssh_is_not_blamed_for_a_node_that_was_down(monkeypatch, problem, blames_ssh):
-    monkeypatch.setattr(submitting, "_nodes_for", lambda *_: {"a": "alpha"})
-    queue = SimpleNamespace(warnings=list, ask=lambda _: {"open": 0, "problems": [problem], "warnings": []})
-    told = submitting.log_in(None, queue, {})
+    monkeypatch.setattr(submitting, "_candidate_nodes", lambda *_: {"a": "alpha"})
+    queue = SimpleNamespace(warnings=list, call=lambda _: {"open": 0, "problems": [problem], "warnings": []})
+    told = submitting.open_runner_links(None, queue, {})
     assert problem in told
     assert ("without a prompt" in told[-1]) == blames_ssh
 
@@ -109,20 +111,20 @@ class OldRunner:
 
     def __init__(self, warning="", agent_at_login="0.4.0"):
         self._sent, inbox = [], SimpleNamespace(post=lambda *_: None)
-        self.links = runner_links.RunnerLinks(inbox, "", "", SshCaller(variables={}, directory=b"/"))
-        self.links.want("a", "alpha")
-        self.links._nodes["a"].opening.far_end.agent_release = agent_at_login
+        self.links = runner_links.RunnerLinks(inbox, "", "", SshEnvironment(variables={}, directory=b"/"))
+        self.links.ensure_link("a", "alpha")
+        self.links._nodes["a"].opening.runner.agent_release = agent_at_login
         self.end_login(runner_links.RunnerOpened(warning=warning))
 
     def end_login(self, message):
         session = self.links._nodes["a"].opening
         session.writer = SimpleNamespace(send=self._sent.append)
-        self.links.take(session, message)
+        self.links.handle_session_message(session, message)
 
     def gets(self, *features):
         self._sent.clear()
         order = runner_links.PrepareCopy(key="k", launch=None, terms=None, variables={}, is_local=False, log=b"")
-        self.links.send("a", order.but(features=features, agent_release="0.5.0"))
+        self.links.send("a", order.replace(features=features, agent_release="0.5.0"))
         return bool(self._sent)
 
 
@@ -130,7 +132,7 @@ def test_jobs_wait_for_the_new_runner_of_an_upgraded_node(clock):
     node = OldRunner()
     assert [node.gets(), node.gets()] == [False, False]
     node.end_login(runner_links.RunnerOpened(release="0.5.0"))
-    assert (node.gets("serving"), node.links.is_opening()) == (True, False)
+    assert (node.gets("serving"), node.links.is_logging_in()) == (True, False)
 
 
 @pytest.mark.parametrize("outcome", [runner_links.LinkEnded(reason=DENIED), runner_links.RunnerOpened(release="0.4.0")])
@@ -138,36 +140,39 @@ def test_a_runner_that_cannot_be_renewed_gets_the_jobs_that_it_knows(clock, outc
     node = OldRunner()
     node.gets()
     node.end_login(outcome)
-    assert (node.gets(), node.links.is_opening(), node.gets("serving")) == (True, False, False)
+    assert (node.gets(), node.links.is_logging_in(), node.gets("serving")) == (True, False, False)
 
 
 @pytest.mark.parametrize("agent", ["0.5.0", "0.6.0"])  # an agent may ask for a runner that is older than itself
 def test_a_runner_that_was_older_than_its_agent_at_the_login_gets_the_first_job_at_once(clock, agent):
     node = OldRunner(agent_at_login=agent)
-    assert (node.gets(), node.links.is_opening()) == (True, False)
+    assert (node.gets(), node.links.is_logging_in()) == (True, False)
 
 
 def test_a_runner_whose_jobs_would_end_with_it_is_not_renewed_without_need(clock):
     node = OldRunner(warning="systemd ends your processes at logout")
-    assert (node.gets(), node.links.is_opening()) == (True, False)
+    assert (node.gets(), node.links.is_logging_in()) == (True, False)
 
 
 def test_a_node_that_was_absent_is_tried_again_before_a_command_is_told_so(fresh):
     absent = runner_links.LinkEnded(reason="alpha is not in the cluster", is_unknown=True)
-    fresh.want("a", "alpha")
-    fresh.take(fresh._nodes["a"].opening, absent)
-    answers, call = QueueAnswers(None, None, fresh, None, None), OpenRequest(OpenLinks(nodes={"a": "alpha"}), None)
-    assert answers.answer(call) is None
-    call.began -= 60  # the login is slow
-    assert answers.answer(call)["problems"] == []
-    fresh.take(fresh._nodes["a"].opening, absent)
-    assert answers.answer(call)["problems"] == [absent.reason]
+    fresh.ensure_link("a", "alpha")
+    fresh.handle_session_message(fresh._nodes["a"].opening, absent)
+    answers, call = (
+        QueueRequestHandler(None, None, fresh, None, None),
+        PendingRequest(OpenLinks(nodes={"a": "alpha"}), None),
+    )
+    assert answers.try_answer(call) is None
+    call.received_at -= 60  # the login is slow
+    assert answers.try_answer(call)["problems"] == []
+    fresh.handle_session_message(fresh._nodes["a"].opening, absent)
+    assert answers.try_answer(call)["problems"] == [absent.reason]
 
 
 @pytest.mark.parametrize("insists", [False, True])
 def test_a_person_who_has_mended_ssh_gets_a_new_login_and_not_the_old_failure(denied, clock, insists):
-    logins(denied, clock, DENIED, 1, patience=0.0)  # the earlier supervisor has used up the one try of commands
-    answers = QueueAnswers(None, None, denied, None, None)
-    call = OpenRequest(OpenLinks(nodes={"a": "alpha"}, insists=insists), None)
-    answer = answers.answer(call)
-    assert (answer and answer["problems"], denied.is_opening()) == ((None, True) if insists else ([DENIED], False))
+    logins(denied, clock, DENIED, 1, max_backoff_s=0.0)  # the earlier supervisor has used up the one try of commands
+    answers = QueueRequestHandler(None, None, denied, None, None)
+    call = PendingRequest(OpenLinks(nodes={"a": "alpha"}, insists=insists), None)
+    answer = answers.try_answer(call)
+    assert (answer and answer["problems"], denied.is_logging_in()) == ((None, True) if insists else ([DENIED], False))

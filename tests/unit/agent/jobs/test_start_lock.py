@@ -5,59 +5,62 @@ import sys
 
 import psutil
 import pytest
-from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.queue.batch import BatchJob
 from shoal.agent.jobs.queue.dispatch import claim_requests
-from shoal.agent.jobs.queue.process.start_lock import StartLock, write_note
+from shoal.agent.jobs.queue.process.start_lock import StartLock, write_claim_note
 
 
 @pytest.fixture
 def start_lock(monkeypatch):
     start_lock = StartLock()
     monkeypatch.setattr(
-        claim_requests, "is_released", lambda _: start_lock.is_released
+        claim_requests, "is_lock_file_released", lambda _: start_lock.is_released
     )  # a process cannot see its own lock
     yield start_lock
     start_lock.release()
 
 
 def test_the_note_follows_each_new_request_of_a_job(queue, start_lock):
-    queue.submit(tie=start_lock.lock_file(queue.directory))
+    queue.submit(tie=start_lock.create_lock_file(queue.directory))
     first = queue.line()["1"].args["claim_id"]
     assert start_lock.job_claims() == {first: ""}
     queue.restart()
-    queue.dispatcher.plan()
+    queue.dispatcher.reconcile_requests()
     assert list(start_lock.job_claims()) == [queue.line()["1"].args["claim_id"]] != [first]
 
 
 @pytest.mark.parametrize(("tasks", "copies", "names"), [(1, 1, ["web"]), (2, 1, []), (1, 2, [])])
 def test_only_a_job_with_one_claim_gets_a_note(queue, spec, start_lock, tasks, copies, names):
-    spec = spec.but(request={"copies": copies}, terms=spec.terms.but(publish="web"))
-    queue.store.add(
-        Batch(spec=spec, is_array=tasks > 1, tie=start_lock.lock_file(queue.directory)), range(tasks), "token", 0
+    spec = spec.replace(request={"copies": copies}, terms=spec.terms.replace(publish="web"))
+    queue.store.add_job(
+        BatchJob(spec=spec, is_array=tasks > 1, tie=start_lock.create_lock_file(queue.directory)),
+        range(tasks),
+        "token",
+        0,
     )
-    queue.dispatcher.plan()
+    queue.dispatcher.reconcile_requests()
     assert (len(queue.line()), list(start_lock.job_claims().values())) == (1, names)
 
 
 def test_a_released_lock_keeps_its_last_note_and_no_file(start_lock, tmp_path):
-    path = start_lock.lock_file(str(tmp_path))
-    write_note(path, "the-first", "web")
-    write_note(path, "second", "web")
+    path = start_lock.create_lock_file(str(tmp_path))
+    write_claim_note(path, "the-first", "web")
+    write_claim_note(path, "second", "web")
     start_lock.release()
-    write_note(path, "late", "web")
-    write_note(start_lock.lock_file(str(tmp_path)), "later", "web")
+    write_claim_note(path, "late", "web")
+    write_claim_note(start_lock.create_lock_file(str(tmp_path)), "later", "web")
     assert (start_lock.job_claims(), list(tmp_path.iterdir())) == ({"second": "web"}, [])
 
 
 def test_a_released_lock_leaves_no_descriptor_open(start_lock, tmp_path):
     before = psutil.Process().num_fds()
-    start_lock.lock_file(str(tmp_path))
+    start_lock.create_lock_file(str(tmp_path))
     start_lock.release()
     assert psutil.Process().num_fds() <= before
 
 
 def test_reading_the_note_keeps_the_lock(start_lock, tmp_path):
-    path = start_lock.lock_file(str(tmp_path))
+    path = start_lock.create_lock_file(str(tmp_path))
     assert start_lock.job_claims() == {}
-    program = f"from shoal.agent.jobs.queue.process.start_lock import is_released; print(is_released({path!r}))"
+    program = f"from shoal.agent.jobs.queue.process import start_lock as m; print(m.is_lock_file_released({path!r}))"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"

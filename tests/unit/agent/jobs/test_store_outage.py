@@ -24,28 +24,28 @@ def loop(tmp_path, monkeypatch):
 def client(loop):
     near, far = socket.socketpair()
     with near:
-        events.send(near.fileno(), QueueCall(request=ListJobs(limit=1).to_map()))
-        threading.Thread(target=loop._converse, args=(far,), daemon=True).start()
+        events.send_message(near.fileno(), QueueCall(request=ListJobs(limit=1).to_map()))
+        threading.Thread(target=loop._serve_connection, args=(far,), daemon=True).start()
         yield near
 
 
 def answer_within(client, seconds):
     client.settimeout(seconds)
     client.recv(1, socket.MSG_PEEK)
-    return next(events.messages(client.fileno()))
+    return next(events.read_messages(client.fileno()))
 
 
 def test_an_unread_request_is_refused_and_not_carried_out_later(loop, client):
-    unread = loop._inbox.take()
+    unread = loop._inbox.next_event()
     loop._outage = "the store is away"
     assert answer_within(client, 30).error == TryAgain("the store is away").to_wire()
     loop._outage = ""
-    loop._handle(*unread)
+    loop._handle_event(*unread)
     assert not loop._open
 
 
 def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
-    loop._handle(*loop._inbox.take())
+    loop._handle_event(*loop._inbox.next_event())
     loop._outage = "the store is away"
     with pytest.raises(TimeoutError):
         answer_within(client, 0.2)
@@ -54,7 +54,7 @@ def test_a_request_that_was_begun_waits_because_it_may_be_stored(loop, client):
 
 
 def test_an_answer_that_cannot_be_sent_is_explained_to_the_client_and_in_the_log(loop, client, capfd):
-    loop._handle(*loop._inbox.take())
+    loop._handle_event(*loop._inbox.next_event())
     loop._open[0].reply(QueueAnswer(result={"jobs": bytes(events.REPLY_BYTES)}))
     message = from_wire(answer_within(client, 30).error).message
     assert message.startswith("your queue cannot answer: ")

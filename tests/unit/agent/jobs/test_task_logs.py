@@ -36,7 +36,7 @@ def log(**span):
 
 
 def read(reader, **span):
-    return b"".join(reader.new_parts(log(**span)))
+    return b"".join(reader.unread_chunks(log(**span)))
 
 
 def test_an_earlier_release_gives_the_whole_file_and_then_what_is_new():
@@ -91,15 +91,15 @@ def test_a_follower_begins_anew_in_a_file_that_was_emptied():
 
 
 def test_a_bounded_log_keeps_its_newest_lines_and_a_follower_gets_each_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_log, "LOG_BYTES", 200)
+    monkeypatch.setattr(bounded_log, "MAX_LOG_BYTES", 200)
     reader, lines = LogReader(queue := Queue(b"")), [b"line %d\n" % number for number in range(100)]
     with (path := tmp_path / "log").open("ab+") as file:
         bounded = bounded_log.BoundedLog(file.fileno())
         for line in lines:
-            os.write(bounded.inlet, line)
+            os.write(bounded.write_fd, line)
             bounded.flush()
             queue.content = path.read_bytes()
             assert (read(reader), len(queue.content) <= 200) == (line, True)
-        os.close(bounded.inlet)
+        os.close(bounded.write_fd)
     note, *kept = queue.content.splitlines(keepends=True)
     assert (note, kept) == (b"shoal: older lines were removed\n", lines[-max(12, len(kept)) :])

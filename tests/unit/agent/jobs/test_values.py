@@ -2,34 +2,35 @@
 
 import pytest
 from shoal.agent.errors import BadFrame, UsageError
-from shoal.agent.jobs.attached.link import RelayOrder
+from shoal.agent.jobs.attached.link import RelayRequest
 from shoal.agent.jobs.model.keeper_messages import CopyEnded
-from shoal.agent.jobs.model.plain import JobMessage, read_message
-from shoal.agent.jobs.queue.batch import Batch, checked_lines, indices, job_id
+from shoal.agent.jobs.model.plain import JobMessage, message_from_map
+from shoal.agent.jobs.queue.batch import BatchJob, parse_array_indices, parse_job_id, validated_task_lines
 
 
 def test_a_message_of_another_release_is_read_as_far_as_it_is_known(spec, grant):
-    assert read_message({"kind": "ended", "code": 3, "joules": 9}) == CopyEnded(code=3)
-    assert type(read_message({"kind": "later", "code": 3})) is JobMessage
-    launch = spec.launch(grant("a")["claims"], 0, "secret")
+    assert message_from_map({"kind": "ended", "code": 3, "joules": 9}) == CopyEnded(code=3)
+    assert type(message_from_map({"kind": "later", "code": 3})) is JobMessage
+    launch = spec.build_launch(grant("a")["claims"], 0, "secret")
     order = {"kind": "job", "job": launch.to_map() | {"new": 1}, "variables": {}, "routes": [], "terminals": []}
-    assert read_message(order | {"size": [0, 0], "patience_s": 9}).job == launch
+    assert message_from_map(order | {"size": [0, 0], "patience_s": 9}).job == launch
     with pytest.raises(BadFrame, match="size"):
-        RelayOrder.of(order)
+        RelayRequest.from_map(order)
 
 
 def test_a_node_that_states_no_version_gets_only_the_fields_that_name_a_claim(spec, grant):
     old = grant("a")["claims"][0] | {"memory_mb": 512}
     new = old | {"launch": old["launch"] | {"version": "0.9.0"}}
-    assert set(spec.launch([old], 0, "").claim) == {"claim_id", "node", "fence"}
-    assert spec.launch([new], 0, "").claim["memory_mb"] == 512
+    assert set(spec.build_launch([old], 0, "").claim) == {"claim_id", "node", "fence"}
+    assert spec.build_launch([new], 0, "").claim["memory_mb"] == 512
 
 
 def test_a_copy_with_several_gpus_leaves_the_local_rank_to_its_launcher(spec, grant):
     claims = grant("a", "b")["claims"]
     claims[1]["gpus"] = [0, 1]
     one, two = (
-        spec.but(is_distributed=True).launch(claims, rank, "").environment({b"LOCAL_RANK": b"7"}) for rank in (0, 1)
+        spec.replace(is_distributed=True).build_launch(claims, rank, "").build_environment({b"LOCAL_RANK": b"7"})
+        for rank in (0, 1)
     )
     assert (one[b"LOCAL_RANK"], b"LOCAL_RANK" in two, two[b"PET_NPROC_PER_NODE"], two[b"RANK"]) == (
         b"0",
@@ -50,24 +51,24 @@ def test_a_copy_with_several_gpus_leaves_the_local_rank_to_its_launcher(spec, gr
     ],
 )
 def test_ranges_as_people_type_them(text, expected):
-    assert indices(text) == expected
+    assert parse_array_indices(text) == expected
 
 
 @pytest.mark.parametrize("given", ["", "3-1", "1-", "-1", "1-9:0", "1-9%2", "a", "0-100000", [], [0.5], [-1]])
 def test_a_range_that_cannot_be_meant_is_refused(given):
     with pytest.raises(UsageError):
-        indices(given)
+        parse_array_indices(given)
 
 
 @pytest.mark.parametrize("text", ["17", "17_0", "17_3@alpha.lab"])
 def test_an_id_reads_as_it_is_written(text):
-    assert str(job_id(text)) == text
+    assert str(parse_job_id(text)) == text
 
 
 def test_only_an_array_has_placeholders_and_a_line_is_never_read_as_one(spec):
-    batch = Batch(spec=spec.but(arguments=[b"x", b"--a={}/{}", b"{{}}"]))
+    batch = BatchJob(spec=spec.replace(arguments=[b"x", b"--a={}/{}", b"{{}}"]))
     assert batch.task_spec(1, 0, None, 1)[0] == batch.spec
-    job, named = batch.but(is_array=True).task_spec(1, 0, b"{{}} \\1", 1)
+    job, named = batch.replace(is_array=True).task_spec(1, 0, b"{{}} \\1", 1)
     assert (job.arguments[1:], named[b"SHOAL_TASK"]) == ([b"--a={{}} \\1/{{}} \\1", b"{}"], b"{{}} \\1")
 
 
@@ -87,6 +88,6 @@ def test_only_an_array_has_placeholders_and_a_line_is_never_read_as_one(spec):
 def test_a_line_must_not_become_code_of_a_shell(command, is_refused):
     if is_refused:
         with pytest.raises(UsageError, match="as code"):
-            checked_lines(["a"], command.encode().split(), "f")
+            validated_task_lines(["a"], command.encode().split(), "f")
     else:
-        assert checked_lines(["a", " "], command.encode().split(), "f") == [b"a"]
+        assert validated_task_lines(["a", " "], command.encode().split(), "f") == [b"a"]

@@ -37,8 +37,8 @@ def cluster(clock, monkeypatch):
     for module, name in ((supervisor, "Client"), (supervisor, "JobClient"), (hosted, "Client")):
         monkeypatch.setattr(module, name, cluster.connect)
     monkeypatch.setattr(lingering_claims, "is_machine_up", cluster.dial)
-    monkeypatch.setattr(command, "JobQueues", lambda agent: agent)
-    monkeypatch.setattr(command, "enqueue", cluster.enqueue)
-    monkeypatch.setattr(command, "log_in", lambda *_, **__: cluster.login_warnings)
+    monkeypatch.setattr(command, "QueueFinder", lambda agent: agent)
+    monkeypatch.setattr(command, "validate_and_enqueue", cluster.enqueue)
+    monkeypatch.setattr(command, "open_runner_links", lambda *_, **__: cluster.login_warnings)
     monkeypatch.setattr(command, "Job", lambda job, _socket: cluster.jobs[job - 1])
     return cluster

@@ -14,7 +14,9 @@ def jobs(cluster, tmp_path):
     """The submitted jobs. Job 1 waits for the claim `claim-1` until the test runs it, and so on."""
 
     def note(job):
-        Path(job.start_lock.lock_file(str(tmp_path)).decode()).write_text(f"claim-{job} {cluster.published_by_jobs}\n")
+        Path(job.start_lock.create_lock_file(str(tmp_path)).decode()).write_text(
+            f"claim-{job} {cluster.published_by_jobs}\n"
+        )
 
     cluster.on_job = note
     cluster.published_by_jobs = "web"

@@ -8,11 +8,11 @@ import pytest
 from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.errors import Unreachable, UsageError
-from shoal.agent.jobs.keeper.in_place import PROLOGUE
+from shoal.agent.jobs.keeper.in_place import SLURM_PROLOGUE
 from shoal.agent.jobs.model.spec import JobSpec, JobTerms
-from shoal.agent.jobs.preparing.slurm.sbatch import Directives, log_pattern
-from shoal.agent.jobs.preparing.slurm.script import script_of
-from shoal.agent.jobs.queue.batch import Batch, check_log
+from shoal.agent.jobs.preparing.slurm.sbatch import SbatchDirectives, convert_log_pattern
+from shoal.agent.jobs.preparing.slurm.script import load_job_script
+from shoal.agent.jobs.queue.batch import BatchJob, validated_log_pattern
 from shoal.capabilities import NodeCapabilities
 
 SCRIPT = "#!/bin/bash -l\n# caf\u00e9\n#SBATCH -t 30\n\n#SBATCH --mem=1G\necho done\n"
@@ -25,12 +25,12 @@ class Cluster:
             for name in ("gpu01", "gpu02", "login")
         ]
 
-    def missed_nodes(self):
+    def missing_node_names(self):
         return ["gpu03"]
 
 
 def copied(batch):
-    return batch.script.replace(PROLOGUE.encode(), b"", 1)
+    return batch.script.replace(SLURM_PROLOGUE.encode(), b"", 1)
 
 
 @pytest.fixture
@@ -40,12 +40,12 @@ def read(tmp_path, monkeypatch):
 
     def read(content, *flags):
         (tmp_path / "job.sh").write_bytes(content if isinstance(content, bytes) else content.encode())
-        options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), script_of("job.sh")
-        options = script.filled_in(options_of(options).but(each_line=options.each_line and ["a"]))
-        options = script.with_gpu_type(Cluster(), script.with_nodes(Cluster(), options))
+        options, script = parse_job(submit.parser("submit"), [*flags, "job.sh", "x"]), load_job_script("job.sh")
+        options = script.apply_directives(options_of(options).replace(each_line=options.each_line and ["a"]))
+        options = script.apply_gpu_type(Cluster(), script.apply_node_lists(Cluster(), options))
         terms = JobTerms(time_s=options.time)
         spec = JobSpec(arguments=[], directory=b"/data", variables={b"SLURM_JOB_ID": b"5"}, request={}, terms=terms)
-        return options, script.completed(Batch(spec=spec, after=options.after or ()), None), script.warnings
+        return options, script.attach_to_batch(BatchJob(spec=spec, after=options.after or ()), None), script.warnings
 
     return read
 
@@ -180,7 +180,7 @@ def test_a_signal_before_the_time_limit(read, text, expected):
 
 def test_requeue_runs_only_a_lost_task_again(read):
     batch = read(script("--requeue --export=ALL,MODE=a=b"))[1]
-    assert [batch.is_retried(state, 0) for state in ("lost", "failed", "timeout")] == [True, False, False]
+    assert [batch.should_retry(state, 0) for state in ("lost", "failed", "timeout")] == [True, False, False]
     assert batch.spec.variables[b"MODE"] == b"a=b"
 
 
@@ -276,14 +276,14 @@ def test_a_script_without_an_interpreter_or_past_the_limit_is_refused(read, cont
 def test_a_program_without_directives_runs_in_its_place(tmp_path, content):
     (path := tmp_path / "run.sh").write_bytes(content)
     path.chmod(0o755)
-    assert script_of(str(path)) is None
+    assert load_job_script(str(path)) is None
 
 
 @pytest.mark.parametrize("content", [b"#!/bin/sh\r\ntrue\r\n", b"\xef\xbb\xbf#!/bin/sh\ntrue\n"])
 def test_an_executable_script_from_windows_is_copied(tmp_path, content):
     (path := tmp_path / "run").write_bytes(content)
     path.chmod(0o755)
-    assert script_of(str(path)) is not None
+    assert load_job_script(str(path)) is not None
 
 
 @pytest.mark.parametrize(
@@ -291,8 +291,8 @@ def test_an_executable_script_from_windows_is_copied(tmp_path, content):
     [("%u/%x.%4j.%N", b"/ann/a_{b}.0017.n"), ("{}%%j%z", b"/{}%j%z"), ("\\%j", b"/%j"), ("100%", b"/100%")],
 )
 def test_a_pattern_of_slurm_gives_its_file(pattern, path):
-    converted = check_log(log_pattern(pattern, name="a/{b}", user="ann", is_array=False).encode())
-    batch = Batch(spec=JobSpec(directory=b"/"))
+    converted = validated_log_pattern(convert_log_pattern(pattern, name="a/{b}", user="ann", is_array=False).encode())
+    batch = BatchJob(spec=JobSpec(directory=b"/"))
     assert batch.log_path(converted, {"job": 17, "node": "n"}) == path
 
 
@@ -317,7 +317,9 @@ def test_any_directive_is_read_or_refused():
     for _ in range(3000):
         pieces = chance.choices([*"012:-,%=G. '\\#\u0663", "afterok:", "9" * 30], k=chance.randrange(5))
         with contextlib.suppress(UsageError):
-            amounts = Directives(script(chance.choice(options) + "".join(pieces)), "f").demand(None, None)
+            amounts = SbatchDirectives(script(chance.choice(options) + "".join(pieces)), "f").resources_per_node(
+                None, None
+            )
             assert all(type(amount) is int and amount >= 0 for amount in amounts)
             read += 1
     assert read > 100

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 from shoal.agent.cli.commands.jobs.options import options_of, parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
-from shoal.agent.jobs.model.spec import REQUEUE_MARK, JobSpec
-from shoal.agent.jobs.preparing.slurm.script import script_of
-from shoal.agent.jobs.queue.batch import Batch
+from shoal.agent.jobs.model.spec import REQUEUE_MARKER_FILE, JobSpec
+from shoal.agent.jobs.preparing.slurm.script import load_job_script
+from shoal.agent.jobs.queue.batch import BatchJob
 
 
 @pytest.fixture(params=["bash", "dash", "zsh"])
@@ -21,10 +21,10 @@ def run(request, tmp_path, monkeypatch):
 
     def run(directives, body, tasks=None, task=0, flags="-eu", **variables):
         (tmp_path / "job.sh").write_text(f"#!{shell} -eu\n#SBATCH {directives}\n{body}\n")
-        options, script = parse_job(submit.parser("submit"), ["job.sh"]), script_of("job.sh")
-        options = script.filled_in(options_of(options))
+        options, script = parse_job(submit.parser("submit"), ["job.sh"]), load_job_script("job.sh")
+        options = script.apply_directives(options_of(options))
         spec = JobSpec(arguments=[], directory=bytes(tmp_path), variables={}, request={}, name=options.name or "")
-        batch = script.completed(Batch(spec=spec, is_array=tasks is not None), tasks)
+        batch = script.attach_to_batch(BatchJob(spec=spec, is_array=tasks is not None), tasks)
         line = tasks[task] if tasks and isinstance(tasks[0], bytes) else None
         named = batch.task_spec(17, task, line, 1)[1]
         (tmp_path / "copy").write_bytes(batch.script)
@@ -149,13 +149,13 @@ def test_a_trap_that_requeues_its_own_job_marks_the_attempt_and_goes_on(run, tmp
         kill -s USR1 $$; env true; echo finished"""
     code, lines, err = run("-c 1", body, tasks)
     assert (code, lines, "--retries" in err) == (0, ["finished", "cleaned"], True)
-    assert any(tmp_path.rglob(REQUEUE_MARK))
+    assert any(tmp_path.rglob(REQUEUE_MARKER_FILE))
 
 
 @pytest.mark.parametrize("other", ["1", "170", "117", "17_8", "17000008", "4_17", ""])
 def test_a_requeue_of_another_job_or_task_fails_without_ending_the_script(run, tmp_path, other):
     assert run("-c 1", f"scontrol requeue {other} || echo $?", [0, 8])[:2] == (0, ["127"])
-    assert not any(tmp_path.rglob(REQUEUE_MARK))
+    assert not any(tmp_path.rglob(REQUEUE_MARKER_FILE))
 
 
 def test_a_subshell_that_is_told_of_a_stop_finishes_its_step_and_starts_no_other(run):

@@ -6,8 +6,8 @@ import pytest
 from shoal.agent.cli.commands.jobs.options import parse_job
 from shoal.agent.cli.commands.jobs.submit import submit
 from shoal.agent.jobs.model.spec import JobSpec
-from shoal.agent.jobs.preparing.build_spec import missing_program, unread_directives
-from shoal.agent.jobs.queue.batch import array_parts, check_log
+from shoal.agent.jobs.preparing.build_spec import ignored_sbatch_warnings, missing_program_warnings
+from shoal.agent.jobs.queue.batch import split_array_spec, validated_log_pattern
 
 
 def parsed(line):
@@ -61,8 +61,8 @@ def test_a_value_that_a_repeated_option_drops_gets_a_warning(capsys):
 
 
 def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
-    assert (array_parts("0-9%2"), array_parts("0-9")) == (("0-9", 2), ("0-9", None))
-    assert check_log(b"{task:03d}.log") == b"{task:03}.log"
+    assert (split_array_spec("0-9%2"), split_array_spec("0-9")) == (("0-9", 2), ("0-9", None))
+    assert validated_log_pattern(b"{task:03d}.log") == b"{task:03}.log"
 
 
 @pytest.mark.parametrize(
@@ -72,10 +72,10 @@ def test_the_forms_of_slurm_and_python_in_an_array_and_a_log():
 def test_a_program_that_is_not_here_gets_a_warning(tmp_path, program, advice):
     (tmp_path / "run").touch()
     spec = JobSpec(arguments=[program], directory=bytes(tmp_path), variables={b"PATH": b"/bin"})
-    assert [advice in each for each in missing_program(spec)] == ([True] if advice else [])
+    assert [advice in each for each in missing_program_warnings(spec)] == ([True] if advice else [])
 
 
 def test_a_script_without_directives_that_needs_slurm_gets_a_warning(tmp_path):
     (tmp_path / "run").write_text("#!/bin/sh\n# srun is old\necho ${SLURM_NTASKS:-1}\nrm -r s/$SLURM_JOB_ID\n")
-    (warning,) = unread_directives(JobSpec(arguments=[b"./run"], directory=bytes(tmp_path)))
+    (warning,) = ignored_sbatch_warnings(JobSpec(arguments=[b"./run"], directory=bytes(tmp_path)))
     assert "uses SLURM_JOB_ID" in warning

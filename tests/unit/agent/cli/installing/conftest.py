@@ -219,7 +219,7 @@ def machine(monkeypatch, capfd):
     monkeypatch.setattr(unit, "Path", lambda path: Path(path if path.startswith(str(root)) else f"{root}{path}"))
     monkeypatch.setattr(unit, "subprocess", SimpleNamespace(run=run))
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(installer, "lingers", (machine.state / "linger").exists)
+    monkeypatch.setattr(installer, "is_linger_enabled", (machine.state / "linger").exists)
     monkeypatch.setattr(publishing, "publish", publish)
     for module in (installer, running):
         monkeypatch.setattr(module, "Client", client)

@@ -9,7 +9,7 @@ from shoal.agent.supervision.command import command_digest
 
 def test_the_directory_stays_out_of_the_digest():
     job = JobOptions(command=["serve"])
-    assert command_digest(job.but(cwd="/srv"), []) == command_digest(job, [])
+    assert command_digest(job.replace(cwd="/srv"), []) == command_digest(job, [])
 
 
 @pytest.mark.parametrize(

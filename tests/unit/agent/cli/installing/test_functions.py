@@ -14,7 +14,7 @@ from shoal.agent.cli.commands.jobs.options import options_of
 from shoal.agent.cli.installing import functions
 from shoal.agent.client.hints import WorkerKeywords
 from shoal.agent.errors import BadArgument, DeadlinePassed, Refused, ShoalError, UsageError
-from shoal.agent.jobs.model.options import job_options
+from shoal.agent.jobs.model.options import parse_job_options
 from shoal.agent.supervision.command import command_digest
 
 
@@ -30,8 +30,8 @@ def test_a_line_means_what_the_same_keywords_of_supervise_mean(monkeypatch):
     name, *line = functions.command_line("supervise", ["chat"], "--install", job | own)
     typed = command.supervise.main(name, line)
     assert (typed.count, typed.nodes, typed.install, typed.restart, typed.update) == (2, ["a", "b"], True, True, False)
-    direct = job_options(words, publish="chat", **job)
-    assert options_of(typed) == direct.but(cpus="0.5", model="m.gguf", context="4096")
+    direct = parse_job_options(words, publish="chat", **job)
+    assert options_of(typed) == direct.replace(cpus="0.5", model="m.gguf", context="4096")
     assert command_digest(options_of(typed), typed.nodes) == command_digest(direct, own["node"])
 
 
@@ -72,7 +72,9 @@ def test_a_mistake_is_refused_with_its_cause(call, error, why):
 
 
 def running(monkeypatch, script):
-    monkeypatch.setattr(functions, "own_command", lambda *_: [sys.executable, "-uSc", f"import os, signal; {script}"])
+    monkeypatch.setattr(
+        functions, "shoal_command_line", lambda *_: [sys.executable, "-uSc", f"import os, signal; {script}"]
+    )
 
 
 @pytest.mark.parametrize(("code", "kind"), [(1, ShoalError), (2, UsageError), (5, Refused), (99, ShoalError)])
@@ -103,7 +105,7 @@ def test_other_variables_do_not_choose_another_agent(monkeypatch):
 def echo(monkeypatch):
     """The child prints its line, and whether Python ignores the environment."""
     script = "import sys; print(*sys.argv[1:], sys.flags.ignore_environment)"
-    monkeypatch.setattr(functions, "own_command", lambda *words: [sys.executable, "-Sc", script, *words])
+    monkeypatch.setattr(functions, "shoal_command_line", lambda *words: [sys.executable, "-Sc", script, *words])
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,9 @@ STORED = b"""{"format": 1, "given_up": 4, "lines": [{"token": "t", "words": ["su
 
 def line(number, **more):
     revision = CommandRevision(number=number, digest=f"d{number}", count=1, needs_proof=True)
-    return InstalledCommand(token=f"t{number}", words=[], directory="/", variables={}, revision=revision).but(**more)
+    return InstalledCommand(token=f"t{number}", words=[], directory="/", variables={}, revision=revision).replace(
+        **more
+    )
 
 
 def numbers(stack):
@@ -36,9 +38,9 @@ def test_a_failed_line_gives_way_to_the_one_before_it_and_a_proven_one_drops_all
 def test_only_the_same_line_of_a_proxy_that_has_served_needs_no_restart():
     proxy = line(1, words=["proxy", "chat"], revision=None)
     stack = CommandStack().pushed(proxy).proven()
-    assert stack.has_proven(proxy.but(token="next", variables={"PWD": "/tmp"}))
-    assert not stack.has_proven(proxy.but(words=["proxy", "chat", "embed"]))
-    assert not stack.has_proven(proxy.but(variables={"SHOAL_API_SOCKET": "/other"}))
+    assert stack.has_proven(proxy.replace(token="next", variables={"PWD": "/tmp"}))
+    assert not stack.has_proven(proxy.replace(words=["proxy", "chat", "embed"]))
+    assert not stack.has_proven(proxy.replace(variables={"SHOAL_API_SOCKET": "/other"}))
     assert not CommandStack().pushed(proxy).has_proven(proxy)
     assert not CommandStack().pushed(line(1)).proven().has_proven(line(1))
 

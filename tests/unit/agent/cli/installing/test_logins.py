@@ -19,7 +19,7 @@ def check(monkeypatch, kinds):
         assert b"PATH" in variables
         return NODES[node.name][b"SSH_AUTH_SOCK" in variables]
 
-    monkeypatch.setattr(logins, "login_failure", login_failure)
+    monkeypatch.setattr(logins, "probe_login", login_failure)
     shoal = SimpleNamespace(show=lambda: nodes[0], find=lambda _requirement, labels: nodes)
     return logins.agent_only_logins(shoal, ""), " ".join(tried)
 

@@ -8,11 +8,11 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from shoal.agent.jobs.detached.copy_file import CopyFile
+from shoal.agent.jobs.detached.copy_file import CopyStatusFile
 from shoal.agent.jobs.detached.runner_messages import PrepareCopy
 from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.jobs.model.spec import Launch
-from shoal.agent.jobs.preparing.submission import compose
+from shoal.agent.jobs.model.spec import CopyLaunch
+from shoal.agent.jobs.preparing.submission import build_submission
 
 AGENT = SimpleNamespace(hello=lambda: {"calls": ["models"], "version": "0.6.0"})
 SHELLS = ["/bin/bash -eu", "/usr/bin/env bash", "/usr/bin/env -S bash -e", "/bin/sh -", "/usr/bin/env zsh"]
@@ -33,13 +33,13 @@ def run(tmp_path, monkeypatch):
             pytest.skip("needs zsh")
         (script := tmp_path / "project/job").write_text(f"#!{interpreter}\n#SBATCH -c 1\n{body}\n")
         script.chmod(0o755)
-        batch = compose(AGENT, JobOptions(command=["project/job", "a b"], env=variables), **how).batch
+        batch = build_submission(AGENT, JobOptions(command=["project/job", "a b"], env=variables), **how).batch
         meanwhile(script)
         spec, named = batch.task_spec(17, 0, None, 1)
         order = PrepareCopy(key="a", log=b"log", is_local=False, variables=spec.variables)
-        order = order.but(script=batch.script, script_at=batch.script_at)
-        with contextlib.closing(CopyFile(str(tmp_path / "ann's runner"), order)) as file:
-            arguments = file.completed(Launch(arguments=spec.arguments)).arguments
+        order = order.replace(script=batch.script, script_at=batch.script_at)
+        with contextlib.closing(CopyStatusFile(str(tmp_path / "ann's runner"), order)) as file:
+            arguments = file.finalize_launch(CopyLaunch(arguments=spec.arguments)).arguments
         given = spec.variables | named | {b"SHOAL_NODE": b"alpha"}
         return subprocess.check_output(arguments, env=given, text=True, timeout=60, start_new_session=True).splitlines()
 

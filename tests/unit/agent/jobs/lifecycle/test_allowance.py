@@ -3,7 +3,7 @@
 import pytest
 from shoal.agent.jobs.lifecycle import memory
 from shoal.agent.jobs.lifecycle.allowance import MeasuringSchedule, NodeMemory
-from shoal.agent.jobs.lifecycle.memory import MemoryWatch, OomScores, node_memory
+from shoal.agent.jobs.lifecycle.memory import MemoryMonitor, OomScores, read_node_memory
 from shoal.agent.jobs.system import processes
 
 USUAL = 100
@@ -34,8 +34,8 @@ class Node:
         }[name].encode()
 
     def start(self, name, *sizes, claim=0, is_server=False):
-        self.watches[name] = MemoryWatch(claim * 1000, is_server=is_server)
-        self.watches[name].started(self.now)
+        self.watches[name] = MemoryMonitor(claim * 1000, is_server=is_server)
+        self.watches[name].start_polling(self.now)
         self.resize(name, *sizes)
 
     def resize(self, name, *sizes, seconds=3):
@@ -61,9 +61,9 @@ class Node:
 def node(monkeypatch, tmp_path):
     node = Node()
     monkeypatch.setattr(memory, "_CGROUPS", str(tmp_path))
-    monkeypatch.setattr(memory, "_container_groups", memory._container_groups.__wrapped__)
-    monkeypatch.setattr(processes, "proc_file", node.proc_file)
-    monkeypatch.setattr(processes, "descendants", lambda: [node.polling])
+    monkeypatch.setattr(memory, "_container_cgroups", memory._container_cgroups.__wrapped__)
+    monkeypatch.setattr(processes, "read_proc_file", node.proc_file)
+    monkeypatch.setattr(processes, "own_descendants", lambda: [node.polling])
     monkeypatch.setattr(memory, "_set_oom_score", node.scores.__setitem__)
     monkeypatch.setattr(memory.time, "thread_time", lambda: 0.0)
     return node
@@ -114,7 +114,7 @@ def test_time_excuses_no_slow_leak_no_earlier_peak_and_no_overrun_of_a_claim(nod
 
 def test_the_cache_of_zfs_is_the_hosts_in_lxc(node):
     node.zfs, node.mounts = 80, "9 8 0:40 /proc/meminfo /proc/meminfo rw - fuse.lxcfs lxcfs rw\n"
-    assert node_memory().available_mb == 20_000
+    assert read_node_memory().available_mb == 20_000
 
 
 def test_the_cache_of_zfs_is_available(node):
@@ -141,7 +141,7 @@ HOST = NodeMemory(total_mb=100_000, available_mb=100_000, swap_mb=8000)
         ("/", "", V2 | {"stat": f"slab_reclaimable {200 << 20}\nslab_unreclaimable {99 << 20}"}, CONTAINER),
         ("/docker/1f", "memory", V1, CONTAINER),
         ("/kubepods/pod/1f", "kubepods/pod", V2, CONTAINER),
-        ("/", "", V2 | {"swap.max": "max"}, CONTAINER.but(swap_mb=8000)),
+        ("/", "", V2 | {"swap.max": "max"}, CONTAINER.replace(swap_mb=8000)),
         ("/", "", V2 | {"max": "max"}, HOST),
         ("/", "memory", V1 | {"limit_in_bytes": 1 << 63}, HOST),
         ("/user.slice", "user.slice", V2, HOST),
@@ -152,7 +152,7 @@ def test_the_limit_of_a_container_is_the_memory_of_the_node(node, tmp_path, own,
     (tmp_path / limited).mkdir(parents=True, exist_ok=True)
     for name, value in files.items():
         (tmp_path / limited / f"memory.{name}").write_text(f"{value}\n")
-    assert memory.node_memory() == expected
+    assert memory.read_node_memory() == expected
 
 
 def test_a_leak_in_each_epoch_is_not_forgiven(node):
@@ -195,15 +195,15 @@ def test_the_warning(node, claim, size, code, seconds_after_kill, warning):
     node.start("job", size, claim=claim)
     node.kills += 1
     node.wait(seconds_after_kill)
-    assert node.watches["job"].warning(code, "a", node.now) == warning
+    assert node.watches["job"].overrun_warning(code, "a", node.now) == warning
 
 
 def measurements(available_at, cpu_s, seconds, size_at=lambda now: 1000 * now):
     schedule, now, times = MeasuringSchedule(0), 0, []
     while now < seconds:
         node = NodeMemory(total_mb=100_000, available_mb=available_at(now))
-        if schedule.polled(node, size_at(now), now):
-            schedule.measured(node, size_at(now), size_at(now), now, cpu_s)
+        if schedule.should_measure(node, size_at(now), now):
+            schedule.record_measurement(node, size_at(now), size_at(now), now, cpu_s)
             times.append(now)
         now = schedule.next_poll_at(node, now)
     return times

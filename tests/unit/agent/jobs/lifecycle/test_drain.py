@@ -6,7 +6,7 @@ import time
 
 import pytest
 from shoal.agent.jobs.lifecycle import sockets
-from shoal.agent.jobs.lifecycle.drain import is_in_flight
+from shoal.agent.jobs.lifecycle.drain import has_request_in_flight
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
@@ -25,7 +25,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
     ],
 )
 def test_only_an_idle_connection_has_no_request(facts, idle_s, counts):
-    assert is_in_flight(sockets.CallerConnection(peer_port=1, **facts), idle_s) == counts
+    assert has_request_in_flight(sockets.ServedConnection(peer_port=1, **facts), idle_s) == counts
 
 
 @pytest.fixture
@@ -46,22 +46,22 @@ def test_the_kernel_tells_who_has_spoken_last(ends):
         sender.send(b"x")
         receiver.recv(1)
         time.sleep(0.05)  # some ticks of the kernel's clock
-        (found,) = sockets.connections(port)
+        (found,) = sockets.connections_to_port(port)
         return found
 
-    (new,) = sockets.connections(port)
+    (new,) = sockets.connections_to_port(port)
     asked, answered, again = after(caller, server), after(server, caller), after(caller, server)
     assert [each.is_unanswered for each in (new, asked, answered)] == [False, True, False]
     assert (answered.sent_s < answered.received_s, again.received_s < again.sent_s) == (True, True)
     assert (new.peer_port, sockets.listening_hosts(port)) == (caller.getsockname()[1], ["127.0.0.1"])
     caller.close()
-    assert (server.recv(1), sockets.connections(port)) == (b"", [])
+    assert (server.recv(1), sockets.connections_to_port(port)) == (b"", [])
 
 
 @on_linux
 def test_without_sock_diag_each_connection_counts(ends, monkeypatch):
     monkeypatch.setattr(sockets, "_SOCK_DIAG_BY_FAMILY", 99)
-    assert [is_in_flight(each, 90) for each in sockets.connections(ends[0])] == [True]
+    assert [has_request_in_flight(each, 90) for each in sockets.connections_to_port(ends[0])] == [True]
 
 
 @on_linux
@@ -72,4 +72,6 @@ def test_a_half_open_connection_is_in_flight(monkeypatch, has_sock_diag):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 60)  # half-open until data arrives
         with socket.create_connection(listener.getsockname()):
-            assert [is_in_flight(each, 90) for each in sockets.connections(listener.getsockname()[1])] == [True]
+            assert [
+                has_request_in_flight(each, 90) for each in sockets.connections_to_port(listener.getsockname()[1])
+            ] == [True]

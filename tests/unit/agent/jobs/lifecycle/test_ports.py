@@ -6,26 +6,26 @@ import pytest
 from shoal.agent.config.validators import port_range
 from shoal.agent.errors import TryAgain
 from shoal.agent.jobs.lifecycle.ports import JobPorts
-from shoal.agent.jobs.model.spec import Launch
+from shoal.agent.jobs.model.spec import CopyLaunch
 from shoal.capabilities.values.errors import ValueRefused
 
-LAUNCH = Launch(claim={"node": "a", "fence": 7}, assigned={b"SHOAL_NODE": b"alpha"})
+LAUNCH = CopyLaunch(claim={"node": "a", "fence": 7}, assigned={b"SHOAL_NODE": b"alpha"})
 
 
 @pytest.mark.parametrize("last", [2001, 2099, 5000, 65535])
 def test_each_port_of_the_range_is_tried_once(last):
-    assert sorted(JobPorts(LAUNCH, (2000, last)).candidates(0)) == list(range(2000, last + 1))
+    assert sorted(JobPorts(LAUNCH, (2000, last)).candidate_ports(0)) == list(range(2000, last + 1))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
 def test_no_job_gets_the_port_of_a_worker_that_does_not_listen_yet():
-    port = (first := JobPorts(LAUNCH)).hold(0)
+    port = (first := JobPorts(LAUNCH)).hold_port(0)
     second = JobPorts(LAUNCH, (port, port))
     with pytest.raises(TryAgain, match=rf"claims.ports \({port}-{port}\) are in use on alpha"):
-        second.hold(0)
-    assert second.free(0) == 0
+        second.hold_port(0)
+    assert second.find_free_port(0) == 0
     first.release()
-    assert second.free(0) == port
+    assert second.find_free_port(0) == port
 
 
 def test_a_range_is_read_as_firewalls_write_it():

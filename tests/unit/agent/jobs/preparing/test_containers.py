@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.jobs.lifecycle.containers import JobContainers
 from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.jobs.preparing.submission import compose
+from shoal.agent.jobs.preparing.submission import build_submission
 
 PASSED = "-e CUDA_VISIBLE_DEVICES -e CUDA_DEVICE_ORDER"
 OTHERS = "the GPUs of others"
@@ -33,13 +33,13 @@ def test_only_an_attached_docker_run_gets_a_label_and_no_other_word_changes(line
 @pytest.fixture
 def composed(tmp_path, monkeypatch):
     """Returns the submission of a command, or of a script if the text has a line end."""
-    monkeypatch.setattr("shoal.agent.jobs.preparing.submission.missing_program", lambda _spec: [])
+    monkeypatch.setattr("shoal.agent.jobs.preparing.submission.missing_program_warnings", lambda _spec: [])
 
     def composed(text, **options):
         (tmp_path / "job.sh").write_text(text)
         command = ["sh", "job.sh"] if "\n" in text else shlex.split(text)
         agent = SimpleNamespace(hello=lambda: {"calls": []})
-        return compose(agent, JobOptions(command=command, cwd=str(tmp_path), gpus=1, **options))
+        return build_submission(agent, JobOptions(command=command, cwd=str(tmp_path), gpus=1, **options))
 
     return composed
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from shoal.agent.cli.requirement_hints import job_hints
 from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.jobs.preparing.gpu_programs import thread_hints
+from shoal.agent.jobs.preparing.gpu_programs import thread_count_hints
 from shoal.agent.jobs.preparing.gpu_requirement import is_of_type
-from shoal.agent.jobs.preparing.submission import compose
+from shoal.agent.jobs.preparing.submission import build_submission
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 
 CARDS = {"old": ("tesla-p40", 601), "new": ("a100-sxm4-80gb", 800)}
@@ -33,7 +33,7 @@ def job(tmp_path):
         (tmp_path / "job").write_text(f"#!/bin/bash\n{text}")
         (tmp_path / "job").chmod(0o755)
         command = ["./job"] if "\n" in text else ["env", *text.split()]
-        made = compose(Cluster(), JobOptions(command=command, cwd=str(tmp_path), **options))
+        made = build_submission(Cluster(), JobOptions(command=command, cwd=str(tmp_path), **options))
         return made.batch.spec.request.get("requirement"), "\n".join(made.warnings)
 
     return job
@@ -97,7 +97,7 @@ def test_what_works_gives_none(job, text, options):
 )
 def test_copies_that_may_share_one_of_a_scripts_nodes_get_only_a_printed_warning(tmp_path, options):
     (tmp_path / "job").write_text("#!/bin/bash\n#SBATCH --nodes=2\n")
-    made = compose(Cluster(), JobOptions(command=["./job"], cwd=str(tmp_path), copies=2, **options))
+    made = build_submission(Cluster(), JobOptions(command=["./job"], cwd=str(tmp_path), copies=2, **options))
     assert made.warnings == ["./job asks for 2 nodes, but its copies may share a node; use --strategy strict_spread"]
     assert made.python_warnings == []
 
@@ -156,14 +156,14 @@ def test_distributed_copies_that_meet_give_none(job, text):
 )
 def test_ranks_that_would_each_take_all_cpus_get_a_hint_with_their_share(command, options, threads):
     options = {"cpus": 8, "gpus": 4, "env": {"PATH": os.defpath}} | options
-    made = compose(Cluster(), JobOptions(command=["env", *command.split()], **options))
-    shares = [hint.rpartition(", set ")[2] for hint in thread_hints(made.batch.spec)]
+    made = build_submission(Cluster(), JobOptions(command=["env", *command.split()], **options))
+    shares = [hint.rpartition(", set ")[2] for hint in thread_count_hints(made.batch.spec)]
     assert shares == ([f"OMP_NUM_THREADS={threads}"] if threads else [])
     assert "OMP_NUM_THREADS" not in " ".join(made.warnings)
 
 
 def test_the_warning_about_lone_copies_is_not_among_the_warnings_of_python():
-    made = compose(Cluster(), JobOptions(command=["env", "deepspeed", "train.py"], copies=2, distributed=True))
+    made = build_submission(Cluster(), JobOptions(command=["env", "deepspeed", "train.py"], copies=2, distributed=True))
     assert (len(made.warnings), made.python_warnings) == (1, [])
 
 
@@ -210,6 +210,6 @@ def test_a_type_of_slurm_matches_whole_words(model, types, others):
     ],
 )
 def test_hints_on_a_requirement_are_not_among_the_warnings_of_python(require, options, hint):
-    made = compose(Cluster(), JobOptions(command=["true"], require=require, **options))
+    made = build_submission(Cluster(), JobOptions(command=["true"], require=require, **options))
     assert [hint in text for text in job_hints(made.batch.spec.request)] == ([True] if hint else [])
     assert not made.warnings

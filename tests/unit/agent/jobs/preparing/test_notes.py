@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 from shoal.agent.jobs.model.options import JobOptions
-from shoal.agent.jobs.preparing.build_spec import job_spec
+from shoal.agent.jobs.preparing.build_spec import build_job_spec
 
 
 def note_of(command, **options):
-    return job_spec(SimpleNamespace(hello=dict), JobOptions(command=command, **options)).request["note"]
+    return build_job_spec(SimpleNamespace(hello=dict), JobOptions(command=command, **options)).request["note"]
 
 
 @pytest.mark.parametrize(

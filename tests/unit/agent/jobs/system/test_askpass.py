@@ -14,6 +14,6 @@ def test_it_runs_and_has_no_file(has_memfd, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     if not has_memfd:  # as in conda's Python
         monkeypatch.delattr(os, "memfd_create", raising=False)
-    path = ssh._askpass.__wrapped__(os.getpid())
+    path = ssh._askpass_script_path.__wrapped__(os.getpid())
     assert subprocess.run([path, "Enter passphrase"], check=False).returncode == 1
     assert list(tmp_path.iterdir()) == []

@@ -23,13 +23,15 @@ def test_orphans_are_searched_for_only_where_the_keeper_does_not_adopt_them(monk
     }
     monkeypatch.setattr(processes, "sys", SimpleNamespace(platform=system))
     monkeypatch.setattr(processes, "all_processes", everyone.copy)
-    monkeypatch.setattr(processes, "under_claim", lambda _: [-4])
-    monkeypatch.setattr(processes, "proc_file", lambda *_: b"")
-    assert processes.family_of("claim", {-5: orphan, -6: orphan}).keys() == family
+    monkeypatch.setattr(processes, "pids_under_claim", lambda _: [-4])
+    monkeypatch.setattr(processes, "read_proc_file", lambda *_: b"")
+    assert processes.command_processes("claim", {-5: orphan, -6: orphan}).keys() == family
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-@pytest.mark.parametrize("entry", [psutil_fallback.entry, processes._entry], ids=["psutil", "proc"])
+@pytest.mark.parametrize(
+    "entry", [psutil_fallback.process_entry, processes._read_process_entry], ids=["psutil", "proc"]
+)
 def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as child:
         alive = entry(child.pid)
@@ -50,12 +52,12 @@ def test_a_child_is_seen_alive_then_as_a_zombie_and_then_no_more(entry):
     ],
 )
 def test_a_signal_is_expected_by_a_handler_or_by_sigwait(monkeypatch, files, is_expected):
-    monkeypatch.setattr(processes, "proc_file", lambda _, name: files.get(name, b""))
-    assert processes.expects(7, signal.SIGHUP) == is_expected
+    monkeypatch.setattr(processes, "read_proc_file", lambda _, name: files.get(name, b""))
+    assert processes.handles_or_awaits_signal(7, signal.SIGHUP) == is_expected
 
 
 @pytest.mark.parametrize(("line", "launchers"), [(b"python /opt/bin/mamba run train", [7]), (b"python -m mamba", [])])
 def test_a_model_called_mamba_is_no_launcher(monkeypatch, line, launchers):
     files = {"comm": b"python", "cmdline": line.replace(b" ", b"\0")}
-    monkeypatch.setattr(processes, "proc_file", lambda _, name: files.get(name, b""))
+    monkeypatch.setattr(processes, "read_proc_file", lambda _, name: files.get(name, b""))
     assert [*find_launchers({7: ProcessEntry(parent=1, group=7, born=0, cpu_s=0, is_zombie=False)})] == launchers
