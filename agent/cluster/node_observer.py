@@ -21,7 +21,7 @@ from ..node.state.directory import StateDirectory
 from .roster import Roster
 
 if TYPE_CHECKING:
-    from ..node.keys.keyring import KeyManager
+    from ..node.keys.key_manager import KeyManager
 
 log: Log = Log("shoal.agent")
 

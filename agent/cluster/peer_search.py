@@ -22,7 +22,7 @@ from .peer_rows import PeerRow, PeerState
 from .peers_file import addresses_in
 
 if TYPE_CHECKING:
-    from ..node.keys.keyring import KeyManager
+    from ..node.keys.key_manager import KeyManager
 
 # Seconds between two rounds. The pause doubles from the first value, after the start and after each move.
 _FIRST_SECONDS, _LONGEST_SECONDS = 2.0, 60.0

@@ -14,7 +14,7 @@ from ...capabilities.record.features import is_older
 from ...gossip.values.effects import Changed
 from ...gossip.values.member import Member, SectionKind
 from ..net.driver import Driver
-from ..node.claims.section import pause_seconds
+from ..node.claims.usage_section import pause_seconds
 from ..node.sections import BATCHES_SINCE, DIRECT_SINCE, agent_version
 
 # Seconds for which a node counts as a sender of claims after its last change, at least.

@@ -16,7 +16,7 @@ from ..config.seed_sources import seed_text
 from ..daemon.log_setup import prepare_for_host
 from ..errors import BadConfiguration, Unreachable
 from ..log import Log
-from ..node.keys.source import ring_of
+from ..node.keys.configured_keys import ring_of
 
 log: Log = Log("shoal.agent")
 

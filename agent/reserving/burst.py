@@ -27,7 +27,7 @@ from collections.abc import Generator
 import trio
 
 from .call_queue import REQUESTS_AT_ONCE
-from .owners import Owners
+from .owner_client import Owners
 from .request import Outcome, ReserveRequest
 from .search import Search
 from .stalls import SearchOnce, StallWatch

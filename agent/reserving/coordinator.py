@@ -25,16 +25,16 @@ from ..errors import ShoalError, TryAgain
 from ..node.claims.ledger import STOPPING_HINT
 from ..protocol.id_conflicts import OTHER_CLAIM
 from .burst import Burst
+from .cancelled_workers import OwnStops, WantedCapacity
+from .claim_lookup import is_stopping, nodes_with_claims, survey
 from .local_agent import RequestingAgent
 from .node_renewals import NodeRenewals
-from .own_stops import OwnStops, WantedCapacity
-from .owners import WITHDRAW_SECONDS, Later, Owners, Run
+from .owner_client import WITHDRAW_SECONDS, Later, Owners, Run
+from .pending_searches import Searching
 from .request import Outcome, Refusal, ReserveRequest
 from .search import Search
-from .searching import Searching
 from .signals import Signals
 from .slow_drivers import DriverWait, longest_wait
-from .survey import is_stopping, nodes_with_claims, survey
 from .waiters import Waiter
 from .waitlist import Progress, Waiting, Waitlist
 

@@ -11,8 +11,8 @@ from ..cluster.subscriptions import Subscriptions
 from ..node.history import Histories
 
 if TYPE_CHECKING:
-    from ..node.claims.claims import Claims
-    from ..node.keys.keyring import KeyManager
+    from ..node.claims.claim_manager import Claims
+    from ..node.keys.key_manager import KeyManager
 
 
 class RequestingAgent(Protocol):

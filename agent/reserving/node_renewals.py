@@ -21,7 +21,7 @@ from ..callers.caller import Caller, Level
 from ..errors import Refused, ShoalError, TryAgain, unexpected
 from ..log import Log
 from ..protocol.frames import Answer
-from .owners import Owners
+from .owner_client import Owners
 
 log: Log = Log("shoal.api")
 

@@ -22,7 +22,7 @@ from ...placement.request.policy import Policy
 from ...placement.request.task import Task
 from ...placement.rules.select import Decision
 from ..callers.caller import Caller
-from ..node.claims.tickets import WaitGroupSummary
+from ..node.claims.queue_messages import WaitGroupSummary
 from ..protocol.claim_terms import TERMS
 from ..protocol.frames import Answer
 
@@ -53,7 +53,7 @@ class ReserveRequest:
     If a different node grants the claims on the named node's GPUs, the id is that of the granting node.
     """
     ignores_graphics: bool = False
-    """True if the task's requirement was narrowed to exclude integrated graphics; see `real_gpus`."""
+    """True if the task's requirement was narrowed to exclude integrated graphics; see `discrete_gpus`."""
     fallbacks_avoid_graphics: Mapping[int, bool | None] = attrs.field(factory=dict[int, bool | None])
     """For each fallback (an alternative requirement), whether to avoid integrated graphics. Keyed by its position."""
     too_long_for: frozenset[int] = frozenset()

@@ -23,7 +23,7 @@ from ...placement.index.view import View
 from ...placement.rules.select import Decision
 from ..callers.claim_watch import ClaimWatch
 from ..errors import ShoalError
-from .owners import Owners, insist, is_alive
+from .owner_client import Owners, insist, is_alive
 from .request import SILENT_SHOWN, Outcome, ReserveRequest
 from .search import Search
 

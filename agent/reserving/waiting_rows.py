@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from ..node.claims.claim import ClaimRequest
 from ..protocol.frames import Answer
-from .prospect import prospect_fields
+from .start_estimate import prospect_fields
 from .waitlist import Waiting
 
 

@@ -23,7 +23,7 @@ Why one shared key and AES-GCM (NIST SP 800-38D), as in memberlist? The alternat
 
 The cost: a frame proves only that its sender has the key, not which member sent it.
 
-The agent's `node/keys/keyring` builds the `Seal`, which `Node` then uses in place of plain frames.
+The agent's `node/keys/key_manager` builds the `Seal`, which `Node` then uses in place of plain frames.
 """
 
 from __future__ import annotations

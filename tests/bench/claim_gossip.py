@@ -11,7 +11,7 @@ import random
 import statistics
 import sys
 
-from shoal.agent.node.claims.section import encode_usage, pause_seconds
+from shoal.agent.node.claims.usage_section import encode_usage, pause_seconds
 from shoal.gossip import SectionKind, Settings
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.placement.resources.stock import Holder

@@ -10,8 +10,8 @@ import sys
 import time
 
 import attrs
-from shoal.agent.node.claims.tickets import Start
-from shoal.agent.reserving.reservation import BackfillReservation, Outlook
+from shoal.agent.node.claims.queue_messages import Start
+from shoal.agent.reserving.backfill_reservation import BackfillReservation, Outlook
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import (
     Demand,

@@ -27,8 +27,8 @@ import trio
 from packing import Owner, Row
 from shoal.agent.callers import caller as callers
 from shoal.agent.daemon.section_publisher import _SENDER_SECONDS
-from shoal.agent.node.claims.section import pause_seconds
-from shoal.agent.reserving.owners import Owners
+from shoal.agent.node.claims.usage_section import pause_seconds
+from shoal.agent.reserving.owner_client import Owners
 from shoal.agent.reserving.request import ReserveRequest
 from shoal.agent.reserving.search import Search
 from shoal.gossip import Settings, Vitals

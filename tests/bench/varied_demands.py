@@ -19,7 +19,7 @@ import intake
 import joining
 import trio
 from fleet import usage
-from shoal.agent.node.claims.section import encode_usage
+from shoal.agent.node.claims.usage_section import encode_usage
 from shoal.gossip import SectionKind
 from shoal.placement.resources.usage import GpuUsage, Usage
 

@@ -12,7 +12,7 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
 from ...cluster.doctor_facts import DoctorFacts
 from ...errors import ShoalError
-from ...reserving.owners import NODE_SECONDS, for_each
+from ...reserving.owner_client import NODE_SECONDS, for_each
 from ..registry import Request
 
 # Limit of the nodes that are asked. Those that share their host's address with another come first.

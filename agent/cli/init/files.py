@@ -23,7 +23,7 @@ from ...config.key_file import CREDENTIAL, read_lines
 from ...config.settings import FREE_TABLES, SETTINGS
 from ...config.sources import FALLBACK_LINE, MAIN_FILE, Given, configuration_files, from_file
 from ...errors import BadConfiguration, NoPermission
-from ...node.keys.source import KEYS
+from ...node.keys.configured_keys import KEYS
 from ...node.keys.store import StoredKeys
 from ...service.file_writing import make_directory, write_draft
 from .checks import acting_as_service, check_writable

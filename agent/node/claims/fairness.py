@@ -16,8 +16,8 @@ from ....placement.nodes.node_record import NodeRecord
 from ....placement.nodes.stocks import stock_of
 from ....placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of
 from ....placement.resources.usage import MAX_USERS, NAME_BYTES
+from .queue_messages import UserShare
 from .table import ClaimTable
-from .tickets import UserShare
 
 # How many leading digits of a node id go into a user's key, to distinguish equal uids on different nodes.
 _ID_DIGITS = 8

@@ -6,7 +6,7 @@ from collections.abc import Container
 
 import attrs
 
-from .rules import Contender
+from .election import Contender
 from .section import GpuStatus, OwnershipPayload
 
 

@@ -2,7 +2,7 @@
 
 Each report is decoded once for each version of its section.
 
-Only `keyring` uses it.
+Only `key_manager` uses it.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from ....gossip.values.member import Address, Member, SectionKind
 from ..sections import PayloadError
 from .authority import Witnesses
+from .coverage import Ids
 from .document import EPOCH_LIMIT, Document, KeyReport
-from .facts import Ids
 
 # Reports that are kept beyond twice those of the members, before the ones of former members are dropped.
 _SPARE = 64

@@ -1,6 +1,6 @@
 """The key ring in the state directory, readable only by the agent's user.
 
-`keyring` loads and saves it; `authority` reads its ranks.
+`key_manager` loads and saves it; `authority` reads its ranks.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from ....gossip.wire.keyring import KeyRing, key_id, parse_key
 from ...errors import StateUnusable
 from ...log import Log
 from ..state.directory import StateDirectory, load_checked
+from .configured_keys import KEYS
+from .coverage import REPLACE
 from .document import Document
-from .facts import REPLACE
-from .source import KEYS
 
 log: Log = Log("shoal.agent")
 

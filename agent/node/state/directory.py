@@ -7,7 +7,7 @@ without it.
 Protection against other users: the directory must belong to root or this user, links in it are not followed, and files
 are private regardless of the umask. Otherwise a user who creates the directory first could place links there, through
 which root would write. With umask 0, which some container runtimes set, anybody could change the identity of the node.
-Each operation opens the directory again (`trusted`) and uses its descriptor. So a disk can be mounted at that path
+Each operation opens the directory again (`safe_open`) and uses its descriptor. So a disk can be mounted at that path
 later, and nobody can replace the path during the operation.
 
 `daemon/parts` opens it for all parts that store something.
@@ -36,8 +36,8 @@ from ...errors import StateInUse, StateUnusable
 from ...log import Log
 from .change_log import ChangeLog, LoggedChanges, log_name, parse_changes
 from .file_access import FILE_MODE, ForeignFile, open_lock, open_own, state_error, write_file
+from .safe_open import is_own, open_directory
 from .threads import write_in_thread
-from .trusted import is_own, open_directory
 
 log: Log = Log("shoal.agent")
 

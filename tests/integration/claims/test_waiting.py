@@ -9,8 +9,8 @@ import pytest
 import trio
 from shoal.agent import NotReserved
 from shoal.agent.errors import AgentClosed
-from shoal.agent.node.claims import tickets, wait_queue
-from shoal.agent.reserving import coordinator, node_ticket, owners, wait_group, waitlist
+from shoal.agent.node.claims import queue_messages, wait_queue
+from shoal.agent.reserving import coordinator, node_ticket, owner_client, wait_group, waitlist
 
 
 async def wait_for(lab, asker, claim_id, answers, **wanted):
@@ -89,7 +89,7 @@ async def test_the_release_itself_starts_the_waiter(open_lab, taken, wanted):
 async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_lab, monkeypatch):
     async with open_lab(desk=0, box=1) as lab:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, signalled = owners.Owners.ticket, trio.Event()
+        ask, signalled = owner_client.Owners.ticket, trio.Event()
 
         async def slow(self, request, part, summary):
             answer = await ask(self, request, part, summary)
@@ -99,7 +99,7 @@ async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_l
                     await signalled.wait()
             return answer
 
-        monkeypatch.setattr(owners.Owners, "ticket", slow)
+        monkeypatch.setattr(owner_client.Owners, "ticket", slow)
         assert (await lab.call("desk", "reserve", claim_id="next", gpus=1, wait_s=True))["ok"]
 
 
@@ -107,13 +107,13 @@ async def test_a_signal_that_overtakes_the_answer_to_a_ticket_is_not_lost(open_l
 async def test_a_renewal_that_its_withdrawal_has_overtaken_is_refused_quietly(open_lab, monkeypatch, asker):
     async with open_lab(desk=0, box=1) as lab, trio.open_nursery() as nursery:
         await lab.call("box", "claim", claim_id="first", gpus=1)
-        ask, sent = owners.Owners.ticket, []
+        ask, sent = owner_client.Owners.ticket, []
 
         async def noted(*arguments):
             sent.append(arguments)
             return await ask(*arguments)
 
-        monkeypatch.setattr(owners.Owners, "ticket", noted)
+        monkeypatch.setattr(owner_client.Owners, "ticket", noted)
         await stand_in_line(lab, nursery, asker, "next", {}, gpus=1)
         await lab.call("box", "release", claim_id="first")
         await lab.until(lambda: lab.books("box")._attempts._withdrawn)
@@ -137,7 +137,7 @@ async def test_a_waiter_for_a_model_gets_the_gpu_that_holds_it(open_lab):
 async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(open_lab, monkeypatch):
     # Each round waits for renewals, so they come more often. The lease is the usual one.
     monkeypatch.setattr(waitlist.Waitlist, "intervals", intervals := node_ticket.RenewIntervals(renew=0.5, update=0.2))
-    monkeypatch.setattr(wait_group, "LEASE_FACTOR", tickets.TICKET_SECONDS / intervals.renew)
+    monkeypatch.setattr(wait_group, "LEASE_FACTOR", queue_messages.TICKET_SECONDS / intervals.renew)
     names = ["a", "b", "c", "d"]
     async with open_lab(has_key=True, **dict.fromkeys(names, 2)) as lab, trio.open_nursery() as nursery:
         answers, chance = {}, random.Random(1)
@@ -158,7 +158,7 @@ async def test_fifty_waiters_on_four_nodes_are_served_in_order_and_no_gpu_idles(
             served = len(answers) + len(ending)
             for name, claim_id in ending:
                 await lab.call(name, "release", claim_id=claim_id)
-            with trio.fail_after(tickets.TICKET_SECONDS - 1):
+            with trio.fail_after(queue_messages.TICKET_SECONDS - 1):
                 await lab.until(lambda served=served: len(answers) == served)
         assert max(abs(int(claim_id[1:]) - at) for at, claim_id in enumerate(answers)) <= 8
         assert not lab.waiting()

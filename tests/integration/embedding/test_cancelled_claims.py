@@ -7,7 +7,7 @@ import types
 import pytest
 import trio
 from shoal.agent import aio
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 
 from tests.deadlines import PATIENCE
 

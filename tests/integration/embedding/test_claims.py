@@ -10,7 +10,7 @@ from shoal.agent import aio
 from shoal.agent.api.remote import RemoteCalls
 from shoal.agent.client.client import Client
 from shoal.agent.errors import BadArgument, Refused, TryAgain, UsageError
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.placement import NodeState
 
 from tests.deadlines import PATIENCE

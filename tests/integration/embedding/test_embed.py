@@ -232,7 +232,7 @@ async def test_a_block_that_is_cancelled_while_it_starts_ends_at_once(config, tm
     def stuck(**_directories):
         waiting.wait(2 * PATIENCE)
 
-    monkeypatch.setattr("shoal.agent.node.record.own_record.survey.detect_host", stuck)
+    monkeypatch.setattr("shoal.agent.node.record.record_manager.survey.detect_host", stuck)
     with trio.fail_after(PATIENCE), trio.move_on_after(0.1) as scope:
         async with open_agent(config()):
             pytest.fail("the agent must not have started")
@@ -244,7 +244,7 @@ async def test_a_block_that_is_cancelled_while_it_starts_ends_at_once(config, tm
 async def test_an_agent_that_is_stopped_while_it_starts_ends_at_once(config, monkeypatch):
     waiting = threading.Event()
     monkeypatch.setattr(
-        "shoal.agent.node.record.own_record.survey.detect_host", lambda **_directories: waiting.wait(2 * PATIENCE)
+        "shoal.agent.node.record.record_manager.survey.detect_host", lambda **_directories: waiting.wait(2 * PATIENCE)
     )
     agent = Agent(config())
     async with trio.open_nursery() as nursery:

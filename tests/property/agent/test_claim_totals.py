@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.claims.fairness import held_by
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.clock import Clock

@@ -9,7 +9,7 @@ from shoal.agent.cluster.section_fields import usage_fields
 from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
-from shoal.agent.node.claims.section import decode_usage, encode_usage
+from shoal.agent.node.claims.usage_section import decode_usage, encode_usage
 from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Task, View, find_suitable_nodes, place

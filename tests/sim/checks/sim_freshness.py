@@ -7,7 +7,7 @@ from collections import Counter
 from random import Random
 from typing import NamedTuple
 
-from shoal.agent.node.claims.section import encode_usage, pause_seconds
+from shoal.agent.node.claims.usage_section import encode_usage, pause_seconds
 from shoal.agent.node.runtime_section import RuntimesPayload
 from shoal.gossip import ChangeKind, SectionKind
 from shoal.gossip.values.effects import Changed

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from shoal.agent.callers.caller import Level
 from shoal.agent.cluster.doctor_facts import DoctorFacts
-from shoal.agent.node.keys.keyring import KeyManager
+from shoal.agent.node.keys.key_manager import KeyManager
 from shoal.gossip import KeyRing, Member, State, key_id, key_text
 
 from tests.unit.agent.node.keys.conftest import Cluster

@@ -5,7 +5,7 @@ import pytest
 from shoal.agent.cluster.doctor import OK, PROBLEM, WARNING, diagnose
 from shoal.agent.cluster.doctor_facts import DoctorFacts, PeerFacts, RefusedPacket
 from shoal.agent.daemon.doctor_collector import refusals, shared_addresses
-from shoal.agent.node.keys.facts import KeyFacts, RingFacts
+from shoal.agent.node.keys.coverage import KeyFacts, RingFacts
 from shoal.capabilities.survey import CpuSets, DetectWarning
 from shoal.gossip import Note
 from shoal.placement import NodeRecord, NodeState, View

@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from shoal.agent.node.keys.keyring import KeyManager
-from shoal.agent.node.record.own_record import OwnRecord
+from shoal.agent.node.keys.key_manager import KeyManager
+from shoal.agent.node.record.record_manager import OwnRecord
 from shoal.agent.node.schedule import Schedule
 
 

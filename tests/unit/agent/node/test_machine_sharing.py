@@ -1,9 +1,9 @@
 """The rules by which the agents of one machine share its CPUs and memory, and follow its service."""
 
 import pytest
+from shoal.agent.node.gpu_owner.machine_share import Resident, followed, services_of, share_of, sharing_books
 from shoal.agent.node.gpu_owner.neighbours import Neighbour
 from shoal.agent.node.gpu_owner.section import OwnershipPayload, record_fields
-from shoal.agent.node.gpu_owner.sharing import Resident, followed, services_of, share_of, sharing_books
 from shoal.agent.node.sections import LabelSource, SchedulePayload, packed
 from shoal.capabilities import NodeCapabilities
 from shoal.placement.nodes.node_record import NodeRecord, NodeState, Schedulable

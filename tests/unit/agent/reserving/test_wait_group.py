@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.node.claims.fairness import ClusterShare
-from shoal.agent.node.claims.tickets import Standing
+from shoal.agent.node.claims.queue_messages import Standing
 from shoal.agent.reserving.node_ticket import RenewIntervals
 from shoal.agent.reserving.wait_group import Acquire, Renew, WaitGroup
 from shoal.agent.reserving.waiters import Waiter

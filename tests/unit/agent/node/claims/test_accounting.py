@@ -5,10 +5,10 @@ import pytest
 import trio
 from shoal.agent.node.claims.accounting import Offer
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claims import Claims
-from shoal.agent.node.claims.section import Publisher, decode_usage, pause_seconds
+from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.usage_section import Publisher, decode_usage, pause_seconds
 from shoal.agent.node.clock import Clock
-from shoal.agent.node.gpu_owner.sharing import MachineShare
+from shoal.agent.node.gpu_owner.machine_share import MachineShare
 from shoal.agent.node.gpus import Device
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import DeviceGroup

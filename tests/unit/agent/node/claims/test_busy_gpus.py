@@ -5,10 +5,10 @@ import pytest
 import trio
 from shoal.agent.node.claims.accounting import Accounting, Measured, Offer
 from shoal.agent.node.claims.claim import Claim
-from shoal.agent.node.claims.claims import Claims
-from shoal.agent.node.claims.foreign_work import PAUSE_SECONDS, SETTLE_SECONDS
-from shoal.agent.node.claims.section import decode_usage, encode_usage
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.claims.table import ClaimTable
+from shoal.agent.node.claims.unclaimed_compute import PAUSE_SECONDS, SETTLE_SECONDS
+from shoal.agent.node.claims.usage_section import decode_usage, encode_usage
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.gpus import Device
 from shoal.capabilities import DeviceGroup, NodeCapabilities

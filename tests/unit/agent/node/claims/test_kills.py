@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand

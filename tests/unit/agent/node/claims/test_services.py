@@ -6,10 +6,10 @@ import itertools
 import attrs
 import pytest
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claims import Claims
-from shoal.agent.node.claims.lasting_workers import SHUTDOWN_SECONDS
+from shoal.agent.node.claims.claim_manager import Claims
+from shoal.agent.node.claims.permanent_workers import SHUTDOWN_SECONDS
+from shoal.agent.node.claims.queue_messages import WaitGroupSummary
 from shoal.agent.node.claims.services import BOOT_KEEP_SECONDS, FORGET_SECONDS, KEEP_SECONDS, YOUNG_SECONDS
-from shoal.agent.node.claims.tickets import WaitGroupSummary
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.runtime_section import MAX_LABELS, RuntimesPayload
 from shoal.agent.node.runtimes import Runtimes

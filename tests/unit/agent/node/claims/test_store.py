@@ -12,7 +12,7 @@ import trio
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.claims import store
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand
@@ -80,7 +80,7 @@ async def test_a_repeated_release_is_known_after_a_restart(start):
 
 async def test_the_whole_ledger_is_written_soon_and_at_the_end(start, state, log, nursery, monkeypatch):
     """Release 0.1 reads only that file."""
-    monkeypatch.setattr("shoal.agent.node.claims.claims._CHECK_SECONDS", 0.01)
+    monkeypatch.setattr("shoal.agent.node.claims.claim_manager._CHECK_SECONDS", 0.01)
     await grant(claims := start(), *"ab")
     assert in_file(state) == "a"
     claims.close()

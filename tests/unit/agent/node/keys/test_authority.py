@@ -17,7 +17,7 @@ from shoal.agent.node.keys.authority import (
     prove,
 )
 from shoal.agent.node.keys.document import EPOCH_LIMIT, Document, KeyReport
-from shoal.agent.node.keys.keyring import KeyManager
+from shoal.agent.node.keys.key_manager import KeyManager
 from shoal.agent.node.keys.store import MAX_REMEMBERED, StoredKeys
 from shoal.gossip import State, key_id, key_text
 from shoal.gossip.wire.keyring import MAX_KEYS

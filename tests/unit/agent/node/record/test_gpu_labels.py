@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.agent.config.settings import DetectConfig
-from shoal.agent.node.record.own_record import OwnRecord
+from shoal.agent.node.record.record_manager import OwnRecord
 from shoal.capabilities import survey
 from structlog.testing import capture_logs
 

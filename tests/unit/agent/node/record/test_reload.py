@@ -9,7 +9,7 @@ from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import Refused
 from shoal.agent.node import hardware as machine
 from shoal.agent.node.disks import DiskSpace
-from shoal.agent.node.record import own_record
+from shoal.agent.node.record import record_manager
 from shoal.agent.node.record.layers import CONFIGURED_SHARE
 from shoal.agent.node.sections import RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
@@ -54,7 +54,7 @@ class Machine:
 def found(monkeypatch):
     pretended = Machine()
     monkeypatch.setattr(machine.survey, "detect", pretended.detect)
-    monkeypatch.setattr("shoal.agent.node.record.own_record.measure_disks", pretended.measure_disks)
+    monkeypatch.setattr("shoal.agent.node.record.record_manager.measure_disks", pretended.measure_disks)
     monkeypatch.setattr(machine.survey, "sample_vitals", lambda: {"load1_centi": 42})
     return pretended
 
@@ -75,7 +75,7 @@ def publish(published):
 @pytest.fixture
 def logged(monkeypatch):
     with structlog.testing.capture_logs() as logs:
-        monkeypatch.setattr(own_record, "log", structlog.get_logger())
+        monkeypatch.setattr(record_manager, "log", structlog.get_logger())
         yield lambda: [entry.get("what") or entry["event"] for entry in logs]
 
 

@@ -4,7 +4,7 @@ import attrs
 import pytest
 from shoal.agent.config.settings import DetectConfig
 from shoal.agent.node import hardware
-from shoal.agent.node.record.own_record import OwnRecord
+from shoal.agent.node.record.record_manager import OwnRecord
 from shoal.agent.node.sections import RecordPayload
 from shoal.capabilities import survey
 from shoal.capabilities.probes.access import probe

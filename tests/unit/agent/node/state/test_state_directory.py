@@ -13,7 +13,7 @@ import attrs
 import pytest
 from shoal.agent.cluster.known_peers import remembered
 from shoal.agent.errors import NoPermission, ShoalError, StateInUse, StateUnusable
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.history import Histories
 from shoal.agent.node.identity import GENERATION_CAP, IDENTITY, save_identity, take_identity

@@ -1,5 +1,5 @@
 from shoal.agent.node.claims.claim import Claim
-from shoal.agent.node.claims.idleness import Idleness
+from shoal.agent.node.claims.gpu_idleness import Idleness
 from shoal.agent.node.gpus import Device
 from shoal.capabilities.gpu_check import Condition
 from shoal.capabilities.values.devices import DeviceGroup

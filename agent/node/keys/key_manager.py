@@ -34,8 +34,8 @@ from ...log import Log
 from ..state.change_queue import ChangeQueue, PlannedChange
 from ..state.directory import StateDirectory
 from .authority import DocumentVerdict, add_proofs, adopt, for_newcomers, is_outdated, judge, next_epoch, rank_of_proof
+from .coverage import KeyFacts, RingFacts, ring_facts
 from .document import MAX_REMOVED, Document, DocumentOrder, KeyReport
-from .facts import KeyFacts, RingFacts, ring_facts
 from .reports import Reports
 from .store import StoredKeys, keys_at_start, warn_if_exposed, with_keys
 

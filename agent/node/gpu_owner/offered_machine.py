@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from ....capabilities.record.record import NodeCapabilities
 from ..gpus import Device
-from ..record.own_record import OwnRecord
+from ..record.record_manager import OwnRecord
 
 
 class OfferedMachine:

@@ -6,13 +6,13 @@ import math
 import pytest
 import trio
 from shoal.agent import Client, NotReserved
-from shoal.agent.reserving import own_stops
+from shoal.agent.reserving import cancelled_workers
 
 
 @pytest.fixture(autouse=True)
 def _long_patience(monkeypatch):
     """A request that waits in vain then fails its test, and a loaded machine does not."""
-    monkeypatch.setattr(own_stops, "STOP_SECONDS", 600)
+    monkeypatch.setattr(cancelled_workers, "STOP_SECONDS", 600)
     for module in ("reserving.coordinator", "api.calls.claims"):
         monkeypatch.setattr(f"shoal.agent.{module}.CALL_SECONDS", 600)
 
@@ -58,7 +58,7 @@ async def test_it_is_refused_at_once_if_the_stop_would_not_help(open_lab):
 
 @pytest.mark.parametrize("copies", [1, 2])
 async def test_the_refusal_after_a_slow_stop_names_wait(open_lab, monkeypatch, copies):
-    monkeypatch.setattr(own_stops, "STOP_SECONDS", 1)
+    monkeypatch.setattr(cancelled_workers, "STOP_SECONDS", 1)
     async with open_lab(desk=0, box=copies) as lab, trio.open_nursery() as nursery:
         await nursery.start(cancelled_worker, lab, "one", math.inf)
         with pytest.raises(NotReserved, match=r"is stopping.*`wait`"):

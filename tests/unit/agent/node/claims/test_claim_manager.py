@@ -9,7 +9,7 @@ import trio
 import trio.testing
 from shoal.agent.errors import StateUnusable
 from shoal.agent.node.claims.claim import ClaimRequest, Denied
-from shoal.agent.node.claims.claims import Claims
+from shoal.agent.node.claims.claim_manager import Claims
 from shoal.agent.node.clock import Clock
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.placement import Demand
@@ -168,7 +168,7 @@ class Disk:
 def disk(state, monkeypatch):
     disk = Disk(state.save)
     monkeypatch.setattr(state, "save", disk.write)
-    monkeypatch.setattr("shoal.agent.node.claims.claims._CHECK_SECONDS", 0.01)
+    monkeypatch.setattr("shoal.agent.node.claims.claim_manager._CHECK_SECONDS", 0.01)
     return disk
 
 

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from ...placement.groups.parts import Part
 from ...placement.groups.shape import GroupShape
-from ..node.claims.tickets import Start
+from ..node.claims.queue_messages import Start
 
 # A waiting request moves its reservation to other nodes only if it could start at least this much earlier.
 _MARGIN_SECONDS = 1.0

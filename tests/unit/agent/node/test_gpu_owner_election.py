@@ -3,8 +3,8 @@
 import itertools
 
 import pytest
+from shoal.agent.node.gpu_owner.election import ClaimProcesses, Contender, yields_to
 from shoal.agent.node.gpu_owner.neighbours import Neighbour
-from shoal.agent.node.gpu_owner.rules import ClaimProcesses, Contender, yields_to
 from shoal.agent.node.gpu_owner.section import GpuStatus, OwnershipPayload
 
 SERVICE, OLDER, YOUNGER = Contender(False, 9, "service"), Contender(True, 1, "older"), Contender(True, 2, "younger")

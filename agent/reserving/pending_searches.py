@@ -12,7 +12,7 @@ from typing import NamedTuple
 import trio
 
 from ...placement.resources.demand import Demand
-from .owners import Owners
+from .owner_client import Owners
 from .request import Outcome, ReserveRequest
 from .waiters import Waiter
 from .waitlist import CANCELLED, Waiting

@@ -7,7 +7,7 @@ from shoal.agent.config.settings import DetectConfig
 from shoal.agent.errors import BadArgument, Refused, StateUnusable
 from shoal.agent.node.clock import ClockReading
 from shoal.agent.node.hardware import Detected
-from shoal.agent.node.record import own_record as surveyor_module
+from shoal.agent.node.record import record_manager as surveyor_module
 from shoal.agent.node.sections import CONFIGURED, LabelSource, RecordPayload
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import NodeCapabilities, parse_requirement
@@ -333,7 +333,7 @@ async def test_a_start_does_not_wait_for_slow_programs_and_their_labels_come_lat
             return attrs.evolve(found := await detect(config), record=found.record.with_labels({"hooked": True}))
         return await detect(config)
 
-    monkeypatch.setattr("shoal.agent.node.record.own_record.detect_hardware", slow)
+    monkeypatch.setattr("shoal.agent.node.record.record_manager.detect_hardware", slow)
     begun, published = trio.current_time(), []
     own_record = BlockingRecord("n1", DetectConfig(probes_dir=str(tmp_path)), {}, None, send=published.append)
     await own_record.detect()
@@ -388,7 +388,7 @@ async def test_without_a_directory_of_programs_a_slow_detection_runs_once(monkey
         await trio.sleep(5)
         return Detected()
 
-    monkeypatch.setattr("shoal.agent.node.record.own_record.detect_hardware", slow)
+    monkeypatch.setattr("shoal.agent.node.record.record_manager.detect_hardware", slow)
     own_record = BlockingRecord("n1", DetectConfig(probes_dir=""), {}, None, [].append)
     await own_record.detect()
     await own_record.complete()

@@ -5,8 +5,8 @@ import stat
 
 import pytest
 from shoal.agent.errors import BadConfiguration, Refused, StateUnusable
+from shoal.agent.node.keys.configured_keys import ring_of
 from shoal.agent.node.keys.document import MAX_REMOVED, Document, KeyReport
-from shoal.agent.node.keys.source import ring_of
 from shoal.agent.node.sections import PayloadError
 from shoal.gossip import Section, State, key_id, key_text
 from shoal.gossip.wire.items import digest_of

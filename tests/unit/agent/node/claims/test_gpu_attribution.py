@@ -3,7 +3,7 @@
 import attrs
 import pytest
 from shoal.agent.node.claims.claim import Claim
-from shoal.agent.node.claims.memory_owners import MemoryOwners
+from shoal.agent.node.claims.gpu_attribution import MemoryOwners
 from shoal.agent.node.gpus import Device
 from shoal.capabilities import DeviceGroup
 from shoal.capabilities.gpu_check import Condition, GpuUser

@@ -1,6 +1,6 @@
 """Counts which members have which key, from their reports.
 
-`keyring` returns the counts to `shoal keys` and the doctor.
+`key_manager` returns the counts to `shoal keys` and the doctor.
 """
 
 from __future__ import annotations

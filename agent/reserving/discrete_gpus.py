@@ -15,7 +15,7 @@ from ...placement.nodes.stocks import stock_of
 from ...placement.placing import with_graphics_decided
 from ..callers.caller import Caller
 from ..errors import ShoalError
-from .owners import Owners, for_each
+from .owner_client import Owners, for_each
 from .request import ReserveRequest
 from .search import REFRESHED, Search
 

@@ -25,7 +25,7 @@ from ...placement.rules.demand_keys import amounts_taken
 from ...placement.wire.demands import demand_map
 from ..callers.caller import Caller, Level
 from ..errors import BadFrame, ShoalError, TryAgain
-from ..node.claims.tickets import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
+from ..node.claims.queue_messages import Blocker, Standing, Start, WaitGroupSummary, standing_from_plain
 from ..protocol.claim_terms import known_to, terms_for
 from ..protocol.frames import Answer
 from .call_queue import CallQueue, RequestQueue

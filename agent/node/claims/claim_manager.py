@@ -27,22 +27,22 @@ from ...protocol import claim_marks
 from ...protocol.claim_terms import LONGEST_TTL_SECONDS
 from ...protocol.worker_labels import HEALTH
 from ..clock import Clock
-from ..gpu_owner.sharing import MachineShare
+from ..gpu_owner.machine_share import MachineShare
 from ..gpus import Device
 from ..state.directory import StateDirectory
 from .accounting import Accounting, Measured, Offer
 from .attempts import Attempts
 from .claim import Claim, ClaimRequest, Denied, digest
 from .eviction import usage_of_workers
+from .gpu_idleness import Idleness
 from .gpu_time import GpuTime
-from .idleness import Idleness
-from .lasting_workers import LastingWorkers
 from .ledger import Ledger
+from .permanent_workers import LastingWorkers
+from .queue_messages import Standing, WaitGroupSummary
 from .shutdown import Shutdown
 from .store import PAUSE_SECONDS, Store, Stored
-from .tickets import Standing, WaitGroupSummary
-from .trouble import near_limit_at, trouble_of
 from .wait_queue import PLAN_SECONDS, Key, WaitQueue, key_of
+from .worker_replacement import near_limit_at, trouble_of
 
 log: Log = Log("shoal.claims")
 

@@ -19,7 +19,7 @@ from ...placement.models.ways import Speed
 from ...placement.nodes.node_record import NodeRecord
 from ...placement.rules.select import Decision
 from ...placement.rules.situation import Situation
-from .owners import Owners
+from .owner_client import Owners
 from .request import ReserveRequest
 from .search import REFRESHED, Search
 

@@ -22,7 +22,7 @@ from ....placement.resources.demand import WHOLE
 from ....placement.resources.stock import foreign_use
 from ..gpus import Device
 from .claim import Claim
-from .foreign_work import ForeignWork
+from .unclaimed_compute import ForeignWork
 
 _Value = TypeVar("_Value")
 

@@ -38,8 +38,8 @@ from .claim import Claim, ClaimRequest
 from .eviction import Obstacle, Swap, patience_text
 from .forecast import RunTimes, TimedAmounts, allocation_of, end_of, forecast, freed, with_kept, without_foreign_use
 from .ledger import wanted_by
+from .queue_messages import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
 from .services import Services, Vacancy
-from .tickets import MAX_TURNS, Blocker, Standing, Start, WaitGroupSummary
 
 # The maximum number of reservations on one node. Each one is costly, because it needs a forecast of when resources
 # become free. The limit cannot starve a waiter, because the waiter gets a reservation once it is first in the queue.

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ...capabilities.support.phrases import exact_time
+from .backfill_reservation import Layout
 from .node_ticket import NodeTicket
-from .reservation import Layout
 
 
 class Prospect(NamedTuple):
