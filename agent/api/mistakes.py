@@ -1,4 +1,4 @@
-"""Warnings for valid requests that are probably mistaken, such as a node filter in a place where it has no effect.
+"""Warnings for valid requests that put a node filter or other arguments in a place where they have no effect.
 
 These requests are not refused, because earlier releases accepted them and programs may still send them.
 """
@@ -9,12 +9,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from ...capabilities.requirement.requirement import PlacementRequirement
-from ...placement.explain.doubtful import value_warnings
-from ...placement.index.view import View
-from ...placement.request.options import NO_OPTIONS
 from ..log import Log
-from ..protocol.frames import Answer
 from ..protocol.labels_argument import LABELS_SELECT_NO_NODES, labels_warnings
 from .arguments import Signature
 
@@ -24,18 +19,6 @@ log: Log = Log("shoal.api")
 # may define them.
 _GUESSES_FOR_ARGS = ("params", "arguments", "kwargs")
 _FRAME_FIELDS = ("id", "call", "args", "deadline_ms", "compact")
-
-
-def with_value_warnings(answer: Answer, view: View, requirement: PlacementRequirement) -> Answer:
-    """Returns the answer with the value warnings of the requirement, if there are any.
-
-    They are added to `warnings`, and also form the field `value_warnings`, which a client logs if its result is a list.
-    """
-    texts = value_warnings(view, requirement, NO_OPTIONS)
-    if not texts:
-        return answer
-    warnings = dict.fromkeys((*texts, *answer.get("warnings", ())))
-    return {**answer, "warnings": list(warnings), "value_warnings": list(texts)}
 
 
 def review_labels(labels: object) -> tuple[str, ...]:

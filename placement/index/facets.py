@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import attrs
 
 from ...capabilities.record.record import NodeCapabilities
-from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.values.devices import DeviceGroup
 from .bits import grouped, regrouped, with_bit
 from .orders import IndexedNode
 from .slots import Slots
 
 if TYPE_CHECKING:
+    from ...capabilities.requirement.requirement import PlacementRequirement
     from .label_facet import Facet
 
 # Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
@@ -56,7 +56,7 @@ class Facets:
     answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
     """Answers of `preselect`, by requirement. They are valid until the capabilities of any node change."""
     warnings: dict[PlacementRequirement, CachedWarnings] = attrs.field(
-        factory=dict[PlacementRequirement, CachedWarnings]
+        factory=dict["PlacementRequirement", CachedWarnings]
     )
     """The value warnings of recent requirements. They are valid as long as `answers`."""
 
