@@ -21,60 +21,60 @@ from collections.abc import Callable, Generator
 _sockets: weakref.WeakKeyDictionary[socket.socket, os.stat_result] = weakref.WeakKeyDictionary()
 _descriptors: set[int] = set()
 # The descriptors that a thread is passing to a new program, by the thread's id.
-_passed_on: dict[int, tuple[int, ...]] = {}
+_inherited_descriptors: dict[int, tuple[int, ...]] = {}
 _callbacks: list[weakref.WeakMethod[Callable[[], None]]] = []
 
 
-def guard_socket(sock: socket.socket) -> socket.socket:
+def close_socket_in_children(sock: socket.socket) -> socket.socket:
     """Registers a socket to be closed in forked children, and returns it. Only a weak reference is kept."""
     with contextlib.suppress(TypeError, AttributeError):  # a program's tests may have replaced the socket with a fake
         _sockets[sock] = os.fstat(sock.fileno())
     return sock
 
 
-def guard(descriptor: int) -> int:
-    """Registers a descriptor to be closed in forked children, and returns it. Call `release` before closing it."""
+def close_fd_in_children(descriptor: int) -> int:
+    """Has forked children close a descriptor, and returns it. Call `unregister_fd` before closing it."""
     _descriptors.add(descriptor)
     return descriptor
 
 
-def release(descriptor: int) -> None:
-    """Undoes `guard`. Call this before closing the descriptor, because its number may be reused."""
+def unregister_fd(descriptor: int) -> None:
+    """Undoes `close_fd_in_children`. Call this before closing the descriptor, because its number may be reused."""
     _descriptors.discard(descriptor)
 
 
 @contextlib.contextmanager
-def guarded(descriptor: int) -> Generator[None]:
+def closed_in_children(descriptor: int) -> Generator[None]:
     """Closes the descriptor in each child that is forked during the block."""
-    guard(descriptor)
+    close_fd_in_children(descriptor)
     try:
         yield
     finally:
-        release(descriptor)
+        unregister_fd(descriptor)
 
 
 @contextlib.contextmanager
-def passed_on(*descriptors: int) -> Generator[None]:
+def inherited_by_children(*descriptors: int) -> Generator[None]:
     """Exempts descriptors from being closed in the child processes that this thread forks during the block.
 
-    Use this around a `Popen` that passes on descriptors registered with `guard`. gevent's `Popen` calls `os.fork`,
-    which runs this module's at-fork handler, and that handler would otherwise close the descriptors.
+    Use this around a `Popen` that passes on descriptors registered with `close_fd_in_children`. gevent's `Popen` calls
+    `os.fork`, which runs this module's at-fork handler, and that handler would otherwise close the descriptors.
     """
     thread = _thread.get_ident()
-    _passed_on[thread] = descriptors
+    _inherited_descriptors[thread] = descriptors
     try:
         yield
     finally:
-        _passed_on.pop(thread, None)
+        _inherited_descriptors.pop(thread, None)
 
 
-def call_in_child(method: Callable[[], None]) -> None:
+def call_after_fork(method: Callable[[], None]) -> None:
     """Registers a bound method to be called in each forked child, for as long as the method's object exists."""
     _callbacks[:] = [reference for reference in _callbacks if reference() is not None]
     _callbacks.append(weakref.WeakMethod(method))
 
 
-def _has_its_descriptor(sock: socket.socket, inode: os.stat_result) -> bool:
+def _still_owns_descriptor(sock: socket.socket, inode: os.stat_result) -> bool:
     """Returns False if the program has closed the socket's descriptor, whose number may now belong to another file."""
     try:
         return os.path.samestat(os.fstat(sock.fileno()), inode)
@@ -82,8 +82,8 @@ def _has_its_descriptor(sock: socket.socket, inode: os.stat_result) -> bool:
         return False
 
 
-def _close(sock: socket.socket, inode: os.stat_result) -> None:
-    if not _has_its_descriptor(sock, inode):
+def _close_inherited_socket(sock: socket.socket, inode: os.stat_result) -> None:
+    if not _still_owns_descriptor(sock, inode):
         sock.detach()
         return
     sock.close()
@@ -92,15 +92,15 @@ def _close(sock: socket.socket, inode: os.stat_result) -> None:
             os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
 
 
-def _in_child() -> None:
+def _clean_up_after_fork() -> None:
     # This does not affect the parent: a file or socket is closed with its last descriptor. Nothing is unlinked, and
     # nothing is removed from the parent's epoll set, which the child shares.
-    kept = _passed_on.get(_thread.get_ident(), ())
-    _passed_on.clear()
+    kept = _inherited_descriptors.get(_thread.get_ident(), ())
+    _inherited_descriptors.clear()
     for sock, inode in list(_sockets.items()):
         with contextlib.suppress(OSError):
             if sock.fileno() not in kept:
-                _close(sock, inode)
+                _close_inherited_socket(sock, inode)
     for descriptor in _descriptors.difference(kept):
         with contextlib.suppress(OSError):
             os.close(descriptor)
@@ -110,4 +110,4 @@ def _in_child() -> None:
             method()
 
 
-os.register_at_fork(after_in_child=_in_child)
+os.register_at_fork(after_in_child=_clean_up_after_fork)

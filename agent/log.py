@@ -1,7 +1,7 @@
 """`Log`: where the agent's parts write their events. It never configures structlog, which may be a host program's.
 
-If the process has configured structlog, the events go there. Otherwise they go to the logger of `fall_back_on`, because
-structlog's default would write them to the program's standard output.
+If the process has configured structlog, the events go there. Otherwise they go to the logger of `set_fallback_logger`,
+because structlog's default would write them to the program's standard output.
 """
 
 import logging
@@ -23,31 +23,31 @@ class Log:
         self._configured = structlog.get_logger(name)
 
     @classmethod
-    def fall_back_on(cls, logger: FilteringBoundLogger) -> None:
+    def set_fallback_logger(cls, logger: FilteringBoundLogger) -> None:
         cls._fallback = logger
 
     def debug(self, event: str, **fields: Any) -> None:
-        self._write("debug", event, fields)
+        self._log_event("debug", event, fields)
 
     def info(self, event: str, **fields: Any) -> None:
-        self._write("info", event, fields)
+        self._log_event("info", event, fields)
 
     def warning(self, event: str, **fields: Any) -> None:
-        self._write("warning", event, fields)
+        self._log_event("warning", event, fields)
 
     def error(self, event: str, **fields: Any) -> None:
-        self._write("error", event, fields)
+        self._log_event("error", event, fields)
 
     def exception(self, event: str, **fields: Any) -> None:
-        self._write("exception", event, fields)
+        self._log_event("exception", event, fields)
 
-    def _write(self, method: str, event: str, fields: dict[str, Any]) -> None:
+    def _log_event(self, method: str, event: str, fields: dict[str, Any]) -> None:
         if self._fallback is None:
             getattr(self._configured, method)(event, **fields)
-        elif not (structlog.is_configured() and self._host_takes(method, event, fields)):
+        elif not (structlog.is_configured() and self._try_host_logger(method, event, fields)):
             getattr(self._fallback, method)(event, **fields)
 
-    def _host_takes(self, method: str, event: str, fields: dict[str, Any]) -> bool:
+    def _try_host_logger(self, method: str, event: str, fields: dict[str, Any]) -> bool:
         try:
             getattr(self._configured, method)(event, **fields)
         except Exception:  # noqa: BLE001 - the processors are the host's
@@ -56,4 +56,4 @@ class Log:
         else:
             return True
         renamed = {f"{key}_" if key in _RESERVED else key: value for key, value in fields.items()}
-        return self._host_takes(method, event, renamed)
+        return self._try_host_logger(method, event, renamed)

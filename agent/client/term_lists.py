@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..late_imports import imported
+from ..late_imports import lazy_import
 
 
 def with_texts(value: Any) -> Any:
@@ -28,7 +28,7 @@ def with_texts(value: Any) -> Any:
 def _text(requirement: Any) -> Any:
     if type(requirement) not in (list, tuple) or "by_form" not in repr(requirement):
         return requirement
-    library = imported("shoal.capabilities")
+    library = lazy_import("shoal.capabilities")
     try:
         return str(library.PlacementRequirement.from_wire(requirement))
     except library.CapabilityError:  # send an invalid list unchanged, so that the agent reports the error

@@ -15,7 +15,7 @@ from ...gossip.engine.node import Node
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Changed, ChangeKind
 from ...gossip.values.member import Address, Member
-from ..config.addresses import is_elsewhere
+from ..config.addresses import is_non_loopback_ip
 from ..config.seed_sources import Seed
 from .known_peers import MAX_SOUGHT, PeerMemory
 from .peer_rows import PeerRow, PeerState
@@ -88,7 +88,7 @@ class PeerSearch:
         return [(row, address) for row in rows[:MAX_SOUGHT] for address in addresses_in([row.address])]
 
     async def _ping_names(self, sought: list[tuple[PeerRow, Address]]) -> None:
-        rows = {(row.name, port): row for row, (host, port) in sought if row.name and is_elsewhere(host)}
+        rows = {(row.name, port): row for row, (host, port) in sought if row.name and is_non_loopback_ip(host)}
         resolved, _ = await self._resolve(rows)
         for name, row in rows.items():
             addresses = resolved.get(name, ())

@@ -13,7 +13,7 @@ import attrs
 from ...gossip.values.address import address_text
 from ...gossip.values.member import Address
 from ..protocol.secret_texts import MASK
-from .addresses import NoAddress, TokenAsAddress, seed
+from .addresses import InvalidAddress, TokenGivenAsAddress, parse_seed_address
 
 _SRV, _FILE = "srv:", "file:"
 # RFC 2782: _service._protocol.name. A label has at most 63 characters, and here only those of host names and `_`.
@@ -56,38 +56,38 @@ class TokenSeed:
 Seed = Address | SrvSeed | FileSeed | TokenSeed
 
 
-def seed_source(value: Any) -> Seed:
+def parse_seed(value: Any) -> Seed:
     """Parses one entry of `gossip.seeds`.
 
     Raises:
-        NoAddress: the entry is invalid; the message says what was expected.
+        InvalidAddress: the entry is invalid; the message says what was expected.
     """
     if isinstance(value, str):
         if value.startswith(_SRV):
-            return SrvSeed(_service(value.removeprefix(_SRV)))
+            return SrvSeed(_check_srv_name(value.removeprefix(_SRV)))
         if value.startswith(_FILE):
-            return FileSeed(_path(value.removeprefix(_FILE)))
+            return FileSeed(_check_seed_file_path(value.removeprefix(_FILE)))
         if _SERVICE.fullmatch(value):
-            raise NoAddress(f"expected srv: before the name of an SRV record: srv:{value}")
+            raise InvalidAddress(f"expected srv: before the name of an SRV record: srv:{value}")
         if value.startswith("/"):
-            raise NoAddress(f"expected file: before the path of a file of seeds: file:{value}")
+            raise InvalidAddress(f"expected file: before the path of a file of seeds: file:{value}")
     try:
-        return seed(value)
-    except TokenAsAddress:
+        return parse_seed_address(value)
+    except TokenGivenAsAddress:
         return TokenSeed()
 
 
-def seed_text(given: Seed) -> str:
-    return address_text(given) if isinstance(given, tuple) else str(given)
+def format_seed(seed: Seed) -> str:
+    return address_text(seed) if isinstance(seed, tuple) else str(seed)
 
 
-def _service(name: str) -> str:
+def _check_srv_name(name: str) -> str:
     if len(name) <= _NAME_CHARACTERS and _SERVICE.fullmatch(name):
         return name
-    raise NoAddress(f"expected the name of an SRV record such as srv:_shoal._udp.example.com, got {_SRV + name!r}")
+    raise InvalidAddress(f"expected the name of an SRV record such as srv:_shoal._udp.example.com, got {_SRV + name!r}")
 
 
-def _path(path: str) -> str:
+def _check_seed_file_path(path: str) -> str:
     if path.startswith("/") and "\0" not in path:
         return path
-    raise NoAddress(f"expected an absolute path such as file:/etc/shoal/seeds, got {_FILE + path!r}")
+    raise InvalidAddress(f"expected an absolute path such as file:/etc/shoal/seeds, got {_FILE + path!r}")

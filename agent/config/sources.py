@@ -19,7 +19,7 @@ import attrs
 from ...capabilities.support.saved_text import KEY_PARTS, NotText, NotToml, decode, parse_toml
 from ...capabilities.values.typed_labels import without_quotes
 from ..errors import BadConfiguration, ShoalError, TryAgain
-from .settings import FREE_TABLES
+from .settings import FREE_FORM_SECTIONS
 
 DEFAULT_DIRECTORY = "/etc/shoal"
 MAIN_FILE = "shoal.toml"
@@ -28,7 +28,7 @@ _SIDE_FILES = ("._", ".#")
 # Names in `conf.d` that are probably meant to be read; Notepad adds `.txt`. Backups and `.disabled` are not among them.
 _MISNAMED = re.compile(r"[^.].*(?<!\.toml)(?i:\.(?:toml(?:\.txt)?|conf|cfg|ini|ya?ml|json))")
 # Limit of a file in bytes. It is far above real files, and keeps a wrong file such as a disk image from the parser.
-FILE_BYTES = 1 << 20
+MAX_FILE_BYTES = 1 << 20
 # Variables that Kubernetes sets in every pod for a service named shoal or shoal-api. They are ignored.
 _SERVICE_LINK = re.compile(r"SHOAL_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP)(_.*)?)?)")
 # The path of the configuration. The command line reads this variable itself.
@@ -48,7 +48,7 @@ _PART = re.compile(r"""[A-Za-z0-9_-]+|"[^"]*"|'[^']*'""")
 
 
 @attrs.frozen
-class Given:
+class RawSetting:
     """One value before it is checked. `key` is None for a section that is not a table."""
 
     section: str
@@ -56,7 +56,7 @@ class Given:
     value: object
     source: str
     """The kind of source: file, environment, flag or code."""
-    where: str
+    location: str
     """The exact location: a file and line such as `/etc/shoal/shoal.toml:3`, a variable, or a flag."""
     is_text: bool = False
     """True for values from environment and flags, which are always text."""
@@ -64,7 +64,7 @@ class Given:
     """For `gossip.bind`: the network or interface in the file's `FALLBACK_LINE` for this value."""
 
 
-def configuration_files(path: str | None) -> list[Path]:
+def find_config_files(path: str | None) -> list[Path]:
     """Returns `shoal.toml` and `conf.d/*.toml` (by name) of a directory, or the one file that `path` names.
 
     Raises:
@@ -80,17 +80,17 @@ def configuration_files(path: str | None) -> list[Path]:
         parts = (file for file in (chosen / "conf.d").glob("*.toml") if not file.name.startswith(_SIDE_FILES))
         return [*([main] if main.exists() else []), *sorted(parts)]
     except OSError as error:
-        raise _unreadable(chosen, error) from error
+        raise _unreadable_file_error(chosen, error) from error
 
 
-def misnamed_files(path: str | None) -> Iterator[str]:
+def misnamed_file_warnings(path: str | None) -> Iterator[str]:
     """Yields a warning for each file in `conf.d` that looks like configuration, but is not read for its name."""
     for file in sorted(Path(path or DEFAULT_DIRECTORY, "conf.d").glob("*")):
         if file.suffix != ".toml" and _MISNAMED.fullmatch(file.name):
             yield f"{file} is not read, because its name does not end in .toml"
 
 
-def open_to_all(files: Iterable[Path]) -> Iterator[str]:
+def world_writable_warnings(files: Iterable[Path]) -> Iterator[str]:
     """Yields a warning for each file that every user may change, as after `shoal config example > FILE` with umask 0.
 
     The configuration decides who may use the agent and which programs run. Group-writable files get no warning.
@@ -101,7 +101,7 @@ def open_to_all(files: Iterable[Path]) -> Iterator[str]:
             yield f"every user of this machine can change {file} (mode {mode:04o}): run chmod 644 {file}"
 
 
-def _unreadable(path: Path, error: OSError) -> ShoalError:
+def _unreadable_file_error(path: Path, error: OSError) -> ShoalError:
     """Returns the error for an unreadable file.
 
     A transient failure gives TryAgain, whose exit code makes systemd restart the agent.
@@ -110,48 +110,50 @@ def _unreadable(path: Path, error: OSError) -> ShoalError:
     return TryAgain(text) if BadConfiguration(text).because_of(error).is_temporary else BadConfiguration(text)
 
 
-def from_file(path: Path, sections: Container[str]) -> Iterator[Given]:
+def read_file_settings(path: Path, sections: Container[str]) -> Iterator[RawSetting]:
     """Yields the settings of one file in order. An unknown or non-table section yields one item with key None.
 
     Raises:
         BadConfiguration: the file cannot be read, or is not TOML.
     """
     try:
-        content = _read(path)
+        content = _read_config_text(path)
         tables = parse_toml(content)
     except OSError as error:
-        raise _unreadable(path, error) from error
+        raise _unreadable_file_error(path, error) from error
     except NotText as error:
         raise BadConfiguration(f"{path}: {error}") from error
     except NotToml as error:
-        raise BadConfiguration(f"{_where(path, error.line)}: the file is not valid TOML: {error}") from error
-    lines = KeyLines(content)
+        raise BadConfiguration(f"{_format_location(path, error.line)}: the file is not valid TOML: {error}") from error
+    lines = KeyLineNumbers(content)
     for section, table in tables.items():
         if section not in sections or not _is_table(table):
-            yield Given(section, None, table, "file", _where(path, lines.of((section,))))
+            yield RawSetting(section, None, table, "file", _format_location(path, lines.line_number((section,))))
             continue
-        for keys, value in _leaves(table, depth=KEY_PARTS if section in FREE_TABLES else 1):
-            where = _where(path, lines.of((section, *keys)))
-            fallback = _fallback(content, value) if (section, *keys) == ("gossip", "bind") else ""
-            yield Given(section, ".".join(keys), value, "file", where, fallback=fallback)
+        for keys, value in _flatten_table(table, depth=KEY_PARTS if section in FREE_FORM_SECTIONS else 1):
+            where = _format_location(path, lines.line_number((section, *keys)))
+            fallback = _find_fallback_comment(content, value) if (section, *keys) == ("gossip", "bind") else ""
+            yield RawSetting(section, ".".join(keys), value, "file", where, fallback=fallback)
 
 
-def _fallback(content: str, bind: object) -> str:
+def _find_fallback_comment(content: str, bind: object) -> str:
     found = re.search(rf"^[ \t]*{re.escape(FALLBACK_LINE.format(bind))}(\S+)", content, re.MULTILINE)
     return found[1] if found else ""
 
 
-def _read(path: Path) -> str:
+def _read_config_text(path: Path) -> str:
     with path.open("rb") as file:
-        content = file.read(FILE_BYTES + 1)
-    if len(content) > FILE_BYTES:
-        raise BadConfiguration(f"{path}: the file is larger than the limit of {FILE_BYTES} bytes")
+        content = file.read(MAX_FILE_BYTES + 1)
+    if len(content) > MAX_FILE_BYTES:
+        raise BadConfiguration(f"{path}: the file is larger than the limit of {MAX_FILE_BYTES} bytes")
     return decode(content)
 
 
-def from_environment(environ: Mapping[str, str], sections: Container[str]) -> tuple[list[Given], list[str]]:
+def read_environment_settings(
+    environ: Mapping[str, str], sections: Container[str]
+) -> tuple[list[RawSetting], list[str]]:
     """Returns the values of `SHOAL_SECTION_KEY` variables, and the names of unknown variables with this prefix."""
-    given: list[Given] = []
+    given: list[RawSetting] = []
     unknown_names: list[str] = []
     for variable in sorted(environ):
         if (
@@ -164,13 +166,13 @@ def from_environment(environ: Mapping[str, str], sections: Container[str]) -> tu
         if section in sections and key:
             # Files of variables, such as Docker's --env-file, can leave quotes and line ends in the value.
             text = environ[variable] if section == "labels" else without_quotes(environ[variable].strip())
-            given.append(Given(section, key, text, "environment", variable, is_text=True))
+            given.append(RawSetting(section, key, text, "environment", variable, is_text=True))
         else:
             unknown_names.append(variable)
     return given, unknown_names
 
 
-class KeyLines:
+class KeyLineNumbers:
     """The lines of the keys in a TOML file, found in one pass."""
 
     def __init__(self, content: str) -> None:
@@ -178,16 +180,16 @@ class KeyLines:
         section: tuple[str, ...] = ()
         for number, line in enumerate(content.split("\n"), 1):
             if header := _SECTION.fullmatch(line):
-                path = section = _parts(header[1])
+                path = section = _split_dotted_key(header[1])
             elif assignment := _KEY.match(line):
-                path = (*section, *_parts(assignment[1]))
+                path = (*section, *_split_dotted_key(assignment[1]))
             else:
                 continue
             while path and path not in self._first:
                 self._first[path] = number
                 path = path[:-1]
 
-    def of(self, keys: tuple[str, ...]) -> int:
+    def line_number(self, keys: tuple[str, ...]) -> int:
         """Returns the line of a key, from 1, or 0. For an inline table, the line of the table.
 
         A table without a header line gets the line of its first entry.
@@ -197,19 +199,19 @@ class KeyLines:
         return self._first.get(keys, 0)
 
 
-def _parts(dotted: str) -> tuple[str, ...]:
+def _split_dotted_key(dotted: str) -> tuple[str, ...]:
     return tuple(part[1:-1] if part[0] in "\"'" else part for part in _PART.findall(dotted)[:KEY_PARTS])
 
 
-def _where(path: Path, line: int) -> str:
+def _format_location(path: Path, line: int) -> str:
     return f"{path}:{line}" if line else str(path)
 
 
-def _leaves(table: dict[str, Any], depth: int) -> Iterator[tuple[tuple[str, ...], object]]:
+def _flatten_table(table: dict[str, Any], depth: int) -> Iterator[tuple[tuple[str, ...], object]]:
     """Yields the values of a section, down to `depth` keys: `rack.row = 7` is the label `rack.row`."""
     for key, value in table.items():
         if depth > 1 and _is_table(value):
-            for keys, leaf in _leaves(value, depth - 1):
+            for keys, leaf in _flatten_table(value, depth - 1):
                 yield (key, *keys), leaf
         else:
             yield (key,), value
@@ -219,5 +221,5 @@ def _is_table(value: object) -> bool:
     return isinstance(value, dict)
 
 
-def configuration_path(flag: str | None) -> str | None:
+def config_path_from_flag_or_env(flag: str | None) -> str | None:
     return flag or os.environ.get(CONFIG_VARIABLE) or None

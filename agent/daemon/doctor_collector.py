@@ -28,8 +28,8 @@ from ..cluster.known_peers import MISSED_SECONDS
 from ..cluster.node_observer import unreachable_text
 from ..cluster.roster import Roster
 from ..config.config import Config
-from ..config.own_address import host_of, is_outward
-from ..config.seed_sources import seed_text
+from ..config.own_address import host_text, is_non_loopback
+from ..config.seed_sources import format_seed
 from ..net.advertise import bind_in_place_of
 from ..net.peer_checks import PeerAnswers, ask_peers, listening_at, missing_sections
 from ..net.seeds import on_other_machines, resolve_seeds
@@ -50,7 +50,7 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
     @trio.lowlevel.enable_ki_protection
     async def look_up() -> None:
         seeds, found["unresolved"] = await resolve_seeds(config.gossip.seeds)
-        if not is_outward(config.gossip.bind):
+        if not is_non_loopback(config.gossip.bind):
             found["seeds_elsewhere"] = tuple(map(address_text, on_other_machines(seeds)))
         # Nodes that missed a rotation together have each other as peers, and miss the rest of the cluster.
         absent = _missed_addresses(agent) if peers else (*seeds, *node.snapshot())
@@ -110,9 +110,9 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         name=agent.name,
         version=__version__,
         bound=address_text(bound) if isinstance(bound, tuple) else str(bound),
-        loopback=not is_outward(bound),
+        loopback=not is_non_loopback(bound),
         no_address=agent.addresses.missing,
-        bind=host_of(gossip.bind),
+        bind=host_text(gossip.bind),
         bind_place=_bind_place(config),
         better_bind=bind_in_place_of(gossip.bind, node.snapshot()),
         health=node.health,
@@ -124,7 +124,7 @@ def _own_facts(agent: AgentParts, config: Config) -> DoctorFacts:
         full_disk=agent.disk_reserve.reason,
         conflicts=agent.observer.conflicts,
         shared_addresses=shared_addresses(agent.roster.view, agent.driver.notes),
-        seeds=tuple(map(seed_text, gossip.seeds)),
+        seeds=tuple(map(format_seed, gossip.seeds)),
         missed=_missed(agent),
         absent=() if agent.peers is None else tuple(row.name or row.address for row in agent.peers.absent().values()),
         is_starting=time.monotonic() - agent.started_at < MISSED_SECONDS,

@@ -63,7 +63,7 @@ def prepare_for_host(level: str, style: str) -> None:
     """Gives embedded agents a logger of their own, for as long as their host has not configured structlog."""
     logger, formatters = _logger_for(style, sys.stderr, os.environ)
     filtering = structlog.make_filtering_bound_logger(_LEVELS[level])
-    Log.fall_back_on(structlog.wrap_logger(logger, [*_FIRST, *formatters], filtering, dict).bind())
+    Log.set_fallback_logger(structlog.wrap_logger(logger, [*_FIRST, *formatters], filtering, dict).bind())
 
 
 @functools.cache

@@ -99,7 +99,7 @@ class PolledQueue(Subscription):
         self._changed = threading.Condition()
         self._must_run = must_run
         self._ended = False
-        forks.call_in_child(self._in_child)
+        forks.call_after_fork(self._in_child)
 
     def _in_child(self) -> None:
         self._changed = threading.Condition()  # the agent's thread may have held the old one at the fork

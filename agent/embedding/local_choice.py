@@ -10,9 +10,9 @@ import attrs
 
 from ..client.client import Client
 from ..client.protocol import field
-from ..config.addresses import seed
+from ..config.addresses import parse_seed_address
 from ..config.config import Config
-from ..config.seed_sources import seed_text
+from ..config.seed_sources import format_seed
 from ..daemon.log_setup import prepare_for_host
 from ..errors import BadConfiguration, Unreachable
 from ..log import Log
@@ -48,7 +48,7 @@ class LocalAgent(NamedTuple):
         if not gossip.seeds:
             if not (status["addr"] and self.is_in_cluster(config) and "gossip.bind" in config.origins):
                 return None
-            gossip = attrs.evolve(gossip, seeds=(seed(status["addr"]),))
+            gossip = attrs.evolve(gossip, seeds=(parse_seed_address(status["addr"]),))
         return attrs.evolve(config, gossip=gossip, api=attrs.evolve(config.api, socket="", http_socket=""))
 
 
@@ -75,7 +75,7 @@ def _difference(client: Client, status: Mapping[str, Any], config: Config) -> st
         return f"its cluster is called {status['cluster']}, not {gossip.cluster}"
     if gossip.key_file and not status["encryption"]:
         return "it has no key"
-    seeds, has_key = set(map(seed_text, gossip.seeds)), _has_key(status, gossip.key_file)
+    seeds, has_key = set(map(format_seed, gossip.seeds)), _has_key(status, gossip.key_file)
     if has_key:
         return ""
     # The program's key may be from before a rotation.

@@ -15,7 +15,7 @@ import trio
 from ..api.registry import Answer, Api, Stream
 from ..callers.caller import Caller
 from ..client.protocol import CREDIT, ENDING_SECONDS, HOLDING, EventJoiner
-from ..errors import ShoalError, Unreachable, UsageError, unexpected
+from ..errors import ShoalError, Unreachable, UsageError, wrap_unexpected_error
 from ..log import Log
 
 log: Log = Log("shoal.agent")
@@ -81,7 +81,9 @@ class TaskStream:
                     self._error = error
                 except Exception as error:
                     log.exception("api.call_failed", call=call)
-                    self._error = unexpected(error, "the agent failed to handle this call; its log has the details")
+                    self._error = wrap_unexpected_error(
+                        error, "the agent failed to handle this call; its log has the details"
+                    )
 
         self._task = SystemTask(run)
 

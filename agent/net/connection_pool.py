@@ -36,7 +36,7 @@ class KeptStreams:
         if self._pause is None or len(self._idle) >= MAX_KEPT:
             stream.socket.close()
             return
-        forks.guard(stream.socket.fileno())
+        forks.close_fd_in_children(stream.socket.fileno())
         until = trio.current_time() + KEPT_SECONDS
         self._idle[stream] = route, until
         self._pause.deadline = min(self._pause.deadline, until)
@@ -61,4 +61,4 @@ class KeptStreams:
 
     def _remove(self, stream: trio.SocketStream) -> None:
         del self._idle[stream]
-        forks.release(stream.socket.fileno())
+        forks.unregister_fd(stream.socket.fileno())

@@ -19,7 +19,7 @@ import trio
 from ...gossip.values.effects import ConnectionRefused, Outcome, TimedOut
 from ...gossip.values.member import Address
 from ...gossip.wire.codec import STREAM_BYTES
-from ..forks import guarded
+from ..forks import closed_in_children
 from .connection_pool import KeptStreams
 from .error_queue import report_errors, returned
 from .udp import Traffic, address_of, limit_segments
@@ -124,7 +124,7 @@ async def _exchange(
 ) -> bytes:
     reply = None
     try:
-        with guarded(stream.socket.fileno()):
+        with closed_in_children(stream.socket.fileno()):
             await _send(stream, payload)
             reply = await _receive(stream, limit=limit, first=await _next_bytes(stream))
             return reply
@@ -258,7 +258,7 @@ class StreamServer:
     async def _serve_connection(self, stream: trio.SocketStream, source: Address, connection: _OpenStream) -> None:
         """Answers the requests of an admitted connection, and then frees its slot."""
         try:
-            with guarded(stream.socket.fileno()), connection.scope as scope:
+            with closed_in_children(stream.socket.fileno()), connection.scope as scope:
                 scope.deadline = trio.current_time() + SERVE_SECONDS
                 first = b""
                 # The client closes, so that TIME_WAIT falls on it and no reset cuts off the reply.

@@ -18,7 +18,7 @@ from ...gossip.values.address import address_text, canonical
 from ...gossip.values.member import Address
 from ...gossip.wire.frames import DATAGRAM_BYTES
 from ..errors import AddressInUse, AddressUnusable
-from ..forks import guard_socket
+from ..forks import close_socket_in_children
 from .error_queue import Undelivered, report_errors, returned
 
 # Limit of datagrams in one turn, so that timers and queries are not blocked in a flood.
@@ -161,7 +161,10 @@ def bind_pair(host: str, port: int) -> tuple[UdpSocket, socket.socket]:
 
 def unbound_pair() -> tuple[UdpSocket, socket.socket]:
     """Returns a UDP and a TCP socket without an address, for a machine that has none yet."""
-    udp, tcp = (guard_socket(socket.socket(socket.AF_INET, kind)) for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM))
+    udp, tcp = (
+        close_socket_in_children(socket.socket(socket.AF_INET, kind))
+        for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)
+    )
     return UdpSocket(udp), tcp
 
 
@@ -196,7 +199,7 @@ def _sockaddr(host: str, port: int) -> tuple[str, int] | tuple[str, int, int, in
 
 def _bound(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    sock = guard_socket(socket.socket(family, kind))
+    sock = close_socket_in_children(socket.socket(family, kind))
     try:
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)

@@ -18,7 +18,7 @@ import trio
 from ...capabilities.record.features import is_older
 from ...placement.nodes.node_record import NodeRecord
 from ..callers.caller import Caller, Level
-from ..errors import Refused, ShoalError, TryAgain, unexpected
+from ..errors import Refused, ShoalError, TryAgain, wrap_unexpected_error
 from ..log import Log
 from ..protocol.frames import Answer
 from .owner_client import Owners
@@ -220,4 +220,4 @@ def _reported(error: Exception) -> ShoalError:
     if isinstance(error, ShoalError):
         return error
     log.exception("api.call_failed", call="renew")  # noqa: LOG004 - called in an `except` block
-    return unexpected(error, "the agent failed to renew the claim; its log has the details")
+    return wrap_unexpected_error(error, "the agent failed to renew the claim; its log has the details")

@@ -15,7 +15,7 @@ def make_directory(path: Path, mode: int = 0o755) -> None:
         path.chmod(mode)
 
 
-def write_draft(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Path:
+def write_temporary_sibling(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Path:
     """Writes the text to a hidden file beside `path`, and returns that file for the caller to rename to `path`.
 
     The file is flushed to disk, because a power cut after the rename could otherwise leave `path` empty.

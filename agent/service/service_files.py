@@ -7,7 +7,7 @@ from pathlib import Path
 
 import attrs
 
-from ..config.example import example
+from ..config.example import example_config_text
 
 # The start command in the shipped units, which searches PATH. An installed unit has the full path instead.
 _BY_PATH = "/usr/bin/env shoal "
@@ -24,7 +24,7 @@ DROP_INS = {
     "mount.d": _DROP_IN.format("the mounts", STAY_UP_TARGET),
 }
 # The files that only let jobs save at a shutdown, relative to the folder of units. --agent-only leaves them out.
-FOR_JOBS = (SHUTDOWN_UNIT, STAY_UP_TARGET, *(f"{folder}/shoal.conf" for folder in DROP_INS))
+JOB_SHUTDOWN_FILES = (SHUTDOWN_UNIT, STAY_UP_TARGET, *(f"{folder}/shoal.conf" for folder in DROP_INS))
 # This line in shoal.service records that choice, so never reword it. The mere lack of the files would not do, because
 # releases before 0.12.0 had none.
 AGENT_ONLY_LINE = "# Installed with --agent-only. Later installations keep that, unless you pass --with-jobs.\n"
@@ -41,7 +41,7 @@ class InstallPaths:
     share: str
     zsh: str
 
-    def document(self, name: str) -> str:
+    def man_page_or_completion_path(self, name: str) -> str:
         """Returns the install path of a manual page (`name` such as `shoal.1`) or completion script (`bash`)."""
         scripts = {
             "bash": f"{self.share}/bash-completion/completions/shoal",
@@ -52,7 +52,7 @@ class InstallPaths:
 
 
 # The paths of an installation by an administrator. These files have priority over those of a package.
-LOCAL = InstallPaths(
+LOCAL_PATHS = InstallPaths(
     units="etc/systemd/system",
     user_units="etc/systemd/user",
     sysusers="etc/sysusers.d",
@@ -60,7 +60,7 @@ LOCAL = InstallPaths(
     share="usr/local/share",
     zsh="usr/local/share/zsh/site-functions",
 )
-PACKAGE = InstallPaths(
+PACKAGE_PATHS = InstallPaths(
     units="usr/lib/systemd/system",
     user_units="usr/lib/systemd/user",
     sysusers="usr/lib/sysusers.d",
@@ -71,7 +71,7 @@ PACKAGE = InstallPaths(
 
 
 @attrs.frozen
-class File:
+class ServiceFile:
     """A file to install; `path` is relative to the root. With `is_config`, an existing file is never overwritten."""
 
     path: str
@@ -79,32 +79,36 @@ class File:
     is_config: bool = False
 
 
-def service_files(program: Path, documents: Mapping[str, str], paths: InstallPaths = LOCAL) -> list[File]:
+def build_service_files(
+    program: Path, documents: Mapping[str, str], paths: InstallPaths = LOCAL_PATHS
+) -> list[ServiceFile]:
     """Returns all files to install.
 
     `program`: the `shoal` executable that the units run. `documents`: manual pages and completion scripts by name.
     """
     return [
         *(
-            File(f"{paths.units}/{unit}", _shipped(unit).replace(_BY_PATH, f"{program} "))
+            ServiceFile(f"{paths.units}/{unit}", _read_bundled_file(unit).replace(_BY_PATH, f"{program} "))
             for unit in ("shoal.service", "shoal-online.service", SHUTDOWN_UNIT, "shoal.socket", STAY_UP_TARGET)
         ),
-        *(File(f"{paths.units}/{folder}/shoal.conf", content) for folder, content in DROP_INS.items()),
-        File(f"{paths.user_units}/{_QUEUE_UNIT}", _shipped(_QUEUE_UNIT).replace(_BY_PATH, f"{program} ")),
-        File(f"{paths.sysusers}/shoal.conf", _shipped("shoal.sysusers")),
-        File(f"{paths.tmpfiles}/shoal.conf", _shipped("shoal.tmpfiles")),
-        File("etc/shoal/shoal.toml", example(), is_config=True),
-        *(File(paths.document(name), content) for name, content in documents.items()),
+        *(ServiceFile(f"{paths.units}/{folder}/shoal.conf", content) for folder, content in DROP_INS.items()),
+        ServiceFile(
+            f"{paths.user_units}/{_QUEUE_UNIT}", _read_bundled_file(_QUEUE_UNIT).replace(_BY_PATH, f"{program} ")
+        ),
+        ServiceFile(f"{paths.sysusers}/shoal.conf", _read_bundled_file("shoal.sysusers")),
+        ServiceFile(f"{paths.tmpfiles}/shoal.conf", _read_bundled_file("shoal.tmpfiles")),
+        ServiceFile("etc/shoal/shoal.toml", example_config_text(), is_config=True),
+        *(ServiceFile(paths.man_page_or_completion_path(name), content) for name, content in documents.items()),
     ]
 
 
-def without_jobs(files: Iterable[File], paths: InstallPaths = LOCAL) -> list[File]:
+def agent_only_files(files: Iterable[ServiceFile], paths: InstallPaths = LOCAL_PATHS) -> list[ServiceFile]:
     """Returns the files for --agent-only, with which shoal changes no other unit."""
-    left_out = {f"{paths.units}/{name}" for name in FOR_JOBS}
-    kept: list[File] = []
+    left_out = {f"{paths.units}/{name}" for name in JOB_SHUTDOWN_FILES}
+    kept: list[ServiceFile] = []
     for file in files:
         if file.path == f"{paths.units}/shoal.service":
-            kept.append(File(file.path, AGENT_ONLY_LINE + file.content.replace(f" {SHUTDOWN_UNIT}", "")))
+            kept.append(ServiceFile(file.path, AGENT_ONLY_LINE + file.content.replace(f" {SHUTDOWN_UNIT}", "")))
         elif file.path not in left_out:
             kept.append(file)
     return kept
@@ -113,8 +117,8 @@ def without_jobs(files: Iterable[File], paths: InstallPaths = LOCAL) -> list[Fil
 def installed_paths() -> list[str]:
     """Returns all paths of an installation by an administrator, except the configuration."""
     names = ("shoal.1", "shoal.toml.5", "bash", "zsh", "fish")
-    return [file.path for file in service_files(Path(), dict.fromkeys(names, "")) if not file.is_config]
+    return [file.path for file in build_service_files(Path(), dict.fromkeys(names, "")) if not file.is_config]
 
 
-def _shipped(name: str) -> str:
+def _read_bundled_file(name: str) -> str:
     return Path(__file__).with_name(name).read_text(encoding="utf-8")

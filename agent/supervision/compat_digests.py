@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
 from ..jobs.model.options import JobOptions
-from ..late_imports import imported
+from ..late_imports import lazy_import
 
 
 def with_stable_requirement_texts(job: JobOptions, require: object, options: object) -> JobOptions:
@@ -51,4 +51,4 @@ def _stable_requirement_text(converted: Any, original: Any) -> Any:
     """Returns the stable text if `original` is a converted `PlacementRequirement`; else `converted`."""
     if not (isinstance(converted, str) and hasattr(original, "satisfied_by") and hasattr(original, "constraints")):
         return converted
-    return imported("shoal.capabilities.requirement.digest_text").digest_text(original.constraints)
+    return lazy_import("shoal.capabilities.requirement.digest_text").digest_text(original.constraints)

@@ -78,8 +78,8 @@ def openapi() -> str:
 def settings() -> str:
     """Lists the settings, with their defaults and flags."""
     from shoal.agent.config.config import Config
-    from shoal.agent.config.settings import SETTINGS, flag_of
-    from shoal.agent.config.validators import plain_value
+    from shoal.agent.config.settings import SETTINGS, cli_flag_for
+    from shoal.agent.config.validators import to_json_value
 
     default = Config(api=attrs.evolve(Config().api, socket=""))
 
@@ -87,11 +87,11 @@ def settings() -> str:
         value = default.written(section, key)
         if (section, key) in {("api", "socket"), ("api", "http_socket")}:
             return "see below"
-        plain = plain_value(value)
+        plain = to_json_value(value)
         return f"`{json.dumps(plain)}`" if plain not in ("", None, []) else ""
 
     rows = [
-        (f"`{section}.{key}`", shown(section, key), f"`{flag_of(section, key)}`", setting.help)
+        (f"`{section}.{key}`", shown(section, key), f"`{cli_flag_for(section, key)}`", setting.help)
         for section, keys in SETTINGS.items()
         for key, setting in keys.items()
     ]

@@ -7,12 +7,12 @@ from collections import Counter
 from pages import table
 from shoal.agent.cli.command import command_of
 from shoal.agent.cli.table import SECTIONS
-from shoal.agent.config.settings import SETTINGS, flag_of
+from shoal.agent.config.settings import SETTINGS, cli_flag_for
 
 # The page's first lines describe these once.
 COMMON = {"--help", "--socket", "--output"}
 # The page of settings has these.
-SETTING_FLAGS = {flag_of(section, key) for section, keys in SETTINGS.items() for key in keys}
+SETTING_FLAGS = {cli_flag_for(section, key) for section, keys in SETTINGS.items() for key in keys}
 
 
 def _usage(action):

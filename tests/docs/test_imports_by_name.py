@@ -1,4 +1,4 @@
-"""The import contracts of pyproject.toml also hold for modules that are imported by name, as in `imported("...")`."""
+"""The import contracts of pyproject.toml also hold for imports by name, as in `lazy_import("...")`."""
 
 import ast
 from pathlib import Path
@@ -60,12 +60,12 @@ def named_modules(path):
         if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
             known[node.targets[0].id] = text_of(node.value, known)
     for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("imported", "import_module"):
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("lazy_import", "import_module"):
             module = text_of(node.args[0], known)
             if module:
                 yield node.lineno, module
             else:  # the tables of calls and commands compute their names for `import_module`
-                assert node.func.id == "import_module", f"{path}:{node.lineno}: pass a constant to imported()"
+                assert node.func.id == "import_module", f"{path}:{node.lineno}: pass a constant to lazy_import()"
 
 
 def text_of(node, known):

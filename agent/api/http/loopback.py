@@ -15,7 +15,7 @@ from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
 from ...callers.caller import Caller, Level
 from ...errors import AddressInUse, AddressUnusable
-from ...forks import guard_socket
+from ...forks import close_socket_in_children
 from ..socket.listener import BACKLOG, Listening
 
 # The uid of an unknown user; no user has this number.
@@ -68,13 +68,15 @@ def listen(address: Address, purpose: str = "HTTP") -> LoopbackListener:
         if not error.is_temporary:
             raise
         # The placeholder is never readable, because it has no port.
-        placeholder = guard_socket(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        placeholder = close_socket_in_children(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         return LoopbackListener(address_text(address), placeholder, missing=address, purpose=purpose)
 
 
 def _bind(address: Address, purpose: str) -> LoopbackListener:
     host, port = address
-    sock = guard_socket(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM))
+    sock = close_socket_in_children(
+        socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+    )
     try:
         # Allows binding while connections of the last run are in TIME_WAIT.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

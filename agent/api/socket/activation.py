@@ -17,7 +17,7 @@ import attrs
 
 from ...callers.caller import group_id
 from ...errors import BadConfiguration, ShoalError
-from ...forks import guard_socket
+from ...forks import close_socket_in_children
 from .listener import Listening, file_identity
 
 # The first descriptor after standard input, output and error, as sd_listen_fds(3) defines it.
@@ -78,7 +78,7 @@ def take_activated(environment: MutableMapping[str, str] = os.environ) -> socket
         raise BadConfiguration("the socket that systemd passed is not a listening Unix stream socket", hint=_HINT)
     sock.set_inheritable(False)
     sock.setblocking(False)
-    return guard_socket(sock)
+    return close_socket_in_children(sock)
 
 
 def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedListener:
@@ -96,4 +96,6 @@ def activated_listener(sock: socket.socket, path: str, group: str) -> ActivatedL
     wanted = group_id(group)
     owner = Path(path).stat().st_gid
     missing = group if wanted is None else ""
-    return ActivatedListener(path, guard_socket(sock.dup()), wanted if owner == wanted else None, missing, file)
+    return ActivatedListener(
+        path, close_socket_in_children(sock.dup()), wanted if owner == wanted else None, missing, file
+    )

@@ -88,17 +88,17 @@ def command_page() -> str:
 def settings_page() -> str:
     """Returns the roff source of shoal.toml(5)."""
     from ...config.config import Config
-    from ...config.example import toml
-    from ...config.settings import SETTINGS, flag_of
+    from ...config.example import format_toml_value
+    from ...config.settings import SETTINGS, cli_flag_for
 
     default = Config()
     parts: list[str] = []
     for section, keys in SETTINGS.items():
         parts.append(f".SH [{section}]")
         for key, setting in keys.items():
-            value = "" if key in ("socket", "http_socket") else toml(default.written(section, key))
+            value = "" if key in ("socket", "http_socket") else format_toml_value(default.written(section, key))
             known = f" Default: {value}." if value else ""
-            about = f"{setting.help}.{known} Flag: {flag_of(section, key)}."
+            about = f"{setting.help}.{known} Flag: {cli_flag_for(section, key)}."
             parts.append(f".TP\n.B {_roff(key)}\n{_text(about)}")
     head = [
         _title("shoal.toml", 5),

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
-from ...config.addresses import GOSSIP_PORT, is_elsewhere, is_wildcard
-from ...config.own_address import OwnAddress, bind_setting, host_of
+from ...config.addresses import GOSSIP_PORT, is_non_loopback_ip, is_wildcard
+from ...config.own_address import OwnAddress, host_text, parse_bind_setting
 from ...config.settings import GossipConfig
 from ...errors import AddressUnusable, NoRoute, UsageError
 from ...net.address_choice import choose, with_port
@@ -39,7 +39,7 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
     host = _stable(host)
     if not seeds and host == _PRIVATE_NAT and (others := other_addresses(host)):
         host = _only_address([str(address.host) for address in others])
-    for address in local_addresses() if is_elsewhere(host) else ():
+    for address in local_addresses() if is_non_loopback_ip(host) else ():
         rule = OwnAddress(network=address.network, port=port)
         if str(address.host) == host and address.network is not None and choose(rule).host == host:
             return str(rule)
@@ -48,7 +48,7 @@ def chosen_bind(seeds: Sequence[Address], port: int | None = None) -> str:
 
 def fallback_for(bind: str) -> str:
     """Returns the network of an address that `chosen_bind` has pinned, or for a VPN's /32 its interface; else ""."""
-    host = host_of(bind_setting(bind))
+    host = host_text(parse_bind_setting(bind))
     own = (each for each in local_addresses() if str(each.host) == host and not each.host.is_loopback)
     return next((str(each.network or each.interface) for each in own), "")
 
@@ -64,7 +64,7 @@ def _stable(host: str) -> str:
 def bind_on_route(gossip: GossipConfig, seeds: Sequence[Address]) -> str | None:
     """Returns another `gossip.bind` if the routes to the seeds all avoid the present one, as after a move to a VPN."""
     own = own_addresses(v6=True)
-    others = [seed for seed in seeds if seed[0] not in own and is_elsewhere(seed[0])]
+    others = [seed for seed in seeds if seed[0] not in own and is_non_loopback_ip(seed[0])]
     sources = {_stable(source) for host, _ in others if (source := source_towards(host))}
     if gossip.advertise is not None or not sources:
         return None

@@ -19,13 +19,13 @@ from ....capabilities.values.errors import ValueRefused
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import key_id, key_text, parse_key
 from ...cluster.peers_writer import PEERS
-from ...config.key_file import CREDENTIAL, read_lines
-from ...config.settings import FREE_TABLES, SETTINGS
-from ...config.sources import FALLBACK_LINE, MAIN_FILE, Given, configuration_files, from_file
+from ...config.key_file import CREDENTIAL_NAME, read_key_lines
+from ...config.settings import FREE_FORM_SECTIONS, SETTINGS
+from ...config.sources import FALLBACK_LINE, MAIN_FILE, RawSetting, find_config_files, read_file_settings
 from ...errors import BadConfiguration, NoPermission
 from ...node.keys.configured_keys import KEYS
 from ...node.keys.store import StoredKeys
-from ...service.file_writing import make_directory, write_draft
+from ...service.file_writing import make_directory, write_temporary_sibling
 from .checks import acting_as_service, check_writable
 from .places import Places, service_account
 
@@ -43,16 +43,16 @@ class NodeFiles:
     """The configuration in `places`, unchecked: it may be one that lacks only the key that `init` brings."""
 
     places: Places
-    by_file: Mapping[Path, tuple[Given, ...]]
+    by_file: Mapping[Path, tuple[RawSetting, ...]]
 
     @classmethod
     def read(cls, places: Places) -> NodeFiles:
         """Raises BadConfiguration if a file is not TOML."""
-        files = configuration_files(str(places.config)) if os.path.lexists(places.config) else ()
-        return cls(places, {file: tuple(from_file(file, (*SETTINGS, *FREE_TABLES))) for file in files})
+        files = find_config_files(str(places.config)) if os.path.lexists(places.config) else ()
+        return cls(places, {file: tuple(read_file_settings(file, (*SETTINGS, *FREE_FORM_SECTIONS))) for file in files})
 
     @property
-    def given(self) -> dict[str, Given]:
+    def given(self) -> dict[str, RawSetting]:
         """The value in effect for each `section.key`."""
         return {_name(item): item for items in self.by_file.values() for item in items}
 
@@ -67,7 +67,7 @@ class NodeFiles:
 
     @property
     def key_file(self) -> Path:
-        return self._path("gossip.key_file") or self.places.credential or self.places.config / CREDENTIAL
+        return self._path("gossip.key_file") or self.places.credential or self.places.config / CREDENTIAL_NAME
 
     @property
     def target(self) -> Path:
@@ -84,7 +84,7 @@ class NodeFiles:
         """Returns True if the value in effect stands in the file that `shoal init` writes."""
         return self.given.get(name) in self.by_file.get(self.target, ())
 
-    def overriding(self, name: str) -> Given | None:
+    def overriding(self, name: str) -> RawSetting | None:
         """Returns the value of a setting in a file that is read after `target`."""
         target = self.target
         later = (file for file in self.by_file if file.name != MAIN_FILE or file.parent != self.places.config)
@@ -102,7 +102,7 @@ class NodeFiles:
             if not os.access(path, os.R_OK):
                 raise NoPermission(f"this user cannot read the key file {path}", hint="use sudo")
             with acting_as_service(self.places, when=path.stat().st_uid != 0):
-                lines = read_lines(str(path), {})
+                lines = read_key_lines(str(path), {})
             try:
                 in_file = [parse_key(line) for _, line in lines]
             except KeyRefused as error:
@@ -146,13 +146,13 @@ class NodeFiles:
 def give_key_to_service(places: Places) -> None:
     """Lets the service read the key of a `shoal init` that ran before the service was installed."""
     with contextlib.suppress(BadConfiguration, FileNotFoundError):
-        key_file, owner = places.config / CREDENTIAL, service_account()
+        key_file, owner = places.config / CREDENTIAL_NAME, service_account()
         given = NodeFiles.read(places).given.get("gossip.key_file")
         if owner is not None and given is not None and given.value == str(key_file):
             os.chown(key_file, *owner, follow_symlinks=False)
 
 
-def _name(item: Given) -> str:
+def _name(item: RawSetting) -> str:
     return f"{item.section}.{item.key}"
 
 
@@ -177,7 +177,7 @@ def _toml(settings: Mapping[str, object], fallback: str) -> str:
 
 
 def _write(path: Path, text: str, mode: int, owner: tuple[int, int] | None = None) -> Iterator[str]:
-    draft = write_draft(path, text, mode, owner)
+    draft = write_temporary_sibling(path, text, mode, owner)
     replaced = [*_set_aside(path)]
     draft.replace(path)
     yield from (*replaced, f"written    {path}")

@@ -10,9 +10,9 @@ from pathlib import Path
 from ....gossip.values.member import Address
 from ....gossip.wire.keyring import key_id
 from ...client.client import Client
-from ...config.addresses import NoAddress, seed
-from ...config.config import Config, build
-from ...config.sources import Given
+from ...config.addresses import InvalidAddress, parse_seed_address
+from ...config.config import Config, build_config
+from ...config.sources import RawSetting
 from ...errors import Refused, UnknownCall, Unreachable
 from ...net.voucher import Voucher
 from ..output import Answer
@@ -34,8 +34,8 @@ def invitation_of(
     Raises:
         ShoalError: this node has no key or no address, or this user cannot read the key.
     """
-    key_file = Given("gossip", "key_file", str(files.key_file), "file", str(files.key_file))
-    config = build([*(item for items in files.by_file.values() for item in items), key_file])
+    key_file = RawSetting("gossip", "key_file", str(files.key_file), "file", str(files.key_file))
+    config = build_config([*(item for items in files.by_file.values() for item in items), key_file])
     keys = files.keys(files.state)
     status, members = _ask(socket or config.api.socket)
     if status.get("state_dir") and os.path.lexists(files.key_file):
@@ -44,8 +44,8 @@ def invitation_of(
     if in_use is not None and status.get("addr"):
         others = (row["addr"] for row in sorted(members, key=lambda row: row["name"]) if not row["unreachable"])
         try:
-            seeds = [*map(seed, dict.fromkeys((status["addr"], *others)))]
-        except NoAddress as error:
+            seeds = [*map(parse_seed_address, dict.fromkeys((status["addr"], *others)))]
+        except InvalidAddress as error:
             hint = "set gossip.bind to an address that is not link-local"
             raise Refused(f"a token cannot name the nodes of this cluster: {error}", hint=hint) from None
         key = in_use

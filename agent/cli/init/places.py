@@ -11,8 +11,8 @@ from pathlib import Path
 
 import attrs
 
-from ...config.key_file import CREDENTIAL
-from ...config.sources import DEFAULT_DIRECTORY, configuration_files, configuration_path
+from ...config.key_file import CREDENTIAL_NAME
+from ...config.sources import DEFAULT_DIRECTORY, config_path_from_flag_or_env, find_config_files
 
 _SYSTEM_STATE = Path("/var/lib/shoal")
 _SERVICE_USER = "shoal"
@@ -41,16 +41,16 @@ class Places:
     @property
     def credential(self) -> Path | None:
         """The file from which systemd gives the service its keys, if it exists."""
-        path = CREDENTIAL_STORE / CREDENTIAL
+        path = CREDENTIAL_STORE / CREDENTIAL_NAME
         return path if self.is_service and os.path.exists(path) else None  # noqa: PTH110 - False without permission
 
 
 def places_for(flag: str | None) -> Places:
     """Returns the places for the option `--config`. A user's own places apply only on a machine without the service."""
-    from ...service.service_files import LOCAL, PACKAGE  # `shoal run` does not need it
+    from ...service.service_files import LOCAL_PATHS, PACKAGE_PATHS  # `shoal run` does not need it
 
-    given = configuration_path(flag)
-    has_service = any(Path("/", paths.units, "shoal.service").exists() for paths in (LOCAL, PACKAGE))
+    given = config_path_from_flag_or_env(flag)
+    has_service = any(Path("/", paths.units, "shoal.service").exists() for paths in (LOCAL_PATHS, PACKAGE_PATHS))
     if given is None and os.geteuid() != 0 and not has_service:
         return _user_places(is_new=_is_of_other_machine(_user_places().state))
     config = Path(os.path.abspath(os.path.expanduser(given or DEFAULT_DIRECTORY)))  # noqa: PTH100, PTH111 - keeps links
@@ -61,9 +61,9 @@ def places_for(flag: str | None) -> Places:
 
 def path_to_read(flag: str | None) -> str | None:
     """Returns the configuration for `shoal run`: the named one, or else that of this user's `shoal init`."""
-    given = configuration_path(flag)
+    given = config_path_from_flag_or_env(flag)
     if given is None and os.geteuid() != 0 and os.path.isdir(own := _user_places().config):  # noqa: PTH112 - never raises
-        return str(own) if configuration_files(str(own)) else None
+        return str(own) if find_config_files(str(own)) else None
     return given
 
 

@@ -11,9 +11,9 @@ import attrs
 
 from ....gossip.values.address import address_text
 from ....gossip.wire.keyring import KEY_BYTES, key_id
-from ...config.config import Config, build
-from ...config.settings import flag_of
-from ...config.sources import Given
+from ...config.config import Config, build_config
+from ...config.settings import cli_flag_for
+from ...config.sources import RawSetting
 from ...errors import BadConfiguration, Refused, UsageError
 from ...net.voucher import Voucher
 from .address import bind_on_route, chosen_bind, fallback_for
@@ -74,9 +74,9 @@ def plan_for(files: NodeFiles, invitation: Invitation | None, flags: Mapping[str
         fallback = fallback_for(str(changes["gossip.bind"]))
     for name in changes:
         if (later := files.overriding(name)) is not None:
-            raise Refused(f"{later.where} sets {name}, and would override shoal init", hint="remove that line")
+            raise Refused(f"{later.location} sets {name}, and would override shoal init", hint="remove that line")
         if not force and name in given and given[name].value not in ("", []):
-            raise Refused(f"{given[name].where} already sets {name} to another value", hint=_FORCE)
+            raise Refused(f"{given[name].location} already sets {name} to another value", hint=_FORCE)
     if changes and not force and files.target in files.by_file:
         raise Refused(f"{files.target} exists already, and lacks {', '.join(changes)}", hint=_FORCE)
     return Plan(config=_checked(files, changes), changes=changes, key=key, is_new_key=is_new_key, fallback=fallback)
@@ -132,8 +132,8 @@ def _built(files: NodeFiles, changes: Mapping[str, object]) -> Config:
     implied = {"node.state_dir": str(files.state), "gossip.key_file": str(files.key_file)}
     for name, value in {**implied, **changes}.items():
         section, _, key = name.partition(".")
-        items.append(Given(section, key, value, "flag", flag_of(section, key)))
-    return build(items)
+        items.append(RawSetting(section, key, value, "flag", cli_flag_for(section, key)))
+    return build_config(items)
 
 
 def _checked(files: NodeFiles, changes: Mapping[str, object]) -> Config:

@@ -16,7 +16,7 @@ import attrs
 from ....gossip.values.address import address_text
 from ....gossip.values.member import Address
 from ....gossip.wire.keyring import KEY_BYTES
-from ...config.addresses import seed
+from ...config.addresses import parse_seed_address
 from ...errors import UsageError
 from ...net.voucher import VOUCHER_BYTES, Voucher
 from ...protocol.secret_texts import TOKEN_PREFIX
@@ -77,7 +77,7 @@ def _decoded(prefix: str, letters: str) -> Invitation | None:
     try:
         data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
         cluster, *addresses = data[key_end:-_CHECKSUM_BYTES].decode().split("\n")
-        seeds = tuple(map(seed, addresses))
+        seeds = tuple(map(parse_seed_address, addresses))
     except ValueError:
         return None
     if not seeds:

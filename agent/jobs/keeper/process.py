@@ -39,7 +39,7 @@ from ...client.claim import Claim
 from ...client.connection import ClientStream
 from ...client.methods.holding import Lease
 from ...errors import Internal, Refused, ShoalError, TryAgain, Unreachable
-from ...late_imports import load_code_soon
+from ...late_imports import snapshot_source_later
 from ...protocol.environment import JOB_PORTS
 from ..claiming.agent_client import JobClient
 from ..lifecycle.deadlines import CommandDeadlines, KeeperStep
@@ -122,8 +122,8 @@ class KeeperProcess:
         processes.become_subreaper()  # those of a keeper that is killed
         orders, self._command_pipe = os.pipe()
         reports, reporting = os.pipe()
-        forks.guard(self._command_pipe)
-        self.report_pipe: int = forks.guard(reports)
+        forks.close_fd_in_children(self._command_pipe)
+        self.report_pipe: int = forks.close_fd_in_children(reports)
         self.pid: int = os.fork()
         if self.pid == 0:
             _run_keeper_and_exit(
@@ -145,7 +145,7 @@ def _run_keeper_and_exit(keeper: _KeeperLoop, orders: int, reports: int, node: s
     """Runs the keeper in a forked child, which must never return into its parent's code."""
     try:
         signal.set_wakeup_fd(-1)  # the parent's, which is closed here
-        load_code_soon()
+        snapshot_source_later()
         keeper.run(orders)
     except ShoalError as error:
         events.send_message(reports, end_with_error(error, skip=not isinstance(error, Refused)))

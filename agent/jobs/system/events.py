@@ -122,12 +122,12 @@ def start_daemon_thread(work: Callable[[], object]) -> threading.Thread:
 def open_private_pipe() -> tuple[int, int]:
     """Returns a pipe that forked children do not inherit: a stray copy of an end would hide the death of its owner."""
     reading, writing = os.pipe()
-    return forks.guard(reading), forks.guard(writing)
+    return forks.close_fd_in_children(reading), forks.close_fd_in_children(writing)
 
 
 def close_descriptors(*descriptors: int) -> None:
     for descriptor in descriptors:
-        forks.release(descriptor)
+        forks.unregister_fd(descriptor)
         os.close(descriptor)
 
 

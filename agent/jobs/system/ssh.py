@@ -211,7 +211,7 @@ class SshProcess:
         self.write_fd: int = writing
         self.read_fd: int = reading
         try:
-            with forks.passed_on(stdin, stdout, stderr):
+            with forks.inherited_by_children(stdin, stdout, stderr):
                 self.process: subprocess.Popen[bytes] = subprocess.Popen(  # noqa: S603 - the user's own ssh
                     line,
                     stdin=stdin,

@@ -52,7 +52,7 @@ class Beacons:
         with contextlib.suppress(OSError):
             namespace = str(Path("/proc/self/ns/net").readlink())
             for beacon in wanted - self._bound.keys():
-                self._bound[beacon] = forks.guard_socket(socket.socket(socket.AF_UNIX))
+                self._bound[beacon] = forks.close_socket_in_children(socket.socket(socket.AF_UNIX))
                 self._bound[beacon].bind(beacon.address)
             self.namespace = namespace
         return True

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from ....gossip.values.errors import KeyRefused
 from ....gossip.wire.keyring import KeyRing, parse_key
-from ...config.key_file import read_lines
+from ...config.key_file import read_key_lines
 from ...errors import BadConfiguration
 
 if TYPE_CHECKING:  # `shoal config check` uses this module, and needs no event loop
@@ -30,7 +30,7 @@ def ring_of(path: str, state: StateDirectory | None, environ: Mapping[str, str],
             _check_stored(state)
         return None
     try:
-        return _ring(read_lines(path, environ), path)
+        return _ring(read_key_lines(path, environ), path)
     except BadConfiguration as error:
         if not where:
             raise

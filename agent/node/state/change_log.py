@@ -28,7 +28,7 @@ class ChangeLog:
 
     def __init__(self, dir_fd: int, name: str, token: str) -> None:
         draft = f".{log_name(name)}.draft"
-        self._handle = forks.guard(create_file(dir_fd, draft))
+        self._handle = forks.close_fd_in_children(create_file(dir_fd, draft))
         try:
             self._write(token)
             os.replace(draft, log_name(name), src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
@@ -53,7 +53,7 @@ class ChangeLog:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def close(self) -> None:
-        forks.release(self._handle)
+        forks.unregister_fd(self._handle)
         os.close(self._handle)
 
 

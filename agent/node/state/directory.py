@@ -122,7 +122,7 @@ class StateDirectory:
         except OSError:
             os.close(lock)
             raise
-        self._lock = forks.guard(lock)
+        self._lock = forks.close_fd_in_children(lock)
 
     def load(self, name: str) -> Any | None:
         """Returns the value stored as `name`; None when there is none, or it is damaged.
@@ -331,7 +331,7 @@ class StateDirectory:
         for name in list(self._logs):
             self.end_changes(name)
         if self._lock is not None:
-            forks.release(self._lock)
+            forks.unregister_fd(self._lock)
             os.close(self._lock)
 
     def _restrict_directory(self, dir_fd: int) -> None:

@@ -11,7 +11,7 @@ import pytest
 import trio
 from shoal.agent.client.client import Client
 from shoal.agent.cluster.known_peers import KnownPeer, remembered
-from shoal.agent.config.config import Config, doubts
+from shoal.agent.config.config import Config, warnings_and_errors
 from shoal.agent.daemon import agent as daemon
 from shoal.agent.daemon import handle as backend
 from shoal.agent.daemon import parts as assembly
@@ -116,7 +116,7 @@ async def test_the_warnings_of_the_configuration_are_logged(config):
 
 
 def test_a_seed_that_loopback_cannot_reach_is_among_the_warnings(config):
-    (warning,) = doubts(config(seeds=["192.0.2.7:7931"]))
+    (warning,) = warnings_and_errors(config(seeds=["192.0.2.7:7931"]))
     assert warning.startswith("the seed 192.0.2.7 cannot be reached from the loopback address of gossip.bind")
 
 

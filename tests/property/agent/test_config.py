@@ -2,8 +2,8 @@
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from shoal.agent.config.addresses import bind_address
-from shoal.agent.config.config import Config, load
+from shoal.agent.config.addresses import parse_bind_address
+from shoal.agent.config.config import Config, load_config
 from shoal.agent.config.settings import SETTINGS
 from shoal.agent.errors import BadConfiguration
 from shoal.gossip.values.address import address_text
@@ -38,7 +38,7 @@ def test_any_value_of_a_known_key(path, value):
 @given(st.lists(st.tuples(st.sampled_from(PATHS), WORDS | st.text(max_size=10)), max_size=3))
 def test_any_text_of_flags(given_flags):
     flags = {f"{section}.{key}": text for (section, key), text in given_flags}
-    message = refused(lambda: load(None, environ={}, flags=flags))
+    message = refused(lambda: load_config(None, environ={}, flags=flags))
     assert message is None or "--" in message
 
 
@@ -47,7 +47,7 @@ def test_any_text_of_flags(given_flags):
 def test_any_file(tmp_path, content):
     file = tmp_path / "shoal.toml"
     file.write_bytes(content)
-    message = refused(lambda: load(str(file), environ={}))
+    message = refused(lambda: load_config(str(file), environ={}))
     assert message is None or str(file) in message
 
 
@@ -57,7 +57,7 @@ def test_a_wrong_value_is_found_on_its_line(tmp_path, path, above, below):
     section, key = path
     file = tmp_path / "shoal.toml"
     file.write_text("\n" * above + f"[{section}]\n" + "# comment\n" * below + f"{key} = {{}}\n")
-    message = refused(lambda: load(str(file), environ={}))
+    message = refused(lambda: load_config(str(file), environ={}))
     assert f"{file}:{above + below + 2}: {section}.{key}: expected" in message
 
 
@@ -65,5 +65,5 @@ def test_a_wrong_value_is_found_on_its_line(tmp_path, path, above, below):
 @given(st.ip_addresses(network="10.0.0.0/8") | st.ip_addresses(network="fd00::/8"), st.integers(0, 65535))
 def test_addresses_round_trip(address, port):
     text = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
-    parsed = bind_address(text)
-    assert bind_address(address_text(parsed)) == parsed
+    parsed = parse_bind_address(text)
+    assert parse_bind_address(address_text(parsed)) == parsed

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from shoal.agent.config.label_text import label_text
+from shoal.agent.config.label_text import format_label_value
 from shoal.capabilities import Equals, RequirementSyntaxError, parse_requirement
 from shoal.capabilities.values.typed_labels import NoLabelText, label_from_text
 
@@ -52,5 +52,5 @@ def test_examples(text):
 
 @given(st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.text(max_size=20) | NUMBERS | QUOTED)
 def test_what_is_shown_can_be_typed(value):
-    again = label_from_text(label_text(value))
+    again = label_from_text(format_label_value(value))
     assert (type(again), again) == (type(value), value)

@@ -1,7 +1,7 @@
 """The sections `[resources]`, `[reserve]` and `[claims]`."""
 
 import pytest
-from shoal.agent.config.config import Config, load
+from shoal.agent.config.config import Config, load_config
 from shoal.agent.errors import BadConfiguration
 
 
@@ -10,7 +10,7 @@ def test_files_variables_and_flags_give_the_amounts(tmp_path):
         "[resources]\nmatlab = 4\nlicence.ansys = 0\n"
         '[reserve]\ncpus = 0.5\nmemory = "8GiB"\ngpus = [0, "1", "GPU-5f"]\n'
     )
-    config = load(str(tmp_path), environ={"SHOAL_RESOURCES_PORTS": "9"}, flags={"resources.matlab": "2"})
+    config = load_config(str(tmp_path), environ={"SHOAL_RESOURCES_PORTS": "9"}, flags={"resources.matlab": "2"})
     assert dict(config.resources) == {"licence.ansys": 0, "matlab": 2, "ports": 9}
     assert (config.reserve.cpus, config.reserve.memory, config.reserve.gpus) == (500, 8192, (0, 1, "GPU-5f"))
     assert config.origin("resources.matlab").where == "--resource matlab"
@@ -19,7 +19,7 @@ def test_files_variables_and_flags_give_the_amounts(tmp_path):
 def test_a_number_in_quotes_gets_a_hint(tmp_path):
     (tmp_path / "shoal.toml").write_text('[resources]\nmatlab = "4"\n')
     with pytest.raises(BadConfiguration, match="without quotes"):
-        load(str(tmp_path), environ={})
+        load_config(str(tmp_path), environ={})
 
 
 @pytest.mark.parametrize("reserve", [{"cpus": 2, "memory": "1.5GiB"}, {"cpus": "250m", "memory": 8192}, {}])
@@ -53,7 +53,7 @@ def test_a_wrong_amount_is_refused(settings, cause):
 )
 def test_max_time_is_read_as_in_slurm(tmp_path, typed, seconds):
     (tmp_path / "shoal.toml").write_text(f"[claims]\nmax_time = {typed}\n")
-    assert load(str(tmp_path), environ={}).claims.max_time == seconds
+    assert load_config(str(tmp_path), environ={}).claims.max_time == seconds
 
 
 @pytest.mark.parametrize("value", [30, 1.5, "30", "1.5", "1,5", "+30"])

@@ -1,7 +1,7 @@
 """The settings `node.only_for` and `reserve.disk`."""
 
 import pytest
-from shoal.agent.config.config import Config, load
+from shoal.agent.config.config import Config, load_config
 from shoal.agent.errors import BadConfiguration
 
 
@@ -23,7 +23,7 @@ from shoal.agent.errors import BadConfiguration
 def test_a_bad_value_is_named_with_its_file_and_line(tmp_path, section, line, cause):
     (tmp_path / "shoal.toml").write_text(f"[{section}]\n\n{line}\n")
     with pytest.raises(BadConfiguration, match=rf"shoal\.toml:3: {section}\..*{cause}"):
-        load(str(tmp_path), environ={})
+        load_config(str(tmp_path), environ={})
 
 
 def test_a_reserve_without_a_path_gets_a_warning():

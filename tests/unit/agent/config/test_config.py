@@ -2,9 +2,9 @@ import enum
 from pathlib import Path
 
 import pytest
-from shoal.agent.config.config import Config, load
+from shoal.agent.config.config import Config, load_config
 from shoal.agent.config.settings import GossipConfig
-from shoal.agent.config.sources import FILE_BYTES, KeyLines
+from shoal.agent.config.sources import MAX_FILE_BYTES, KeyLineNumbers
 from shoal.agent.errors import BadConfiguration
 
 ENVIRON = {"XDG_RUNTIME_DIR": "/run/user/7"}
@@ -28,14 +28,14 @@ def refused(write):
     def refused(text, **more):
         directory = write(text)
         with pytest.raises(BadConfiguration) as caught:
-            load(directory, environ=more.pop("environ", {}), **more)
+            load_config(directory, environ=more.pop("environ", {}), **more)
         return caught.value.message.replace(directory + "/", "")
 
     return refused
 
 
 def test_with_nothing_given_an_agent_runs_on_loopback_in_memory(tmp_path):
-    config = load(str(tmp_path), environ=ENVIRON)
+    config = load_config(str(tmp_path), environ=ENVIRON)
     assert config.gossip == GossipConfig()
     assert config.gossip.bind == ("127.0.0.1", 7931)
     assert config.node.state_dir == ""
@@ -46,7 +46,7 @@ def test_with_nothing_given_an_agent_runs_on_loopback_in_memory(tmp_path):
 def test_flag_beats_environment_beats_later_file_beats_file_beats_default(write):
     write('[gossip]\nprofile = "local"\ncluster = "a"\nadvertise = "10.0.0.1"\n[log]\nlevel = "debug"\n')
     directory = write('[gossip]\ncluster = "b"\nadvertise = "10.0.0.2"\n', "conf.d/50-site.toml")
-    config = load(
+    config = load_config(
         directory,
         environ={"SHOAL_GOSSIP_ADVERTISE": "10.0.0.3", "SHOAL_LOG_LEVEL": "error"},
         flags={"log.level": "warning"},
@@ -63,18 +63,20 @@ def test_flag_beats_environment_beats_later_file_beats_file_beats_default(write)
 
 
 def test_a_byte_order_mark_of_an_editor_is_no_part_of_the_file(write):
-    assert load(write('\ufeff[gossip]\r\ncluster = "a"\r\n'), environ=ENVIRON).gossip.cluster == "a"
+    assert load_config(write('\ufeff[gossip]\r\ncluster = "a"\r\n'), environ=ENVIRON).gossip.cluster == "a"
 
 
 def test_labels_are_typed_by_toml_and_keep_dots(write):
-    config = load(write('[labels]\nrack = 7\ngpu = true\nregion = "us"\n"a.b/c" = "true"\nzone.row = 1\n'), environ={})
+    config = load_config(
+        write('[labels]\nrack = 7\ngpu = true\nregion = "us"\n"a.b/c" = "true"\nzone.row = 1\n'), environ={}
+    )
     assert dict(config.labels) == {"a.b/c": "true", "gpu": True, "rack": 7, "region": "us", "zone.row": 1}
     assert type(config.labels["gpu"]) is bool
 
 
 def test_labels_from_flags_and_environment_are_typed_by_their_look(tmp_path):
     flags = {"labels.rack": "7", "labels.ssd": "true", "labels.name": "a b", "labels.code": '"7"'}
-    config = load(str(tmp_path), environ={"SHOAL_LABELS_ZONE": "b"}, flags=flags)
+    config = load_config(str(tmp_path), environ={"SHOAL_LABELS_ZONE": "b"}, flags=flags)
     assert dict(config.labels) == {"code": "7", "name": "a b", "rack": 7, "ssd": True, "zone": "b"}
 
 
@@ -146,7 +148,7 @@ def test_variables_that_others_set_stop_nothing(tmp_path):
         "SHOAL_API_PORT_7931_TCP_ADDR": "10.0.0.1",
         "SHOAL_GOSIP_BIND": "127.0.0.1",
     }
-    config = load(str(tmp_path), environ=environ)
+    config = load_config(str(tmp_path), environ=environ)
     assert config.warnings == ("the SHOAL_GOSIP_BIND variable is ignored: it names no section of the configuration",)
 
 
@@ -155,18 +157,18 @@ def test_a_file_that_every_user_can_change_gives_a_warning(write, mode, warned):
     path = Path(write("[labels]\nrack = 7\n"), "shoal.toml")
     path.chmod(mode)
     told = (f"every user of this machine can change {path} (mode 0666): run chmod 644 {path}",)
-    assert load(str(path), environ={}).warnings == (told if warned else ())
+    assert load_config(str(path), environ={}).warnings == (told if warned else ())
 
 
 def test_a_label_of_few_mib_gives_a_warning(write):
-    config = load(write("[labels]\ngpu_vram_mb = 24\nram_mb = 65536\nrack = 7\n"), environ={})
+    config = load_config(write("[labels]\ngpu_vram_mb = 24\nram_mb = 65536\nrack = 7\n"), environ={})
     assert config.warnings == ("gpu_vram_mb=24 means 24 MiB; write gpu_vram_mb=24GiB for GiB",)
     assert config.labels["gpu_vram_mb"] == 24
 
 
 def test_text_of_flags_becomes_typed_values(tmp_path):
     flags = {"gossip.seeds": "10.0.0.1, [::1]:99,::2", "node.leave_on_stop": "No", "gossip.bind": "::1"}
-    config = load(str(tmp_path), environ={}, flags=flags)
+    config = load_config(str(tmp_path), environ={}, flags=flags)
     assert config.gossip.seeds == (("10.0.0.1", 7931), ("::1", 99), ("::2", 7931))
     assert config.node.leave_on_stop is False
     assert config.gossip.bind == ("::1", 7931)
@@ -180,19 +182,22 @@ def test_a_path_may_begin_at_home(tmp_path, monkeypatch):
 def test_a_named_file_stands_alone_and_must_exist(write, tmp_path):
     write("[log]\nlevel = 'error'\n", "conf.d/a.toml")
     write("", "one.toml")
-    assert load(str(tmp_path / "one.toml"), environ={}).log.level == "info"
+    assert load_config(str(tmp_path / "one.toml"), environ={}).log.level == "info"
     with pytest.raises(BadConfiguration, match="no such configuration"):
-        load(str(tmp_path / "none.toml"), environ={})
+        load_config(str(tmp_path / "none.toml"), environ={})
 
 
 def test_a_file_that_is_no_text_is_named(tmp_path):
     (tmp_path / "shoal.toml").write_bytes(b"caf\xe9")
     with pytest.raises(BadConfiguration, match=r"shoal.toml: line 1 is not UTF-8 text"):
-        load(str(tmp_path), environ={})
+        load_config(str(tmp_path), environ={})
 
 
 def test_rows_show_every_setting_with_its_origin(write):
-    rows = {path: (value, origin.source) for path, value, origin in load(write("[labels]\nb = 1\n"), environ={}).rows()}
+    rows = {
+        path: (value, origin.source)
+        for path, value, origin in load_config(write("[labels]\nb = 1\n"), environ={}).rows()
+    }
     assert rows["labels.b"] == (1, "file")
     assert rows["gossip.profile"] == ("lan", "default")
 
@@ -210,7 +215,7 @@ def test_rows_show_every_setting_with_its_origin(write):
 )
 def test_the_line_of_a_key(keys, line):
     content = "[a]\nb = 1\nc.d = 2\n'x y' = 3\n# e.f = 0\n[ e . f ] # here\ng = 1\n"
-    assert KeyLines(content).of(keys) == (line or 0)
+    assert KeyLineNumbers(content).line_number(keys) == (line or 0)
 
 
 def test_a_directory_that_may_not_be_looked_into_is_a_bad_configuration(tmp_path, monkeypatch):
@@ -219,13 +224,13 @@ def test_a_directory_that_may_not_be_looked_into_is_a_bad_configuration(tmp_path
 
     monkeypatch.setattr("shoal.agent.config.sources.Path.exists", denied)
     with pytest.raises(BadConfiguration, match="cannot be read: Permission denied"):
-        load(str(tmp_path), environ={})
+        load_config(str(tmp_path), environ={})
 
 
 def test_watched_paths_are_a_list_of_absolute_paths(write, refused):
-    config = load(write('[detect]\ndisk_paths = ["/srv", "/var/lib"]\n'), environ={})
+    config = load_config(write('[detect]\ndisk_paths = ["/srv", "/var/lib"]\n'), environ={})
     assert config.detect.disk_paths == ("/srv", "/var/lib")
-    assert load(write(""), environ={"SHOAL_DETECT_DISK_PATHS": "/a, /b"}).detect.disk_paths == ("/a", "/b")
+    assert load_config(write(""), environ={"SHOAL_DETECT_DISK_PATHS": "/a, /b"}).detect.disk_paths == ("/a", "/b")
     assert "expected paths that begin with /, got 'srv'" in refused('[detect]\ndisk_paths = ["srv"]\n')
     assert "expected a list of paths" in refused('[detect]\ndisk_paths = "/srv"\n')
 
@@ -248,7 +253,7 @@ def test_an_unknown_section_is_told_once_at_its_header(refused, text, message):
     [
         ("a=" + "[" * 100_000, "nested too deeply"),
         ("a=" + "9" * 5000, "shoal.toml: "),
-        ("#" * (FILE_BYTES + 1), f"larger than the limit of {FILE_BYTES} bytes"),
+        ("#" * (MAX_FILE_BYTES + 1), f"larger than the limit of {MAX_FILE_BYTES} bytes"),
     ],
 )
 def test_a_file_that_is_too_large_or_too_deep_is_refused(refused, text, says):
@@ -297,7 +302,7 @@ def test_an_advertised_address_that_cannot_lead_here_is_refused(refused, adverti
 @pytest.mark.parametrize("advertise", ["10.0.0.7", "fe80::1%eth0", "2001:db8::7", "169.254.1.2"])
 def test_an_address_that_may_lead_here_is_taken(write, advertise):
     directory = write(f'[gossip]\nbind = "0.0.0.0"\nallow_plaintext = true\nadvertise = "{advertise}"\n')
-    assert load(directory, environ={}).gossip.advertise == (advertise, 7931)
+    assert load_config(directory, environ={}).gossip.advertise == (advertise, 7931)
 
 
 @pytest.mark.parametrize(
@@ -313,13 +318,15 @@ def test_an_address_that_may_lead_here_is_taken(write, advertise):
 )
 def test_an_advertised_address_of_the_other_ip_version_is_a_warning(write, bind, advertise, warned):
     text = f'[gossip]\nbind = "{bind}"\nallow_plaintext = true\nadvertise = "{advertise}"\n'
-    assert any("only behind a forwarder" in warning for warning in load(write(text), environ={}).warnings) is warned
+    assert (
+        any("only behind a forwarder" in warning for warning in load_config(write(text), environ={}).warnings) is warned
+    )
 
 
 def test_an_advertised_address_without_a_port_has_the_bound_one(write):
     for bind, advertise, port in (("10.0.0.7:9000", "203.0.113.5", 9000), (":9000", "203.0.113.5:8000", 8000)):
         text = f'[gossip]\nbind = "{bind}"\nallow_plaintext = true\nadvertise = "{advertise}"\n'
-        assert load(write(text), environ={}).gossip.advertise == ("203.0.113.5", port)
+        assert load_config(write(text), environ={}).gossip.advertise == ("203.0.113.5", port)
 
 
 @pytest.mark.parametrize("setting", ['bind = "224.0.0.1"', 'seeds = ["0.0.0.0:7931"]', 'seeds = ["ff02::1"]'])
@@ -330,12 +337,12 @@ def test_an_address_of_no_machine_is_refused_wherever_it_stands(refused, setting
 
 
 def test_loopback_is_told_where_the_socket_is_on_loopback(write):
-    assert load(write('[gossip]\nadvertise = "127.0.0.1"\n'), environ={}).gossip.advertise == ("127.0.0.1", 7931)
+    assert load_config(write('[gossip]\nadvertise = "127.0.0.1"\n'), environ={}).gossip.advertise == ("127.0.0.1", 7931)
 
 
 def test_a_socket_that_somebody_named_is_told_from_the_usual_one(write, tmp_path):
-    assert load(write(f'[api]\nsocket = "{tmp_path}/api.sock"\n'), environ={}).names_socket
-    assert not load(write(""), environ={}).names_socket
+    assert load_config(write(f'[api]\nsocket = "{tmp_path}/api.sock"\n'), environ={}).names_socket
+    assert not load_config(write(""), environ={}).names_socket
 
 
 def test_a_choice_may_be_the_member_of_a_text_enum():

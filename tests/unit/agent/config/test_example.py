@@ -3,8 +3,8 @@
 import re
 
 import attrs
-from shoal.agent.config.config import Config, load
-from shoal.agent.config.example import example
+from shoal.agent.config.config import Config, load_config
+from shoal.agent.config.example import example_config_text
 from shoal.agent.config.settings import SETTINGS
 
 
@@ -14,7 +14,7 @@ def uncommented(text):
 
 
 def test_every_setting_is_in_it_once_and_none_is_in_force():
-    text = example()
+    text = example_config_text()
     for section, keys in SETTINGS.items():
         part = text.split(f"[{section}]\n")[1].split("\n[")[0]
         assert re.findall(r"^#([a-z_]+) = ", part, re.MULTILINE) == list(keys)
@@ -24,10 +24,10 @@ def test_every_setting_is_in_it_once_and_none_is_in_force():
 
 def test_it_parses_and_equals_the_defaults(tmp_path, monkeypatch):
     monkeypatch.setenv("RUNTIME_DIRECTORY", "/run/shoal")
-    for text in (example(), uncommented(example())):
+    for text in (example_config_text(), uncommented(example_config_text())):
         file = tmp_path / "shoal.toml"
         file.write_text(text)
-        found = load(str(file), environ={"RUNTIME_DIRECTORY": "/run/shoal"})
+        found = load_config(str(file), environ={"RUNTIME_DIRECTORY": "/run/shoal"})
         assert found == Config()
         assert found.warnings == ()
     assert len(found.origins) == sum(map(len, SETTINGS.values()))

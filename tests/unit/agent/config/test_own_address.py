@@ -3,8 +3,8 @@
 import ipaddress
 
 import pytest
-from shoal.agent.config.addresses import NoAddress
-from shoal.agent.config.own_address import OwnAddress, advertise_setting, bind_setting, is_outward
+from shoal.agent.config.addresses import InvalidAddress
+from shoal.agent.config.own_address import OwnAddress, is_non_loopback, parse_advertise_setting, parse_bind_setting
 
 NET, NET6 = ipaddress.ip_network("10.0.0.0/8"), ipaddress.ip_network("fd00::/8")
 
@@ -31,7 +31,7 @@ NET, NET6 = ipaddress.ip_network("10.0.0.0/8"), ipaddress.ip_network("fd00::/8")
     ],
 )
 def test_what_may_be_bound(text, place):
-    assert bind_setting(text) == place
+    assert parse_bind_setting(text) == place
 
 
 @pytest.mark.parametrize(
@@ -53,28 +53,28 @@ def test_what_may_be_bound(text, place):
     ],
 )
 def test_a_mistake_is_reported_with_a_correction(text, says):
-    with pytest.raises(NoAddress, match=says):
-        bind_setting(text)
+    with pytest.raises(InvalidAddress, match=says):
+        parse_bind_setting(text)
 
 
 def test_an_ipv6_address_that_only_looks_so_is_taken():
-    assert bind_setting("2001:db8::1:8080")[0] == "2001:db8::1:8080"
-    assert bind_setting("[::1:7931]") == ("::1:7931", 7931)
+    assert parse_bind_setting("2001:db8::1:8080")[0] == "2001:db8::1:8080"
+    assert parse_bind_setting("[::1:7931]") == ("::1:7931", 7931)
 
 
 def test_what_others_may_be_told():
-    assert advertise_setting("") is None
-    assert advertise_setting("eth0") == OwnAddress("eth0")
-    assert advertise_setting("10.0.0.0/8:9") == OwnAddress(network=NET, port=9)
-    with pytest.raises(NoAddress, match="it is the wildcard for all addresses"):
-        advertise_setting("0.0.0.0")
-    with pytest.raises(NoAddress, match="between 1 and 65535"):
-        advertise_setting("eth0:0")
+    assert parse_advertise_setting("") is None
+    assert parse_advertise_setting("eth0") == OwnAddress("eth0")
+    assert parse_advertise_setting("10.0.0.0/8:9") == OwnAddress(network=NET, port=9)
+    with pytest.raises(InvalidAddress, match="it is the wildcard for all addresses"):
+        parse_advertise_setting("0.0.0.0")
+    with pytest.raises(InvalidAddress, match="between 1 and 65535"):
+        parse_advertise_setting("eth0:0")
 
 
 @pytest.mark.parametrize("text", ["eth0:7931", "10.0.0.0/8:9", "[fd00::/8]:9"])
 def test_a_rule_reads_back_from_its_text(text):
-    assert str(bind_setting(text)) == text
+    assert str(parse_bind_setting(text)) == text
 
 
 @pytest.mark.parametrize(
@@ -82,4 +82,4 @@ def test_a_rule_reads_back_from_its_text(text):
     [("lo", False), ("127.0.0.0/8", False), ("eth0", True), ("10.0.0.0/8", True), ("::1", False), (":1", True)],
 )
 def test_whether_others_reach_it_is_known_before_it_is_bound(text, outward):
-    assert is_outward(bind_setting(text)) is outward
+    assert is_non_loopback(parse_bind_setting(text)) is outward

@@ -5,7 +5,7 @@ import trio
 from shoal.agent.cli import entry
 from shoal.agent.cli.init.token import Invitation
 from shoal.agent.config.config import Config
-from shoal.agent.config.seed_sources import seed_text
+from shoal.agent.config.seed_sources import format_seed
 from shoal.agent.net.seeds import resolve_seeds
 from shoal.gossip import key_text
 
@@ -47,7 +47,7 @@ def no_lookups(monkeypatch):
 @pytest.mark.parametrize("seed", [TOKEN, LONG_TOKEN, TOKEN.upper(), TOKEN[:60], f"{TOKEN}:7931", (TOKEN, 7931)])
 async def test_a_token_as_a_seed_is_valid_but_is_neither_kept_nor_looked_up(no_lookups, seed):
     config = Config.of({"gossip": {"seeds": [seed]}})
-    assert [seed_text(seed) for seed in config.gossip.seeds] == ["(secret)"]
+    assert [format_seed(seed) for seed in config.gossip.seeds] == ["(secret)"]
     assert ["shoal init --join" in warning for warning in config.warnings] == [True]
     addresses, failures = await resolve_seeds(config.gossip.seeds)
     assert addresses == []

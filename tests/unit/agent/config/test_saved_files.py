@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from shoal import agent
 from shoal.agent.cli.tasks import task_from
-from shoal.agent.config.config import LABELS, load
-from shoal.agent.config.key_file import read_lines
+from shoal.agent.config.config import MAX_LABELS, load_config
+from shoal.agent.config.key_file import read_key_lines
 from shoal.agent.errors import BadConfiguration, UsageError
 from shoal.agent.net.seeds import read_seeds
 from shoal.capabilities.probes.access.findings import Findings
@@ -34,7 +34,11 @@ def features(text):
 
 
 KINDS = {
-    "configuration": ('[labels]\ncity = "Z\u00fcrich"\n', lambda path: dict(load(path, environ={}).labels), CITY),
+    "configuration": (
+        '[labels]\ncity = "Z\u00fcrich"\n',
+        lambda path: dict(load_config(path, environ={}).labels),
+        CITY,
+    ),
     "features": ("# site\ncity=Z\u00fcrich\n", lambda path: features(SystemReader().read_text(path))[0], CITY),
     "hook": ("# site\ncity=Z\u00fcrich\n", lambda path: features(run(["/bin/cat", path]).output)[0], CITY),
     "labels": (
@@ -44,7 +48,7 @@ KINDS = {
     ),
     "task": ('# site\ncity = "Z\u00fcrich"\n', task_from, CITY),
     "json": ('{\n"city": "Z\u00fcrich"}\n', task_from, CITY),
-    "keys": ('# f\u00fcr alle\n"a2V5"  # since May\n', lambda path: read_lines(path, {}), [(2, "a2V5")]),
+    "keys": ('# f\u00fcr alle\n"a2V5"  # since May\n', lambda path: read_key_lines(path, {}), [(2, "a2V5")]),
     "seeds": ('# f\u00fcr alle\n"10.0.0.1:7"  # head\n', read_seeds, ([("10.0.0.1", 7)], {})),
 }
 
@@ -113,7 +117,7 @@ def test_a_line_of_features_is_read_as_meant_or_gets_a_warning(line, value, warn
 )  # fmt: skip
 def test_a_mistake_in_toml_is_named_with_its_line(save, line, hint):
     with pytest.raises(BadConfiguration, match=f"file:2: .*{re.escape(hint)}"):
-        load(save(f"[labels]\n{line}\n"), environ={})
+        load_config(save(f"[labels]\n{line}\n"), environ={})
 
 
 def test_a_field_given_twice_in_json_is_refused(save):
@@ -126,7 +130,7 @@ def test_variables_may_keep_the_quotes_and_line_ends_of_their_file(tmp_path):
         "SHOAL_NODE_NAME": '"a"\r', "SHOAL_LOG_LEVEL": "DEBUG", "SHOAL_LABELS_SPOT": "False\r",
         "SHOAL_GOSSIP_SEEDS": '["a:1", "[::1]:2"]', "SHOAL_RESERVE_GPUS": "[0, 1]",
     }  # fmt: skip
-    config = load(str(tmp_path), environ=environ)
+    config = load_config(str(tmp_path), environ=environ)
     assert (config.node.name, config.log.level, dict(config.labels)) == ("a", "debug", {"spot": False})
     assert (config.gossip.seeds, config.reserve.gpus) == ((("a", 1), ("::1", 2)), (0, 1))
 
@@ -134,20 +138,20 @@ def test_variables_may_keep_the_quotes_and_line_ends_of_their_file(tmp_path):
 def test_a_misnamed_file_gets_a_warning_and_a_side_file_is_skipped(save):
     for name in ("._a.toml", "a.toml.bak", "b.toml.txt", "c.conf"):
         path = save(b"\0\5", f"conf.d/{name}")
-    warnings = load(str(Path(path).parents[1]), environ={}).warnings
+    warnings = load_config(str(Path(path).parents[1]), environ={}).warnings
     assert [Path(warning.split()[0]).name for warning in warnings] == ["b.toml.txt", "c.conf"]
 
 
 def test_many_labels_keep_their_lines_and_too_many_are_refused(save):
-    lines = ["[labels]", *(f"k{number} = 1" for number in range(LABELS + 1))]
-    assert load(save("\n".join(lines[:-1])), environ={}).origin("labels.k4000").where.endswith(":4002")
-    with pytest.raises(BadConfiguration, match=f"at most {LABELS} labels"):
-        load(save("\n".join(lines)), environ={})
+    lines = ["[labels]", *(f"k{number} = 1" for number in range(MAX_LABELS + 1))]
+    assert load_config(save("\n".join(lines[:-1])), environ={}).origin("labels.k4000").where.endswith(":4002")
+    with pytest.raises(BadConfiguration, match=f"at most {MAX_LABELS} labels"):
+        load_config(save("\n".join(lines)), environ={})
 
 
 def test_a_wrong_file_does_not_list_all_its_keys(save):
     with pytest.raises(BadConfiguration, match="checking stops here") as refused:
-        load(save("".join(f"k{number} = 1\n" for number in range(1000))), environ={})
+        load_config(save("".join(f"k{number} = 1\n" for number in range(1000))), environ={})
     assert len(refused.value.message.splitlines()) == 51
 
 
@@ -156,4 +160,4 @@ def test_the_variables_of_a_job_are_no_settings(tmp_path):
     names = {name for text in sources for name in re.findall(r'"(SHOAL_[A-Z_]+)"', text)} - {"SHOAL_SECTION_KEY"}
     assert {"SHOAL_NODE", "SHOAL_JOB", "SHOAL_GPU_UUIDS"} < names
     environ = dict.fromkeys(names, "x")
-    assert load(str(tmp_path), environ=environ).warnings == ()
+    assert load_config(str(tmp_path), environ=environ).warnings == ()

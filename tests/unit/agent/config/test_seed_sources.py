@@ -1,6 +1,6 @@
 import pytest
-from shoal.agent.config.addresses import NoAddress
-from shoal.agent.config.seed_sources import FileSeed, SrvSeed, seed_source, seed_text
+from shoal.agent.config.addresses import InvalidAddress
+from shoal.agent.config.seed_sources import FileSeed, SrvSeed, format_seed, parse_seed
 
 
 @pytest.mark.parametrize(
@@ -12,8 +12,8 @@ from shoal.agent.config.seed_sources import FileSeed, SrvSeed, seed_source, seed
     ],
 )
 def test_a_seed_reads_back_from_its_text(text, seed):
-    assert seed_source(text) == seed
-    assert seed_text(seed) == text
+    assert parse_seed(text) == seed
+    assert format_seed(seed) == text
 
 
 @pytest.mark.parametrize(
@@ -30,5 +30,5 @@ def test_a_seed_reads_back_from_its_text(text, seed):
     ],
 )
 def test_a_mistake_is_reported_with_a_correction(text, says):
-    with pytest.raises(NoAddress, match=says):
-        seed_source(text)
+    with pytest.raises(InvalidAddress, match=says):
+        parse_seed(text)

@@ -2,7 +2,7 @@ import errno
 
 import pytest
 from shoal.agent.config import key_file, sources
-from shoal.agent.config.key_file import read_lines
+from shoal.agent.config.key_file import read_key_lines
 from shoal.agent.errors import BadConfiguration, ShoalError
 
 
@@ -20,7 +20,7 @@ def test_a_disk_that_does_not_answer_is_tried_again_later(tmp_path, monkeypatch,
     path.write_text("")
     monkeypatch.setattr(type(path), "open", _refuse(number))
     with pytest.raises(ShoalError, match="cannot be read: the disk says so") as refused:
-        list(sources.from_file(path, ()))
+        list(sources.read_file_settings(path, ()))
     assert refused.value.exit_code == exit_code
 
 
@@ -30,7 +30,7 @@ def test_a_disk_that_does_not_answer_is_tried_again_later(tmp_path, monkeypatch,
 def test_a_key_file_on_a_disk_that_does_not_answer_is_waited_for(monkeypatch, number, passes):
     monkeypatch.setattr(key_file.os, "open", _refuse(number))
     with pytest.raises(BadConfiguration) as refused:
-        read_lines("/etc/shoal/gossip.key", {})
+        read_key_lines("/etc/shoal/gossip.key", {})
     assert refused.value.is_temporary is passes
 
 
@@ -38,4 +38,4 @@ def test_a_byte_order_mark_is_no_part_of_a_key(tmp_path):
     path = tmp_path / "gossip.key"
     path.write_bytes("\ufeffkey\r\n".encode())
     path.chmod(0o600)
-    assert read_lines(str(path), {}) == [(1, "key")]
+    assert read_key_lines(str(path), {}) == [(1, "key")]

@@ -17,7 +17,7 @@ def test_a_new_queue_clears_what_a_node_had_before_its_state_was_wiped(queue, tm
     monkeypatch.setattr(runner.processes, "become_subreaper", lambda: None)
     monkeypatch.setattr(runner.events, "send_message", lambda _, news: queue.dispatcher.handle_copy_status("new", news))
     locks = []
-    monkeypatch.setattr(runner.forks, "guard", lambda lock: locks.append(lock) or lock)
+    monkeypatch.setattr(runner.forks, "close_fd_in_children", lambda lock: locks.append(lock) or lock)
     old = runner._lock_queue_folder(OpenRunner(queue_id="q", node_id="a"))
     queue.submit()
     key = queue.start()

@@ -4,7 +4,7 @@ import ipaddress
 import socket
 
 import pytest
-from shoal.agent.config.own_address import bind_setting
+from shoal.agent.config.own_address import parse_bind_setting
 from shoal.agent.errors import AddressUnusable
 from shoal.agent.net.address_choice import Choice, choose
 from shoal.agent.net.interfaces import LocalAddress, _parsed, local_addresses
@@ -43,7 +43,7 @@ MACHINE = [
     ],
 )
 def test_a_bind_rule_chooses_the_matching_address_and_gives_the_reason(rule, host, why):
-    assert choose(bind_setting(rule), MACHINE) == Choice(host, why)
+    assert choose(parse_bind_setting(rule), MACHINE) == Choice(host, why)
 
 
 @pytest.mark.parametrize(
@@ -55,13 +55,13 @@ def test_a_bind_rule_chooses_the_matching_address_and_gives_the_reason(rule, hos
 )
 def test_a_bind_rule_that_matches_no_address_raises_a_temporary_error(rule, says):
     with pytest.raises(AddressUnusable, match=says) as caught:
-        choose(bind_setting(rule), MACHINE)
+        choose(parse_bind_setting(rule), MACHINE)
     assert caught.value.is_temporary
 
 
 def test_a_machine_without_any_address_says_so():
     with pytest.raises(AddressUnusable, match="interfaces with an address: none"):
-        choose(bind_setting("eth0"), [])
+        choose(parse_bind_setting("eth0"), [])
 
 
 # Answers of the kernel

@@ -5,7 +5,7 @@ import errno
 import attrs
 import pytest
 import trio
-from shoal.agent.config.own_address import bind_setting
+from shoal.agent.config.own_address import parse_bind_setting
 from shoal.agent.config.settings import GossipConfig
 from shoal.agent.errors import AddressInUse, NoRoute
 from shoal.agent.net import endpoint
@@ -57,7 +57,7 @@ async def test_gossip_is_bound_again_when_the_rule_names_another_address(nursery
     now, driver = [Choice("10.0.0.7", "one")], Driver()
     monkeypatch.setattr(endpoint, "choose", lambda _rule: now[0])
     monkeypatch.setattr(endpoint, "bind_pair", lambda host, _port: (host, None))
-    watch = AddressWatch(GossipConfig(bind=bind_setting("eth0")), driver, found())
+    watch = AddressWatch(GossipConfig(bind=parse_bind_setting("eth0")), driver, found())
     nursery.start_soon(watch.run)
     await trio.sleep(1.5 * CHECK_SECONDS)
     assert (driver.moves, watch.why) == ([], "one")
@@ -140,7 +140,7 @@ async def test_a_missing_address_is_waited_for(autojump_clock, monkeypatch):
 
 
 def test_a_reload_corrects_only_the_bind_address_and_only_while_the_agent_has_none():
-    wrong, right = (GossipConfig(bind=bind_setting(name)) for name in ("eht0", "eth0"))
+    wrong, right = (GossipConfig(bind=parse_bind_setting(name)) for name in ("eht0", "eth0"))
     assert AddressWatch(wrong, Driver(), NoRoute("::")).correct(right) == right
     assert AddressWatch(wrong, Driver(), found()).correct(right) == wrong
     with_key = attrs.evolve(right, key_file="/etc/shoal/gossip.key")

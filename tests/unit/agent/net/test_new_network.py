@@ -3,7 +3,7 @@
 from ipaddress import ip_address, ip_network
 
 import pytest
-from shoal.agent.config.own_address import bind_setting
+from shoal.agent.config.own_address import parse_bind_setting
 from shoal.agent.net import address_choice, advertise
 from shoal.agent.net.interfaces import LocalAddress
 
@@ -23,4 +23,4 @@ def test_another_bind_setting_is_offered_only_if_the_current_one_matches_no_addr
     for module in (advertise, address_choice):
         monkeypatch.setattr(module, "local_addresses", lambda: [LEASE])
     monkeypatch.setattr(advertise, "source_towards", lambda _: source)
-    assert advertise.bind_in_place_of(bind_setting(bind), [("10.0.0.1", 7931)]) == offered
+    assert advertise.bind_in_place_of(parse_bind_setting(bind), [("10.0.0.1", 7931)]) == offered

@@ -12,8 +12,8 @@ import pytest
 from shoal.agent.cli import entry
 from shoal.agent.errors import Refused, ShoalError
 from shoal.agent.service import installer as installing
-from shoal.agent.service.installer import Installer, check_program
-from shoal.agent.service.service_files import FOR_JOBS, service_files
+from shoal.agent.service.installer import Installer, check_service_user_can_run
+from shoal.agent.service.service_files import JOB_SHUTDOWN_FILES, build_service_files
 
 DOCUMENTS = {"shoal.1": "page", "shoal.toml.5": "page", "bash": "b", "zsh": "z", "fish": "f"}
 UNITS, CONFIG = "etc/systemd/system", "etc/shoal/shoal.toml"
@@ -31,7 +31,7 @@ def installer(tmp_path, lines):
 
 
 def files(program="/srv/venv/bin/shoal"):
-    return service_files(Path(program), DOCUMENTS)
+    return build_service_files(Path(program), DOCUMENTS)
 
 
 def below(root):
@@ -99,7 +99,7 @@ def test_uninstall_removes_a_drop_in_folder_only_if_it_is_empty(installer, tmp_p
 
 
 def test_a_dry_run_tells_the_same_and_does_nothing(tmp_path, lines):
-    dry, done = Installer(lines.append, tmp_path, dry=True), []
+    dry, done = Installer(lines.append, tmp_path, dry_run=True), []
     dry.install(files())
     assert below(tmp_path) == set()
     Installer(done.append, tmp_path).install(files())
@@ -119,7 +119,7 @@ def test_what_the_units_user_cannot_run_is_refused(tmp_path):
     program.chmod(0o755)
     program.parent.chmod(0o700)
     with pytest.raises(Refused, match=r"cannot run .* is not accessible to other users") as caught:
-        check_program(program)
+        check_service_user_can_run(program)
     assert "/opt/shoal" in caught.value.hint
 
 
@@ -133,9 +133,9 @@ def test_a_python_in_a_private_folder_is_refused():
         (top / "shoal").write_text(f"#!{top}/python -I\n")
         (top / "shoal").chmod(0o755)
         with pytest.raises(Refused, match=f"{top}/home is not accessible"):
-            check_program(top / "shoal")
+            check_service_user_can_run(top / "shoal")
         (top / "home").chmod(0o755)
-        check_program(top / "shoal")
+        check_service_user_can_run(top / "shoal")
 
 
 def test_commands_of_systemd_are_run_on_this_machine_only(monkeypatch, tmp_path, lines):
@@ -148,7 +148,7 @@ def test_commands_of_systemd_are_run_on_this_machine_only(monkeypatch, tmp_path,
     monkeypatch.setattr(installing, "_BOOTED", tmp_path)
     monkeypatch.setattr(installing.subprocess, "run", run)
     Installer(lines.append, tmp_path).install([])
-    Installer(lines.append, dry=True).install([])
+    Installer(lines.append, dry_run=True).install([])
     assert ran == []
     with pytest.raises(ShoalError, match="daemon-reload failed: no such thing"):
         Installer(lines.append).install([])
@@ -159,7 +159,7 @@ def test_commands_of_systemd_are_run_on_this_machine_only(monkeypatch, tmp_path,
 def test_the_user_joins_the_group_kvm_only_where_it_exists(monkeypatch, tmp_path, lines, exists):
     monkeypatch.setattr(installing, "_BOOTED", tmp_path)
     monkeypatch.setattr(installing.grp, "getgrnam", ({"kvm": None} if exists else {}).__getitem__)
-    Installer(lines.append, dry=True).install([])
+    Installer(lines.append, dry_run=True).install([])
     assert ("ran        systemd-sysusers --inline 'm shoal kvm'" in lines) is exists
 
 
@@ -233,19 +233,21 @@ def test_agent_only_removes_the_files_for_jobs_until_with_jobs_brings_them_back(
 def test_uninstall_forgets_agent_only(system):
     system("install", "--agent-only")
     assert system("uninstall") == {}
-    assert set(FOR_JOBS) < set(system("install"))
+    assert set(JOB_SHUTDOWN_FILES) < set(system("install"))
 
 
 def test_agent_only_masks_the_files_of_a_package_and_holds_after_a_change_to_pip(system, tmp_path):
     system("install", "--package")
     packaged = below(tmp_path)
     assert system("install", "--agent-only", "--dry-run") == {}
-    assert system("install", "--agent-only") == system("install", "--agent-only") == dict.fromkeys(FOR_JOBS, "")
+    assert (
+        system("install", "--agent-only") == system("install", "--agent-only") == dict.fromkeys(JOB_SHUTDOWN_FILES, "")
+    )
     assert system("install", "--with-jobs") == {}
     assert below(tmp_path) == packaged
     system("install", "--agent-only")
     shutil.rmtree(tmp_path / "usr")
-    assert set(system("install")).isdisjoint(FOR_JOBS)
+    assert set(system("install")).isdisjoint(JOB_SHUTDOWN_FILES)
 
 
 def test_an_administrators_copy_of_a_packaged_unit_is_neither_masked_nor_removed(system, tmp_path):
@@ -268,4 +270,4 @@ def test_a_mask_that_is_not_permitted_is_named_in_the_error(tmp_path, monkeypatc
 
     monkeypatch.setattr(Path, "symlink_to", refuse)
     with pytest.raises(ShoalError, match=r"shoal-shutdown\.service: Permission denied"):
-        Installer(print, root=tmp_path).mask_files_for_jobs()
+        Installer(print, root=tmp_path).mask_job_shutdown_files()

@@ -9,8 +9,8 @@ from shoal.agent.cli.init import address
 from shoal.agent.cli.init.files import NodeFiles
 from shoal.agent.cli.init.places import Places
 from shoal.agent.cli.init.plan import plan_for
-from shoal.agent.config.config import load
-from shoal.agent.config.validators import plain_value
+from shoal.agent.config.config import load_config
+from shoal.agent.config.validators import to_json_value
 from shoal.agent.errors import BadConfiguration
 from shoal.agent.net import address_choice, advertise
 from shoal.agent.net.interfaces import LocalAddress
@@ -41,7 +41,7 @@ class Laptop:
         self.file.write_text(self.file.read_text().replace(old, new))
 
     def bind(self, **how):
-        return load(str(self.places.config), environ={}, **how).gossip.bind
+        return load_config(str(self.places.config), environ={}, **how).gossip.bind
 
     def host_with(self, *links, **how):
         self.links = links
@@ -76,7 +76,7 @@ def test_programs_and_older_releases_see_a_plain_address(laptop):
     laptop.init()
     gossip = tomllib.loads(laptop.file.read_text())["gossip"]
     assert gossip.keys() == {"bind", "key_file"}
-    assert gossip["bind"] == plain_value(laptop.bind()) == "192.168.1.30:7931"
+    assert gossip["bind"] == to_json_value(laptop.bind()) == "192.168.1.30:7931"
     copy = pickle.loads(pickle.dumps(laptop.bind()))
     assert (copy, str(copy.fallback)) == (("192.168.1.30", 7931), "192.168.1.0/24")
 

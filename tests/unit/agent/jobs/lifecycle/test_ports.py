@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from shoal.agent.config.validators import port_range
+from shoal.agent.config.validators import parse_port_range
 from shoal.agent.errors import TryAgain
 from shoal.agent.jobs.lifecycle.ports import JobPorts
 from shoal.agent.jobs.model.spec import CopyLaunch
@@ -29,10 +29,10 @@ def test_no_job_gets_the_port_of_a_worker_that_does_not_listen_yet():
 
 
 def test_a_range_is_read_as_firewalls_write_it():
-    assert {port_range(typed) for typed in ("8000-8009", "8000:8009", " 8000 - 8009 ")} == {(8000, 8009)}
+    assert {parse_port_range(typed) for typed in ("8000-8009", "8000:8009", " 8000 - 8009 ")} == {(8000, 8009)}
 
 
 @pytest.mark.parametrize("typed", ["", 8000, "9000-8000", "80-90", "8000-70000", [8000, 8009]])
 def test_anything_else_is_refused(typed):
     with pytest.raises(ValueRefused, match="a range of ports"):
-        port_range(typed)
+        parse_port_range(typed)
