@@ -4,8 +4,8 @@ import importlib.util
 from pathlib import Path
 
 import pytest
-from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
+from shoal.capabilities.probes.access.timed_calls import JobOutcome
 from shoal.capabilities.survey import PROBES, joined
 
 HERE = Path(__file__).parent

@@ -11,10 +11,10 @@ from typing import Self, TypeAlias, TypeVar
 
 import attrs
 
-from .deadline import JobOutcome, Work, run_all
 from .findings import Findings, cleaned
 from .machine import Facades, system_facades
 from .reader import CachedReader, Reader, SystemReader, integer, members, natural, reason
+from .timed_calls import JobOutcome, Work, run_all
 
 # Limit of entries that are used from one directory, ample for /proc of a busy server. It bounds the time of a probe.
 LIST_ENTRIES = 65536

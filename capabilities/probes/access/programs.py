@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import attrs
 
 from ...support.saved_text import encoding_of
-from .leftovers import end_writers
+from .leftover_processes import end_writers
 from .running_programs import SHELL, ProgramInShell, RunningProgram
 
 # Default limit in seconds: enough for `--version` of a slow interpreter on a loaded machine.

@@ -12,7 +12,7 @@ from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
 from .pci import DRM, INTEL, PCI, PciDevice, gpu_devices, product_name
-from .visibility import in_affinity_mask
+from .visible_devices import in_affinity_mask
 
 DRIVERS = frozenset({"i915", "xe"})
 

@@ -12,15 +12,15 @@ from collections.abc import Generator, Sequence
 
 import attrs
 
-from ..access.deadline import run_one
 from ..access.findings import DetectedGpu, Fault
 from ..access.nvml import LIBRARY_NOT_FOUND, NvmlFault, nvml_call
 from ..access.probe import ProbeRun
+from ..access.timed_calls import run_one
 from ..host.memory import machine_memory_mb
 from ..host.platform import container_kind
 from .nvml_forks import forks_delayed
 from .pci import NVIDIA, PCI, PciDevice, pci_devices
-from .visibility import selected
+from .visible_devices import selected
 
 # Timeout in seconds of an NVML session with up to `_USUAL_CARDS`, and with any number. Without persistence mode,
 # opening NVML starts each idle card, which takes 1 to 3 s. A hung driver delays the agent's start by this timeout.

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from itertools import combinations
 
 from ..access.findings import DetectedGpu
-from .nvml_optional import NvmlAsk
-from .nvml_values import address_of
+from .nvml_optional_calls import NvmlAsk
+from .nvml_results import address_of
 
 _NVLINK = 6
 _MAX_LINKS = 36

@@ -4,7 +4,7 @@ Version 1 has one hierarchy for each controller, version 2 one for all, and hybr
 its own group at the root of the mount. So every level from the process's group to the root is read, and the lowest
 limit applies. `cpu.shares` and `cpu.weight` are weights, not limits.
 
-`survey` runs it as a probe; `cpu`, `memory`, `size` and `vitals/` use the limits.
+`survey` runs it as a probe; `cpu`, `memory`, `resizing` and `vitals/` use the limits.
 """
 
 import math

@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
-from ..access.deadline import JobOutcome, Work, run_all
 from ..access.machine import DiskUsage, Facades
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
+from ..access.timed_calls import JobOutcome, Work, run_all
 from .mounts import Mount, mounts, root_mount
 
 BLOCK = "/sys/class/block"

@@ -15,12 +15,12 @@ from functools import partial
 import attrs
 
 from ...values.labels import tool_label
-from ..access.deadline import Work, run_all, run_one
 from ..access.machine import own_users
 from ..access.probe import ProbeRun
 from ..access.programs import PROGRAM_SECONDS
+from ..access.timed_calls import Work, run_all, run_one
 from . import ollama
-from .servers import field, get_json, items
+from .json_requests import field, get_json, items
 
 # Directories of programs, in addition to PATH, which is short for services.
 DIRECTORIES = (

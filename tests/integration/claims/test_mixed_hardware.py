@@ -23,8 +23,8 @@ from shoal.agent.supervision.core.node_failures import NodeFailureTracker
 from shoal.agent.supervision.core.starter import WorkerStarter
 from shoal.agent.supervision.core.values import CPU_SPEED, GOSSIP_SETTLE_SECONDS, GPU_SPEED, CapacitySearch
 from shoal.agent.supervision.core.worker_sets import WorkerSets
-from shoal.capabilities.probes.access.deadline import JobOutcome
 from shoal.capabilities.probes.access.probe import ProbeRun
+from shoal.capabilities.probes.access.timed_calls import JobOutcome
 from shoal.capabilities.survey import PROBES, joined
 
 _spec = importlib.util.spec_from_file_location("siblings", Path(__file__).parents[2] / "vectors" / "test_siblings.py")

@@ -18,7 +18,7 @@ from shoal.capabilities.probes.access.machine import DiskUsage, FileStatus, Unam
 from shoal.capabilities.probes.access.nvml import NvmlFault
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.access.programs import ProgramAnswer
-from shoal.capabilities.probes.host import size
+from shoal.capabilities.probes.host import resizing
 from shoal.capabilities.survey import detect, sample_vitals
 
 VECTORS = Path(__file__).parents[2] / "vectors"
@@ -285,7 +285,7 @@ def checked(reader, facades):
     assert NodeCapabilities.from_wire(found.record.to_wire()) == found.record
     assert not any(type(value) is int and value < 0 for key, value in found.record.labels.items() if key != "x")
     sample_vitals(reader, facades)
-    size.resized(ProbeRun("size", reader, facades), size.MachineSize(memory_bytes=1 << 40))
+    resizing.resized(ProbeRun("size", reader, facades), resizing.MachineSize(memory_bytes=1 << 40))
     return found
 
 

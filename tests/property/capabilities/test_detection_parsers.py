@@ -15,7 +15,7 @@ from shoal.capabilities.probes.software.label_files import feature_labels, toml_
 from shoal.capabilities.probes.software.ollama import address_of
 from shoal.capabilities.probes.software.openai_servers import command_names
 from shoal.capabilities.probes.software.tools import TOOLS, version_in
-from shoal.capabilities.probes.vitals.readings import averages, parse_load
+from shoal.capabilities.probes.vitals.load_and_sensors import averages, parse_load
 from shoal.capabilities.values.devices import model_slug
 from shoal.capabilities.values.values import check_key, check_value
 

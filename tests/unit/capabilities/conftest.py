@@ -25,8 +25,8 @@ def pretend():
 @pytest.fixture(scope="session")
 def detected():
     """Returns all values that are detected on such a machine. Runs the probes in sequence, which is faster in tests."""
-    from shoal.capabilities.probes.access.deadline import JobOutcome
     from shoal.capabilities.probes.access.probe import ProbeRun
+    from shoal.capabilities.probes.access.timed_calls import JobOutcome
     from shoal.capabilities.survey import PROBES, joined
 
     def facts(given):

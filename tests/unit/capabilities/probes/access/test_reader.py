@@ -6,11 +6,11 @@ import tracemalloc
 import weakref
 
 import pytest
-from shoal.capabilities.probes.access.deadline import Work, run_all
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
 from shoal.capabilities.probes.access.machine import system_facades
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, first_lines, integer, members, natural
+from shoal.capabilities.probes.access.timed_calls import Work, run_all
 
 
 @pytest.mark.parametrize(

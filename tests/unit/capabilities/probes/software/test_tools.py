@@ -2,7 +2,7 @@ import threading
 
 import attrs
 import pytest
-from shoal.capabilities.probes.access import deadline
+from shoal.capabilities.probes.access import timed_calls
 from shoal.capabilities.probes.access.machine import system_facades
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.software import tools
@@ -76,7 +76,7 @@ def test_a_folder_that_hangs_hides_only_its_own_programs(monkeypatch):
                 is_back.wait()
             return path in {"/z", "/z/tar", "/nas", "/nas/make", "/a", "/a/tar", "/a/zig"}
 
-    monkeypatch.setattr(deadline, "_hanging", {})
+    monkeypatch.setattr(timed_calls, "_hanging", {})
     monkeypatch.setattr(tools, "BY_SOCKET", {})
     monkeypatch.setattr(tools, "_TOGETHER_SECONDS", 0.01)
     monkeypatch.setattr(tools, "_DIRECTORY_SECONDS", 2.0)  # the other folders must answer in time on a loaded machine
