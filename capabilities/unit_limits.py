@@ -19,16 +19,18 @@ class UnitLimit(NamedTuple):
     effect: str
 
 
-def unit_limits(
+def find_unit_limits(
     labels: Mapping[str, CapValue], reader: Reader | None = None, facades: Facades | None = None
 ) -> list[UnitLimit]:
     """Returns the limits of this process's units that decide the size of a node with these labels. Never raises."""
     probe = ProbeRun("cgroup", reader or SystemReader(), facades or system_facades())
-    groups = cgroup.locate(probe)
-    return [limit for limit in (_memory_max(probe, groups, labels), _cpu_quota(probe, groups, labels)) if limit]
+    groups = cgroup.find_cgroups(probe)
+    return [
+        limit for limit in (_memory_max_limit(probe, groups, labels), _cpu_quota_limit(probe, groups, labels)) if limit
+    ]
 
 
-def _memory_max(probe: ProbeRun, groups: cgroup.Groups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
+def _memory_max_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
     lowest = min(cgroup.memory_limits(probe, groups), key=lambda limit: limit.size, default=None)
     if lowest is None or lowest.path.endswith("memory.stat"):  # that file has the limit of an invisible ancestor
         return None
@@ -37,20 +39,22 @@ def _memory_max(probe: ProbeRun, groups: cgroup.Groups, labels: Mapping[str, Cap
     if not isinstance(machine_mb, int) or limit_mb >= machine_mb:
         return None
     effect = f"{short_amount(limit_mb)} of the machine's {short_amount(machine_mb)} of memory"
-    return _of_unit(lowest.path, f"MemoryMax={limit_mb}M limits this node to {effect}")
+    return _limit_if_systemd_unit(lowest.path, f"MemoryMax={limit_mb}M limits this node to {effect}")
 
 
-def _cpu_quota(probe: ProbeRun, groups: cgroup.Groups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
+def _cpu_quota_limit(probe: ProbeRun, groups: cgroup.Cgroups, labels: Mapping[str, CapValue]) -> UnitLimit | None:
     milli, path = cgroup.cpu_quota_milli(probe, groups)
     if milli is None or milli != labels.get("cpu_usable_milli"):  # a cpuset or an operator's label may decide instead
         return None
     cpus = labels.get("cpu_count")
     if not isinstance(cpus, int) or milli >= cpus * 1000:
         return None
-    return _of_unit(path, f"CPUQuota={milli / 10:g}% limits this node to {milli / 1000:g} of the machine's {cpus} CPUs")
+    return _limit_if_systemd_unit(
+        path, f"CPUQuota={milli / 10:g}% limits this node to {milli / 1000:g} of the machine's {cpus} CPUs"
+    )
 
 
-def _of_unit(path: str, text: str) -> UnitLimit | None:
+def _limit_if_systemd_unit(path: str, text: str) -> UnitLimit | None:
     """Returns None unless the cgroup file is a service's or a slice's. A container's limit surprises nobody."""
     group = PurePosixPath(path).parent
     if group.suffix not in (".service", ".slice"):

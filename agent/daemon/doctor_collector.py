@@ -14,7 +14,7 @@ import trio
 
 from ...capabilities.support.phrases import short_id
 from ...capabilities.survey import cpu_sets
-from ...capabilities.unit_limits import unit_limits
+from ...capabilities.unit_limits import find_unit_limits
 from ...gossip.values.address import address_text
 from ...gossip.values.effects import Note
 from ...gossip.values.member import Address, Member, SectionKind, State
@@ -72,7 +72,7 @@ async def examine(agent: AgentParts, config: Config) -> DoctorFacts:
             nursery.start_soon(_test_gpus, agent, found)
         answers = await ask_peers(agent.driver, peers)
     if config.detect.enabled:
-        limits = await trio.to_thread.run_sync(unit_limits, agent.own_record.record.labels, abandon_on_cancel=True)
+        limits = await trio.to_thread.run_sync(find_unit_limits, agent.own_record.record.labels, abandon_on_cancel=True)
         found["unit_limits"] = tuple(limits)
         found["cpu_sets"] = await trio.to_thread.run_sync(cpu_sets, abandon_on_cancel=True)
     asked = tuple(

@@ -40,7 +40,7 @@ async def watch_engines(
         facts = await trio.to_thread.run_sync(_sample, settings(), facts, abandon_on_cancel=True)
         of_detection = set(map(str, logged()))
         for warning in facts.warnings:
-            if (what := str(warning)) not in warned | of_detection and len(warned) < survey.WARNINGS:
+            if (what := str(warning)) not in warned | of_detection and len(warned) < survey.MAX_WARNINGS:
                 warned.add(what)
                 if isinstance(warning, survey.IgnoredEngine):
                     log.info("engines.ignored", what=what)

@@ -13,34 +13,34 @@ from typing import NamedTuple
 
 OLLAMA, LLAMA_SERVER, VLLM = "ollama", "llama-server", "vllm"
 # The least compute capability of NVIDIA's cards for vLLM; 705 is 7.5. The wheel of 0.36 has no kernels for older ones.
-VLLM_COMPUTE = 705
+VLLM_MIN_COMPUTE = 705
 
 
-class _Flags(NamedTuple):
+class _FlagTable(NamedTuple):
     """The flags of an engine. Each text is a list of names, separated by blanks.
 
-    `settings`: setting -> its flags, and its variables of the environment. `passed`: flags with a value that change no
+    `settings`: setting -> its flags, and its variables of the environment. `ignored`: flags with a value that change no
     need. `switches`: flags without a value; one that is a setting has the value `on`. Any other flag may change the
     need, and is reported as unread.
     """
 
     settings: Mapping[str, str]
-    passed: str
+    ignored: str
     switches: str
 
 
-TABLES = {
-    OLLAMA: _Flags(
+FLAG_TABLES = {
+    OLLAMA: _FlagTable(
         {
             "context": "OLLAMA_CONTEXT_LENGTH",
             "cache_type": "OLLAMA_KV_CACHE_TYPE",
             "flash_attention": "OLLAMA_FLASH_ATTENTION",
             "parallel": "OLLAMA_NUM_PARALLEL",
         },
-        passed="--format --keepalive --dimensions --width --height --steps --seed --negative",
+        ignored="--format --keepalive --dimensions --width --height --steps --seed --negative",
         switches="--verbose --think --hidethinking --nowordwrap --insecure --truncate --experimental",
     ),
-    LLAMA_SERVER: _Flags(
+    LLAMA_SERVER: _FlagTable(
         {
             "model": "-m --model LLAMA_ARG_MODEL",
             "repository": "-hf -hfr --hf-repo LLAMA_ARG_HF_REPO",
@@ -59,7 +59,7 @@ TABLES = {
             "prefix": "--api-prefix LLAMA_ARG_API_PREFIX",
             "certificate": "--ssl-cert-file LLAMA_ARG_SSL_CERT_FILE",
         },
-        passed="-t --threads -tb --threads-batch --threads-http -n --predict --n-predict -b --batch-size --keep -s"
+        ignored="-t --threads -tb --threads-batch --threads-http -n --predict --n-predict -b --batch-size --keep -s"
         " --seed --temp --temperature --top-k --top-p --min-p --repeat-penalty --presence-penalty --frequency-penalty"
         " --samplers --rope-scaling --rope-scale --rope-freq-base --yarn-orig-ctx --api-key --api-key-file"
         " --ssl-key-file -hft --hf-token --chat-template --chat-template-file --chat-template-kwargs -rea --reasoning"
@@ -69,7 +69,7 @@ TABLES = {
         " --webui --no-webui --ui --no-ui --embedding --embeddings --rerank --reranking -cb --cont-batching -kvu"
         " --kv-unified --context-shift --no-context-shift --no-warmup --no-mmproj --offline --log-disable",
     ),
-    VLLM: _Flags(
+    VLLM: _FlagTable(
         {
             "model": "--model",
             "context": "--max-model-len",
@@ -87,7 +87,7 @@ TABLES = {
             "port": "--port",
             "certificate": "--ssl-certfile",
         },
-        passed="--api-key --ssl-keyfile --root-path --uvicorn-log-level --chat-template --tool-call-parser"
+        ignored="--api-key --ssl-keyfile --root-path --uvicorn-log-level --chat-template --tool-call-parser"
         " --reasoning-parser --tokenizer --tokenizer-mode --revision --download-dir --hf-token --load-format"
         " --config-format --generation-config --override-generation-config --seed --block-size --runner"
         " --max-num-batched-tokens --limit-mm-per-prompt --distributed-executor-backend --attention-backend",
@@ -98,9 +98,9 @@ TABLES = {
 }
 _SETTING_OF = {
     engine: {name: setting for setting, names in table.settings.items() for name in names.split()}
-    for engine, table in TABLES.items()
+    for engine, table in FLAG_TABLES.items()
 }
-_VLLM_FLAGS = (*_SETTING_OF[VLLM], *TABLES[VLLM].passed.split(), *TABLES[VLLM].switches.split())
+_VLLM_FLAGS = (*_SETTING_OF[VLLM], *FLAG_TABLES[VLLM].ignored.split(), *FLAG_TABLES[VLLM].switches.split())
 # Flags of today's or an earlier vLLM that are also the beginning of one in the table.
 _NOT_SHORTENED = ("--config", "--device")
 # The words with which a command begins -> its engine, and True if the model follows them.
@@ -150,14 +150,14 @@ class EngineCommand(NamedTuple):
     @property
     def words(self) -> list[str]:
         """The command with only what was read. Other words may be secret, such as a key or a prompt."""
-        table, variables, flags = TABLES[self.engine].settings, list[str](), list[str]()
+        table, variables, flags = FLAG_TABLES[self.engine].settings, list[str](), list[str]()
         for setting, value in self.settings.items():
             name = table.get(setting, "").partition(" ")[0]
             (variables if name.isupper() else flags).append(f"{name}={value}" if name else value)
         return [*variables, *self.beginning, *flags, *self.unread]
 
 
-def engine_command(
+def parse_engine_command(
     words: Sequence[str], environ: Mapping[str, str] | None = None, *, in_prose: bool = False
 ) -> EngineCommand | None:
     """Reads a command; None if it runs no engine. Flags win over assignments, and those over `environ`.
@@ -169,7 +169,7 @@ def engine_command(
         program = word.rpartition("/")[2]
         for beginning in ((program,), (program, *words[at + 1 : at + 2])):
             if beginning in _BEGINNINGS and "=" not in word:
-                return _read(beginning, words[:at], words[at + len(beginning) :], environ or {})
+                return _parse_arguments(beginning, words[:at], words[at + len(beginning) :], environ or {})
         if in_prose or word.startswith("-") or _VARIABLE.fullmatch(word):
             continue
         if _PYTHON.fullmatch(program) or program in _WRAPPERS:
@@ -179,10 +179,10 @@ def engine_command(
     return None
 
 
-def command_in(description: str) -> EngineCommand | None:
+def find_engine_command(description: str) -> EngineCommand | None:
     """Reads the command within a description, if it has any setting or flag. A prompt in quotes is left out."""
     words = [quoted or single or bare for quoted, single, bare in _WORD.findall(description) if bare != "\\"]
-    command = engine_command(words, in_prose=True)
+    command = parse_engine_command(words, in_prose=True)
     if command is None or not (command.settings or command.unread):
         return None
     # The punctuation of a sentence may follow a value.
@@ -190,11 +190,11 @@ def command_in(description: str) -> EngineCommand | None:
     return command._replace(settings=settings, rest=tuple(word for word in command.rest if " " not in word))
 
 
-def _read(
+def _parse_arguments(
     beginning: tuple[str, ...], before: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]
 ) -> EngineCommand:
     engine, takes_model = _BEGINNINGS[beginning]
-    table, known = TABLES[engine], _SETTING_OF[engine]
+    table, known = FLAG_TABLES[engine], _SETTING_OF[engine]
     settings = {setting: environ[name] for name, setting in known.items() if environ.get(name)}
     unread, others, rest = list[str](), list[str](), list[str]()
     for word in before:
@@ -202,10 +202,10 @@ def _read(
             settings[known[variable[1]]] = variable[2]
         elif word != "-m":  # that of `python -m`
             others.append(word)
-    for flag, value in _options(arguments, engine):
+    for flag, value in _flags_and_values(arguments, engine):
         if flag in known and value:
             settings[known[flag]] = value
-        elif flag and flag not in f"{table.passed} {table.switches}".split():
+        elif flag and flag not in f"{table.ignored} {table.switches}".split():
             unread.append(flag)
         elif not flag and takes_model and "model" not in settings:
             settings["model"] = value
@@ -214,9 +214,9 @@ def _read(
     return EngineCommand(engine, beginning, settings, tuple(dict.fromkeys(unread)), tuple(others), tuple(rest))
 
 
-def _options(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
+def _flags_and_values(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
     """Yields each flag with its value, and each other word with an empty flag."""
-    known, switches = _SETTING_OF[engine], TABLES[engine].switches.split()
+    known, switches = _SETTING_OF[engine], FLAG_TABLES[engine].switches.split()
     at = 0
     while at < len(words):
         word, following = words[at], words[at + 1] if at + 1 < len(words) else "--end"
@@ -227,10 +227,10 @@ def _options(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
         flag, equals, value = word.partition("=")
         flag = flag.replace("_", "-")  # llama.cpp and vLLM take both
         if engine == VLLM:
-            if flag.startswith("--no-") and (switch := _vllm_flag(f"--{flag[5:]}")) in switches:
+            if flag.startswith("--no-") and (switch := _expand_vllm_flag(f"--{flag[5:]}")) in switches:
                 yield switch, "off"
                 continue
-            flag = _vllm_flag(flag)
+            flag = _expand_vllm_flag(flag)
         is_bare_flash = known.get(flag) == "flash_attention" and following not in _FLASH_VALUES
         if not equals and (is_bare_flash or flag in switches):
             value = "on"
@@ -239,7 +239,7 @@ def _options(words: Sequence[str], engine: str) -> Iterator[tuple[str, str]]:
         yield flag, value
 
 
-def _vllm_flag(typed: str) -> str:
+def _expand_vllm_flag(typed: str) -> str:
     """Returns the flag of the table that vLLM's parser takes a word for, or else the word.
 
     It accepts any unique beginning of a flag, and `--flag.key` for one key of a flag's JSON. A beginning that is unique

@@ -5,7 +5,15 @@ The keys come from a file, or from ollama's `model_info`.
 
 from collections.abc import Iterator, Mapping
 
-from .model_shape import MAX_LAYERS, Figures, Layer, ModelShape, compressed_layers, mamba_state, stacked
+from .model_shape import (
+    MAX_LAYERS,
+    Layer,
+    ModelMetadata,
+    ModelShape,
+    compressed_layers,
+    mamba_state_size,
+    shape_from_layers,
+)
 
 # What llama.cpp knows by the name of an architecture, so that its files need not say it.
 # Every nth layer sees the whole context, and the others slide. With 0, all slide.
@@ -23,74 +31,76 @@ _PARALLEL_HYBRID = "falcon-h1"
 _CACHING_LAYERS = {"gemma3n": 20}
 
 
-def own_keys(header: Mapping[str, object]) -> Figures:
+def architecture_metadata(header: Mapping[str, object]) -> ModelMetadata:
     """Returns the keys of the model's architecture, without its name in front."""
     prefix = f"{header.get('general.architecture')}."
-    return Figures({key.removeprefix(prefix): value for key, value in header.items() if key.startswith(prefix)})
+    return ModelMetadata({key.removeprefix(prefix): value for key, value in header.items() if key.startswith(prefix)})
 
 
-def with_lists(header: Mapping[str, object], tensors: Mapping[str, object]) -> Mapping[str, object]:
+def restore_layer_lists(header: Mapping[str, object], tensors: Mapping[str, object]) -> Mapping[str, object]:
     """Returns the keys with the lists by layer that ollama leaves out, as far as the shapes of the tensors show them.
 
     ollama sends them only together with the vocabulary, which has many MiB.
     """
-    keys, shapes, lists = own_keys(header), Figures(tensors), dict[str, object]()
-    count, heads = min(keys.one("block_count"), MAX_LAYERS), keys.one("attention.head_count")
+    keys, shapes, lists = architecture_metadata(header), ModelMetadata(tensors), dict[str, object]()
+    count, heads = min(keys.number("block_count"), MAX_LAYERS), keys.number("attention.head_count")
 
     def outputs(tensor: str) -> list[int]:
-        return [(shapes.each(f"blk.{at}.{tensor}.weight") or [0])[-1] for at in range(count)]
+        return [(shapes.number_list(f"blk.{at}.{tensor}.weight") or [0])[-1] for at in range(count)]
 
-    usual = keys.one("attention.key_length") or keys.one("embedding_length") // (heads or 1)
-    lengths, short = [usual] * count, keys.one("attention.key_length_swa") or usual
+    usual = keys.number("attention.key_length") or keys.number("embedding_length") // (heads or 1)
+    lengths, short = [usual] * count, keys.number("attention.key_length_swa") or usual
     if short != usual and short in (norms := outputs("attn_q_norm")):
         lengths = [short if norm == short else usual for norm in norms]
         lists["attention.sliding_window_pattern"] = [length == short for length in lengths]
-    widths = outputs("attn_kv_a_mqa" if keys.one("attention.key_length_mla") else "attn_k")
+    widths = outputs("attn_kv_a_mqa" if keys.number("attention.key_length_mla") else "attn_k")
     if usual and any(widths):
         lists["attention.head_count_kv"] = [width // length for width, length in zip(widths, lengths, strict=True)]
     prefix = header.get("general.architecture")
-    return {**header, **{f"{prefix}.{key}": each for key, each in lists.items() if _is_cut(keys, key)}}
+    return {**header, **{f"{prefix}.{key}": each for key, each in lists.items() if _is_list_omitted(keys, key)}}
 
 
-def _is_cut(keys: Figures, key: str) -> bool:
+def _is_list_omitted(keys: ModelMetadata, key: str) -> bool:
     return key in keys.values and keys.values[key] in (None, [])
 
 
 def shape_from_gguf(header: Mapping[str, object], vocabulary: int = 0) -> ModelShape | None:
     """Returns the shape; None if the keys do not give it. `vocabulary`: the number of tokens, if known."""
-    keys, architecture = own_keys(header), str(header.get("general.architecture"))
-    count, width = keys.one("block_count"), keys.one("embedding_length")
+    keys, architecture = architecture_metadata(header), str(header.get("general.architecture"))
+    count, width = keys.number("block_count"), keys.number("embedding_length")
     if keys.values.get("attention.causal") is False:
         return ModelShape()
-    if _is_cut(keys, "attention.head_count_kv") or not 0 < count <= MAX_LAYERS:
+    if _is_list_omitted(keys, "attention.head_count_kv") or not 0 < count <= MAX_LAYERS:
         return None
-    return stacked(
-        _layers(keys, architecture, count),
-        heads=max(keys.by_layer("attention.head_count", count)),
-        window=keys.one("attention.sliding_window", default=_WINDOWS.get(architecture, 0)),
+    return shape_from_layers(
+        _cache_layers(keys, architecture, count),
+        heads=max(keys.numbers_by_layer("attention.head_count", count)),
+        window=keys.number("attention.sliding_window", default=_WINDOWS.get(architecture, 0)),
         width=width,
-        vocabulary=keys.one("vocab_size") or vocabulary,
+        vocabulary=keys.number("vocab_size") or vocabulary,
     )
 
 
-def _layers(keys: Figures, architecture: str, count: int) -> Iterator[Layer]:
-    heads = max(keys.by_layer("attention.head_count", count))
-    kv_heads = keys.by_layer("attention.head_count_kv", count, heads)
-    key = keys.one("attention.key_length") or (keys.one("embedding_length") // heads if heads else 0)
-    value = keys.one("attention.value_length") or key
-    ratios, index = keys.each("attention.compress_ratios")[:count], keys.one("attention.indexer.key_length")
-    if ratios or keys.one("attention.key_length_mla"):  # the one latent vector of a token is cached as its key
+def _cache_layers(keys: ModelMetadata, architecture: str, count: int) -> Iterator[Layer]:
+    heads = max(keys.numbers_by_layer("attention.head_count", count))
+    kv_heads = keys.numbers_by_layer("attention.head_count_kv", count, heads)
+    key = keys.number("attention.key_length") or (keys.number("embedding_length") // heads if heads else 0)
+    value = keys.number("attention.value_length") or key
+    ratios, index = (keys.number_list("attention.compress_ratios")[:count], keys.number("attention.indexer.key_length"))
+    if ratios or keys.number("attention.key_length_mla"):  # the one latent vector of a token is cached as its key
         value = 0
     yield from compressed_layers(ratios, key, index)
     lengths = {
         False: (key, value),
-        True: (keys.one("attention.key_length_swa") or key, keys.one("attention.value_length_swa") or value),
+        True: (keys.number("attention.key_length_swa") or key, keys.number("attention.value_length_swa") or value),
     }
-    state, sliding = _state(keys, heads), _sliding(keys, architecture, count)
-    interval = keys.one("full_attention_interval") or _INTERVALS.get(architecture, 1)
+    state, sliding = _recurrent_state_size(keys, heads), _sliding_window_flags(keys, architecture, count)
+    interval = keys.number("full_attention_interval") or _INTERVALS.get(architecture, 1)
     # In Nemotron H, a layer with a feed-forward block has nothing else.
-    is_stateless = keys.by_layer("feed_forward_length", count) if architecture.startswith("nemotron_h") else [0] * count
-    own = count - keys.one("attention.shared_kv_layers") - keys.one("nextn_predict_layers")
+    is_stateless = (
+        keys.numbers_by_layer("feed_forward_length", count) if architecture.startswith("nemotron_h") else [0] * count
+    )
+    own = count - keys.number("attention.shared_kv_layers") - keys.number("nextn_predict_layers")
     for at in range(min(count, _CACHING_LAYERS.get(architecture, own))):
         if kv_heads[at] and (at + 1) % interval == 0:
             key, value = lengths[sliding[at]]
@@ -101,21 +111,23 @@ def _layers(keys: Figures, architecture: str, count: int) -> Iterator[Layer]:
             yield Layer(state=state)
 
 
-def _sliding(keys: Figures, architecture: str, count: int) -> list[bool]:
+def _sliding_window_flags(keys: ModelMetadata, architecture: str, count: int) -> list[bool]:
     pattern = "attention.sliding_window_pattern"
-    if keys.each(pattern):
-        return [bool(slides) for slides in keys.by_layer(pattern, count)]
-    period = keys.one(pattern, default=_PERIODS.get(architecture, 1))
+    if keys.number_list(pattern):
+        return [bool(slides) for slides in keys.numbers_by_layer(pattern, count)]
+    period = keys.number(pattern, default=_PERIODS.get(architecture, 1))
     return [not period or (at + 1) % period > 0 for at in range(count)]
 
 
-def _state(keys: Figures, heads: int) -> int:
+def _recurrent_state_size(keys: ModelMetadata, heads: int) -> int:
     """Returns the state of one recurrent layer."""
-    width, kernel = keys.one("embedding_length"), keys.one("ssm.conv_kernel")
-    if size := keys.one("wkv.head_size"):
-        return width * (size + keys.one("token_shift_count", default=2))
-    if size := keys.one("shortconv.l_cache"):
+    width, kernel = keys.number("embedding_length"), keys.number("ssm.conv_kernel")
+    if size := keys.number("wkv.head_size"):
+        return width * (size + keys.number("token_shift_count", default=2))
+    if size := keys.number("shortconv.l_cache"):
         return width * (size - 1)
-    if size := keys.one("kda.head_dim"):
-        return mamba_state(heads * size, size, heads, kernel)
-    return mamba_state(keys.one("ssm.inner_size"), keys.one("ssm.state_size"), keys.one("ssm.group_count"), kernel)
+    if size := keys.number("kda.head_dim"):
+        return mamba_state_size(heads * size, size, heads, kernel)
+    return mamba_state_size(
+        keys.number("ssm.inner_size"), keys.number("ssm.state_size"), keys.number("ssm.group_count"), kernel
+    )

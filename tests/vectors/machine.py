@@ -15,7 +15,7 @@ from shoal.capabilities.probes.access.http import HttpAnswer
 from shoal.capabilities.probes.access.machine import DiskUsage, Facades, FileStatus, Uname
 from shoal.capabilities.probes.access.nvml import NvmlFault
 from shoal.capabilities.probes.access.programs import ProgramAnswer
-from shoal.capabilities.probes.access.reader import members
+from shoal.capabilities.probes.access.reader import parse_range_list
 
 FUNCTION_NOT_FOUND, NOT_SUPPORTED, LIBRARY_NOT_FOUND = 13, 3, 12
 ONLINE = "/sys/devices/system/cpu/online"
@@ -164,7 +164,7 @@ def machine_of(given):
 
 def online_of(given):
     online = given.get(ONLINE)
-    found = members(online) if isinstance(online, str) else None
+    found = parse_range_list(online) if isinstance(online, str) else None
     if found:
         return found
     cpuinfo = given.get("/proc/cpuinfo")

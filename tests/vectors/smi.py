@@ -5,8 +5,8 @@ import re
 from collections.abc import Sequence
 
 import attrs
-from shoal.capabilities.probes.access.findings import DetectedGpu, Findings, readable
-from shoal.capabilities.probes.gpu.summary import summarise
+from shoal.capabilities.probes.access.findings import DetectedGpu, Findings, valid_name_or_none
+from shoal.capabilities.probes.gpu.summary import summarise_gpus
 
 # A placeholder such as `[N/A]`, `[Not Supported]` or `[Unknown Error]`.
 _PLACEHOLDER = re.compile(r"\[.*\]|N/A", re.IGNORECASE)
@@ -29,7 +29,7 @@ def import_query(text: str, columns: Sequence[str] = ("name", "memory.total")) -
             findings.warn(SOURCE, f"a line of {len(cells)} fields where {len(names)} were asked for")
             continue
         findings.gpus.append(_gpu(row))
-    summarise(findings, findings.gpus)
+    summarise_gpus(findings, findings.gpus)
     return findings
 
 
@@ -38,7 +38,7 @@ def _is_header(row: dict[str, str]) -> bool:
 
 
 def _gpu(row: dict[str, str]) -> DetectedGpu:
-    gpu = DetectedGpu(vendor="nvidia", name=readable(_known(row.get("name", ""))), source=SOURCE)
+    gpu = DetectedGpu(vendor="nvidia", name=valid_name_or_none(_known(row.get("name", ""))), source=SOURCE)
     capability = re.fullmatch(r"([0-9]{1,2})\.([0-9]{1,2})", row.get("compute_cap", ""))
     return attrs.evolve(
         gpu,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 from shoal.capabilities.probes.access.probe import ProbeRun
-from shoal.capabilities.probes.access.timed_calls import JobOutcome
-from shoal.capabilities.survey import PROBES, joined
+from shoal.capabilities.probes.access.timed_calls import CallOutcome
+from shoal.capabilities.survey import PROBES, merge_outcomes
 
 HERE = Path(__file__).parent
 CPU = "/sys/devices/system/cpu"
@@ -33,10 +33,10 @@ PRETEND = load("machine").Pretend
 def facts_of(given):
     machine = PRETEND(given)
     probes = {
-        name: JobOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
+        name: CallOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
         for name, function in PROBES.items()
     }
-    found = joined(probes)
+    found = merge_outcomes(probes)
     warnings = "\n".join(map(str, found.warnings))
     return {**found.vitals, **found.engines, **found.record.labels, "warnings": warnings}
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ....capabilities.engines.gguf_shape import own_keys, shape_from_gguf
+from ....capabilities.engines.gguf_shape import architecture_metadata, shape_from_gguf
 from ....capabilities.engines.model_shape import MAX_LAYERS, MAX_SUM, ModelShape
 from .config import LayerKind, ModelConfig
 from .folder import Folder, LocalFolder
@@ -116,25 +116,25 @@ def _gguf(folder: Folder, name: str) -> Described:
         parameters, size = parameters + header.parameters, size + header.size
     if parameters > MAX_SUM:
         raise ValueError(f"{folder.where(name)} is not a valid GGUF file: its tensors have {parameters} parameters")
-    keys, split = own_keys(metadata), _PART.fullmatch(name)
-    layers = min(keys.one("block_count"), MAX_LAYERS) or 1
-    heads = max(keys.by_layer("attention.head_count", layers))
-    length = keys.one("embedding_length") // heads if heads else 0
+    keys, split = architecture_metadata(metadata), _PART.fullmatch(name)
+    layers = min(keys.number("block_count"), MAX_LAYERS) or 1
+    heads = max(keys.numbers_by_layer("attention.head_count", layers))
+    length = keys.number("embedding_length") // heads if heads else 0
     tokens = metadata.get("tokenizer.ggml.tokens")
     return _known(
         split[1] if split else name.removesuffix(".gguf"),
         shape_from_gguf(metadata, tokens if isinstance(tokens, int) and 0 < tokens < _MAX_CONTEXT else 0),
         (
-            keys.one("block_count"),
+            keys.number("block_count"),
             heads,
-            -(-sum(keys.by_layer("attention.head_count_kv", layers, heads)) // layers),
-            keys.one("attention.key_length") or length,
-            keys.one("attention.value_length") or length,
+            -(-sum(keys.numbers_by_layer("attention.head_count_kv", layers, heads)) // layers),
+            keys.number("attention.key_length") or length,
+            keys.number("attention.value_length") or length,
         ),
         weights_mb=_mebibytes(size),
         parameters=parameters,
         quantisation=FILE_TYPES.get(metadata.get("general.file_type", -1)),
-        max_context=keys.one("context_length"),
+        max_context=keys.number("context_length"),
     )
 
 
@@ -164,7 +164,7 @@ def _configured(folder: Folder, name: str, file: str, *, may_lack: bool = False)
     return _known(
         name,
         config.shape,
-        (len(config.kinds), config.heads, kv_heads, key, value or config.one("kv_lora_rank")),
+        (len(config.kinds), config.heads, kv_heads, key, value or config.number("kv_lora_rank")),
         weights_mb=_mebibytes(size),
         parameters=parameters,
         quantisation=quantisation,

@@ -157,9 +157,9 @@ def may_run_without_inferred_needs(agent: Client, spec: JobSpec, *, has_model: b
     words = spec.request.get("task", {}).get("command")
     if words is None:
         return False
-    from ....capabilities.engines.commands import VLLM, engine_command
+    from ....capabilities.engines.commands import VLLM, parse_engine_command
 
-    if (found := engine_command(words)) is None or found.engine != VLLM:
+    if (found := parse_engine_command(words)) is None or found.engine != VLLM:
         return True
     if has_model and "--cpu-offload-gb" in found.unread:
         return True

@@ -10,7 +10,7 @@ import os
 import re
 from typing import TYPE_CHECKING
 
-from ....capabilities.engines.commands import VLLM_COMPUTE
+from ....capabilities.engines.commands import VLLM_MIN_COMPUTE
 from ...protocol.environment import without_claim
 from ..model.plain import PlainValue
 
@@ -45,7 +45,7 @@ _PROGRAMS = (
         name="vLLM",
         commands=("vllm serve", "vllm.entrypoints."),
         limit="--gpu-memory-utilization",
-        least_compute=VLLM_COMPUTE,
+        least_compute=VLLM_MIN_COMPUTE,
     ),
     _GpuProgram(name="SGLang", commands=("sglang serve", "sglang.launch_server"), limit="--mem-fraction-static"),
     _GpuProgram(name="TGI", commands=("text-generation-launcher",), limit="--cuda-memory-fraction"),

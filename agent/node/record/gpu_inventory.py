@@ -210,7 +210,7 @@ class GpuInventory:
         return attrs.evolve(result, labels={**self.labels, **look.labels}) if result.is_in_doubt else result
 
     def measured(self, gpus: Mapping[str, DetectedGpu]) -> GpuInventory:
-        """Returns the inventory with the result of `gpu_check.measure`."""
+        """Returns the inventory with the result of `gpu_check.measure_gpus`."""
         entries = (entry.measured(now) if (now := gpus.get(entry.gpu.identity)) else entry for entry in self._entries)
         return GpuInventory(tuple(entries), self.look, self.labels)
 

@@ -173,7 +173,7 @@ class OwnRecord:
             if gpu.condition.fault and not gpu.is_among(self.reserved_gpus)
         )
         own = (*self._layers.hardware.warnings, *faulty, *waiting, *omitted)
-        return survey.distinct((*own, *disk_warnings(self.disks)))
+        return survey.unique_warnings((*own, *disk_warnings(self.disks)))
 
     def vitals(self, reserved_mb: int = 0) -> Vitals:
         """Measures this machine's load. A simulated node reports an idle machine."""
@@ -290,10 +290,12 @@ class OwnRecord:
                 return
             if self._layers.inventory.is_empty:
                 before = self._signs_of_gpus
-                self._signs_of_gpus = await trio.to_thread.run_sync(gpu_check.signs, before, abandon_on_cancel=True)
+                self._signs_of_gpus = await trio.to_thread.run_sync(
+                    gpu_check.hotplug_fingerprint, before, abandon_on_cancel=True
+                )
                 if before is not None and self._signs_of_gpus == before:
                     return
-            look = await trio.to_thread.run_sync(gpu_check.look, abandon_on_cancel=True)
+            look = await trio.to_thread.run_sync(gpu_check.scan_gpus, abandon_on_cancel=True)
             self._adopt(self._layers.with_inventory(self._layers.inventory.after(look, trio.current_time())))
 
     @property
@@ -315,7 +317,7 @@ class OwnRecord:
     async def _measure_gpus(self) -> bool:
         """Updates memory and condition of the GPUs. Returns False if the drivers show others than at the last look."""
         gpus = self._layers.inventory.answering
-        now = await trio.to_thread.run_sync(gpu_check.measure, gpus, abandon_on_cancel=True)
+        now = await trio.to_thread.run_sync(gpu_check.measure_gpus, gpus, abandon_on_cancel=True)
         if now is not None and (inventory := self._layers.inventory.measured(now)) != self._layers.inventory:
             self._keep(attrs.evolve(self._layers, inventory=inventory))
         return now is not None
@@ -328,7 +330,7 @@ class OwnRecord:
 
     def _log_warnings(self) -> None:
         """Logs each warning once, and again only if it was gone in between."""
-        before, self._logged = self._logged, self.warnings[: survey.WARNINGS]
+        before, self._logged = self._logged, self.warnings[: survey.MAX_WARNINGS]
         for warning in self._logged:
             if warning not in before:
                 log.warning("detect.warning", what=str(warning))

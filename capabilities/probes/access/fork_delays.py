@@ -10,7 +10,7 @@ from ...support.fork_waits import delay_forks
 
 
 class ForkDelay:
-    """Makes a fork wait up to `seconds` while another thread runs a step, which is a `with delay.step():` block.
+    """Makes a fork wait up to `seconds` while another thread runs a step, which is a `critical_section`.
 
     Steps do not wait for each other. Each instance registers hooks with `os.register_at_fork`. Python cannot remove
     such hooks, so the instance lasts as long as the process.
@@ -32,7 +32,7 @@ class ForkDelay:
         """The end event of the last step for which a fork's wait timed out. Forks do not wait while that step runs."""
 
     @contextlib.contextmanager
-    def step(self) -> Generator[None]:
+    def critical_section(self) -> Generator[None]:
         """Delays the forks of other threads during the block."""
         finished = threading.Event()
         with self._forking:

@@ -35,33 +35,33 @@ def get(url: str, seconds: float = ANSWER_SECONDS) -> HttpAnswer:
 
     Raises OSError when there is no HTTP answer in time, and ValueError for an invalid URL.
     """
-    return _exchange(url, None, seconds)
+    return _send_request(url, None, seconds)
 
 
 def post(url: str, body: object) -> HttpAnswer:
     """Like `get`, but sends `body` as JSON."""
-    return _exchange(url, json.dumps(body).encode(), POST_SECONDS)
+    return _send_request(url, json.dumps(body).encode(), POST_SECONDS)
 
 
-def _exchange(url: str, sent: bytes | None, seconds: float) -> HttpAnswer:
+def _send_request(url: str, sent: bytes | None, seconds: float) -> HttpAnswer:
     deadline = time.monotonic() + seconds
-    family, address = _address(url)
+    family, address = _socket_address(url)
     with socket.socket(family, socket.SOCK_STREAM) as connection:
         connection.settimeout(seconds)
         connection.connect(address)
         # Connect first: the agent imports h11 at its first use, and on most machines no server listens.
         peer = h11.Connection(h11.CLIENT)
-        local = _is_local(connection)
-        connection.sendall(_request(peer, url, sent))
+        local = _is_peer_local(connection)
+        connection.sendall(_encode_request(peer, url, sent))
         try:
-            status, body = _read_answer(peer, connection, deadline)
+            status, body = _read_response(peer, connection, deadline)
         except h11.RemoteProtocolError as error:
             raise OSError(f"the answer is not HTTP: {error}") from None
     return HttpAnswer(status=status, json=_parse_json(body), local=local)
 
 
-def _request(peer: h11.Connection, url: str, body: bytes | None) -> bytes:
-    path, host = _target(url)
+def _encode_request(peer: h11.Connection, url: str, body: bytes | None) -> bytes:
+    path, host = _path_and_host(url)
     # Without Max-Forwards, `shoal proxy` on an engine's port would pass for that engine, with another node's models.
     headers = [("Host", host), ("Accept", "application/json"), ("Connection", "close"), ("Max-Forwards", "0")]
     if body is not None:
@@ -73,7 +73,7 @@ def _request(peer: h11.Connection, url: str, body: bytes | None) -> bytes:
     return request + (peer.send(h11.Data(data=body)) if body else b"") + peer.send(h11.EndOfMessage())
 
 
-def _read_answer(peer: h11.Connection, connection: socket.socket, deadline: float) -> tuple[int, bytes]:
+def _read_response(peer: h11.Connection, connection: socket.socket, deadline: float) -> tuple[int, bytes]:
     """Reads a whole answer; returns its status and body."""
     parts: list[bytes] = []
     status = size = 0
@@ -95,7 +95,7 @@ def _read_answer(peer: h11.Connection, connection: socket.socket, deadline: floa
     raise OSError(f"the answer is larger than the limit of {ANSWER_BYTES} bytes")
 
 
-def _address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
+def _socket_address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
     """Returns the address to connect to.
 
     Host names are refused, because a DNS lookup uses the network and can take long.
@@ -116,7 +116,7 @@ def _address(url: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
     raise OSError(f"expected localhost or an IP address, got {host}")
 
 
-def _target(url: str) -> tuple[str, str]:
+def _path_and_host(url: str) -> tuple[str, str]:
     """Returns the request path and the Host header."""
     if url.startswith("unix:"):
         return url.split(":", 2)[2], "localhost"
@@ -124,7 +124,7 @@ def _target(url: str) -> tuple[str, str]:
     return urllib.parse.quote(parts.path or "/"), parts.netloc
 
 
-def _is_local(connection: socket.socket) -> bool:
+def _is_peer_local(connection: socket.socket) -> bool:
     if connection.family not in (socket.AF_INET, socket.AF_INET6):
         return True
     return connection.getsockname()[0] == connection.getpeername()[0]

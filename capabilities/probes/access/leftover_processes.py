@@ -21,7 +21,7 @@ from pathlib import Path
 _PROC = Path("/proc")
 
 
-def end_writers(descriptor: int) -> int:
+def kill_pipe_writers(descriptor: int) -> int:
     """Kills the leftover processes of a probe's program that still hold its output pipe, and returns their number.
 
     `descriptor`: the read end of the pipe.
@@ -29,22 +29,22 @@ def end_writers(descriptor: int) -> int:
     status = os.fstat(descriptor)
     if not stat.S_ISFIFO(status.st_mode):
         return 0
-    return sum(_kill_if_writer(pid, f"pipe:[{status.st_ino}]") for pid in _processes())
+    return sum(_kill_if_writer(pid, f"pipe:[{status.st_ino}]") for pid in _other_pids())
 
 
-def end_group(group: int, session: int) -> None:
+def kill_process_group(group: int, session: int) -> None:
     """Kills a process group whose leader may have been reaped, if the group is in the session of a probe's program.
 
     The session shows that the group's id has not been reused: no process of the host can join an existing session.
     """
-    for pid in _processes():
+    for pid in _other_pids():
         with contextlib.suppress(OSError):
             if os.getsid(pid) == session and os.getpgid(pid) == group:
                 os.killpg(group, signal.SIGKILL)
                 return
 
 
-def _processes() -> Iterator[int]:
+def _other_pids() -> Iterator[int]:
     with contextlib.suppress(OSError):
         for entry in os.scandir(_PROC):
             if entry.name.isdecimal() and int(entry.name) != os.getpid():
@@ -56,7 +56,7 @@ def _kill_if_writer(pid: int, pipe: str) -> bool:
 
     The pipe is checked a second time after the pidfd is opened, because a new process may have got the pid meanwhile.
     """
-    if not _has_inherited(pid, pipe):
+    if not _has_inherited_pipe(pid, pipe):
         return False
     with contextlib.suppress(OSError):
         if not hasattr(os, "pidfd_open"):  # conda's Python is built without it
@@ -64,7 +64,7 @@ def _kill_if_writer(pid: int, pipe: str) -> bool:
             return True
         pidfd = os.pidfd_open(pid)
         try:
-            if _has_inherited(pid, pipe):
+            if _has_inherited_pipe(pid, pipe):
                 signal.pidfd_send_signal(pidfd, signal.SIGKILL)
                 return True
         finally:
@@ -72,13 +72,13 @@ def _kill_if_writer(pid: int, pipe: str) -> bool:
     return False
 
 
-def _has_inherited(pid: int, pipe: str) -> bool:
+def _has_inherited_pipe(pid: int, pipe: str) -> bool:
     """Returns True if the process has inherited the pipe from the probe's program.
 
     Such a process holds only the pipe's write end, and at least one of its descriptors for the pipe lacks O_CLOEXEC.
     """
     try:
-        copies = list(_flags_of_copies(pid, pipe))
+        copies = list(_pipe_descriptor_flags(pid, pipe))
     except (OSError, ValueError):
         return False
     if not all(flags & os.O_WRONLY for flags in copies):
@@ -86,7 +86,7 @@ def _has_inherited(pid: int, pipe: str) -> bool:
     return any(not flags & os.O_CLOEXEC for flags in copies)
 
 
-def _flags_of_copies(pid: int, pipe: str) -> Iterator[int]:
+def _pipe_descriptor_flags(pid: int, pipe: str) -> Iterator[int]:
     """Yields the open flags of each descriptor by which the process holds the pipe."""
     with os.scandir(_PROC / str(pid) / "fd") as entries:
         for entry in entries:

@@ -18,7 +18,7 @@ import psutil
 from ...support.frozen import executable_is_frozen_program
 from ...values.values import CapValue
 from . import programs
-from .reader import MIB, integer
+from .reader import MIB, parse_int
 
 # Limit in bytes of a sysctl value; the ones used here are shorter.
 SYSCTL_BYTES = 1024
@@ -26,7 +26,7 @@ SYSCTL_BYTES = 1024
 PRESSURE_LEVELS: dict[int | None, str] = {1: "none", 2: "medium", 4: "high"}
 
 
-def basics() -> dict[str, CapValue]:
+def read_basic_facts() -> dict[str, CapValue]:
     """Returns labels and vitals by name, and `apple_silicon`. Unknown ones are left out."""
     facts: dict[str, CapValue] = {}
 
@@ -41,7 +41,7 @@ def basics() -> dict[str, CapValue]:
     note("ram_available_mb", lambda: psutil.virtual_memory().available // MIB)
     note("swap_mb", lambda: psutil.swap_memory().total // MIB)
     note("load1_centi", lambda: int(psutil.getloadavg()[0] * 100))
-    battery = _battery()
+    battery = _read_battery()
     facts["battery"] = battery is not None
     facts["power_source"] = "ac" if battery is None or battery[1] else "battery"
     if battery is not None:
@@ -55,7 +55,7 @@ def basics() -> dict[str, CapValue]:
     return facts
 
 
-def processes(names: re.Pattern[str]) -> Iterator[dict[str, Any]]:
+def find_processes(names: re.Pattern[str]) -> Iterator[dict[str, Any]]:
     """Yields the fields of a `Process` for each one whose name matches. macOS shows only those of the agent's user."""
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
@@ -73,7 +73,7 @@ def processes(names: re.Pattern[str]) -> Iterator[dict[str, Any]]:
                 }
 
 
-def boot_session() -> str:
+def boot_session_id() -> str:
     """Returns an id of this boot; "" if unknown. The boot time is the second choice: setting the clock moves it."""
     with contextlib.suppress(Exception):
         return sysctl_text("kern.bootsessionuuid") or f"booted at {psutil.boot_time():.0f}"
@@ -93,10 +93,10 @@ def _metal_default_mb() -> int | None:
         answer = programs.run([sys.executable, "-I", str(Path(__file__).with_name("metal.py"))])
     except OSError:
         return None
-    return (integer(answer.output) or 0) // MIB or None
+    return (parse_int(answer.output) or 0) // MIB or None
 
 
-def _battery() -> tuple[int, bool] | None:
+def _read_battery() -> tuple[int, bool] | None:
     """Returns the battery's charge in percent, and True on mains power; None without a battery or when psutil fails."""
     try:
         battery = psutil.sensors_battery()

@@ -11,17 +11,17 @@ from typing import Self, TypeAlias, TypeVar
 
 import attrs
 
-from .findings import Findings, cleaned
+from .findings import Findings, strip_unprintable
 from .machine import Facades, system_facades
-from .reader import CachedReader, Reader, SystemReader, integer, members, natural, reason
-from .timed_calls import JobOutcome, Work, run_all
+from .reader import CachedReader, Reader, SystemReader, describe_error, natural_sort_key, parse_int, parse_range_list
+from .timed_calls import CallOutcome, TimedCall, run_in_threads
 
 # Limit of entries that are used from one directory, ample for /proc of a busy server. It bounds the time of a probe.
 LIST_ENTRIES = 65536
 # Errors that mean that a file, device or process does not exist. They cause no warning.
 ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ESRCH})
 # Errors that sysfs attributes give on healthy machines: the device sleeps, is unplugged, or lacks the attribute.
-NOT_FOR_THIS_DEVICE = frozenset({errno.EINVAL, errno.ENODATA, errno.EOPNOTSUPP, errno.EAGAIN})
+SYSFS_UNAVAILABLE = frozenset({errno.EINVAL, errno.ENODATA, errno.EOPNOTSUPP, errno.EAGAIN})
 # Every errno, for files of other processes, which can end or deny access at any time.
 ANY_ERROR = range(1, 256)
 
@@ -50,94 +50,94 @@ class ProbeRun(Findings):
         """True if the system has /proc and /sys. Other systems are asked through `facades.other_system`."""
         return self.facades.uname().sysname in ("Linux", "")
 
-    def text(self, path: str, *, quiet: Collection[int] = ()) -> str | None:
-        return self._read(self.reader.read_text, path, quiet)
+    def read_text(self, path: str, *, quiet: Collection[int] = ()) -> str | None:
+        return self._read_or_warn(self.reader.read_text, path, quiet)
 
-    def line(self, path: str, *, quiet: Collection[int] = ()) -> str | None:
+    def read_line(self, path: str, *, quiet: Collection[int] = ()) -> str | None:
         """Returns the content of a one-line file without surrounding whitespace; None if empty or unreadable."""
-        text = self.text(path, quiet=quiet)
+        text = self.read_text(path, quiet=quiet)
         return (text.strip(" \t\r\n\0") or None) if text is not None else None
 
-    def attribute(self, path: str) -> str | None:
-        """Returns the `line` of a device's attribute in sysfs; None, without a warning, if it is unavailable now."""
-        return self.line(path, quiet=NOT_FOR_THIS_DEVICE)
+    def read_sysfs(self, path: str) -> str | None:
+        """Returns the line of a device's attribute in sysfs; None, without a warning, if it is unavailable now."""
+        return self.read_line(path, quiet=SYSFS_UNAVAILABLE)
 
-    def integer_attribute(self, path: str) -> int | None:
-        """Returns an `attribute` that is a decimal number."""
-        return self.integer(path, quiet=NOT_FOR_THIS_DEVICE)
+    def read_sysfs_int(self, path: str) -> int | None:
+        """Returns a sysfs attribute that is a decimal number."""
+        return self.read_int(path, quiet=SYSFS_UNAVAILABLE)
 
-    def integer(self, path: str, *, quiet: Collection[int] = ()) -> int | None:
+    def read_int(self, path: str, *, quiet: Collection[int] = ()) -> int | None:
         """Returns the decimal number in a file. Other content gives a warning."""
-        line = self.line(path, quiet=quiet)
+        line = self.read_line(path, quiet=quiet)
         if line is None:
             return None
-        number = integer(line)
+        number = parse_int(line)
         if number is None:
-            self.warn(path, f"expected a number, got {cleaned(line[:40])!r}")
+            self.warn(path, f"expected a number, got {strip_unprintable(line[:40])!r}")
         return number
 
-    def members(self, path: str) -> frozenset[int] | None:
+    def read_range_list(self, path: str) -> frozenset[int] | None:
         """Returns the numbers of a kernel list such as `0-3,8`. An empty file is an empty set."""
-        text = self.text(path)
+        text = self.read_text(path)
         if text is None:
             return None
-        numbers = members(text)
+        numbers = parse_range_list(text)
         if numbers is None:
-            self.warn(path, f"expected a list of numbers such as 0-3,8, got {cleaned(text.strip()[:40])!r}")
+            self.warn(path, f"expected a list of numbers such as 0-3,8, got {strip_unprintable(text.strip()[:40])!r}")
         return numbers
 
-    def listing(self, path: str) -> list[str] | None:
+    def list_dir(self, path: str) -> list[str] | None:
         """Returns the names in a directory, sorted; None when it is absent or cannot be listed."""
-        names = self._read(self.reader.listdir, path, ())
+        names = self._read_or_warn(self.reader.listdir, path, ())
         if names is None:
             return None
         if len(names) > LIST_ENTRIES:
             self.warn(path, f"the directory has {len(names)} entries; only {LIST_ENTRIES} are read")
-        return sorted(names[:LIST_ENTRIES], key=natural)
+        return sorted(names[:LIST_ENTRIES], key=natural_sort_key)
 
-    def link(self, path: str, *, quiet: Collection[int] = NOT_FOR_THIS_DEVICE) -> str | None:
+    def read_link(self, path: str, *, quiet: Collection[int] = SYSFS_UNAVAILABLE) -> str | None:
         """Returns the target of a symbolic link, as written in it."""
-        return self._read(self.reader.readlink, path, quiet)
+        return self._read_or_warn(self.reader.readlink, path, quiet)
 
-    def link_name(self, path: str) -> str | None:
+    def link_basename(self, path: str) -> str | None:
         """Returns the last part of a link's target, such as the driver's name of `.../device/driver`."""
-        target = self.link(path)
+        target = self.read_link(path)
         return (target.rstrip("/").rpartition("/")[2] or None) if target is not None else None
 
     def exists(self, path: str) -> bool:
         try:
             return self.reader.exists(path)
         except (OSError, ValueError) as error:
-            self.warn(path, reason(error))
+            self.warn(path, describe_error(error))
             return False
 
-    def _read(self, read: Callable[[str], Answer], path: str, quiet: Collection[int]) -> Answer | None:
+    def _read_or_warn(self, read: Callable[[str], Answer], path: str, quiet: Collection[int]) -> Answer | None:
         try:
             return read(path)
         except OSError as error:
             if error.errno not in ABSENT and error.errno not in quiet:
-                self.warn(path, reason(error))
+                self.warn(path, describe_error(error))
         except ValueError as error:
-            self.warn(path, reason(error))
+            self.warn(path, describe_error(error))
         return None
 
 
 def run_probes(
     probes: Mapping[str, tuple[ProbeFunction, float]], reader: Reader | None, facades: Facades | None
-) -> dict[str, JobOutcome[ProbeRun]]:
+) -> dict[str, CallOutcome[ProbeRun]]:
     """Runs probe functions in parallel, each with its time limit in seconds. By default they read the real machine."""
     files, machine = CachedReader(reader or SystemReader()), facades or system_facades()
     works = {
-        name: Work(partial(ProbeRun(name, files, machine).run, function), seconds)
+        name: TimedCall(partial(ProbeRun(name, files, machine).run, function), seconds)
         for name, (function, seconds) in probes.items()
     }
-    return run_all(works)
+    return run_in_threads(works)
 
 
-def findings_of(name: str, outcome: JobOutcome[ProbeRun]) -> Findings:
+def findings_from_outcome(name: str, outcome: CallOutcome[ProbeRun]) -> Findings:
     """Returns what a probe found, or a warning if it failed."""
-    if outcome.answer is not None:
-        return outcome.answer
+    if outcome.result is not None:
+        return outcome.result
     nothing = Findings(name)
     nothing.warn("probe", outcome.problem)
     return nothing

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import attrs
 
 from ...support.saved_text import encoding_of
-from .leftover_processes import end_writers
+from .leftover_processes import kill_pipe_writers
 from .running_programs import SHELL, ProgramInShell, RunningProgram
 
 # Default limit in seconds: enough for `--version` of a slow interpreter on a loaded machine.
@@ -58,10 +58,10 @@ def run(
     try:
         if not _needs_shell():
             try:
-                return _collect(RunningProgram(argv, unprivileged=unprivileged), deadline, limit)
+                return _collect_output(RunningProgram(argv, unprivileged=unprivileged), deadline, limit)
             except ChildProcessError:
                 _host_has_reaped.set()  # the exit status is lost, so run the program again, in a shell that reports it
-        return _collect(ProgramInShell(argv, unprivileged=unprivileged), deadline, limit)
+        return _collect_output(ProgramInShell(argv, unprivileged=unprivileged), deadline, limit)
     except TimeoutError as late:
         raise TimeoutError(f"{late} (the limit is {seconds:g} s)") from None
 
@@ -76,26 +76,26 @@ def _needs_shell() -> bool:
     return may_reap and os.access(SHELL, os.X_OK)
 
 
-def _collect(program: RunningProgram, deadline: float, limit: int) -> ProgramAnswer:
+def _collect_output(program: RunningProgram, deadline: float, limit: int) -> ProgramAnswer:
     """Reads a program's output until its pipes close or it exits. Then waits for the exit code, and cleans up."""
     output, errors = bytearray(), bytearray()
     with contextlib.closing(program), selectors.DefaultSelector() as selector:
         for stream, text in zip(program.streams, (output, errors), strict=True):
             selector.register(stream, selectors.EVENT_READ, text)
         while selector.get_map() and program.poll() is None:
-            _read_ready(selector, min(_seconds_left(deadline), POLL_SECONDS), limit)
+            _read_ready_streams(selector, min(_seconds_left(deadline), POLL_SECONDS), limit)
         for _ in range(_LATE_READS):
-            _read_ready(selector, 0, limit)
+            _read_ready_streams(selector, 0, limit)
         # The program and its group have ended. A stream that is still open is held by a process in another session.
         for key in selector.get_map().values():
-            end_writers(key.fd)
-        code = _exit_code(program, deadline)
+            kill_pipe_writers(key.fd)
+        code = _wait_for_exit_code(program, deadline)
     answer = ProgramAnswer(code, output.decode(encoding_of(output), "replace"), errors.decode("utf-8", "replace"))
     program.raise_if_not_started(answer.errors)
     return answer
 
 
-def _read_ready(selector: selectors.BaseSelector, seconds: float, limit: int) -> None:
+def _read_ready_streams(selector: selectors.BaseSelector, seconds: float, limit: int) -> None:
     """Waits up to `seconds` for output, and appends it to the streams' buffers. Raises OSError above `limit` bytes."""
     for key, _ in selector.select(seconds):
         part = os.read(key.fd, _READ_BYTES)
@@ -114,7 +114,7 @@ def _seconds_left(deadline: float) -> float:
     return left
 
 
-def _exit_code(program: RunningProgram, deadline: float) -> int:
+def _wait_for_exit_code(program: RunningProgram, deadline: float) -> int:
     """Waits for a program whose output has ended to exit, and returns its exit code."""
     pause = POLL_SECONDS / 32
     while (code := program.poll()) is None:

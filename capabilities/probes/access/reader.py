@@ -70,18 +70,18 @@ class CachedReader:
         self._results: dict[tuple[str, str], Any] = {}
 
     def read_text(self, path: str) -> str:
-        return self._cached("read_text", path)
+        return self._call_cached("read_text", path)
 
     def listdir(self, path: str) -> list[str]:
-        return self._cached("listdir", path)
+        return self._call_cached("listdir", path)
 
     def readlink(self, path: str) -> str:
-        return self._cached("readlink", path)
+        return self._call_cached("readlink", path)
 
     def exists(self, path: str) -> bool:
-        return self._cached("exists", path)
+        return self._call_cached("exists", path)
 
-    def _cached(self, method: str, path: str) -> Any:
+    def _call_cached(self, method: str, path: str) -> Any:
         # Errors are stored and raised as copies. A traceback would keep this cache in a reference cycle,
         # and a copy has the traceback too once Dask has installed tblib.
         if (method, path) not in self._results:
@@ -95,7 +95,7 @@ class CachedReader:
         return result
 
 
-def reason(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Formats an error for a warning, with the name of its errno if it has one: `EACCES: Permission denied`."""
     if isinstance(error, OSError) and error.errno is not None:
         return f"{errno.errorcode.get(error.errno, error.errno)}: {os.strerror(error.errno)}"
@@ -107,13 +107,13 @@ def first_lines(text: str, limit: int) -> list[str]:
     return text.split("\n", limit)[:limit]
 
 
-def integer(text: str) -> int | None:
+def parse_int(text: str) -> int | None:
     """Parses at most 20 ASCII digits with an optional sign; None for anything else."""
     text = text.strip()
     return int(text) if _INTEGER.fullmatch(text) else None
 
 
-def members(text: str) -> frozenset[int] | None:
+def parse_range_list(text: str) -> frozenset[int] | None:
     """Parses a kernel list (`0-3,8`); None for anything else."""
     numbers: set[int] = set()
     if len(text) > LIST_CHARACTERS:
@@ -132,7 +132,7 @@ def members(text: str) -> frozenset[int] | None:
     return frozenset(numbers)
 
 
-def natural(name: str) -> tuple[str, int, str]:
+def natural_sort_key(name: str) -> tuple[str, int, str]:
     """Returns a sort key that puts `cpu10` after `cpu9`."""
     stem = name.rstrip("0123456789")
     digits = name[len(stem) :]

@@ -13,7 +13,7 @@ import attrs
 
 from ...values.devices import DeviceGroup
 from ..access.probe import ProbeRun
-from .pci import ACCELERATOR_CLASS, DRM, INTEL, PCI, PciDevice, gpu_devices, hexadecimal, pci_devices
+from .pci import ACCELERATOR_CLASS, DRM, INTEL, PCI, PciDevice, pci_devices, pci_gpus, read_hex
 
 ACCEL = "/sys/class/accel"
 # The driver through which Windows shares its GPUs with WSL. Only the vendor's libraries can identify them.
@@ -28,16 +28,16 @@ INTEL_FPGAS = frozenset({0x09C4, 0x09C5, 0x0B2B, 0x0B2C, 0x0B30, 0xBCBD, 0xBCC0,
 
 @attrs.frozen
 class Vendor:
-    """A vendor of accelerators: its name, the kind of its devices, and their PCI device ids (`numbers`).
+    """A vendor of accelerators: its name, the kind of its devices, and their PCI device ids (`device_ids`).
 
-    If `numbers` is empty, devices are recognised by PCI class: accelerator or co-processor.
+    If `device_ids` is empty, devices are recognised by PCI class: accelerator or co-processor.
     """
 
     name: str
     kind: str
-    numbers: frozenset[int] = frozenset()
+    device_ids: frozenset[int] = frozenset()
 
-    def accelerator(self, numa: int | None = None) -> DeviceGroup:
+    def to_device_group(self, numa: int | None = None) -> DeviceGroup:
         return DeviceGroup(kind=self.kind, vendor=self.name, numa=numa)
 
 
@@ -79,24 +79,28 @@ def detect(probe: ProbeRun) -> None:
     """Sets the labels `tpu_count`, `npu_count`, `accelerator_<vendor>`, `gpu_pci_count`, and devices of these kinds."""
     if not probe.on_linux:
         return
-    bus, gpus = pci_devices(probe), gpu_devices(probe)
+    bus, gpus = pci_devices(probe), pci_gpus(probe)
     if gpus is not None:
-        probe.label("gpu_pci_count", len(gpus), PCI)
+        probe.set_label("gpu_pci_count", len(gpus), PCI)
     probe.hidden_gpus = any(device.driver == WSL_DRIVER for device in bus or ())
     for device in filter(_is_accelerator, bus or ()):
-        probe.devices.append(VENDORS[device.vendor].accelerator(device.numa))
+        probe.devices.append(VENDORS[device.vendor].to_device_group(device.numa))
     # /sys/class/accel lists PCI devices too. To avoid counting twice, use it only for vendors not found on the bus.
     on_bus = {device.vendor for device in probe.devices}
-    probe.devices += [vendor.accelerator() for vendor in _by_class(probe) if vendor and vendor.name not in on_bus]
-    if probe.devices or bus is not None or probe.listing(ACCEL) is not None:
-        _counts(probe)
+    probe.devices += [
+        vendor.to_device_group()
+        for vendor in _vendors_from_sysfs_classes(probe)
+        if vendor and vendor.name not in on_bus
+    ]
+    if probe.devices or bus is not None or probe.list_dir(ACCEL) is not None:
+        _set_count_labels(probe)
 
 
-def _counts(probe: ProbeRun) -> None:
+def _set_count_labels(probe: ProbeRun) -> None:
     for kind in ("tpu", "npu"):
-        probe.label(f"{kind}_count", sum(device.kind == kind for device in probe.devices), ACCEL)
+        probe.set_label(f"{kind}_count", sum(device.kind == kind for device in probe.devices), ACCEL)
     for vendor, count in Counter(device.vendor for device in probe.devices).items():
-        probe.label(f"accelerator_{vendor}", count, PCI)
+        probe.set_label(f"accelerator_{vendor}", count, PCI)
 
 
 def _is_accelerator(device: PciDevice) -> bool:
@@ -105,21 +109,21 @@ def _is_accelerator(device: PciDevice) -> bool:
         # Google's network and storage controllers have other classes. Its virtual machines use TPUs through vfio; for
         # other vendors, vfio means that a guest has the device.
         return device.device in TPUS or device.base_class in (ACCELERATOR_CLASS, 0x08, 0xFF)
-    if device.vendor not in VENDORS or device.passed_through:
+    if device.vendor not in VENDORS or device.is_passed_through:
         return False
     if device.vendor == INTEL:
         # Intel's co-processors are for encryption and compression, so they do not count as accelerators.
         return device.base_class == ACCELERATOR_CLASS and device.device not in INTEL_FPGAS
-    numbers = VENDORS[device.vendor].numbers
+    numbers = VENDORS[device.vendor].device_ids
     return device.device in numbers if numbers else device.has_compute_class
 
 
-def _by_class(probe: ProbeRun) -> Iterator[Vendor | None]:
+def _vendors_from_sysfs_classes(probe: ProbeRun) -> Iterator[Vendor | None]:
     """Yields the vendor of each device in /sys/class/accel, and of each render node; None for other devices."""
-    for name in probe.listing(ACCEL) or ():
+    for name in probe.list_dir(ACCEL) or ():
         base = f"{ACCEL}/{name}/device"
-        vendor = hexadecimal(probe, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
-        yield VENDORS.get(vendor) if vendor is not None else ON_CHIP.get(probe.link_name(f"{base}/driver") or "")
-    for name in probe.listing(DRM) or ():
+        vendor = read_hex(probe, f"{base}/vendor") if re.fullmatch(r"accel[0-9]+", name) else None
+        yield VENDORS.get(vendor) if vendor is not None else ON_CHIP.get(probe.link_basename(f"{base}/driver") or "")
+    for name in probe.list_dir(DRM) or ():
         if name.startswith("render"):
-            yield ON_CHIP.get(probe.link_name(f"{DRM}/{name}/device/driver") or "")
+            yield ON_CHIP.get(probe.link_basename(f"{DRM}/{name}/device/driver") or "")

@@ -7,11 +7,11 @@ import re
 
 import attrs
 
-from ..access.findings import DetectedGpu, readable
+from ..access.findings import DetectedGpu, valid_name_or_none
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
 from ..host.memory import machine_memory_mb
-from .pci import DRM, INTEL, PCI, PciDevice, gpu_devices, product_name
+from .pci import DRM, INTEL, PCI, PciDevice, pci_gpus, product_name
 from .visible_devices import in_affinity_mask
 
 DRIVERS = frozenset({"i915", "xe"})
@@ -24,18 +24,22 @@ def detect(probe: ProbeRun) -> None:
     """Detects Intel GPUs, and sets `gpu_intel_count`."""
     if not probe.on_linux:
         return
-    devices = gpu_devices(probe)
-    gpus = [_gpu(probe, device) for device in devices or () if device.vendor == INTEL and device.driver in DRIVERS]
+    devices = pci_gpus(probe)
+    gpus = [
+        _gpu_from_pci_device(probe, device)
+        for device in devices or ()
+        if device.vendor == INTEL and device.driver in DRIVERS
+    ]
     mask = probe.facades.environment("ZE_AFFINITY_MASK")
     # Level Zero numbers the cards by their addresses, and processor graphics last.
     for number, gpu in enumerate(sorted(gpus, key=lambda gpu: (gpu.integrated, gpu.card))):
         probe.gpus.append(attrs.evolve(gpu, number=number, is_allowed=in_affinity_mask(mask, number)))
     if devices is not None:
-        probe.label("gpu_intel_count", len(probe.gpus), PCI)
+        probe.set_label("gpu_intel_count", len(probe.gpus), PCI)
 
 
-def _gpu(probe: ProbeRun, device: PciDevice) -> DetectedGpu:
-    name = readable(product_name(probe, device))
+def _gpu_from_pci_device(probe: ProbeRun, device: PciDevice) -> DetectedGpu:
+    name = valid_name_or_none(product_name(probe, device))
     gpu = DetectedGpu(vendor="intel", name=name, numa=device.numa, source=device.path, address=device.address)
     if PROCESSOR_GRAPHICS.fullmatch(device.address):
         return gpu.on_chip(machine_memory_mb(probe))
@@ -44,12 +48,12 @@ def _gpu(probe: ProbeRun, device: PciDevice) -> DetectedGpu:
 
 def _card_memory_mb(probe: ProbeRun, device: PciDevice) -> int | None:
     """Returns the memory of a card, which only some drivers report."""
-    names = probe.listing(f"{device.path}/drm") or [
-        name for name in probe.listing(DRM) or () if probe.link_name(f"{DRM}/{name}/device") == device.address
+    names = probe.list_dir(f"{device.path}/drm") or [
+        name for name in probe.list_dir(DRM) or () if probe.link_basename(f"{DRM}/{name}/device") == device.address
     ]
     for name in names:
         if re.fullmatch(r"card[0-9]+", name):
-            size = probe.integer_attribute(f"{DRM}/{name}/lmem_total_bytes")
+            size = probe.read_sysfs_int(f"{DRM}/{name}/lmem_total_bytes")
             if size is not None and 0 < size < 2**60:
                 return size // MIB
     return None

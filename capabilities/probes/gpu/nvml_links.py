@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from itertools import combinations
 
 from ..access.findings import DetectedGpu
-from .nvml_optional_calls import NvmlAsk
-from .nvml_results import address_of
+from .nvml_optional_calls import NvmlCaller
+from .nvml_results import pci_address_of
 
 _NVLINK = 6
 _MAX_LINKS = 36
@@ -18,9 +18,9 @@ _P2P_NVLINK, _P2P_OK = 2, 0
 _PCIE = {0: 5, 10: 4, 20: 3, 30: 2, 40: 1}
 
 
-def links_of(ask: NvmlAsk, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
+def read_link_scores(ask: NvmlCaller, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[str, dict[str, int]]:
     """Returns the score for each two of these cards, by their identities."""
-    ends = {gpu.identity: _far_ends(ask, handle) for gpu, handle in cards}
+    ends = {gpu.identity: _count_nvlinks_by_peer(ask, handle) for gpu, handle in cards}
     scores: dict[str, dict[str, int]] = {gpu.identity: {} for gpu, _ in cards}
     for (one, first), (other, second) in combinations(cards, 2):
         links = ends[one.identity][other.address] if other.address else 0
@@ -33,7 +33,7 @@ def links_of(ask: NvmlAsk, cards: Sequence[tuple[DetectedGpu, object]]) -> dict[
     return scores
 
 
-def _far_ends(ask: NvmlAsk, card: object) -> Counter[str | None]:
+def _count_nvlinks_by_peer(ask: NvmlCaller, card: object) -> Counter[str | None]:
     """Counts the active NVLinks of a card by the PCI address at their other end."""
     active = (link for link in range(_MAX_LINKS) if ask("nvmlDeviceGetNvLinkState", card, link) == 1)
-    return Counter(address_of(ask("nvmlDeviceGetNvLinkRemotePciInfo", card, link)) for link in active)
+    return Counter(pci_address_of(ask("nvmlDeviceGetNvLinkRemotePciInfo", card, link)) for link in active)

@@ -23,33 +23,33 @@ _ATTEMPTS = 3
 _hanging: dict[str, _thread.LockType] = {}
 
 
-class NvmlAsk(Protocol):
+class NvmlCaller(Protocol):
     """Calls a function of NVML. Returns its `NvmlFault` if it fails, and None if it hangs."""
 
     def __call__(self, name: str, *arguments: object) -> object | None: ...
 
 
-def optionally(nvml: Nvml, work: Callable[[NvmlAsk], Answer]) -> Answer | None:
+def run_with_watchdog(nvml: Nvml, work: Callable[[NvmlCaller], Answer]) -> Answer | None:
     """Returns the result of `work` in an open session; None if too many of its calls hang. `work` may be repeated."""
     for _ in range(_ATTEMPTS):
-        if not _hangs("") and (attempt := _Attempt(nvml, work)).wait():
+        if not _is_hanging("") and (attempt := _WatchedNvmlThread(nvml, work)).run_and_watch():
             return attempt.answer
     return None
 
 
-def _hangs(name: str) -> bool:
+def _is_hanging(name: str) -> bool:
     return name in _hanging and _hanging[name].locked()
 
 
-class _Attempt(Generic[Answer]):
-    def __init__(self, nvml: Nvml, work: Callable[[NvmlAsk], Answer]) -> None:
+class _WatchedNvmlThread(Generic[Answer]):
+    def __init__(self, nvml: Nvml, work: Callable[[NvmlCaller], Answer]) -> None:
         self._nvml, self._work = nvml, work
         self._ended = _thread.allocate_lock()
         self._call = 0, ""
         self._is_abandoned = False
         self.answer: Answer | None = None
 
-    def wait(self) -> bool:
+    def run_and_watch(self) -> bool:
         """Runs the work. Returns False if one of its calls hangs."""
         self._ended.acquire()
         try:
@@ -71,14 +71,14 @@ class _Attempt(Generic[Answer]):
             with contextlib.suppress(NvmlFault):
                 nvml_call(self._nvml, "nvmlInit")
                 try:
-                    self.answer = self._work(self._ask)
+                    self.answer = self._work(self._call_nvml)
                 finally:
                     nvml_call(self._nvml, "nvmlShutdown")
         finally:
             self._ended.release()
 
-    def _ask(self, name: str, *arguments: object) -> object | None:
-        if self._is_abandoned or _hangs(name):
+    def _call_nvml(self, name: str, *arguments: object) -> object | None:
+        if self._is_abandoned or _is_hanging(name):
             return None
         self._call = self._call[0] + 1, name
         try:

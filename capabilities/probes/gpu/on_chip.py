@@ -9,8 +9,8 @@ several drivers serve it. The display controller is a separate device, whose dri
 import re
 
 from ...values.devices import DeviceGroup
-from ..access.findings import DetectedGpu, readable
-from ..access.probe import NOT_FOR_THIS_DEVICE, ProbeRun
+from ..access.findings import DetectedGpu, valid_name_or_none
+from ..access.probe import SYSFS_UNAVAILABLE, ProbeRun
 from ..host.memory import machine_memory_mb
 from .pci import DRM
 
@@ -35,11 +35,11 @@ def detect(probe: ProbeRun) -> None:
         return
     known: dict[str, str] = {}
     unknown: dict[str, str] = {}
-    names = probe.listing(DRM)
+    names = probe.list_dir(DRM)
     probe.hidden_gpus = names is None and probe.exists(DRM)
     for name in names or ():
-        driver = _driver(probe, name)
-        vendor = _vendor(driver) if driver is not None else None
+        driver = _platform_driver_name(probe, name)
+        vendor = _vendor_of_driver(driver) if driver is not None else None
         if vendor is not None:
             known.setdefault(vendor, f"{DRM}/{name}")
         elif driver is not None and name.startswith("render"):
@@ -47,9 +47,9 @@ def detect(probe: ProbeRun) -> None:
     for path, vendor in OTHER_CLASSES:
         if probe.exists(path):
             known.setdefault(vendor, path)
-    probe.gpus.extend(_gpu(probe, vendor, path) for vendor, path in known.items())
+    probe.gpus.extend(_integrated_gpu(probe, vendor, path) for vendor, path in known.items())
     if not known:
-        probe.gpus.extend(_gpu(probe, None, path, number) for number, path in enumerate(unknown.values()))
+        probe.gpus.extend(_integrated_gpu(probe, None, path, number) for number, path in enumerate(unknown.values()))
 
 
 def detect_apple(probe: ProbeRun) -> None:
@@ -62,8 +62,8 @@ def detect_apple(probe: ProbeRun) -> None:
     name, memory, source = basics.get("cpu_model"), basics.get("ram_mb"), "sysctl hw.optional.arm64"
     gpu = DetectedGpu(vendor="apple", name=name if isinstance(name, str) else None, source=source)
     probe.gpus.append(gpu.on_chip(_metal_memory_mb(probe, memory) if type(memory) is int else None))
-    probe.label("npu_count", 1, source)
-    probe.label("accelerator_apple", 1, source)
+    probe.set_label("npu_count", 1, source)
+    probe.set_label("accelerator_apple", 1, source)
     probe.devices.append(DeviceGroup(kind="npu", vendor="apple", unified=True))
 
 
@@ -73,30 +73,32 @@ def _metal_memory_mb(probe: ProbeRun, ram_mb: int) -> int:
     return min(ram_mb, probe.facades.metal_memory_mb() or usual)
 
 
-def _gpu(probe: ProbeRun, vendor: str | None, path: str, number: int = 0) -> DetectedGpu:
-    name = _apple_name(probe) if vendor == "apple" else probe.attribute(f"{path}/gpu_model")
-    return DetectedGpu(vendor=vendor, name=readable(name), source=path, number=number).on_chip(machine_memory_mb(probe))
+def _integrated_gpu(probe: ProbeRun, vendor: str | None, path: str, number: int = 0) -> DetectedGpu:
+    name = _apple_chip_name(probe) if vendor == "apple" else probe.read_sysfs(f"{path}/gpu_model")
+    return DetectedGpu(vendor=vendor, name=valid_name_or_none(name), source=path, number=number).on_chip(
+        machine_memory_mb(probe)
+    )
 
 
-def _driver(probe: ProbeRun, name: str) -> str | None:
+def _platform_driver_name(probe: ProbeRun, name: str) -> str | None:
     """Returns the driver of a graphics device that is not on PCI or a similar bus; None for all others."""
     base = f"{DRM}/{name}/device"
     if re.fullmatch(r"(card|renderD)[0-9]+", name) is None or probe.exists(f"{base}/vendor"):
         return None
-    driver = probe.link_name(f"{base}/driver")
+    driver = probe.link_basename(f"{base}/driver")
     if driver is None:
         match = re.search(
-            r"^DRIVER=(\S+)$", probe.text(f"{base}/uevent", quiet=NOT_FOR_THIS_DEVICE) or "", re.MULTILINE
+            r"^DRIVER=(\S+)$", probe.read_text(f"{base}/uevent", quiet=SYSFS_UNAVAILABLE) or "", re.MULTILINE
         )
         driver = match[1] if match is not None else None
     return driver if driver is not None and NO_GPUS.match(driver) is None else None
 
 
-def _vendor(driver: str) -> str | None:
+def _vendor_of_driver(driver: str) -> str | None:
     return next((vendor for start, vendor in VENDORS if driver.startswith(start)), None)
 
 
-def _apple_name(probe: ProbeRun) -> str | None:
-    words = (probe.text("/proc/device-tree/compatible") or "").split("\0")
+def _apple_chip_name(probe: ProbeRun) -> str | None:
+    words = (probe.read_text("/proc/device-tree/compatible") or "").split("\0")
     chip = next((word.removeprefix("apple,") for word in words if re.fullmatch(r"apple,t[0-9]{4}", word)), None)
     return f"Apple {chip}" if chip is not None else None

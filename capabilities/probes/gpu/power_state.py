@@ -11,20 +11,20 @@ from ..access.probe import ProbeRun
 from .pci import PCI
 
 
-class Power(NamedTuple):
-    """`may_sleep`: the kernel suspends all cards when they are idle. `sleeps`: it has. `bus`: all PCI devices."""
+class GpuPowerState(NamedTuple):
+    """`may_sleep`: the kernel suspends all cards when they are idle. `is_asleep`: it has. `pci_addresses`: the bus."""
 
     may_sleep: bool = False
-    sleeps: bool = False
-    bus: tuple[str, ...] = ()
+    is_asleep: bool = False
+    pci_addresses: tuple[str, ...] = ()
 
 
-def power_of(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> Power:
+def power_state_from_sysfs(probe: ProbeRun, gpus: Sequence[DetectedGpu]) -> GpuPowerState:
     cards = [gpu for gpu in gpus if not gpu.integrated]
 
     def all_have(name: str, *values: str) -> bool:
-        return all(probe.attribute(f"{PCI}/{gpu.address}/power/{name}") in values for gpu in cards)
+        return all(probe.read_sysfs(f"{PCI}/{gpu.address}/power/{name}") in values for gpu in cards)
 
     if not cards or any(gpu.source != "NVML" for gpu in cards) or not all_have("control", "auto"):
-        return Power()
-    return Power(True, all_have("runtime_status", "suspended", "suspending"), tuple(probe.listing(PCI) or ()))
+        return GpuPowerState()
+    return GpuPowerState(True, all_have("runtime_status", "suspended", "suspending"), tuple(probe.list_dir(PCI) or ()))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 _NUMBER = re.compile(r"\+?[0-9]{1,6}", re.ASCII)
 
 
-def selected(variable: str | None, uuids: Sequence[str | None]) -> list[int]:
+def visible_indexes(variable: str | None, uuids: Sequence[str | None]) -> list[int]:
     """Returns the places in `uuids` that a list of numbers and beginnings of uuids names, in the list's order.
 
     The list ends at an entry that is neither, such as -1, as it does for CUDA, ROCr and HIP. They also stop at an

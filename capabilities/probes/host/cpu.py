@@ -8,10 +8,10 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from ..access.probe import ProbeRun
-from ..access.reader import reason
-from .cgroup import ONLINE, Groups, cpu_quota_milli, cpuset, locate
-from .cpuinfo import features, model, processors
-from .system import architecture, release_numbers
+from ..access.reader import describe_error
+from .cgroup import ONLINE_CPUS, Cgroups, cpu_quota_milli, find_cgroups, read_cpuset
+from .cpuinfo import cpu_features, cpu_model_name, read_processors
+from .system import kernel_major_minor, normalise_arch
 
 CPU = "/sys/devices/system/cpu"
 NODE = "/sys/devices/system/node"
@@ -34,47 +34,47 @@ SLOWEST_MHZ, FASTEST_MHZ = 50, 20_000
 def detect(probe: ProbeRun) -> None:
     """Sets all labels `cpu_*` (except `cpu_guaranteed_milli`) and `numa_*`."""
     if not probe.on_linux:
-        _other_system(probe)
+        _detect_on_non_linux(probe)
         return
-    blocks = processors(probe)
-    arch = architecture(probe.facades.uname().machine)
-    allowed = _affinity(probe)
-    online, source = _online(probe, frozenset(block.number for block in blocks), allowed)
-    probe.label("cpu_count", len(online) or None, source)
-    probe.label("cpu_usable_milli", *_usable(probe, locate(probe), online, allowed))
-    numbers = _kernel_numbers(online, allowed)
-    _topology(probe, online, numbers, arch)
-    _sockets(probe, numbers, arch)
-    _frequency(probe, numbers)
-    _numa(probe)
-    probe.label("cpu_model", model(probe, blocks, arch), "/proc/cpuinfo")
-    for name in sorted(features(probe, blocks, arch)):
-        probe.label(f"cpu_feature_{name}", True, "/proc/cpuinfo")
+    blocks = read_processors(probe)
+    arch = normalise_arch(probe.facades.uname().machine)
+    allowed = _cpu_affinity(probe)
+    online, source = _online_cpus(probe, frozenset(block.number for block in blocks), allowed)
+    probe.set_label("cpu_count", len(online) or None, source)
+    probe.set_label("cpu_usable_milli", *_usable_milli_and_source(probe, find_cgroups(probe), online, allowed))
+    numbers = _kernel_cpu_numbers(online, allowed)
+    _set_topology_labels(probe, online, numbers, arch)
+    _set_socket_count(probe, numbers, arch)
+    _set_frequency_labels(probe, numbers)
+    _set_numa_labels(probe)
+    probe.set_label("cpu_model", cpu_model_name(probe, blocks, arch), "/proc/cpuinfo")
+    for name in sorted(cpu_features(probe, blocks, arch)):
+        probe.set_label(f"cpu_feature_{name}", True, "/proc/cpuinfo")
 
 
-def _online(probe: ProbeRun, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
+def _online_cpus(probe: ProbeRun, listed: frozenset[int], allowed: frozenset[int]) -> tuple[frozenset[int], str]:
     """Returns the online CPUs and their source: the kernel's list, otherwise the source with most CPUs.
 
     /proc/cpuinfo, affinity and sysconf can show fewer CPUs, never more. On Android, cpuinfo shows one of eight.
     """
-    online = probe.members(ONLINE)
+    online = probe.read_range_list(ONLINE_CPUS)
     if online:
-        return online, ONLINE
+        return online, ONLINE_CPUS
     counted = frozenset(range(min(probe.facades.cpu_count() or 0, MAX_CPUS)))
     sources = ((listed, "/proc/cpuinfo"), (allowed, "sched_getaffinity"), (counted, "sysconf"))
     return max(sources, key=lambda source: len(source[0]))
 
 
-def _affinity(probe: ProbeRun) -> frozenset[int]:
+def _cpu_affinity(probe: ProbeRun) -> frozenset[int]:
     """Returns the CPUs that this process may use; empty when unknown."""
     try:
         return frozenset(cpu for cpu in probe.facades.affinity() if cpu < MAX_CPUS)
     except OSError as error:
-        probe.warn("sched_getaffinity", reason(error))
+        probe.warn("sched_getaffinity", describe_error(error))
         return frozenset()
 
 
-def _kernel_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozenset[int]:
+def _kernel_cpu_numbers(online: frozenset[int], allowed: frozenset[int]) -> frozenset[int]:
     """Returns the online CPUs in the kernel's numbering, which the per-CPU sysfs files use; empty when unknown.
 
     In a container, LXCFS renumbers the `online` list, but not the affinity mask (`allowed`) or the per-CPU files.
@@ -97,30 +97,34 @@ class CpuSets(NamedTuple):
 
 
 def cpu_sets(probe: ProbeRun) -> CpuSets:
-    allowed = _affinity(probe)
-    online = _kernel_numbers(probe.members(ONLINE) or frozenset(), allowed)
-    in_cgroup, _ = cpuset(probe, locate(probe))
+    allowed = _cpu_affinity(probe)
+    online = _kernel_cpu_numbers(probe.read_range_list(ONLINE_CPUS) or frozenset(), allowed)
+    in_cgroup, _ = read_cpuset(probe, find_cgroups(probe))
     available = online & in_cgroup if in_cgroup else online
-    return CpuSets(available, allowed, probe.members(f"{CPU}/isolated") or frozenset())
+    return CpuSets(available, allowed, probe.read_range_list(f"{CPU}/isolated") or frozenset())
 
 
-def usable_milli(probe: ProbeRun, groups: Groups) -> int | None:
+def usable_cpu_milli(probe: ProbeRun, groups: Cgroups) -> int | None:
     """Returns `cpu_usable_milli` as it is now."""
-    return _usable(probe, groups, probe.members(ONLINE) or frozenset(), _affinity(probe))[0]
+    return _usable_milli_and_source(
+        probe, groups, probe.read_range_list(ONLINE_CPUS) or frozenset(), _cpu_affinity(probe)
+    )[0]
 
 
-def _usable(probe: ProbeRun, groups: Groups, online: frozenset[int], allowed: frozenset[int]) -> tuple[int | None, str]:
+def _usable_milli_and_source(
+    probe: ProbeRun, groups: Cgroups, online: frozenset[int], allowed: frozenset[int]
+) -> tuple[int | None, str]:
     """Returns `cpu_usable_milli` and its source: the minimum of CPU affinity, cgroup cpuset and cgroup quota.
 
     Affinity and cpuset use the kernel's CPU numbers, so they are intersected. The online list can have other numbers:
     LXCFS renumbers it in containers but not the affinity. If a set is not within that list, only sizes are compared.
     """
     usable, source = allowed, "sched_getaffinity"
-    by_set, set_path = cpuset(probe, groups)
+    by_set, set_path = read_cpuset(probe, groups)
     if by_set and (not usable or not usable <= by_set):
-        usable, source = _tighter(usable, by_set), set_path
+        usable, source = _intersection_or_smaller(usable, by_set), set_path
     if online and (not usable or (not usable <= online and len(online) <= len(usable))):
-        usable, source = online, ONLINE
+        usable, source = online, ONLINE_CPUS
     milli = len(usable) * 1000
     quota, quota_path = cpu_quota_milli(probe, groups)
     if quota is not None and (quota < milli or not milli):
@@ -128,37 +132,39 @@ def _usable(probe: ProbeRun, groups: Groups, online: frozenset[int], allowed: fr
     return milli or None, source
 
 
-def _tighter(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
+def _intersection_or_smaller(first: frozenset[int], second: frozenset[int]) -> frozenset[int]:
     """Returns the intersection of two CPU sets or, if they have no CPU in common, the smaller non-empty set."""
     return first & second or min((first or second, second), key=len)
 
 
-def _topology(probe: ProbeRun, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
+def _set_topology_labels(probe: ProbeRun, listed: frozenset[int], online: frozenset[int], arch: str) -> None:
     """Sets the labels for cores, SMT and hybrid cores. `listed`: the online CPUs as /proc/cpuinfo numbers them."""
     cores: dict[int, object] = {}
     shared = False
     for cpu in sorted(online):
         base = f"{CPU}/cpu{cpu}/topology"
-        siblings = probe.members(f"{base}/core_cpus_list") or probe.members(f"{base}/thread_siblings_list")
-        core = probe.integer(f"{base}/core_id") if siblings is None else None
+        siblings = probe.read_range_list(f"{base}/core_cpus_list") or probe.read_range_list(
+            f"{base}/thread_siblings_list"
+        )
+        core = probe.read_int(f"{base}/core_id") if siblings is None else None
         if siblings:
             cores[cpu] = min(siblings & online, default=cpu)
             shared = shared or len(siblings & online) > 1
         elif core is not None:
-            cores[cpu] = (probe.integer(f"{base}/physical_package_id"), core)
+            cores[cpu] = (probe.read_int(f"{base}/physical_package_id"), core)
     if not cores:
-        _topology_by_cpuinfo(probe, listed)
+        _set_topology_from_cpuinfo(probe, listed)
     elif len(cores) == len(online):
         count = len(set(cores.values()))
-        probe.label("cpu_physical", count, f"{CPU}/cpu*/topology")
-        probe.label("cpu_smt", shared or count < len(online), f"{CPU}/cpu*/topology")
+        probe.set_label("cpu_physical", count, f"{CPU}/cpu*/topology")
+        probe.set_label("cpu_smt", shared or count < len(online), f"{CPU}/cpu*/topology")
     if "cpu_smt" not in probe.labels:
-        active = probe.attribute(f"{CPU}/smt/active")
-        probe.label("cpu_smt", {"0": False, "1": True}.get(active or ""), f"{CPU}/smt/active")
-    _hybrid(probe, online, cores, arch)
+        active = probe.read_sysfs(f"{CPU}/smt/active")
+        probe.set_label("cpu_smt", {"0": False, "1": True}.get(active or ""), f"{CPU}/smt/active")
+    _set_hybrid_core_labels(probe, online, cores, arch)
 
 
-def _sockets(probe: ProbeRun, online: frozenset[int], arch: str) -> None:
+def _set_socket_count(probe: ProbeRun, online: frozenset[int], arch: str) -> None:
     """Sets the number of processor packages, if the kernel's files are reliable.
 
     On systems with a device tree, kernels before 5.19 report clusters as packages, and on 32-bit Arm later ones too. So
@@ -166,52 +172,52 @@ def _sockets(probe: ProbeRun, online: frozenset[int], arch: str) -> None:
     """
     packages: set[tuple[int | None, ...]] = set()
     for cpu in sorted(online):
-        package = tuple(probe.integer(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
+        package = tuple(probe.read_int(f"{CPU}/cpu{cpu}/topology/{name}") for name in PACKAGE_FILES)
         if package[-1] is not None and package[-1] >= 0:
             packages.add(package)
     if len(packages) > 1 and arch.startswith(TREE_ARCHITECTURES) and not probe.exists(ACPI):
-        release = release_numbers(probe)
-        capacities = {probe.integer(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
+        release = kernel_major_minor(probe)
+        capacities = {probe.read_int(f"{CPU}/cpu{cpu}/cpu_capacity") for cpu in sorted(online)} - {None}
         if arch == "arm" or (release < PACKAGES_SINCE if release is not None else len(capacities) > 1):
             return
-    probe.label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
+    probe.set_label("cpu_sockets", len(packages) or None, f"{CPU}/cpu*/topology/physical_package_id")
 
 
-def _topology_by_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
+def _set_topology_from_cpuinfo(probe: ProbeRun, online: frozenset[int]) -> None:
     """Sets the topology from /proc/cpuinfo, for x86 and s390x without topology files."""
-    blocks = [block for block in processors(probe) if block.number in online]
+    blocks = [block for block in read_processors(probe) if block.number in online]
     # IBM Z numbers sockets per book, and books per drawer.
     packages = [tuple(block.fields.get(name) for name in ("drawer id", "book id", "physical id")) for block in blocks]
     pairs = {(package, block.fields.get("core id")) for package, block in zip(packages, blocks, strict=True)}
     if not pairs or any(package[-1] is None or core is None for package, core in pairs):
         return
-    probe.label("cpu_physical", len(pairs), "/proc/cpuinfo")
-    probe.label("cpu_sockets", len(set(packages)), "/proc/cpuinfo")
-    probe.label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
+    probe.set_label("cpu_physical", len(pairs), "/proc/cpuinfo")
+    probe.set_label("cpu_sockets", len(set(packages)), "/proc/cpuinfo")
+    probe.set_label("cpu_smt", len(pairs) < len(blocks), "/proc/cpuinfo")
 
 
-def _hybrid(probe: ProbeRun, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
+def _set_hybrid_core_labels(probe: ProbeRun, online: frozenset[int], cores: dict[int, object], arch: str) -> None:
     """Detects two kinds of cores: by Intel's two PMUs, or by different capacities. SMT is not used as evidence."""
-    fast = probe.members("/sys/devices/cpu_core/cpus")
-    slow = probe.members("/sys/devices/cpu_atom/cpus")
+    fast = probe.read_range_list("/sys/devices/cpu_core/cpus")
+    slow = probe.read_range_list("/sys/devices/cpu_atom/cpus")
     source = "/sys/devices/cpu_core, cpu_atom"
     both = probe.exists("/sys/devices/cpu_core") and probe.exists("/sys/devices/cpu_atom")
     if not both and not (fast and slow):
         source = f"{CPU}/cpu*/cpu_capacity"
-        fast, slow = _by_capacity(probe, online)
+        fast, slow = _fast_and_slow_cpus(probe, online)
         # Without capacities, only these architectures are known to have one kind of core.
         if not slow and not (online and arch in ("amd64", "386", "s390x")):
             return
         both = bool(fast)
-    probe.label("cpu_hybrid", both, source)
+    probe.set_label("cpu_hybrid", both, source)
     if both and fast and slow:
-        probe.label("cpu_performance_cores", _core_count(fast & online, cores) or None, source)
-        probe.label("cpu_efficiency_cores", _core_count(slow & online, cores) or None, source)
+        probe.set_label("cpu_performance_cores", _physical_core_count(fast & online, cores) or None, source)
+        probe.set_label("cpu_efficiency_cores", _physical_core_count(slow & online, cores) or None, source)
 
 
-def _by_capacity(probe: ProbeRun, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
+def _fast_and_slow_cpus(probe: ProbeRun, online: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
     """Returns (fast CPUs, slow CPUs); slow CPUs have the lowest `cpu_capacity`. Both are empty if any is unknown."""
-    capacities = {cpu: probe.integer(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
+    capacities = {cpu: probe.read_int(f"{CPU}/cpu{cpu}/cpu_capacity") or 0 for cpu in sorted(online)}
     lowest = min(capacities.values(), default=0)
     if lowest <= 0:
         return frozenset(), frozenset()
@@ -219,51 +225,54 @@ def _by_capacity(probe: ProbeRun, online: frozenset[int]) -> tuple[frozenset[int
     return online - slow, slow
 
 
-def _core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:
+def _physical_core_count(cpus: Iterable[int], cores: dict[int, object]) -> int:
     """Returns the number of physical cores behind these logical CPUs. A CPU missing in `cores` counts as one core."""
     return len({cores.get(cpu, ("cpu", cpu)) for cpu in cpus})
 
 
-def _frequency(probe: ProbeRun, online: frozenset[int]) -> None:
+def _set_frequency_labels(probe: ProbeRun, online: frozenset[int]) -> None:
     """Sets maximum and base frequency of the fastest online CPU. cpufreq uses kHz, CPPC uses MHz."""
-    policies = [f"{CPU}/cpufreq/{name}" for name in probe.listing(f"{CPU}/cpufreq") or () if name.startswith("policy")]
+    policies = [f"{CPU}/cpufreq/{name}" for name in probe.list_dir(f"{CPU}/cpufreq") or () if name.startswith("policy")]
     policies = policies or [f"{CPU}/cpu{cpu}/cpufreq" for cpu in sorted(online)]
-    maxima = [_mhz(probe, f"{path}/cpuinfo_max_freq") or _mhz(probe, f"{path}/scaling_max_freq") for path in policies]
-    bases = [_mhz(probe, f"{path}/base_frequency") for path in policies]
+    maxima = [
+        _read_mhz(probe, f"{path}/cpuinfo_max_freq") or _read_mhz(probe, f"{path}/scaling_max_freq")
+        for path in policies
+    ]
+    bases = [_read_mhz(probe, f"{path}/base_frequency") for path in policies]
     if not any(bases):
-        bases = [_mhz(probe, f"{CPU}/cpu{cpu}/acpi_cppc/nominal_freq", divisor=1) for cpu in sorted(online)]
+        bases = [_read_mhz(probe, f"{CPU}/cpu{cpu}/acpi_cppc/nominal_freq", divisor=1) for cpu in sorted(online)]
     for key, readings in (("cpu_max_mhz", maxima), ("cpu_base_mhz", bases)):
-        probe.label(key, *max(filter(None, readings), key=itemgetter(0), default=(None, "")))
+        probe.set_label(key, *max(filter(None, readings), key=itemgetter(0), default=(None, "")))
 
 
-def _mhz(probe: ProbeRun, path: str, divisor: int = 1000) -> tuple[int, str] | None:
+def _read_mhz(probe: ProbeRun, path: str, divisor: int = 1000) -> tuple[int, str] | None:
     """Returns the frequency in a file in MHz, and the path; None if it is missing or not plausible."""
-    mhz = (probe.integer_attribute(path) or 0) // divisor
+    mhz = (probe.read_sysfs_int(path) or 0) // divisor
     return (mhz, path) if SLOWEST_MHZ <= mhz <= FASTEST_MHZ else None
 
 
-def _numa(probe: ProbeRun) -> None:
+def _set_numa_labels(probe: ProbeRun) -> None:
     """Sets `numa_nodes` and `numa_cpu_nodes`. Memory expanders and HBM are nodes without CPUs."""
-    nodes = probe.members(f"{NODE}/online")
+    nodes = probe.read_range_list(f"{NODE}/online")
     if not nodes:
-        names = probe.listing(NODE) or ()
+        names = probe.list_dir(NODE) or ()
         nodes = frozenset(int(name[4:]) for name in names if name.startswith("node") and name[4:].isdecimal())
     if not nodes:
         return
-    probe.label("numa_nodes", len(nodes), f"{NODE}/online")
-    with_cpus = probe.members(f"{NODE}/has_cpu")
+    probe.set_label("numa_nodes", len(nodes), f"{NODE}/online")
+    with_cpus = probe.read_range_list(f"{NODE}/has_cpu")
     if with_cpus is None:
-        lists = {node: probe.members(f"{NODE}/node{node}/cpulist") for node in nodes}
+        lists = {node: probe.read_range_list(f"{NODE}/node{node}/cpulist") for node in nodes}
         if any(cpus is None for cpus in lists.values()):
             return
         with_cpus = frozenset(node for node, cpus in lists.items() if cpus)
-    probe.label("numa_cpu_nodes", len(with_cpus & nodes) or None, f"{NODE}/has_cpu")
+    probe.set_label("numa_cpu_nodes", len(with_cpus & nodes) or None, f"{NODE}/has_cpu")
 
 
-def _other_system(probe: ProbeRun) -> None:
+def _detect_on_non_linux(probe: ProbeRun) -> None:
     count = probe.facades.cpu_count()
     basics = probe.facades.other_system()
-    probe.label("cpu_count", count, "psutil")
-    probe.label("cpu_usable_milli", count * 1000 if count else None, "psutil")
-    probe.label("cpu_physical", basics.get("cpu_physical"), "psutil")
-    probe.label("cpu_model", basics.get("cpu_model"), "sysctl")
+    probe.set_label("cpu_count", count, "psutil")
+    probe.set_label("cpu_usable_milli", count * 1000 if count else None, "psutil")
+    probe.set_label("cpu_physical", basics.get("cpu_physical"), "psutil")
+    probe.set_label("cpu_model", basics.get("cpu_model"), "sysctl")

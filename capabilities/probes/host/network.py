@@ -26,50 +26,50 @@ def detect(probe: ProbeRun) -> None:
     """Sets `net_max_mbps`, `rdma_*` and `infiniband`."""
     if not probe.on_linux:
         return
-    speeds = {name: speed for name in probe.listing(NET) or () if (speed := _speed(probe, f"{NET}/{name}"))}
+    speeds = {name: speed for name in probe.list_dir(NET) or () if (speed := _link_speed_mbps(probe, f"{NET}/{name}"))}
     if speeds:
         fastest = max(speeds, key=lambda name: speeds[name])
-        probe.label("net_max_mbps", speeds[fastest], f"{NET}/{fastest}/speed")
-    _rdma(probe)
+        probe.set_label("net_max_mbps", speeds[fastest], f"{NET}/{fastest}/speed")
+    _set_rdma_labels(probe)
 
 
-def _speed(probe: ProbeRun, base: str) -> int | None:
+def _link_speed_mbps(probe: ProbeRun, base: str) -> int | None:
     """Returns the speed of an active hardware link in Mbit/s; None for virtual interfaces and unknown speeds.
 
     Virtual interfaces (veth, tap, bond, loopback) report meaningless speeds.
     """
-    if not probe.exists(f"{base}/device") and probe.link(f"{base}/device") is None:
+    if not probe.exists(f"{base}/device") and probe.read_link(f"{base}/device") is None:
         return None
-    state = probe.attribute(f"{base}/operstate")
-    carrier = probe.attribute(f"{base}/carrier")
+    state = probe.read_sysfs(f"{base}/operstate")
+    carrier = probe.read_sysfs(f"{base}/carrier")
     if state not in ("up", "unknown", None) or (state != "up" and carrier == "0"):
         return None
-    speed = probe.integer_attribute(f"{base}/speed")
+    speed = probe.read_sysfs_int(f"{base}/speed")
     if speed is None or speed in UNKNOWN_SPEEDS or not 0 < speed <= FASTEST_MBPS:
         return None
     return speed
 
 
-def _rdma(probe: ProbeRun) -> None:
+def _set_rdma_labels(probe: ProbeRun) -> None:
     """Sets the RDMA labels. The kernel lists all RDMA devices as infiniband; the link layer shows if it is Ethernet."""
-    listed = probe.listing(RDMA)
+    listed = probe.list_dir(RDMA)
     if listed is None:
         return
-    devices = _physical(probe, listed)
-    ports = [f"{RDMA}/{name}/ports/{port}" for name in devices for port in probe.listing(f"{RDMA}/{name}/ports") or ()]
+    devices = _without_virtual_functions(probe, listed)
+    ports = [f"{RDMA}/{name}/ports/{port}" for name in devices for port in probe.list_dir(f"{RDMA}/{name}/ports") or ()]
     # An inactive port reports a default rate.
-    active = [port for port in ports if (probe.attribute(f"{port}/state") or "").startswith(ACTIVE)]
-    layers = {probe.attribute(f"{port}/link_layer") for port in active}
-    rates = [int(rate[1]) for port in active if (rate := _RATE.match(probe.attribute(f"{port}/rate") or ""))]
-    probe.label("rdma_devices", len(devices), RDMA)
-    probe.label("rdma_active_ports", len(active), RDMA)
+    active = [port for port in ports if (probe.read_sysfs(f"{port}/state") or "").startswith(ACTIVE)]
+    layers = {probe.read_sysfs(f"{port}/link_layer") for port in active}
+    rates = [int(rate[1]) for port in active if (rate := _RATE.match(probe.read_sysfs(f"{port}/rate") or ""))]
+    probe.set_label("rdma_devices", len(devices), RDMA)
+    probe.set_label("rdma_active_ports", len(active), RDMA)
     # An active port without a link layer may be InfiniBand or Ethernet.
     infiniband = "InfiniBand" in layers
-    probe.label("infiniband", None if None in layers and not infiniband else infiniband, RDMA)
-    probe.label("rdma_max_gbps", max(rates, default=None), RDMA)
+    probe.set_label("infiniband", None if None in layers and not infiniband else infiniband, RDMA)
+    probe.set_label("rdma_max_gbps", max(rates, default=None), RDMA)
 
 
-def _physical(probe: ProbeRun, devices: Sequence[str]) -> list[str]:
+def _without_virtual_functions(probe: ProbeRun, devices: Sequence[str]) -> list[str]:
     """Leaves out an SR-IOV virtual function if its card (`physfn`) is listed too. Guests see only the function."""
-    cards = {probe.link_name(f"{RDMA}/{device}/device") for device in devices} - {None}
-    return [device for device in devices if probe.link_name(f"{RDMA}/{device}/device/physfn") not in cards]
+    cards = {probe.link_basename(f"{RDMA}/{device}/device") for device in devices} - {None}
+    return [device for device in devices if probe.link_basename(f"{RDMA}/{device}/device/physfn") not in cards]

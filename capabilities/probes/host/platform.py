@@ -9,11 +9,11 @@ import errno
 import re
 from collections.abc import Iterable, Iterator
 
-from ..access.probe import NOT_FOR_THIS_DEVICE, ProbeRun
-from ..access.reader import reason
-from .cpuinfo import hypervisor_flag, processors
-from .mounts import Mount, mounts, root_mount
-from .system import KERNEL_RELEASE, architecture, shell_fields
+from ..access.probe import SYSFS_UNAVAILABLE, ProbeRun
+from ..access.reader import describe_error
+from .cpuinfo import has_hypervisor_flag, read_processors
+from .mounts import Mount, read_mounts, root_mount
+from .system import KERNEL_RELEASE, normalise_arch, parse_shell_variables
 
 DMI = "/sys/class/dmi/id"
 CLOCKS = "/sys/devices/system/clocksource/clocksource0/available_clocksource"
@@ -80,63 +80,65 @@ def detect(probe: ProbeRun) -> None:
     """Sets `virt`, `cloud`, `container*`, `wsl`, `kvm` and `tpm`. A physical machine has no `virt`."""
     if not probe.on_linux:
         return
-    firmware = _firmware(probe)
-    wsl = _wsl(probe)
-    probe.label("wsl", wsl, KERNEL_RELEASE)
-    virt, source = _virt(probe, firmware, architecture(probe.facades.uname().machine))
+    firmware = _read_dmi_fields(probe)
+    wsl = _is_wsl(probe)
+    probe.set_label("wsl", wsl, KERNEL_RELEASE)
+    virt, source = _detect_hypervisor(probe, firmware, normalise_arch(probe.facades.uname().machine))
     if virt == "vm-other" and wsl:
         # Hyper-V is detected by a clock source that containers do not see. Then only WSL is known.
         virt, source = "wsl", KERNEL_RELEASE
-    elif virt is None and wsl and "WSL2" in (probe.line(KERNEL_RELEASE) or ""):
+    elif virt is None and wsl and "WSL2" in (probe.read_line(KERNEL_RELEASE) or ""):
         virt, source = "hyperv", KERNEL_RELEASE
-    probe.label("virt", virt, source)
-    probe.label("cloud", _cloud(probe, firmware), DMI)
-    _container(probe)
-    _kvm(probe)
-    probe.label("tpm", _tpm(probe), TPM)
+    probe.set_label("virt", virt, source)
+    probe.set_label("cloud", _cloud_provider(probe, firmware), DMI)
+    _set_container_labels(probe)
+    _set_kvm_label(probe)
+    probe.set_label("tpm", _tpm_version(probe), TPM)
 
 
-def _firmware(probe: ProbeRun) -> dict[str, str]:
+def _read_dmi_fields(probe: ProbeRun) -> dict[str, str]:
     """Returns the readable texts of the firmware table by name. Some are readable only by root."""
     texts: dict[str, str] = {}
     for name in sorted({name for name, _, _ in CLOUDS} | {"board_vendor", "bios_version"}):
         for directory in (DMI, "/sys/devices/virtual/dmi/id"):
-            text = probe.line(f"{directory}/{name}", quiet=(*NOT_FOR_THIS_DEVICE, errno.EACCES))
+            text = probe.read_line(f"{directory}/{name}", quiet=(*SYSFS_UNAVAILABLE, errno.EACCES))
             if text is not None:
                 texts.setdefault(name, text)
     return texts
 
 
-def _virt(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _detect_hypervisor(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor's name and its source.
 
     The order matters. Xen, the device tree and IBM Z name the hypervisor themselves, so they come first. All other
-    machines give only hints, which `_by_hints` weighs.
+    machines give only hints, which `_hypervisor_from_hints` weighs.
     """
-    xen = probe.line("/sys/hypervisor/type")
+    xen = probe.read_line("/sys/hypervisor/type")
     if xen == "xen":
         # Domain 0 runs on Xen, but it is the host.
-        return (None if "control_d" in (probe.text("/proc/xen/capabilities") or "") else "xen"), "/sys/hypervisor/type"
-    tree = _by_tree(probe)
+        return (
+            None if "control_d" in (probe.read_text("/proc/xen/capabilities") or "") else "xen"
+        ), "/sys/hypervisor/type"
+    tree = _hypervisor_from_device_tree(probe)
     if tree is not None:
         return tree, "/proc/device-tree"
     if arch == "s390x":
-        return _by_sysinfo(probe), "/proc/sysinfo"
-    return _by_hints(probe, firmware, arch)
+        return _hypervisor_from_s390_sysinfo(probe), "/proc/sysinfo"
+    return _hypervisor_from_hints(probe, firmware, arch)
 
 
-def _by_hints(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
+def _hypervisor_from_hints(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str | None, str]:
     """Returns the hypervisor and its source by the processor's flag, then the clock source, then the firmware.
 
     The firmware comes last, because clouds give their physical and virtual machines the same vendor.
     """
-    blocks = processors(probe)
-    virtual = hypervisor_flag(blocks)
+    blocks = read_processors(probe)
+    virtual = has_hypervisor_flag(blocks)
     text = " ".join(firmware.get(name, "") for name in ("sys_vendor", "product_name", "board_vendor", "bios_vendor"))
-    named = _first_match(FIRMWARE, text)
+    named = _first_substring_match(FIRMWARE, text)
     if arch in ("amd64", "386") and not virtual and any("flags" in block.fields for block in blocks):
         return (named, DMI) if named in ONLY_VIRTUAL else (None, "/proc/cpuinfo")
-    if virtual and (by_clock := _first_match(GUEST_CLOCKS, probe.line(CLOCKS) or "")):
+    if virtual and (by_clock := _first_substring_match(GUEST_CLOCKS, probe.read_line(CLOCKS) or "")):
         return by_clock, CLOCKS
     if _BARE_METAL.search(firmware.get("product_name", "")):
         return None, DMI
@@ -145,109 +147,109 @@ def _by_hints(probe: ProbeRun, firmware: dict[str, str], arch: str) -> tuple[str
     return (named, DMI) if named else ("vm-other" if virtual else None, "/proc/cpuinfo")
 
 
-def _first_match(table: Iterable[tuple[str, str]], text: str) -> str | None:
+def _first_substring_match(table: Iterable[tuple[str, str]], text: str) -> str | None:
     return next((name for word, name in table if word in text), None)
 
 
-def _by_tree(probe: ProbeRun) -> str | None:
+def _hypervisor_from_device_tree(probe: ProbeRun) -> str | None:
     """Returns the hypervisor on machines without DMI: from the device tree, or a POWER partition."""
-    compatible = probe.text("/proc/device-tree/hypervisor/compatible")
+    compatible = probe.read_text("/proc/device-tree/hypervisor/compatible")
     if compatible is not None:
         words = compatible.split("\0")
         return next((name for word, name in (("linux,kvm", "kvm"), ("xen", "xen"), ("vmware", "vmware"))
                      if any(text.startswith(word) for text in words)), "vm-other")  # fmt: skip
     if probe.exists("/proc/device-tree/ibm,partition-name"):
-        emulated = "qemu" in (probe.text("/proc/device-tree/model") or "").lower()
+        emulated = "qemu" in (probe.read_text("/proc/device-tree/model") or "").lower()
         return "kvm" if emulated else "powervm"
     return None
 
 
-def _by_sysinfo(probe: ProbeRun) -> str | None:
+def _hypervisor_from_s390_sysinfo(probe: ProbeRun) -> str | None:
     """Returns the innermost hypervisor on IBM Z. A logical partition alone counts as a physical machine."""
-    text = probe.text("/proc/sysinfo") or ""
+    text = probe.read_text("/proc/sysinfo") or ""
     match = re.search(r"^VM00 Control Program:\s*(.+)$", text, re.MULTILINE)
     if match is None:
         return None
     return "zvm" if "z/VM" in match[1] else "kvm"
 
 
-def _cloud(probe: ProbeRun, firmware: dict[str, str]) -> str | None:
+def _cloud_provider(probe: ProbeRun, firmware: dict[str, str]) -> str | None:
     if firmware.get("chassis_asset_tag") == AZURE_TAG:
         return "azure"
     for name, text, cloud in CLOUDS:
         if firmware.get(name, "").startswith(text):
             return cloud
     # Older Amazon machines are Xen guests whose UUID begins with `ec2`.
-    if (probe.line("/sys/hypervisor/uuid") or "").startswith("ec2"):
+    if (probe.read_line("/sys/hypervisor/uuid") or "").startswith("ec2"):
         return "aws"
     return "aws" if ".amazon" in firmware.get("bios_version", "") else None
 
 
-def _wsl(probe: ProbeRun) -> bool | None:
-    release = probe.line(KERNEL_RELEASE) or probe.facades.uname().release or probe.line("/proc/version")
+def _is_wsl(probe: ProbeRun) -> bool | None:
+    release = probe.read_line(KERNEL_RELEASE) or probe.facades.uname().release or probe.read_line("/proc/version")
     if not release:
         return None
     marked = re.search(r"microsoft|WSL", release, re.IGNORECASE) is not None
     return marked or probe.exists("/proc/sys/fs/binfmt_misc/WSLInterop") or probe.exists("/run/WSL")
 
 
-def _container(probe: ProbeRun) -> None:
+def _set_container_labels(probe: ProbeRun) -> None:
     kind, source = container_kind(probe)
     if kind is not None:
-        probe.label("container", True, source)
-        probe.label("container_kind", kind, source)
+        probe.set_label("container", True, source)
+        probe.set_label("container_kind", kind, source)
     elif any(probe.exists(path) for path in ("/proc/self/cgroup", "/proc/self/mountinfo", "/proc/1/environ")):
-        probe.label("container", False, "no sign of a container")
+        probe.set_label("container", False, "no sign of a container")
 
 
 def container_kind(probe: ProbeRun) -> tuple[str | None, str]:
     """Returns the kind of container and its source; None outside a container."""
-    return next(_container_marks(probe), (None, ""))
+    return next(_container_evidence(probe), (None, ""))
 
 
-def _container_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _container_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     """Yields (kind, source) for each sign of a container, best first. An orchestrator comes before its runtime."""
-    yield from _kubernetes_marks(probe)
-    if not _owns_its_disk(probe):
-        yield from _file_marks(probe)
-    declared = _declared_kind(probe)
+    yield from _kubernetes_evidence(probe)
+    if not _is_root_a_whole_disk(probe):
+        yield from _marker_file_evidence(probe)
+    declared = _declared_container_kind(probe)
     if declared is not None and declared[0] not in ANY_CONTAINER:
         yield declared
-    yield from _kernel_marks(probe)
+    yield from _kernel_evidence(probe)
     if declared is not None:
         yield declared
 
 
-def _kubernetes_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _kubernetes_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     if probe.facades.environment("KUBERNETES_SERVICE_HOST") or probe.exists("/var/run/secrets/kubernetes.io"):
         yield "kubernetes", "env KUBERNETES_SERVICE_HOST"
-    if "/kubepods" in (probe.text("/proc/self/cgroup") or ""):
+    if "/kubepods" in (probe.read_text("/proc/self/cgroup") or ""):
         yield "kubernetes", "/proc/self/cgroup"
 
 
-def _file_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _marker_file_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     yield from ((kind, path) for path, kind in MARKER_FILES if probe.exists(path))
     if probe.exists("/run/.containerenv"):
-        engine = shell_fields(probe.text("/run/.containerenv") or "").get("engine", "")
+        engine = parse_shell_variables(probe.read_text("/run/.containerenv") or "").get("engine", "")
         yield re.split(r"[^a-z]", engine.lower(), maxsplit=1)[0] or "podman", "/run/.containerenv"
 
 
-def _kernel_marks(probe: ProbeRun) -> Iterator[tuple[str, str]]:
+def _kernel_evidence(probe: ProbeRun) -> Iterator[tuple[str, str]]:
     for path in ("/proc/self/cgroup", "/proc/1/cgroup"):
-        groups = probe.text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
+        groups = probe.read_text(path, quiet=(errno.EACCES, errno.EPERM)) or ""
         yield from ((kind, path) for pattern, kind in GROUP_MARKS if pattern.search(groups))
     if probe.exists("/proc/vz") and not probe.exists("/proc/bc"):
         yield "openvz", "/proc/vz"
-    yield from ((kind, "/proc/self/mountinfo") for kind in map(_kind_by_mount, mounts(probe)) if kind)
+    yield from ((kind, "/proc/self/mountinfo") for kind in map(_container_kind_from_mount, read_mounts(probe)) if kind)
 
 
-def _declared_kind(probe: ProbeRun) -> tuple[str, str] | None:
+def _declared_container_kind(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the container kind that the container manager declares in /run or the environment, and its source."""
-    variables = (probe.text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
+    variables = (probe.read_text("/proc/1/environ", quiet=(errno.EACCES, errno.EPERM)) or "").split("\0")
     declared = next((text.removeprefix("container=") for text in variables if text.startswith("container=")), None)
     for word, source in (
-        (probe.line("/run/systemd/container"), "/run/systemd/container"),
-        (probe.line("/run/host/container-manager"), "/run/host/container-manager"),
+        (probe.read_line("/run/systemd/container"), "/run/systemd/container"),
+        (probe.read_line("/run/host/container-manager"), "/run/host/container-manager"),
         (declared, "/proc/1/environ"),
         (probe.facades.environment("container"), "env container"),
     ):
@@ -258,46 +260,46 @@ def _declared_kind(probe: ProbeRun) -> tuple[str, str] | None:
     return None
 
 
-def _kind_by_mount(mount: Mount) -> str | None:
-    if mount.kind == "fuse.lxcfs" and mount.point.startswith("/proc/"):
+def _container_kind_from_mount(mount: Mount) -> str | None:
+    if mount.fs_type == "fuse.lxcfs" and mount.point.startswith("/proc/"):
         return "lxc"
-    return _first_match(MOUNT_MARKS, mount.root) if mount.point in MOUNTED_FILES else None
+    return _first_substring_match(MOUNT_MARKS, mount.root) if mount.point in MOUNTED_FILES else None
 
 
-def _owns_its_disk(probe: ProbeRun) -> bool:
+def _is_root_a_whole_disk(probe: ProbeRun) -> bool:
     """Returns True if `/` is a whole file system on a disk, without the usual mounts of a container.
 
     A machine whose image was built from a container still has marker files such as /.dockerenv, but is not a container.
     """
-    table = mounts(probe)
+    table = read_mounts(probe)
     root = root_mount(table)
-    if root is None or root.root != "/" or not root.source.startswith("/dev/") or root.kind in ("overlay", ""):
+    if root is None or root.root != "/" or not root.source.startswith("/dev/") or root.fs_type in ("overlay", ""):
         return False
     return not any(mount.point in MOUNTED_FILES for mount in table)
 
 
-def _kvm(probe: ProbeRun) -> None:
+def _set_kvm_label(probe: ProbeRun) -> None:
     """Sets `kvm`: only a process that may open the device can run virtual machines."""
     try:
         probe.facades.open_for_write("/dev/kvm")
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENODEV, errno.ENXIO):
-            probe.warn("/dev/kvm", reason(error))
+            probe.warn("/dev/kvm", describe_error(error))
             return
-        probe.label("kvm", False, f"/dev/kvm ({reason(error)})")
+        probe.set_label("kvm", False, f"/dev/kvm ({describe_error(error)})")
         return
-    probe.label("kvm", True, "/dev/kvm")
+    probe.set_label("kvm", True, "/dev/kvm")
 
 
-def _tpm(probe: ProbeRun) -> int | None:
-    for name in probe.listing(TPM) or ():
+def _tpm_version(probe: ProbeRun) -> int | None:
+    for name in probe.list_dir(TPM) or ():
         base = f"{TPM}/{name}"
-        version = probe.integer_attribute(f"{base}/tpm_version_major")
+        version = probe.read_sysfs_int(f"{base}/tpm_version_major")
         if version in (1, 2):
             return version
         # Kernels before 5.6 have only a description.
         for path in (f"{base}/device/description", f"{base}/device/caps", f"{base}/caps"):
-            match = re.search(r"(?:TPM |TCG version: )([12])\.", probe.text(path, quiet=NOT_FOR_THIS_DEVICE) or "")
+            match = re.search(r"(?:TPM |TCG version: )([12])\.", probe.read_text(path, quiet=SYSFS_UNAVAILABLE) or "")
             if match is not None:
                 return int(match[1])
     return None

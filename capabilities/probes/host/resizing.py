@@ -23,15 +23,19 @@ class MachineSize(NamedTuple):
     cpus: tuple[object, ...] = ()
 
 
-def read_size(probe: ProbeRun) -> MachineSize:
-    groups = cgroup.locate(probe)
-    cpus = probe.members(cgroup.ONLINE), cgroup.cpuset(probe, groups), cgroup.cpu_quota_milli(probe, groups)
-    return MachineSize(memory.meminfo(probe).get("MemTotal", 0), tuple(cgroup.memory_limits(probe, groups)), cpus)
+def read_machine_size(probe: ProbeRun) -> MachineSize:
+    groups = cgroup.find_cgroups(probe)
+    cpus = (
+        probe.read_range_list(cgroup.ONLINE_CPUS),
+        cgroup.read_cpuset(probe, groups),
+        cgroup.cpu_quota_milli(probe, groups),
+    )
+    return MachineSize(memory.read_meminfo(probe).get("MemTotal", 0), tuple(cgroup.memory_limits(probe, groups)), cpus)
 
 
-def resized(probe: ProbeRun, before: MachineSize) -> tuple[MachineSize, dict[str, CapValue]]:
+def detect_resize(probe: ProbeRun, before: MachineSize) -> tuple[MachineSize, dict[str, CapValue]]:
     """Returns the present size and, if that differs from `before`, the labels for CPUs and memory."""
-    size = read_size(probe)
+    size = read_machine_size(probe)
     if probe.warnings or not size.memory_bytes:  # a limit that cannot be read now would look like no limit
         return before, {}
     if size.memory_bytes < before.memory_bytes and container_kind(probe)[0] is None:
@@ -39,5 +43,5 @@ def resized(probe: ProbeRun, before: MachineSize) -> tuple[MachineSize, dict[str
     if size != before:
         cpu.detect(probe)
         cgroup.detect(probe)
-        memory.label_size(probe, size.memory_bytes, size.memory_limits)
+        memory.set_ram_labels(probe, size.memory_bytes, size.memory_limits)
     return size, probe.labels

@@ -1,6 +1,6 @@
 """Detects the disk under the root file system, through LVM, RAID and partitions, and counts disks by class.
 
-`survey` runs it as a probe, and reads free space with `usages`.
+`survey` runs it as a probe, and reads free space with `valid_disk_usages`.
 """
 
 import errno
@@ -12,8 +12,8 @@ from functools import partial
 from ..access.machine import DiskUsage, Facades
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
-from ..access.timed_calls import JobOutcome, Work, run_all
-from .mounts import Mount, mounts, root_mount
+from ..access.timed_calls import CallOutcome, TimedCall, run_in_threads
+from .mounts import Mount, read_mounts, root_mount
 
 BLOCK = "/sys/class/block"
 WHOLE = "/sys/block"
@@ -68,73 +68,81 @@ CLASSES = ("network", "hdd", "virtual", "ssd", "nvme")
 
 def detect(probe: ProbeRun) -> None:
     """Sets all labels `disk_*`."""
-    for path, usage in usages(probe, ("/",)).items():
-        probe.label("disk_root_mb", usage.total // MIB or None, f"statvfs {path}")
+    for path, usage in valid_disk_usages(probe, ("/",)).items():
+        probe.set_label("disk_root_mb", usage.total // MIB or None, f"statvfs {path}")
     if not probe.on_linux:
         return
-    root = root_mount(mounts(probe))
+    root = root_mount(read_mounts(probe))
     if root is not None:
-        _root(probe, root)
-    _counts(probe)
+        _set_root_disk_labels(probe, root)
+    _set_disk_count_labels(probe)
 
 
-def ask_usages(facades: Facades, paths: Sequence[str]) -> dict[str, JobOutcome[DiskUsage]]:
+def query_disk_usages(facades: Facades, paths: Sequence[str]) -> dict[str, CallOutcome[DiskUsage]]:
     """Queries the disk usage of all `paths` in parallel. Returns each path's result, not validated, or its error."""
     names = {path: f"statvfs {path}" for path in paths}
-    outcomes = run_all({name: Work(partial(facades.disk_usage, path), USAGE_SECONDS) for path, name in names.items()})
+    outcomes = run_in_threads(
+        {name: TimedCall(partial(facades.disk_usage, path), USAGE_SECONDS) for path, name in names.items()}
+    )
     return {path: outcomes[name] for path, name in names.items()}
 
 
-def usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
+def valid_disk_usages(probe: ProbeRun, paths: Sequence[str]) -> Mapping[str, DiskUsage]:
     """Returns size and free bytes of the file systems of `paths`. A path that fails or times out is left out."""
     by_path: dict[str, DiskUsage] = {}
-    for path, outcome in ask_usages(probe.facades, paths).items():
-        if outcome.answer is not None and 0 <= outcome.answer.free <= outcome.answer.total:
-            by_path[path] = outcome.answer
+    for path, outcome in query_disk_usages(probe.facades, paths).items():
+        if outcome.result is not None and 0 <= outcome.result.free <= outcome.result.total:
+            by_path[path] = outcome.result
         elif outcome.error_number != errno.ENOENT:
             probe.warn(f"statvfs {path}", outcome.problem or "the free space is negative or above the total size")
     return by_path
 
 
-def _root(probe: ProbeRun, root: Mount) -> None:
+def _set_root_disk_labels(probe: ProbeRun, root: Mount) -> None:
     """Sets `disk_root_class` and `disk_root_device`. Both stay unset if `/` is an overlay, as in most containers."""
-    if root.kind in NETWORK_SYSTEMS or root.kind in VIRTUAL_SYSTEMS:
-        probe.label("disk_root_class", "network" if root.kind in NETWORK_SYSTEMS else "virtual", f"mount {root.kind}")
+    if root.fs_type in NETWORK_SYSTEMS or root.fs_type in VIRTUAL_SYSTEMS:
+        probe.set_label(
+            "disk_root_class", "network" if root.fs_type in NETWORK_SYSTEMS else "virtual", f"mount {root.fs_type}"
+        )
         return
-    name = _device_name(probe, root)
+    name = _block_device_name(probe, root)
     if name is None:
         return
-    disks = _distinct(probe, sorted(_disks_under(probe, name)))
-    classes = {_class_of(probe, disk) for disk in disks} - {None}
-    probe.label("disk_root_device", ",".join(disks), f"{BLOCK}/{name}")
-    probe.label("disk_root_class", next((name for name in CLASSES if name in classes), None), f"{BLOCK}/{name}")
+    disks = _deduplicate_multipath(probe, sorted(_disks_under(probe, name)))
+    classes = {_disk_class(probe, disk) for disk in disks} - {None}
+    probe.set_label("disk_root_device", ",".join(disks), f"{BLOCK}/{name}")
+    probe.set_label("disk_root_class", next((name for name in CLASSES if name in classes), None), f"{BLOCK}/{name}")
 
 
-def _device_name(probe: ProbeRun, root: Mount) -> str | None:
+def _block_device_name(probe: ProbeRun, root: Mount) -> str | None:
     """Returns the kernel's name of a mount's block device, found by device number or else by the mount's source."""
     if root.device and not root.device.startswith("0:"):
-        name = probe.link_name(f"{NUMBERS}/{root.device}")
+        name = probe.link_basename(f"{NUMBERS}/{root.device}")
         if name is not None:
             return name
-        for name in probe.listing(BLOCK) or ():
-            if probe.attribute(f"{BLOCK}/{name}/dev") == root.device:
+        for name in probe.list_dir(BLOCK) or ():
+            if probe.read_sysfs(f"{BLOCK}/{name}/dev") == root.device:
                 return name
     # A file system on several disks names them all, separated by colons. The first one is used.
     source = root.source.partition(":")[0]
     if not source.startswith("/dev/") or source == "/dev/root":
         return None
-    target = probe.link_name(source)
+    target = probe.link_basename(source)
     if target is not None:
         return target
     name = source.removeprefix("/dev/")
-    return _mapped_name(probe, name.removeprefix("mapper/")) if name.startswith("mapper/") else name.replace("/", "!")
+    return (
+        _device_mapper_name(probe, name.removeprefix("mapper/"))
+        if name.startswith("mapper/")
+        else name.replace("/", "!")
+    )
 
 
-def _mapped_name(probe: ProbeRun, name: str) -> str | None:
+def _device_mapper_name(probe: ProbeRun, name: str) -> str | None:
     """Returns the kernel's name of a device-mapper disk."""
     for directory in (BLOCK, WHOLE):
-        for candidate in probe.listing(directory) or ():
-            if probe.attribute(f"{directory}/{candidate}/dm/name") == name:
+        for candidate in probe.list_dir(directory) or ():
+            if probe.read_sysfs(f"{directory}/{candidate}/dm/name") == name:
                 return candidate
     return None
 
@@ -149,40 +157,40 @@ def _disks_under(probe: ProbeRun, name: str) -> set[str]:
         if device in seen:
             continue
         seen.add(device)
-        below = _below(probe, device)
+        below = _underlying_devices(probe, device)
         waiting.extend(below)
         if not below:
             disks.add(device)
     return disks
 
 
-def _below(probe: ProbeRun, device: str) -> Sequence[str]:
+def _underlying_devices(probe: ProbeRun, device: str) -> Sequence[str]:
     """Returns the devices directly below a block device; empty for a disk."""
-    slaves = probe.listing(f"{_base(probe, device)}/slaves")
+    slaves = probe.list_dir(f"{_sysfs_dir(probe, device)}/slaves")
     if slaves:
         return slaves
-    whole = _whole_of(probe, device)
+    whole = _disk_of_partition(probe, device)
     if whole != device:
         # For a partition, continue with its parent, which may itself be a RAID or device-mapper device.
         return [whole]
-    mount = _backing_mount(probe, device)
-    backing = _device_name(probe, mount) if mount is not None else None
+    mount = _loop_backing_mount(probe, device)
+    backing = _block_device_name(probe, mount) if mount is not None else None
     return [backing] if backing is not None else []
 
 
-def _backing_mount(probe: ProbeRun, device: str) -> Mount | None:
+def _loop_backing_mount(probe: ProbeRun, device: str) -> Mount | None:
     """Returns the mount that contains the file of a loop device; None for other devices, or if it is not visible.
 
     The file backs a loop device under `/`, so it cannot be on `/`. A path that seems to be on `/` gives None.
     """
-    path = probe.line(f"{_base(probe, device)}/loop/backing_file") if device.startswith("loop") else None
+    path = probe.read_line(f"{_sysfs_dir(probe, device)}/loop/backing_file") if device.startswith("loop") else None
     if path is None:
         return None
-    parents = [mount for mount in mounts(probe) if mount.point != "/" and path.startswith(mount.point + "/")]
+    parents = [mount for mount in read_mounts(probe) if mount.point != "/" and path.startswith(mount.point + "/")]
     return max(parents, key=lambda mount: len(mount.point), default=None)
 
 
-def _distinct(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
+def _deduplicate_multipath(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
     """Removes duplicates: a drive with two ports appears as one disk for each path to it.
 
     Paths to one drive have the same World Wide ID, or belong to the same multipath device. Serial numbers are compared
@@ -190,26 +198,27 @@ def _distinct(probe: ProbeRun, disks: Iterable[str]) -> list[str]:
     """
     by_identity: dict[object, str] = {}
     for disk in disks:
-        base = _base(probe, disk)
-        chip = UFS_CHIP.match(probe.link(f"{BLOCK}/{disk}") or "")
+        base = _sysfs_dir(probe, disk)
+        chip = UFS_CHIP.match(probe.read_link(f"{BLOCK}/{disk}") or "")
         ids = [chip[0] if chip is not None else None]
-        ids.extend(probe.attribute(f"{base}/{name}") for name in ("wwid", "device/wwid"))
+        ids.extend(probe.read_sysfs(f"{base}/{name}") for name in ("wwid", "device/wwid"))
         holders = (
-            probe.attribute(f"{_base(probe, holder)}/dm/uuid") for holder in probe.listing(f"{base}/holders") or ()
+            probe.read_sysfs(f"{_sysfs_dir(probe, holder)}/dm/uuid")
+            for holder in probe.list_dir(f"{base}/holders") or ()
         )
         ids.extend(uuid for uuid in holders if uuid is not None and uuid.startswith(MULTIPATH))
-        serial = probe.attribute(f"{base}/device/serial")
+        serial = probe.read_sysfs(f"{base}/device/serial")
         by_identity.setdefault((next((name for name in ids if name), disk), serial), disk)
     return list(by_identity.values())
 
 
-def _base(probe: ProbeRun, name: str) -> str:
+def _sysfs_dir(probe: ProbeRun, name: str) -> str:
     return f"{BLOCK}/{name}" if probe.exists(f"{BLOCK}/{name}") else f"{WHOLE}/{name}"
 
 
-def _whole_of(probe: ProbeRun, name: str) -> str:
+def _disk_of_partition(probe: ProbeRun, name: str) -> str:
     """Returns the disk that contains a partition, or `name` itself if it is not a partition."""
-    target = probe.link(f"{BLOCK}/{name}")
+    target = probe.read_link(f"{BLOCK}/{name}")
     if target is not None:
         parent = target.rstrip("/").split("/")[-2:-1]
         # The parent directory of an NVMe disk is its controller.
@@ -222,25 +231,25 @@ def _whole_of(probe: ProbeRun, name: str) -> str:
     return (match[1] or match[2]) if match is not None else name
 
 
-def _class_of(probe: ProbeRun, disk: str) -> str | None:
+def _disk_class(probe: ProbeRun, disk: str) -> str | None:
     """Returns nvme, ssd, hdd, virtual or network; None when unknown.
 
     Virtual and network disks are checked first, because they can appear as any kind. The rotational flag has no meaning
     for devices that are not disks.
     """
-    base, mount = _base(probe, disk), _backing_mount(probe, disk)
-    if mount is not None and mount.kind in NETWORK_SYSTEMS:
+    base, mount = _sysfs_dir(probe, disk), _loop_backing_mount(probe, disk)
+    if mount is not None and mount.fs_type in NETWORK_SYSTEMS:
         return "network"
     if NOT_DISKS.match(disk):
         return None
-    return _emulated_class(probe, base, disk) or _hardware_class(probe, base, disk)
+    return _virtual_or_network_class(probe, base, disk) or _physical_disk_class(probe, base, disk)
 
 
-def _emulated_class(probe: ProbeRun, base: str, disk: str) -> str | None:
+def _virtual_or_network_class(probe: ProbeRun, base: str, disk: str) -> str | None:
     """Returns network or virtual, if name, model or bus show that the disk is not local hardware."""
-    model = probe.attribute(f"{base}/device/model") or ""
-    vendor = probe.attribute(f"{base}/device/vendor") or ""
-    path = probe.link(f"{BLOCK}/{disk}") or probe.link(f"{WHOLE}/{disk}") or ""
+    model = probe.read_sysfs(f"{base}/device/model") or ""
+    vendor = probe.read_sysfs(f"{base}/device/vendor") or ""
+    path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE}/{disk}") or ""
     cloud = f"{vendor} {model}".strip().startswith(NETWORK_MODELS)
     if NETWORK_NAMES.match(disk) or cloud or "/session" in path or "/rport-" in path:
         return "network"
@@ -249,56 +258,58 @@ def _emulated_class(probe: ProbeRun, base: str, disk: str) -> str | None:
     return None
 
 
-def _hardware_class(probe: ProbeRun, base: str, disk: str) -> str | None:
+def _physical_disk_class(probe: ProbeRun, base: str, disk: str) -> str | None:
     """Returns the class by the interface of the disk, or by its rotational flag."""
     if disk.startswith("nvme"):
         return "network" if _is_remote_nvme(probe, base) else "nvme"
     if disk.startswith("mmcblk"):
         return "ssd"
-    rotational = probe.attribute(f"{base}/queue/rotational")
+    rotational = probe.read_sysfs(f"{base}/queue/rotational")
     return {"0": "ssd", "1": "hdd"}.get(rotational or "")
 
 
 def _is_remote_nvme(probe: ProbeRun, base: str) -> bool:
     """Returns True if all controllers of the NVMe disk at sysfs path `base` use a network transport."""
-    transport = probe.attribute(f"{base}/device/transport")
+    transport = probe.read_sysfs(f"{base}/device/transport")
     if transport is not None:
         return transport in NETWORK_TRANSPORTS
-    controllers = [name for name in probe.listing(f"{base}/device") or () if re.fullmatch(r"nvme[0-9]+", name)]
-    transports = {probe.line(f"{base}/device/{name}/transport") for name in controllers} - {None}
+    controllers = [name for name in probe.list_dir(f"{base}/device") or () if re.fullmatch(r"nvme[0-9]+", name)]
+    transports = {probe.read_line(f"{base}/device/{name}/transport") for name in controllers} - {None}
     return bool(transports) and transports <= NETWORK_TRANSPORTS
 
 
-def _counts(probe: ProbeRun) -> None:
+def _set_disk_count_labels(probe: ProbeRun) -> None:
     """Counts disks by class, and removable ones separately. Partitions, optical and virtual devices do not count."""
-    listed = [names for names in (probe.listing(BLOCK), probe.listing(WHOLE)) if names is not None]
+    listed = [names for names in (probe.list_dir(BLOCK), probe.list_dir(WHOLE)) if names is not None]
     if not listed:
         return
-    kinds = {disk: _counted_as(probe, disk) for disk in sorted({name for names in listed for name in names})}
-    counts = Counter(kinds[disk] for disk in _distinct(probe, [disk for disk in kinds if kinds[disk] is not None]))
+    kinds = {disk: _disk_count_category(probe, disk) for disk in sorted({name for names in listed for name in names})}
+    counts = Counter(
+        kinds[disk] for disk in _deduplicate_multipath(probe, [disk for disk in kinds if kinds[disk] is not None])
+    )
     for kind in ("ssd", "hdd", "nvme", "removable"):
-        probe.label(f"disk_{kind}_count", counts[kind], BLOCK)
+        probe.set_label(f"disk_{kind}_count", counts[kind], BLOCK)
 
 
-def _counted_as(probe: ProbeRun, disk: str) -> str | None:
-    base = _base(probe, disk)
-    if NOT_DISKS.match(disk) or probe.exists(f"{base}/partition") or _whole_of(probe, disk) != disk:
+def _disk_count_category(probe: ProbeRun, disk: str) -> str | None:
+    base = _sysfs_dir(probe, disk)
+    if NOT_DISKS.match(disk) or probe.exists(f"{base}/partition") or _disk_of_partition(probe, disk) != disk:
         return None
-    if probe.attribute(f"{base}/hidden") == "1":
+    if probe.read_sysfs(f"{base}/hidden") == "1":
         return None
     # An empty card reader or unused network block device has size 0.
-    if probe.attribute(f"{base}/size") == "0":
+    if probe.read_sysfs(f"{base}/size") == "0":
         return None
-    kind = probe.attribute(f"{base}/device/type")
+    kind = probe.read_sysfs(f"{base}/device/type")
     if kind is not None and kind.isdecimal() and int(kind[:4]) not in SCSI_DISKS:
         return None
     if _is_removable(probe, base, disk, kind):
         return "removable"
-    return _class_of(probe, disk)
+    return _disk_class(probe, disk)
 
 
 def _is_removable(probe: ProbeRun, base: str, disk: str, kind: str | None) -> bool:
     """Returns True for disks with the removable flag, for USB disks, and for SD cards (an eMMC chip reports MMC)."""
-    path = probe.link(f"{BLOCK}/{disk}") or probe.link(f"{WHOLE}/{disk}") or ""
-    flagged = probe.attribute(f"{base}/removable") == "1"
+    path = probe.read_link(f"{BLOCK}/{disk}") or probe.read_link(f"{WHOLE}/{disk}") or ""
+    flagged = probe.read_sysfs(f"{base}/removable") == "1"
     return flagged or re.search(r"/usb[0-9]", path) is not None or kind == "SD"

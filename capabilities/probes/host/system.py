@@ -11,7 +11,7 @@ from ..access.probe import ProbeRun
 
 SYSTEMS = {"Linux": "linux", "Darwin": "darwin", "Windows": "windows", "FreeBSD": "freebsd"}
 
-# Limit of characters that `shell_fields` parses, to bound its time. A file such as os-release has about 1 KB.
+# Limit of characters that `parse_shell_variables` parses, to bound its time. A file such as os-release has about 1 KB.
 FIELDS_CHARACTERS = 32 * 1024
 
 # The kernel's host name before anybody sets one.
@@ -26,20 +26,20 @@ _RELEASE = re.compile(r"v?([0-9]{1,6})(?:\.([0-9]{1,6}))?", re.ASCII)
 def detect(probe: ProbeRun) -> None:
     """Sets `arch` and `os` (always), `hostname`, `kernel*` and `distro*`."""
     uname = probe.facades.uname()
-    probe.label("arch", architecture(uname.machine), "uname")
-    probe.label("os", SYSTEMS.get(uname.sysname, uname.sysname.lower() or "linux"), "uname")
+    probe.set_label("arch", normalise_arch(uname.machine), "uname")
+    probe.set_label("os", SYSTEMS.get(uname.sysname, uname.sysname.lower() or "linux"), "uname")
     if probe.on_linux:
-        _label_from_file(probe, "hostname", "/proc/sys/kernel/hostname", uname.nodename)
-        _label_from_file(probe, "kernel", KERNEL_RELEASE, uname.release)
-        _distribution(probe)
+        _set_label_from_file(probe, "hostname", "/proc/sys/kernel/hostname", uname.nodename)
+        _set_label_from_file(probe, "kernel", KERNEL_RELEASE, uname.release)
+        _set_distro_labels(probe)
     else:
-        probe.label("hostname", uname.nodename, "uname")
-        probe.label("kernel", uname.release, "uname")
-        probe.label("distro_version", probe.facades.other_system().get("distro_version"), "sysctl")
-    _kernel_numbers(probe)
+        probe.set_label("hostname", uname.nodename, "uname")
+        probe.set_label("kernel", uname.release, "uname")
+        probe.set_label("distro_version", probe.facades.other_system().get("distro_version"), "sysctl")
+    _set_kernel_version_labels(probe)
 
 
-def architecture(machine: str) -> str:
+def normalise_arch(machine: str) -> str:
     """Converts uname's machine name to the value of `arch`: `x86_64` is `amd64`.
 
     An unlisted name is returned in lower case; a malformed name gives `unknown`.
@@ -48,39 +48,39 @@ def architecture(machine: str) -> str:
     return ARCHITECTURES.get(name, name) if re.fullmatch(r"[a-z0-9_.\-]{1,64}", name) else "unknown"
 
 
-def _label_from_file(probe: ProbeRun, key: str, path: str, from_uname: str) -> None:
-    line = probe.line(path)
+def _set_label_from_file(probe: ProbeRun, key: str, path: str, from_uname: str) -> None:
+    line = probe.read_line(path)
     value = line or from_uname
-    probe.label(key, None if value == UNSET else value, path if line else "uname")
+    probe.set_label(key, None if value == UNSET else value, path if line else "uname")
 
 
-def _kernel_numbers(probe: ProbeRun) -> None:
+def _set_kernel_version_labels(probe: ProbeRun) -> None:
     """Sets `kernel_major` and `kernel_minor` from the label `kernel`. The rest of a release has no common form."""
     match = _RELEASE.match(str(probe.labels.get("kernel", "")))
     if match is not None:
-        probe.label("kernel_major", int(match[1]), probe.sources["kernel"])
+        probe.set_label("kernel_major", int(match[1]), probe.sources["kernel"])
         if match[2] is not None:
-            probe.label("kernel_minor", int(match[2]), probe.sources["kernel"])
+            probe.set_label("kernel_minor", int(match[2]), probe.sources["kernel"])
 
 
-def release_numbers(probe: ProbeRun) -> tuple[int, int] | None:
+def kernel_major_minor(probe: ProbeRun) -> tuple[int, int] | None:
     """Returns major and minor number of the kernel's release; None when unknown."""
-    match = _RELEASE.match(probe.line(KERNEL_RELEASE) or probe.facades.uname().release)
+    match = _RELEASE.match(probe.read_line(KERNEL_RELEASE) or probe.facades.uname().release)
     return (int(match[1]), int(match[2] or 0)) if match is not None else None
 
 
-def _distribution(probe: ProbeRun) -> None:
+def _set_distro_labels(probe: ProbeRun) -> None:
     for path in OS_RELEASE:
-        text = probe.text(path)
+        text = probe.read_text(path)
         if text is None:
             continue
-        fields = shell_fields(text)
-        probe.label("distro", fields.get("ID", "").lower(), path)
-        probe.label("distro_version", fields.get("VERSION_ID"), path)
+        fields = parse_shell_variables(text)
+        probe.set_label("distro", fields.get("ID", "").lower(), path)
+        probe.set_label("distro_version", fields.get("VERSION_ID"), path)
         return
 
 
-def shell_fields(text: str) -> dict[str, str]:
+def parse_shell_variables(text: str) -> dict[str, str]:
     """Parses `NAME=value` lines with shell quoting. Comments and invalid lines are skipped."""
     fields: dict[str, str] = {}
     for line in text[:FIELDS_CHARACTERS].splitlines():

@@ -11,17 +11,17 @@ import urllib.parse
 
 from ..access.findings import IgnoredEngine
 from ..access.probe import ProbeRun
-from .processes import listeners, users_of
+from .processes import listening_sockets, process_uids
 
 
 def is_trusted_process(probe: ProbeRun, pid: str, name: str) -> bool:
     """Returns True if the users of the process are trusted; otherwise adds a warning."""
-    users = users_of(probe, pid)
+    users = process_uids(probe, pid)
     if not users:
         return not probe.exists("/proc/self/status")
     untrusted = [uid for uid in users if uid not in probe.facades.engine_users]
     if untrusted:
-        probe.warn(name, _untrusted(untrusted[0]), IgnoredEngine)
+        probe.warn(name, _untrusted_user_warning(untrusted[0]), IgnoredEngine)
     return not untrusted
 
 
@@ -29,35 +29,35 @@ def is_trusted_server(probe: ProbeRun, url: str, name: str) -> bool:
     """Returns True if the server that answers at this URL is trusted; otherwise adds a warning."""
     parts = urllib.parse.urlsplit(url)
     host, port = parts.hostname or "", parts.port or 80
-    users = _listeners(probe, host, port)
+    users = _listening_uids(probe, host, port)
     if not users and probe.exists("/proc/net/tcp"):
         probe.warn(f"{name} on port {port}", "not trusted: /proc/net/tcp does not show which user listens")
         return False
     untrusted = sorted(uid for uid in users if uid not in probe.facades.engine_users)
     for uid in untrusted:
-        probe.warn(f"{name} on port {port}", _untrusted(uid), IgnoredEngine)
+        probe.warn(f"{name} on port {port}", _untrusted_user_warning(uid), IgnoredEngine)
     return not untrusted
 
 
-def _untrusted(uid: int) -> str:
+def _untrusted_user_warning(uid: int) -> str:
     return f"shoal models leaves it out, because user {uid} is not in detect.engine_users; it can still be a worker"
 
 
-def _listeners(probe: ProbeRun, host: str, port: int) -> set[int]:
+def _listening_uids(probe: ProbeRun, host: str, port: int) -> set[int]:
     """Returns the uids that listen on `host:port` or, if there are none, on the wildcard address with that port.
 
     Sockets on other addresses do not count. Otherwise anybody could hide a real engine, by listening on 127.0.0.3.
     """
     exact, everywhere = set[int](), set[int]()
-    forms = _proc_forms(host)
-    wildcards = (*_proc_forms("0.0.0.0"), *_proc_forms("::"))  # noqa: S104 - read, not bound
-    for listener in listeners(probe):
+    forms = _proc_net_addresses(host)
+    wildcards = (*_proc_net_addresses("0.0.0.0"), *_proc_net_addresses("::"))  # noqa: S104 - read, not bound
+    for listener in listening_sockets(probe):
         if listener.port == port and (listener.address in forms or listener.address in wildcards):
             (exact if listener.address in forms else everywhere).add(listener.uid)
     return exact or everywhere
 
 
-def _proc_forms(host: str) -> tuple[str, ...]:
+def _proc_net_addresses(host: str) -> tuple[str, ...]:
     """Returns an address as /proc/net/tcp and tcp6 write it: words of 32 bits in the byte order of the machine."""
     address = ipaddress.ip_address("127.0.0.1" if host in ("", "localhost") else host)
     forms = [address.packed]

@@ -12,10 +12,10 @@ def detect(probe: ProbeRun) -> None:
     vllm.detect(probe)
     if known:
         names = sorted({model.name for model in probe.models})
-        probe.engine("models_resident", joined_names(names), "engines")
+        probe.set_engine_fact("models_resident", join_within_label_limit(names), "engines")
 
 
-def joined_names(names: list[str]) -> str:
+def join_within_label_limit(names: list[str]) -> str:
     """Joins the names with commas, and stops before the result exceeds the 256 bytes of a label value."""
     joined = ""
     for name in names:

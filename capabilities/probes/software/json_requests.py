@@ -4,19 +4,19 @@ import re
 from collections.abc import Mapping
 from typing import TypeGuard, cast
 
-from ...engines.state import FIGURE_LIMIT
+from ...engines.state import MAX_MODEL_FIGURE
 from ..access.probe import ProbeRun
 from ..access.reader import MIB
 
 # Addresses that mean all interfaces -> the loopback address to ask.
-EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "[::1]", "[::]": "[::1]", "": "127.0.0.1"}  # noqa: S104 - read, not bound
+WILDCARD_TO_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "[::1]", "[::]": "[::1]", "": "127.0.0.1"}  # noqa: S104 - read, not bound
 # Limit of models that are read from an engine, so that a faulty server cannot report an endless list.
-MODELS = 64
+MAX_MODELS = 64
 
 _NAME = re.compile(r"[\w .:/@+\-]{1,128}")
 
 
-def get_json(probe: ProbeRun, url: str, body: object = None) -> object | None:
+def request_json(probe: ProbeRun, url: str, body: object = None) -> object | None:
     """Returns the JSON object that a process of this machine answers with status 200; otherwise None.
 
     With a `body`, the request is a POST.
@@ -29,7 +29,7 @@ def get_json(probe: ProbeRun, url: str, body: object = None) -> object | None:
     return answer.json if answer.status == 200 and answer.local and is_object else None
 
 
-def status_of(probe: ProbeRun, url: str) -> int | None:
+def http_status(probe: ProbeRun, url: str) -> int | None:
     """Returns the status with which a process of this machine answers; None without an answer."""
     try:
         answer = probe.facades.http(url)
@@ -38,29 +38,29 @@ def status_of(probe: ProbeRun, url: str) -> int | None:
     return answer.status if answer.local else None
 
 
-def field(value: object, name: str) -> object:
+def json_field(value: object, name: str) -> object:
     """Returns a member of a JSON object; None when there is none."""
     return cast("Mapping[str, object]", value).get(name) if isinstance(value, Mapping) else None
 
 
-def items(value: object, name: str) -> list[object]:
+def json_list(value: object, name: str) -> list[object]:
     """Returns a member of a JSON object that is a list; empty when there is none."""
-    member = field(value, name)
+    member = json_field(value, name)
     return cast("list[object]", member) if isinstance(member, list) else []
 
 
-def is_name(value: object) -> TypeGuard[str]:
+def is_model_name(value: object) -> TypeGuard[str]:
     """Returns True for a text that can be shown as the name of a model."""
     return isinstance(value, str) and _NAME.fullmatch(value) is not None
 
 
-def port_number(text: str) -> int | None:
+def parse_port(text: str) -> int | None:
     return int(text) if re.fullmatch(r"[0-9]{1,5}", text) and 0 < int(text) < 65536 else None
 
 
-def figure(value: object) -> int | None:
-    return value if type(value) is int and 0 < value <= FIGURE_LIMIT else None
+def positive_int_or_none(value: object) -> int | None:
+    return value if type(value) is int and 0 < value <= MAX_MODEL_FIGURE else None
 
 
-def mebibytes(size: object) -> int | None:
+def bytes_to_mb(size: object) -> int | None:
     return size // MIB if type(size) is int and 0 <= size < 2**60 else None

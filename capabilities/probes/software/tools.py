@@ -1,4 +1,4 @@
-"""Detects programs that tasks need, and the versions of those in `TOOLS`.
+"""Detects programs that tasks need, and the versions of those in `VERSIONED_TOOLS`.
 
 A program exists if its file is in a program directory. The version comes from a socket or file if possible. Otherwise
 the program is run with a deadline, without shell and input, and only if nobody except root and this user can change it.
@@ -15,12 +15,12 @@ from functools import partial
 import attrs
 
 from ...values.labels import tool_label
-from ..access.machine import own_users
+from ..access.machine import root_and_own_uids
 from ..access.probe import ProbeRun
 from ..access.programs import PROGRAM_SECONDS
-from ..access.timed_calls import Work, run_all, run_one
+from ..access.timed_calls import TimedCall, run_in_thread, run_in_threads
 from . import ollama
-from .json_requests import field, get_json, items
+from .json_requests import json_field, json_list, request_json
 
 # Directories of programs, in addition to PATH, which is short for services.
 DIRECTORIES = (
@@ -36,7 +36,7 @@ _DIRECTORY_SECONDS = 4.0
 SEARCH_SECONDS = _TOGETHER_SECONDS + _DIRECTORY_SECONDS
 
 # Programs without a version label.
-PRESENT = (
+UNVERSIONED_TOOLS = (
     "containerd", "gcc", "clang", "cmake", "make", "node", "npm", "cargo", "rustc", "java", "ffmpeg", "kubectl",
     "nerdctl", "apptainer", "singularity", "nvcc", "nvidia-smi", "rocm-smi", "uv", "conda", "bazel", "curl", "rsync",
     "tmux", "ssh", "bash", "perl", "ruby", "php", "dotnet", "terraform", "ansible", "qemu", "llama-cli", "vllm",
@@ -55,7 +55,7 @@ _DOTTED = r"v?([0-9]+(?:\.[0-9]+)+[0-9A-Za-z.+~-]*)"
 
 
 @attrs.frozen
-class Tool:
+class VersionedTool:
     """A program with a version label. `argument` makes it print its version, and `version_pattern` extracts that."""
 
     name: str
@@ -63,17 +63,17 @@ class Tool:
     version_pattern: re.Pattern[str]
 
 
-TOOLS = (
-    Tool("docker", "--version", re.compile(r"Docker version " + _DOTTED)),
-    Tool("podman", "--version", re.compile(r"podman version " + _DOTTED)),
-    Tool("git", "--version", re.compile(r"git version " + _DOTTED)),
-    Tool("go", "version", re.compile(r"go version go" + _DOTTED)),
-    Tool("python", "--version", re.compile(r"Python " + _DOTTED)),
+VERSIONED_TOOLS = (
+    VersionedTool("docker", "--version", re.compile(r"Docker version " + _DOTTED)),
+    VersionedTool("podman", "--version", re.compile(r"podman version " + _DOTTED)),
+    VersionedTool("git", "--version", re.compile(r"git version " + _DOTTED)),
+    VersionedTool("go", "version", re.compile(r"go version go" + _DOTTED)),
+    VersionedTool("python", "--version", re.compile(r"Python " + _DOTTED)),
     # Without a server, the client prints warnings first, one of which contains its version.
-    Tool("ollama", "--version", re.compile(r"version is " + _DOTTED)),
-    Tool("llama-server", "--version", re.compile(r"version: (?:b|v)?([0-9]+(?:\.[0-9]+)*)")),
+    VersionedTool("ollama", "--version", re.compile(r"version is " + _DOTTED)),
+    VersionedTool("llama-server", "--version", re.compile(r"version: (?:b|v)?([0-9]+(?:\.[0-9]+)*)")),
 )
-_NAMES = (*PRESENT, *(tool.name for tool in TOOLS))
+_NAMES = (*UNVERSIONED_TOOLS, *(tool.name for tool in VERSIONED_TOOLS))
 _ALL_COMMANDS = tuple(command for name in _NAMES for command in COMMANDS.get(name, (name,)))
 # Versions that a build prints when none was set.
 NO_VERSIONS = frozenset({"0.0.0", "0.0", "0", ""})
@@ -82,40 +82,42 @@ DOCKER_SOCKET = "/var/run/docker.sock"
 
 
 def detect(probe: ProbeRun) -> None:
-    """Sets `tool_<name>`, and `tool_<name>_version` for the programs in `TOOLS`."""
+    """Sets `tool_<name>`, and `tool_<name>_version` for the programs in `VERSIONED_TOOLS`."""
     found = _search_directories(probe)
-    paths = {name: _find(found, name) for name in _NAMES}
+    paths = {name: _program_path(found, name) for name in _NAMES}
     for name, path in paths.items():
         if path is not None:
-            probe.label(tool_label(name), True, path)
+            probe.set_label(tool_label(name), True, path)
     works = {
-        f"version of {tool.name}": Work(partial(_version, probe, tool, paths[tool.name]), PROGRAM_SECONDS + 1)
-        for tool in TOOLS
+        f"version of {tool.name}": TimedCall(
+            partial(_version_and_source, probe, tool, paths[tool.name]), PROGRAM_SECONDS + 1
+        )
+        for tool in VERSIONED_TOOLS
         if paths[tool.name] is not None or tool.name in BY_SOCKET
     }
-    for job, outcome in run_all(works).items():
+    for job, outcome in run_in_threads(works).items():
         if outcome.problem is not None:
             probe.warn(job, outcome.problem)
-        if outcome.answer is not None:
-            _set_version(probe, job.removeprefix("version of "), *outcome.answer)
+        if outcome.result is not None:
+            _set_version_label(probe, job.removeprefix("version of "), *outcome.result)
 
 
-def _set_version(probe: ProbeRun, name: str, version: str, source: str) -> None:
+def _set_version_label(probe: ProbeRun, name: str, version: str, source: str) -> None:
     # If the server answers, the tool counts as present, even if its program is not visible from here.
     if source.startswith("GET "):
-        probe.label(tool_label(name), True, source)
+        probe.set_label(tool_label(name), True, source)
     if version not in NO_VERSIONS:
-        probe.label(f"{tool_label(name)}_version", version, source)
+        probe.set_label(f"{tool_label(name)}_version", version, source)
 
 
-def version_in(output: str, version_pattern: re.Pattern[str]) -> str | None:
+def extract_version(output: str, version_pattern: re.Pattern[str]) -> str | None:
     """Returns the version in the output of a program, from any line."""
     match = version_pattern.search(output)
     version = match[1].rstrip(".-+~") if match is not None else None
     return None if version in NO_VERSIONS else version
 
 
-def _version(probe: ProbeRun, tool: Tool, path: str | None) -> tuple[str, str] | None:
+def _version_and_source(probe: ProbeRun, tool: VersionedTool, path: str | None) -> tuple[str, str] | None:
     """Returns the version of a tool and its source. Raises OSError when the program fails."""
     by_socket = BY_SOCKET.get(tool.name)
     reported = by_socket(probe) if by_socket is not None else None
@@ -125,7 +127,7 @@ def _version(probe: ProbeRun, tool: Tool, path: str | None) -> tuple[str, str] |
         return None
     if tool.name == "go" and (reported := _go_version(probe, path)):
         return reported
-    if not _is_trusted(probe, path):
+    if not _is_trusted_program(probe, path):
         return None
     try:
         answer = probe.facades.run((path, tool.argument))
@@ -133,58 +135,58 @@ def _version(probe: ProbeRun, tool: Tool, path: str | None) -> tuple[str, str] |
         if error.errno in (errno.ENOENT, errno.EACCES, errno.ENOEXEC):
             return None
         raise
-    version = version_in(f"{answer.output}\n{answer.errors}", tool.version_pattern)
+    version = extract_version(f"{answer.output}\n{answer.errors}", tool.version_pattern)
     return (version, f"{path} {tool.argument}") if version is not None else None
 
 
 def _docker_version(probe: ProbeRun) -> tuple[str, str] | None:
     """Returns the version of the docker server, if this user may access it."""
-    answer = get_json(probe, f"unix:{DOCKER_SOCKET}:/version") if probe.exists(DOCKER_SOCKET) else None
-    version = field(answer, "Version")
+    answer = request_json(probe, f"unix:{DOCKER_SOCKET}:/version") if probe.exists(DOCKER_SOCKET) else None
+    version = json_field(answer, "Version")
     # Podman can provide the same socket.
-    is_podman = any(field(part, "Name") == "Podman Engine" for part in items(answer, "Components"))
+    is_podman = any(json_field(part, "Name") == "Podman Engine" for part in json_list(answer, "Components"))
     return (version, f"GET {DOCKER_SOCKET}/version") if isinstance(version, str) and not is_podman else None
 
 
-BY_SOCKET = {"docker": _docker_version, "ollama": ollama.version}
+BY_SOCKET = {"docker": _docker_version, "ollama": ollama.running_server_version}
 
 
 def _go_version(probe: ProbeRun, path: str) -> tuple[str, str] | None:
     """Returns the version from the file that every Go distribution has."""
-    target = probe.link(path)
+    target = probe.read_link(path)
     real = posixpath.normpath(posixpath.join(posixpath.dirname(path), target)) if target else path
     file = posixpath.join(posixpath.dirname(posixpath.dirname(real)), "VERSION")
-    match = re.match(r"go" + _DOTTED, probe.text(file) or "")
+    match = re.match(r"go" + _DOTTED, probe.read_text(file) or "")
     return (match[1], file) if match is not None else None
 
 
-def _directories(probe: ProbeRun) -> tuple[str, ...]:
+def _program_directories(probe: ProbeRun) -> tuple[str, ...]:
     listed = (probe.facades.environment("PATH") or "").split(":")[:PATH_ENTRIES]
     return tuple(dict.fromkeys((*(entry.rstrip("/") for entry in listed if entry.startswith("/")), *DIRECTORIES)))
 
 
 def _search_directories(probe: ProbeRun) -> dict[str, frozenset[str]]:
     """Returns the commands in each directory, in the order of PATH. Skips a directory that hangs, with a warning."""
-    directories = _directories(probe)
+    directories = _program_directories(probe)
 
     def search_all() -> dict[str, frozenset[str]]:
         return {directory: _commands_in(probe, directory) for directory in directories}
 
     # 1. One thread for all directories. Many threads would take twice as long, because they contend for the GIL.
-    together = run_one("programs", search_all, _TOGETHER_SECONDS)
-    if together.answer is not None:
-        return together.answer
+    together = run_in_thread("programs", search_all, _TOGETHER_SECONDS)
+    if together.result is not None:
+        return together.result
     # 2. A thread and a deadline for each directory, so that a dead network mount hides only its own programs.
     works = {
-        f"programs in {directory}": Work(partial(_commands_in, probe, directory), _DIRECTORY_SECONDS)
+        f"programs in {directory}": TimedCall(partial(_commands_in, probe, directory), _DIRECTORY_SECONDS)
         for directory in directories
     }
     found: dict[str, frozenset[str]] = {}
-    for directory, outcome in zip(directories, run_all(works).values(), strict=True):
-        if outcome.answer is None:
+    for directory, outcome in zip(directories, run_in_threads(works).values(), strict=True):
+        if outcome.result is None:
             probe.warn(directory, f"the programs in this folder are not detected: {outcome.problem}")
         else:
-            found[directory] = outcome.answer
+            found[directory] = outcome.result
     return found
 
 
@@ -194,7 +196,7 @@ def _commands_in(probe: ProbeRun, directory: str) -> frozenset[str]:
     return frozenset(command for command in _ALL_COMMANDS if probe.exists(f"{directory}/{command}"))
 
 
-def _find(found: Mapping[str, frozenset[str]], name: str) -> str | None:
+def _program_path(found: Mapping[str, frozenset[str]], name: str) -> str | None:
     """Returns the path of a program; None if it is not installed. `found`: see `_search_directories`."""
     for command in COMMANDS.get(name, (name,)):
         for directory, commands in found.items():
@@ -203,10 +205,10 @@ def _find(found: Mapping[str, frozenset[str]], name: str) -> str | None:
     return None
 
 
-def _is_trusted(probe: ProbeRun, path: str) -> bool:
+def _is_trusted_program(probe: ProbeRun, path: str) -> bool:
     """Returns True if only root and this user can change the program."""
     try:
         status = probe.facades.status(path)
     except OSError:
         return False
-    return status.uid in own_users() and not status.mode & 0o022
+    return status.uid in root_and_own_uids() and not status.mode & 0o022

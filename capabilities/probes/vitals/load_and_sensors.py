@@ -45,25 +45,27 @@ def detect(probe: ProbeRun) -> None:
     if not probe.on_linux:
         basics = probe.facades.other_system()
         for key in ("load1_centi", "battery", "battery_percent", "power_source"):
-            probe.vital(key, basics.get(key), "psutil")
+            probe.set_vital(key, basics.get(key), "psutil")
         return
-    load_and_pressure(probe)
+    set_load_and_pressure(probe)
     if any(key.startswith("psi_") for key in probe.vitals):
-        probe.label("psi_available", True, PRESSURE)
+        probe.set_label("psi_available", True, PRESSURE)
     elif not probe.warnings:
-        probe.label("psi_available", False, PRESSURE)
-    Sensors(probe).read(probe)
+        probe.set_label("psi_available", False, PRESSURE)
+    Sensors(probe).set_vitals(probe)
 
 
-def load_and_pressure(probe: ProbeRun) -> None:
+def set_load_and_pressure(probe: ProbeRun) -> None:
     """Sets `load1_centi` and the `psi_*` vitals."""
-    probe.vital("load1_centi", parse_load(probe.text("/proc/loadavg") or ""), "/proc/loadavg")
+    probe.set_vital("load1_centi", parse_load(probe.read_text("/proc/loadavg") or ""), "/proc/loadavg")
     # If pressure is switched off in the kernel, the files exist but cannot be read.
     off = (errno.EOPNOTSUPP, errno.EINVAL)
-    cpu, memory = (averages(probe.text(f"{PRESSURE}/{name}", quiet=off) or "") for name in ("cpu", "memory"))
-    probe.vital("psi_cpu_some_avg10_centi", cpu.get("some"), PRESSURE)
-    probe.vital("psi_memory_some_avg10_centi", memory.get("some"), PRESSURE)
-    probe.vital("psi_memory_full_avg10_centi", memory.get("full"), PRESSURE)
+    cpu, memory = (
+        parse_pressure_avg10(probe.read_text(f"{PRESSURE}/{name}", quiet=off) or "") for name in ("cpu", "memory")
+    )
+    probe.set_vital("psi_cpu_some_avg10_centi", cpu.get("some"), PRESSURE)
+    probe.set_vital("psi_memory_some_avg10_centi", memory.get("some"), PRESSURE)
+    probe.set_vital("psi_memory_full_avg10_centi", memory.get("full"), PRESSURE)
 
 
 def parse_load(text: str) -> int | None:
@@ -72,7 +74,7 @@ def parse_load(text: str) -> int | None:
     return int(match[1]) * 100 + int(match[2]) if match is not None else None
 
 
-def averages(text: str) -> dict[str, int]:
+def parse_pressure_avg10(text: str) -> dict[str, int]:
     """Returns the ten-second averages in a pressure file by line (`some`, `full`), in hundredths of a percent."""
     by_line = {match[1]: int(match[2]) * 100 + int(match[3]) for match in _AVERAGE.finditer(text)}
     return {name: value for name, value in by_line.items() if value <= 10_000}
@@ -82,26 +84,26 @@ class Sensors:
     """The temperature sensors and power supplies of the machine. They change rarely, so the sampler keeps this list."""
 
     def __init__(self, probe: ProbeRun) -> None:
-        self._limits = {path: _thermal_limits(probe, path) for path in _thermometers(probe)}
-        self._supplies = _supplies(probe)
+        self._limits = {path: _thermal_limits(probe, path) for path in _temperature_files(probe)}
+        self._supplies = _power_supplies(probe)
 
-    def read(self, probe: ProbeRun) -> None:
+    def set_vitals(self, probe: ProbeRun) -> None:
         """Sets the vitals `thermal_*`, `battery*` and `power_source`. Failed sensors are ignored."""
-        values = {path: value for path in self._limits if (value := _temperature(probe, path))}
-        probe.vital("thermal_max_celsius", max(values.values()) // 1000 if values else None, THERMAL)
+        values = {path: value for path in self._limits if (value := _read_millicelsius(probe, path))}
+        probe.set_vital("thermal_max_celsius", max(values.values()) // 1000 if values else None, THERMAL)
         states = [_thermal_state(value, *self._limits[path]) for path, value in values.items()]
-        probe.vital("thermal_state", max(filter(None, states), key=THERMAL_STATES.index, default=None), THERMAL)
+        probe.set_vital("thermal_state", max(filter(None, states), key=THERMAL_STATES.index, default=None), THERMAL)
         if self._supplies is not None:
-            _power(probe, self._supplies)
+            _set_power_vitals(probe, self._supplies)
 
 
-def _thermometers(probe: ProbeRun) -> list[str]:
+def _temperature_files(probe: ProbeRun) -> list[str]:
     """Returns the files with temperatures: thermal zones, and sensors inside processors."""
-    zones = [f"{THERMAL}/{name}/temp" for name in probe.listing(THERMAL) or () if name.startswith("thermal_zone")]
-    for monitor in probe.listing(HARDWARE_MONITORS) or ():
+    zones = [f"{THERMAL}/{name}/temp" for name in probe.list_dir(THERMAL) or () if name.startswith("thermal_zone")]
+    for monitor in probe.list_dir(HARDWARE_MONITORS) or ():
         base = f"{HARDWARE_MONITORS}/{monitor}"
-        if probe.attribute(f"{base}/name") in PROCESSOR_MONITORS:
-            names = probe.listing(base) or ()
+        if probe.read_sysfs(f"{base}/name") in PROCESSOR_MONITORS:
+            names = probe.list_dir(base) or ()
             zones.extend(f"{base}/{name}" for name in names if re.fullmatch(r"temp[0-9]{1,3}_input", name))
     return zones
 
@@ -115,7 +117,7 @@ def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]
     """
     if not path.startswith(THERMAL):
         stem = path.removesuffix("_input")
-        return _temperature(probe, f"{stem}_crit"), _temperature(probe, f"{stem}_emergency")
+        return _read_millicelsius(probe, f"{stem}_crit"), _read_millicelsius(probe, f"{stem}_emergency")
     trips = list(_trip_points(probe, path.removesuffix("/temp")))
     throttling = max((value for kind, value in trips if kind in THROTTLING_TRIPS), default=None)
     return throttling, min((value for kind, value in trips if kind in SHUTDOWN_TRIPS), default=None)
@@ -124,10 +126,10 @@ def _thermal_limits(probe: ProbeRun, path: str) -> tuple[int | None, int | None]
 def _trip_points(probe: ProbeRun, zone: str) -> Iterator[tuple[str, int]]:
     """Yields type and temperature of each trip point of a thermal zone."""
     for number in range(TRIPS):
-        kind = probe.attribute(f"{zone}/trip_point_{number}_type")
+        kind = probe.read_sysfs(f"{zone}/trip_point_{number}_type")
         if kind is None:
             return
-        if value := _temperature(probe, f"{zone}/trip_point_{number}_temp"):
+        if value := _read_millicelsius(probe, f"{zone}/trip_point_{number}_temp"):
             yield kind, value
 
 
@@ -143,44 +145,44 @@ def _thermal_state(value: int, throttling: int | None, shutdown: int | None) -> 
     return "fair" if value >= lowest - WARM else "nominal"
 
 
-def _temperature(probe: ProbeRun, path: str) -> int | None:
+def _read_millicelsius(probe: ProbeRun, path: str) -> int | None:
     """Reads a temperature in 1/1000 C; None for an implausible one, which marks a failed sensor or an unused limit."""
-    value = probe.integer_attribute(path)
+    value = probe.read_sysfs_int(path)
     return value if value is not None and COLDEST <= value // 1000 <= HOTTEST else None
 
 
-def _supplies(probe: ProbeRun) -> dict[str, str] | None:
+def _power_supplies(probe: ProbeRun) -> dict[str, str] | None:
     """Returns the types of the machine's own power supplies by directory; None when they cannot be listed.
 
     Batteries of a mouse or headset are excluded, by their scope or by their name.
     """
-    names = probe.listing(POWER)
+    names = probe.list_dir(POWER)
     if names is None and probe.exists(POWER):
         return None
     supplies: dict[str, str] = {}
     for name in names or ():
         base = f"{POWER}/{name}"
-        kind = probe.attribute(f"{base}/type")
-        scope = probe.attribute(f"{base}/scope")
+        kind = probe.read_sysfs(f"{base}/type")
+        scope = probe.read_sysfs(f"{base}/scope")
         outside = scope == "Device" or (scope is None and PERIPHERALS.match(name) is not None)
         if kind is not None and not outside:
             supplies[base] = kind
     return supplies
 
 
-def _power(probe: ProbeRun, supplies: dict[str, str]) -> None:
+def _set_power_vitals(probe: ProbeRun, supplies: dict[str, str]) -> None:
     """Sets the vitals `battery`, `battery_percent` and `power_source`."""
     bays = [base for base, kind in supplies.items() if kind == "Battery"]
-    batteries = [base for base in bays if probe.attribute(f"{base}/present") != "0"]
-    probe.vital("battery", bool(batteries), POWER)
-    probe.vital("battery_percent", _charge(probe, batteries), POWER)
-    probe.vital("power_source", _power_source(probe, supplies, batteries) if batteries else "ac", POWER)
+    batteries = [base for base in bays if probe.read_sysfs(f"{base}/present") != "0"]
+    probe.set_vital("battery", bool(batteries), POWER)
+    probe.set_vital("battery_percent", _battery_percent(probe, batteries), POWER)
+    probe.set_vital("power_source", _power_source(probe, supplies, batteries) if batteries else "ac", POWER)
 
 
 def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str]) -> str | None:
     adapters = {base: kind for base, kind in supplies.items() if kind not in ("Battery", "UPS")}
-    online = [(kind, probe.attribute(f"{base}/online")) for base, kind in adapters.items()]
-    states = {probe.attribute(f"{base}/status") for base in batteries}
+    online = [(kind, probe.read_sysfs(f"{base}/online")) for base, kind in adapters.items()]
+    states = {probe.read_sysfs(f"{base}/status") for base in batteries}
     # An unplugged adapter reports 0, but so does an unused USB port.
     if any(state in ("1", "2") for _, state in online):
         return "ac"
@@ -191,23 +193,23 @@ def _power_source(probe: ProbeRun, supplies: dict[str, str], batteries: list[str
     return "battery" if adapters else None
 
 
-def _charge(probe: ProbeRun, batteries: list[str]) -> int | None:
+def _battery_percent(probe: ProbeRun, batteries: list[str]) -> int | None:
     """Returns the charge in percent: as one battery reports it, or that of several batteries weighted by their size.
 
     If the sizes are unknown, it is the mean of the percentages.
     """
-    capacities = [probe.integer_attribute(f"{base}/capacity") for base in batteries]
+    capacities = [probe.read_sysfs_int(f"{base}/capacity") for base in batteries]
     percents = [min(100, value) for value in capacities if value is not None and 0 <= value <= FULLEST_PERCENT]
     if len(batteries) == len(percents) == 1:
         return percents[0]
     for unit in ("energy", "charge"):
-        now = [_amount(probe, f"{base}/{unit}_now") for base in batteries]
-        full = [_amount(probe, f"{base}/{unit}_full") for base in batteries]
+        now = [_read_non_negative_int(probe, f"{base}/{unit}_now") for base in batteries]
+        full = [_read_non_negative_int(probe, f"{base}/{unit}_full") for base in batteries]
         if batteries and None not in now and all(full):
             return min(100, sum(filter(None, now)) * 100 // sum(filter(None, full)))
     return sum(percents) // len(percents) if percents else None
 
 
-def _amount(probe: ProbeRun, path: str) -> int | None:
-    value = probe.integer_attribute(path)
+def _read_non_negative_int(probe: ProbeRun, path: str) -> int | None:
+    value = probe.read_sysfs_int(path)
     return value if value is not None and value >= 0 else None

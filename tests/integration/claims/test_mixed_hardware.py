@@ -24,8 +24,8 @@ from shoal.agent.supervision.core.starter import WorkerStarter
 from shoal.agent.supervision.core.values import CPU_SPEED, GOSSIP_SETTLE_SECONDS, GPU_SPEED, CapacitySearch
 from shoal.agent.supervision.core.worker_sets import WorkerSets
 from shoal.capabilities.probes.access.probe import ProbeRun
-from shoal.capabilities.probes.access.timed_calls import JobOutcome
-from shoal.capabilities.survey import PROBES, joined
+from shoal.capabilities.probes.access.timed_calls import CallOutcome
+from shoal.capabilities.survey import PROBES, merge_outcomes
 
 _spec = importlib.util.spec_from_file_location("siblings", Path(__file__).parents[2] / "vectors" / "test_siblings.py")
 FILES = importlib.util.module_from_spec(_spec)
@@ -96,7 +96,7 @@ def detected(kind):
     gib, given = MACHINES[kind]
     machine = FILES.PRETEND({"/proc/meminfo": f"MemTotal: {gib << 20} kB\n", **given})
     runs = {name: ProbeRun(name, machine.reader, machine.facades).run(probe) for name, probe in PROBES.items()}
-    return joined({name: JobOutcome(run, None, 0.0) for name, run in runs.items()})
+    return merge_outcomes({name: CallOutcome(run, None, 0.0) for name, run in runs.items()})
 
 
 def gpus_of(kind):

@@ -285,7 +285,7 @@ def checked(reader, facades):
     assert NodeCapabilities.from_wire(found.record.to_wire()) == found.record
     assert not any(type(value) is int and value < 0 for key, value in found.record.labels.items() if key != "x")
     sample_vitals(reader, facades)
-    resizing.resized(ProbeRun("size", reader, facades), resizing.MachineSize(memory_bytes=1 << 40))
+    resizing.detect_resize(ProbeRun("size", reader, facades), resizing.MachineSize(memory_bytes=1 << 40))
     return found
 
 

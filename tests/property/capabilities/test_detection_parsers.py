@@ -5,17 +5,17 @@ from pathlib import Path
 
 from hypothesis import example, given
 from hypothesis import strategies as st
-from shoal.capabilities.engines.commands import engine_command
-from shoal.capabilities.probes.access.findings import Findings, readable
-from shoal.capabilities.probes.access.reader import integer, members
-from shoal.capabilities.probes.gpu.nvml_session import visible_count
-from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
-from shoal.capabilities.probes.host.system import architecture, shell_fields
-from shoal.capabilities.probes.software.label_files import feature_labels, toml_labels
-from shoal.capabilities.probes.software.ollama import address_of
-from shoal.capabilities.probes.software.openai_servers import command_names
-from shoal.capabilities.probes.software.tools import TOOLS, version_in
-from shoal.capabilities.probes.vitals.load_and_sensors import averages, parse_load
+from shoal.capabilities.engines.commands import parse_engine_command
+from shoal.capabilities.probes.access.findings import Findings, valid_name_or_none
+from shoal.capabilities.probes.access.reader import parse_int, parse_range_list
+from shoal.capabilities.probes.gpu.nvml_session import count_visible_devices
+from shoal.capabilities.probes.gpu.pci import name_from_pci_ids, normalise_pci_address
+from shoal.capabilities.probes.host.system import normalise_arch, parse_shell_variables
+from shoal.capabilities.probes.software.label_files import parse_nfd_labels, parse_toml_labels
+from shoal.capabilities.probes.software.ollama import parse_ollama_host
+from shoal.capabilities.probes.software.openai_servers import model_names_in_command
+from shoal.capabilities.probes.software.tools import VERSIONED_TOOLS, extract_version
+from shoal.capabilities.probes.vitals.load_and_sensors import parse_load, parse_pressure_avg10
 from shoal.capabilities.values.devices import model_slug
 from shoal.capabilities.values.values import check_key, check_value
 
@@ -29,16 +29,16 @@ TEXT = st.text(max_size=200) | st.text(alphabet="0123456789-,.:=#+\"'[]{}\n\t\0 
 @example("9" * 5000)
 @example("0-65535," * 100)
 def test_numbers_and_lists(text):
-    number = integer(text)
+    number = parse_int(text)
     assert number is None or type(number) is int
-    found = members(text)
+    found = parse_range_list(text)
     assert found is None or all(0 <= member < 65536 for member in found)
 
 
 @given(TEXT)
 def test_labels_of_files_are_always_legal(text):
     findings = Findings("fuzz")
-    for labels in (feature_labels(text, "f", findings, 0.0), toml_labels(text, "f", findings)):
+    for labels in (parse_nfd_labels(text, "f", findings, 0.0), parse_toml_labels(text, "f", findings)):
         for key, value in labels.items():
             check_key(key)
             check_value(value)
@@ -47,24 +47,26 @@ def test_labels_of_files_are_always_legal(text):
 @given(TEXT)
 def test_texts(text):
     assert parse_load(text) is None or parse_load(text) >= 0
-    assert all(0 <= value <= 10_000 for value in averages(text).values())
-    assert isinstance(shell_fields(text), dict)
-    assert architecture(text)
-    assert address_of(text).startswith("http://")
-    assert isinstance(normal_address(text), str)
-    assert listed_name(text, 0x1002, 0x744C) is None or text
-    assert all(name in text for name in command_names(engine_command(["llama-server", *text.split("\0")])))
+    assert all(0 <= value <= 10_000 for value in parse_pressure_avg10(text).values())
+    assert isinstance(parse_shell_variables(text), dict)
+    assert normalise_arch(text)
+    assert parse_ollama_host(text).startswith("http://")
+    assert isinstance(normalise_pci_address(text), str)
+    assert name_from_pci_ids(text, 0x1002, 0x744C) is None or text
+    assert all(
+        name in text for name in model_names_in_command(parse_engine_command(["llama-server", *text.split("\0")]))
+    )
     slug = model_slug(text)
     assert slug == model_slug(slug)
-    assert readable(text) is None or readable(readable(text)) == readable(text)
-    for tool in TOOLS:
-        version = version_in(text, tool.version_pattern)
+    assert valid_name_or_none(text) is None or valid_name_or_none(valid_name_or_none(text)) == valid_name_or_none(text)
+    for tool in VERSIONED_TOOLS:
+        version = extract_version(text, tool.version_pattern)
         assert version is None or version[0].isdigit()
 
 
 @given(TEXT, st.integers(0, 16), st.lists(st.none() | TEXT, max_size=4))
 def test_visible_devices_are_never_more_than_there_are_entries(text, count, ids):
-    assert 0 <= visible_count(text, count, ids) <= text.count(",") + 1
+    assert 0 <= count_visible_devices(text, count, ids) <= text.count(",") + 1
 
 
 @given(TEXT)

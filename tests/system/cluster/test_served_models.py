@@ -14,7 +14,7 @@ import pages
 import psutil
 import pytest
 import tiny_model
-from shoal.capabilities.engines.commands import TABLES
+from shoal.capabilities.engines.commands import FLAG_TABLES
 
 pytestmark = [pytest.mark.big, pytest.mark.root]
 REQUEST = """
@@ -128,5 +128,5 @@ def test_the_engine_has_every_flag_of_its_table(network, engine, commands):
     for program, *words in map(str.split, commands):
         line = [*within, shutil.which(program) or pytest.skip(f"needs {program}"), *words, "--help"]
         known |= set(re.findall(r"[\w-]+", subprocess.run(line, capture_output=True, text=True, check=True).stdout))
-    table = TABLES[engine]
-    assert set(" ".join([*table.settings.values(), table.passed, table.switches]).split()) - known == set()
+    table = FLAG_TABLES[engine]
+    assert set(" ".join([*table.settings.values(), table.ignored, table.switches]).split()) - known == set()

@@ -44,9 +44,9 @@ def _flat(rows):
 
 
 def _members(text):
-    from shoal.capabilities.probes.access.reader import members
+    from shoal.capabilities.probes.access.reader import parse_range_list
 
-    return members(text) or frozenset()
+    return parse_range_list(text) or frozenset()
 
 
 def test_nproc(labels):

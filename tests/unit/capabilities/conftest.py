@@ -26,14 +26,14 @@ def pretend():
 def detected():
     """Returns all values that are detected on such a machine. Runs the probes in sequence, which is faster in tests."""
     from shoal.capabilities.probes.access.probe import ProbeRun
-    from shoal.capabilities.probes.access.timed_calls import JobOutcome
-    from shoal.capabilities.survey import PROBES, joined
+    from shoal.capabilities.probes.access.timed_calls import CallOutcome
+    from shoal.capabilities.survey import PROBES, merge_outcomes
 
     def facts(given):
         machine = PRETEND(given)
-        found = joined(
+        found = merge_outcomes(
             {
-                name: JobOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
+                name: CallOutcome(ProbeRun(name, machine.reader, machine.facades).run(function), None, 0.0)
                 for name, function in PROBES.items()
             }
         )

@@ -187,9 +187,9 @@ def test_a_sensor_that_hangs_does_not_hold_up_a_sample(pretend):
 
 
 def test_basics_of_other_systems_come_from_psutil():
-    from shoal.capabilities.probes.access.other_systems import basics
+    from shoal.capabilities.probes.access.other_systems import read_basic_facts
 
-    found = basics()
+    found = read_basic_facts()
     assert found["ram_mb"] > 0
     assert type(found["battery"]) is bool
     assert found["power_source"] in ("ac", "battery")
@@ -199,7 +199,7 @@ def test_basics_of_other_systems_come_from_psutil():
     ("name", "own_seconds"),
     [
         ("tools", tools.SEARCH_SECONDS + tools.PROGRAM_SECONDS),
-        ("nvidia", nvidia.LONGEST_SECONDS),
+        ("nvidia", nvidia.MAX_NVML_SECONDS),
         ("probes.d", label_files.HOOK_SECONDS),
     ],
 )

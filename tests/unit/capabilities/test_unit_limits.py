@@ -1,7 +1,7 @@
 """Limits of systemd units that shrink a node."""
 
 import pytest
-from shoal.capabilities.unit_limits import unit_limits
+from shoal.capabilities.unit_limits import find_unit_limits
 
 SLICE = "/sys/fs/cgroup/system.slice"
 SERVICE = f"{SLICE}/shoal.service"
@@ -29,4 +29,4 @@ CPUS = "CPUQuota=50% limits this node to 0.5 of the machine's 8 CPUs"
 )
 def test_a_unit_is_named_only_if_its_own_limit_shrinks_the_node(pretend, files, named):
     machine = pretend({"/proc/self/cgroup": "0::/system.slice/shoal.service\n", **files})
-    assert unit_limits(LABELS, machine.reader, machine.facades) == named
+    assert find_unit_limits(LABELS, machine.reader, machine.facades) == named

@@ -13,7 +13,7 @@ from shoal.agent.net.seeds import read_seeds
 from shoal.capabilities.probes.access.findings import Findings
 from shoal.capabilities.probes.access.programs import run
 from shoal.capabilities.probes.access.reader import SystemReader
-from shoal.capabilities.probes.software.label_files import feature_labels, toml_labels
+from shoal.capabilities.probes.software.label_files import parse_nfd_labels, parse_toml_labels
 
 SAVED = {
     "plain": str.encode,
@@ -30,7 +30,7 @@ CITY = {"city": "Z\u00fcrich"}
 
 def features(text):
     findings = Findings("labels.d")
-    return feature_labels(text, "f", findings, 0), " ".join(map(str, findings.warnings))
+    return parse_nfd_labels(text, "f", findings, 0), " ".join(map(str, findings.warnings))
 
 
 KINDS = {
@@ -43,7 +43,7 @@ KINDS = {
     "hook": ("# site\ncity=Z\u00fcrich\n", lambda path: features(run(["/bin/cat", path]).output)[0], CITY),
     "labels": (
         '# site\ncity = "Z\u00fcrich"\n',
-        lambda path: toml_labels(SystemReader().read_text(path), path, Findings("labels.d")),
+        lambda path: parse_toml_labels(SystemReader().read_text(path), path, Findings("labels.d")),
         CITY,
     ),
     "task": ('# site\ncity = "Z\u00fcrich"\n', task_from, CITY),

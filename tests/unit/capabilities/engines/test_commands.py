@@ -1,11 +1,11 @@
 import shlex
 
 import pytest
-from shoal.capabilities.engines.commands import engine_command
+from shoal.capabilities.engines.commands import parse_engine_command
 
 
 def read(line, **environ):
-    return engine_command(shlex.split(line), environ)
+    return parse_engine_command(shlex.split(line), environ)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_a_flag_wins_over_an_assignment_and_that_over_the_environment():
 )
 def test_the_words_mean_the_same_but_hold_no_secret(line):
     command = read(line)
-    again = engine_command(command.words)
+    again = parse_engine_command(command.words)
     assert (again.settings, again.unread) == (command.settings, ("--new-flag",))
     assert "secret" not in str(command.words)
 
@@ -75,7 +75,7 @@ def test_the_words_mean_the_same_but_hold_no_secret(line):
 def test_flags_are_read_as_vllms_parser_reads_them(flags, settings, unread):
     command = read(f"vllm serve {flags} m")
     assert (command.settings, command.unread) == (settings | {"model": "m"}, unread)
-    assert engine_command(command.words).settings == command.settings
+    assert parse_engine_command(command.words).settings == command.settings
 
 
 def test_llama_cpp_takes_no_shortened_flag():

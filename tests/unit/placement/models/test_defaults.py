@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from shoal.capabilities.engines.commands import engine_command
+from shoal.capabilities.engines.commands import parse_engine_command
 from shoal.capabilities.engines.state import Engines, EngineServer, ResidentModel, ServedModel, StoredModel
 from shoal.placement import View, explain_decision
 from shoal.placement.explain.model_advice import advice, model_hints, need_text
@@ -147,7 +147,7 @@ def test_each_replica_of_vllm_needs_all_weights(on):
 
 @pytest.mark.parametrize("flag", ["-ep", "--enable-expert-parallel"])
 def test_replicas_of_vllm_divide_the_experts(on, flag):
-    words = engine_command(["vllm", "serve", flag, "Qwen/Qwen3-235B-A22B", "-dp", "8"]).words
+    words = parse_engine_command(["vllm", "serve", flag, "Qwen/Qwen3-235B-A22B", "-dp", "8"]).words
     assert need_text(on("dgx", {"command": words})).endswith("fits on 8 GPUs")
 
 

@@ -3,7 +3,7 @@
 import attrs
 import pytest
 from shoal.agent.client.models.config import ModelConfig
-from shoal.capabilities.engines.gguf_shape import shape_from_gguf, with_lists
+from shoal.capabilities.engines.gguf_shape import restore_layer_lists, shape_from_gguf
 from shoal.capabilities.engines.model_shape import ModelShape
 from shoal.placement.models.model import Engine, Model
 from shoal.placement.models.need import need_of
@@ -108,8 +108,8 @@ def test_the_lists_that_ollama_leaves_out_follow_from_the_tensors():
     for at, kind in enumerate(TYPES):
         heads, length = (2, 512) if kind == "full_attention" else (8, 256)
         tensors |= {f"blk.{at}.attn_k.weight": [2816, heads * length], f"blk.{at}.attn_q_norm.weight": [length]}
-    assert with_lists(cut, tensors) == whole
-    assert with_lists(cut, {"blk.0.attn_k.weight": "?"}) == cut
+    assert restore_layer_lists(cut, tensors) == whole
+    assert restore_layer_lists(cut, {"blk.0.attn_k.weight": "?"}) == cut
 
 
 def test_keys_that_stay_unknown_give_no_shape():

@@ -19,15 +19,15 @@ def sysctl(monkeypatch):
 @pytest.mark.parametrize(("level", "pressure"), [(1, "none"), (2, "medium"), (4, "high"), (3, None)])
 def test_memory_pressure_reaches_the_vitals(pretend, sysctl, level, pressure):
     sysctl["kern.memorystatus_vm_pressure_level"] = level.to_bytes(4, "little")
-    machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": other_systems.basics()})
+    machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": other_systems.read_basic_facts()})
     assert node_vitals(vitals_from(sample_vitals(machine.reader, machine.facades), 0)).pressure == pressure
 
 
 def test_a_boot_has_an_id(sysctl, monkeypatch):
     monkeypatch.setattr(other_systems.psutil, "boot_time", lambda: 1700000000.2)
-    assert other_systems.boot_session() == "booted at 1700000000"
+    assert other_systems.boot_session_id() == "booted at 1700000000"
     sysctl["kern.bootsessionuuid"] = b"5E6F-FEBE\0"
-    assert other_systems.boot_session() == "5E6F-FEBE"
+    assert other_systems.boot_session_id() == "5E6F-FEBE"
 
 
 @pytest.mark.parametrize(("wired", "metal", "usable"), [(0, None, 98304), (0, 110100, 110100), (114688, 98304, 114688)])
@@ -36,4 +36,4 @@ def test_the_gpu_has_what_metal_allows(pretend, sysctl, monkeypatch, wired, meta
     monkeypatch.setattr(other_systems, "_metal_default_mb", lambda: metal)
     machine = pretend({"uname": {"sysname": "Darwin"}, "call:psutil": {"apple_silicon": True, "ram_mb": 131072}})
     facades = attrs.evolve(machine.facades, metal_memory_mb=other_systems.metal_memory_mb)
-    assert [gpu.memory_mb for gpu in gpu_check.look(machine.reader, facades).gpus] == [usable]
+    assert [gpu.memory_mb for gpu in gpu_check.scan_gpus(machine.reader, facades).gpus] == [usable]

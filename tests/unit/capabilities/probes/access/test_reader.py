@@ -9,8 +9,15 @@ import pytest
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
 from shoal.capabilities.probes.access.machine import system_facades
 from shoal.capabilities.probes.access.probe import ProbeRun
-from shoal.capabilities.probes.access.reader import CachedReader, SystemReader, first_lines, integer, members, natural
-from shoal.capabilities.probes.access.timed_calls import Work, run_all
+from shoal.capabilities.probes.access.reader import (
+    CachedReader,
+    SystemReader,
+    first_lines,
+    natural_sort_key,
+    parse_int,
+    parse_range_list,
+)
+from shoal.capabilities.probes.access.timed_calls import TimedCall, run_in_threads
 
 
 @pytest.mark.parametrize(
@@ -23,7 +30,7 @@ from shoal.capabilities.probes.access.timed_calls import Work, run_all
     ],
 )  # fmt: skip
 def test_members(text, found):
-    assert members(text) == (frozenset(found) if found is not None else None)
+    assert parse_range_list(text) == (frozenset(found) if found is not None else None)
 
 
 def test_lines_past_the_limit_cost_no_string_each():
@@ -46,11 +53,11 @@ def test_only_a_newline_ends_a_line():
     [("5\n", 5), ("-5", -5), (" +7 ", 7), ("", None), ("1_000", None), ("٣", None), ("1" * 21, None), ("0x10", None)],
 )
 def test_integer(text, number):
-    assert integer(text) == number
+    assert parse_int(text) == number
 
 
 def test_natural_order():
-    assert sorted(["cpu10", "cpu9", "cpu1", "node"], key=natural) == ["cpu1", "cpu9", "cpu10", "node"]
+    assert sorted(["cpu10", "cpu9", "cpu1", "node"], key=natural_sort_key) == ["cpu1", "cpu9", "cpu10", "node"]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="POSIX files")
@@ -94,7 +101,7 @@ def test_a_cached_reader_asks_once():
 def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
     reader = CachedReader(SystemReader())
     for _ in range(2):
-        assert ProbeRun("test", reader, system_facades()).text(str(tmp_path / "absent")) is None
+        assert ProbeRun("test", reader, system_facades()).read_text(str(tmp_path / "absent")) is None
     alive = weakref.ref(reader)
     del reader
     assert alive() is None
@@ -103,20 +110,20 @@ def test_a_cached_failure_does_not_keep_the_cache_alive(tmp_path):
 def test_absence_is_no_warning_and_failure_is_one(pretend):
     machine = pretend({"/bad": {"errno": "EIO"}, "/no": {"errno": "ENODEV"}, "/odd": {"errno": "EINVAL"}, "/text": "x"})
     probe = ProbeRun("test", machine.reader, machine.facades)
-    assert [probe.text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
-    assert probe.text("/odd", quiet=(errno.EINVAL,)) is None
-    assert probe.integer("/text") is None
+    assert [probe.read_text(path) for path in ("/bad", "/no", "/none", "/text")] == [None, None, None, "x"]
+    assert probe.read_text("/odd", quiet=(errno.EINVAL,)) is None
+    assert probe.read_int("/text") is None
     assert [str(warning) for warning in probe.warnings] == [
         "test: /bad: EIO: Input/output error",
         "test: /text: expected a number, got 'x'",
     ]
-    probe.text("/bad")
+    probe.read_text("/bad")
     assert len(probe.warnings) == 2
 
 
 def test_a_path_that_no_system_takes_is_a_warning():
     probe = ProbeRun("test", SystemReader(), system_facades())
-    assert probe.text("/a\0b") is None
+    assert probe.read_text("/a\0b") is None
     assert len(probe.warnings) == 1
 
 
@@ -127,15 +134,15 @@ def test_warnings_are_bounded_and_labels_checked():
     assert len(findings.warnings) == WARNINGS_PER_PROBE
     other = Findings("test")
     for value in (None, "", "  ", 2**63, "x" * 257, "a\x00b", "\ud800"):
-        other.label("key", value, "x")
+        other.set_label("key", value, "x")
     assert other.labels == {}
-    other.label("key", "  a   b ", "x")
+    other.set_label("key", "  a   b ", "x")
     assert other.labels == {"key": "a b"}
 
 
 def test_works_run_side_by_side():
     started = time.monotonic()
-    outcomes = run_all({f"side {number}": Work(lambda: time.sleep(0.1), 5) for number in range(8)})
+    outcomes = run_in_threads({f"side {number}": TimedCall(lambda: time.sleep(0.1), 5) for number in range(8)})
     assert time.monotonic() - started < 0.6
     assert all(outcome.problem is None for outcome in outcomes.values())
 
@@ -144,6 +151,6 @@ def test_a_work_that_fails_tells_its_errno():
     def fail():
         raise OSError(errno.EACCES, "x")
 
-    outcome = run_all({"failing": Work(fail, 1)})["failing"]
-    assert (outcome.answer, outcome.error_number) == (None, errno.EACCES)
+    outcome = run_in_threads({"failing": TimedCall(fail, 1)})["failing"]
+    assert (outcome.result, outcome.error_number) == (None, errno.EACCES)
     assert "EACCES" in outcome.problem

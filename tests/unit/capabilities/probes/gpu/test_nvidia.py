@@ -1,6 +1,6 @@
 import pynvml
 import pytest
-from shoal.capabilities.probes.gpu.nvml_session import visible_count
+from shoal.capabilities.probes.gpu.nvml_session import count_visible_devices
 from shoal.capabilities.survey import detect
 from shoal.capabilities.values.devices import DeviceGroup
 
@@ -226,7 +226,7 @@ INSTANCES = ["MIG-12345678-aaaa", "MIG-GPU-1a2b/1/0"]
     ],
 )  # fmt: skip
 def test_visible_devices(variable, visible):
-    assert visible_count(variable, 3, UUIDS, INSTANCES) == visible
+    assert count_visible_devices(variable, 3, UUIDS, INSTANCES) == visible
 
 
 def test_visible_devices_by_uuid(detected):

@@ -31,7 +31,7 @@ class Library:
                 self.may_return.wait()
 
     def use(self):
-        with nvidia.session(SimpleNamespace(facades=SimpleNamespace(nvml=self))):
+        with nvidia.open_nvml(SimpleNamespace(facades=SimpleNamespace(nvml=self))):
             return True
 
 

@@ -1,8 +1,8 @@
 import pytest
 from shoal.capabilities.language.parser import parse_requirement
 from shoal.capabilities.probes.access.findings import DetectedGpu, Findings
-from shoal.capabilities.probes.gpu.pci import listed_name, normal_address
-from shoal.capabilities.probes.gpu.summary import summarise
+from shoal.capabilities.probes.gpu.pci import name_from_pci_ids, normalise_pci_address
+from shoal.capabilities.probes.gpu.summary import summarise_gpus
 from shoal.capabilities.survey import detect
 from shoal.capabilities.values.devices import model_slug
 
@@ -213,16 +213,16 @@ def test_names_from_the_list_of_pci_ids(detected):
         "# comment\n1001  Kolter\n1002  Advanced Micro Devices, Inc. [AMD/ATI]\n\t744b  Navi 31\n"
         "\t744c  Navi 31 [Radeon RX 7900 XT]\n\t\t1002 0e3b  sub\n1003  ULSI\n\t744d  Other\n"
     )
-    assert listed_name(ids, 0x1002, 0x744C) == "Radeon RX 7900 XT"
-    assert listed_name(ids, 0x1002, 0x744B) == "Navi 31"
-    assert listed_name(ids, 0x1002, 0x744D) is None
-    assert listed_name(ids, 0x1002, None) is None
+    assert name_from_pci_ids(ids, 0x1002, 0x744C) == "Radeon RX 7900 XT"
+    assert name_from_pci_ids(ids, 0x1002, 0x744B) == "Navi 31"
+    assert name_from_pci_ids(ids, 0x1002, 0x744D) is None
+    assert name_from_pci_ids(ids, 0x1002, None) is None
     assert detected({**CARD, "/usr/share/misc/pci.ids": ids})["gpu_models"] == "radeon-rx-7900-xt"
 
 
 def test_address_forms():
-    assert normal_address("00000000:0A:00.0") == "0000:0a:00.0"
-    assert normal_address("0001:0a:00.0") == "0001:0a:00.0"
+    assert normalise_pci_address("00000000:0A:00.0") == "0000:0a:00.0"
+    assert normalise_pci_address("0001:0a:00.0") == "0001:0a:00.0"
 
 
 @pytest.mark.parametrize(
@@ -261,9 +261,9 @@ def test_the_class_does_not_count_again_what_is_on_the_bus(detected):
 def test_a_minor_card_is_counted_and_shown_but_does_not_describe_the_machine():
     small = DetectedGpu(vendor="nvidia", name="NVIDIA GeForce GT 1030", vram_mb=2048, compute=601)
     large = DetectedGpu(vendor="nvidia", name="NVIDIA GeForce RTX 3090", vram_mb=24576, compute=806)
-    summarise(found := Findings("gpus"), [small, large])
+    summarise_gpus(found := Findings("gpus"), [small, large])
     wanted = {"gpu_count": 2, "gpu_name": large.name, "gpu_cards": "1 x RTX 3090 24.0G + 1 x GT 1030 2.0G"}
     wanted |= {"gpu_vram_mb": 24576, "gpu_memory_mb": 24576, "gpu_compute_capability": 806}
     assert {key: found.labels[key] for key in wanted} == wanted
-    summarise(found := Findings("gpus"), [small, small])
+    summarise_gpus(found := Findings("gpus"), [small, small])
     assert (found.labels["gpu_vram_mb"], "gpu_cards" in found.labels) == (2048, False)

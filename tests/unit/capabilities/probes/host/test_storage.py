@@ -159,7 +159,7 @@ def test_a_dead_mount_is_a_warning_and_costs_only_its_deadline(pretend, monkeypa
     monkeypatch.setattr(storage, "USAGE_SECONDS", 0.05)
     probe = ProbeRun("storage", machine.reader, facades)
     try:
-        found = storage.usages(probe, ("/", "/dead-test"))
+        found = storage.valid_disk_usages(probe, ("/", "/dead-test"))
     finally:
         release.set()
     assert list(found) == ["/"]

@@ -2,7 +2,7 @@
 
 import attrs
 import pytest
-from shoal.capabilities.probes.access.machine import own_users
+from shoal.capabilities.probes.access.machine import root_and_own_uids
 from shoal.capabilities.survey import IgnoredEngine, detect, sample_engines
 
 VERSION = "http:GET http://127.0.0.1:11434/api/version"
@@ -32,7 +32,7 @@ def engines(pretend):
 
     def engines(given, *users):
         machine = pretend(given)
-        facades = attrs.evolve(machine.facades, engine_users=own_users() | set(users))
+        facades = attrs.evolve(machine.facades, engine_users=root_and_own_uids() | set(users))
         return sample_engines(machine.reader, facades)
 
     return engines

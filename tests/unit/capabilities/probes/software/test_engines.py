@@ -3,8 +3,8 @@ import pytest
 from shoal.capabilities.engines.model_shape import ModelShape
 from shoal.capabilities.engines.state import StoredModel
 from shoal.capabilities.probes.access.http import HttpAnswer
-from shoal.capabilities.probes.software.engines import joined_names
-from shoal.capabilities.probes.software.ollama import address_of
+from shoal.capabilities.probes.software.engines import join_within_label_limit
+from shoal.capabilities.probes.software.ollama import parse_ollama_host
 from shoal.capabilities.survey import detect, sample_engines
 
 OLLAMA = "http:GET http://127.0.0.1:11434/api/version"
@@ -65,7 +65,7 @@ def test_models_are_unknown_when_the_list_fails(detected, answer):
     ],
 )  # fmt: skip
 def test_address_of_ollama(value, address):
-    assert address_of(value) == address
+    assert parse_ollama_host(value) == address
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_the_children_of_pid_2_are_skipped_only_if_they_are_kernel_threads(detec
 
 def test_names_that_do_not_fit_are_left_out_whole():
     names = [f"model-{number:03}-{'x' * 60}" for number in range(10)]
-    assert joined_names(names).split(",") == names[:3]
+    assert join_within_label_limit(names).split(",") == names[:3]
 
 
 def test_a_llama_server_whose_process_is_hidden(detected):

@@ -6,11 +6,11 @@ import pytest
 from shoal.capabilities.probes.access.findings import WARNINGS_PER_PROBE, Findings
 from shoal.capabilities.probes.access.probe import ProbeRun
 from shoal.capabilities.probes.software.label_files import (
-    feature_labels,
-    read_files,
+    keep_valid_labels,
+    parse_nfd_labels,
+    parse_toml_labels,
+    read_label_files,
     run_hooks,
-    toml_labels,
-    valid_labels,
 )
 from shoal.capabilities.survey import Directories, detect
 
@@ -21,7 +21,7 @@ OPEN_HOOK = {"uid": 0, "mode": 0o100755}
 
 def read(pretend, given):
     machine = pretend(given)
-    return ProbeRun("labels.d", machine.reader, machine.facades).run(lambda probe: read_files(probe, DIR))
+    return ProbeRun("labels.d", machine.reader, machine.facades).run(lambda probe: read_label_files(probe, DIR))
 
 
 def hooks(reader, facades):
@@ -52,7 +52,7 @@ def test_toml_may_have_one_table(pretend):
 )  # fmt: skip
 def test_a_bad_key_is_a_warning_and_the_others_count(text, words):
     findings = Findings("labels.d")
-    labels = toml_labels(text, "f.toml", findings)
+    labels = parse_toml_labels(text, "f.toml", findings)
     assert words in str(findings.warnings[0])
     assert labels == ({"y": 1} if "y = 1" in text else {})
 
@@ -62,7 +62,7 @@ def test_features_of_node_feature_discovery():
         '# a comment\nplain\nversion=1.2\ncount=42\nquoted="42"\noff=false\nempty=\n'
         "vendor.example.com/feature=on\n  spaced = x  \n# +no-label\nhidden=1\nshown=1\n"
     )
-    assert feature_labels(text, "f", Findings("labels.d"), 0.0) == {
+    assert parse_nfd_labels(text, "f", Findings("labels.d"), 0.0) == {
         "plain": True, "version": "1.2", "count": 42, "quoted": "42", "off": False, "empty": "",
         "vendor.example.com/feature": "on", "spaced": "x", "shown": 1,
     }  # fmt: skip
@@ -76,21 +76,21 @@ def test_features_of_node_feature_discovery():
     ],
 )  # fmt: skip
 def test_a_value_is_typed_as_on_the_command_line(written, value):
-    labels = feature_labels(f"x={written}\n", "f", Findings("x"), 0.0)
+    labels = parse_nfd_labels(f"x={written}\n", "f", Findings("x"), 0.0)
     assert [(type(found), found) for found in labels.values()] == [(type(value), value)]
 
 
 def test_features_expire():
     text = "a=1\n# +expiry-time=2020-01-01T00:00:00Z\nb=1\n# +expiry-time=2040-01-01T00:00:00Z\nc=1\n"
-    assert feature_labels(text, "f", Findings("x"), 1_760_000_000.0) == {"a": 1, "c": 1}
+    assert parse_nfd_labels(text, "f", Findings("x"), 1_760_000_000.0) == {"a": 1, "c": 1}
     findings = Findings("x")
-    assert feature_labels("# +expiry-time=tomorrow\nb=1\n", "f", findings, 0.0) == {"b": 1}
+    assert parse_nfd_labels("# +expiry-time=tomorrow\nb=1\n", "f", findings, 0.0) == {"b": 1}
     assert "f:1" in str(findings.warnings[0])
 
 
 def test_features_that_are_no_labels_are_named_by_line():
     findings = Findings("x")
-    assert feature_labels("-bad=1\n=x\nok=1\nlong=" + "y" * 300, "f", findings, 0.0) == {"ok": 1}
+    assert parse_nfd_labels("-bad=1\n=x\nok=1\nlong=" + "y" * 300, "f", findings, 0.0) == {"ok": 1}
     assert ["line 1" in str(w) or "line 2" in str(w) or "line 4" in str(w) for w in findings.warnings] == [True] * 3
 
 
@@ -129,7 +129,7 @@ def test_a_key_that_stands_twice_names_both_places(pretend):
 
 def test_an_export_is_never_read_back():
     findings = Findings("x")
-    assert feature_labels("shoal/cpu_count=4\nrack=1\n", "f", findings, 0.0) == {"rack": 1}
+    assert parse_nfd_labels("shoal/cpu_count=4\nrack=1\n", "f", findings, 0.0) == {"rack": 1}
     assert "marks labels that shoal exported" in str(findings.warnings[0])
 
 
@@ -307,9 +307,9 @@ def test_a_directory_that_is_a_link_of_another_user_is_not_read(tmp_path, owner)
 
 def test_a_file_cannot_set_the_facts_of_a_node_or_its_runtimes():
     items = [(key, "x", "line 1") for key in ("node.name", "runtime/ray", "rack")]
-    assert valid_labels(items, "file", Findings("labels")) == {"rack": "x"}
+    assert keep_valid_labels(items, "file", Findings("labels")) == {"rack": "x"}
 
 
 def test_only_a_line_feed_ends_a_line_of_toml():
     text = '# was:\u2028rack = 1\r\nnote = "a\u2028b"\r\n'
-    assert toml_labels(text, "f.toml", Findings("labels.d")) == {"note": "a\u2028b"}
+    assert parse_toml_labels(text, "f.toml", Findings("labels.d")) == {"note": "a\u2028b"}
