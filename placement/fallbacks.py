@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 
-from .claiming import room_at_best, room_if_idle, room_now, with_fewest_minor
-from .groups.parts import Part
+from .claim_planning import room_at_best, room_if_idle, room_now, with_fewest_minor
+from .groups.copies_on_node import Part
 from .groups.shape import GroupShape
 from .index.view import View
-from .request.implied import with_implied_terms
+from .request.implied_terms import with_implied_terms
 from .request.options import Options
 from .request.task import Task
 from .rules.select import Decision

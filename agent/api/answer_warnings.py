@@ -6,7 +6,7 @@ Only calls import this module. It loads the review of requirements, which an age
 from __future__ import annotations
 
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...placement.explain.doubtful import value_warnings
+from ...placement.explain.value_warnings import value_warnings
 from ...placement.index.view import View
 from ...placement.request.options import NO_OPTIONS
 from ..protocol.frames import Answer

@@ -19,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ...placement.groups.parts import Part
+from ...placement.groups.copies_on_node import Part
 from ...placement.groups.shape import GroupShape
 from ..node.claims.queue_messages import Start
 

@@ -19,9 +19,9 @@ import attrs
 import trio
 
 from ...capabilities.requirement.requirement import PlacementRequirement
-from ...placement.groups.parts import Part
+from ...placement.groups.copies_on_node import Part
 from ...placement.groups.shape import ONE_COPY, GroupShape
-from ...placement.nodes.stocks import stock_of
+from ...placement.nodes.node_stock import stock_of
 from ...placement.resources.demand import CPUS, MEMORY, WHOLE
 from ...placement.resources.fit import copies_that_fit
 from ...placement.resources.stock import Allocation, Stock

@@ -17,7 +17,7 @@ import attrs
 import trio
 
 from ...placement.explain.feasibility import Verdict, verdict_of
-from ...placement.groups.parts import Part
+from ...placement.groups.copies_on_node import Part
 from ...placement.index.gpu_owners import awaits_handover
 from ...placement.rules.select import Decision
 from ..cluster.view_uncertainty import STARTING_SECONDS

@@ -7,12 +7,12 @@ from functools import partial
 
 import attrs
 
-from ...placement.claiming import fallback_of, room_if_idle
+from ...placement.claim_planning import fallback_of, room_if_idle
 from ...placement.fallbacks import to_wait_for, with_each_requirement
-from ...placement.graphics import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ...placement.nodes.node_record import NodeRecord
-from ...placement.nodes.stocks import stock_of
+from ...placement.nodes.node_stock import stock_of
 from ...placement.placing import with_graphics_decided
+from ...placement.real_gpu_wait import fits_beside_workers, idle_room, may_get_graphics, on_real_gpus, worker_claims
 from ..callers.caller import Caller
 from ..errors import ShoalError
 from .owner_client import Owners, for_each

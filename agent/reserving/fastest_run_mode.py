@@ -13,7 +13,7 @@ from itertools import islice
 
 import attrs
 
-from ...placement.claiming import fallback_of, looking_full, room_if_idle, room_now
+from ...placement.claim_planning import fallback_of, looking_full, room_if_idle, room_now
 from ...placement.index.view import View
 from ...placement.models.ways import Speed
 from ...placement.nodes.node_record import NodeRecord

@@ -18,10 +18,10 @@ import trio
 
 from ...capabilities.requirement.model_keys import with_plain_keys
 from ...capabilities.values.errors import ValueRefused
-from ...placement.groups.parts import Part
+from ...placement.groups.copies_on_node import Part
 from ...placement.nodes.node_record import NodeRecord, NodeState
 from ...placement.resources.demand import Demand
-from ...placement.rules.demand_keys import amounts_taken
+from ...placement.rules.resource_keys import amounts_taken
 from ...placement.wire.demands import demand_map
 from ..callers.caller import Caller, Level
 from ..errors import BadFrame, ShoalError, TryAgain

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ...capabilities.support.phrases import and_more
-from ...placement.groups.parts import Fallback, Part
+from ...placement.groups.copies_on_node import Fallback, Part
 from ...placement.groups.shape import ONE_COPY, GroupShape
 from ...placement.index.gpu_owners import granting_node_of_task
 from ...placement.index.view import View

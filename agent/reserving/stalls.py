@@ -18,7 +18,7 @@ import attrs
 import trio
 
 from ...capabilities.support.phrases import and_more
-from ...placement.claiming import avoiding
+from ...placement.claim_planning import avoiding
 from ...placement.index.view import View
 from ...placement.rules.select import Decision
 from ..callers.claim_watch import ClaimWatch

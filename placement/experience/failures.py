@@ -15,7 +15,7 @@ from functools import cached_property
 
 import attrs
 
-from ..request.folding import folded
+from ..request.normalising import folded
 
 _DAY = 24 * 3600.0
 _MAX_BACKOFF = 7 * _DAY

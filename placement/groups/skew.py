@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ..nodes.domains import Value
 from ..request.options import Spread
-from .parts import Part
+from .copies_on_node import Part
 
 
 def may_exceed_skew(layout: Sequence[Part], spread: Spread) -> bool:

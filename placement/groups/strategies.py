@@ -9,7 +9,7 @@ from itertools import islice
 
 from ...capabilities.record.node_gpus import node_gpu
 from ...capabilities.values.speeds import SpeedClass
-from .parts import Part
+from .copies_on_node import Part
 
 
 class Strategy(enum.StrEnum):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ..nodes.stocks import stock_of
-from .parts import Part
+from ..nodes.node_stock import stock_of
+from .copies_on_node import Part
 
 
 def with_one_vendor(

@@ -9,10 +9,10 @@ import attrs
 from ...capabilities.record.record import NodeCapabilities
 from ...capabilities.requirement.requirement import PlacementRequirement
 from ...capabilities.requirement.terms import Equals
-from ..nodes.node_labels import meets
+from ..nodes.matching import meets
 from ..nodes.node_record import NodeRecord
+from ..nodes.node_stock import stock_of
 from ..nodes.only_for import is_asked_for
-from ..nodes.stocks import stock_of
 from ..request.task import Task
 from ..resources.demand import Demand
 from ..resources.fit import fits

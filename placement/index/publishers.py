@@ -12,8 +12,8 @@ from typing import Any
 import attrs
 
 from ..nodes.node_record import NodeRecord
-from .bits import grouped, with_bit
-from .orders import IndexedNode
+from .bitsets import grouped, with_bit
+from .node_orders import IndexedNode
 
 # The fields of a record on which its workers depend. Vitals and claims are not among them, because they change often.
 _about_workers = attrgetter(

@@ -14,7 +14,7 @@ from itertools import accumulate, chain
 from operator import itemgetter
 from typing import Any
 
-from .bits import mask_of
+from .bitsets import mask_of
 
 SortEntry = tuple[Any, ...]
 Block = tuple[SortEntry, ...]

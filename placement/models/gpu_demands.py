@@ -10,7 +10,7 @@ import attrs
 
 from ..resources.demand import WHOLE, Demand
 from ..resources.stock import GpuPool, Stock
-from .defaults import VLLM_FRACTION
+from .engine_defaults import VLLM_FRACTION
 from .gpu_state import stepped
 from .load import Load
 from .need import Need

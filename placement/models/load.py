@@ -10,7 +10,7 @@ import attrs
 from ...capabilities.values.devices import runs_models
 from ..resources.demand import Demand
 from ..resources.stock import GpuPool
-from .defaults import depends_on_node, ollama_context
+from .engine_defaults import depends_on_node, ollama_context
 from .gpu_state import GpuState
 from .model import Engine, Model
 from .need import Need, need_of

@@ -1,6 +1,6 @@
 """`Model`: a language model with the figures that are known of it, and how a task uses it.
 
-`names` and `wire/requests` build it; `need` computes its memory.
+`name_parser` and `wire/requests` build it; `need` computes its memory.
 """
 
 from __future__ import annotations

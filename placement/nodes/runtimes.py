@@ -1,6 +1,6 @@
 """Actor runtimes that published themselves on a node, and the selection of those that a requirement names.
 
-The agent's `node/runtimes` publishes them; `node_labels` matches them against requirements.
+The agent's `node/runtimes` publishes them; `matching` matches them against requirements.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from . import task as tasks
-from .folding import words_of
+from .normalising import words_of
 from .task import Task
 
 _RUNTIME_LLAMA = ("llama cpp", "llama cli", "llama server")

@@ -61,7 +61,7 @@ class RankPolicy:
     """Settings of the ranking.
 
     `exact` compares allocatable memory first, to the MiB. `banded` compares the fit score first, then memory in steps
-    of 1 GiB. `need` does the same with a score that depends on what the task needs (see `rules.merit`).
+    of 1 GiB. `need` does the same with a score that depends on what the task needs (see `rules.need_score`).
     """
 
     by_score: bool = False

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from .binding import Binding
 from .demand import CPUS, GPUS, MEMORY, WHOLE, Demand
-from .links import best_of
+from .gpu_links import best_of
 from .stock import Allocation, GpuPool, Stock, busy_from_mb
 
 VERSION = "version"
@@ -23,7 +23,7 @@ _EMPTY_MB = 1024
 
 
 class Shortage(NamedTuple):
-    """The reason why a demand does not fit: the names of the pools that are short. `wording` has the amounts."""
+    """The reason why a demand does not fit: the names of the pools that are short. `fit_texts` has the amounts."""
 
     pools: tuple[str, ...]
     stock: Stock

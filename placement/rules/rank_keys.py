@@ -22,13 +22,13 @@ from ...capabilities.engines.state import ResidentModel
 from ...capabilities.values.levels import PRESSURES
 from ..experience.observations import Observation
 from ..nodes.facts import NodeFacts
-from ..nodes.node_labels import preference_points
+from ..nodes.matching import preference_points
 from ..nodes.node_record import tier_of
 from . import apple_turboquant
-from .demand_keys import avoids_taken_gpus, demand_key, gpus_taken, is_sampled
 from .hashing import mix, node_hash, rendezvous, text_hash
 from .headroom import headroom
-from .merit import NeedScorer
+from .need_score import NeedScorer
+from .resource_keys import avoids_taken_gpus, demand_key, gpus_taken, is_sampled
 from .score import Scorer
 from .situation import Situation
 

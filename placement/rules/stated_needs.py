@@ -2,7 +2,7 @@
 
 The order by need merges these into the task. For the library's default order, that would change the ranking, and would
 drop every record that only lacks a label. So here they are a filter beside the task. It excludes a node that falls
-short even at best, and `unchecked_on` says what a remaining node does not show (see `nodes.shown`).
+short even at best, and `unchecked_on` says what a remaining node does not show (see `nodes.stock_bounds`).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from ..models.ways import best_way, room_mb
 from ..nodes.derive import facts_of
 from ..nodes.facts import NodeFacts
 from ..nodes.node_record import NodeRecord
-from ..nodes.shown import may_have_memory, stock_at_best, stock_for_sure
-from ..request.doubtful import certain_reading
+from ..nodes.stock_bounds import may_have_memory, stock_at_best, stock_for_sure
+from ..request.ambiguous_needs import certain_reading
 from ..request.gpu_names import NamedGpus, gpus_named_in
-from ..request.model_words import only_moves_files
+from ..request.model_parser import only_moves_files
+from ..request.needs_parser import MAX_READ
 from ..request.task import Reading, Task
-from ..request.words import MAX_READ
 from ..resources.binding import Binding, binding_of
 from ..resources.demand import CPUS, GPUS, MEMORY, WHOLE, Demand, gib
 from ..resources.fit import Shortage, fit

@@ -21,11 +21,15 @@ from shoal.placement import (
     Policy,
     Task,
     View,
-    claiming,
     find_suitable_nodes,
     place,
 )
 from shoal.placement.wire.requests import options_from_map, task_from_map
+
+try:
+    from shoal.placement import claim_planning as claiming
+except ImportError:  # up to 0.16.0
+    from shoal.placement import claiming
 
 try:
     from shoal.placement.groups.shape import GroupShape

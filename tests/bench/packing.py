@@ -31,7 +31,7 @@ from shoal.agent.node.claims.ledger import Ledger
 from shoal.agent.node.gpus import devices_in
 from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand, NodeRecord, NodeVitals, Options, Pick, Policy, Task, View, place
-from shoal.placement.claiming import TRIES, after_refusals
+from shoal.placement.claim_planning import TRIES, after_refusals
 from shoal.placement.nodes.facts import SYSTEM_RESERVE_MB
 
 NOW = 0.0

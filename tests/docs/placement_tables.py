@@ -100,7 +100,7 @@ def _keys(policy, scorer) -> list[str]:
 
 def rank_keys() -> str:
     from shoal.placement import Policy
-    from shoal.placement.rules.merit import NeedScorer
+    from shoal.placement.rules.need_score import NeedScorer
 
     names = _keys(Policy.agent, Mock(spec=NeedScorer))
     names[2:2] = "packing", "spreading", "gpus_free"  # these exclude each other

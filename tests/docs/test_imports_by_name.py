@@ -35,7 +35,7 @@ EXCEPTIONS = {
         "agent.client.conditions -> capabilities",
         "agent.client.conditions -> capabilities.requirement.spelling",
         "agent.client.conditions -> placement",
-        "agent.client.conditions -> placement.request.words",
+        "agent.client.conditions -> placement.request.needs_parser",
         "agent.client.conditions -> placement.wire.demands",
         "agent.client.start_fallbacks -> capabilities",
         "agent.client.term_lists -> capabilities",

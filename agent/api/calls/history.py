@@ -18,7 +18,7 @@ from ....placement.experience.failures import FailureClass, FailureRecord, Failu
 from ....placement.experience.observations import Observation, ObservationScope
 from ....placement.experience.scopes import own_scope, recording_scope
 from ....placement.index.view import View
-from ....placement.request.folding import folded
+from ....placement.request.normalising import folded
 from ....placement.request.task import Task, user_of
 from ....placement.wire.replies import failure_map, observation_map
 from ....placement.wire.requests import amount_mb

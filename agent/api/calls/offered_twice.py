@@ -9,7 +9,7 @@ import attrs
 import trio
 
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.nodes.stocks import stock_of
+from ....placement.nodes.node_stock import stock_of
 from ...cluster.doctor_facts import DoctorFacts
 from ...errors import ShoalError
 from ...reserving.owner_client import NODE_SECONDS, for_each

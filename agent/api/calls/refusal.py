@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections import defaultdict
 
 from ....capabilities.support.phrases import counted
-from ....placement.claiming import room_now
+from ....placement.claim_planning import room_now
 from ....placement.explain.explanation import DEFAULT_CAP
 from ....placement.explain.feasibility import Excluded, Verdict
-from ....placement.explain.nearest import nearest_miss
-from ....placement.explain.wording import reason_text
-from ....placement.groups.parts import Part
+from ....placement.explain.nearest_miss import nearest_miss
+from ....placement.explain.reason_texts import reason_text
+from ....placement.groups.copies_on_node import Part
 from ....placement.groups.shape import GroupShape
 from ....placement.index.view import View
 from ....placement.nodes.domains import Value

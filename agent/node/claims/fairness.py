@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from ....placement.index.view import View
 from ....placement.nodes.node_record import NodeRecord
-from ....placement.nodes.stocks import stock_of
+from ....placement.nodes.node_stock import stock_of
 from ....placement.resources.demand import CPUS, GPUS, MEMORY, WHOLE, Amounts, Demand, amounts_of
 from ....placement.resources.usage import MAX_USERS, NAME_BYTES
 from .queue_messages import UserShare

@@ -31,8 +31,8 @@ from ....capabilities.support.phrases import and_more
 from ....placement.resources.binding import Binding
 from ....placement.resources.demand import GPUS, WHOLE, Demand
 from ....placement.resources.fit import Shortage, copies_that_fit, fit
+from ....placement.resources.fit_texts import shortage_text
 from ....placement.resources.stock import Allocation, Stock
-from ....placement.resources.wording import shortage_text
 from .accounting import Accounting, pools_of
 from .claim import Claim, ClaimRequest
 from .eviction import Obstacle, Swap, patience_text

@@ -12,7 +12,7 @@ from shoal.agent.node.claims.claim import ClaimRequest, Denied
 from shoal.agent.node.claims.ledger import Ledger
 from shoal.capabilities import NodeCapabilities
 from shoal.placement import Demand, NodeRecord, NodeState, NodeVitals, Options, Pick, Policy, Task, View, place
-from shoal.placement.nodes.stocks import stock_of
+from shoal.placement.nodes.node_stock import stock_of
 
 CLIENTS, ACTORS, NODES, LOAD = 20, 200, 50, 0.7
 NODE_MB, ACTOR_MB, RESERVE_MB = 64 * 1024, 8 * 1024, 1024

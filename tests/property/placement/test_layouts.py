@@ -17,7 +17,7 @@ from shoal.placement import (
     place,
     select_best_node,
 )
-from shoal.placement.claiming import room_now
+from shoal.placement.claim_planning import room_now
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.skew import skew_warning
 from shoal.placement.groups.strategies import Strategy

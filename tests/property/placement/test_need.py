@@ -25,7 +25,7 @@ from shoal.placement import (
     recording_scope,
     select_best_node,
 )
-from shoal.placement.nodes.stocks import fit_on
+from shoal.placement.nodes.node_stock import fit_on
 from shoal.placement.resources.demand import Demand
 from shoal.placement.resources.stock import Allocation
 from shoal.placement.resources.usage import GpuUsage, Usage

@@ -21,7 +21,7 @@ from shoal.placement import (
     history_to_plain,
     infer_requirements,
 )
-from shoal.placement.request.folding import words_of
+from shoal.placement.request.normalising import words_of
 from shoal.placement.resources.demand import gib
 from shoal.placement.wire.requests import options_from_map, policy_from_map, task_from_map
 

@@ -5,7 +5,7 @@ import random
 from collections import Counter
 
 import pytest
-from shoal.placement.claiming import MAX_LINES
+from shoal.placement.claim_planning import MAX_LINES
 from shoal.placement.groups.strategies import Strategy
 from sim_line import Job, Lab
 from sim_services import Service

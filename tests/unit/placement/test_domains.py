@@ -17,7 +17,7 @@ from shoal.placement import (
     find_suitable_nodes,
     place,
 )
-from shoal.placement.claiming import MAX_LINES, candidates_for, room_now, with_fewest_minor
+from shoal.placement.claim_planning import MAX_LINES, candidates_for, room_now, with_fewest_minor
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.request.errors import OptionRefused

@@ -7,8 +7,8 @@ from shoal.agent.reserving.node_ticket import RenewIntervals
 from shoal.agent.reserving.wait_group import Acquire, Renew, WaitGroup
 from shoal.agent.reserving.waiters import Waiter
 from shoal.placement import Demand, NodeRecord, Spread
-from shoal.placement.claiming import CandidateNode
-from shoal.placement.groups.parts import Domains, Part
+from shoal.placement.claim_planning import CandidateNode
+from shoal.placement.groups.copies_on_node import Domains, Part
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.resources.usage import Usage

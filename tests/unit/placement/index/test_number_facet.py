@@ -2,7 +2,7 @@
 
 from shoal.capabilities import NodeCapabilities, Not
 from shoal.capabilities.requirement.numbers import NUMBER_TERMS
-from shoal.placement.index.label_facet import Facet
+from shoal.placement.index.label_index import Facet
 
 
 def test_it_finds_the_same_nodes_also_after_changes():

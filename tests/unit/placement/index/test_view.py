@@ -1,7 +1,7 @@
 import attrs
 import pytest
 from shoal.placement import NodeState, NodeVitals, Task, Tier, UnknownNode, View, place
-from shoal.placement.index.bits import mask_of, selectors, slots_of
+from shoal.placement.index.bitsets import mask_of, selectors, slots_of
 from shoal.placement.index.slots import in_slots
 
 

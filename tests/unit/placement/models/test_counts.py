@@ -3,8 +3,8 @@
 import pytest
 from shoal.placement.models.model import Engine
 from shoal.placement.models.need import assumptions
-from shoal.placement.request.commands import Use
-from shoal.placement.request.model_words import quantised_as_in
+from shoal.placement.request.engine_commands import Use
+from shoal.placement.request.model_parser import quantised_as_in
 from shoal.placement.wire.model_fields import model_from_plain, model_map
 
 

@@ -3,9 +3,9 @@
 import attrs
 import pytest
 from shoal.placement.models.model import Attention, Model, Tuning, model_key
-from shoal.placement.models.names import model_named
+from shoal.placement.models.name_parser import model_named
 from shoal.placement.models.need import need_of
-from shoal.placement.request.model_words import model_in
+from shoal.placement.request.model_parser import model_in
 
 LARGE, QWEN_7B = Attention(80, 64, 8), Attention(28, 28, 4)
 

@@ -5,8 +5,8 @@ from shoal.capabilities import DeviceGroup, NodeCapabilities, parse_requirement
 from shoal.placement import Demand
 from shoal.placement.resources.binding import binding_of, gpus_implied
 from shoal.placement.resources.fit import Shortage, copies_that_fit, fit
+from shoal.placement.resources.fit_texts import shortage_text
 from shoal.placement.resources.stock import GpuPool, Holder, Pool, Stock, foreign_use
-from shoal.placement.resources.wording import shortage_text
 from shoal.placement.wire.demands import TYPED, demand_of
 
 GIB = 1024

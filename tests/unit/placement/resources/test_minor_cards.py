@@ -4,10 +4,10 @@ import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.capabilities.values.devices import minor_cards
 from shoal.placement import Demand, Options, Pick, Policy, Task, View, place
-from shoal.placement.claiming import room_now, with_fewest_minor
+from shoal.placement.claim_planning import room_now, with_fewest_minor
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
-from shoal.placement.nodes.stocks import fit_on
+from shoal.placement.nodes.node_stock import fit_on
 
 DISPLAY = DeviceGroup(kind="gpu", vendor="nvidia", model="dgx-display", vram_mb=4096)
 

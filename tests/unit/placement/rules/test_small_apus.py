@@ -3,7 +3,7 @@
 import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
 from shoal.placement import Demand, Options, Pick, Policy, Preference, Task, View, place
-from shoal.placement.claiming import room_now
+from shoal.placement.claim_planning import room_now
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
 from shoal.placement.wire.requests import task_from_map

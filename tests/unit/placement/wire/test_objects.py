@@ -21,7 +21,7 @@ from shoal.placement import (
     Task,
     infer_requirements,
 )
-from shoal.placement.models.names import model_named
+from shoal.placement.models.name_parser import model_named
 from shoal.placement.wire.demands import TYPED, demand_of
 from shoal.placement.wire.requests import options_from_map, policy_from_map, task_from_map
 

@@ -13,7 +13,7 @@ from shoal.agent.node.clock import Clock
 from shoal.agent.node.gpus import Device
 from shoal.capabilities import DeviceGroup, NodeCapabilities
 from shoal.capabilities.gpu_check import Condition, GpuUser
-from shoal.placement.nodes.stocks import stock_from
+from shoal.placement.nodes.node_stock import stock_from
 
 SMALL, LARGE = (DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=mb) for mb in (10_000, 80_000))
 UNIFIED = DeviceGroup(kind="gpu", vendor="nvidia", unified=True, memory_mb=120_000)

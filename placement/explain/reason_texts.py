@@ -1,0 +1,177 @@
+"""The texts of reasons and amounts for people."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ...capabilities.record.features import lacking
+from ...capabilities.requirement.failing import FailingTerm
+from ...capabilities.support.phrases import counted, exact_time
+from ...capabilities.values.labels import LABELS, form_of_key, tool_label
+from ..experience.failures import FailureRecord
+from ..nodes.facts import Status
+from ..resources.demand import gib
+from ..resources.fit_texts import claim_limit_text, shortage_text
+from ..rules.apple_turboquant import REFUSALS
+from ..rules.filter import Reason, ReasonKind
+
+# Texts for dead and left nodes: without and with a duration.
+_GONE = {"dead": ("dead", "dead for {}"), "left": ("left the cluster", "left the cluster {} ago")}
+_INCOMPLETE: dict[str, str] = {
+    Status.PARTIAL: "its capabilities have not arrived yet",
+    Status.ERROR: "its capabilities could not be read",
+}
+
+
+def reason_text(reason: Reason) -> str:
+    """Returns the reason as a sentence without the node's name."""
+    return _TEXTS[reason.kind](reason) if reason.shortage is None else shortage_text(reason.shortage)
+
+
+def _fixed(text: str) -> Callable[[Reason], str]:
+    return lambda _: text
+
+
+def _amount(what: str) -> Callable[[Reason], str]:
+    def text(reason: Reason) -> str:
+        wanted, actual = _int(reason.wanted), _int(reason.actual)
+        return f"{what}: needs {gib(wanted)}, has {gib(actual)}, {gib(wanted - actual)} short"
+
+    return text
+
+
+def _waited(who: str) -> Callable[[Reason], str]:
+    return lambda reason: f"{who} waited for memory {reason.actual} % of the time; the limit is {reason.wanted} %"
+
+
+def _int(value: object) -> int:
+    return value if isinstance(value, int) else 0
+
+
+def _constraint(reason: Reason) -> str:
+    return "requirement not met: " + ", ".join(term_text(term) for term in reason.terms)
+
+
+def _anti_affinity(reason: Reason) -> str:
+    label, value = str(reason.wanted), reason.actual
+    shown = form_of_key(label).shown(value) if isinstance(value, int) else value
+    return f"anti-affinity: another node already has {label}={shown}"
+
+
+def term_text(term: FailingTerm) -> str:
+    """Returns a failing term with the actual value: `gpu_vram_mb>=22888 (has 16384)`."""
+    if type(term.actual) is bool:
+        return f"{term.text} (is {'true' if term.actual else 'false'})"
+    actual = "missing" if term.actual is None else f"has {form_of_key(term.key).shown(term.actual)}"
+    return f"{term.text} ({actual})"
+
+
+def _failure(reason: Reason) -> str:
+    record = reason.actual
+    if not isinstance(record, FailureRecord):
+        return "failed recently"
+    return f"blocked for this kind of work after {counted(record.count, 'recent failure')} ({record.failure_class})"
+
+
+def status_text(status: str) -> str:
+    return _INCOMPLETE.get(status, f"its status is {status}")
+
+
+def _status(reason: Reason) -> str:
+    if reason.actual not in _GONE:
+        return status_text(str(reason.actual))
+    alone, dated = _GONE[str(reason.actual)]
+    return alone if reason.for_seconds is None else dated.format(duration_text(reason.for_seconds))
+
+
+def duration_text(seconds: float) -> str:
+    """Returns a duration in whole units: `18 s`, `5 min`, `3 h`, `2 d`."""
+    for length, unit in ((86400, "d"), (3600, "h"), (60, "min")):
+        if seconds >= length:
+            return f"{seconds // length:.0f} {unit}"
+    return f"{seconds:.0f} s" if seconds >= 1 else "less than 1 s"
+
+
+def _schedule(what: str, aim: str) -> Callable[[Reason], str]:
+    """Returns the formatter for a cordon or drain: `draining for 5 min, to be empty in 9 min: disk`."""
+
+    def text(reason: Reason) -> str:
+        sentence = what if reason.for_seconds is None else f"{what} for {duration_text(reason.for_seconds)}"
+        if isinstance(reason.wanted, int):
+            left = reason.wanted
+            sentence += f", {aim} in {duration_text(left)}" if left >= 0 else f", {aim} {duration_text(-left)} ago"
+        return f"{sentence}: {reason.actual}" if reason.actual else sentence
+
+    return text
+
+
+def _only_for(reason: Reason) -> str:
+    if not reason.wanted:
+        return "takes only work that names the node, until its label of only_for is known"
+    return f"takes only work that requires {reason.wanted}, or that names the node"
+
+
+def _tools(reason: Reason) -> str:
+    missing = reason.wanted
+    return "lacks " + ", ".join(missing) if isinstance(missing, tuple) else "lacks a tool"
+
+
+def undetected_tools_advice(reason: Reason) -> str:
+    """Names the labels to set for missing tools that no agent looks for. Returns "" if there are none."""
+    if reason.kind is not ReasonKind.MISSING_TOOLS or not isinstance(reason.wanted, tuple):
+        return ""
+    tools = [tool for tool in reason.wanted if tool_label(tool) not in LABELS]
+    if not tools:
+        return ""
+    labels = " ".join(f"{tool_label(tool)}=true" for tool in tools)
+    return f"shoal does not detect {', '.join(tools)}; where it is installed, run sudo shoal labels set {labels}"
+
+
+def _no_room(reason: Reason) -> str:
+    room = reason.no_room
+    if room is None:
+        return "the model does not fit"
+    where = " on GPUs" if room.needs_gpus else ""
+    if room.needs_gpus and not room.gpu_mb:
+        return f"needs {gib(room.need_mb)} on GPUs, has no GPU for it"
+    parts = f" ({gib(room.gpu_mb)} on GPUs, {gib(room.memory_mb)} of memory)" if room.gpu_mb and room.memory_mb else ""
+    short = room.need_mb - room.has_mb
+    outcome = f"{gib(short)} short" if short > 0 else "but cannot be divided to fit"
+    return f"needs {gib(room.need_mb)}{where}, has {'at most ' * room.is_lasting}{gib(room.has_mb)}{parts}, {outcome}"
+
+
+_TEXTS: dict[ReasonKind, Callable[[Reason], str]] = {
+    **{ReasonKind(kind): _fixed(refusal.text) for kind, refusal in REFUSALS.items()},
+    ReasonKind.STATUS: _status,
+    ReasonKind.UNREACHABLE: _fixed("reports that other nodes cannot reach it at its address"),
+    ReasonKind.CORDONED: _schedule("cordoned", "to be lifted"),
+    ReasonKind.DRAINING: _schedule("draining", "to be empty"),
+    ReasonKind.WEIGHT_ZERO: _schedule("has weight 0", ""),
+    ReasonKind.SUSPECT: _fixed("suspected to be down, and the `strict` option is set"),
+    ReasonKind.CONSTRAINT: _constraint,
+    ReasonKind.ONLY_FOR: _only_for,
+    ReasonKind.AVOIDED: _fixed("named in the `avoid` option"),
+    ReasonKind.ANTI_AFFINITY: _anti_affinity,
+    ReasonKind.LABEL_NEEDED: lambda reason: (
+        f"has no label {reason.wanted}, which {reason.actual or 'spread or anti-affinity'} needs"
+    ),
+    ReasonKind.PRESSURE_PSI_FULL: _waited("all processes"),
+    ReasonKind.PRESSURE_LINUX_STALL: _waited("some processes"),
+    ReasonKind.PRESSURE_DARWIN_HIGH: lambda reason: f"memory pressure is {reason.actual}",
+    ReasonKind.PRESSURE_OTHER: lambda reason: f"memory pressure is {reason.actual}",
+    ReasonKind.BATTERY_LOW: lambda reason: f"battery at {reason.actual} %; the minimum is {reason.wanted} %",
+    ReasonKind.THERMAL: lambda reason: f"thermal state is {reason.actual}",
+    ReasonKind.FAILURE_MEMORY: _failure,
+    ReasonKind.MEMORY_REQUEST: _amount("memory request"),
+    ReasonKind.MIN_FREE_RAM: _amount("free memory"),
+    ReasonKind.EMPIRICAL_PEAK_RAM: _amount("peak memory of earlier runs"),
+    ReasonKind.MISSING_TOOLS: _tools,
+    ReasonKind.AGENT_VERSION: lambda reason: lacking(str(reason.actual), str(reason.wanted)),
+    ReasonKind.MAX_TIME: lambda reason: f"takes only work with a --time of at most {exact_time(_int(reason.actual))}",
+    ReasonKind.NO_JOBS: lambda reason: (
+        f"is a program that runs only jobs of {reason.actual}" if reason.actual else "is a program that runs no jobs"
+    ),
+    ReasonKind.CLAIM_LIMIT: lambda reason: claim_limit_text(_int(reason.actual), _int(reason.wanted)),
+    ReasonKind.MODEL: _no_room,
+    ReasonKind.MODEL_UNKNOWN: lambda reason: f"the size of the model {reason.wanted} is unknown",
+}

@@ -1,0 +1,142 @@
+"""Finds the value warnings of a request: those of `review` without its hints, and those about its options.
+
+Every query and reservation runs these checks, so they read the nodes' values from the label index, and are cached.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Hashable, Iterator
+from typing import NamedTuple
+
+from ...capabilities.requirement.requirement import PlacementRequirement, all_terms
+from ...capabilities.requirement.review import review_without_hints
+from ...capabilities.requirement.spelling import spelling_of
+from ...capabilities.requirement.terms import IsTrue, listed_values
+from ...capabilities.values.decimals import measure_key
+from ...capabilities.values.devices import DeviceGroup
+from ...capabilities.values.forms import Form
+from ...capabilities.values.labels import form_of_key, names_version
+from ...capabilities.values.values import CapValue
+from ..index.capability_index import CachedWarnings
+from ..index.label_index import Facet
+from ..index.view import View
+from ..request.options import NO_OPTIONS, Options
+
+# Maximum number of entries in each cache of this module. Programs often repeat a query.
+_CACHED = 64
+# Maximum number of a label's distinct values of one type that are checked. The checks can run in the event loop, and
+# are repeated after each change of the label.
+_MAX_VALUES = 256
+
+
+class _LabelValues(NamedTuple):
+    """The distinct values of a label on all nodes. They are kept apart by type, because `True` equals `1`."""
+
+    bools: frozenset[int]
+    ints: frozenset[int]
+    texts: frozenset[str]
+
+    @classmethod
+    def of(cls, view: View, key: str) -> _LabelValues:
+        facet = _facet(view, key)
+        return cls(facet.distinct(bool), facet.distinct(int), facet.distinct(str))
+
+    def sample(self) -> list[CapValue]:
+        """Returns the values. Of a type with more than `_MAX_VALUES`, it returns an evenly spaced selection."""
+        sample: list[CapValue] = []
+        for values in (self.bools, self.ints, self.texts):
+            step = math.ceil(len(values) / _MAX_VALUES) or 1
+            sample += sorted(values)[::step]
+        return sample
+
+
+def value_warnings(view: View, requirement: PlacementRequirement | None, options: Options) -> tuple[str, ...]:
+    """Returns the warnings that every entry point gives for a request, without duplicates.
+
+    `likely_mistakes` returns them too, along with hints that a sound request can also get.
+    """
+    warnings = () if requirement is None else _requirement_warnings(view, requirement)
+    if options is NO_OPTIONS:
+        return warnings
+    for other in (*options.fallbacks, *(preference.requirement for preference in options.prefer)):
+        warnings += _requirement_warnings(view, other)
+    return tuple(dict.fromkeys((*warnings, *misread_preferences(view, options), *split_domains(view, options))))
+
+
+def _requirement_warnings(view: View, requirement: PlacementRequirement) -> tuple[str, ...]:
+    facets = view.index.facets
+    cached = facets.warnings.get(requirement)
+    if cached is not None and cached.requirement is requirement:
+        return cached.texts
+    spelling = spelling_of(requirement)
+    if cached is not None and cached.spelling == spelling:
+        return cached.texts
+    labels = tuple((key, _LabelValues.of(view, key)) for key in requirement.label_keys)
+    device_lists = tuple(facets.by_devices()) if requirement.joint else ()
+    warnings = _reviewed(requirement, spelling, labels, device_lists)
+    if len(facets.warnings) >= _CACHED:
+        facets.warnings.clear()
+    facets.warnings[requirement] = CachedWarnings(requirement, spelling, warnings)
+    return warnings
+
+
+# Unlike the cache in `Facets`, this one survives changes of other labels.
+@functools.lru_cache(_CACHED)
+def _reviewed(
+    requirement: PlacementRequirement,
+    _spelling: Hashable,
+    labels: tuple[tuple[str, _LabelValues], ...],
+    device_lists: tuple[tuple[DeviceGroup, ...], ...],
+) -> tuple[str, ...]:
+    values = {key: label.sample() for key, label in labels}
+    devices = (group for groups in device_lists for group in groups)
+    return tuple(map(str, review_without_hints(requirement, values, devices)))
+
+
+def misread_preferences(view: View, options: Options) -> Iterator[str]:
+    """Yields a warning for each preference that seems to rank nodes by a size, or to name a node, but does not."""
+    for preference in options.prefer:
+        terms = preference.requirement.constraints
+        if len(terms) == 1 and isinstance(terms[0], IsTrue):
+            key = terms[0].key
+            label = _LabelValues.of(view, key)
+            if _has_several_sizes(key, label):
+                yield f"the preference {key} holds for every value but 0, so it does not rank nodes; add a bound"
+            elif not any(label) and _is_node_name(view, key):
+                yield f"no known node has {key}; did you mean node.name={key}?"
+        if "node.name" in preference.requirement.node_keys:
+            on_names = (term for term in all_terms(terms) if term.key == "node.name")
+            for name in (str(value) for term in on_names for value in listed_values(term)):
+                if not _is_node_name(view, name):
+                    yield f"a preference names {name!r}, but no known node has that name"
+
+
+@functools.lru_cache(_CACHED)
+def _has_several_sizes(key: str, label: _LabelValues) -> bool:
+    """Returns True if the label has different numbers other than 0. A version is no size: `cuda` means "has CUDA"."""
+    if names_version(key) or form_of_key(key) in (Form.VERSION, Form.HUNDREDS):
+        return False
+    return len(set(filter(None, map(measure_key, label.sample())))) > 1
+
+
+def _is_node_name(view: View, name: str) -> bool:
+    return any(node.name == name for node in view.matching(name))
+
+
+def split_domains(view: View, options: Options) -> Iterator[str]:
+    """Yields a warning if a label's value has different types on two nodes, such as the integer 7 and the string "7".
+
+    Placement rules such as `spread` treat those as different values, for example as two different racks.
+    """
+    for label in options.labels_needed:
+        facet = _facet(view, label)
+        texts = facet.distinct(str)
+        if texts and (twins := [number for number in facet.distinct(int) if str(number) in texts]):
+            both = f'{label}={min(twins)} and {label}="{min(twins)}"'
+            yield f"placement rules take {both} for different values; use one type on all nodes"
+
+
+def _facet(view: View, label: str) -> Facet:
+    return view.index.facets.of(label, Facet.of)

@@ -1,0 +1,97 @@
+"""Facets: for each label that was ever queried, and for the devices, the sets of nodes that satisfy a term.
+
+`Index` updates them with each record. `preselect` asks them which nodes may satisfy a requirement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+import attrs
+
+from ...capabilities.record.record import NodeCapabilities
+from ...capabilities.values.devices import DeviceGroup
+from .bitsets import grouped, regrouped, with_bit
+from .node_orders import IndexedNode
+from .slots import Slots
+
+if TYPE_CHECKING:
+    from ...capabilities.requirement.requirement import PlacementRequirement
+    from .label_index import Facet
+
+# Limit of remembered labels. Programs repeat the same queries. Without the limit, a client that always asks for new
+# labels would fill the memory.
+_MAX_FACETS = 256
+
+
+@attrs.define
+class Preselection:
+    """The nodes that may satisfy a requirement. `is_exact`: the bitsets could decide each term."""
+
+    mask: int
+    is_exact: bool
+    judged: int = 0
+    """The nodes of `mask` that the evaluator has accepted so far."""
+
+
+class CachedWarnings(NamedTuple):
+    """The value warnings of a requirement. They also apply to an equal one, but only if it has the same spelling."""
+
+    requirement: PlacementRequirement
+    spelling: Hashable
+    texts: tuple[str, ...]
+
+
+@attrs.define(eq=False)
+class Facets:
+    """The inverted indexes (facets) for labels and devices. Each is built at its first query, then kept up to date."""
+
+    _nodes: Slots[IndexedNode]
+    everyone: int
+    """The slots of nodes with a record."""
+    _by_key: dict[str, Facet] = attrs.field(factory=dict[str, "Facet"])
+    _by_devices: Mapping[tuple[DeviceGroup, ...], int] | None = None
+    """Bitsets of nodes by their list of devices. Clusters have few different lists, and each is checked once."""
+    answers: dict[Hashable, Preselection] = attrs.field(factory=dict[Hashable, Preselection])
+    """Answers of `preselect`, by requirement. They are valid until the capabilities of any node change."""
+    warnings: dict[PlacementRequirement, CachedWarnings] = attrs.field(
+        factory=dict["PlacementRequirement", CachedWarnings]
+    )
+    """The value warnings of recent requirements. They are valid as long as `answers`."""
+
+    def moved(
+        self, nodes: Slots[IndexedNode], slot: int, old: NodeCapabilities | None, new: NodeCapabilities | None
+    ) -> Facets:
+        """Returns the facets after the record of one node changed. `nodes`: the nodes of the new view."""
+        if old is new:
+            return Facets(nodes, self.everyone, self._by_key, self._by_devices, self.answers, self.warnings)
+        by_key: dict[str, Facet] = {}
+        for key, facet in tuple(self._by_key.items()):
+            moved = facet.moved(slot, None if old is None else old.get(key), None if new is None else new.get(key))
+            if not moved.is_crowded:
+                by_key[key] = moved
+        by_devices = self._by_devices
+        if by_devices is not None:
+            before, after = None if old is None else old.devices, None if new is None else new.devices
+            by_devices = regrouped(by_devices, slot, before, after)
+        return Facets(nodes, with_bit(self.everyone, slot, on=new is not None), by_key, by_devices)
+
+    def by_devices(self) -> Mapping[tuple[DeviceGroup, ...], int]:
+        if self._by_devices is None:
+            self._by_devices = grouped((record.devices, slot) for slot, record in self._records())
+        return self._by_devices
+
+    def of(self, key: str, build: Callable[[str, Iterator[tuple[int, NodeCapabilities]]], Facet]) -> Facet:
+        """Returns the facet of a label. At its first use, `build` makes it of the slots and records of all nodes."""
+        facet = self._by_key.get(key)
+        if facet is None:
+            facet = build(key, self._records())
+            if len(self._by_key) < _MAX_FACETS:
+                self._by_key[key] = facet
+        return facet
+
+    def _records(self) -> Iterator[tuple[int, NodeCapabilities]]:
+        for node in self._nodes:
+            if node is not None and node.record.capabilities is not None:
+                yield node.slot, node.record.capabilities

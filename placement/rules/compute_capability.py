@@ -1,0 +1,44 @@
+"""Keeps a task from the cards that its engine cannot use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import attrs
+
+from ...capabilities.requirement.cards import with_compute
+from ...capabilities.requirement.requirement import PlacementRequirement
+from ...capabilities.values.devices import DeviceGroup
+from ..nodes.facts import NodeFacts
+from ..nodes.matching import meets
+from ..nodes.node_record import NodeRecord, NodeState
+from ..nodes.only_for import is_asked_for
+from .situation import Situation
+
+
+def on_usable_cards(
+    situation: Situation,
+    devices: Callable[[], Iterable[DeviceGroup]],
+    nodes: Callable[[], Iterable[NodeRecord | NodeFacts]],
+) -> Situation:
+    """Returns the situation with a narrower requirement, or with a note that all cards are too old.
+
+    `devices`: those of the living nodes. The `nodes` are read only if one of them is too old. Dead nodes count, as for
+    a job: it is better to wait for a card that works.
+    """
+    task, read = situation.task, situation.task.reading
+    if read is None or not read.least_compute or read.wants_gpu is False or not situation.policy.rank.is_by_need:
+        return situation
+    if not any(0 < (group.compute or 0) < read.least_compute for group in devices()):
+        return situation
+    own = task.requirement or PlacementRequirement()
+    records = (
+        node.capabilities
+        for node in nodes()
+        if node.state is not NodeState.LEFT and not situation.avoids(node) and meets(node, own, situation.now)
+        if is_asked_for(node, own, situation.now)
+    )
+    cards = (group for have in records if have is not None for group in have.devices if group.kind == "gpu")
+    if (usable := with_compute(own, cards, read.least_compute)) is None:
+        return attrs.evolve(situation, task=attrs.evolve(task, reading=attrs.evolve(read, has_only_old_cards=True)))
+    return situation if usable is own else situation.instead(usable)

@@ -1,0 +1,32 @@
+"""The words for quantisation in the names of models."""
+
+import pytest
+from shoal.placement.models.name_parser import model_named
+from shoal.placement.models.need import need_of
+
+
+@pytest.mark.parametrize(
+    ("ending", "quantisation"),
+    [
+        ("quantized.w4a16", "4BIT"),
+        ("W4A8", "4BIT"),
+        ("W4AFP8", "4BIT"),
+        ("quantized.w8a8", "8BIT"),
+        ("W8A16-G128", "8BIT"),
+        ("FP8-dynamic", "FP8"),
+        ("MXFP8", "FP8"),
+        ("NVFP4", "NVFP4"),
+        ("NVFP4A16", "NVFP4"),
+        ("NVFP4-W4A4", "NVFP4"),
+        ("MXFP4", "MXFP4"),
+        ("w2v", "BF16"),
+    ],
+)
+def test_a_name_says_its_quantisation(ending, quantisation):
+    model = model_named(f"org/Llama-3.3-70B-Instruct-{ending}")
+    assert (model.parameters, model.quantisation) == (70 * 10**9, quantisation)
+
+
+def test_four_bit_floats_leave_the_embeddings_at_16_bits_as_other_methods_do():
+    nvfp4, awq = (need_of(model_named(f"org/Llama-3.1-8B-{ending}")).weights_mb for ending in ("NVFP4", "AWQ"))
+    assert nvfp4 == awq > 8e9 * 4.5 / 8 / 2**20 * 1.2

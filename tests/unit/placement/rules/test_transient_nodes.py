@@ -1,0 +1,99 @@
+"""Jobs and workers leave a transient node for a node that is as good."""
+
+import pickle
+
+import attrs
+import pytest
+from shoal.capabilities import DeviceGroup, parse_requirement
+from shoal.placement import Demand, Options, Pick, Policy, Preference, Spread, Task, View, place
+from shoal.placement.claim_planning import room_now
+from shoal.placement.groups.shape import GroupShape
+from shoal.placement.groups.strategies import Strategy
+from shoal.placement.wire.requests import task_from_map
+
+CPU, GPU = Task(demand=Demand(cpus_milli=1000)), Task(demand=Demand(gpu_milli=1000))
+MODEL = task_from_map({"model": "qwen3:8b"})
+CARD = DeviceGroup(kind="gpu", vendor="nvidia", vram_mb=24000)
+JOB, WORKER = {"job_user": "ann"}, {"features": ("publish",)}
+
+
+@pytest.fixture
+def machine(node):
+    def machine(name, cpus=4, devices=(CARD,), **more):
+        labels = {"ram_limit_mb": 128000, "cpu_usable_milli": 1000 * cpus, "rack": name, "agent_version": "0.16.0"}
+        return node(name, labels, free=128000, devices=list(devices), **more)
+
+    return machine
+
+
+@pytest.fixture
+def program(machine):
+    return machine("program", cpus=64, is_transient=True)
+
+
+@pytest.fixture
+def decide(now):
+    return lambda nodes, task, **options: place(
+        View.of(nodes), task, policy=Policy.agent, now=now, options=Options(**options)
+    )
+
+
+@pytest.mark.parametrize("pick", list(Pick))
+@pytest.mark.parametrize("work", [JOB, WORKER])
+@pytest.mark.parametrize("task", [Task(), CPU, GPU, MODEL])
+def test_every_pick_takes_the_lasting_node(decide, machine, task, work, pick):
+    programs = [machine(f"program{at}", cpus=64, is_transient=True) for at in range(40)]  # more than a sample holds
+    for seed in range(3):
+        decision = decide([*programs, machine("server", is_embedded=True)], task, pick=pick, seed=seed, **work)
+        assert decision.node.name == decision.eligible[0].name == "server"
+    assert decide(programs, task, pick=pick, **work).ok
+
+
+def test_the_decision_names_its_key_also_after_pickling(decide, machine, program):
+    decision = decide([program, machine("server")], Task(), **JOB)
+    for each in decision, pickle.loads(pickle.dumps(decision)):
+        assert (each.node.name, each.runner_up.name, each.decided_by) == ("server", "program", "transient")
+
+
+def test_a_programs_own_claim_is_not_moved(decide, machine, program):
+    assert decide([program, machine("server")], Task()).node.name == "program"
+
+
+def test_the_users_rules_come_first(decide, machine, program):
+    nodes = [program, machine("server")]
+    named = Task(requirement=parse_requirement("node.name in (program, server)"))
+    assert decide(nodes, named, **JOB).node.name == "program"
+    prefer = (Preference(requirement=parse_requirement("rack=program")),)
+    assert decide(nodes, CPU, prefer=prefer, **JOB).node.name == "program"
+    assert decide(nodes, CPU, spread=Spread(label="rack", placed=("server",)), **JOB).node.name == "program"
+    assert decide([program, attrs.evolve(nodes[1], weight=10)], Task(), **JOB).node.name == "program"
+    for key in "abcdef":
+        assert decide(nodes, CPU, key=key, **JOB).node == decide(nodes, CPU, key=key).node
+
+
+def test_a_slower_node_is_no_substitute(decide, machine, program):
+    assert decide([program, machine("swamped", load=900)], CPU, **JOB).node.name == "program"
+    nodes = [program, machine("cpu", devices=())]
+    assert decide(nodes, MODEL, **JOB).node.name == "program"
+    ranked = decide([*nodes, machine("server")], MODEL, **JOB).eligible
+    assert [each.name for each in ranked] == ["server", "program", "cpu"]
+
+
+@pytest.mark.parametrize(
+    ("copies", "strategy", "spread", "expected"),
+    [
+        (2, Strategy.PACK, None, {"server"}),
+        (2, Strategy.STRICT_PACK, None, {"server"}),
+        (6, Strategy.PACK, None, {"program"}),
+        (2, Strategy.SPREAD, None, {"program", "server"}),
+        (2, Strategy.PACK, Spread(label="rack"), {"program", "server"}),
+    ],
+)
+def test_a_group_leaves_a_transient_node_unless_its_rules_suffer(
+    decide, machine, now, copies, strategy, spread, expected
+):
+    # Without the preference, work that needs no GPU would take the node without one.
+    nodes = [machine("program", cpus=64, devices=(), is_transient=True), machine("server")]
+    room = room_now(decide(nodes, CPU, spread=spread, **JOB), copies, {})
+    layout = GroupShape(copies, strategy, spread=spread).lay_out(room, now)
+    assert {part.node.name for part in layout} == expected

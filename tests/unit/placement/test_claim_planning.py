@@ -1,0 +1,60 @@
+"""The layout of a group over the nodes that have room."""
+
+import itertools
+
+import pytest
+from shoal.placement import Demand
+from shoal.placement.claim_planning import after_refusals
+from shoal.placement.groups.copies_on_node import Part
+from shoal.placement.groups.shape import GroupShape
+from shoal.placement.groups.strategies import Strategy
+from shoal.placement.request.options import MAX_NAMED, Options
+
+
+@pytest.fixture
+def laid_out(node, now):
+    def laid_out(strategy, copies, old="", **sizes):
+        demand = Demand(cpus_milli=1000)
+        room = [Part(node(name, {}, age=9999 if name == old else 1), demand, size) for name, size in sizes.items()]
+        shape = GroupShape(copies, Strategy(strategy))
+        parts = shape.lay_out(room, now)
+        assert bool(parts) == shape.holds(room)
+        return {part.node.name: part.copies for part in parts}
+
+    return laid_out
+
+
+@pytest.mark.parametrize(
+    ("strategy", "copies", "layout"),
+    [
+        ("pack", 2, {"c": 2}),
+        ("pack", 5, {"a": 4, "c": 1}),
+        ("spread", 6, {"a": 3, "b": 1, "c": 2}),
+        ("strict_pack", 3, {"a": 3}),
+        ("strict_pack", 5, {}),
+        ("strict_spread", 2, {"a": 1, "c": 1}),
+        ("strict_spread", 4, {}),
+    ],
+)
+def test_each_strategy(laid_out, strategy, copies, layout):
+    assert laid_out(strategy, copies, c=2, a=4, b=1, d=0) == layout
+
+
+@pytest.mark.parametrize("strategy", list(Strategy))
+def test_a_layout_is_complete_fits_and_is_in_the_order_of_the_ids(laid_out, strategy):
+    for sizes, copies in itertools.product(itertools.product(range(4), repeat=3), range(1, 8)):
+        room = dict(zip("cab", sizes, strict=True))
+        layout = laid_out(strategy, copies, **room)
+        assert sum(layout.values()) in (0, copies)
+        assert all(0 < taken <= room[name] for name, taken in layout.items())
+        assert list(layout) == sorted(layout)
+
+
+def test_a_node_with_old_vitals_is_the_last_choice(laid_out):
+    assert laid_out("pack", 2, old="a", a=2, b=1, c=1) == {"b": 1, "c": 1}
+    assert laid_out("pack", 3, old="a", a=2, b=1) == {"a": 2, "b": 1}
+
+
+def test_refusals_are_avoided_within_the_limit_of_the_option():
+    assert after_refusals(Options(avoid=("a",)), ["b"]).avoid == ("a", "b")
+    assert len(after_refusals(Options(avoid=tuple(map(str, range(MAX_NAMED)))), ["b"]).avoid) == MAX_NAMED
