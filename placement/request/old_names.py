@@ -1,4 +1,4 @@
-"""The picks of the first release: `Pick(way=PickWay.STICKY, key=KEY)`, and `sticky:KEY` as text.
+"""Keeps the picks of the first release (0.1) working: `Pick(way=PickWay.STICKY, key=KEY)`, and the text `sticky:KEY`.
 
 A sticky pick is now the option `key`, which chooses the same node. `options` accepts the old forms.
 """
