@@ -19,7 +19,7 @@ from ....gossip.wire.keyring import KEY_BYTES
 from ...config.addresses import parse_seed_address
 from ...errors import UsageError
 from ...net.voucher import VOUCHER_BYTES, Voucher
-from ...protocol.secret_texts import TOKEN_PREFIX
+from ...protocol.secret_texts import TOKEN_PREFIX, contains_token
 
 PREFIX = "shoal1_"
 _EXPIRING_PREFIX = "shoal2_"
@@ -44,11 +44,9 @@ class Invitation:
     @property
     def token(self) -> str:
         body = bytes(self.key) + "\n".join((self.cluster, *map(address_text, self.seeds))).encode()
-        prefix, checksum = PREFIX, _checksum(body)
         if isinstance(self.key, Voucher):
-            # This checksum covers the prefix, so that a typo cannot turn one kind of token into the other.
-            prefix, checksum = _EXPIRING_PREFIX, _checksum(_EXPIRING_PREFIX.encode() + body)
-        return prefix + base64.b32encode(body + checksum).decode().rstrip("=").lower()
+            return _encoded(_EXPIRING_PREFIX, body)
+        return _encoded(PREFIX, body)
 
 
 def looks_like_token(text: str) -> bool:
@@ -75,19 +73,27 @@ def read_token(text: str, where: str) -> Invitation:
 def _decoded(prefix: str, letters: str) -> Invitation | None:
     key_end = VOUCHER_BYTES if prefix == _EXPIRING_PREFIX else KEY_BYTES
     try:
-        data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
-        cluster, *addresses = data[key_end:-_CHECKSUM_BYTES].decode().split("\n")
-        seeds = tuple(map(parse_seed_address, addresses))
+        body = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)[:-_CHECKSUM_BYTES]
+        cluster, *addresses = body[key_end:].decode().split("\n")
+        # Before 0.17, a token that was pasted into `gossip.seeds` passed as a host name, and went into invitations.
+        seeds = tuple(parse_seed_address(address) for address in addresses if not contains_token(address))
     except ValueError:
         return None
-    if not seeds:
+    # Comparing the whole text also finds a typo in the last letter, some bits of which are not decoded.
+    if not seeds or _encoded(prefix, body) != prefix + letters:
         return None
-    key = data[:key_end]
+    key = body[:key_end]
     if prefix == _EXPIRING_PREFIX:
         key = Voucher.from_bytes(key)
-    invitation = Invitation(key=key, cluster=cluster, seeds=seeds)
-    # Comparing the whole text also finds a typo in the last letter, some bits of which are not decoded.
-    return invitation if invitation.token == prefix + letters else None
+    return Invitation(key=key, cluster=cluster, seeds=seeds)
+
+
+def _encoded(prefix: str, body: bytes) -> str:
+    checksum = _checksum(body)
+    if prefix == _EXPIRING_PREFIX:
+        # This checksum covers the prefix, so that a typo cannot turn one kind of token into the other.
+        checksum = _checksum(prefix.encode() + body)
+    return prefix + base64.b32encode(body + checksum).decode().rstrip("=").lower()
 
 
 def _checksum(body: bytes) -> bytes:

@@ -55,3 +55,9 @@ def test_an_expiring_token_of_0_9_0_is_read():
         "wyylcbiytalrqfyyc4mj2g44tgmiklntgimbqhi5dcxj2gefgcltfpbqw24dmmu5dfwd7a7pq"
     )
     assert read_token(token, "here") == EXPIRING
+
+
+@pytest.mark.parametrize("invitation", [INVITATION, EXPIRING], ids=["lasting", "expiring"])
+def test_a_token_among_the_seeds_of_an_older_invitation_is_left_out(invitation):
+    older = attrs.evolve(invitation, seeds=(*invitation.seeds, (TOKEN, 7931)))
+    assert read_token(older.token, "here") == invitation
