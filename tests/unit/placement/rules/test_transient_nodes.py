@@ -5,7 +5,7 @@ import pickle
 import attrs
 import pytest
 from shoal.capabilities import DeviceGroup, parse_requirement
-from shoal.placement import Demand, Options, Pick, Policy, Preference, Spread, Task, View, place
+from shoal.placement import Demand, Options, Pick, Policy, Preference, Spread, Task, View, explain_placement, place
 from shoal.placement.claim_planning import room_now
 from shoal.placement.groups.shape import GroupShape
 from shoal.placement.groups.strategies import Strategy
@@ -53,6 +53,15 @@ def test_the_decision_names_its_key_also_after_pickling(decide, machine, program
     decision = decide([program, machine("server")], Task(), **JOB)
     for each in decision, pickle.loads(pickle.dumps(decision)):
         assert (each.node.name, each.runner_up.name, each.decided_by) == ("server", "program", "transient")
+
+
+def test_an_explanation_that_an_older_release_has_pickled_prefers_no_lasting_node(program):
+    (eligible,) = explain_placement([program], Task()).eligible
+    state = eligible.__getstate__()
+    del state["prefers_lasting_node"]
+    old = object.__new__(type(eligible))
+    old.__setstate__(state)
+    assert pickle.loads(pickle.dumps(old)).prefers_lasting_node is False
 
 
 def test_a_programs_own_claim_is_not_moved(decide, machine, program):
