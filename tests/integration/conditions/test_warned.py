@@ -6,6 +6,7 @@ A result carries the warning, a command prints it on stderr, and a call whose re
 import contextlib
 import functools
 import io
+from types import SimpleNamespace
 from typing import NamedTuple
 from unittest import mock
 
@@ -188,6 +189,14 @@ def test_a_call_that_returns_a_list_logs_a_warning_once_and_a_hint_never(cluster
         assert cluster.finished(shoal.members("!battery, absent")) == ()
     (message,) = caplog.messages
     assert message.startswith("battery is a changing measurement")
+
+
+@pytest.mark.parametrize("handle", ["client", "aio", "replica", "aio replica", "embedded"])
+@pytest.mark.parametrize("fake", [mock.Mock, SimpleNamespace])
+def test_a_programs_test_may_fake_the_result_of_find(cluster, handle, fake):
+    shoal = cluster.handles[handle]
+    with mock.patch.object(type(shoal), "find", return_value=fake(nodes=("a",))):
+        assert cluster.finished(shoal.find_suitable_nodes("score>=0.3")) == ("a",)
 
 
 def test_a_refusal_carries_the_warning(cluster):
