@@ -23,7 +23,7 @@ Source: SWIM (Das, Gupta and Motivala, 2002).
 from __future__ import annotations
 
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..values.member import NODE_ID_BYTES, State
 
 

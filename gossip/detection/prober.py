@@ -13,7 +13,7 @@ too, as in memberlist, because some networks drop only UDP. In Lifeguard, missin
 longer. Here an accusation needs a nack, the "witness", as proof that this node still receives packets. Otherwise a node
 that receives nothing would accuse one healthy member after the other.
 
-`engine/periodic` starts the rounds; `engine/dispatch` passes in their timers and answers.
+`engine/periodic_tasks` starts the rounds; `engine/dispatch` passes in their timers and answers.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from __future__ import annotations
 from bisect import bisect
 
 from ..dissemination.broadcast import Broadcast
-from ..dissemination.direct import DirectUpdates
+from ..dissemination.direct_updates import DirectUpdates
 from ..dissemination.vitals_relay import VitalsRelay
-from ..membership.liveness import Liveness
+from ..membership.member_updater import Liveness
 from ..membership.roll_call import RollCall
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
+from ..state.member_entry import NEVER, Entry
 from ..state.rate_limits import put_bounded
 from ..values.effects import ChangeKind, Outcome, Purpose, Token
 from ..values.member import Address, Rank, State
@@ -36,8 +36,8 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Ack, Nack, NotMe
-from .probe import Probe, add_sample, direct_timeout
 from .probe_order import ProbeOrder
+from .probe_round import Probe, add_sample, direct_timeout
 from .route_outages import RouteOutages
 from .sweep import Sweep, is_silent
 

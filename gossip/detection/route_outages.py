@@ -13,7 +13,7 @@ from __future__ import annotations
 import attrs
 
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.member_entry import Entry
 from ..state.rate_limits import put_bounded
 from ..values.member import LivenessClaim
 from ..values.precedence import same_version

@@ -21,7 +21,7 @@ from __future__ import annotations
 from itertools import islice
 
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.member_entry import Entry
 from ..values.member import State
 
 # The sweep runs after more than this many failed probes. Each further failure adds one probe per interval.

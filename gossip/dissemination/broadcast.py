@@ -16,7 +16,7 @@ from __future__ import annotations
 from itertools import islice
 
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..state.rate_limits import NewsSource
 from ..values.effects import Purpose
 from ..values.member import Rank
@@ -25,7 +25,7 @@ from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
-from .queue import SMALLEST_ROW, Queue
+from .transmit_queue import SMALLEST_ROW, Queue
 
 # Limit in bytes of sections in one packet while rows wait: 40 % of a datagram, enough for a record of 60 labels.
 SECTION_SHARE_BYTES = 480

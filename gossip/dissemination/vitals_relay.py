@@ -3,7 +3,7 @@
 In a small cluster, vitals that have not changed are not relayed: every member gets them from their owner before they
 are stale. A member that cannot reach the owner asks others to ping it, and gets the vitals from them.
 
-`Node` and `membership/apply` pass vitals in; `prober` and `responder` add them to their packets.
+`Node` and `membership/message_merger` pass vitals in; `prober` and `responder` add them to their packets.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from heapq import nlargest
 import attrs
 
 from ..state.core import YOUNG_SECONDS, Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..state.rate_limits import put_bounded
 from ..values.effects import ChangeKind
 from ..values.vitals import COUNTER_BYTES, TICK, Vitals, is_significant

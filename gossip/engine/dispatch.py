@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..state.rate_limits import RateLimit, put_bounded
 from ..sync.datagram_sync import EMPTY_PAGE_BYTES
 from ..values.effects import AnswerCall, Isolation, Outcome, Purpose, Token
@@ -33,8 +33,8 @@ from ..wire.messages import (
 )
 from .packet_reader import PacketReader
 from .parts import NodeParts
-from .periodic import Periodic
-from .pings import Pings
+from .periodic_tasks import Periodic
+from .ping_handler import Pings
 
 # Minimum seconds between two corrections to one peer. A correction sends the rows that the peer has out of date.
 _CORRECTION_SECONDS = 1.0

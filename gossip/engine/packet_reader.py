@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 import attrs
 
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..state.rate_limits import NOTE_SECONDS, RateLimit, SourceLimit, put_bounded
 from ..values import address as addresses
 from ..values.address import address_text

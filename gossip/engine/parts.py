@@ -11,12 +11,12 @@ from ..detection.echo import Echoes
 from ..detection.prober import Prober
 from ..detection.responder import Responder
 from ..dissemination.broadcast import Broadcast
-from ..dissemination.direct import DirectUpdates
+from ..dissemination.direct_updates import DirectUpdates
 from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
-from ..membership.apply import Apply
 from ..membership.leave import Leave
-from ..membership.liveness import Liveness
+from ..membership.member_updater import Liveness
+from ..membership.message_merger import Apply
 from ..membership.reachability import ReachabilityMonitor
 from ..membership.refutation import Refutation
 from ..membership.roll_call import RollCall
@@ -26,7 +26,7 @@ from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
 from ..sync.datagram_sync import DatagramSync
 from ..sync.join import Joiner
-from ..sync.pause import Pause
+from ..sync.pause_recovery import Pause
 from ..sync.seeds import RememberedAddresses, SeedSearch
 from ..sync.stream_sync import StreamSync
 from ..sync.sync_server import SyncServer

@@ -9,7 +9,7 @@ Both are ordinary requests over TCP, which every release answers. They name no a
 from __future__ import annotations
 
 from ..state.core import Core
-from ..state.table import bucket_of
+from ..state.member_table import bucket_of
 from ..values.effects import Outcome
 from ..values.member import NODE_ID_BYTES, Address
 from ..wire import codec as wire

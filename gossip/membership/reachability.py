@@ -11,7 +11,7 @@ section.
 A node whose address was wrong from the start is in no member table, because a claimed address must be proven. Nobody
 suspects it, so there is nothing to refute. It detects the problem by the missing pings alone.
 
-`refutation` and `engine/pings` report to it; `engine/periodic` runs its check.
+`refutation` and `engine/ping_handler` report to it; `engine/periodic_tasks` runs its check.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections import deque
 from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..values import address as addresses
 from ..values.effects import Reachability
 from ..values.member import SectionKind

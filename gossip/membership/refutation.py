@@ -13,7 +13,7 @@ an answer the forged value would stay in all views until the owner restarts. Sig
 they need a key for each node and 64 bytes in each row. An attacker with the cluster key could still forge the
 first row of a new node.
 
-`apply`, `engine/pings` and `engine/dispatch` pass in the claims that they receive.
+`message_merger`, `engine/ping_handler` and `engine/dispatch` pass in the claims that they receive.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import attrs
 from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..state.rate_limits import NOTE_SECONDS, RateLimit
 from ..values.effects import ChangeKind, Conflict, Persist, Purpose
 from ..values.member import (

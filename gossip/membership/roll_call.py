@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
+from ..state.member_entry import NEVER, Entry
 from ..values.effects import ChangeKind, Purpose
 from ..values.member import ACCUSER_BYTES, Rank
 

@@ -11,7 +11,7 @@ that a member left. Even an unknown sender's claim about itself is unsafe: gossi
 The request is answered in every case, so a joining node does not wait for the proof. A member behind a router that
 changes addresses loses little: its datagrams are merged, and so are its replies to the requests of this node.
 
-`engine/dispatch` and `engine/pings` ask it before they merge a request.
+`engine/dispatch` and `engine/ping_handler` ask it before they merge a request.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ..values.effects import Outcome, Purpose, Token
 from ..values.member import Address
 from ..wire import codec as wire
 from ..wire.messages import Ack, Message
-from .apply import Apply
+from .message_merger import Apply
 from .unknown_senders import UnknownSenders
 
 # Limits of requests that wait for their sender's ack. Above a limit, the host that uses the most loses its oldest

@@ -31,7 +31,7 @@ suspicion to `refused_timeout`. The alternatives were:
 
 A filter that rejects makes a running agent look refused. That agent learns it from the acks to its pings, and refutes.
 
-`liveness` begins each suspicion; `engine/dispatch` passes in its timer.
+`member_updater` begins each suspicion; `engine/dispatch` passes in its timer.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ import math
 
 from ..dissemination.broadcast import Broadcast
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
+from ..state.member_entry import NEVER, Entry
 from ..values.effects import Purpose
 from ..values.member import LivenessClaim, Rank, State
 from ..values.timing import refused_timeout, shortest, timeout
-from . import shown_state
+from . import state_changes
 from .roll_call import RollCall
 
 # Seconds by which a timer may come early because of rounding.
@@ -72,7 +72,7 @@ class Suspicions:
         # roll calls would add to the load of that moment.
         if entry.row.claim.accusers and entry.deadline == math.inf:
             self._roll_call.request(now)
-        shown_state.show(self._core, entry, State.SUSPECT, now)
+        state_changes.show(self._core, entry, State.SUSPECT, now)
         if entry.row.claim.rank is Rank.DEAD:
             duration = shortest(settings, size)
         else:
@@ -111,8 +111,8 @@ class Suspicions:
             self._core.wake(Purpose.SUSPICION, held_until - now, key=node_id)
             return
         entry.declare(Rank.DEAD)
-        shown_state.show(self._core, entry, State.DEAD, now)
-        shown_state.report(self._core, entry, State.SUSPECT)
+        state_changes.show(self._core, entry, State.DEAD, now)
+        state_changes.report(self._core, entry, State.SUSPECT)
         self._core.table.touch(entry, now)
         self._broadcast.queue_row(node_id, now, claim_only=True)
 

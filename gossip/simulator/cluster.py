@@ -6,7 +6,7 @@ results are valid there. Methods name machines by their index.
     network          loss, delay, duplicates, reordering, partitions
     send_errors      missing routes, full send buffers
     machine          clocks that drift, processes that stop, machines that sleep
-    shell            events and effects
+    event_loop       events and effects
     shared_tables    tables that all nodes share until they differ, for clusters of many thousands
 """
 
@@ -22,10 +22,10 @@ from ..values.effects import ChangeKind
 from ..values.member import BOOT_ID_BYTES, NODE_ID_BYTES, Address, Identity, Section, SectionKind, State
 from ..values.settings import Settings
 from ..wire.frames import Frames
+from .event_loop import Shell, ShownChange
 from .machine import Machine, SimulatedClock
 from .network import Network, simulated_address
 from .shared_tables import BaseTable, SharingNode
-from .shell import Shell, ShownChange
 
 __all__ = ["Cluster", "Machine", "Network", "ShownChange"]
 

@@ -1,6 +1,6 @@
 """One simulated machine: its node, its clocks, and the state of its process.
 
-`cluster` builds the machines, and `shell` runs them.
+`cluster` builds the machines, and `event_loop` runs them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The network of a simulated cluster: loss, delay, duplicates and reordering of datagrams, and cut connections.
 
-`shell` asks it what happens to each packet.
+`event_loop` asks it what happens to each packet.
 """
 
 from __future__ import annotations

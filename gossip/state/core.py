@@ -1,7 +1,7 @@
 """The state that all parts of a node share, and the few operations that all of them need.
 
-Each `Node` has one `Core`. The parts (`broadcast`, `liveness`, `refutation`, `sections`, `join` ...) append effects to
-it; `Node` returns these at the end of each input.
+Each `Node` has one `Core`. The parts (`broadcast`, `member_updater`, `refutation`, `sections`, `join` ...) append
+effects to it; `Node` returns these at the end of each input.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import Frames
 from ..wire.messages import Flag, Message, Row, SenderClaim, Summary
-from .entry import NEVER, Entry, RoundTrip
+from .address_conflicts import SharedAddresses
+from .member_entry import NEVER, Entry, RoundTrip
+from .member_table import Table
 from .rate_limits import NewMemberLimits, put_bounded
-from .shared_addresses import SharedAddresses
-from .table import Table
 
 # Seconds for which the table counts as young after it gained a member. A young table syncs as soon as hashes differ, so
 # nodes that start together soon know each other.
@@ -114,7 +114,7 @@ class Core:
         self.checking_identity = False
         """True while gossip waits for the identity check (see `refutation`)."""
         self.stale = False
-        """True after a long absence: until a sync, this node sends no rows about others (see `pause`)."""
+        """True after a long absence: until a sync, this node sends no rows about others (see `pause_recovery`)."""
         self.accuse_after = NEVER
         """Time before which this node accuses nobody. A pause sets it, and a complete sync clears it."""
         self.restart_seen_at = NEVER

@@ -1,6 +1,6 @@
 """A sorted set of node ids, from which random members are drawn and the next one to probe is found.
 
-`table` keeps the living members in one.
+`member_table` keeps the living members in one.
 """
 
 from __future__ import annotations

@@ -22,18 +22,18 @@ from collections.abc import Set as AbstractSet
 
 import attrs
 
-from ..membership.apply import Apply
+from ..membership.message_merger import Apply
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.member_entry import Entry
+from ..state.member_table import bucket_of, differing_buckets
 from ..state.rate_limits import NewsSource
-from ..state.table import bucket_of, differing_buckets
 from ..values.effects import Purpose
 from ..values.member import Address
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import Flag, Page, Paged, SyncPosition
-from .pause import Pause
+from .pause_recovery import Pause
 
 _AGAIN_SECONDS = 0.5
 _MAX_TRIES = 6

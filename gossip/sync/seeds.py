@@ -6,8 +6,8 @@ There are two kinds, and `join` asks both:
 - Remembered addresses answered in an earlier run. With them, a cluster that went down completely starts without seeds.
 
 One answer completes the join, but nodes at the other addresses may have formed a separate cluster. So a node that has
-joined keeps searching. At most once a retry interval, `engine/periodic` calls `SeedSearch.begin`, which pings one lost
-address. A seed is lost while no living member has its address. A remembered address is lost while no entry of the
+joined keeps searching. At most once a retry interval, `engine/periodic_tasks` calls `SeedSearch.begin`, which pings one
+lost address. A seed is lost while no living member has its address. A remembered address is lost while no entry of the
 member table has it; after `forget_after`, a week by default, the node gives it up.
 
 For example, a node remembers A and B, and only A answers. The node joins through A, and drops A from the remembered
@@ -20,7 +20,7 @@ from collections.abc import Iterable
 
 from ..membership.unknown_senders import UnknownSenders
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.member_entry import Entry
 from ..values.effects import ResolveSeeds
 from ..values.member import Address, State
 

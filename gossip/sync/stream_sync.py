@@ -23,7 +23,7 @@ The alternatives were:
 
 The 64 buckets are a tree with one level. Its hashes cost 9 bytes in a ping, and 256 bytes in a sync request.
 
-`engine/pings` and `engine/dispatch` pass in the hashes; `join` uses the same request and merge.
+`engine/ping_handler` and `engine/dispatch` pass in the hashes; `join` uses the same request and merge.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from ..dissemination.sections import Sections
-from ..membership.apply import Apply
+from ..membership.message_merger import Apply
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
+from ..state.member_entry import NEVER, Entry
+from ..state.member_table import bucket_of, differing_buckets
 from ..state.rate_limits import NewsSource
-from ..state.table import bucket_of, differing_buckets
 from ..values.effects import Outcome, Purpose, Token
 from ..values.member import State
 from ..values.precedence import join
@@ -45,7 +45,7 @@ from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import Ack, Flag, Items, Ping, Row, Synced
 from .datagram_sync import DatagramSync, PagedSync
-from .pause import Pause
+from .pause_recovery import Pause
 from .sync_server import BODY_BYTES
 
 _YOUNG_PAUSE = 1.0  # seconds between two syncs by rule (c)

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
-from ..state.table import bucket_of, differing_buckets
+from ..state.member_entry import NEVER, Entry
+from ..state.member_table import bucket_of, differing_buckets
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.messages import Flag, Sync

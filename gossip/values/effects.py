@@ -1,6 +1,6 @@
 """Effects: what the core asks its caller (the "shell") to do. The shell runs them in order and never cancels one.
 
-The parts of a node emit them. The shells are the agent's `net/driver` and `simulator/shell`.
+The parts of a node emit them. The shells are the agent's `net/driver` and `simulator/event_loop`.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from typing import Any
 
 import attrs
 
+from .compat import old_attributes
 from .errors import SettingsRefused
-from .old_names import old_attributes
 
 # Limit of the probe interval in seconds. A suspicion lasts several intervals, so longer ones keep dead nodes listed.
 LONGEST_INTERVAL = 60.0

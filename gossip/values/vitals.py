@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import attrs
 
+from .compat import old_arguments, old_attributes
 from .errors import WireError
-from .old_names import old_arguments, old_attributes
 
 PACKED_BYTES = 30
 COUNTER_BYTES = 4  # the counter is the first field, so that packed rows sort by it

@@ -1,7 +1,7 @@
 """Parses the items at the end of a message. A long stream message is parsed in slices.
 
-`codec` calls it for each message, `membership/backlog` for each slice. Unknown item types are skipped, so that later
-versions can add some. Parsing needs time and memory linear in the input.
+`codec` calls it for each message, `membership/merge_backlog` for each slice. Unknown item types are skipped, so that
+later versions can add some. Parsing needs time and memory linear in the input.
 """
 
 from __future__ import annotations

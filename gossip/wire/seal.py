@@ -34,9 +34,9 @@ from contextlib import contextmanager
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
+from ..values.compat import old_arguments
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown
 from ..values.member import Address
-from ..values.old_names import old_arguments
 from .frames import HEADER_BYTES, MAGIC, PLAIN_KEY_ID, SEAL_BYTES, VERSION, WRONG_KEY, check_header
 from .keyring import KeyRing, key_id
 

@@ -31,7 +31,7 @@ from shoal.agent import Client
 from shoal.agent.errors import TryAgain
 from shoal.agent.node.gpu_owner.section import OwnershipPayload, key_of
 from shoal.gossip import Identity, Node, Rank, SectionKind, Send, Settings, State, Vitals
-from shoal.gossip.state.entry import Entry
+from shoal.gossip.state.member_entry import Entry
 from shoal.gossip.values.member import LivenessClaim, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items

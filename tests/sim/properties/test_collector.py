@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from shoal.gossip.dissemination import direct
+from shoal.gossip.dissemination import direct_updates
 from shoal.gossip.simulator.cluster import Network
 from sim_checks import rest
 from sim_freshness import CLAIMS, BusyCluster
@@ -22,7 +22,7 @@ FAULTS = {
 @pytest.fixture
 def always_collected(monkeypatch):
     """Makes a small cluster behave as a large one does."""
-    monkeypatch.setattr(direct, "MAX_MEMBERS", 1)
+    monkeypatch.setattr(direct_updates, "MAX_MEMBERS", 1)
 
 
 def by_id(cluster):

@@ -16,16 +16,16 @@ import sim_refusal as refusal
 import sim_scenes as scenes
 import sim_traffic as traffic
 from shoal.gossip import Left, Rank, Settings, State
-from shoal.gossip.detection.probe import Probe
 from shoal.gossip.detection.probe_order import ProbeOrder
+from shoal.gossip.detection.probe_round import Probe
 from shoal.gossip.detection.prober import Prober
 from shoal.gossip.dissemination.broadcast import Broadcast
-from shoal.gossip.dissemination.queue import Queue
+from shoal.gossip.dissemination.transmit_queue import Queue
 from shoal.gossip.engine.node import Node
-from shoal.gossip.membership import liveness, shown_state, suspicion
-from shoal.gossip.membership.apply import Apply
+from shoal.gossip.membership import member_updater, state_changes, suspicion
 from shoal.gossip.membership.leave import Leave
-from shoal.gossip.membership.liveness import Liveness
+from shoal.gossip.membership.member_updater import Liveness
+from shoal.gossip.membership.message_merger import Apply
 from shoal.gossip.membership.refutation import Refutation
 from shoal.gossip.membership.suspicion import Suspicions
 from shoal.gossip.membership.unknown_senders import UnknownSenders
@@ -45,8 +45,8 @@ def no_recheck_at_expiry(patch):
             entry = self._core.table.edit(node_id)
             entry.row = entry.row._replace(claim=entry.row.claim._replace(rank=Rank.DEAD, accusers=()))
             was = entry.shown
-            shown_state.show(self._core, entry, State.DEAD, now)
-            shown_state.report(self._core, entry, was)
+            state_changes.show(self._core, entry, State.DEAD, now)
+            state_changes.report(self._core, entry, was)
             self._core.table.touch(entry, now)
             self._broadcast.queue_row(node_id, now)
 
@@ -72,7 +72,7 @@ def equal_alive_accepted(patch):
             return offered
         return join(held, offered, max_accusers)
 
-    patch(liveness, "join", mutated)
+    patch(member_updater, "join", mutated)
 
 
 def tombstones_forgotten(patch):
@@ -146,7 +146,7 @@ def reported_deaths_accepted(patch):
 
     def mutated(self, entry, now):
         if entry.row.claim.rank is Rank.DEAD:
-            shown_state.show(self._core, entry, State.DEAD, now)
+            state_changes.show(self._core, entry, State.DEAD, now)
         else:
             suspect(self, entry, now)
 

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import ChangeKind, Settings, State
-from shoal.gossip.membership import transients
+from shoal.gossip.membership import transient_members
 from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.values.member import TRANSIENT_MARK, SectionKind
 
@@ -74,10 +74,10 @@ def test_a_dead_node_that_withdrew_a_forged_transient_mark_is_not_forgotten_earl
 
 
 @pytest.mark.parametrize(
-    ("runs", "limit"), [(80, 16), pytest.param(1000, transients.MAX_TOMBSTONES, marks=pytest.mark.big)]
+    ("runs", "limit"), [(80, 16), pytest.param(1000, transient_members.MAX_TOMBSTONES, marks=pytest.mark.big)]
 )
 def test_many_short_lived_transient_nodes_leave_no_members_and_a_bounded_table(runs, limit, monkeypatch):
-    monkeypatch.setattr(transients, "MAX_TOMBSTONES", limit)
+    monkeypatch.setattr(transient_members, "MAX_TOMBSTONES", limit)
     cluster = lasting(3)
     for run in range(runs):
         (cluster.leave if run % 10 else cluster.crash)(start_transient(cluster, 1))

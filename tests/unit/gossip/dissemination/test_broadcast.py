@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Rank, SectionKind, Wake
-from shoal.gossip.dissemination.queue import Queue
+from shoal.gossip.dissemination.transmit_queue import Queue
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.member import TRANSIENT_MARK
 from shoal.gossip.wire.items import digest_of

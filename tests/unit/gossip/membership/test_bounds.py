@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Ask, Changed, ChangeKind, Note, Rank, SectionKind, Settings, Wake
-from shoal.gossip.membership import backlog
+from shoal.gossip.membership import merge_backlog
 from shoal.gossip.state.rate_limits import (
     NEW_IDS_A_SECOND,
     NEW_IDS_A_SECOND_OF_ONE,
@@ -161,7 +161,7 @@ def test_a_joiner_learns_5000_members_without_hitting_a_rate_limit(kit):
 
 
 def test_long_messages_are_refused_while_the_backlog_is_full(kit, told, monkeypatch):
-    monkeypatch.setattr(backlog, "MAX_WAITING_BYTES", 100_000)
+    monkeypatch.setattr(merge_backlog, "MAX_WAITING_BYTES", 100_000)
     node = kit.node(1)
     told(node, kit.row(2))
     for turn in range(8):

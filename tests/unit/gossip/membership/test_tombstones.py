@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Changed, ChangeKind, Isolation, Rank, SectionKind
-from shoal.gossip.membership import transients
+from shoal.gossip.membership import transient_members
 from shoal.gossip.values.member import TRANSIENT_MARK
 from shoal.gossip.wire import items
 from shoal.gossip.wire.messages import Head
@@ -19,7 +19,7 @@ def rig(kit):
 
 
 def reap_transients(rig, now):
-    transients.reap(rig.core, rig.parts.broadcast, now)
+    transient_members.reap(rig.core, rig.parts.broadcast, now)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_a_transient_member_is_forgotten_five_intervals_after_its_end_and_others
 
 
 def test_above_the_limit_the_oldest_transient_tombstones_are_dropped_unless_possibly_partitioned(kit, monkeypatch):
-    monkeypatch.setattr(transients, "MAX_TOMBSTONES", 2)
+    monkeypatch.setattr(transient_members, "MAX_TOMBSTONES", 2)
     rig = Rig(kit, ())
     rig.let_die(2, 1.0, heads=TRANSIENT)
     rig.let_die(3, 2.0, heads=TRANSIENT, accusers=(9,), refused=(9,))
@@ -103,7 +103,7 @@ def test_a_node_whose_last_peers_were_transient_is_not_isolated(kit, peers, is_a
     for number, (rank, heads) in enumerate(peers, start=2):
         rig.hear_of(number, rank, heads=heads)
     rig.core.health.last_contact, rig.core.health.isolated = 0.0, was_isolated
-    transients.end_isolation_if_alone(rig.core)
+    transient_members.end_isolation_if_alone(rig.core)
     assert (rig.core.health.silence(100.0) == 0) is is_alone
     assert rig.node.isolated is (was_isolated and not is_alone)
     assert (Isolation(isolated=False) in rig.emitted(Isolation)) is (was_isolated and is_alone)

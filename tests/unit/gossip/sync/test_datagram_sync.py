@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from shoal.gossip import Ask, Node, Rank, SectionKind, Send, State, TimedOut, Vitals, Wake
-from shoal.gossip.state.table import differing_buckets
+from shoal.gossip.state.member_table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Ask, ConnectionRefused, Node, Rank, ResolveSeeds, SectionKind, State, Vitals, Wake
-from shoal.gossip.state.table import differing_buckets
+from shoal.gossip.state.member_table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items

@@ -3,17 +3,17 @@
 A transient node keeps its id only in memory, so each run of its program is a new member. It says so with a section.
 The version of a section is part of the row, so tombstones carry the mark too, also through nodes of older releases.
 
-`engine/periodic` calls both functions once per probe interval.
+`engine/periodic_tasks` calls both functions once per probe interval.
 """
 
 from __future__ import annotations
 
 from ..dissemination.broadcast import Broadcast
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.member_entry import Entry
 from ..values.effects import Isolation
 from ..values.member import State
-from . import shown_state
+from . import state_changes
 
 # Probe intervals for which a transient member is shown dead or left. By then all nodes have reported its end.
 SHOWN_INTERVALS = 5
@@ -30,7 +30,7 @@ def reap(core: Core, broadcast: Broadcast, now: float) -> None:
     for node_id in [entry.node_id for entry in over if not entry.reaped]:
         entry = table.edit(node_id)
         entry.ended_at = min(entry.ended_at, now - settings.reap_after)  # this age makes older releases reap it too
-        shown_state.reap(core, entry, now)
+        state_changes.reap(core, entry, now)
         broadcast.queue_row(node_id, now)
     if len(over) > MAX_TOMBSTONES:
         over.sort(key=lambda entry: (_may_be_cut_off(entry), entry.shown_at))

@@ -8,13 +8,13 @@ claim dead            from another node, about a node shown alive or suspect: sh
 claim left            shown left at once
 
 `since` is the time when this version of the claim first stopped being shown alive here. Hearing it again does not
-change `since`. `suspicion` computes the deadlines, `shown_state` changes the state and reports it.
+change `since`. `suspicion` computes the deadlines, `state_changes` changes the state and reports it.
 
 After a restart, a section that the new row does not name may be gone, or only unheard of: a ping's summary and a lone
 section each make a row with one head, and other nodes pass such rows on. So a row counts as whole only on its owner's
 word, or when gossip and syncs have had time to complete it.
 
-`apply` passes in received rows, and `detection/prober` this node's own accusations.
+`message_merger` passes in received rows, and `detection/prober` this node's own accusations.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import enum
 from ..dissemination.broadcast import Broadcast
 from ..dissemination.sections import Sections
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
+from ..state.member_entry import NEVER, Entry
 from ..state.rate_limits import TABLE_FULL, RateLimit
 from ..values.effects import ChangeKind
 from ..values.member import ACCUSER_BYTES, LivenessClaim, Rank, State
@@ -33,7 +33,7 @@ from ..values.timing import max_unconfirmed
 from ..wire import codec as wire
 from ..wire.items import pack_row
 from ..wire.messages import Head, Row, newest_heads
-from . import shown_state
+from . import state_changes
 from .suspicion import Suspicions
 from .unknown_senders import UnknownSenders
 
@@ -85,7 +85,7 @@ class Liveness:
         if entry is None:
             return self._admit(row, via, now, age or 0)
         if claim == entry.row.claim and (not row.heads or row.heads == entry.row.heads):
-            shown_state.keep_age(self._core, entry, now, age)
+            state_changes.keep_age(self._core, entry, now, age)
             verdict = RowVerdict.KNOWN
         else:
             verdict = self._merge(entry, row, via, now, age)
@@ -127,7 +127,7 @@ class Liveness:
         entry.is_tombstone = ended
         entry.ended_at = now - age
         entry.reaped = ended and age >= core.settings.reap_after
-        # Nodes would otherwise hand back to each other the tombstones that `transients` drops.
+        # Nodes would otherwise hand back to each other the tombstones that `transient_members` drops.
         is_over = age > core.settings.forget_after or (entry.reaped and entry.is_transient)
         if is_over or self._refuses(row.claim, via, now):
             return RowVerdict.IGNORED
@@ -140,7 +140,7 @@ class Liveness:
             core.report_change(claim.node_id, ChangeKind.JOINED)
             if claim.rank is Rank.SUSPECT:
                 self._suspicions.begin(entry, now)
-                shown_state.report(self._core, entry, State.ALIVE)
+                state_changes.report(self._core, entry, State.ALIVE)
             self._sections.request_newer(entry, via, now)
         self._broadcast.queue_row(claim.node_id, now)
         return RowVerdict.NEWER
@@ -151,7 +151,7 @@ class Liveness:
         claim = join(held.claim, row.claim, core.settings.max_accusers)
         heads = _newest(held, row, claim.generation)
         if claim is held.claim and heads == held.heads:
-            shown_state.keep_age(self._core, entry, now, age)
+            state_changes.keep_age(self._core, entry, now, age)
             return RowVerdict.OUTDATED if is_outdated(row.claim, held.claim) else RowVerdict.KNOWN
         entry = core.table.edit(entry.node_id)
         was_reaped = entry.reaped
@@ -192,17 +192,17 @@ class Liveness:
             entry.reset_suspicion(now)
         was = entry.shown
         if claim.rank is Rank.ALIVE:
-            shown_state.show(self._core, entry, State.ALIVE, now)
+            state_changes.show(self._core, entry, State.ALIVE, now)
         elif claim.rank is Rank.LEFT:
-            shown_state.show(self._core, entry, State.LEFT, now)
+            state_changes.show(self._core, entry, State.LEFT, now)
         elif claim.rank is Rank.SUSPECT or (entry.is_living and not entry.unconfirmed):
             self._suspicions.begin(entry, now)
         else:
             # An entry that is unconfirmed after a pause of this node is also shown dead at once: the time to refute has
             # passed, and other nodes may have dropped the entry.
-            shown_state.show(self._core, entry, State.DEAD, now)
-        shown_state.report(self._core, entry, was, renewed=renewed)
-        shown_state.keep_age(self._core, entry, now, age)
+            state_changes.show(self._core, entry, State.DEAD, now)
+        state_changes.report(self._core, entry, was, renewed=renewed)
+        state_changes.keep_age(self._core, entry, now, age)
 
     def _on_refuted(self, refuter: Entry, claim: LivenessClaim, now: float) -> None:
         """Handles a suspect's refutation of `claim`. If that was confirmed, a split has probably ended.
@@ -252,11 +252,11 @@ class Liveness:
         entry = core.table.edit(node_id)
         was = entry.shown
         entry.declare(Rank.LEFT)
-        shown_state.show(core, entry, State.LEFT, now)
-        shown_state.report(core, entry, was)
+        state_changes.show(core, entry, State.LEFT, now)
+        state_changes.report(core, entry, was)
         entry.ended_at = min(entry.ended_at, now - core.settings.reap_after)
         entry.is_forgotten = True
-        shown_state.reap(core, entry, now)
+        state_changes.reap(core, entry, now)
         self._broadcast.queue_row(node_id, now, first=True)
 
     def reap(self, now: float) -> None:
@@ -267,7 +267,7 @@ class Liveness:
             age = now - entry.ended_at
             if age >= core.settings.reap_after and not entry.reaped:
                 entry.has_timed_out = True
-                shown_state.reap(core, entry, now)
+                state_changes.reap(core, entry, now)
             if age >= core.settings.forget_after:
                 core.table.remove(node_id, now)
                 self._broadcast.rows.discard(node_id)

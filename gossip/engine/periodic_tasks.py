@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import heapq
 
-from ..membership import transients
+from ..membership import transient_members
 from ..state.core import Core
-from ..state.entry import NEVER, Entry
+from ..state.member_entry import NEVER, Entry
 from ..values.effects import Isolation, Purpose
 from ..values.member import State
 from ..values.timing import shortest
@@ -42,8 +42,8 @@ class Periodic:
         if core.table.living and core.health.check_isolation(now, shortest(core.settings, core.table.size)):
             core.emit(Isolation(isolated=True))
         if core.table.gone_transients:
-            transients.reap(core, self._parts.broadcast, now)
-            transients.end_isolation_if_alone(core)
+            transient_members.reap(core, self._parts.broadcast, now)
+            transient_members.end_isolation_if_alone(core)
         if self._parts.pause.tick(now):
             self._parts.stream_sync.schedule_random()
         self._parts.reachability.check(now)

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import ConnectionRefused, TimedOut
-from shoal.gossip.detection.probe import Probe, add_sample, direct_timeout
+from shoal.gossip.detection.probe_round import Probe, add_sample, direct_timeout
 
 from ..rig import Rig
 

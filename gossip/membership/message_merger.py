@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..dissemination.direct import DirectUpdates
+from ..dissemination.direct_updates import DirectUpdates
 from ..dissemination.sections import Sections
 from ..dissemination.vitals_relay import VitalsRelay
 from ..state.core import Core
@@ -17,8 +17,8 @@ from ..state.rate_limits import NewsSource
 from ..values import precedence
 from ..values.member import Address, LivenessClaim, Rank, SectionKind
 from ..wire.messages import NO_ITEMS, Ack, Head, Items, Message, Ping, Row, SenderClaim, VitalsItem
-from .backlog import Backlog
-from .liveness import Liveness, RowVerdict
+from .member_updater import Liveness, RowVerdict
+from .merge_backlog import Backlog
 from .refutation import Refutation
 
 

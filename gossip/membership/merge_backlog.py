@@ -3,7 +3,7 @@
 A message of 1 MiB holds about 27 000 rows. Merging them in one turn takes 0.3 s, plus the time to report the changes.
 The node would answer no ping during that time. One hostile push, or a join to a large cluster, would cause this.
 
-`apply` and `sync/stream_sync` add the messages; `engine/dispatch` passes in the timer.
+`message_merger` and `sync/stream_sync` add the messages; `engine/dispatch` passes in the timer.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from __future__ import annotations
 import attrs
 
 from ..state.core import Core
-from ..state.entry import Entry, RoundTrip
+from ..state.member_entry import Entry, RoundTrip
 from ..values.effects import ConnectionRefused, Outcome
 
 # Weights of a new sample in the estimate and in its deviation, as in TCP (RFC 6298).

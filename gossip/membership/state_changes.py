@@ -1,12 +1,12 @@
 """The state in which a member is shown: changes it, reports it to the agent, and turns old dead nodes into tombstones.
 
-`liveness` and `suspicion` decide the state from claims and time. The shown state is never sent.
+`member_updater` and `suspicion` decide the state from claims and time. The shown state is never sent.
 """
 
 from __future__ import annotations
 
 from ..state.core import Core
-from ..state.entry import Entry
+from ..state.member_entry import Entry
 from ..values.effects import ChangeKind
 from ..values.member import NO_SECTIONS, State
 

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Rank, SectionKind, State, Vitals
-from shoal.gossip.membership.liveness import RowVerdict
+from shoal.gossip.membership.member_updater import RowVerdict
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items

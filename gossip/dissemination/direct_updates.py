@@ -22,7 +22,7 @@ from __future__ import annotations
 from itertools import islice
 
 from ..state.core import Core
-from ..state.entry import NEVER
+from ..state.member_entry import NEVER
 from ..state.rate_limits import LeakyBucket, put_bounded
 from ..values.effects import ChangeKind, Purpose, Token
 from ..values.member import SECTION_LIMIT, Address, Section, SectionKind, State

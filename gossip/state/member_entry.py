@@ -1,6 +1,6 @@
 """One row of the member table, with what this node knows about the member.
 
-`table` stores the entries; most parts of a node read them. Callers of `Node` get a `Member`, never an entry.
+`member_table` stores the entries; most parts of a node read them. Callers of `Node` get a `Member`, never an entry.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ succeeds. After an hour it is also `stale`: it tells others only about itself, a
 ask. This ends with a sync with a node that is not stale. Rows that this sync does not confirm are dropped, because the
 others may have forgotten these nodes already.
 
-`Node` reports pauses, `engine/periodic` runs the check, and both kinds of sync report their end.
+`Node` reports pauses, `engine/periodic_tasks` runs the check, and both kinds of sync report their end.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..state.core import Core
-from ..state.entry import NEVER
-from ..state.table import bucket_of, differing_buckets
+from ..state.member_entry import NEVER
+from ..state.member_table import bucket_of, differing_buckets
 from ..values.effects import ChangeKind
 from ..wire.items import BUCKETS
 

@@ -3,9 +3,9 @@ from __future__ import annotations
 from random import Random
 
 from shoal.gossip import State
-from shoal.gossip.state.entry import Entry
 from shoal.gossip.state.id_ring import IdRing
-from shoal.gossip.state.table import Table
+from shoal.gossip.state.member_entry import Entry
+from shoal.gossip.state.member_table import Table
 from shoal.gossip.values.member import Rank, Section
 
 

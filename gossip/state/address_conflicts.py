@@ -12,7 +12,7 @@ from __future__ import annotations
 import attrs
 
 from ..values.member import Address, LivenessClaim
-from .entry import NEVER
+from .member_entry import NEVER
 from .rate_limits import NOTE_SECONDS, RateLimit, put_bounded
 
 # Limit of remembered addresses. In a large cluster, only the neighbours on the ring hear two nodes often enough.

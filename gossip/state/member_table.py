@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from ..values.member import Address, Section
 from ..wire.items import BUCKETS, pack_row
 from ..wire.messages import Row
-from .entry import NEVER, Entry, entry_hash
 from .id_ring import IdRing
+from .member_entry import NEVER, Entry, entry_hash
 
 _HASH_MASK = 0xFFFFFFFF
 

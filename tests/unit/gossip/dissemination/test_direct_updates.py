@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from shoal.gossip import Ask, Changed, Rank, SectionKind, SectionTooLarge, Send, Wake
 from shoal.gossip.dissemination.broadcast import LARGEST_SPREAD
-from shoal.gossip.dissemination.direct import MAX_MEMBERS
+from shoal.gossip.dissemination.direct_updates import MAX_MEMBERS
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.errors import WireError
 from shoal.gossip.wire import item_parser, items
