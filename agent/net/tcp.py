@@ -18,7 +18,7 @@ import trio
 
 from ...gossip.values.effects import ConnectionRefused, Outcome, TimedOut
 from ...gossip.values.member import Address
-from ...gossip.wire.codec import STREAM_BYTES
+from ...gossip.wire.codec import MAX_STREAM_BYTES
 from ..forks import closed_in_children
 from .connection_pool import KeptStreams
 from .error_queue import report_errors, returned
@@ -27,7 +27,7 @@ from .udp import Traffic, address_of, limit_segments
 _IP_BIND_ADDRESS_NO_PORT = 24  # see ip(7); Python names it from 3.12 on
 _LENGTH = struct.Struct("<I")
 # Limit of a frame in bytes, received and sent. Longer syncs use several frames (`gossip.sync.stream_sync`).
-FRAME_BYTES = STREAM_BYTES
+FRAME_BYTES = MAX_STREAM_BYTES
 # Limit in seconds for a request and its reply, so that a slow client does not block a slot.
 SERVE_SECONDS = 10.0
 # Limit of open connections, so that peers cannot use up the file descriptors. Above it, an idle connection is closed.

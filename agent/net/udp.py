@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import attrs
 import trio
 
-from ...gossip.values.address import address_text, canonical
+from ...gossip.values.address import address_text, canonical_host
 from ...gossip.values.member import Address
 from ...gossip.wire.frames import DATAGRAM_BYTES
 from ..errors import AddressInUse, AddressUnusable
@@ -135,7 +135,7 @@ class UdpSocket:
 def address_of(sockaddr: tuple[str, int] | tuple[str, int, int, int]) -> Address:
     """Returns `(host, port)` with the canonical host: IPv4-mapped IPv6 addresses become IPv4."""
     host, port = sockaddr[0], sockaddr[1]
-    return (canonical(host) if ":" in host else host), port
+    return (canonical_host(host) if ":" in host else host), port
 
 
 def bind_pair(host: str, port: int) -> tuple[UdpSocket, socket.socket]:

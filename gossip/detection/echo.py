@@ -7,7 +7,7 @@ An operator's check sends them. An unanswered echo starts no suspicion.
 
 from __future__ import annotations
 
-from ..state.core import Core
+from ..state.core import NodeCore
 from ..state.rate_limits import put_bounded
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
@@ -17,36 +17,36 @@ from ..wire.messages import Ack
 _MAX_OPEN = 512
 
 
-class Echoes:
+class DiagnosticPings:
     """Sends diagnostic pings (echoes), and records which of them were answered."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._sent: dict[int, bool] = {}
 
-    def send(self, node_id: bytes, now: float, *, full: bool) -> int | None:
-        """Sends a ping and returns its number for `take`, or None if the member is unknown.
+    def send_ping(self, node_id: bytes, now: float, *, full: bool) -> int | None:
+        """Sends a ping and returns its number for `take_is_acked`, or None if the member is unknown.
 
         With `full`, the ping is as large as the largest datagram of this node. The answer may be shorter, so this tests
         only the outgoing direction.
         """
         core = self._core
         entry = core.table.get(node_id)
-        if entry is None or entry is core.me or entry.claim.address is None:
+        if entry is None or entry is core.me or entry.status.address is None:
             return None
-        number = core.request_id()
-        ping = core.ping(entry.claim, number, now)
+        number = core.new_request_id()
+        ping = core.pack_ping(entry.status, number, now)
         if full:
             ping += items.pack_padding(PAYLOAD_BYTES - len(ping))
-        core.send(ping, entry.claim.address)
+        core.send_datagram(ping, entry.status.address)
         put_bounded(self._sent, number, False, _MAX_OPEN)
         return number
 
     def on_ack(self, ack: Ack) -> None:
         """Records an ack, if it answers an echo."""
-        if ack.request in self._sent:
-            self._sent[ack.request] = True
+        if ack.request_id in self._sent:
+            self._sent[ack.request_id] = True
 
-    def take(self, number: int) -> bool:
+    def take_is_acked(self, number: int) -> bool:
         """Returns whether the answer arrived. An answered echo is then forgotten."""
         return self._sent.get(number, False) and self._sent.pop(number)

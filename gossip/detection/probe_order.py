@@ -22,7 +22,7 @@ Source: SWIM (Das, Gupta and Motivala, 2002).
 
 from __future__ import annotations
 
-from ..state.core import Core
+from ..state.core import NodeCore
 from ..state.member_entry import NEVER
 from ..values.member import NODE_ID_BYTES, State
 
@@ -30,7 +30,7 @@ from ..values.member import NODE_ID_BYTES, State
 class ProbeOrder:
     """Chooses the next member to probe."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._neighbour_is_next = True
         self._last = core.rng.randbytes(NODE_ID_BYTES)
@@ -38,32 +38,32 @@ class ProbeOrder:
         self._last_in_contact = self._last
         """The last target of the round-robin over members that this node has heard from (crowded table only)."""
 
-    def next(self, now: float) -> bytes | None:
+    def next_target(self, now: float) -> bytes | None:
         """Returns the member to probe now, or None if no other member is living."""
         living = self._core.table.living
         self._neighbour_is_next = not self._neighbour_is_next
         if not self._neighbour_is_next:
-            preferred = self._preferred(now)
+            preferred = self._successor_target(now)
             if preferred is not None:
                 return preferred
-        neighbour = self._alive_after(self._core.identity.node_id)
-        target = next((node_id for node_id in living.after(self._last) if node_id != neighbour), neighbour)
+        neighbour = self._next_alive_after(self._core.identity.node_id)
+        target = next((node_id for node_id in living.iter_after(self._last) if node_id != neighbour), neighbour)
         self._last = target or self._last
         return target
 
-    def _preferred(self, now: float) -> bytes | None:
+    def _successor_target(self, now: float) -> bytes | None:
         """Returns this node's successor on the ring; in a crowded table, the next member that it has heard from."""
         core = self._core
-        if not core.admission.is_crowded(now):
-            return self._alive_after(core.identity.node_id)
-        in_contact = self._alive_after(self._last_in_contact, in_contact=True)
+        if not core.member_limits.has_refused_recently(now):
+            return self._next_alive_after(core.identity.node_id)
+        in_contact = self._next_alive_after(self._last_in_contact, in_contact=True)
         self._last_in_contact = in_contact or self._last_in_contact
         return in_contact
 
-    def _alive_after(self, node_id: bytes, *, in_contact: bool = False) -> bytes | None:
+    def _next_alive_after(self, node_id: bytes, *, in_contact: bool = False) -> bytes | None:
         """Returns the next member on the ring that is shown alive."""
         table = self._core.table
-        for entry in table.entries(table.living.after(node_id)):
-            if entry.shown is State.ALIVE and (entry.last_contact > NEVER or not in_contact):
+        for entry in table.entries(table.living.iter_after(node_id)):
+            if entry.state is State.ALIVE and (entry.last_contact > NEVER or not in_contact):
                 return entry.node_id
         return None

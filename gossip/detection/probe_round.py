@@ -20,8 +20,8 @@ from __future__ import annotations
 
 import attrs
 
-from ..state.core import Core
-from ..state.member_entry import Entry, RoundTrip
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry, RttEstimate
 from ..values.effects import ConnectionRefused, Outcome
 
 # Weights of a new sample in the estimate and in its deviation, as in TCP (RFC 6298).
@@ -33,45 +33,45 @@ _DIRECT_SHARE = 0.75
 
 
 @attrs.define(eq=False)
-class Probe:
+class ProbeRound:
     """The state of one round."""
 
-    request: int
+    request_id: int
     target: bytes
     generation: int
     sent_at: float
     was_silent: bool
     """True if this node had not heard the target for 30 s when the round began (see `sweep`)."""
-    is_called: bool = False
+    is_roll_call: bool = False
     """True if the round is part of a roll call."""
-    asked: bool = False
+    is_indirect: bool = False
     """True after the indirect probe began: ping requests to relays, and the ping over TCP."""
     relays: set[bytes] = attrs.Factory(set[bytes])
     nacks: set[bytes] = attrs.Factory(set[bytes])
-    tcp: Outcome | None = None
+    tcp_outcome: Outcome | None = None
     """Result of the TCP fallback: the frame of an ack, a refusal, or a timeout. None until there is a result."""
-    restarted: bool = False
+    target_restarted: bool = False
     """True if a later run of the target answered over TCP. The ping over UDP then found no agent."""
-    done: bool = False
-    awaits_witness: bool = False
+    is_done: bool = False
+    awaits_nack: bool = False
     """True if this round of a roll call ended without any nack, and no ack has come since."""
     send_failed: bool = False
     """True if the ping never left this machine (see `route_outages`)."""
-    contradicted: bool = False
+    is_reset_doubtful: bool = False
     """True if a reset in this round may not have come from the target's machine."""
 
-    def has_failed(self, *, tcp_asked: bool) -> bool:
+    def have_indirect_probes_failed(self, *, tcp_asked: bool) -> bool:
         """Returns whether all relays and the TCP fallback have failed, so that a longer wait cannot help."""
-        refused = not tcp_asked or (self.tcp is not None and not isinstance(self.tcp, bytes))
+        refused = not tcp_asked or (self.tcp_outcome is not None and not isinstance(self.tcp_outcome, bytes))
         return bool(self.relays) and self.nacks >= self.relays and refused
 
-    def is_refused(self, last_contact: float) -> bool:
+    def is_connection_refused(self, last_contact: float) -> bool:
         """Returns whether the target's machine said that no agent listens. `last_contact`: the target's last packet."""
-        reset = isinstance(self.tcp, ConnectionRefused) and self.tcp.closed
-        return reset and not self.contradicted and not self.send_failed and last_contact <= self.sent_at
+        reset = isinstance(self.tcp_outcome, ConnectionRefused) and self.tcp_outcome.closed
+        return reset and not self.is_reset_doubtful and not self.send_failed and last_contact <= self.sent_at
 
 
-def direct_timeout(core: Core, entry: Entry) -> float:
+def direct_ack_timeout(core: NodeCore, entry: MemberEntry) -> float:
     """Returns the seconds to wait for the direct ack of a member, derived from its round trips, within bounds.
 
     For a member without round trips, those of all others are used. A wait that is too short only asks relays and TCP
@@ -83,10 +83,10 @@ def direct_timeout(core: Core, entry: Entry) -> float:
         rtt, spread = estimate
         wait = rtt + 4 * spread
         wait = min(max(wait, _SHORTEST_DIRECT * settings.probe_timeout), _LONGEST_DIRECT * settings.probe_timeout)
-    return min(wait, _DIRECT_SHARE * settings.probe_interval) * core.health.stretch
+    return min(wait, _DIRECT_SHARE * settings.probe_interval) * core.health.multiplier
 
 
-def add_sample(estimate: RoundTrip | None, sample: float) -> RoundTrip:
+def add_rtt_sample(estimate: RttEstimate | None, sample: float) -> RttEstimate:
     """Returns the estimate after one more round trip of `sample` seconds."""
     if estimate is None:
         return sample, sample / 2

@@ -20,26 +20,26 @@ from __future__ import annotations
 
 from bisect import bisect
 
-from ..dissemination.broadcast import Broadcast
-from ..dissemination.direct_updates import DirectUpdates
+from ..dissemination.broadcast import Broadcaster
+from ..dissemination.direct_updates import DirectUpdater
 from ..dissemination.vitals_relay import VitalsRelay
-from ..membership.member_updater import Liveness
+from ..membership.member_updater import MemberUpdater
 from ..membership.roll_call import RollCall
-from ..membership.unknown_senders import UnknownSenders
-from ..state.core import Core
-from ..state.member_entry import NEVER, Entry
+from ..membership.unknown_senders import UnknownSenderVerifier
+from ..state.core import NodeCore
+from ..state.member_entry import NEVER, MemberEntry
 from ..state.rate_limits import put_bounded
 from ..values.effects import ChangeKind, Outcome, Purpose, Token
 from ..values.member import Address, Rank, State
-from ..values.timing import shortest
+from ..values.timing import min_suspicion_timeout
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from ..wire import codec as wire
 from ..wire.frames import PAYLOAD_BYTES
-from ..wire.messages import Ack, Nack, NotMe
+from ..wire.messages import Ack, Nack, NotMeReply
 from .probe_order import ProbeOrder
-from .probe_round import Probe, add_sample, direct_timeout
-from .route_outages import RouteOutages
-from .sweep import Sweep, is_silent
+from .probe_round import ProbeRound, add_rtt_sample, direct_ack_timeout
+from .route_outages import RouteOutageTracker
+from .sweep import SilentMemberSweep, is_silent
 
 # Acks up to this late still update the round-trip estimate. Otherwise a slow peer would always get a deadline that it
 # cannot meet.
@@ -60,257 +60,263 @@ class Prober:
 
     def __init__(  # noqa: PLR0913, PLR0917 - the parts that it uses
         self,
-        core: Core,
-        broadcast: Broadcast,
-        updates: DirectUpdates,
+        core: NodeCore,
+        broadcaster: Broadcaster,
+        direct_updater: DirectUpdater,
         vitals: VitalsRelay,
-        liveness: Liveness,
-        unknown_senders: UnknownSenders,
+        member_updater: MemberUpdater,
+        unknown_senders: UnknownSenderVerifier,
         roll_call: RollCall,
     ) -> None:
         self._core = core
         self._unknown_senders = unknown_senders
-        self._broadcast = broadcast
-        self._updates = updates
+        self._broadcaster = broadcaster
+        self._direct_updater = direct_updater
         self._vitals = vitals
-        self._liveness = liveness
+        self._member_updater = member_updater
         self._roll_call = roll_call
-        self._probes: dict[int, Probe] = {}
-        self._in_flight: dict[bytes, Probe] = {}
+        self._probes: dict[int, ProbeRound] = {}
+        self._in_flight: dict[bytes, ProbeRound] = {}
         self._order = ProbeOrder(core)
-        self._sweep = Sweep(core)
-        self._route_outages = RouteOutages(core)
+        self._sweep = SilentMemberSweep(core)
+        self._route_outages = RouteOutageTracker(core)
         self._missed: dict[bytes, float] = {}
         """Time when each silent relay last failed to send a nack."""
 
-    def tick(self, now: float) -> None:
+    def start_next_probes(self, now: float) -> None:
         """Handles the probe timer: begins the next round."""
-        self._drop_old(now)
-        for target in self._sweep.targets(now):
+        self._drop_old_rounds(now)
+        for target in self._sweep.next_targets(now):
             if target not in self._in_flight:
                 self._core.count("probes of a sweep")
-                self._begin(target, now)
+                self._start_round(target, now)
         for _ in range(_MAX_DRAWS):
-            target = self._order.next(now)
+            target = self._order.next_target(now)
             if target is None:
                 return
             if target not in self._in_flight:
-                self._begin(target, now)
+                self._start_round(target, now)
                 return
 
-    def call_roll(self, now: float) -> None:
+    def start_roll_call(self, now: float) -> None:
         """Handles the timer of a roll call: begins its first rounds."""
-        self._roll_call.begin(now)
+        self._roll_call.choose_targets(now)
         for _ in range(self._core.settings.max_accusers):
-            self._call_next(now)
+            self._probe_next_in_roll_call(now)
 
-    def _call_next(self, now: float) -> None:
-        for target in self._roll_call.uncalled:
+    def _probe_next_in_roll_call(self, now: float) -> None:
+        for target in self._roll_call.remaining_targets:
             if target not in self._in_flight:
-                self._begin(target, now)
+                self._start_round(target, now)
                 if probe := self._in_flight.get(target):
-                    probe.is_called = True
+                    probe.is_roll_call = True
                     return
 
     def on_icmp_error(self, to: Address) -> None:
         """Records an ICMP error for a datagram to this address, other than "port closed" from the target itself."""
         for probe in self._in_flight.values():
             if self._core.table.address_of(probe.target) == to:
-                probe.contradicted = True
+                probe.is_reset_doubtful = True
 
-    def _drop_old(self, now: float) -> None:
-        limit = now - _LATE_SECONDS * self._core.health.stretch
+    def _drop_old_rounds(self, now: float) -> None:
+        limit = now - _LATE_SECONDS * self._core.health.multiplier
         for request, probe in list(self._probes.items()):
             if probe.sent_at > limit:
                 return
-            self._close(probe)  # still open after a pause; its target would never be probed again
+            self._close_round(probe)  # still open after a pause; its target would never be probed again
             del self._probes[request]
 
-    def _begin(self, target: bytes, now: float) -> None:
+    def _start_round(self, target: bytes, now: float) -> None:
         core = self._core
         entry = core.table.get(target)
-        if entry is None or entry.claim.address is None:
+        if entry is None or entry.status.address is None:
             return
-        probe = Probe(core.request_id(), target, entry.claim.generation, now, was_silent=is_silent(entry, now))
-        self._unknown_senders.expect(probe.request, entry.claim.address)
-        self._probes[probe.request] = self._in_flight[target] = probe
+        probe = ProbeRound(
+            core.new_request_id(), target, entry.status.generation, now, was_silent=is_silent(entry, now)
+        )
+        self._unknown_senders.expect_ack(probe.request_id, entry.status.address)
+        self._probes[probe.request_id] = self._in_flight[target] = probe
         core.count("probes sent")
-        core.send(self.ping(entry, probe.request, now), entry.claim.address)
-        core.wake(Purpose.DIRECT, direct_timeout(core, entry), number=probe.request)
+        core.send_datagram(self.build_ping(entry, probe.request_id, now), entry.status.address)
+        core.set_timer(Purpose.DIRECT, direct_ack_timeout(core, entry), number=probe.request_id)
 
-    def ping(self, entry: Entry, request: int, now: float) -> bytes:
+    def build_ping(self, entry: MemberEntry, request_id: int, now: float) -> bytes:
         """Returns a ping to a member. News and vitals of others fill the rest of the packet."""
-        ping = self._core.ping(entry.claim, request, now)
+        ping = self._core.pack_ping(entry.status, request_id, now)
         # News for a member that probably does not exist would be lost, and would flood the owner of its address.
-        if self._is_swept(entry, now):
+        if self._is_sweep_target(entry, now):
             return ping
-        free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.address_item())
-        news = self._broadcast.fill(free_bytes)
-        news += self._updates.adverts(free_bytes - sum(map(len, news)), now)
-        return b"".join((ping, *news, *self._vitals.fill(entry.node_id, free_bytes - sum(map(len, news)), now)))
+        free_bytes = PAYLOAD_BYTES - wire.PING_BYTES - VITALS_BYTES - len(self._core.own_address_item())
+        news = self._broadcaster.take_broadcasts(free_bytes)
+        news += self._direct_updater.advert_items(free_bytes - sum(map(len, news)), now)
+        return b"".join(
+            (ping, *news, *self._vitals.take_vitals_to_relay(entry.node_id, free_bytes - sum(map(len, news)), now))
+        )
 
-    def _is_swept(self, entry: Entry, now: float) -> bool:
+    def _is_sweep_target(self, entry: MemberEntry, now: float) -> bool:
         return is_silent(entry, now) and self._sweep.is_running
 
-    def running(self, request: int) -> Probe | None:
+    def running_round(self, request_id: int) -> ProbeRound | None:
         """Returns the round with this request id, or None if it has ended."""
-        probe = self._probes.get(request)
-        return None if probe is None or probe.done else probe
+        probe = self._probes.get(request_id)
+        return None if probe is None or probe.is_done else probe
 
-    def start_indirect(self, request: int, now: float) -> None:
+    def start_indirect_probe(self, request_id: int, now: float) -> None:
         """Handles the deadline of the direct ack: asks relays to ping the target, and pings the target over TCP."""
-        probe = self.running(request)
-        if probe is None or probe.asked:
+        probe = self.running_round(request_id)
+        if probe is None or probe.is_indirect:
             return
-        probe.asked = True
-        if probe.is_called:
-            self._call_next(now)
+        probe.is_indirect = True
+        if probe.is_roll_call:
+            self._probe_next_in_roll_call(now)
         core, settings = self._core, self._core.settings
         entry = core.table.get(probe.target)
-        if entry is None or entry.claim.address is None:
-            self._close(probe)
+        if entry is None or entry.status.address is None:
+            self._close_round(probe)
             return
-        if probe.is_called:
+        if probe.is_roll_call:
             # A request id of its own, because an ack to the round's would count as a slow round trip.
-            core.send(core.ping(entry.claim, core.request_id(), now, with_vitals=False), entry.claim.address)
-        stretch = core.health.stretch
+            core.send_datagram(
+                core.pack_ping(entry.status, core.new_request_id(), now, with_vitals=False), entry.status.address
+            )
+        stretch = core.health.multiplier
         end = min(probe.sent_at + settings.probe_interval * stretch, now + settings.probe_timeout * stretch)
         left = max(end - now, 0.0)
         wait_ms = min(int(left * _RELAY_SHARE * 1000), 0xFFFF)
-        for relay in self._relays_for(probe.target, now)[: 1 if self._is_swept(entry, now) else None]:
+        for relay in self._choose_relays(probe.target, now)[: 1 if self._is_sweep_target(entry, now) else None]:
             probe.relays.add(relay.node_id)
-            ask = (probe.target, entry.claim.generation, wait_ms)
-            if relay.claim.address is not None:
-                asking = wire.ping_request(request, core.sender_claim, ask, entry.claim.address)
-                news = self._broadcast.fill(PAYLOAD_BYTES - len(asking))
-                core.send(b"".join((asking, *news)), relay.claim.address)
+            ask = (probe.target, entry.status.generation, wait_ms)
+            if relay.status.address is not None:
+                asking = wire.pack_ping_request(request_id, core.sender_status, ask, entry.status.address)
+                news = self._broadcaster.take_broadcasts(PAYLOAD_BYTES - len(asking))
+                core.send_datagram(b"".join((asking, *news)), relay.status.address)
         if settings.tcp_fallback:
-            token = Token(Purpose.FALLBACK, number=request)
-            core.ask(token, entry.claim.address, self.ping(entry, request, now), left)
-        core.wake(Purpose.ROUND, left, number=request)
+            token = Token(Purpose.FALLBACK, number=request_id)
+            core.send_tcp_request(token, entry.status.address, self.build_ping(entry, request_id, now), left)
+        core.set_timer(Purpose.ROUND, left, number=request_id)
 
-    def _relays_for(self, target: bytes, now: float) -> list[Entry]:
+    def _choose_relays(self, target: bytes, now: float) -> list[MemberEntry]:
         """Returns the relays to ask: members shown alive, those heard recently first.
 
         After many deaths at once, the members heard recently are those that can answer.
         """
         core, wanted = self._core, self._core.settings.relays
-        recent = [node_id for node_id in core.recent if node_id != target]
+        recent = [node_id for node_id in core.recent_senders if node_id != target]
         drawn = core.rng.sample(recent, len(recent)) + core.table.living.sample(core.rng, wanted + 1)
         entries = core.table.entries(node_id for node_id in dict.fromkeys(drawn) if node_id != target)
-        usable = [entry for entry in entries if entry.shown is State.ALIVE]
+        usable = [entry for entry in entries if entry.state is State.ALIVE]
         usable.sort(key=lambda entry: (self._is_silent_relay(entry), bisect(_RECENT_SECONDS, now - entry.last_contact)))
         return usable[:wanted]
 
-    def _is_silent_relay(self, entry: Entry) -> bool:
+    def _is_silent_relay(self, entry: MemberEntry) -> bool:
         """Returns whether this relay failed to send a nack and was not heard since."""
         return entry.last_contact < self._missed.get(entry.node_id, NEVER)
 
     def on_ack(self, ack: Ack, source: Address | None, now: float) -> None:
         """Ends the probe round that this ack answers. `source`: the ack's source address; None for a relayed ack."""
-        probe = self._probes.get(ack.request)
+        probe = self._probes.get(ack.request_id)
         if probe is None or ack.sender.node_id != probe.target or ack.sender.generation < probe.generation:
             return
-        probe.awaits_witness = False
+        probe.awaits_nack = False
         self._route_outages.on_ack(probe.target)
         if self._core.table.get(probe.target) is None:
             return  # removed since the ping
-        entry = self._core.table.edit(probe.target)
+        entry = self._core.table.get_for_update(probe.target)
         if source is not None:
-            self._measure(entry, now - probe.sent_at)
-            entry.validated = entry.reached = source
-            self._core.record_observed(ack.items.observed)
+            self._record_rtt(entry, now - probe.sent_at)
+            entry.validated_address = entry.reached_address = source
+            self._core.record_observed_address(ack.items.observed_address)
             if entry.udp_broken:
                 entry.udp_broken = False
                 self._core.report_change(probe.target, ChangeKind.UDP_WORKS)
-        if not probe.done:
-            self._close(probe)
+        if not probe.is_done:
+            self._close_round(probe)
             self._core.count("probes acked")
-            self._core.health.improve()
+            self._core.health.lower_score()
             if probe.was_silent:
-                self._sweep.on_answer()
+                self._sweep.on_probe_acked()
 
-    def _measure(self, entry: Entry, sample: float) -> None:
+    def _record_rtt(self, entry: MemberEntry, sample: float) -> None:
         core = self._core
-        entry.rtt, core.rtt = add_sample(entry.rtt, sample), add_sample(core.rtt, sample)
+        entry.rtt, core.rtt = add_rtt_sample(entry.rtt, sample), add_rtt_sample(core.rtt, sample)
         core.round_trips.observe(sample)
 
     def on_nack(self, nack: Nack, now: float) -> None:
         """Records that a relay could not reach the target. This also proves that others hear this node."""
-        probe = self._probes.get(nack.request)
+        probe = self._probes.get(nack.request_id)
         if probe is None or nack.sender.node_id not in probe.relays:
             return
         probe.nacks.add(nack.sender.node_id)
         # A roll call keeps all nodes busy at once, so nacks often come a little late. Its target is probed only once.
-        if probe.awaits_witness and now < probe.sent_at + _WITNESS_INTERVALS * self._core.settings.probe_interval:
-            self._accuse_if_proven(probe, now)
-        self._end_early(probe, now)
+        if probe.awaits_nack and now < probe.sent_at + _WITNESS_INTERVALS * self._core.settings.probe_interval:
+            self._suspect_if_justified(probe, now)
+        self._end_round_if_failed(probe, now)
 
-    def on_not_me(self, message: NotMe, now: float) -> None:
+    def on_not_me(self, message: NotMeReply, now: float) -> None:
         """Handles the answer that another node has the target's address. No direct ack will come."""
-        probe = self._probes.get(message.request)
+        probe = self._probes.get(message.request_id)
         if probe is not None:
-            probe.contradicted = True
-            self.start_indirect(message.request, now)
+            probe.is_reset_doubtful = True
+            self.start_indirect_probe(message.request_id, now)
 
-    def on_fallback_outcome(self, request: int, outcome: Outcome, now: float) -> Ack | None:
+    def on_tcp_ping_outcome(self, request_id: int, outcome: Outcome, now: float) -> Ack | None:
         """Handles the outcome of the ping over TCP. Returns the target's ack, or None if there is no valid ack."""
-        probe = self.running(request)
+        probe = self.running_round(request_id)
         if probe is None:
             return None
         if not isinstance(outcome, bytes):
-            probe.tcp = outcome
-            self._end_early(probe, now)
+            probe.tcp_outcome = outcome
+            self._end_round_if_failed(probe, now)
             return None
         ack = self._core.decode_reply(outcome)
-        if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request != request:
+        if not isinstance(ack, Ack) or ack.sender.node_id != probe.target or ack.request_id != request_id:
             return None
-        probe.tcp, probe.restarted = outcome, ack.sender.generation > probe.generation
+        probe.tcp_outcome, probe.target_restarted = outcome, ack.sender.generation > probe.generation
         return ack
 
-    def _end_early(self, probe: Probe, now: float) -> None:
-        if probe.has_failed(tcp_asked=self._core.settings.tcp_fallback):
-            self.end_round(probe.request, now)
+    def _end_round_if_failed(self, probe: ProbeRound, now: float) -> None:
+        if probe.have_indirect_probes_failed(tcp_asked=self._core.settings.tcp_fallback):
+            self.end_unacked_round(probe.request_id, now)
 
-    def end_round(self, request: int, now: float) -> None:
+    def end_unacked_round(self, request_id: int, now: float) -> None:
         """Ends a round that got no ack over UDP. May accuse the target, unless the target answered over TCP."""
-        probe = self.running(request)
+        probe = self.running_round(request_id)
         if probe is None:
             return
-        self._close(probe)
+        self._close_round(probe)
         core = self._core
         entry = core.table.get(probe.target)
-        if isinstance(probe.tcp, bytes):
+        if isinstance(probe.tcp_outcome, bytes):
             core.count("probes acked by stream")
             self._route_outages.on_ack(probe.target)
-            core.health.improve()
-            if entry is not None and not entry.udp_broken and not probe.restarted:
-                core.table.edit(probe.target).udp_broken = True
+            core.health.lower_score()
+            if entry is not None and not entry.udp_broken and not probe.target_restarted:
+                core.table.get_for_update(probe.target).udp_broken = True
                 core.report_change(probe.target, ChangeKind.UDP_BROKEN)
             return
         core.count("probes failed")
         self._update_local_health(probe, now)
         if probe.was_silent and probe.nacks:
-            self._sweep.on_failure()
-        self._accuse_if_proven(probe, now)
+            self._sweep.on_probe_failed()
+        self._suspect_if_justified(probe, now)
 
-    def _accuse_if_proven(self, probe: Probe, now: float) -> None:
+    def _suspect_if_justified(self, probe: ProbeRound, now: float) -> None:
         entry = self._core.table.get(probe.target)
-        if entry is None or (probe.is_called and entry.last_contact > probe.sent_at):
+        if entry is None or (probe.is_roll_call and entry.last_contact > probe.sent_at):
             return
         is_in_grace = False
         if probe.send_failed:
             if not probe.nacks:
                 return  # nobody is known to have tried the target
-            is_in_grace = self._route_outages.on_failure(entry, now)
-        probe.awaits_witness = probe.is_called and not probe.nacks
-        if not is_in_grace and self._may_accuse(probe, entry, now):
-            self._liveness.accuse(entry, now, refused=probe.is_refused(entry.last_contact))
-        elif probe.is_called and entry.shown is State.SUSPECT:
+            is_in_grace = self._route_outages.record_and_check_grace(entry, now)
+        probe.awaits_nack = probe.is_roll_call and not probe.nacks
+        if not is_in_grace and self._may_suspect(probe, entry, now):
+            self._member_updater.suspect_member(entry, now, refused=probe.is_connection_refused(entry.last_contact))
+        elif probe.is_roll_call and entry.state is State.SUSPECT:
             # The suspect still lacks this accuser, for example because all relays are dead.
-            self._roll_call.request(now)
+            self._roll_call.schedule(now)
 
-    def _update_local_health(self, probe: Probe, now: float) -> None:
+    def _update_local_health(self, probe: ProbeRound, now: float) -> None:
         """Updates the local health: each missing nack worsens it, and each received nack improves it.
 
         A silent relay counts once until it is heard again, because after many deaths at once each would count in every
@@ -318,36 +324,36 @@ class Prober:
         """
         core, missing = self._core, 0
         for relay in core.table.entries(probe.relays - probe.nacks):
-            if relay.shown is State.ALIVE and not self._is_silent_relay(relay):
+            if relay.state is State.ALIVE and not self._is_silent_relay(relay):
                 missing += 1
                 put_bounded(self._missed, relay.node_id, now, _MAX_MISSED)
         had_contact = (core.health.last_contact or NEVER) > probe.sent_at
         if probe.nacks or had_contact:
-            core.health.worsen(missing - len(probe.nacks))
+            core.health.raise_score(missing - len(probe.nacks))
 
-    def _may_accuse(self, probe: Probe, entry: Entry, now: float) -> bool:
+    def _may_suspect(self, probe: ProbeRound, entry: MemberEntry, now: float) -> bool:
         """Returns whether a failed round is enough evidence to accuse its target, whose entry is `entry`."""
         core = self._core
-        if not entry.is_living or now < core.accuse_after:
+        if not entry.is_living or now < core.no_accusations_until:
             return False
-        if entry.claim.generation != probe.generation:
+        if entry.status.generation != probe.generation:
             return False  # the target restarted meanwhile; the silence concerns its earlier run
-        silence = core.health.silence(now)
-        low = shortest(core.settings, core.table.size)
+        silence = core.health.seconds_since_contact(now)
+        low = min_suspicion_timeout(core.settings, core.table.cluster_size)
         if silence < 2 * low:
             if core.health.isolated:
                 return False
-            others = core.table.alive - 1 - (entry.shown is State.ALIVE)
+            others = core.table.alive_count - 1 - (entry.state is State.ALIVE)
             if not probe.nacks and others > 0:
                 core.count("accusations without witness withheld")
                 return False
-        confirming = entry.claim.rank is not Rank.ALIVE
+        confirming = entry.status.rank is not Rank.ALIVE
         # The limit of unconfirmed suspicions restrains a node that receives nothing. A sweep is exempt if nacks prove
         # that this node receives packets.
-        return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._liveness.may_accuse_unconfirmed()
+        return confirming or (self._sweep.is_running and bool(probe.nacks)) or self._member_updater.may_open_suspicion()
 
-    def _close(self, probe: Probe) -> None:
-        probe.done = True
+    def _close_round(self, probe: ProbeRound) -> None:
+        probe.is_done = True
         if self._in_flight.get(probe.target) is probe:
             del self._in_flight[probe.target]
 
@@ -361,9 +367,9 @@ class Prober:
                 probe.send_failed = True
             probe.relays = {relay for relay in probe.relays if self._core.table.address_of(relay) != to}
 
-    def ping_lost(self, entry: Entry, now: float) -> None:
+    def ping_dead_member(self, entry: MemberEntry, now: float) -> None:
         """Pings a dead member outside the rounds, because it may have returned."""
-        if entry.claim.address is not None:
-            number = self._core.request_id()
-            self._unknown_senders.expect(number, entry.claim.address)
-            self._core.send(self.ping(entry, number, now), entry.claim.address)
+        if entry.status.address is not None:
+            number = self._core.new_request_id()
+            self._unknown_senders.expect_ack(number, entry.status.address)
+            self._core.send_datagram(self.build_ping(entry, number, now), entry.status.address)

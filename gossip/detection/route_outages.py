@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import attrs
 
-from ..state.core import Core
-from ..state.member_entry import Entry
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry
 from ..state.rate_limits import put_bounded
-from ..values.member import LivenessClaim
-from ..values.precedence import same_version
+from ..values.member import MemberStatus
+from ..values.precedence import is_same_incarnation
 
 # Probe intervals for which a route may be missing. A dead machine without a route is suspected that much later.
 GRACE_INTERVALS = 15
@@ -25,28 +25,28 @@ _MAX_OUTAGES = 1024
 
 
 @attrs.frozen
-class _Outage:
+class _RouteOutage:
     began_at: float
-    claim: LivenessClaim
+    status: MemberStatus
     """The member's status at that time."""
 
-    def is_over(self, entry: Entry) -> bool:
+    def is_over(self, entry: MemberEntry) -> bool:
         """Returns whether the member has since sent a packet, refuted a suspicion, or restarted."""
-        return entry.last_contact > self.began_at or not same_version(entry.claim, self.claim)
+        return entry.last_contact > self.began_at or not is_same_incarnation(entry.status, self.status)
 
 
-class RouteOutages:
+class RouteOutageTracker:
     """The members to which this node cannot send, and which its relays do not reach either."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
-        self._outages: dict[bytes, _Outage] = {}
+        self._outages: dict[bytes, _RouteOutage] = {}
 
-    def on_failure(self, entry: Entry, now: float) -> bool:
+    def record_and_check_grace(self, entry: MemberEntry, now: float) -> bool:
         """Records a failed round with a send error and a nack. Returns True while the grace period lasts."""
         outage = self._outages.get(entry.node_id)
         if outage is None or outage.is_over(entry):
-            outage = _Outage(now, entry.claim)
+            outage = _RouteOutage(now, entry.status)
             put_bounded(self._outages, entry.node_id, outage, _MAX_OUTAGES)
         return now < outage.began_at + GRACE_INTERVALS * self._core.settings.probe_interval
 

@@ -20,12 +20,12 @@ from __future__ import annotations
 
 from itertools import islice
 
-from ..state.core import Core
-from ..state.member_entry import Entry
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry
 from ..values.member import State
 
 # The sweep runs after more than this many failed probes. Each further failure adds one probe per interval.
-FAILURES = 8
+FAILURES_TO_START = 8
 # Limit of extra probes per interval. A relay accepts 25 requests a second (see `responder`), and must have capacity
 # left for the normal rounds.
 MAX_PROBES = 16
@@ -36,14 +36,14 @@ _MAX_READ = 512
 SILENT_SECONDS = 30.0
 
 
-def is_silent(entry: Entry, now: float) -> bool:
+def is_silent(entry: MemberEntry, now: float) -> bool:
     return now - entry.last_contact > SILENT_SECONDS
 
 
-class Sweep:
+class SilentMemberSweep:
     """Counts the failed probes of silent members, and chooses more silent members to probe."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._failures = 0
         self._last = core.identity.node_id
@@ -51,28 +51,28 @@ class Sweep:
 
     @property
     def is_running(self) -> bool:
-        return self._failures > FAILURES
+        return self._failures > FAILURES_TO_START
 
-    def on_failure(self) -> None:
+    def on_probe_failed(self) -> None:
         """Records that neither this node nor a relay reached a silent member."""
-        self._failures = min(self._failures + 1, FAILURES + MAX_PROBES)
+        self._failures = min(self._failures + 1, FAILURES_TO_START + MAX_PROBES)
 
-    def on_answer(self) -> None:
+    def on_probe_acked(self) -> None:
         """Records that a silent member answered its probe."""
         self._failures //= 2
 
-    def targets(self, now: float) -> list[bytes]:
+    def next_targets(self, now: float) -> list[bytes]:
         """Returns the members to probe in this interval. The sweep ends when a whole turn of the ring finds none."""
         table, targets = self._core.table, list[bytes]()
         if not self.is_running:
             return targets
-        for entry in table.entries(islice(table.living.after(self._last), _MAX_READ)):
+        for entry in table.entries(islice(table.living.iter_after(self._last), _MAX_READ)):
             self._last = entry.node_id
             self._skipped += 1
-            if entry.shown is State.ALIVE and is_silent(entry, now):
+            if entry.state is State.ALIVE and is_silent(entry, now):
                 targets.append(entry.node_id)
                 self._skipped = 0
-                if len(targets) == self._failures - FAILURES:
+                if len(targets) == self._failures - FAILURES_TO_START:
                     break
         if self._skipped >= len(table.living):
             self._failures = self._skipped = 0

@@ -10,13 +10,13 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Generic, TypeVar
 
-SMALLEST_ROW = 33  # bytes of a row without address and sections: with less space than this, packing stops
+MIN_ROW_BYTES = 33  # bytes of a row without address and sections: with less space than this, packing stops
 _MAX_SKIPPED = 3  # packing stops after this many items did not fit
 
 Key = TypeVar("Key")
 
 
-class Queue(Generic[Key]):
+class TransmitLimitedQueue(Generic[Key]):
     """Queued subjects, ordered by how often they were sent.
 
     The queue has one entry for each subject, so it is no larger than the table.
@@ -47,26 +47,30 @@ class Queue(Generic[Key]):
         if level is not None:
             del self._levels[level][key]
 
-    def take(self, packed: Callable[[Key], bytes | None], budget: int, limit: int) -> list[bytes]:
-        """Returns packed items within `budget` bytes, least-sent first. Removes a subject after `limit` sends.
+    def take_least_sent(
+        self, pack: Callable[[Key], bytes | None], free_bytes: int, retransmit_limit: int
+    ) -> list[bytes]:
+        """Returns packed items within `free_bytes` bytes, least-sent first.
 
-        `packed` returns the bytes of a subject, or None when nothing is left to say about it.
+        Removes a subject after `retransmit_limit` sends.
+
+        `pack` returns the bytes of a subject, or None when nothing is left to say about it.
         """
         chosen: list[tuple[Key, bytes | None]] = []
         skipped = 0
         for key in chain.from_iterable(self._levels.values()):
-            if budget < SMALLEST_ROW or skipped == _MAX_SKIPPED:
+            if free_bytes < MIN_ROW_BYTES or skipped == _MAX_SKIPPED:
                 break
-            data = packed(key)
-            if data is None or len(data) <= budget:
+            data = pack(key)
+            if data is None or len(data) <= free_bytes:
                 chosen.append((key, data))
-                budget -= len(data or b"")
+                free_bytes -= len(data or b"")
             else:
                 skipped += 1
         for key, data in chosen:
             level = self._level_of.pop(key)
             del self._levels[level][key]
-            if data is not None and level + 1 < limit:
+            if data is not None and level + 1 < retransmit_limit:
                 self._levels[level + 1][key] = None
                 self._level_of[key] = level + 1
         return [data for _, data in chosen if data is not None]

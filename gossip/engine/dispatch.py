@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from ..state.core import Core
+from ..state.core import NodeCore
 from ..state.member_entry import NEVER
 from ..state.rate_limits import RateLimit, put_bounded
 from ..sync.datagram_sync import EMPTY_PAGE_BYTES
@@ -18,23 +18,23 @@ from ..wire.frames import PAYLOAD_BYTES
 from ..wire.messages import (
     Ack,
     CallRequest,
-    Flag,
-    Gossip,
+    GossipMessage,
     Message,
+    MessageFlag,
     Nack,
-    NotMe,
-    Page,
-    Paged,
+    NotMeReply,
     Ping,
     PingRequest,
-    Pull,
-    Push,
-    Sync,
+    PullRequest,
+    PushRequest,
+    SyncPageReply,
+    SyncPageRequest,
+    SyncRequest,
 )
 from .packet_reader import PacketReader
 from .parts import NodeParts
-from .periodic_tasks import Periodic
-from .ping_handler import Pings
+from .periodic_tasks import PeriodicTasks
+from .ping_handler import PingHandler
 
 # Minimum seconds between two corrections to one peer. A correction sends the rows that the peer has out of date.
 _CORRECTION_SECONDS = 1.0
@@ -44,120 +44,120 @@ _MAX_CORRECTED = 1024
 _PUSHES_A_SECOND = 32
 
 
-class Dispatch:
+class InputDispatcher:
     """Routes each input to the parts that handle it. No part calls back into this class."""
 
-    def __init__(self, core: Core, parts: NodeParts) -> None:
+    def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
         self.reader: PacketReader = PacketReader(core, parts)
-        self._pings = Pings(core, parts)
-        self._periodic = Periodic(core, parts)
+        self._ping_handler = PingHandler(core, parts)
+        self._periodic_tasks = PeriodicTasks(core, parts)
         self._pushes = RateLimit(_PUSHES_A_SECOND)
         self._corrected: dict[bytes, float] = {}
         self._timers: dict[Purpose, Callable[[Token, float], None]] = {
-            Purpose.PROBE: lambda _, now: self._periodic.tick(now),
-            Purpose.DIRECT: lambda token, now: parts.prober.start_indirect(token.number, now),
-            Purpose.ROUND: lambda token, now: parts.prober.end_round(token.number, now),
+            Purpose.PROBE: lambda _, now: self._periodic_tasks.run_protocol_period(now),
+            Purpose.DIRECT: lambda token, now: parts.prober.start_indirect_probe(token.number, now),
+            Purpose.ROUND: lambda token, now: parts.prober.end_unacked_round(token.number, now),
             Purpose.RELAY: lambda token, _: parts.responder.on_relay_deadline(token.number),
-            Purpose.SUSPICION: lambda token, now: parts.suspicions.expire(token.key, now),
-            Purpose.ROLL_CALL: lambda _, now: parts.prober.call_roll(now),
-            Purpose.GOSSIP: lambda _, now: parts.broadcast.tick(now),
-            Purpose.PULL: lambda _, now: parts.sections.pull_due(now),
-            Purpose.UPDATE: lambda _, now: parts.updates.send_due(now),
-            Purpose.OFFER: parts.updates.on_offer_timer,
-            Purpose.BATCH: lambda token, now: parts.updates.collector.send_due(token.number, now),
-            Purpose.SYNC: lambda token, _: parts.stream_sync.begin(token.number),
-            Purpose.PAGE: lambda token, now: parts.datagram_sync.on_timer(token.number, now),
-            Purpose.EXTRA: lambda _, __: parts.stream_sync.schedule_random(),
-            Purpose.JOIN: lambda token, _: parts.joiner.on_timer(token.number),
-            Purpose.IDENTITY_CHECK: lambda token, now: parts.refutation.on_no_answer(token.number, now),
-            Purpose.IDENTITY_PING: lambda token, now: parts.refutation.ping_claimed(token.number, now),
+            Purpose.SUSPICION: lambda token, now: parts.suspicions.declare_dead_if_due(token.key, now),
+            Purpose.ROLL_CALL: lambda _, now: parts.prober.start_roll_call(now),
+            Purpose.GOSSIP: lambda _, now: parts.broadcaster.on_gossip_tick(now),
+            Purpose.PULL: lambda _, now: parts.sections.pull_due_sections(now),
+            Purpose.UPDATE: lambda _, now: parts.direct_updater.on_send_timer(now),
+            Purpose.OFFER: parts.direct_updater.on_offer_timer,
+            Purpose.BATCH: lambda token, now: parts.direct_updater.collector.send_next_batch(token.number, now),
+            Purpose.SYNC: lambda token, _: parts.stream_sync.start_scheduled_sync(token.number),
+            Purpose.PAGE: lambda token, now: parts.datagram_sync.on_page_timer(token.number, now),
+            Purpose.EXTRA: lambda _, __: parts.stream_sync.sync_with_random_member(),
+            Purpose.JOIN: lambda token, _: parts.joiner.on_backoff_timer(token.number),
+            Purpose.IDENTITY_CHECK: lambda token, now: parts.refuter.on_identity_check_unanswered(token.number, now),
+            Purpose.IDENTITY_PING: lambda token, now: parts.refuter.send_identity_ping(token.number, now),
             Purpose.PROOF: parts.stream_senders.on_udp_timeout,
-            Purpose.BACKLOG: lambda _, now: parts.apply.backlog.next_slice(now),
-            Purpose.LEAVE: lambda token, _: parts.leave.repeat(token.number),
+            Purpose.BACKLOG: lambda _, now: parts.merger.backlog.merge_next_slice(now),
+            Purpose.LEAVE: lambda token, _: parts.leave.repeat_announcement(token.number),
         }
 
-    def receive(self, data: bytes, source: Address, now: float) -> None:
+    def handle_datagram(self, data: bytes, source: Address, now: float) -> None:
         """Handles one datagram."""
-        message = self.reader.read(data, source, now, datagram=True)
+        message = self.reader.read_message(data, source, now, datagram=True)
         if message is None:
             return
         if message.sender.node_id == self._core.identity.node_id:
-            self._on_own_id(message, source, now)
+            self._on_message_with_own_id(message, source, now)
             return
-        self._note_contact(now)
+        self._record_contact(now)
         free_bytes = len(data) - self._core.frames.overhead
         match message:
-            case Page():
-                self._on_page(message, free_bytes, source, now)
-            case Paged():
-                self._parts.datagram_sync.on_reply(message, now)
+            case SyncPageRequest():
+                self._on_sync_page_request(message, free_bytes, source, now)
+            case SyncPageReply():
+                self._parts.datagram_sync.on_page_reply(message, now)
             case Ack() if self._parts.stream_senders.on_ack(message, now):
                 pass
             case _:
                 self._on_message(message, source, free_bytes, now)
 
-    def serve(self, payload: bytes, source: Address, now: float) -> bytes | None:
+    def handle_stream_request(self, payload: bytes, source: Address, now: float) -> bytes | None:
         """Handles one stream request. Returns the frame of the reply, or None."""
-        message = self.reader.read(payload, source, now, datagram=False)
+        message = self.reader.read_message(payload, source, now, datagram=False)
         if message is None:
             return None
         if message.sender.node_id != self._core.identity.node_id:
-            self._note_contact(now)
-        reply = self._reply(message, source, len(payload), now)
-        return None if reply is None else self._core.stream_frame(reply, source)
+            self._record_contact(now)
+        reply = self._build_stream_reply(message, source, len(payload), now)
+        return None if reply is None else self._core.build_stream_frame(reply, source)
 
-    def wake(self, token: Token, now: float) -> None:
+    def handle_timer(self, token: Token, now: float) -> None:
         """Passes a timer to the part that set it."""
         self._timers[token.purpose](token, now)
 
-    def on_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
+    def handle_tcp_outcome(self, token: Token, outcome: Outcome, now: float) -> None:
         """Passes the outcome of a TCP request to the part that made it."""
         parts = self._parts
         if isinstance(outcome, bytes):
-            self._note_contact(now)
+            self._record_contact(now)
         match token.purpose:
             case Purpose.JOIN:
-                parts.joiner.on_outcome(token.number, outcome, now)
+                parts.joiner.on_sync_outcome(token.number, outcome, now)
             case Purpose.SYNC:
-                parts.stream_sync.on_outcome(token.number, outcome, now)
+                parts.stream_sync.on_sync_outcome(token.number, outcome, now)
             case Purpose.PULL:
-                parts.sections.on_outcome(token.number, outcome, now)
+                parts.sections.on_pull_outcome(token.number, outcome, now)
             case Purpose.PROOF:
-                parts.stream_senders.on_outcome(token, outcome, now)
+                parts.stream_senders.on_tcp_ping_outcome(token, outcome, now)
             case Purpose.FALLBACK:
-                if ack := parts.prober.on_fallback_outcome(token.number, outcome, now):
+                if ack := parts.prober.on_tcp_ping_outcome(token.number, outcome, now):
                     self._on_stream_ack(ack, now)
             case _:
                 pass  # push: no action; the next hash comparison shows whether it arrived
 
-    def _note_contact(self, now: float) -> None:
+    def _record_contact(self, now: float) -> None:
         """Records that a valid packet arrived. Ends the isolation of this node."""
-        if self._core.health.note_contact(now):
+        if self._core.health.record_contact(now):
             self._core.emit(Isolation(isolated=False))
 
-    def _on_own_id(self, message: Message, source: Address, now: float) -> None:
+    def _on_message_with_own_id(self, message: Message, source: Address, now: float) -> None:
         """Handles a packet with this node's own id, which is legal only during the identity check."""
         if isinstance(message, Ping):
-            self._core.send(self._parts.responder.build_ack(message, (), wire.PING_BYTES, now), source)
+            self._core.send_datagram(self._parts.responder.build_ack(message, (), wire.PING_BYTES, now), source)
         elif isinstance(message, Ack) and not self._parts.stream_senders.on_ack(message, now):
-            self._parts.refutation.on_ack(message, now)
+            self._parts.refuter.on_identity_check_ack(message, now)
 
     def _on_message(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         parts = self._parts
-        if not parts.unknown_senders.is_trusted(message):
+        if not parts.unknown_senders.is_trusted_sender(message):
             self._on_unknown_sender(message, source, free_bytes, now)
             return
         address = parts.unknown_senders.sender_address(message, source)
-        outdated = parts.apply.merge_message(message, address, now).outdated
-        if (asked := parts.unknown_senders.proven_address(message)) is not None:
-            self._core.record_answer(message.sender.node_id, asked)
+        outdated_ids = parts.merger.merge_message(message, address, now).outdated_ids
+        if (asked := parts.unknown_senders.verified_address(message)) is not None:
+            self._core.record_reached_address(message.sender.node_id, asked)
         match message:
-            case Gossip():
+            case GossipMessage():
                 pass
             case Ping():
-                self._pings.from_member(message, outdated, free_bytes, source, now)
+                self._ping_handler.on_member_ping(message, outdated_ids, free_bytes, source, now)
                 return
             case Ack():
                 self._on_ack(message, source, now)
@@ -165,125 +165,139 @@ class Dispatch:
                 parts.responder.relay_ping(message, source, now)
             case Nack():
                 parts.prober.on_nack(message, now)
-            case NotMe():
-                parts.refutation.on_no_answer(message.request, now)
+            case NotMeReply():
+                parts.refuter.on_identity_check_unanswered(message.request_id, now)
                 parts.prober.on_not_me(message, now)
             case _:
                 self._core.count("stream messages in datagrams")
-        if outdated:
-            self._correct(message.sender.node_id, outdated, free_bytes, source, now)
+        if outdated_ids:
+            self._send_newer_rows(message.sender.node_id, outdated_ids, free_bytes, source, now)
 
     def _on_unknown_sender(self, message: Message, source: Address, free_bytes: int, now: float) -> None:
         """Ignores the contents of an unknown sender's message, and asks the sender to prove its address."""
         if isinstance(message, Ping):
-            self._pings.from_unknown_sender(message, free_bytes, source, now)
+            self._ping_handler.on_unknown_sender_ping(message, free_bytes, source, now)
             return
-        if isinstance(message, NotMe):
-            self._parts.refutation.on_no_answer(message.request, now)
-        self._parts.unknown_senders.ask_for_proof(source, free_bytes, now)
+        if isinstance(message, NotMeReply):
+            self._parts.refuter.on_identity_check_unanswered(message.request_id, now)
+        self._parts.unknown_senders.ping_to_verify(source, free_bytes, now)
 
     def _on_ack(self, ack: Ack, source: Address, now: float) -> None:
         parts = self._parts
-        if parts.refutation.on_ack(ack, now) or parts.responder.forward_ack(ack):
+        if parts.refuter.on_identity_check_ack(ack, now) or parts.responder.forward_ack(ack):
             return
-        relayed = bool(ack.flags & Flag.RELAYED)
-        parts.apply.merge_summary(ack, now)
+        relayed = bool(ack.flags & MessageFlag.RELAYED)
+        parts.merger.merge_summary(ack, now)
         if not relayed:
-            parts.refutation.check_ack(ack, now)
-        parts.echoes.on_ack(ack)
+            parts.refuter.refute_status_in_ack(ack, now)
+        parts.diagnostic_pings.on_ack(ack)
         parts.prober.on_ack(ack, None if relayed else source, now)
         if not relayed:
-            parts.stream_sync.compare(ack, now)
+            parts.stream_sync.sync_if_hashes_differ(ack, now)
 
     def _on_stream_ack(self, ack: Ack, now: float) -> None:
         """Merges the ack of a probe's ping over TCP."""
         parts = self._parts
-        parts.apply.merge_message(ack, ack.items.address, now)
-        parts.apply.merge_summary(ack, now)
+        parts.merger.merge_message(ack, ack.items.address, now)
+        parts.merger.merge_summary(ack, now)
         if address := self._core.table.address_of(ack.sender.node_id):
-            self._core.record_answer(ack.sender.node_id, address)
-        parts.stream_sync.compare(ack, now)
+            self._core.record_reached_address(ack.sender.node_id, address)
+        parts.stream_sync.sync_if_hashes_differ(ack, now)
 
-    def _correct(self, peer: bytes, outdated: tuple[bytes, ...], free_bytes: int, to: Address, now: float) -> None:
-        """Sends `peer` the current rows of the `outdated` nodes: at most once a second, only to its known address."""
+    def _send_newer_rows(
+        self, peer: bytes, outdated_ids: tuple[bytes, ...], free_bytes: int, to: Address, now: float
+    ) -> None:
+        """Sends `peer` the current rows of `outdated_ids`: at most once a second, only to its known address."""
         core = self._core
         entry = core.table.get(peer)
-        if core.checking_identity or entry is None or entry.claim.address != to:
+        if core.is_checking_identity or entry is None or entry.status.address != to:
             return
         if now - self._corrected.get(peer, NEVER) < _CORRECTION_SECONDS:
             return
-        validated = entry.validated == to
-        known = core.table.entries(outdated)
+        validated = entry.validated_address == to
+        known = core.table.entries(outdated_ids)
         # Without section versions, a row is no longer than the one that it corrects.
-        rows = [core.table.packed(entry) if validated else core.table.packed_claim(entry) for entry in known]
-        body = wire.fitting(
-            rows, wire.reply_limit(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.address_item())
+        rows = [core.table.packed_row(entry) if validated else core.table.packed_status(entry) for entry in known]
+        body = wire.parts_that_fit(
+            rows,
+            wire.max_reply_bytes(free_bytes, validated=validated) - wire.HEADER_BYTES - len(core.own_address_item()),
         )
         if body:
             put_bounded(self._corrected, peer, now, _MAX_CORRECTED)
-            core.send(core.message(wire.GOSSIP, body), to)
+            core.send_datagram(core.pack_message(wire.GOSSIP, body), to)
 
-    def _on_page(self, page: Page, free_bytes: int, source: Address, now: float) -> None:
+    def _on_sync_page_request(self, page: SyncPageRequest, free_bytes: int, source: Address, now: float) -> None:
         """Answers one page of a sync without TCP. The reply is never longer than the request."""
         parts = self._parts
         busy: Iterable[bytes] | None = None
-        if page.items.position is not None and page.items.position.begins:
-            busy = parts.sync_server.refusal(page.sender.node_id, joining=bool(page.flags & Flag.JOINING), now=now)
+        if page.items.position is not None and page.items.position.is_start:
+            busy = parts.sync_server.redirect_rows_if_busy(
+                page.sender.node_id, joining=bool(page.flags & MessageFlag.JOINING), now=now
+            )
         free_bytes = min(free_bytes, PAYLOAD_BYTES)
-        known = parts.unknown_senders.is_trusted(page)
+        known = parts.unknown_senders.is_trusted_sender(page)
         if not known:
             free_bytes -= self._core.frames.overhead
-            parts.unknown_senders.ask_for_proof(source, free_bytes - EMPTY_PAGE_BYTES, now)
-            free_bytes -= wire.PING_BYTES + len(self._core.address_item())
-        self._core.send(parts.datagram_sync.serve(page, free_bytes, now, busy=busy, merge=known), source)
+            parts.unknown_senders.ping_to_verify(source, free_bytes - EMPTY_PAGE_BYTES, now)
+            free_bytes -= wire.PING_BYTES + len(self._core.own_address_item())
+        self._core.send_datagram(
+            parts.datagram_sync.serve_page(page, free_bytes, now, redirect_rows=busy, merge=known), source
+        )
         if known:
-            self._mark_joined()
+            self._mark_joined_if_not_alone()
 
-    def _mark_joined(self) -> None:
+    def _mark_joined_if_not_alone(self) -> None:
         """Marks this node as joined after it served a sync, if it now knows a living member."""
         if self._core.table.living:
             self._parts.joiner.mark_joined()
 
-    def _reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
+    def _build_stream_reply(self, message: Message, source: Address, size: int, now: float) -> bytes | None:
         parts, core = self._parts, self._core
 
         def merge() -> None:
-            parts.stream_senders.when_proven(message, source, size, lambda later: self._merge(message, later), now)
+            parts.stream_senders.merge_when_verified(
+                message, source, size, lambda later: self._merge_stream_request(message, later), now
+            )
 
         match message:
             case Ping():
-                return self._pings.from_stream(message, size, source, now)
-            case Sync():
-                return parts.sync_server.serve(message, source[0], now, merge=merge)
-            case Push():
-                if not self._pushes.take(now) or parts.apply.backlog.is_full:
+                return self._ping_handler.answer_tcp_ping(message, size, source, now)
+            case SyncRequest():
+                return parts.sync_server.serve_sync(message, source[0], now, merge=merge)
+            case PushRequest():
+                if not self._pushes.try_acquire(now) or parts.merger.backlog.is_full:
                     core.count("pushes refused")
                     return None
                 merge()
-                return core.message(wire.PUSHED)
-            case Pull():
-                return parts.sections.serve(message, now)
+                return core.pack_message(wire.PUSHED)
+            case PullRequest():
+                return parts.sections.serve_pull(message, now)
             case CallRequest():
-                self._on_call(message)
+                self._on_call_request(message)
                 return None
             case _:
                 core.count("unexpected requests")
                 return None
 
-    def _merge(self, message: Message, now: float) -> None:
+    def _merge_stream_request(self, message: Message, now: float) -> None:
         """Merges a sync request or a push whose sender is proven."""
-        self._parts.apply.merge_message(message, message.items.address, now)
-        if isinstance(message, Sync):
-            self._mark_joined()
+        self._parts.merger.merge_message(message, message.items.address, now)
+        if isinstance(message, SyncRequest):
+            self._mark_joined_if_not_alone()
 
-    def _on_call(self, call: CallRequest) -> None:
+    def _on_call_request(self, call: CallRequest) -> None:
         """Passes a call to the agent. Refuses callers that are not in the member table with the claimed address.
 
         The stream's own source is not checked, because a call may come through NAT.
         """
         core, sender = self._core, call.sender.node_id
         entry = core.table.get(sender)
-        if not call.items.body or entry is None or entry.is_tombstone or not self._parts.stream_senders.is_known(call):
+        if (
+            not call.items.body
+            or entry is None
+            or entry.is_tombstone
+            or not self._parts.stream_senders.is_known_sender(call)
+        ):
             core.count("calls of strangers")  # a JSON key in `shoal status`, so it must not change
         else:
-            core.emit(AnswerCall(sender, call.request, call.items.body))
+            core.emit(AnswerCall(sender, call.request_id, call.items.body))

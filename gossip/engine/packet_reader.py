@@ -10,9 +10,9 @@ from collections import defaultdict, deque
 
 import attrs
 
-from ..state.core import Core
+from ..state.core import NodeCore
 from ..state.member_entry import NEVER
-from ..state.rate_limits import NOTE_SECONDS, RateLimit, SourceLimit, put_bounded
+from ..state.rate_limits import LOG_INTERVAL_SECONDS, PerSourceRateLimit, RateLimit, put_bounded
 from ..values import address as addresses
 from ..values.address import address_text
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown, TypeUnknown, WireError
@@ -31,7 +31,7 @@ _MAX_NAMED = 8
 
 
 @attrs.define
-class _Refusals:
+class _RefusedPackets:
     """The packets refused for one reason since that reason was last logged."""
 
     noted_at: float = NEVER
@@ -43,63 +43,63 @@ class _Refusals:
 class PacketReader:
     """Opens and parses datagrams and stream requests. It never changes the member table."""
 
-    def __init__(self, core: Core, parts: NodeParts) -> None:
+    def __init__(self, core: NodeCore, parts: NodeParts) -> None:
         self._core = core
         self._parts = parts
-        self._sources = SourceLimit()
+        self._sources = PerSourceRateLimit()
         self._key_pings = RateLimit(_KEY_PINGS_A_SECOND)
-        self._refused: defaultdict[str, _Refusals] = defaultdict(_Refusals)
+        self._refused: defaultdict[str, _RefusedPackets] = defaultdict(_RefusedPackets)
         """By reason, so that a frequent reason cannot hide a rare one."""
         self._refused_seconds: deque[int] = deque(maxlen=_MAX_SECONDS)
 
     @property
-    def refused(self) -> int:
+    def refused_count(self) -> int:
         """Number of refused packets since the last log event `packet.refused`."""
         return sum(refusals.packets for refusals in self._refused.values())
 
-    def refused_seconds(self, since: float) -> int:
+    def count_seconds_with_refusals(self, since: float) -> int:
         """Returns in how many different seconds after `since` packets were refused."""
         return sum(second >= since for second in self._refused_seconds)
 
-    def read(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
+    def read_message(self, data: bytes, source: Address, now: float, *, datagram: bool) -> Message | None:
         """Returns the message in a frame, or None if the frame is refused."""
         core = self._core
         try:
             payload = core.frames.unwrap(data, source)
-            if datagram and not self._sources.take(source, now):
+            if datagram and not self._sources.try_acquire(source, now):
                 core.count("packets over the limit of their source")
                 return None
             if datagram:
                 # The source can become a member's address, so it must be one that other nodes accept in a row.
-                addresses.unpack(addresses.pack(source)[1])
-            return wire.decode(payload)
+                addresses.unpack_address(addresses.pack_with_family(source)[1])
+            return wire.decode_message(payload)
         except FrameReplayed as refusal:
             core.count(f"refused: {refusal.path}")
         except FrameRefused as refusal:
             core.count(f"refused: {refusal.path}")
-            self._note(refusal, source, now)
+            self._record_refusal(refusal, source, now)
             if datagram and isinstance(refusal, KeyUnknown):
                 self._ping_with_own_key(len(data), source, now)
         except WireError as error:
             core.count(f"malformed: {error.path}")
             if not isinstance(error, TypeUnknown):
                 # The frame is valid, so a member, or another holder of the key, sent these values.
-                self._note(error, source, now)
+                self._record_refusal(error, source, now)
         return None
 
-    def _note(self, refusal: WireError, source: Address, now: float) -> None:
-        """Records a refused packet, and logs its reason at most once in `NOTE_SECONDS`."""
+    def _record_refusal(self, refusal: WireError, source: Address, now: float) -> None:
+        """Records a refused packet, and logs its reason at most once in `LOG_INTERVAL_SECONDS`."""
         if not self._refused_seconds or self._refused_seconds[-1] != int(now):
             self._refused_seconds.append(int(now))
         refused = self._refused[refusal.path]
         refused.packets += 1
         put_bounded(refused.sources, source[0], source, _MAX_NAMED + 1)
-        if now - refused.noted_at < NOTE_SECONDS:
+        if now - refused.noted_at < LOG_INTERVAL_SECONDS:
             return
-        self._refused[refusal.path] = _Refusals(noted_at=now)
+        self._refused[refusal.path] = _RefusedPackets(noted_at=now)
         *others, last = map(address_text, refused.sources.values())
         also = {"others": ", ".join(others)} if others else {}
-        self._core.note("packet.refused", source=last, reason=str(refusal), packets=refused.packets, **also)
+        self._core.log_warning("packet.refused", source=last, reason=str(refusal), packets=refused.packets, **also)
 
     def _ping_with_own_key(self, size: int, source: Address, now: float) -> None:
         """Pings a member whose packet used a key that is not installed here, for example because this node was paused.
@@ -107,5 +107,9 @@ class PacketReader:
         The member then answers with a key that this node has.
         """
         overhead = self._core.frames.overhead
-        if wire.PING_BYTES + overhead <= size and self._key_pings.take(now) and self._parts.joiner.is_member(source):
-            self._parts.unknown_senders.ping(source, now)
+        if (
+            wire.PING_BYTES + overhead <= size
+            and self._key_pings.try_acquire(now)
+            and self._parts.joiner.has_living_member_at(source)
+        ):
+            self._parts.unknown_senders.ping_address(source, now)

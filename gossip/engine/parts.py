@@ -7,26 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..detection.echo import Echoes
+from ..detection.echo import DiagnosticPings
 from ..detection.prober import Prober
-from ..detection.responder import Responder
-from ..dissemination.broadcast import Broadcast
-from ..dissemination.direct_updates import DirectUpdates
-from ..dissemination.sections import Sections
+from ..detection.responder import PingResponder
+from ..dissemination.broadcast import Broadcaster
+from ..dissemination.direct_updates import DirectUpdater
+from ..dissemination.sections import SectionExchange
 from ..dissemination.vitals_relay import VitalsRelay
-from ..membership.leave import Leave
-from ..membership.member_updater import Liveness
-from ..membership.message_merger import Apply
+from ..membership.leave import GracefulLeave
+from ..membership.member_updater import MemberUpdater
+from ..membership.message_merger import MessageMerger
 from ..membership.reachability import ReachabilityMonitor
-from ..membership.refutation import Refutation
+from ..membership.refutation import Refuter
 from ..membership.roll_call import RollCall
-from ..membership.stream_senders import StreamSenders
-from ..membership.suspicion import Suspicions
-from ..membership.unknown_senders import UnknownSenders
-from ..state.core import Core
+from ..membership.stream_senders import StreamSenderVerifier
+from ..membership.suspicion import SuspicionTimers
+from ..membership.unknown_senders import UnknownSenderVerifier
+from ..state.core import NodeCore
 from ..sync.datagram_sync import DatagramSync
 from ..sync.join import Joiner
-from ..sync.pause_recovery import Pause
+from ..sync.pause_recovery import PauseRecovery
 from ..sync.seeds import RememberedAddresses, SeedSearch
 from ..sync.stream_sync import StreamSync
 from ..sync.sync_server import SyncServer
@@ -36,29 +36,41 @@ from ..values.member import Address
 class NodeParts:
     """The components of one node's protocol, connected to each other."""
 
-    def __init__(self, core: Core, remembered: Iterable[Address]) -> None:
-        self.pause: Pause = Pause(core)
-        self.echoes: Echoes = Echoes(core)
-        self.unknown_senders: UnknownSenders = UnknownSenders(core)
-        self.broadcast: Broadcast = Broadcast(core)
-        self.sections: Sections = Sections(core, self.broadcast)
-        self.updates: DirectUpdates = DirectUpdates(core, self.sections)
-        self.reachability: ReachabilityMonitor = ReachabilityMonitor(core, self.broadcast, self.sections)
-        self.refutation: Refutation = Refutation(core, self.broadcast, self.sections, self.reachability)
+    def __init__(self, core: NodeCore, remembered: Iterable[Address]) -> None:
+        self.pause_recovery: PauseRecovery = PauseRecovery(core)
+        self.diagnostic_pings: DiagnosticPings = DiagnosticPings(core)
+        self.unknown_senders: UnknownSenderVerifier = UnknownSenderVerifier(core)
+        self.broadcaster: Broadcaster = Broadcaster(core)
+        self.sections: SectionExchange = SectionExchange(core, self.broadcaster)
+        self.direct_updater: DirectUpdater = DirectUpdater(core, self.sections)
+        self.reachability: ReachabilityMonitor = ReachabilityMonitor(core, self.broadcaster, self.sections)
+        self.refuter: Refuter = Refuter(core, self.broadcaster, self.sections, self.reachability)
         self.vitals: VitalsRelay = VitalsRelay(core)
         roll_call = RollCall(core)
-        self.suspicions: Suspicions = Suspicions(core, self.broadcast, roll_call)
-        self.liveness: Liveness = Liveness(core, self.broadcast, self.sections, self.suspicions, self.unknown_senders)
-        self.apply: Apply = Apply(core, self.liveness, self.sections, self.updates, self.vitals, self.refutation)
-        self.stream_senders: StreamSenders = StreamSenders(core, self.apply, self.unknown_senders)
-        self.prober: Prober = Prober(
-            core, self.broadcast, self.updates, self.vitals, self.liveness, self.unknown_senders, roll_call
+        self.suspicions: SuspicionTimers = SuspicionTimers(core, self.broadcaster, roll_call)
+        self.member_updater: MemberUpdater = MemberUpdater(
+            core, self.broadcaster, self.sections, self.suspicions, self.unknown_senders
         )
-        self.responder: Responder = Responder(core, self.broadcast, self.updates, self.vitals)
-        self.datagram_sync: DatagramSync = DatagramSync(core, self.apply, self.pause)
-        self.stream_sync: StreamSync = StreamSync(core, self.apply, self.sections, self.datagram_sync, self.pause)
+        self.merger: MessageMerger = MessageMerger(
+            core, self.member_updater, self.sections, self.direct_updater, self.vitals, self.refuter
+        )
+        self.stream_senders: StreamSenderVerifier = StreamSenderVerifier(core, self.merger, self.unknown_senders)
+        self.prober: Prober = Prober(
+            core,
+            self.broadcaster,
+            self.direct_updater,
+            self.vitals,
+            self.member_updater,
+            self.unknown_senders,
+            roll_call,
+        )
+        self.responder: PingResponder = PingResponder(core, self.broadcaster, self.direct_updater, self.vitals)
+        self.datagram_sync: DatagramSync = DatagramSync(core, self.merger, self.pause_recovery)
+        self.stream_sync: StreamSync = StreamSync(
+            core, self.merger, self.sections, self.datagram_sync, self.pause_recovery
+        )
         self.sync_server: SyncServer = SyncServer(core)
         self.remembered: RememberedAddresses = RememberedAddresses(core, remembered)
         self.seed_search: SeedSearch = SeedSearch(core, self.remembered, self.unknown_senders)
-        self.joiner: Joiner = Joiner(core, self.broadcast, self.datagram_sync, self.stream_sync, self.seed_search)
-        self.leave: Leave = Leave(core, self.broadcast)
+        self.joiner: Joiner = Joiner(core, self.broadcaster, self.datagram_sync, self.stream_sync, self.seed_search)
+        self.leave: GracefulLeave = GracefulLeave(core, self.broadcaster)

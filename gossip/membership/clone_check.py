@@ -8,39 +8,42 @@ Both are ordinary requests over TCP, which every release answers. They name no a
 
 from __future__ import annotations
 
-from ..state.core import Core
-from ..state.member_table import bucket_of
+from ..state.core import NodeCore
+from ..state.member_table import hash_bucket_of
 from ..values.effects import Outcome
 from ..values.member import NODE_ID_BYTES, Address
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import ANYONE, Ack, SenderClaim, Synced
+from ..wire.messages import ANY_NODE_ID, Ack, SenderStatus, SyncReply
 
 
 class CloneCheck:
     """Builds the requests and reads the replies. The caller sends them."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
 
     def lookup(self, member: Address) -> bytes:
         """Returns a request for a member's rows, from the bucket of this node's id on."""
         core = self._core
-        nobody = SenderClaim(core.rng.randbytes(NODE_ID_BYTES), 1, 0)
-        body = [items.pack_hashes([0] * items.BUCKETS), items.pack_cursor(bucket_of(core.identity.node_id))]
-        return core.frames.wrap_stream(wire.message(wire.SYNC, nobody, body), member)
+        nobody = SenderStatus(core.rng.randbytes(NODE_ID_BYTES), 1, 0)
+        body = [
+            items.pack_bucket_hashes([0] * items.BUCKETS),
+            items.pack_sync_cursor(hash_bucket_of(core.identity.node_id)),
+        ]
+        return core.frames.wrap_stream(wire.pack_message(wire.SYNC, nobody, body), member)
 
     def address_in(self, outcome: Outcome) -> Address | None:
         """Returns the address at which the member knows this node's id; None if the reply names none."""
         reply = self._core.decode_reply(outcome)
-        rows = reply.items.rows if isinstance(reply, Synced) else ()
-        return next((row.claim.address for row in rows if row.claim.node_id == self._core.identity.node_id), None)
+        rows = reply.items.rows if isinstance(reply, SyncReply) else ()
+        return next((row.status.address for row in rows if row.status.node_id == self._core.identity.node_id), None)
 
     def ping(self, address: Address, now: float) -> bytes:
         """Returns a request that asks who runs at this address."""
         core = self._core
         return core.frames.wrap_stream(
-            core.ping(core.me.claim._replace(node_id=ANYONE), core.request_id(), now), address
+            core.pack_ping(core.me.status._replace(node_id=ANY_NODE_ID), core.new_request_id(), now), address
         )
 
     def is_original(self, outcome: Outcome) -> bool:

@@ -8,55 +8,55 @@ leaving nodes. Those nodes are gone before the last repetition, which therefore 
 
 from __future__ import annotations
 
-from ..dissemination.broadcast import Broadcast
-from ..state.core import Core
+from ..dissemination.broadcast import Broadcaster
+from ..state.core import NodeCore
 from ..values.effects import ChangeKind, Left, Purpose
 from ..values.member import Rank, State
 from ..wire import codec as wire
 
-_SECONDS = 2.0  # seconds in which pings are still answered
-_TIMES = 4  # times that the leave message is sent within `_SECONDS`
+_LINGER_SECONDS = 2.0  # seconds in which pings are still answered
+_TIMES = 4  # times that the leave message is sent within `_LINGER_SECONDS`
 _BURSTS = 3  # receivers of each leave message, as a multiple of `fanout`
 
 
-class Leave:
+class GracefulLeave:
     """Leaves the cluster."""
 
-    def __init__(self, core: Core, broadcast: Broadcast) -> None:
+    def __init__(self, core: NodeCore, broadcaster: Broadcaster) -> None:
         self._core = core
-        self._broadcast = broadcast
+        self._broadcaster = broadcaster
 
-    def begin(self, now: float, *, is_joining: bool) -> None:
+    def start_leaving(self, now: float, *, is_joining: bool) -> None:
         """Tells others that this node leaves; the effect `Left` follows. Further calls do nothing.
 
         `is_joining`: a seed may know this node already, although its reply has not arrived. It would suspect a node
         that ends at once, so the node waits for one repetition.
         """
         core = self._core
-        if core.leaving:
+        if core.is_leaving:
             return
-        core.leaving = True
-        core.me.declare(Rank.LEFT)
-        core.me.shown, core.me.shown_at, core.me.ended_at = State.LEFT, now, now
+        core.is_leaving = True
+        core.me.declare_gone(Rank.LEFT)
+        core.me.state, core.me.state_changed_at, core.me.ended_at = State.LEFT, now, now
         core.report_change(core.me.node_id, ChangeKind.LEFT)
-        core.table.touch(core.me, now)
-        self._broadcast.queue_row(core.me.node_id, now, first=True)
-        self._broadcast.burst(now, _BURSTS * core.settings.fanout)
+        core.table.mark_changed(core.me, now)
+        self._broadcaster.queue_row(core.me.node_id, now, first=True)
+        self._broadcaster.gossip_now(now, _BURSTS * core.settings.fanout)
         if core.table.living or is_joining:
-            core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=_TIMES - 1)
+            core.set_timer(Purpose.LEAVE, _LINGER_SECONDS / _TIMES, number=_TIMES - 1)
         else:
-            core.wake(Purpose.LEAVE, 0.0)
+            core.set_timer(Purpose.LEAVE, 0.0)
 
-    def repeat(self, remaining: int) -> None:
+    def repeat_announcement(self, remaining: int) -> None:
         """Repeats the leave message, or emits `Left` at the end. `remaining`: repetitions to come."""
         core = self._core
         if not remaining or not (core.table.living or core.table.gone):
             core.emit(Left())
             return
-        core.wake(Purpose.LEAVE, _SECONDS / _TIMES, number=remaining - 1)
-        if core.checking_identity:
+        core.set_timer(Purpose.LEAVE, _LINGER_SECONDS / _TIMES, number=remaining - 1)
+        if core.is_checking_identity:
             return
-        message = core.message(wire.GOSSIP, (core.table.packed(core.me),))
+        message = core.pack_message(wire.GOSSIP, (core.table.packed_row(core.me),))
         for node_id in core.table.living.sample(core.rng, _BURSTS * core.settings.fanout):
             if address := core.table.address_of(node_id):
-                core.send(message, address)
+                core.send_datagram(message, address)

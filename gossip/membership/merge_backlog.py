@@ -12,33 +12,33 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ..state.core import Core
-from ..state.rate_limits import NewsSource
+from ..state.core import NodeCore
+from ..state.rate_limits import UpdateOrigin
 from ..values.effects import Purpose
 from ..values.errors import WireError
-from ..wire.item_parser import parse
-from ..wire.messages import Items
+from ..wire.item_parser import parse_items
+from ..wire.messages import MessageItems
 
 # Limit of waiting slices in bytes. A node asks for one sync at a time, so only pushes of others can exceed it; further
 # messages are refused.
 MAX_WAITING_BYTES = 8 << 20
 
 
-class _Job(NamedTuple):
-    """One long message: its remaining slices, and the arguments of `Backlog.add`."""
+class _LongMessage(NamedTuple):
+    """One long message: its remaining slices, and the arguments of `MergeBacklog.add`."""
 
     slices: deque[bytes]
-    origin: NewsSource
-    merge: Callable[[Items, float], object]
-    end: Callable[[float], None] | None
+    origin: UpdateOrigin
+    merge: Callable[[MessageItems, float], object]
+    on_done: Callable[[float], None] | None
 
 
-class Backlog:
+class MergeBacklog:
     """The long messages that wait, oldest first."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
-        self._jobs: deque[_Job] = deque()
+        self._messages: deque[_LongMessage] = deque()
         self._bytes = 0
 
     @property
@@ -48,45 +48,45 @@ class Backlog:
     def add(
         self,
         slices: tuple[bytes, ...],
-        origin: NewsSource,
-        merge: Callable[[Items, float], object],
-        end: Callable[[float], None] | None = None,
+        origin: UpdateOrigin,
+        merge: Callable[[MessageItems, float], object],
+        on_done: Callable[[float], None] | None = None,
     ) -> None:
-        """Queues a long message: calls `merge` for each slice in a later turn, and `end` after the last one.
+        """Queues a long message: calls `merge` for each slice in a later turn, and `on_done` after the last one.
 
-        If the backlog has no room, the slices are dropped; `end` is still called.
+        If the backlog has no room, the slices are dropped; `on_done` is still called.
         """
         size = sum(map(len, slices))
         if self._bytes + size > MAX_WAITING_BYTES:
             self._core.count("long messages refused")
             slices, size = (), 0
-        self._jobs.append(_Job(deque(slices), origin, merge, end))
+        self._messages.append(_LongMessage(deque(slices), origin, merge, on_done))
         self._bytes += size
-        if len(self._jobs) == 1:
-            self._core.wake(Purpose.BACKLOG, 0.0)
+        if len(self._messages) == 1:
+            self._core.set_timer(Purpose.BACKLOG, 0.0)
 
-    def next_slice(self, now: float) -> None:
+    def merge_next_slice(self, now: float) -> None:
         """Merges one slice of the oldest message, and ends the message after its last slice."""
-        if not self._jobs:
+        if not self._messages:
             return
-        job = self._jobs[0]
-        if job.slices:
-            self._merge(job, job.slices.popleft(), now)
-        if not job.slices:
-            self._jobs.popleft()
-            if job.end is not None:
-                job.end(now)
-        if self._jobs:
-            self._core.wake(Purpose.BACKLOG, 0.0)
+        message = self._messages[0]
+        if message.slices:
+            self._merge_slice(message, message.slices.popleft(), now)
+        if not message.slices:
+            self._messages.popleft()
+            if message.on_done is not None:
+                message.on_done(now)
+        if self._messages:
+            self._core.set_timer(Purpose.BACKLOG, 0.0)
 
-    def _merge(self, job: _Job, piece: bytes, now: float) -> None:
+    def _merge_slice(self, message: _LongMessage, piece: bytes, now: float) -> None:
         self._bytes -= len(piece)
         try:
-            items = parse(piece, 0)
+            items = parse_items(piece, 0)
         except WireError as error:
             self._core.count(f"malformed: {error.path}")
-            self._bytes -= sum(map(len, job.slices))
-            job.slices.clear()
+            self._bytes -= sum(map(len, message.slices))
+            message.slices.clear()
             return
-        with self._core.admission.news_from(job.origin):
-            job.merge(items, now)
+        with self._core.member_limits.merging_from(message.origin):
+            message.merge(items, now)

@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from ..dissemination.broadcast import Broadcast
-from ..dissemination.sections import Sections
-from ..state.core import Core
+from ..dissemination.broadcast import Broadcaster
+from ..dissemination.sections import SectionExchange
+from ..state.core import NodeCore
 from ..state.member_entry import NEVER
 from ..values import address as addresses
 from ..values.effects import Reachability
@@ -41,9 +41,9 @@ _AGAIN_INTERVALS = 5
 class ReachabilityMonitor:
     """Decides whether other nodes reach this node."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, sections: Sections) -> None:
+    def __init__(self, core: NodeCore, broadcaster: Broadcaster, sections: SectionExchange) -> None:
         self._core = core
-        self._broadcast = broadcast
+        self._broadcaster = broadcaster
         self._sections = sections
         self._refuted: deque[float] = deque(maxlen=_REFUTATIONS)
         self._pinged_at = NEVER
@@ -59,41 +59,41 @@ class ReachabilityMonitor:
         many = len(self._refuted) == _REFUTATIONS and now - first <= _REFUTED_SECONDS
         unpinged = now - self._pinged_at >= _UNPINGED_INTERVALS * self._core.settings.probe_interval
         if many and unpinged and self._pinged_at < first and not self.unreachable:
-            self._publish(now, unreachable=True)
+            self._publish_reachability(now, unreachable=True)
 
-    def check(self, now: float) -> None:
+    def check_for_missing_pings(self, now: float) -> None:
         """Declares this node unreachable if expected pings do not arrive. Called once per probe interval."""
         core = self._core
-        interval = core.settings.probe_interval * core.health.stretch
+        interval = core.settings.probe_interval * core.health.multiplier
         # Missing pings prove nothing while the table may hold invented members, which attract the pings.
-        in_doubt = core.table.suspects or core.admission.is_crowded(now)
+        in_doubt = core.table.suspects or core.member_limits.has_refused_recently(now)
         if not core.table.living or in_doubt or core.health.isolated or now - self._checked_at > 2 * interval:
             self._expects_pings_since = now
         self._checked_at = now
         if self.unreachable and now - self._sent_at >= _AGAIN_INTERVALS * core.settings.probe_interval:
-            self._repeat(now)
+            self._rebroadcast_section(now)
         since = max(self._pinged_at, self._expects_pings_since)
         if now - since >= _UNSUSPECTED_INTERVALS * core.settings.probe_interval and not self.unreachable:
-            self._publish(now, unreachable=True)
+            self._publish_reachability(now, unreachable=True)
 
-    def _repeat(self, now: float) -> None:
+    def _rebroadcast_section(self, now: float) -> None:
         """Sends the section again. Nodes that missed it cannot pull it, because they cannot connect to this node."""
         self._sent_at = now
         me = self._core.me.node_id
-        self._broadcast.queue_row(me, now)
-        self._broadcast.queue_section(me, SectionKind.REACHABILITY, now)
+        self._broadcaster.queue_row(me, now)
+        self._broadcaster.queue_section(me, SectionKind.REACHABILITY, now)
 
     def on_ping(self, now: float) -> None:
         """Records a ping of a member, by datagram or stream."""
         self._pinged_at = now
         if self.unreachable:
             self._refuted.clear()
-            self._publish(now, unreachable=False)
+            self._publish_reachability(now, unreachable=False)
 
-    def _publish(self, now: float, *, unreachable: bool) -> None:
+    def _publish_reachability(self, now: float, *, unreachable: bool) -> None:
         self.unreachable = unreachable
         self._sent_at = now
-        seen = self._core.seen_at if unreachable else None
-        payload = b"\x01" + addresses.pack(seen)[1] if unreachable else b""
-        self._sections.publish(SectionKind.REACHABILITY, payload, now)
+        seen = self._core.observed_address if unreachable else None
+        payload = b"\x01" + addresses.pack_with_family(seen)[1] if unreachable else b""
+        self._sections.publish_own(SectionKind.REACHABILITY, payload, now)
         self._core.emit(Reachability(unreachable=unreachable, seen=seen))

@@ -22,28 +22,28 @@ from collections.abc import Iterable
 
 import attrs
 
-from ..dissemination.broadcast import Broadcast
-from ..dissemination.sections import Sections
-from ..state.core import Core
+from ..dissemination.broadcast import Broadcaster
+from ..dissemination.sections import SectionExchange
+from ..state.core import NodeCore
 from ..state.member_entry import NEVER
-from ..state.rate_limits import NOTE_SECONDS, RateLimit
+from ..state.rate_limits import LOG_INTERVAL_SECONDS, RateLimit
 from ..values.effects import ChangeKind, Conflict, Persist, Purpose
 from ..values.member import (
     ACCUSER_BYTES,
     BOOT_ID_BYTES,
     GENERATION_LIMIT,
-    INCARNATION_RENEWAL,
+    INCARNATION_ROLLOVER,
     NO_SECTIONS,
     NODE_ID_BYTES,
-    SECTION_RENEWAL,
+    SECTION_VERSION_ROLLOVER,
     Address,
     Identity,
-    LivenessClaim,
+    MemberStatus,
     Rank,
 )
-from ..values.precedence import order_key
-from ..values.vitals import COUNTER_BYTES, COUNTER_RENEWAL, TICK
-from ..wire.messages import Ack, Head, Ping, Row
+from ..values.precedence import precedence_key
+from ..values.vitals import COUNTER_BYTES, COUNTER_ROLLOVER, COUNTER_TICK_SECONDS
+from ..wire.messages import Ack, MemberRow, Ping, SectionVersion
 from .reachability import ReachabilityMonitor
 
 # Rate limit for overriding forged versions and counters. A skipped forgery is found again by the next sync.
@@ -58,190 +58,192 @@ _BURSTS_A_SECOND = 4
 _REPEATED_AT = (0.5, 1.0)
 
 
-class Refutation:
+class Refuter:
     """Defends this node's identity, versions and counters."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, sections: Sections, reachability: ReachabilityMonitor) -> None:
+    def __init__(
+        self, core: NodeCore, broadcaster: Broadcaster, sections: SectionExchange, reachability: ReachabilityMonitor
+    ) -> None:
         self._core = core
-        self._broadcast = broadcast
+        self._broadcaster = broadcaster
         self._sections = sections
         self._reachability = reachability
         self._overrides = RateLimit(_OVERRIDES_A_SECOND)
         self._renewals = RateLimit(_RENEWALS_A_SECOND)
         self._noted: dict[str, float] = {}
         self._bursts = RateLimit(_BURSTS_A_SECOND)
-        self._checked_claim: LivenessClaim | None = None
+        self._checked_status: MemberStatus | None = None
         self._check_request = 0
 
-    def about_me(self, claim: LivenessClaim, now: float) -> bool:
+    def refute_status(self, status: MemberStatus, now: float) -> bool:
         """Checks a claim about this node.
 
         Returns True when this node changed its own claim or started the identity check.
         """
-        core, mine = self._core, self._core.me.claim
-        if core.leaving or claim.generation < mine.generation:
+        core, mine = self._core, self._core.me.status
+        if core.is_leaving or status.generation < mine.generation:
             return False
-        of_another_run = claim.generation > mine.generation or claim.rank is Rank.LEFT
-        if claim.incarnation < mine.incarnation and not of_another_run:
+        of_another_run = status.generation > mine.generation or status.rank is Rank.LEFT
+        if status.incarnation < mine.incarnation and not of_another_run:
             return False
-        at_end = claim.incarnation + 1 >= INCARNATION_RENEWAL
-        if (of_another_run or at_end) and not self._renewals.take(now):
+        at_end = status.incarnation + 1 >= INCARNATION_ROLLOVER
+        if (of_another_run or at_end) and not self._renewals.try_acquire(now):
             return False
         if of_another_run:
-            return self._start_identity_check(claim, now)
-        if claim.rank is not Rank.ALIVE:
-            if not claim.refused:
+            return self._start_identity_check(status, now)
+        if status.rank is not Rank.ALIVE:
+            if not status.refused_accusers:
                 # Only silence suggests that this node is slow. A refusal comes from a packet filter, and a worse health
                 # would delay the pings whose acks report the suspicion.
-                core.health.worsen()
+                core.health.raise_score()
             core.count("refuted")
             if at_end:
-                core.note("identity.challenged", generation=claim.generation, incarnation=claim.incarnation)
-            self._supersede(claim, now)
+                core.log_warning("identity.challenged", generation=status.generation, incarnation=status.incarnation)
+            self._supersede_status(status, now)
             self._reachability.on_refutation(now)
             return True
-        if claim.incarnation > mine.incarnation or claim.address not in {mine.address, None}:
-            return self._start_identity_check(claim, now)
+        if status.incarnation > mine.incarnation or status.address not in {mine.address, None}:
+            return self._start_identity_check(status, now)
         return False
 
-    def check_ping(self, ping: Ping, now: float) -> None:
+    def refute_status_in_ping(self, ping: Ping, now: float) -> None:
         """Refutes a ping's claim about this node, if needed. Call it first, so that the ack carries the refutation."""
         if ping.target == self._core.identity.node_id:
-            self.about_me(ping.target_claim, now)
+            self.refute_status(ping.target_status, now)
 
     def is_accused_by(self, ping: Ping) -> bool:
         """Returns True if a ping shows this node as suspect, dead or left, or in a version that it has not reached."""
-        mine = self._core.me.claim
-        return ping.target == mine.node_id and order_key(ping.target_claim) > order_key(mine)
+        mine = self._core.me.status
+        return ping.target == mine.node_id and precedence_key(ping.target_status) > precedence_key(mine)
 
-    def check_ack(self, ack: Ack, now: float) -> None:
-        """Refutes a suspicion of this node that an ack reports in its `receiver_claim` item, the short form of a row.
+    def refute_status_in_ack(self, ack: Ack, now: float) -> None:
+        """Refutes a suspicion of this node that an ack reports in its `receiver_status` item, the short form of a row.
 
         Claims about other generations are ignored: only a whole row shows another process with this node's id.
         """
-        me, seen = self._core.identity, ack.items.receiver_claim
+        me, seen = self._core.identity, ack.items.receiver_status
         if seen is not None and seen.generation == me.generation and seen.rank in {Rank.SUSPECT, Rank.DEAD}:
             refused = (ack.sender.node_id[:ACCUSER_BYTES],) if seen.refused else ()
-            claim = LivenessClaim(me.node_id, seen.generation, seen.incarnation, seen.rank, None, refused, refused)
-            self.about_me(claim, now)
+            status = MemberStatus(me.node_id, seen.generation, seen.incarnation, seen.rank, None, refused, refused)
+            self.refute_status(status, now)
 
-    def about_my_sections(self, generation: int, heads: Iterable[Head], now: float) -> bool:
+    def refute_forged_sections(self, generation: int, section_versions: Iterable[SectionVersion], now: float) -> bool:
         """Republishes each section that has a forged version, with a higher one. Returns True if any was forged."""
         core = self._core
-        if core.leaving or generation != core.me.claim.generation:
+        if core.is_leaving or generation != core.me.status.generation:
             return False
-        sent = {**core.me.sections, **core.me.offered}
-        mine = {kind: Head(kind, held.version, held.digest) for kind, held in sent.items()}
-        forged = [head for head in heads if head > mine.get(head.kind, Head(head.kind, 0, b""))]
-        if not forged or not self._overrides.take(now):
+        sent = {**core.me.sections, **core.me.offered_sections}
+        mine = {kind: SectionVersion(kind, held.version, held.digest) for kind, held in sent.items()}
+        forged = [head for head in section_versions if head > mine.get(head.kind, SectionVersion(head.kind, 0, b""))]
+        if not forged or not self._overrides.try_acquire(now):
             return bool(forged)
-        self._note("section.forged", now, kind=forged[0].kind, version=forged[0].version)
-        if any(head.version >= SECTION_RENEWAL for head in forged):
-            self.renew(generation + 1, now)
+        self._log_forgery("section.forged", now, kind=forged[0].kind, version=forged[0].version)
+        if any(head.version >= SECTION_VERSION_ROLLOVER for head in forged):
+            self.advance_generation(generation + 1, now)
         else:
             for head in forged:
-                self._sections.supersede(head.kind, head.version, now)
-            self._broadcast.burst(now)
+                self._sections.supersede_forged_version(head.kind, head.version, now)
+            self._broadcaster.gossip_now(now)
         return True
 
-    def about_my_vitals(self, generation: int, packed: bytes, now: float) -> None:
+    def refute_forged_vitals(self, generation: int, packed: bytes, now: float) -> None:
         """Checks received vitals of this node. Supersedes them if their counter is too high, and so forged."""
         core, held = self._core, self._core.me.vitals
-        if core.leaving or held is None or generation != core.me.claim.generation:
+        if core.is_leaving or held is None or generation != core.me.status.generation:
             return
-        if packed[:COUNTER_BYTES] <= held[:COUNTER_BYTES] or not self._overrides.take(now):
+        if packed[:COUNTER_BYTES] <= held[:COUNTER_BYTES] or not self._overrides.try_acquire(now):
             return
         counter = int.from_bytes(packed[:COUNTER_BYTES], "big")
-        self._note("vitals.forged", now, counter=counter)
-        if counter >= COUNTER_RENEWAL:
-            self.renew(generation + 1, now)
+        self._log_forgery("vitals.forged", now, counter=counter)
+        if counter >= COUNTER_ROLLOVER:
+            self.advance_generation(generation + 1, now)
         else:
-            self._count_from(counter + 1, held, now)
+            self._set_vitals_counter(counter + 1, held, now)
 
-    def _note(self, event: str, now: float, **fields: int) -> None:
-        """Logs a forgery; each kind at most once in `NOTE_SECONDS`."""
+    def _log_forgery(self, event: str, now: float, **fields: int) -> None:
+        """Logs a forgery; each kind at most once in `LOG_INTERVAL_SECONDS`."""
         self._core.count(event)
-        if now - self._noted.get(event, NEVER) >= NOTE_SECONDS:
+        if now - self._noted.get(event, NEVER) >= LOG_INTERVAL_SECONDS:
             self._noted[event] = now
             hint = "a member, or someone with the cluster key, forges data about this node; set or change the key"
-            self._core.note(event, hint=hint, **fields)
+            self._core.log_warning(event, hint=hint, **fields)
 
-    def _start_identity_check(self, claim: LivenessClaim, now: float) -> bool:
+    def _start_identity_check(self, status: MemberStatus, now: float) -> bool:
         """Starts the identity check: pings the address of a claim that only a process with this id can have made."""
         core = self._core
-        if self._checked_claim is not None:
+        if self._checked_status is not None:
             return False
-        core.note("identity.challenged", generation=claim.generation, incarnation=claim.incarnation)
-        if claim.address is None:
-            self._supersede(claim, now)
+        core.log_warning("identity.challenged", generation=status.generation, incarnation=status.incarnation)
+        if status.address is None:
+            self._supersede_status(status, now)
             return True
-        self._checked_claim = claim
-        core.checking_identity = True
-        self._check_request = core.request_id()
-        self.ping_claimed(self._check_request, now)
+        self._checked_status = status
+        core.is_checking_identity = True
+        self._check_request = core.new_request_id()
+        self.send_identity_ping(self._check_request, now)
         for share in _REPEATED_AT:
-            core.wake(Purpose.IDENTITY_PING, share * core.settings.probe_timeout, number=self._check_request)
-        core.wake(Purpose.IDENTITY_CHECK, 2 * core.settings.probe_timeout, number=self._check_request)
+            core.set_timer(Purpose.IDENTITY_PING, share * core.settings.probe_timeout, number=self._check_request)
+        core.set_timer(Purpose.IDENTITY_CHECK, 2 * core.settings.probe_timeout, number=self._check_request)
         return True
 
-    def ping_claimed(self, number: int, now: float) -> None:
+    def send_identity_ping(self, number: int, now: float) -> None:
         """Sends the ping of this identity check, unless the check has ended."""
-        core, claim = self._core, self._checked_claim
-        if claim is not None and claim.address is not None and number == self._check_request:
-            target = LivenessClaim(core.identity.node_id, claim.generation, claim.incarnation, Rank.ALIVE)
-            core.send(core.ping(target, number, now), claim.address)
+        core, status = self._core, self._checked_status
+        if status is not None and status.address is not None and number == self._check_request:
+            target = MemberStatus(core.identity.node_id, status.generation, status.incarnation, Rank.ALIVE)
+            core.send_datagram(core.pack_ping(target, number, now), status.address)
 
-    def on_ack(self, ack: Ack, now: float) -> bool:
+    def on_identity_check_ack(self, ack: Ack, now: float) -> bool:
         """Ends the identity check if this ack answers it, and resolves an id conflict. Returns False for other acks."""
-        claim = self._checked_claim
-        if claim is None or ack.request != self._check_request:
+        status = self._checked_status
+        if status is None or ack.request_id != self._check_request:
             return False
         mine, theirs = self._core.identity, ack.items.boot_id
         is_duplicate = ack.sender.node_id == mine.node_id and theirs not in {b"", mine.boot_id}
         if is_duplicate and (mine.generation, mine.boot_id) < (ack.sender.generation, theirs):
-            self._checked_claim, self._core.checking_identity = None, False
+            self._checked_status, self._core.is_checking_identity = None, False
             self.take_new_id(now)
             return True
         if is_duplicate:
-            self._core.emit(Conflict(mine.node_id, None, claim.address))
-        self._keep_id(claim, now)
+            self._core.emit(Conflict(mine.node_id, None, status.address))
+        self._keep_node_id(status, now)
         return True
 
-    def on_no_answer(self, number: int, now: float) -> None:
+    def on_identity_check_unanswered(self, number: int, now: float) -> None:
         """Ends the identity check: no answer in time, or another node id answered."""
-        if self._checked_claim is not None and number == self._check_request:
-            self._keep_id(self._checked_claim, now)
+        if self._checked_status is not None and number == self._check_request:
+            self._keep_node_id(self._checked_status, now)
 
-    def _keep_id(self, claim: LivenessClaim, now: float) -> None:
-        """Ends the identity check of `claim`: this node keeps its id, and publishes a greater claim."""
-        self._checked_claim, self._core.checking_identity = None, False
-        mine = self._core.me.claim
-        if claim.rank is Rank.ALIVE and claim.generation == mine.generation and claim.address != mine.address:
+    def _keep_node_id(self, status: MemberStatus, now: float) -> None:
+        """Ends the identity check of `status`: this node keeps its id, and publishes a greater claim."""
+        self._checked_status, self._core.is_checking_identity = None, False
+        mine = self._core.me.status
+        if status.rank is Rank.ALIVE and status.generation == mine.generation and status.address != mine.address:
             # A peer stored the source address of this node's packets (other IP family, NAT) as its address. From now
             # on, each packet carries the advertised address. Otherwise the peer repeats the mistake at each
             # incarnation.
-            self._core.record_observed(claim.address)
-        self._supersede(claim, now)
+            self._core.record_observed_address(status.address)
+        self._supersede_status(status, now)
 
-    def _supersede(self, claim: LivenessClaim, now: float) -> None:
-        """Publishes a claim about this node that is greater than `claim`."""
-        mine = self._core.me.claim
-        if claim.generation > mine.generation or claim.rank is Rank.LEFT:
-            self.renew(claim.generation + 1, now)
-        elif claim.generation == mine.generation and claim.incarnation >= mine.incarnation:
-            if claim.incarnation + 1 >= INCARNATION_RENEWAL:
-                self.renew(mine.generation + 1, now)
+    def _supersede_status(self, status: MemberStatus, now: float) -> None:
+        """Publishes a claim about this node that is greater than `status`."""
+        mine = self._core.me.status
+        if status.generation > mine.generation or status.rank is Rank.LEFT:
+            self.advance_generation(status.generation + 1, now)
+        elif status.generation == mine.generation and status.incarnation >= mine.incarnation:
+            if status.incarnation + 1 >= INCARNATION_ROLLOVER:
+                self.advance_generation(mine.generation + 1, now)
             else:
-                self._publish_claim(mine._replace(incarnation=claim.incarnation + 1), now)
+                self._publish_status(mine._replace(incarnation=status.incarnation + 1), now)
 
-    def move(self, address: Address, now: float) -> None:
+    def change_address(self, address: Address, now: float) -> None:
         """Publishes the new address of this node with a new incarnation."""
-        mine = self._core.me.claim
+        mine = self._core.me.status
         if address != mine.address:
-            self._core.sends_address, self._core.seen_at = False, None
-            self._publish_claim(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
+            self._core.sends_address, self._core.observed_address = False, None
+            self._publish_status(mine._replace(address=address, incarnation=mine.incarnation + 1), now)
 
-    def renew(self, generation: int, now: float) -> None:
+    def advance_generation(self, generation: int, now: float) -> None:
         """Starts the given generation. Takes a new node id instead if it reaches `GENERATION_LIMIT`."""
         if generation >= GENERATION_LIMIT:
             self.take_new_id(now)
@@ -249,7 +251,7 @@ class Refutation:
         core = self._core
         core.identity = attrs.evolve(core.identity, generation=generation)
         core.emit(Persist(core.identity))
-        self._begin_generation(generation, now)
+        self._publish_generation(generation, now)
 
     def take_new_id(self, now: float) -> None:
         core = self._core
@@ -260,43 +262,45 @@ class Refutation:
         # A clone of this machine would also repeat this node's nonces.
         core.frames.renew()
         core.emit(Persist(core.identity))
-        core.emit(Conflict(old.node_id, node_id, core.me.claim.address))
+        core.emit(Conflict(old.node_id, node_id, core.me.status.address))
         core.table.remove(old.node_id, now)
-        self._broadcast.rows.discard(old.node_id)
-        core.me.row = core.me.row._replace(claim=core.me.claim._replace(node_id=node_id))
+        self._broadcaster.rows.discard(old.node_id)
+        core.me.row = core.me.row._replace(status=core.me.status._replace(node_id=node_id))
         core.table.add(core.me, now)
-        self._begin_generation(generation, now)
+        self._publish_generation(generation, now)
 
-    def _begin_generation(self, generation: int, now: float) -> None:
+    def _publish_generation(self, generation: int, now: float) -> None:
         """Publishes this node's claim in a new generation. Versions of sections and vitals begin at 1 again."""
         me = self._core.me
-        latest, me.offered, me.unsent = me.member().sections, NO_SECTIONS, NO_SECTIONS
+        latest, me.offered_sections, me.unsent_sections = me.to_member().sections, NO_SECTIONS, NO_SECTIONS
         me.sections = {kind: section._replace(generation=generation, version=1) for kind, section in latest.items()}
-        heads = tuple(Head(kind, held.version, held.digest) for kind, held in sorted(me.sections.items()))
-        me.row = me.row._replace(heads=heads)
+        section_versions = tuple(
+            SectionVersion(kind, held.version, held.digest) for kind, held in sorted(me.sections.items())
+        )
+        me.row = me.row._replace(section_versions=section_versions)
         if me.vitals is not None:
-            self._count_from(1, me.vitals, now)
+            self._set_vitals_counter(1, me.vitals, now)
         first = self._core.first_incarnation
-        self._publish_claim(me.claim._replace(generation=generation, incarnation=first, rank=Rank.ALIVE), now)
+        self._publish_status(me.status._replace(generation=generation, incarnation=first, rank=Rank.ALIVE), now)
 
-    def _count_from(self, counter: int, held: bytes, now: float) -> None:
+    def _set_vitals_counter(self, counter: int, packed_vitals: bytes, now: float) -> None:
         """Sets the counter of this node's vitals.
 
         The counter defines `Node.clock`, so that clock jumps. Times stated in that clock must be published again.
         """
         me = self._core.me
-        me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + held[COUNTER_BYTES:]
-        me.began_at = now - TICK * counter
+        me.vitals = counter.to_bytes(COUNTER_BYTES, "big") + packed_vitals[COUNTER_BYTES:]
+        me.began_at = now - COUNTER_TICK_SECONDS * counter
 
-    def _publish_claim(self, claim: LivenessClaim, now: float) -> None:
+    def _publish_status(self, status: MemberStatus, now: float) -> None:
         """Stores a new claim about this node, and sends it at once."""
-        core, before = self._core, self._core.me.claim
-        core.me.row = Row(claim, core.me.row.heads)
-        if claim.generation == before.generation and claim.incarnation > before.incarnation:
+        core, before = self._core, self._core.me.status
+        core.me.row = MemberRow(status, core.me.row.section_versions)
+        if status.generation == before.generation and status.incarnation > before.incarnation:
             core.report_change(
-                claim.node_id, ChangeKind.REFUTED if claim.address == before.address else ChangeKind.ADDRESS
+                status.node_id, ChangeKind.REFUTED if status.address == before.address else ChangeKind.ADDRESS
             )
-        core.table.touch(core.me, now)
-        self._broadcast.queue_row(claim.node_id, now, first=True)
-        if self._bursts.take(now):
-            self._broadcast.burst(now)
+        core.table.mark_changed(core.me, now)
+        self._broadcaster.queue_row(status.node_id, now, first=True)
+        if self._bursts.try_acquire(now):
+            self._broadcaster.gossip_now(now)

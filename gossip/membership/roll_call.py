@@ -23,15 +23,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from ..state.core import Core
-from ..state.member_entry import NEVER, Entry
+from ..state.core import NodeCore
+from ..state.member_entry import NEVER, MemberEntry
 from ..values.effects import ChangeKind, Purpose
 from ..values.member import ACCUSER_BYTES, Rank
 
 # Least time from one call to the next, in probe intervals. Under packet loss, new suspicions never stop.
 PAUSE_INTERVALS = 2
 # Limit of probes in one call. With the pause, a relay gets fewer than the 25 requests a second that it accepts.
-MAX_CALLED = 32
+MAX_TARGETS = 32
 # The network counts as lossy if the refutations since the last call are at least this share of the open suspicions.
 _REFUTED_SHARE = 0.25
 # Limit of table entries read for one call, so that a table full of suspects does not delay other work.
@@ -41,41 +41,43 @@ _MAX_READ = 512
 class RollCall:
     """Decides when a roll call begins, and whom it probes."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._is_due = False
         self._began_at = NEVER
         self._refuted_before = 0
-        self.uncalled: Iterator[bytes] = iter(())
+        self.remaining_targets: Iterator[bytes] = iter(())
         """The successors that the current call may still probe, the nearest first."""
 
     @property
-    def _pause(self) -> float:
-        return PAUSE_INTERVALS * self._core.settings.probe_interval * self._core.health.stretch
+    def _min_interval(self) -> float:
+        return PAUSE_INTERVALS * self._core.settings.probe_interval * self._core.health.multiplier
 
-    def request(self, now: float) -> None:
+    def schedule(self, now: float) -> None:
         """Sets the timer of the next call, unless it is set."""
         if not self._is_due:
             self._is_due = True
-            self._core.wake(Purpose.ROLL_CALL, self._began_at + self._pause - now)
+            self._core.set_timer(Purpose.ROLL_CALL, self._began_at + self._min_interval - now)
 
-    def begin(self, now: float) -> None:
-        """Handles that timer: fills `uncalled`."""
+    def choose_targets(self, now: float) -> None:
+        """Handles that timer: fills `remaining_targets`."""
         core, table = self._core, self._core.table
         refuted = core.changes[ChangeKind.REFUTED] - self._refuted_before
-        is_lossy = now < self._began_at + 2 * self._pause and refuted >= _REFUTED_SHARE * len(table.suspects)
+        is_lossy = now < self._began_at + 2 * self._min_interval and refuted >= _REFUTED_SHARE * len(table.suspects)
         self._is_due, self._began_at, self._refuted_before = False, now, core.changes[ChangeKind.REFUTED]
-        may_accuse = now >= core.accuse_after and not (core.health.isolated or core.leaving or core.checking_identity)
+        may_accuse = now >= core.no_accusations_until and not (
+            core.health.isolated or core.is_leaving or core.is_checking_identity
+        )
         called: list[bytes] = []
         if may_accuse and table.suspects:
-            successors = table.entries(islice(table.living.after(core.identity.node_id), _MAX_READ))
-            called = [entry.node_id for entry in islice(filter(self._could_accuse, successors), MAX_CALLED)]
+            successors = table.entries(islice(table.living.iter_after(core.identity.node_id), _MAX_READ))
+            called = [entry.node_id for entry in islice(filter(self._can_add_accusation, successors), MAX_TARGETS)]
         if is_lossy:
             called = [node_id for node_id in called[: core.settings.max_accusers] if node_id in table.suspects]
-        self.uncalled = iter(called)
+        self.remaining_targets = iter(called)
 
-    def _could_accuse(self, entry: Entry) -> bool:
+    def _can_add_accusation(self, entry: MemberEntry) -> bool:
         """Returns True if an accusation by this node would add to the claim about a member."""
-        core, claim = self._core, entry.claim
-        has_room = claim.rank is not Rank.DEAD and len(claim.accusers) < core.settings.max_accusers
-        return has_room and core.identity.node_id[:ACCUSER_BYTES] not in claim.accusers
+        core, status = self._core, entry.status
+        has_room = status.rank is not Rank.DEAD and len(status.accusers) < core.settings.max_accusers
+        return has_room and core.identity.node_id[:ACCUSER_BYTES] not in status.accusers

@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from ..state.core import Core
-from ..state.member_entry import Entry
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry
 from ..values.effects import ChangeKind
 from ..values.member import NO_SECTIONS, State
 
@@ -15,13 +15,13 @@ _EVENT = {State.SUSPECT: ChangeKind.SUSPECTED, State.DEAD: ChangeKind.FAILED, St
 _AGE_TOLERANCE = 0.001
 
 
-def show(core: Core, entry: Entry, state: State, now: float) -> None:
-    """Changes the shown state, and moves the member between the table's sets. Call `report` afterwards."""
-    if state is entry.shown:
+def set_state(core: NodeCore, entry: MemberEntry, state: State, now: float) -> None:
+    """Changes the shown state, and moves the member between the table's sets. Call `report_state_change` afterwards."""
+    if state is entry.state:
         return
     table, node_id = core.table, entry.node_id
-    entry.shown = state
-    entry.shown_at = now
+    entry.state = state
+    entry.state_changed_at = now
     entry.has_timed_out = entry.is_forgotten = False
     (table.suspects.add if state is State.SUSPECT else table.suspects.discard)(node_id)
     if entry.is_living:
@@ -29,27 +29,27 @@ def show(core: Core, entry: Entry, state: State, now: float) -> None:
         if node_id not in table.living:
             table.living.add(node_id)
             table.grown_at = now
-        entry.reaped = False
+        entry.is_reaped = False
     else:
         table.living.discard(node_id)
         table.gone.add(node_id)
         entry.ended_at = now
 
 
-def report(core: Core, entry: Entry, was: State, *, renewed: bool = False) -> None:
-    """Emits `Changed` for the step from `was` to the entry's current state; nothing if it stays a tombstone."""
+def report_state_change(core: NodeCore, entry: MemberEntry, previous: State, *, restarted: bool = False) -> None:
+    """Emits `Changed` for the step from `previous` to the entry's current state; nothing if it stays a tombstone."""
     if entry.is_tombstone:
         if not entry.is_living:
             return
         entry.is_tombstone = False
         core.report_change(entry.node_id, ChangeKind.JOINED)
-    elif entry.shown is State.ALIVE and was is not State.ALIVE and not renewed:
+    elif entry.state is State.ALIVE and previous is not State.ALIVE and not restarted:
         core.report_change(entry.node_id, ChangeKind.REFUTED)
-    if entry.shown is not was and entry.shown in _EVENT:
-        core.report_change(entry.node_id, _EVENT[entry.shown])
+    if entry.state is not previous and entry.state in _EVENT:
+        core.report_change(entry.node_id, _EVENT[entry.state])
 
 
-def keep_age(core: Core, entry: Entry, now: float, age: int | None) -> None:
+def merge_tombstone_age(core: NodeCore, entry: MemberEntry, now: float, age: int | None) -> None:
     """Keeps the greatest age that any node reports for a dead node.
 
     Otherwise nodes would keep resetting each other's ages, and the tombstone would never expire.
@@ -58,20 +58,20 @@ def keep_age(core: Core, entry: Entry, now: float, age: int | None) -> None:
         # Only `forget` makes the age of a current entry jump to just `reap_after`.
         day, tolerance = core.settings.reap_after, _AGE_TOLERANCE * core.settings.reap_after
         has_jumped = now - entry.ended_at + tolerance < day <= age <= day + tolerance
-        if has_jumped and entry.shown is State.LEFT and not entry.unconfirmed:
+        if has_jumped and entry.state is State.LEFT and not entry.is_unconfirmed:
             entry.is_forgotten = True
         entry.ended_at = min(entry.ended_at, now - age)
-        if age >= core.settings.reap_after and not entry.reaped:
-            reap(core, entry, now)
+        if age >= core.settings.reap_after and not entry.is_reaped:
+            reap_entry(core, entry, now)
 
 
-def reap(core: Core, entry: Entry, now: float) -> None:
+def reap_entry(core: NodeCore, entry: MemberEntry, now: float) -> None:
     """Turns a dead or left member into a tombstone without sections and vitals."""
-    entry.reaped = True
+    entry.is_reaped = True
     entry.sections = NO_SECTIONS
     entry.vitals = None
     entry.began_at = None
     if not entry.is_tombstone:
         entry.is_tombstone = True
         core.report_change(entry.node_id, ChangeKind.FORGOTTEN)
-    core.table.touch(entry, now)
+    core.table.mark_changed(entry, now)

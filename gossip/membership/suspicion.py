@@ -38,12 +38,12 @@ from __future__ import annotations
 
 import math
 
-from ..dissemination.broadcast import Broadcast
-from ..state.core import Core
-from ..state.member_entry import NEVER, Entry
+from ..dissemination.broadcast import Broadcaster
+from ..state.core import NodeCore
+from ..state.member_entry import NEVER, MemberEntry
 from ..values.effects import Purpose
-from ..values.member import LivenessClaim, Rank, State
-from ..values.timing import refused_timeout, shortest, timeout
+from ..values.member import MemberStatus, Rank, State
+from ..values.timing import min_suspicion_timeout, refused_suspicion_timeout, suspicion_timeout
 from . import state_changes
 from .roll_call import RollCall
 
@@ -56,77 +56,80 @@ _SMALL_CLUSTER = 4
 HOLD_INTERVALS = 2
 
 
-class Suspicions:
+class SuspicionTimers:
     """The open suspicions of the member table, with one timer for each deadline."""
 
-    def __init__(self, core: Core, broadcast: Broadcast, roll_call: RollCall) -> None:
+    def __init__(self, core: NodeCore, broadcaster: Broadcaster, roll_call: RollCall) -> None:
         self._core = core
-        self._broadcast = broadcast
+        self._broadcaster = broadcaster
         self._roll_call = roll_call
         self._held_until = NEVER
 
-    def begin(self, entry: Entry, now: float) -> None:
+    def start_or_shorten(self, entry: MemberEntry, now: float) -> None:
         """Shows a member as suspect and sets its deadline. If a peer claims it dead, the minimum timeout applies."""
-        settings, size = self._core.settings, self._core.table.size
+        settings, size = self._core.settings, self._core.table.cluster_size
         # A claim without accusers is an old verdict. The end of a split brings one for each member of this half, and
         # roll calls would add to the load of that moment.
-        if entry.row.claim.accusers and entry.deadline == math.inf:
-            self._roll_call.request(now)
-        state_changes.show(self._core, entry, State.SUSPECT, now)
-        if entry.row.claim.rank is Rank.DEAD:
-            duration = shortest(settings, size)
+        if entry.row.status.accusers and entry.suspicion_deadline == math.inf:
+            self._roll_call.schedule(now)
+        state_changes.set_state(self._core, entry, State.SUSPECT, now)
+        if entry.row.status.rank is Rank.DEAD:
+            duration = min_suspicion_timeout(settings, size)
         else:
-            duration = timeout(settings, size, max(0, len(entry.row.claim.accusers) - 1))
-        deadline = min(entry.since + duration, self._refused_until(entry, now))
-        if deadline < entry.deadline:
-            entry.deadline = deadline
-            self._core.wake(Purpose.SUSPICION, deadline - now, key=entry.node_id)
+            duration = suspicion_timeout(settings, size, max(0, len(entry.row.status.accusers) - 1))
+        deadline = min(entry.suspected_at + duration, self._deadline_after_refusals(entry, now))
+        if deadline < entry.suspicion_deadline:
+            entry.suspicion_deadline = deadline
+            self._core.set_timer(Purpose.SUSPICION, deadline - now, key=entry.node_id)
 
-    def _refused_until(self, entry: Entry, now: float) -> float:
+    def _deadline_after_refusals(self, entry: MemberEntry, now: float) -> float:
         """Returns the suspicion's deadline due to refused connections; infinite if too few accusers were refused."""
-        core, claim = self._core, entry.row.claim
-        if not claim.refused:
+        core, status = self._core, entry.row.status
+        if not status.refused_accusers:
             return math.inf
         if entry.refused_at is None:
             entry.refused_at = now
         return (
-            entry.refused_at + refused_timeout(core.settings)
-            if has_enough_refusals(claim, core.table.alive)
+            entry.refused_at + refused_suspicion_timeout(core.settings)
+            if has_enough_refusals(status, core.table.alive_count)
             else math.inf
         )
 
-    def hold(self, now: float) -> None:
+    def postpone_deaths(self, now: float) -> None:
         """Holds back all verdicts, because a suspect has just refuted a confirmed suspicion."""
         self._held_until = now + HOLD_INTERVALS * self._core.settings.probe_interval
 
-    def expire(self, node_id: bytes, now: float) -> None:
+    def declare_dead_if_due(self, node_id: bytes, now: float) -> None:
         """Handles the timer of a suspicion: declares the member dead if its deadline has passed."""
         entry = self._core.table.get(node_id)
-        if entry is None or entry.shown is not State.SUSPECT or now < entry.deadline - _ROUNDING:
+        if entry is None or entry.state is not State.SUSPECT or now < entry.suspicion_deadline - _ROUNDING:
             return
-        entry = self._core.table.edit(node_id)
-        held_until = min(self._held_until, entry.since + timeout(self._core.settings, self._core.table.size, 0))
+        entry = self._core.table.get_for_update(node_id)
+        held_until = min(
+            self._held_until,
+            entry.suspected_at + suspicion_timeout(self._core.settings, self._core.table.cluster_size, 0),
+        )
         if now < held_until - _ROUNDING and entry.refused_at is None:
-            entry.deadline = held_until
-            self._core.wake(Purpose.SUSPICION, held_until - now, key=node_id)
+            entry.suspicion_deadline = held_until
+            self._core.set_timer(Purpose.SUSPICION, held_until - now, key=node_id)
             return
-        entry.declare(Rank.DEAD)
-        state_changes.show(self._core, entry, State.DEAD, now)
-        state_changes.report(self._core, entry, State.SUSPECT)
-        self._core.table.touch(entry, now)
-        self._broadcast.queue_row(node_id, now, claim_only=True)
+        entry.declare_gone(Rank.DEAD)
+        state_changes.set_state(self._core, entry, State.DEAD, now)
+        state_changes.report_state_change(self._core, entry, State.SUSPECT)
+        self._core.table.mark_changed(entry, now)
+        self._broadcaster.queue_row(node_id, now, status_only=True)
 
-    def restart(self, now: float) -> None:
+    def restart_all(self, now: float) -> None:
         """Restarts the timeouts of all open suspicions, after a pause of this node."""
         for node_id in list(self._core.table.suspects):
-            entry = self._core.table.edit(node_id)
+            entry = self._core.table.get_for_update(node_id)
             entry.reset_suspicion(now)
-            self.begin(entry, now)
+            self.start_or_shorten(entry, now)
 
 
-def has_enough_refusals(claim: LivenessClaim, alive: int) -> bool:
+def has_enough_refusals(status: MemberStatus, alive_count: int) -> bool:
     """Returns True if the suspect refused the connections of enough accusers to be declared dead early.
 
-    `alive`: number of members shown alive.
+    `alive_count`: number of members shown alive.
     """
-    return len(claim.refused) >= (2 if alive >= _SMALL_CLUSTER else 1)
+    return len(status.refused_accusers) >= (2 if alive_count >= _SMALL_CLUSTER else 1)

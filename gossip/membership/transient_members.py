@@ -8,9 +8,9 @@ The version of a section is part of the row, so tombstones carry the mark too, a
 
 from __future__ import annotations
 
-from ..dissemination.broadcast import Broadcast
-from ..state.core import Core
-from ..state.member_entry import Entry
+from ..dissemination.broadcast import Broadcaster
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry
 from ..values.effects import Isolation
 from ..values.member import State
 from . import state_changes
@@ -22,33 +22,33 @@ SHOWN_INTERVALS = 5
 MAX_TOMBSTONES = 256
 
 
-def reap(core: Core, broadcast: Broadcast, now: float) -> None:
+def reap_transient_members(core: NodeCore, broadcaster: Broadcaster, now: float) -> None:
     """Turns the transient members that have ended into tombstones, and drops those beyond the limit."""
     table, settings = core.table, core.settings
     due = now - SHOWN_INTERVALS * settings.probe_interval
-    over = [entry for entry in table.entries(table.gone_transients) if entry.shown_at <= due]
-    for node_id in [entry.node_id for entry in over if not entry.reaped]:
-        entry = table.edit(node_id)
+    over = [entry for entry in table.entries(table.gone_transients) if entry.state_changed_at <= due]
+    for node_id in [entry.node_id for entry in over if not entry.is_reaped]:
+        entry = table.get_for_update(node_id)
         entry.ended_at = min(entry.ended_at, now - settings.reap_after)  # this age makes older releases reap it too
-        state_changes.reap(core, entry, now)
-        broadcast.queue_row(node_id, now)
+        state_changes.reap_entry(core, entry, now)
+        broadcaster.queue_row(node_id, now)
     if len(over) > MAX_TOMBSTONES:
-        over.sort(key=lambda entry: (_may_be_cut_off(entry), entry.shown_at))
+        over.sort(key=lambda entry: (_may_be_partitioned(entry), entry.state_changed_at))
         for entry in over[:-MAX_TOMBSTONES]:
             table.remove(entry.node_id, now)
-            broadcast.rows.discard(entry.node_id)
+            broadcaster.rows.discard(entry.node_id)
 
 
-def _may_be_cut_off(entry: Entry) -> bool:
-    return entry.shown is State.DEAD and entry.refused_at is None
+def _may_be_partitioned(entry: MemberEntry) -> bool:
+    return entry.state is State.DEAD and entry.refused_at is None
 
 
-def end_isolation_if_alone(core: Core) -> None:
+def end_isolation_if_alone(core: NodeCore) -> None:
     """Stops expecting packets when the last peers were transient and have ended, as if there had never been a peer."""
     table, health = core.table, core.health
     if table.living or not table.gone_transients or health.last_contact is None:
         return
-    if all(entry.is_transient or entry.shown is State.LEFT for entry in table.entries(table.gone)):
+    if all(entry.is_transient or entry.state is State.LEFT for entry in table.entries(table.gone)):
         if health.isolated:
             core.emit(Isolation(isolated=False))
         health.last_contact, health.isolated = None, False

@@ -21,13 +21,13 @@ from ..engine.node import Node
 from ..values.effects import ChangeKind
 from ..values.member import BOOT_ID_BYTES, NODE_ID_BYTES, Address, Identity, Section, SectionKind, State
 from ..values.settings import Settings
-from ..wire.frames import Frames
-from .event_loop import Shell, ShownChange
+from ..wire.frames import FrameCodec
+from .event_loop import ObservedChange, SimulatedEventLoop
 from .machine import Machine, SimulatedClock
 from .network import Network, simulated_address
-from .shared_tables import BaseTable, SharingNode
+from .shared_tables import BaseTable, SharedTableNode
 
-__all__ = ["Cluster", "Machine", "Network", "ShownChange"]
+__all__ = ["Cluster", "Machine", "Network", "ObservedChange"]
 
 _EPOCH_MS = 1_700_000_000_000  # the wall clock at the start of a run
 # The monotonic clock of machine n starts at n times this. Real machines ran for days before their agent starts, so a
@@ -35,7 +35,7 @@ _EPOCH_MS = 1_700_000_000_000  # the wall clock at the start of a run
 UPTIME_SECONDS = 40.0 * 3600
 
 
-class Cluster(Shell):
+class Cluster(SimulatedEventLoop):
     """The nodes, the network and the virtual time."""
 
     def __init__(self, count: int, settings: Settings, *, seed: int, network: Network | None = None) -> None:
@@ -54,22 +54,24 @@ class Cluster(Shell):
         base = BaseTable((machine.identity, machine.address, section) for machine in cluster.machines)
         cluster.seeds = []
         for machine in cluster.machines:
-            machine.node = SharingNode(machine.identity, settings, cluster._new_rng(), base, advertise=machine.address)
-            cluster.execute(machine, machine.node.start(machine.clock.at(0.0)))
+            machine.node = SharedTableNode(
+                machine.identity, settings, cluster._new_rng(), base, advertise=machine.address
+            )
+            cluster.execute(machine, machine.node.start(machine.clock.local_time(0.0)))
         return cluster
 
     def add(
         self,
         *,
         settings: Settings | None = None,
-        seal: Frames | None = None,
+        seal: FrameCodec | None = None,
         address: Address | None = None,
         identity: Identity | None = None,
     ) -> Machine:
         """Adds a machine without starting it. By default it has the cluster's settings, no key, and a new node id."""
         index = len(self.machines)
         address = address or simulated_address(index)
-        identity = identity or Identity(node_id=self._node_id(), generation=_EPOCH_MS, boot_id=self._boot_id())
+        identity = identity or Identity(node_id=self._new_node_id(), generation=_EPOCH_MS, boot_id=self._new_boot_id())
         node = self._new_node(identity, settings or self.settings, address, seal)
         machine = Machine(index, address, node, identity, clock=SimulatedClock(local=index * UPTIME_SECONDS), seal=seal)
         self.machines.append(machine)
@@ -85,7 +87,7 @@ class Cluster(Shell):
     def clone(self, index: int) -> Machine:
         """Adds a machine with a copy of another one's current state directory, without starting it."""
         stored = self.machines[index].identity
-        identity = attrs.evolve(stored, generation=self._next_generation(index), boot_id=self._boot_id())
+        identity = attrs.evolve(stored, generation=self._next_generation(index), boot_id=self._new_boot_id())
         machine = self.add(identity=identity)
         self._index_of[stored.node_id] = index
         return machine
@@ -95,7 +97,7 @@ class Cluster(Shell):
         identity: Identity,
         settings: Settings,
         address: Address,
-        seal: Frames | None,
+        seal: FrameCodec | None,
         peers: Iterable[Address] = (),
     ) -> Node:
         node = Node(identity, settings, self._new_rng(), advertise=address, seal=seal, remembered=peers)
@@ -106,10 +108,10 @@ class Cluster(Shell):
         """Returns the random number generator for a new process."""
         return Random(self.rng.getrandbits(64))
 
-    def _node_id(self) -> bytes:
+    def _new_node_id(self) -> bytes:
         return self.rng.randbytes(NODE_ID_BYTES)
 
-    def _boot_id(self) -> bytes:
+    def _new_boot_id(self) -> bytes:
         return self.rng.randbytes(BOOT_ID_BYTES)
 
     def _next_generation(self, index: int) -> int:
@@ -121,21 +123,21 @@ class Cluster(Shell):
     def start(self, indexes: Iterable[int] | None = None, *, within: float = 0.0, join: bool = True) -> None:
         """Starts machines at random moments in the next `within` seconds. Each one contacts the seeds."""
         for index in range(len(self.machines)) if indexes is None else indexes:
-            self.after(self.rng.random() * within, self._start, self.machines[index], join)
+            self.call_later(self.rng.random() * within, self._start_node, self.machines[index], join)
 
-    def _start(self, machine: Machine, join: bool) -> None:  # noqa: FBT001 - passed on by the heap
-        local = machine.clock.at(self.now)
+    def _start_node(self, machine: Machine, join: bool) -> None:  # noqa: FBT001 - passed on by the heap
+        local = machine.clock.local_time(self.now)
         self.execute(machine, machine.node.start(local))
         if join:
             self.execute(machine, machine.node.join(local))
 
     def crash(self, index: int) -> None:
         """Kills the process. The machine continues to run, and answers that no process listens."""
-        self.stop(self.machines[index])
+        self.stop_process(self.machines[index])
 
     def power_off(self, index: int) -> None:
         """Switches off the machine: nothing answers."""
-        self.stop(self.machines[index])
+        self.stop_process(self.machines[index])
         self.machines[index].powered = False
 
     def restart(self, index: int, *, join: bool = True, moved: bool = False, forgetful: bool = False) -> None:
@@ -143,7 +145,7 @@ class Cluster(Shell):
         machine = self.machines[index]
         remembered = () if forgetful else machine.node.snapshot()
         machine.identity = attrs.evolve(
-            machine.identity, generation=self._next_generation(index), boot_id=self._boot_id()
+            machine.identity, generation=self._next_generation(index), boot_id=self._new_boot_id()
         )
         if moved:
             if self.by_address.get(machine.address) is machine:
@@ -155,89 +157,89 @@ class Cluster(Shell):
             machine.identity, machine.node.settings, machine.address, machine.seal, remembered
         )
         machine.up, machine.powered, machine.left = True, True, False
-        machine.life += 1
+        machine.process_epoch += 1
         self._index_of[machine.identity.node_id] = index
-        self._start(machine, join)
+        self._start_node(machine, join)
 
     def reinstall(self, index: int) -> None:
         """Kills the process and deletes its state directory. A node with a new id starts in its place and joins."""
         machine = self.machines[index]
-        self.stop(machine)
-        machine.identity = attrs.evolve(machine.identity, node_id=self._node_id())
+        self.stop_process(machine)
+        machine.identity = attrs.evolve(machine.identity, node_id=self._new_node_id())
         self.restart(index, forgetful=True)
 
     def leave(self, index: int) -> None:
         machine = self.machines[index]
-        self.execute(machine, machine.node.leave(machine.clock.at(self.now)))
+        self.execute(machine, machine.node.leave(machine.clock.local_time(self.now)))
 
     def freeze(self, index: int, seconds: float) -> None:
         """Stops the process (SIGSTOP). Packets and timers wait, and are handled all at once afterwards."""
-        self.hold(self.machines[index], seconds, asleep=False)
+        self.freeze_process(self.machines[index], seconds, asleep=False)
 
     def suspend(self, index: int, seconds: float) -> None:
         """Suspends the machine: packets are lost, and its monotonic clock stops until it resumes."""
-        self.hold(self.machines[index], seconds, asleep=True)
+        self.freeze_process(self.machines[index], seconds, asleep=True)
 
     def stall(self, index: int, longest: float, *, working: float, until: float) -> None:
         """Repeats until `until`: the process runs for up to `working` seconds, then stops for up to `longest`."""
         work, rest = working * self.rng.random(), longest * self.rng.random()
         if self.now + work < until:
-            self.after(work, self.freeze, index, rest)
-            self.after(work + rest, lambda: self.stall(index, longest, working=working, until=until))
+            self.call_later(work, self.freeze, index, rest)
+            self.call_later(work + rest, lambda: self.stall(index, longest, working=working, until=until))
 
-    def drift(self, index: int, rate: float) -> None:
+    def set_clock_rate(self, index: int, rate: float) -> None:
         """Changes the rate of a machine's clocks: 1.1 is 10 % too fast."""
-        self.machines[index].clock.drift(rate, self.now)
+        self.machines[index].clock.set_rate(rate, self.now)
 
-    def set_wall_clock(self, index: int, error: float) -> None:
+    def set_wall_clock_error(self, index: int, error: float) -> None:
         """Sets the error of the wall clock in seconds."""
         self.machines[index].clock.wall_error = error
 
     def partition(self, *groups: Iterable[int]) -> None:
         """Splits the network: only machines of the same group reach each other. Machines in no group are cut off."""
-        self.cuts.partition(*groups)
+        self.partitions.partition(*groups)
 
     def heal(self) -> None:
-        self.cuts.heal()
+        self.partitions.heal()
 
-    def running(self) -> list[Machine]:
+    def running_machines(self) -> list[Machine]:
         return [machine for machine in self.machines if machine.up]
 
     def publish(self, index: int, payload: bytes, kind: int = SectionKind.RECORD) -> None:
         """Publishes a section of a node."""
         machine = self.machines[index]
-        self.execute(machine, machine.node.publish(kind, payload, machine.clock.at(self.now)))
+        self.execute(machine, machine.node.publish(kind, payload, machine.clock.local_time(self.now)))
 
     def publish_directly(self, index: int, payload: bytes, kind: int = SectionKind.CLAIMS) -> None:
         """Publishes a section of a node by a direct update."""
         machine = self.machines[index]
-        self.execute(machine, machine.node.publish_directly(kind, payload, machine.clock.at(self.now)))
+        self.execute(machine, machine.node.publish_directly(kind, payload, machine.clock.local_time(self.now)))
 
-    def section(self, observer: int, subject: int, kind: int = SectionKind.RECORD) -> Section | None:
+    def section_seen_by(self, observer: int, subject: int, kind: int = SectionKind.RECORD) -> Section | None:
         """Returns the section of `subject` that `observer` has."""
         member = self.machines[observer].node.member(self.machines[subject].identity.node_id)
         return None if member is None else member.sections.get(kind)
 
-    def shown(self, observer: int, subject: int) -> State | None:
+    def state_seen_by(self, observer: int, subject: int) -> State | None:
         member = self.machines[observer].node.member(self.machines[subject].identity.node_id)
         return None if member is None else member.state
 
-    def complete(self) -> bool:
+    def is_converged(self) -> bool:
         """Returns True if every running node shows all running nodes as alive."""
-        running = self.running()
+        running = self.running_machines()
         return all(machine.node.alive == len(running) for machine in running)
 
-    def of(self, *what: ChangeKind) -> list[ShownChange]:
-        return [shown_change for shown_change in self.shown_changes if shown_change.what in what]
+    def changes_of_kind(self, *what: ChangeKind) -> list[ObservedChange]:
+        return [shown_change for shown_change in self.observed_changes if shown_change.what in what]
 
     def index_of(self, node_id: bytes) -> int | None:
         return self._index_of.get(node_id)
 
-    def first_seen(self, what: ChangeKind, subject: int) -> dict[int, float]:
+    def first_seen_times(self, what: ChangeKind, subject: int) -> dict[int, float]:
         """Returns for each observer the time when it first showed this change of `subject`."""
         node_id = self.machines[subject].identity.node_id
         seen: dict[int, float] = {}
-        for change in self.shown_changes:  # in the order of time
+        for change in self.observed_changes:  # in the order of time
             if change.what is what and change.subject == node_id:
                 seen.setdefault(change.observer, change.at)
         return seen

@@ -35,7 +35,7 @@ from ..values.effects import (
     Wake,
 )
 from ..values.member import Address
-from ..wire.frames import UDP_HEADERS
+from ..wire.frames import IP_UDP_HEADER_BYTES
 from .machine import Machine
 from .network import Network, Partitions
 from .send_errors import SendErrors
@@ -50,7 +50,7 @@ _ROUNDING = 1e-6
 
 
 @attrs.frozen
-class ShownChange:
+class ObservedChange:
     """A change of the member `subject`, as reported by the machine `observer`."""
 
     at: float
@@ -60,25 +60,25 @@ class ShownChange:
     section: int | None
 
 
-class Shell:
+class SimulatedEventLoop:
     """Runs the nodes of many machines. `Cluster` adds the machines, and has the commands for them."""
 
     def __init__(self, *, seed: int, network: Network | None = None) -> None:
         self.rng: Random = Random(seed)
         self.network: Network = network or Network()
-        self.cuts: Partitions = Partitions()
+        self.partitions: Partitions = Partitions()
         self.send_errors: SendErrors = SendErrors()
         self.now: float = 0.0
         self.machines: list[Machine] = []
         self.seeds: list[int] = [0]
         """Indexes of the machines that the default `resolve` returns."""
-        self.shown_changes: list[ShownChange] = []
-        self.recorded: frozenset[ChangeKind] = frozenset(ChangeKind)
+        self.observed_changes: list[ObservedChange] = []
+        self.recorded_kinds: frozenset[ChangeKind] = frozenset(ChangeKind)
         """Kinds of change that are recorded. With many nodes, fewer kinds save memory."""
         self.conflicts: list[tuple[int, Conflict]] = []
         self.reachability: list[tuple[float, int, bool]] = []
         """Time when each machine found that others cannot reach it (True), or can reach it again (False)."""
-        self.notes: Counter[str] = Counter()
+        self.log_counts: Counter[str] = Counter()
         self.resolve: Callable[[Machine], Iterable[Address]] = lambda _: [self.machines[i].address for i in self.seeds]
         """The addresses that a machine's name server returns for the seeds."""
         self.tap: Callable[[Machine, bytes, Address], None] | None = None
@@ -88,10 +88,10 @@ class Shell:
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
 
-    def after(self, seconds: float, act: Callable[..., None], *arguments: Any) -> None:
-        """Calls `act` after `seconds` of virtual time."""
+    def call_later(self, seconds: float, callback: Callable[..., None], *arguments: Any) -> None:
+        """Calls `callback` after `seconds` of virtual time."""
         self._sequence += 1
-        heapq.heappush(self._heap, (self.now + seconds, self._sequence, act, arguments))
+        heapq.heappush(self._heap, (self.now + seconds, self._sequence, callback, arguments))
 
     def run(self, seconds: float) -> None:
         """Runs the cluster for this many seconds."""
@@ -117,25 +117,34 @@ class Shell:
         for effect in pending:  # also visits the effects that the loop appends
             if type(effect) is Send:
                 if self._can_send(machine, effect.to):
-                    self._send(machine, effect.data, effect.to)
+                    self._send_datagram(machine, effect.data, effect.to)
                 else:
-                    pending += machine.node.send_failed(effect.to, machine.clock.at(self.now))
+                    pending += machine.node.send_failed(effect.to, machine.clock.local_time(self.now))
             elif type(effect) is Wake:
-                due = machine.clock.at(self.now) + effect.after
-                self.after(effect.after / machine.clock.rate, self._fire, machine, machine.life, effect.token, due)
+                due = machine.clock.local_time(self.now) + effect.after
+                self.call_later(
+                    effect.after / machine.clock.rate,
+                    self._fire_timer,
+                    machine,
+                    machine.process_epoch,
+                    effect.token,
+                    due,
+                )
             elif type(effect) is Changed:
-                if effect.what in self.recorded:
+                if effect.what in self.recorded_kinds:
                     what, section = effect.what, effect.section
-                    self.shown_changes.append(ShownChange(self.now, machine.index, effect.node_id, what, section))
+                    self.observed_changes.append(ObservedChange(self.now, machine.index, effect.node_id, what, section))
             else:
-                self._execute_rare(machine, effect)
+                self._execute_rare_effect(machine, effect)
 
-    def _execute_rare(self, machine: Machine, effect: Effect) -> None:
+    def _execute_rare_effect(self, machine: Machine, effect: Effect) -> None:
         match effect:
             case Ask():
-                self._ask(machine, effect)
+                self._start_tcp_request(machine, effect)
             case ResolveSeeds():
-                self.after(0.0, self._resolved, machine, machine.life, list(self.resolve(machine)))
+                self.call_later(
+                    0.0, self._deliver_resolved_seeds, machine, machine.process_epoch, list(self.resolve(machine))
+                )
             case Persist(identity):
                 machine.identity = identity
                 self._index_of[identity.node_id] = machine.index
@@ -145,58 +154,63 @@ class Shell:
                 self.reachability.append((self.now, machine.index, unreachable))
             case Left():
                 machine.left = True
-                self.stop(machine)
+                self.stop_process(machine)
             case Note(event):
-                self.notes[event] += 1
+                self.log_counts[event] += 1
             case _:
                 pass
 
-    def stop(self, machine: Machine) -> None:
+    def stop_process(self, machine: Machine) -> None:
         """Ends the process. Its machine still refuses connections."""
         machine.up = False
-        machine.life += 1
-        machine.held_until, machine.asleep, machine.buffered = 0.0, False, 0
+        machine.process_epoch += 1
+        machine.frozen_until, machine.asleep, machine.buffered = 0.0, False, 0
 
-    def _fire(self, machine: Machine, life: int, token: Token, due: float) -> None:
-        if machine.life != life:
+    def _fire_timer(self, machine: Machine, process_epoch: int, token: Token, due: float) -> None:
+        if machine.process_epoch != process_epoch:
             return
-        if machine.held_until > self.now:
-            self.after(machine.held_until - self.now, self._fire, machine, life, token, due)
+        if machine.frozen_until > self.now:
+            self.call_later(machine.frozen_until - self.now, self._fire_timer, machine, process_epoch, token, due)
             return
-        local = machine.clock.at(self.now)
+        local = machine.clock.local_time(self.now)
         if local < due - _ROUNDING:
-            self.after((due - local) / machine.clock.rate, self._fire, machine, life, token, due)
+            self.call_later((due - local) / machine.clock.rate, self._fire_timer, machine, process_epoch, token, due)
             return
         self.execute(machine, machine.node.wake(token, local))
 
-    def _deliver(self, machine: Machine, life: int, act: Callable[[float], list[Effect]]) -> None:
-        """Passes an input to a process, unless its run `life` has ended. A stopped process gets it on resuming."""
-        if machine.life != life or not machine.up:
-            return
-        if machine.held_until > self.now:
-            self.after(machine.held_until - self.now, self._deliver, machine, life, act)
-            return
-        self.execute(machine, act(machine.clock.at(self.now)))
+    def _deliver_input(
+        self, machine: Machine, process_epoch: int, handle_input: Callable[[float], list[Effect]]
+    ) -> None:
+        """Passes an input to a process, unless its run `process_epoch` has ended.
 
-    def _resolved(self, machine: Machine, life: int, seeds: list[Address]) -> None:
-        self._deliver(machine, life, partial(machine.node.resolved, seeds))
+        A stopped process gets it on resuming.
+        """
+        if machine.process_epoch != process_epoch or not machine.up:
+            return
+        if machine.frozen_until > self.now:
+            self.call_later(machine.frozen_until - self.now, self._deliver_input, machine, process_epoch, handle_input)
+            return
+        self.execute(machine, handle_input(machine.clock.local_time(self.now)))
 
-    def hold(self, machine: Machine, seconds: float, *, asleep: bool) -> None:
+    def _deliver_resolved_seeds(self, machine: Machine, process_epoch: int, seeds: list[Address]) -> None:
+        self._deliver_input(machine, process_epoch, partial(machine.node.resolved, seeds))
+
+    def freeze_process(self, machine: Machine, seconds: float, *, asleep: bool) -> None:
         """Stops a process, or the whole machine, for a time."""
-        machine.held_until = max(machine.held_until, self.now + seconds)
+        machine.frozen_until = max(machine.frozen_until, self.now + seconds)
         machine.asleep = machine.asleep or asleep
-        self.after(machine.held_until - self.now, self._continue, machine, machine.life, self.now)
+        self.call_later(machine.frozen_until - self.now, self._resume_process, machine, machine.process_epoch, self.now)
 
-    def _continue(self, machine: Machine, life: int, since: float) -> None:
-        if machine.life != life or machine.held_until > self.now:
+    def _resume_process(self, machine: Machine, process_epoch: int, since: float) -> None:
+        if machine.process_epoch != process_epoch or machine.frozen_until > self.now:
             return
         seconds, machine.buffered = self.now - since, 0
         if machine.asleep:
             machine.asleep = False
-            machine.clock.lose(seconds, self.now)
-            self.execute(machine, machine.node.resumed(seconds, machine.clock.at(self.now)))
+            machine.clock.subtract_suspend(seconds, self.now)
+            self.execute(machine, machine.node.resumed(seconds, machine.clock.local_time(self.now)))
         elif seconds > _LAG_SECONDS:
-            self.execute(machine, machine.node.lagged(seconds, machine.clock.at(self.now)))
+            self.execute(machine, machine.node.lagged(seconds, machine.clock.local_time(self.now)))
 
     def _can_send(self, machine: Machine, to: Address) -> bool:
         if self.send_errors.is_buffer_full(machine.index, self.rng):
@@ -204,93 +218,109 @@ class Shell:
         target = self.by_address.get(to)
         return target is None or self.send_errors.has_route(machine.index, target.index)
 
-    def _send(self, machine: Machine, data: bytes, to: Address) -> None:
+    def _send_datagram(self, machine: Machine, data: bytes, to: Address) -> None:
         machine.packets_out += 1
-        machine.bytes_out += len(data) + UDP_HEADERS
+        machine.bytes_out += len(data) + IP_UDP_HEADER_BYTES
         if self.tap is not None:
             self.tap(machine, data, to)
         target = self.by_address.get(to)
         if target is None:
             return
-        if self.cuts.any:
-            if self.cuts.blocked(machine.index, target.index, stream=False):
+        if self.partitions.has_rules:
+            if self.partitions.is_blocked(machine.index, target.index, stream=False):
                 return
-            self.cuts.sent(machine.index, target.index, self.now)
-            if self.cuts.rejected(machine.index, target.index, self.now, stream=False):
-                self._send_back(machine, to)
+            self.partitions.track_datagram(machine.index, target.index, self.now)
+            if self.partitions.is_rejected(machine.index, target.index, self.now, stream=False):
+                self._send_port_unreachable(machine, to)
                 return
-        if target.refuses:
-            self._send_back(machine, to)
+        if target.refuses_connections:
+            self._send_port_unreachable(machine, to)
             return
-        for delay in self.network.arrivals(self.rng):
-            reading = target.slow * self.rng.random() if target.slow else 0.0
-            self.after(delay + reading, self._arrive, target, target.life, data, machine.address)
+        for delay in self.network.draw_arrival_delays(self.rng):
+            reading = target.max_read_delay * self.rng.random() if target.max_read_delay else 0.0
+            self.call_later(
+                delay + reading, self._deliver_datagram, target, target.process_epoch, data, machine.address
+            )
 
-    def _send_back(self, machine: Machine, to: Address) -> None:
+    def _send_port_unreachable(self, machine: Machine, to: Address) -> None:
         """Sends an ICMP message "port unreachable" to a sender. It can be lost like any datagram."""
-        for delay in self.network.arrivals(self.rng):
-            self.after(2 * delay, self.deliver_icmp, machine.index, to)
+        for delay in self.network.draw_arrival_delays(self.rng):
+            self.call_later(2 * delay, self.deliver_icmp, machine.index, to)
 
     def deliver_icmp(self, index: int, to: Address, *, closed: bool = True) -> None:
         """Tells machine `index` by ICMP that its datagram to `to` was undeliverable."""
         self.machines[index].node.returned(to, closed=closed)
 
-    def inject(self, index: int, data: bytes, source: Address) -> None:
+    def inject_datagram(self, index: int, data: bytes, source: Address) -> None:
         """Delivers a datagram that no node sent."""
         machine = self.machines[index]
-        self._arrive(machine, machine.life, data, source)
+        self._deliver_datagram(machine, machine.process_epoch, data, source)
 
-    def _arrive(self, target: Machine, life: int, data: bytes, source: Address) -> None:
-        if target.life != life or not target.up:
+    def _deliver_datagram(self, target: Machine, process_epoch: int, data: bytes, source: Address) -> None:
+        if target.process_epoch != process_epoch or not target.up:
             return
-        if target.held_until > self.now:
-            if target.accepts():
-                self.after(target.held_until - self.now + _WAKING, self._arrive, target, life, data, source)
+        if target.frozen_until > self.now:
+            if target.try_buffer_packet():
+                self.call_later(
+                    target.frozen_until - self.now + _WAKING,
+                    self._deliver_datagram,
+                    target,
+                    process_epoch,
+                    data,
+                    source,
+                )
             return
-        self.execute(target, target.node.receive(data, source, target.clock.at(self.now)))
+        self.execute(target, target.node.receive(data, source, target.clock.local_time(self.now)))
 
-    def _ask(self, machine: Machine, effect: Ask) -> None:
+    def _start_tcp_request(self, machine: Machine, effect: Ask) -> None:
         """Simulates a TCP request. It is refused if the target's process is down, and times out across a partition."""
-        request = _TcpRequest(machine, machine.life, effect)
+        request = _TcpRequest(machine, machine.process_epoch, effect)
         machine.stream_bytes_out += len(effect.payload)
-        self.after(effect.within / machine.clock.rate, self._finish, request, TimedOut())
+        self.call_later(effect.within / machine.clock.rate, self._finish_tcp_request, request, TimedOut())
         target = self.by_address.get(effect.to)
         if target is None:
             return
         if not self.send_errors.has_route(machine.index, target.index):
-            self.after(0.0, self._finish, request, TimedOut())  # as the driver reports a local error
+            self.call_later(0.0, self._finish_tcp_request, request, TimedOut())  # as the driver reports a local error
             return
         if not self.send_errors.has_route(target.index, machine.index):
             return  # the handshake gets no answer
-        if target.asleep or self.cuts.blocked(machine.index, target.index, stream=True):
+        if target.asleep or self.partitions.is_blocked(machine.index, target.index, stream=True):
             return
-        way = 2 * self.network.delay(self.rng)
-        if target.refuses or self.cuts.rejected(machine.index, target.index, self.now, stream=True):
-            self.after(way, self._finish, request, ConnectionRefused(closed=True))
+        way = 2 * self.network.draw_delay(self.rng)
+        if target.refuses_connections or self.partitions.is_rejected(
+            machine.index, target.index, self.now, stream=True
+        ):
+            self.call_later(way, self._finish_tcp_request, request, ConnectionRefused(closed=True))
         elif target.up:
-            self.after(way, self._serve, target, target.life, request)
+            self.call_later(way, self._serve_tcp_request, target, target.process_epoch, request)
 
-    def _serve(self, target: Machine, life: int, request: _TcpRequest) -> None:
+    def _serve_tcp_request(self, target: Machine, process_epoch: int, request: _TcpRequest) -> None:
         machine = request.machine
-        if target.life != life or not target.up:
-            self._finish(request, ConnectionRefused(closed=target.refuses))
+        if target.process_epoch != process_epoch or not target.up:
+            self._finish_tcp_request(request, ConnectionRefused(closed=target.refuses_connections))
             return
-        if target.held_until > self.now:
-            self.after(target.held_until - self.now, self._serve, target, life, request)
+        if target.frozen_until > self.now:
+            self.call_later(target.frozen_until - self.now, self._serve_tcp_request, target, process_epoch, request)
             return
-        reply, effects = target.node.serve(request.effect.payload, machine.address, target.clock.at(self.now))
+        reply, effects = target.node.serve(request.effect.payload, machine.address, target.clock.local_time(self.now))
         target.stream_bytes_out += len(reply or b"")
-        if not self.cuts.blocked(target.index, machine.index, stream=True):
-            self.after(
-                self.network.delay(self.rng), self._finish, request, ConnectionRefused() if reply is None else reply
+        if not self.partitions.is_blocked(target.index, machine.index, stream=True):
+            self.call_later(
+                self.network.draw_delay(self.rng),
+                self._finish_tcp_request,
+                request,
+                ConnectionRefused() if reply is None else reply,
             )
         self.execute(target, effects)
 
-    def _finish(self, request: _TcpRequest, outcome: Outcome) -> None:
+    def _finish_tcp_request(self, request: _TcpRequest, outcome: Outcome) -> None:
         if not request.is_finished:
             request.is_finished = True
-            self._deliver(
-                request.machine, request.life, partial(request.machine.node.answered, request.effect.token, outcome)
+            self._deliver_input(
+                request.machine,
+                request.process_epoch,
+                partial(request.machine.node.answered, request.effect.token, outcome),
             )
 
 
@@ -299,6 +329,6 @@ class _TcpRequest:
     """One TCP request from its start to its outcome."""
 
     machine: Machine
-    life: int
+    process_epoch: int
     effect: Ask
     is_finished: bool = False

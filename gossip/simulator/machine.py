@@ -9,7 +9,7 @@ import attrs
 
 from ..engine.node import Node
 from ..values.member import Address, Identity
-from ..wire.frames import Frames
+from ..wire.frames import FrameCodec
 
 # Limit of packets that the kernel keeps for a stopped process: its buffer has 208 KiB, and a small packet takes 800 B.
 _MAX_BUFFERED = 256
@@ -27,17 +27,17 @@ class SimulatedClock:
     """Reading of the monotonic clock at the true time `_true`."""
     _true: float = 0.0
 
-    def at(self, true: float) -> float:
-        """Returns the monotonic clock at the true time `true`."""
-        return self.local + (true - self._true) * self.rate
+    def local_time(self, true_time: float) -> float:
+        """Returns the monotonic clock at the true time `true_time`."""
+        return self.local + (true_time - self._true) * self.rate
 
-    def drift(self, rate: float, true: float) -> None:
+    def set_rate(self, rate: float, true_time: float) -> None:
         """Changes the rate from now on."""
-        self.local, self._true, self.rate = self.at(true), true, rate
+        self.local, self._true, self.rate = self.local_time(true_time), true_time, rate
 
-    def lose(self, seconds: float, true: float) -> None:
+    def subtract_suspend(self, seconds: float, true_time: float) -> None:
         """Sets the clock back by a suspend of `seconds`, which CLOCK_MONOTONIC does not count."""
-        self.local, self._true = self.at(true) - seconds * self.rate, true
+        self.local, self._true = self.local_time(true_time) - seconds * self.rate, true_time
 
 
 @attrs.define(eq=False)
@@ -53,31 +53,31 @@ class Machine:
     up: bool = True
     powered: bool = True
     """True while the machine is on. A machine that is off sends nothing, not even TCP resets or ICMP errors."""
-    life: int = 0
+    process_epoch: int = 0
     """Raised at each crash and restart. Events for an earlier run of the process are dropped."""
     moves: int = 0
     """Number of changes of its address."""
     left: bool = False
-    seal: Frames | None = None
+    seal: FrameCodec | None = None
     """Frame codec of this machine; None for the default of a cluster without a key."""
-    held_until: float = 0.0
+    frozen_until: float = 0.0
     """True time until which the process is stopped."""
     asleep: bool = False
     """True while the whole machine is suspended. Then its packets are lost."""
     buffered: int = 0
     """Packets that wait for the stopped process."""
-    slow: float = 0.0
+    max_read_delay: float = 0.0
     """Longest delay in seconds before the process reads a packet. The process does not notice this delay."""
     bytes_out: int = 0
     packets_out: int = 0
     stream_bytes_out: int = 0
 
     @property
-    def refuses(self) -> bool:
+    def refuses_connections(self) -> bool:
         """True if the machine runs without the process, so that its kernel refuses connections."""
         return self.powered and not self.up and not self.asleep
 
-    def accepts(self) -> bool:
+    def try_buffer_packet(self) -> bool:
         """Counts a packet into the stopped process's buffer. Returns False if that is full or the machine sleeps."""
         if self.asleep or self.buffered >= _MAX_BUFFERED:
             return False

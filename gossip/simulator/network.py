@@ -21,29 +21,29 @@ class Network:
     """
 
     loss: float = 0.0
-    shortest: float = 0.0005
-    longest: float = 0.002
-    doubled: float = 0.0
+    min_delay: float = 0.0005
+    max_delay: float = 0.002
+    duplicated: float = 0.0
     """Share that is delivered twice, at different times."""
-    held: float = 0.0
-    """Share that is delayed by up to `hold` more seconds, so that later datagrams overtake them."""
-    hold: float = 1.0
+    reordered: float = 0.0
+    """Share that is delayed by up to `max_reorder_delay` more seconds, so that later datagrams overtake them."""
+    max_reorder_delay: float = 1.0
 
-    def delay(self, rng: Random) -> float:
-        return self.shortest + (self.longest - self.shortest) * rng.random()
+    def draw_delay(self, rng: Random) -> float:
+        return self.min_delay + (self.max_delay - self.min_delay) * rng.random()
 
-    def arrivals(self, rng: Random) -> tuple[float, ...]:
+    def draw_arrival_delays(self, rng: Random) -> tuple[float, ...]:
         """Returns the delays after which one datagram arrives: none if it is lost, two if it is doubled."""
         if self.loss and rng.random() < self.loss:
             return ()
-        if not self.doubled and not self.held:
-            return (self.delay(rng),)
-        copies = 2 if rng.random() < self.doubled else 1
-        return tuple(self._late(rng) for _ in range(copies))
+        if not self.duplicated and not self.reordered:
+            return (self.draw_delay(rng),)
+        copies = 2 if rng.random() < self.duplicated else 1
+        return tuple(self._draw_reordered_delay(rng) for _ in range(copies))
 
-    def _late(self, rng: Random) -> float:
-        extra = self.hold * rng.random() if rng.random() < self.held else 0.0
-        return self.delay(rng) + extra
+    def _draw_reordered_delay(self, rng: Random) -> float:
+        extra = self.max_reorder_delay * rng.random() if rng.random() < self.reordered else 0.0
+        return self.draw_delay(rng) + extra
 
 
 # Seconds for which a packet filter lets in replies to what its machine sent (Linux: `nf_conntrack_udp_timeout`).
@@ -59,30 +59,30 @@ class Partitions:
         self._deaf: set[tuple[int, bool]] = set()
         self._rejecting: set[tuple[int, int]] = set()
         self._tracked: dict[tuple[int, int], float] | None = None
-        self.any: bool = False
+        self.has_rules: bool = False
 
     def partition(self, *groups: Iterable[int]) -> None:
         """Splits the network: only machines of the same group reach each other. Machines in no group are cut off."""
         self._group_of = {index: number for number, group in enumerate(groups) for index in group}
-        self.any = True
+        self.has_rules = True
 
     def block(self, sources: Iterable[int], targets: Iterable[int], *, streams: bool = True) -> None:
         """Drops datagrams from `sources` to `targets`, in that direction only. `streams`: block TCP too."""
         kinds = (False, True) if streams else (False,)
         targets = list(targets)
         self._ways.update((one, other, kind) for one in sources for other in targets for kind in kinds)
-        self.any = True
+        self.has_rules = True
 
     def block_streams(self, indexes: Iterable[int]) -> None:
         """Blocks streams between these machines. Datagrams still pass."""
         indexes = list(indexes)
         self._ways.update((one, other, True) for one in indexes for other in indexes)
-        self.any = True
+        self.has_rules = True
 
-    def deafen(self, indexes: Iterable[int], *, streams: bool = True) -> None:
+    def block_inbound(self, indexes: Iterable[int], *, streams: bool = True) -> None:
         """Drops everything that others send to these machines."""
         self._deaf.update((index, kind) for index in indexes for kind in ((False, True) if streams else (False,)))
-        self.any = True
+        self.has_rules = True
 
     def reject(self, sources: Iterable[int], targets: Iterable[int], *, tracking: bool = True) -> None:
         """Makes the packet filters of the targets refuse what the sources send.
@@ -93,15 +93,15 @@ class Partitions:
         targets = list(targets)
         self._rejecting.update((one, other) for one in sources for other in targets)
         self._tracked = {} if tracking else None
-        self.any = True
+        self.has_rules = True
 
-    def rejected(self, source: int, target: int, now: float, *, stream: bool) -> bool:
+    def is_rejected(self, source: int, target: int, now: float, *, stream: bool) -> bool:
         """Returns whether a filter refuses this packet."""
         if (source, target) not in self._rejecting:
             return False
         return stream or self._tracked is None or now - self._tracked.get((target, source), -1e9) > _TRACKED_SECONDS
 
-    def sent(self, source: int, target: int, now: float) -> None:
+    def track_datagram(self, source: int, target: int, now: float) -> None:
         """Records a sent datagram, for filters that track connections."""
         if self._tracked is not None:
             self._tracked[source, target] = now
@@ -110,8 +110,8 @@ class Partitions:
         """Opens all connections again."""
         self.__init__()
 
-    def blocked(self, source: int, target: int, *, stream: bool) -> bool:
-        if not self.any or source == target:
+    def is_blocked(self, source: int, target: int, *, stream: bool) -> bool:
+        if not self.has_rules or source == target:
             return False
         groups = self._group_of
         if groups is not None and (source not in groups or groups[source] != groups.get(target)):

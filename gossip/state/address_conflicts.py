@@ -4,16 +4,16 @@ Two members with one address prove nothing: a node that was installed again has 
 of a dead machine. But then the earlier one stays silent. Two that run take turns as senders, because both can send,
 although only one of them receives.
 
-`Core` tells it the sender of each message.
+`NodeCore` tells it the sender of each message.
 """
 
 from __future__ import annotations
 
 import attrs
 
-from ..values.member import Address, LivenessClaim
+from ..values.member import Address, MemberStatus
 from .member_entry import NEVER
-from .rate_limits import NOTE_SECONDS, RateLimit, put_bounded
+from .rate_limits import LOG_INTERVAL_SECONDS, RateLimit, put_bounded
 
 # Limit of remembered addresses. In a large cluster, only the neighbours on the ring hear two nodes often enough.
 _MAX_ADDRESSES = 64
@@ -24,7 +24,7 @@ _Process = tuple[bytes, int]  # node id and generation
 
 
 @attrs.define
-class _Senders:
+class _AddressSenders:
     """The last two processes that were heard with one address."""
 
     last: _Process
@@ -33,26 +33,30 @@ class _Senders:
     reported_at: float = NEVER
 
 
-class SharedAddresses:
+class AddressConflictDetector:
     """The latest senders, by the address that they claim."""
 
     def __init__(self) -> None:
-        self._senders: dict[Address, _Senders] = {}
+        self._senders: dict[Address, _AddressSenders] = {}
         self._reports = RateLimit(1)
 
-    def heard(self, claim: LivenessClaim, now: float) -> bytes | None:
+    def find_conflicting_node(self, status: MemberStatus, now: float) -> bytes | None:
         """Notes a message of a member. Returns the id of another running node with its address, once a minute."""
-        if claim.address is None:
+        if status.address is None:
             return None
-        process = claim.node_id, claim.generation
-        senders = self._senders.get(claim.address) or _Senders(process)
-        put_bounded(self._senders, claim.address, senders, _MAX_ADDRESSES)
+        process = status.node_id, status.generation
+        senders = self._senders.get(status.address) or _AddressSenders(process)
+        put_bounded(self._senders, status.address, senders, _MAX_ADDRESSES)
         other = senders.last
         if process == other:
             return None
         senders.turns = senders.turns + 1 if process == senders.before else 1
         senders.last, senders.before = process, other
-        if senders.turns < _TURNS or now - senders.reported_at < NOTE_SECONDS or not self._reports.take(now):
+        if (
+            senders.turns < _TURNS
+            or now - senders.reported_at < LOG_INTERVAL_SECONDS
+            or not self._reports.try_acquire(now)
+        ):
             return None
         senders.reported_at = now
         return other[0]

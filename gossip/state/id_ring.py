@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from random import Random
 
 
-def following(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
+def ids_after(ids: list[bytes], node_id: bytes) -> Iterator[bytes]:
     """Iterates once over the sorted `ids`, starting after `node_id` and wrapping around at the end."""
     first = bisect_right(ids, node_id)
     return (ids[position % len(ids)] for position in range(first, first + len(ids)))
@@ -35,7 +35,7 @@ class IdRing:
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._ids)
 
-    def among(self, ids: Iterable[bytes]) -> list[bytes]:
+    def filter_contained(self, ids: Iterable[bytes]) -> list[bytes]:
         """Returns those of `ids` that are in the set, in their order."""
         return [node_id for node_id in ids if node_id in self]
 
@@ -51,6 +51,6 @@ class IdRing:
         """Returns up to `count` different ids, drawn at random."""
         return rng.sample(self._ids, min(count, len(self._ids)))
 
-    def after(self, node_id: bytes) -> Iterator[bytes]:
+    def iter_after(self, node_id: bytes) -> Iterator[bytes]:
         """Iterates once over all ids, starting after `node_id` and wrapping around at the end."""
-        return following(self._ids, node_id)
+        return ids_after(self._ids, node_id)

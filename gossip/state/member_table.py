@@ -1,7 +1,7 @@
 """The member table: an entry for every known node, and hashes over all entries.
 
-The parts of a node use it as `Core.table`. They never change an entry from `get`, only one from `edit`, because
-simulated nodes share entries.
+The parts of a node use it as `NodeCore.table`. They never change an entry from `get`, only one from `get_for_update`,
+because simulated nodes share entries.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from collections.abc import Iterable, Iterator
 
 from ..values.member import Address, Section
 from ..wire.items import BUCKETS, pack_row
-from ..wire.messages import Row
+from ..wire.messages import MemberRow
 from .id_ring import IdRing
-from .member_entry import NEVER, Entry, entry_hash
+from .member_entry import NEVER, MemberEntry, entry_hash
 
 _HASH_MASK = 0xFFFFFFFF
 
 
-def bucket_of(node_id: bytes) -> int:
+def hash_bucket_of(node_id: bytes) -> int:
     return node_id[0] % BUCKETS
 
 
@@ -25,12 +25,12 @@ def differing_buckets(ours: Iterable[int], theirs: Iterable[int]) -> set[int]:
     return {index for index, (one, other) in enumerate(zip(ours, theirs, strict=True)) if one != other}
 
 
-class Table:
+class MemberTable:
     """The entries of all known nodes, this node included."""
 
     def __init__(self, reap_after: float) -> None:
         self._reap_age = int(reap_after)
-        self._entries: dict[bytes, Entry] = {}
+        self._entries: dict[bytes, MemberEntry] = {}
         self.living: IdRing = IdRing()
         """Members shown alive or suspect, without this node."""
         self.suspects: set[bytes] = set()
@@ -39,32 +39,32 @@ class Table:
         self.gone_transients: dict[bytes, None] = {}
         """The transient ones among them. A dict, so that the order of a simulation is repeatable."""
         self.hash: int = 0
-        self.buckets: list[int] = [0] * BUCKETS
+        self.bucket_hashes: list[int] = [0] * BUCKETS
         self.changed_at: float = NEVER
         self.bucket_changed_at: list[float] = [NEVER] * BUCKETS
         self.grown_at = NEVER
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[MemberEntry]:
         return iter(self._entries.values())
 
     def __len__(self) -> int:
         return len(self._entries)
 
     @property
-    def size(self) -> int:
+    def cluster_size(self) -> int:
         """Number of members shown alive or suspect, this node included."""
         return len(self.living) + 1
 
     @property
-    def alive(self) -> int:
+    def alive_count(self) -> int:
         """Number of members shown alive, this node included."""
-        return self.size - len(self.suspects)
+        return self.cluster_size - len(self.suspects)
 
-    def get(self, node_id: bytes) -> Entry | None:
+    def get(self, node_id: bytes) -> MemberEntry | None:
         """Returns an entry for reading."""
         return self._entries.get(node_id)
 
-    def entries(self, node_ids: Iterable[bytes]) -> Iterator[Entry]:
+    def entries(self, node_ids: Iterable[bytes]) -> Iterator[MemberEntry]:
         """Yields the entries of these nodes for reading. Skips unknown ids."""
         return filter(None, map(self.get, node_ids))
 
@@ -76,15 +76,15 @@ class Table:
     def address_of(self, node_id: bytes) -> Address | None:
         """Returns the address that a node claims; None if the node or its address is unknown."""
         entry = self.get(node_id)
-        return None if entry is None else entry.row.claim.address
+        return None if entry is None else entry.row.status.address
 
-    def edit(self, node_id: bytes) -> Entry:
+    def get_for_update(self, node_id: bytes) -> MemberEntry:
         """Returns an entry for changes. The id must be known."""
         return self._entries[node_id]
 
-    def add(self, entry: Entry, now: float) -> None:
+    def add(self, entry: MemberEntry, now: float) -> None:
         self._entries[entry.node_id] = entry
-        self.touch(entry, now)
+        self.mark_changed(entry, now)
 
     def remove(self, node_id: bytes, now: float) -> None:
         entry = self._entries.pop(node_id)
@@ -94,37 +94,37 @@ class Table:
         self.gone_transients.pop(node_id, None)
         self._set_hash(entry, 0, now)
 
-    def packed(self, entry: Entry) -> bytes:
+    def packed_row(self, entry: MemberEntry) -> bytes:
         """Returns the entry's packed row, which is cached. Only the row of a reaped entry includes an age."""
-        if entry.packed is None:
+        if entry.packed_row is None:
             # A reaped entry gets the age `reap_after`, so that receivers reap it too. A sync sends the true age.
-            entry.packed = pack_row(entry.outgoing_row(), self._reap_age if entry.reaped else None)
-        return entry.packed
+            entry.packed_row = pack_row(entry.outgoing_row(), self._reap_age if entry.is_reaped else None)
+        return entry.packed_row
 
-    def packed_claim(self, entry: Entry) -> bytes:
+    def packed_status(self, entry: MemberEntry) -> bytes:
         """Returns the entry's packed row without the versions of its sections, which is cached."""
-        if entry.packed_claim is None:
-            entry.packed_claim = pack_row(Row(entry.outgoing_row().claim))
-        return entry.packed_claim
+        if entry.packed_status is None:
+            entry.packed_status = pack_row(MemberRow(entry.outgoing_row().status))
+        return entry.packed_status
 
-    def packed_with_age(self, entry: Entry, now: float) -> bytes:
+    def packed_row_with_age(self, entry: MemberEntry, now: float) -> bytes:
         """Returns the row item for a sync. For a dead or left node, it includes the seconds since the node ended."""
-        return self.packed(entry) if entry.is_living else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
+        return self.packed_row(entry) if entry.is_living else pack_row(entry.outgoing_row(), int(now - entry.ended_at))
 
-    def touch(self, entry: Entry, now: float) -> None:
+    def mark_changed(self, entry: MemberEntry, now: float) -> None:
         """Updates the packed row and the hashes after any change of an entry."""
-        entry.packed = entry.packed_claim = None
+        entry.packed_row = entry.packed_status = None
         if not entry.is_living and entry.is_transient:
             self.gone_transients[entry.node_id] = None
         elif self.gone_transients:
             self.gone_transients.pop(entry.node_id, None)
-        self._set_hash(entry, 0 if entry.reaped else entry_hash(entry), now)
+        self._set_hash(entry, 0 if entry.is_reaped else entry_hash(entry), now)
 
-    def _set_hash(self, entry: Entry, value: int, now: float) -> None:
+    def _set_hash(self, entry: MemberEntry, value: int, now: float) -> None:
         change = value - entry.hash
         if change:
             entry.hash = value
-            bucket = bucket_of(entry.node_id)
+            bucket = hash_bucket_of(entry.node_id)
             self.hash = (self.hash + change) & _HASH_MASK
-            self.buckets[bucket] = (self.buckets[bucket] + change) & _HASH_MASK
+            self.bucket_hashes[bucket] = (self.bucket_hashes[bucket] + change) & _HASH_MASK
             self.changed_at = self.bucket_changed_at[bucket] = now

@@ -1,7 +1,7 @@
 """A sync without TCP: the same exchange in pages of one datagram each, in both directions at once.
 
-    Page     the sender's position in the receiver's table, its bucket hashes, its own next rows
-    Paged    the receiver's next rows and the new position; the first one also has its bucket hashes
+    SyncPageRequest    the sender's position in the receiver's table, its bucket hashes, its own next rows
+    SyncPageReply      the receiver's next rows and the new position; the first one also has its bucket hashes
 
 A request is as long as its reply may be, so that a forged source address gains nothing. It contains everything that the
 reply depends on, so the serving node stores no state. A page is requested again until its reply arrives. Rows and
@@ -22,18 +22,18 @@ from collections.abc import Set as AbstractSet
 
 import attrs
 
-from ..membership.message_merger import Apply
-from ..state.core import Core
-from ..state.member_entry import Entry
-from ..state.member_table import bucket_of, differing_buckets
-from ..state.rate_limits import NewsSource
+from ..membership.message_merger import MessageMerger
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry
+from ..state.member_table import differing_buckets, hash_bucket_of
+from ..state.rate_limits import UpdateOrigin
 from ..values.effects import Purpose
 from ..values.member import Address
 from ..wire import codec as wire
 from ..wire import items
 from ..wire.frames import PAYLOAD_BYTES
-from ..wire.messages import Flag, Page, Paged, SyncPosition
-from .pause_recovery import Pause
+from ..wire.messages import MessageFlag, SyncPageReply, SyncPageRequest, SyncPosition
+from .pause_recovery import PauseRecovery
 
 _AGAIN_SECONDS = 0.5
 _MAX_TRIES = 6
@@ -45,179 +45,201 @@ _MAX_PAGES = 20_000
 _ROWS, _SECTIONS, _END = range(3)
 # Bytes of a first reply without any row. The shortest valid request has the same size.
 EMPTY_PAGE_BYTES = wire.HEADER_BYTES + items.HASHES_BYTES + items.POSITION_BYTES
-BEGIN, END = SyncPosition(), SyncPosition(_END)
+START_POSITION, END_POSITION = SyncPosition(), SyncPosition(_END)
 
 
 @attrs.define(eq=False)
-class PagedSync:
+class DatagramSyncSession:
     """One sync by pages that this node started."""
 
     address: Address
     joining: bool
-    on_end: Callable[[PagedSync, float], None]
+    on_end: Callable[[DatagramSyncSession, float], None]
     """Called once, with this sync and the time, when the sync is complete, refused or given up."""
-    hashes: tuple[int, ...]
+    own_hashes: tuple[int, ...]
     """Bucket hashes of this node's table at the start."""
-    partner: tuple[int, ...] = ()
+    partner_hashes: tuple[int, ...] = ()
     """Bucket hashes of the other node's table at the start."""
-    unequal: AbstractSet[int] = frozenset()
-    theirs: SyncPosition = BEGIN
-    mine: SyncPosition = BEGIN
-    reached: SyncPosition = BEGIN
-    """The value that `mine` takes once the page in flight is answered."""
+    differing_buckets: AbstractSet[int] = frozenset()
+    pull_position: SyncPosition = START_POSITION
+    push_position: SyncPosition = START_POSITION
+    next_push_position: SyncPosition = START_POSITION
+    """The value that `push_position` takes once the page in flight is answered."""
     tries: int = 0
     pages: int = 0
-    has_news: bool = False
-    stale: bool = False
+    has_updates: bool = False
+    is_partner_stale: bool = False
     is_complete: bool = False
-    refusal: Paged | None = None
+    refusal: SyncPageReply | None = None
     """The reply of a busy partner. Its rows name other members to ask."""
 
 
 class DatagramSync:
     """Both sides of a sync by pages."""
 
-    def __init__(self, core: Core, apply: Apply, pause: Pause) -> None:
+    def __init__(self, core: NodeCore, merger: MessageMerger, pause_recovery: PauseRecovery) -> None:
         self._core = core
-        self._apply = apply
-        self._pause = pause
-        self._sessions: dict[int, PagedSync] = {}
+        self._merger = merger
+        self._pause_recovery = pause_recovery
+        self._sessions: dict[int, DatagramSyncSession] = {}
         """The running syncs, by the request id of their current page."""
 
-    def begin(self, address: Address, on_end: Callable[[PagedSync, float], None], now: float, *, joining: bool) -> bool:
+    def start_sync(
+        self, address: Address, on_end: Callable[[DatagramSyncSession, float], None], now: float, *, joining: bool
+    ) -> bool:
         """Starts a sync. Returns False when too many are running, or when one with this address is running."""
         sessions = self._sessions
         if len(sessions) >= _MAX_SESSIONS or any(session.address == address for session in sessions.values()):
             return False
-        request = self._core.request_id()
-        sessions[request] = PagedSync(address, joining, on_end, tuple(self._core.table.buckets))
+        request = self._core.new_request_id()
+        sessions[request] = DatagramSyncSession(address, joining, on_end, tuple(self._core.table.bucket_hashes))
         self._core.count("syncs by pages")
-        self._send(request, now)
+        self._request_page(request, now)
         return True
 
-    def _send(self, request: int, now: float) -> None:
+    def _request_page(self, request_id: int, now: float) -> None:
         """Requests the next page."""
-        core, session = self._core, self._sessions[request]
-        body = [items.pack_position(session.theirs), items.pack_hashes(session.hashes)]
+        core, session = self._core, self._sessions[request_id]
+        body = [items.pack_position(session.pull_position), items.pack_bucket_hashes(session.own_hashes)]
         free_bytes = PAYLOAD_BYTES - wire.HEADER_BYTES - sum(map(len, body))
-        if session.partner:
-            page, session.reached = self._page(session.mine, session.unequal, free_bytes, now)
+        if session.partner_hashes:
+            page, session.next_push_position = self._build_page(
+                session.push_position, session.differing_buckets, free_bytes, now
+            )
         else:
-            page = [core.table.packed(core.me)]
+            page = [core.table.packed_row(core.me)]
         body += [*page, items.pack_padding(free_bytes - sum(map(len, page)))]
-        flags = Flag.JOINING if session.joining else 0
-        core.send(wire.message(wire.PAGE, core.sender_claim, body, request, flags), session.address)
-        core.wake(Purpose.PAGE, _AGAIN_SECONDS, number=request)
+        flags = MessageFlag.JOINING if session.joining else 0
+        core.send_datagram(wire.pack_message(wire.PAGE, core.sender_status, body, request_id, flags), session.address)
+        core.set_timer(Purpose.PAGE, _AGAIN_SECONDS, number=request_id)
 
-    def on_timer(self, request: int, now: float) -> None:
+    def on_page_timer(self, request_id: int, now: float) -> None:
         """Handles the page timer: requests the next page, retries, or gives up."""
-        session = self._sessions.get(request)
+        session = self._sessions.get(request_id)
         if session is None:
             return
         session.tries += 1
         if session.tries > _MAX_TRIES or session.pages >= _MAX_PAGES:
-            del self._sessions[request]
+            del self._sessions[request_id]
             session.on_end(session, now)
         else:
-            self._send(request, now)
+            self._request_page(request_id, now)
 
-    def on_reply(self, reply: Paged, now: float) -> None:
+    def on_page_reply(self, reply: SyncPageReply, now: float) -> None:
         """Merges a received page. Then schedules the next request, or ends the sync."""
-        session = self._sessions.pop(reply.request, None)
+        session = self._sessions.pop(reply.request_id, None)
         if session is None:
             self._core.count("replies refused")
             return
-        if reply.flags & Flag.BUSY:
+        if reply.flags & MessageFlag.BUSY:
             session.refusal = reply
             session.on_end(session, now)
             return
-        with self._core.admission.news_from(NewsSource.JOIN if session.joining else NewsSource.SYNC):
-            session.has_news |= self._apply.merge_message(reply, reply.items.address, now).has_news
-        if reply.items.hashes:
-            session.partner = reply.items.hashes
-            session.unequal = differing_buckets(session.hashes, session.partner)
-        session.stale |= bool(reply.flags & Flag.STALE)
-        session.theirs, session.mine = reply.items.position or END, session.reached
+        with self._core.member_limits.merging_from(UpdateOrigin.JOIN if session.joining else UpdateOrigin.SYNC):
+            session.has_updates |= self._merger.merge_message(reply, reply.items.address, now).has_updates
+        if reply.items.bucket_hashes:
+            session.partner_hashes = reply.items.bucket_hashes
+            session.differing_buckets = differing_buckets(session.own_hashes, session.partner_hashes)
+        session.is_partner_stale |= bool(reply.flags & MessageFlag.STALE)
+        session.pull_position, session.push_position = reply.items.position or END_POSITION, session.next_push_position
         session.tries, session.pages = 0, session.pages + 1
-        if session.theirs == END and (session.mine == END or not session.unequal):
-            self._end(session, now)
+        if session.pull_position == END_POSITION and (
+            session.push_position == END_POSITION or not session.differing_buckets
+        ):
+            self._finish_sync(session, now)
         else:
-            request = self._core.request_id()
+            request = self._core.new_request_id()
             self._sessions[request] = session
-            self._core.wake(Purpose.PAGE, _PAUSE_SECONDS, number=request)
+            self._core.set_timer(Purpose.PAGE, _PAUSE_SECONDS, number=request)
 
-    def _end(self, session: PagedSync, now: float) -> None:
+    def _finish_sync(self, session: DatagramSyncSession, now: float) -> None:
         """Ends a sync after its last page. It is complete only if the partner sent its hashes."""
-        if session.partner:
+        if session.partner_hashes:
             session.is_complete = True
-            if not session.stale:
-                self._pause.confirm_equal(session.partner)  # the sync left out the rows that both nodes have
-            self._pause.on_sync_complete(now, stale=session.stale)
+            if not session.is_partner_stale:
+                self._pause_recovery.confirm_equal_buckets(
+                    session.partner_hashes
+                )  # the sync left out the rows that both nodes have
+            self._pause_recovery.on_sync_complete(now, stale=session.is_partner_stale)
         session.on_end(session, now)
 
-    def serve(self, message: Page, free_bytes: int, now: float, *, busy: Iterable[bytes] | None, merge: bool) -> bytes:
+    def serve_page(
+        self,
+        message: SyncPageRequest,
+        free_bytes: int,
+        now: float,
+        *,
+        redirect_rows: Iterable[bytes] | None,
+        merge: bool,
+    ) -> bytes:
         """Returns the reply, with at most `free_bytes` bytes of payload.
 
-        `busy`: rows of members to ask instead. `merge`: merge the contents of the request.
+        `redirect_rows`: rows of members to ask instead. `merge`: merge the contents of the request.
         """
         core = self._core
         free_bytes -= wire.HEADER_BYTES
-        flags = Flag.STALE if core.stale else 0
-        if busy is not None:
-            body = wire.fitting_prefix(busy, free_bytes)
-            return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=Flag.BUSY)
-        position = message.items.position or END
+        flags = MessageFlag.STALE if core.is_stale else 0
+        if redirect_rows is not None:
+            body = wire.prefix_that_fits(redirect_rows, free_bytes)
+            return wire.pack_message(
+                wire.PAGED, core.sender_status, body, request_id=message.request_id, flags=MessageFlag.BUSY
+            )
+        position = message.items.position or END_POSITION
         body: list[bytes] = []
-        if position == BEGIN:
-            body.append(items.pack_hashes(core.table.buckets))
-        unequal = differing_buckets(core.table.buckets, message.items.hashes)
+        if position == START_POSITION:
+            body.append(items.pack_bucket_hashes(core.table.bucket_hashes))
+        unequal = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
         if merge:
-            self._apply.merge_message(message, message.items.address, now)
-        page, position = self._page(position, unequal, free_bytes - items.POSITION_BYTES - sum(map(len, body)), now)
+            self._merger.merge_message(message, message.items.address, now)
+        page, position = self._build_page(
+            position, unequal, free_bytes - items.POSITION_BYTES - sum(map(len, body)), now
+        )
         body += page
-        if position != END:
+        if position != END_POSITION:
             body.append(items.pack_position(position))
-        return wire.message(wire.PAGED, core.sender_claim, body, request=message.request, flags=flags)
+        return wire.pack_message(wire.PAGED, core.sender_status, body, request_id=message.request_id, flags=flags)
 
-    def _page(
+    def _build_page(
         self, after: SyncPosition, buckets: Container[int], free_bytes: int, now: float
     ) -> tuple[list[bytes], SyncPosition]:
         """Returns the rows and sections after a position within these buckets, as many as fit, and the new position."""
         body: list[bytes] = []
         position = after
-        for reached, part in self._parts_after(after, buckets, now):
+        for reached, part in self._items_after(after, buckets, now):
             if len(part) <= free_bytes:
                 free_bytes -= len(part)
                 body.append(part)
                 position = reached
             elif body:  # otherwise the part is larger than a page, and is skipped: it needs TCP
                 return body, position
-        return body, END
+        return body, END_POSITION
 
-    def _parts_after(
+    def _items_after(
         self, after: SyncPosition, buckets: Container[int], now: float
     ) -> Iterable[tuple[SyncPosition, bytes]]:
         """Yields the packed items of these buckets that follow a position, each with its position."""
-        entries = [e for e in self._core.shareable_entries() if bucket_of(e.node_id) in buckets and not e.reaped]
-        entries.sort(key=_order)
+        entries = [
+            e for e in self._core.shareable_entries() if hash_bucket_of(e.node_id) in buckets and not e.is_reaped
+        ]
+        entries.sort(key=_bucket_sort_key)
         for phase in range(after.phase, _END):
-            done = (bucket_of(after.node_id), after.node_id) if phase == after.phase else (-1, b"")
-            for entry in entries[bisect_left(entries, done, key=_order) :]:
-                sent = after.kind if _order(entry) == done else -1
-                parts = self._parts(entry, phase, now)
+            done = (hash_bucket_of(after.node_id), after.node_id) if phase == after.phase else (-1, b"")
+            for entry in entries[bisect_left(entries, done, key=_bucket_sort_key) :]:
+                sent = after.kind if _bucket_sort_key(entry) == done else -1
+                parts = self._items_of_entry(entry, phase, now)
                 yield from ((SyncPosition(phase, entry.node_id, kind), part) for kind, part in parts if kind > sent)
 
-    def _parts(self, entry: Entry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
+    def _items_of_entry(self, entry: MemberEntry, phase: int, now: float) -> Iterable[tuple[int, bytes]]:
         """Yields (`SyncPosition.kind`, packed item) for one entry: its row and vitals, or its sections, by `phase`."""
         if phase == _SECTIONS:
             for kind in sorted(entry.sections):
                 yield kind, items.pack_section(entry.node_id, kind, entry.sections[kind])
             return
-        yield 0, self._core.table.packed_with_age(entry, now)
+        yield 0, self._core.table.packed_row_with_age(entry, now)
         vitals = entry.packed_vitals(now)
         if vitals is not None:
             yield 1, vitals
 
 
-def _order(entry: Entry) -> tuple[int, bytes]:
-    return bucket_of(entry.node_id), entry.node_id
+def _bucket_sort_key(entry: MemberEntry) -> tuple[int, bytes]:
+    return hash_bucket_of(entry.node_id), entry.node_id

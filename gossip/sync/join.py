@@ -41,14 +41,14 @@ import functools
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from ..dissemination.broadcast import Broadcast
-from ..state.core import Core
-from ..state.rate_limits import NewsSource
+from ..dissemination.broadcast import Broadcaster
+from ..state.core import NodeCore
+from ..state.rate_limits import UpdateOrigin
 from ..values.address import address_text
 from ..values.effects import Outcome, Purpose, ResolveSeeds, TimedOut, Token
 from ..values.member import Address
-from ..wire.messages import Row, Synced, SyncRefusal
-from .datagram_sync import DatagramSync, PagedSync
+from ..wire.messages import MemberRow, SyncRefusal, SyncReply
+from .datagram_sync import DatagramSync, DatagramSyncSession
 from .seeds import SeedSearch
 from .stream_sync import StreamSync
 
@@ -76,19 +76,24 @@ class _SeedRequest(NamedTuple):
     cursor: int = 0
     """The position in the table (a bucket of ids) at which the page begins."""
     is_loading: bool = False
-    """True for the later pages of the first sync. This request has set `Core.is_loading`, and must clear it."""
+    """True for the later pages of the first sync. This request has set `is_loading_table`, and must clear it."""
     retries: int = 0
     """Number of times that this page has timed out."""
 
 
 class Joiner:
-    """Runs the attempts to join. It also sets `Core.joining` and `Core.is_loading`, which other parts read."""
+    """Runs the attempts to join. It also sets the core's `is_joining` and `is_loading_table`, which others read."""
 
     def __init__(
-        self, core: Core, broadcast: Broadcast, datagram_sync: DatagramSync, stream_sync: StreamSync, search: SeedSearch
+        self,
+        core: NodeCore,
+        broadcaster: Broadcaster,
+        datagram_sync: DatagramSync,
+        stream_sync: StreamSync,
+        search: SeedSearch,
     ) -> None:
         self._core = core
-        self._broadcast = broadcast
+        self._broadcaster = broadcaster
         self._datagram_sync = datagram_sync
         self._stream_sync = stream_sync
         self._search = search
@@ -113,33 +118,33 @@ class Joiner:
         """True while the timer for the next attempt runs. An attempt that fails meanwhile sets no second timer."""
 
     @property
-    def is_asking(self) -> bool:
+    def is_awaiting_seed(self) -> bool:
         """True while the reply of a seed is awaited or merged."""
         return bool(self._asked or self._merging)
 
-    def is_member(self, address: Address) -> bool:
+    def has_living_member_at(self, address: Address) -> bool:
         """Returns True if a living member has this address."""
-        return any(entry.claim.address == address and entry.is_living for entry in self._core.table)
+        return any(entry.status.address == address and entry.is_living for entry in self._core.table)
 
     # Resolving
 
     def join(self) -> None:
         """Asks all seeds, even if this node has joined already."""
-        self._search.give_way_to_join()
-        self._core.joining = not self.joined
+        self._search.on_join_command()
+        self._core.is_joining = not self.joined
         self._core.emit(ResolveSeeds())
 
-    def on_resolved(self, addresses: Sequence[Address], now: float) -> None:
+    def on_seeds_resolved(self, addresses: Sequence[Address], now: float) -> None:
         """Takes the current addresses of the seeds. Starts an attempt, unless the search has asked for them."""
         self._search.set_seeds(addresses)
         if self._search.is_resolving:
-            self._search.ping_one(now)
+            self._search.ping_lost_address(now)
             return
         is_own_only_seed = bool(addresses) and not self._search.seeds
         if is_own_only_seed:
             self.mark_joined()
         self._waiting = self._addresses_to_ask()
-        self._ask_next()
+        self._ask_next_addresses()
 
     def _addresses_to_ask(self) -> list[Address]:
         """Returns the addresses of one attempt."""
@@ -158,118 +163,122 @@ class Joiner:
 
     # Asking
 
-    def _ask_next(self) -> None:
+    def _ask_next_addresses(self) -> None:
         """Asks as many waiting addresses as it may. Begins the pause if the attempt has ended without a join."""
         core = self._core
-        while self._waiting and len(self._asked) < _AT_ONCE and not core.is_loading:
+        while self._waiting and len(self._asked) < _AT_ONCE and not core.is_loading_table:
             address = self._waiting.pop(0)
-            is_needless = address == core.address or (self.joined and self.is_member(address))
+            is_needless = address == core.address or (self.joined and self.has_living_member_at(address))
             if not is_needless:
-                self._ask(_SeedRequest(address, joining=not core.table.living))
-        has_ended = not (self._redirected or self._waiting or self.is_asking)
+                self._send_sync_request(_SeedRequest(address, joining=not core.table.living))
+        has_ended = not (self._redirected or self._waiting or self.is_awaiting_seed)
         if has_ended and not self.joined and not self._is_pausing:
-            self._pause()
+            self._back_off()
 
-    def _ask(self, request: _SeedRequest) -> None:
+    def _send_sync_request(self, request: _SeedRequest) -> None:
         self._last_number += 1
         self._asked[self._last_number] = request
-        payload = self._stream_sync.request(joining=request.joining, cursor=request.cursor)
-        self._core.ask(Token(Purpose.JOIN, number=self._last_number), request.address, payload, _ASK_SECONDS)
+        payload = self._stream_sync.build_sync_request(joining=request.joining, cursor=request.cursor)
+        self._core.send_tcp_request(
+            Token(Purpose.JOIN, number=self._last_number), request.address, payload, _ASK_SECONDS
+        )
 
-    def on_outcome(self, number: int, outcome: Outcome, now: float) -> None:
+    def on_sync_outcome(self, number: int, outcome: Outcome, now: float) -> None:
         """Handles the reply of a seed, or the failure of the request."""
         request = self._asked.pop(number, None)
         if request is None:
             return
         reply = self._core.decode_reply(outcome)
-        if isinstance(reply, Synced):
+        if isinstance(reply, SyncReply):
             self._merge_page(reply, request, now)
         elif request.is_loading:
             self._on_page_failed(request, outcome)
         elif isinstance(reply, SyncRefusal):
-            self._redirect(reply.items.rows)
+            self._follow_redirect(reply.items.rows)
         elif not self.joined:
-            self._try_datagrams(request.address, outcome, now)
-        self._ask_next()
+            self._try_datagram_sync(request.address, outcome, now)
+        self._ask_next_addresses()
 
-    def _redirect(self, rows: Iterable[Row]) -> None:
+    def _follow_redirect(self, rows: Iterable[MemberRow]) -> None:
         """Asks one of the members that a busy seed named, after a short pause. If it named none, asks any seed."""
         core = self._core
-        offered = [address for row in rows if (address := row.claim.address) is not None and address != core.address]
+        offered = [address for row in rows if (address := row.status.address) is not None and address != core.address]
         if candidates := offered or self._search.seeds:
             self._redirected.append(core.rng.choice(candidates))
-            core.wake(Purpose.JOIN, core.rng.uniform(*_BUSY_PAUSE), number=_REDIRECT)
+            core.set_timer(Purpose.JOIN, core.rng.uniform(*_BUSY_PAUSE), number=_REDIRECT)
 
-    def _try_datagrams(self, address: Address, outcome: Outcome, now: float) -> None:
+    def _try_datagram_sync(self, address: Address, outcome: Outcome, now: float) -> None:
         """Starts a sync by datagrams after a TCP request has failed, because a firewall may block only TCP."""
         # In the first attempt only a timeout counts. A refused connection usually means that the seed is yet to start.
         if isinstance(outcome, TimedOut) or self._failed_attempts:
-            self._datagram_sync.begin(address, self._on_datagrams_end, now, joining=not self._core.table.living)
+            self._datagram_sync.start_sync(
+                address, self._on_datagram_sync_end, now, joining=not self._core.table.living
+            )
 
-    def _on_datagrams_end(self, ended: PagedSync, now: float) -> None:
+    def _on_datagram_sync_end(self, ended: DatagramSyncSession, now: float) -> None:
         """Handles the end of a sync by datagrams. A failure needs nothing, because the attempts have not waited."""
         if ended.is_complete:
-            self._complete(now)
+            self._complete_join(now)
         elif ended.refusal is not None:
-            self._redirect(ended.refusal.items.rows)
+            self._follow_redirect(ended.refusal.items.rows)
 
     # Loading
 
-    def _merge_page(self, reply: Synced, request: _SeedRequest, now: float) -> None:
+    def _merge_page(self, reply: SyncReply, request: _SeedRequest, now: float) -> None:
         """Merges one page of a seed's table. `_on_page_merged` follows, at once or in a later turn."""
-        begins_loading = _has_more(reply, request) and not self.joined and not request.is_loading
+        begins_loading = _has_next_page(reply, request) and not self.joined and not request.is_loading
         if begins_loading:
-            if self._core.is_loading:
+            if self._core.is_loading_table:
                 return  # another seed was quicker
-            self._core.is_loading = True
+            self._core.is_loading_table = True
             request = request._replace(is_loading=True)
         is_first_sync = request.is_loading or not self.joined
-        origin = NewsSource.JOIN if is_first_sync else NewsSource.SYNC  # JOIN lifts the rate limit on new members
+        origin = UpdateOrigin.JOIN if is_first_sync else UpdateOrigin.SYNC  # JOIN lifts the rate limit on new members
         self._merging += 1
         then = functools.partial(self._on_page_merged, reply, request)
         self._stream_sync.merge_reply(reply, request.cursor, now, origin, then)
 
-    def _on_page_merged(self, reply: Synced, request: _SeedRequest, now: float, *, has_news: bool) -> None:
+    def _on_page_merged(self, reply: SyncReply, request: _SeedRequest, now: float, *, has_updates: bool) -> None:
         """Asks for the next page, or completes the sync."""
-        del has_news  # a seed's reply completes the join even without news
+        del has_updates  # a seed's reply completes the join even without news
         self._merging -= 1
-        self._core.record_answer(reply.sender.node_id, request.address)
-        if _has_more(reply, request):
-            self._ask(request._replace(cursor=reply.items.cursor, retries=0))
+        self._core.record_reached_address(reply.sender.node_id, request.address)
+        if _has_next_page(reply, request):
+            self._send_sync_request(request._replace(cursor=reply.items.cursor, retries=0))
             return
-        self._complete(now)
+        self._complete_join(now)
         if request.is_loading:
-            self._core.is_loading = False
-            self._ask_next()
+            self._core.is_loading_table = False
+            self._ask_next_addresses()
 
     def _on_page_failed(self, request: _SeedRequest, outcome: Outcome) -> None:
         """Retries a later page of the first sync, or gives up this seed. The pages so far stay in the table."""
         if isinstance(outcome, TimedOut) and request.retries < _PAGE_RETRIES:
-            self._ask(request._replace(retries=request.retries + 1))
+            self._send_sync_request(request._replace(retries=request.retries + 1))
         else:
-            self._core.is_loading = False  # the next sync compares tables, and pulls the sections
+            self._core.is_loading_table = False  # the next sync compares tables, and pulls the sections
 
     # Pausing
 
-    def _pause(self) -> None:
+    def _back_off(self) -> None:
         """Counts a failed attempt, and sets the timer for the next attempt."""
         core = self._core
         self._failed_attempts += 1
         if self._failed_attempts % _NOTED_TRIES == 2:
             tried = ", ".join(map(address_text, self._search.seeds)) or "no seed has an address"
             hint = "run shoal doctor; usual causes: another key or cluster name, a wrong address, a firewall"
-            core.note("join.failed", tries=self._failed_attempts, seeds=tried, hint=hint)
+            core.log_warning("join.failed", tries=self._failed_attempts, seeds=tried, hint=hint)
         doublings = min(self._failed_attempts - 1, _MAX_DOUBLINGS)
         pause = min(core.settings.retry_interval, _FIRST_PAUSE * 2**doublings)
         self._is_pausing = True
-        core.wake(Purpose.JOIN, pause * (0.5 + core.rng.random()))
+        core.set_timer(Purpose.JOIN, pause * (0.5 + core.rng.random()))
 
-    def on_timer(self, number: int) -> None:
+    def on_backoff_timer(self, number: int) -> None:
         """Ends a pause: asks the members that busy seeds have named, or starts the next attempt."""
         if number == _REDIRECT:
             self._waiting += self._redirected
             self._redirected = []
-            self._ask_next()
+            self._ask_next_addresses()
         else:
             self._is_pausing = False
             if not self.joined:
@@ -277,24 +286,24 @@ class Joiner:
 
     # Joined
 
-    def _complete(self, now: float) -> None:
+    def _complete_join(self, now: float) -> None:
         """Handles a complete sync with a seed. After the first, the node announces itself."""
         if self.joined:
             return
         core = self._core
         self.mark_joined()
-        self._broadcast.queue_row(core.me.node_id, now, first=True)
-        self._broadcast.burst(now)
+        self._broadcaster.queue_row(core.me.node_id, now, first=True)
+        self._broadcaster.gossip_now(now)
         # Nodes that join at the same time can miss each other, so one more sync follows, with a random member.
-        core.wake(Purpose.EXTRA, core.settings.extra_sync_after * (0.8 + 0.4 * core.rng.random()))
+        core.set_timer(Purpose.EXTRA, core.settings.extra_sync_after * (0.8 + 0.4 * core.rng.random()))
 
     def mark_joined(self) -> None:
         """Records that this node has joined: a sync is complete, in either direction, or this node is the only seed."""
         self.joined = True
         self._failed_attempts = 0
-        self._core.joining = False
+        self._core.is_joining = False
 
 
-def _has_more(reply: Synced, request: _SeedRequest) -> bool:
+def _has_next_page(reply: SyncReply, request: _SeedRequest) -> bool:
     """Returns True if another page follows. The last page has the cursor 0."""
     return reply.items.cursor > request.cursor

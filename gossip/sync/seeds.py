@@ -6,21 +6,22 @@ There are two kinds, and `join` asks both:
 - Remembered addresses answered in an earlier run. With them, a cluster that went down completely starts without seeds.
 
 One answer completes the join, but nodes at the other addresses may have formed a separate cluster. So a node that has
-joined keeps searching. At most once a retry interval, `engine/periodic_tasks` calls `SeedSearch.begin`, which pings one
-lost address. A seed is lost while no living member has its address. A remembered address is lost while no entry of the
-member table has it; after `forget_after`, a week by default, the node gives it up.
+joined keeps searching. At most once a retry interval, `engine/periodic_tasks` calls `SeedSearch.resolve_seeds`, which
+pings one lost address. A seed is lost while no living member has its address. A remembered address is lost while no
+entry of the member table has it; after `forget_after`, a week by default, the node gives it up.
 
 For example, a node remembers A and B, and only A answers. The node joins through A, and drops A from the remembered
-addresses at the next `reap`. It keeps pinging B. If B starts a day later, B answers a ping, and the two clusters merge.
+addresses at the next `prune`. It keeps pinging B. If B starts a day later, B answers a ping, and the two clusters
+merge.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..membership.unknown_senders import UnknownSenders
-from ..state.core import Core
-from ..state.member_entry import Entry
+from ..membership.unknown_senders import UnknownSenderVerifier
+from ..state.core import NodeCore
+from ..state.member_entry import MemberEntry
 from ..values.effects import ResolveSeeds
 from ..values.member import Address, State
 
@@ -32,19 +33,19 @@ _MIN_LOST = 8
 class RememberedAddresses:
     """The addresses that an earlier run has stored, and those that this run should store."""
 
-    def __init__(self, core: Core, addresses: Iterable[Address]) -> None:
+    def __init__(self, core: NodeCore, addresses: Iterable[Address]) -> None:
         self._core = core
         self.addresses: list[Address] = list(addresses)
-        """The addresses of the earlier run that are still in use. `forget` and `reap` remove some."""
+        """The addresses of the earlier run that are still in use. `forget` and `prune` remove some."""
         self._answered_before = frozenset(self.addresses)
         self._first_reaped_at: float | None = None
-        """The time of the first `reap`, from which `forget_after` counts."""
+        """The time of the first `prune`, from which `forget_after` counts."""
 
-    def missing(self) -> list[Address]:
+    def without_member(self) -> list[Address]:
         """Returns the remembered addresses that belong to no known member. Dead members are looked for separately."""
         if not self.addresses:
             return []
-        known = {entry.claim.address for entry in self._core.table}
+        known = {entry.status.address for entry in self._core.table}
         return [address for address in self.addresses if address not in known]
 
     def forget(self, address: Address) -> bool:
@@ -53,42 +54,43 @@ class RememberedAddresses:
         self.addresses = [other for other in self.addresses if other != address]
         return was_remembered
 
-    def reap(self, now: float) -> None:
+    def prune(self, now: float) -> None:
         """Drops remembered addresses that belong to known members, and all of them after `forget_after`."""
         if self._first_reaped_at is None:
             self._first_reaped_at = now
         if now - self._first_reaped_at >= self._core.settings.forget_after:
             self.addresses = []
         else:
-            self.addresses = self.missing()
+            self.addresses = self.without_member()
 
-    def snapshot(self) -> tuple[Address, ...]:
+    def addresses_to_store(self) -> tuple[Address, ...]:
         """Returns the addresses to remember for the next run: of living members, and of the most recently lost nodes.
 
         Only addresses that answered this node are included. Others may be invented, and would be asked indefinitely.
         """
         table = self._core.table
-        living = [entry.claim.address for entry in table.entries(table.living) if self._has_answered(entry)]
+        living = [entry.status.address for entry in table.entries(table.living) if self._has_answered(entry)]
         lasting = (entry for entry in table.entries(table.gone) if not entry.is_transient)
-        dead = [entry for entry in lasting if entry.shown is State.DEAD and self._has_answered(entry)]
+        dead = [entry for entry in lasting if entry.state is State.DEAD and self._has_answered(entry)]
         dead.sort(key=lambda entry: -entry.ended_at)
-        lost = [*(entry.claim.address for entry in dead), *self.missing()]
+        lost = [*(entry.status.address for entry in dead), *self.without_member()]
         addresses = dict.fromkeys(living + lost[: max(_MIN_LOST, len(living))])
         return tuple(address for address in addresses if address is not None)
 
-    def _has_answered(self, entry: Entry) -> bool:
+    def _has_answered(self, entry: MemberEntry) -> bool:
         """Returns True if the member answered at the address that it claims, in this run or an earlier one."""
-        address = entry.claim.address
-        return address is not None and (entry.reached == address or address in self._answered_before)
+        address = entry.status.address
+        return address is not None and (entry.reached_address == address or address in self._answered_before)
 
 
 class SeedSearch:
     """The addresses of the seeds, and the search at lost addresses.
 
-    A step of the search has two halves: `begin` asks the shell to resolve the seeds, and `ping_one` follows the answer.
+    A step of the search has two halves: `resolve_seeds` asks the shell to resolve the seeds, and `ping_lost_address`
+    follows the answer.
     """
 
-    def __init__(self, core: Core, remembered: RememberedAddresses, unknown_senders: UnknownSenders) -> None:
+    def __init__(self, core: NodeCore, remembered: RememberedAddresses, unknown_senders: UnknownSenderVerifier) -> None:
         self._core = core
         self.remembered: RememberedAddresses = remembered
         self._unknown_senders = unknown_senders
@@ -99,19 +101,19 @@ class SeedSearch:
         self._has_seeds = False
         """True after the first command to join: the caller has seeds, even if none of them resolves."""
 
-    def count_lost(self) -> int:
+    def count_lost_addresses(self) -> int:
         """Returns the number of addresses to look for; at least 1 when there are seeds.
 
         The name of a seed can belong to another machine by now, which the known addresses do not show.
         """
-        return max(len(self._lost()), int(self._has_seeds))
+        return max(len(self._lost_addresses()), int(self._has_seeds))
 
-    def begin(self) -> None:
+    def resolve_seeds(self) -> None:
         """Resolves the seeds again, in order to ping a lost address."""
         self.is_resolving = True
         self._core.emit(ResolveSeeds())
 
-    def give_way_to_join(self) -> None:
+    def on_join_command(self) -> None:
         """Notes a command to join. A step that has begun is dropped, because the join asks all seeds anyway."""
         self.is_resolving = False
         self._has_seeds = True
@@ -119,14 +121,14 @@ class SeedSearch:
     def set_seeds(self, resolved: Iterable[Address]) -> None:
         self.seeds = [address for address in dict.fromkeys(resolved) if address != self._core.address]
 
-    def ping_one(self, now: float) -> None:
+    def ping_lost_address(self, now: float) -> None:
         """Pings a random lost address, if there is any."""
         self.is_resolving = False
-        if lost := self._lost():
-            self._unknown_senders.ping(self._core.rng.choice(lost), now)
+        if lost := self._lost_addresses():
+            self._unknown_senders.ping_address(self._core.rng.choice(lost), now)
 
-    def _lost(self) -> list[Address]:
+    def _lost_addresses(self) -> list[Address]:
         """Returns the seeds where no living member is known, and the remembered addresses where no member was found."""
-        living = {entry.claim.address for entry in self._core.table if entry.is_living}
+        living = {entry.status.address for entry in self._core.table if entry.is_living}
         seeds = [address for address in self.seeds if address not in living]
-        return list(dict.fromkeys(seeds + self.remembered.missing()))
+        return list(dict.fromkeys(seeds + self.remembered.without_member()))

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from ..state.core import Core
-from ..state.member_entry import NEVER, Entry
-from ..state.member_table import bucket_of, differing_buckets
+from ..state.core import NodeCore
+from ..state.member_entry import NEVER, MemberEntry
+from ..state.member_table import differing_buckets, hash_bucket_of
 from ..wire import codec as wire
 from ..wire import items
-from ..wire.messages import Flag, Sync
+from ..wire.messages import MessageFlag, SyncRequest
 
 # Bytes of rows after which a page ends, so that merging it stays short. With sections, the frame is full before that.
-_ROWS_BYTES = wire.STREAM_BYTES // 2
-BODY_BYTES = wire.STREAM_BYTES - 4096
+_ROWS_BYTES = wire.MAX_STREAM_BYTES // 2
+MAX_ITEMS_BYTES = wire.MAX_STREAM_BYTES - 4096
 """Limit of a stream message's items in bytes. It leaves 4 KiB for the header and the hashes."""
 # Window in seconds for the limits of served joins and syncs below. They spread many joining nodes over the members.
 _BUSY_WINDOW = 0.1
@@ -28,86 +28,88 @@ _OFFERED = 10  # members that a busy node names
 
 
 class SyncServer:
-    """Answers sync requests over TCP. Its rate limit (`refusal`) also applies to syncs by datagrams."""
+    """Answers sync requests over TCP. Its rate limit (`redirect_rows_if_busy`) also applies to syncs by datagrams."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: NodeCore) -> None:
         self._core = core
         self._window_at = NEVER
         self._served = {False: 0, True: 0}
 
-    def serve(self, message: Sync, host: str, now: float, *, merge: Callable[[], None]) -> bytes:
+    def serve_sync(self, message: SyncRequest, host: str, now: float, *, merge: Callable[[], None]) -> bytes:
         """Returns the rows that differ, or everything for a joining node. A busy node returns other members to ask.
 
         `host`: the address that the stream comes from. `merge` merges the request; it is not called when busy.
         """
         core = self._core
-        joining = bool(message.flags & Flag.JOINING)
+        joining = bool(message.flags & MessageFlag.JOINING)
         if not message.items.cursor:
-            busy = self.refusal(message.sender.node_id, joining=joining, now=now)
+            busy = self.redirect_rows_if_busy(message.sender.node_id, joining=joining, now=now)
             if busy is not None:
-                return wire.message(wire.BUSY, core.sender_claim, busy)
+                return wire.pack_message(wire.BUSY, core.sender_status, busy)
         differing = set(range(items.BUCKETS))
         if not joining:
-            differing = differing_buckets(core.table.buckets, message.items.hashes)
+            differing = differing_buckets(core.table.bucket_hashes, message.items.bucket_hashes)
         merge()
-        reply = [*self._observed_item(message, host), *self._reply(differing, message, now)]
-        return wire.message(wire.SYNCED, core.sender_claim, reply, flags=Flag.STALE if core.stale else 0)
+        reply = [*self._observed_address_item(message, host), *self._build_page(differing, message, now)]
+        return wire.pack_message(
+            wire.SYNCED, core.sender_status, reply, flags=MessageFlag.STALE if core.is_stale else 0
+        )
 
-    def _observed_item(self, message: Sync, host: str) -> list[bytes]:
+    def _observed_address_item(self, message: SyncRequest, host: str) -> list[bytes]:
         """Returns an item that tells the requester its source host, if it claims another host; else an empty list.
 
         The item has the claimed port, because a TCP connection does not show the requester's UDP port.
         """
         entry = self._core.table.get(message.sender.node_id)
-        claimed = message.items.address if entry is None else entry.claim.address
-        return [] if claimed is None or claimed[0] == host else [items.pack_observed((host, claimed[1]))]
+        claimed = message.items.address if entry is None else entry.status.address
+        return [] if claimed is None or claimed[0] == host else [items.pack_observed_address((host, claimed[1]))]
 
-    def refusal(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
+    def redirect_rows_if_busy(self, asker: bytes, *, joining: bool, now: float) -> list[bytes] | None:
         """Rate-limits sync requests. Returns None to accept one, or else the rows of other members to ask."""
         core = self._core
         # With a part of the table, this node would give a joiner too little, and others would push it all the rest.
-        if not core.is_loading and not self._is_busy(joining=joining, now=now):
+        if not core.is_loading_table and not self._count_and_check_busy(joining=joining, now=now):
             core.count("joins served" if joining else "syncs served")
             return None
         core.count("syncs refused busy")
         drawn = core.table.entries(core.table.living.sample(core.rng, _OFFERED + 1))
         offered = [entry for entry in drawn if entry.node_id != asker]
-        return [*map(core.table.packed, offered[:_OFFERED])]
+        return [*map(core.table.packed_row, offered[:_OFFERED])]
 
-    def _is_busy(self, *, joining: bool, now: float) -> bool:
+    def _count_and_check_busy(self, *, joining: bool, now: float) -> bool:
         if now - self._window_at >= _BUSY_WINDOW:
             self._window_at = now
             self._served = {False: 0, True: 0}
         self._served[joining] += 1
         return self._served[joining] > (_MAX_JOINS if joining else _MAX_SYNCS)
 
-    def _reply(self, differing: set[int], message: Sync, now: float) -> list[bytes]:
+    def _build_page(self, differing: set[int], message: SyncRequest, now: float) -> list[bytes]:
         """Returns the items of one page: whole buckets from the request's cursor on, as many as fit."""
-        core, joining = self._core, bool(message.flags & Flag.JOINING)
-        wanted: dict[int, list[Entry]] = {}
+        core, joining = self._core, bool(message.flags & MessageFlag.JOINING)
+        wanted: dict[int, list[MemberEntry]] = {}
         for entry in core.shareable_entries():
-            if message.items.cursor <= (bucket := bucket_of(entry.node_id)) in differing:
+            if message.items.cursor <= (bucket := hash_bucket_of(entry.node_id)) in differing:
                 wanted.setdefault(bucket, []).append(entry)
         page: list[bytes] = []
-        free_bytes, rows_bytes = BODY_BYTES, 0
+        free_bytes, rows_bytes = MAX_ITEMS_BYTES, 0
         for bucket, entries in sorted(wanted.items()):
-            packed = [core.table.packed_with_age(entry, now) for entry in entries]
+            packed = [core.table.packed_row_with_age(entry, now) for entry in entries]
             rows_size = sum(map(len, packed))
             if joining:
-                packed += _sections_and_vitals(entries, message.sender.node_id, now)
+                packed += _pack_sections_and_vitals(entries, message.sender.node_id, now)
             size = sum(map(len, packed))
             if page and (size > free_bytes or rows_bytes > _ROWS_BYTES):
-                page.append(items.pack_cursor(bucket))
+                page.append(items.pack_sync_cursor(bucket))
                 break
             # One bucket can exceed a page. The asking node pulls the sections that are cut off. Only invented ids can
             # cut off rows, and the real nodes were added first.
-            page += wire.fitting_prefix(packed, free_bytes)
+            page += wire.prefix_that_fits(packed, free_bytes)
             free_bytes -= size
             rows_bytes += rows_size
-        return [items.pack_hashes(core.table.buckets), *page]
+        return [items.pack_bucket_hashes(core.table.bucket_hashes), *page]
 
 
-def _sections_and_vitals(entries: Iterable[Entry], joiner: bytes, now: float) -> Iterable[bytes]:
+def _pack_sections_and_vitals(entries: Iterable[MemberEntry], joiner: bytes, now: float) -> Iterable[bytes]:
     """Yields the sections and vitals of these nodes, without those of the joining node."""
     for entry in entries:
         if entry.node_id == joiner:

@@ -1,6 +1,6 @@
 """The settings of the protocol, with the three profiles lan, wan and local.
 
-The agent's `config/profiles` and the simulator pass them to `Node`; its parts read them as `Core.settings`.
+The agent's `config/profiles` and the simulator pass them to `Node`; its parts read them as `NodeCore.settings`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from .compat import old_attributes
 from .errors import SettingsRefused
 
 # Limit of the probe interval in seconds. A suspicion lasts several intervals, so longer ones keep dead nodes listed.
-LONGEST_INTERVAL = 60.0
+MAX_PROBE_INTERVAL = 60.0
 
 
 @old_attributes(most_accusers="max_accusers")
@@ -83,8 +83,8 @@ class Settings:
             self._check(name, "more than 0 seconds", holds=getattr(self, name) > 0)
         for name in ("fanout", "retransmit_multiplier", "suspicion_multiplier", "suspicion_max_multiplier"):
             self._check(name, "1 to 16", holds=1 <= getattr(self, name) <= 16)
-        longest = f"at most {LONGEST_INTERVAL:g} seconds"
-        self._check("probe_interval", longest, holds=self.probe_interval <= LONGEST_INTERVAL)
+        longest = f"at most {MAX_PROBE_INTERVAL:g} seconds"
+        self._check("probe_interval", longest, holds=self.probe_interval <= MAX_PROBE_INTERVAL)
         self._check("probe_timeout", "less than probe_interval", holds=self.probe_timeout < self.probe_interval)
         self._check("refused_timeout", "0 to 3600 seconds", holds=0 <= self.refused_timeout <= 3600)
         self._check("relays", "0 to 16", holds=0 <= self.relays <= 16)

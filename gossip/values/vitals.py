@@ -14,12 +14,12 @@ from .errors import WireError
 
 PACKED_BYTES = 30
 COUNTER_BYTES = 4  # the counter is the first field, so that packed rows sort by it
-TICK = 0.1  # seconds of the owner's monotonic clock per step of the counter
+COUNTER_TICK_SECONDS = 0.1  # seconds of the owner's monotonic clock per step of the counter
 # A node starts a new generation when forged vitals raise its counter this far. Its own clock would take 6.8 years.
-COUNTER_RENEWAL = 1 << 31
+COUNTER_ROLLOVER = 1 << 31
 
 
-class _Field(NamedTuple):
+class _VitalsField(NamedTuple):
     """The layout of one value of `Vitals`, and its smallest change that is worth sending."""
 
     name: str
@@ -31,22 +31,22 @@ class _Field(NamedTuple):
 
 # The fields after the counter, in their order in the row. A change of less than 256 MiB rarely affects placement.
 _FIELDS = (
-    _Field("load1_centi", 24, step=25, share=0.05),
-    _Field("cpu_busy_permille", 16, step=50),
-    _Field("ram_available_mb", 24, step=256, share=0.05),
-    _Field("reserved_mb", 24, step=1),
-    _Field("gpu_vram_free_mb", 24, step=256, share=0.05),
-    _Field("gpu_vram_free_total_mb", 24, step=256, share=0.05),
-    _Field("psi_cpu_some_avg10_centi", 16, step=200, share=0.05),
-    _Field("psi_memory_some_avg10_centi", 16, step=200),
-    _Field("psi_memory_full_avg10_centi", 16, step=200),
-    _Field("thermal_max_celsius", 8, step=3),
-    _Field("battery_percent", 8, step=2),
-    _Field("pressure", 3, step=1),
-    _Field("thermal_state", 3, step=1),
-    _Field("power_source", 2, step=1),
+    _VitalsField("load1_centi", 24, step=25, share=0.05),
+    _VitalsField("cpu_busy_permille", 16, step=50),
+    _VitalsField("ram_available_mb", 24, step=256, share=0.05),
+    _VitalsField("reserved_mb", 24, step=1),
+    _VitalsField("gpu_vram_free_mb", 24, step=256, share=0.05),
+    _VitalsField("gpu_vram_free_total_mb", 24, step=256, share=0.05),
+    _VitalsField("psi_cpu_some_avg10_centi", 16, step=200, share=0.05),
+    _VitalsField("psi_memory_some_avg10_centi", 16, step=200),
+    _VitalsField("psi_memory_full_avg10_centi", 16, step=200),
+    _VitalsField("thermal_max_celsius", 8, step=3),
+    _VitalsField("battery_percent", 8, step=2),
+    _VitalsField("pressure", 3, step=1),
+    _VitalsField("thermal_state", 3, step=1),
+    _VitalsField("power_source", 2, step=1),
 )
-# Name, width, and the value that means unknown. Plain tuples, because they unpack faster than a `_Field`.
+# Name, width, and the value that means unknown. Plain tuples, because they unpack faster than a `_VitalsField`.
 _LAYOUT = tuple((field.name, field.bits, (1 << field.bits) - 1) for field in _FIELDS)
 
 
@@ -120,7 +120,7 @@ class Vitals:
         return cls(counter=row, **values)
 
 
-def is_significant(old: Vitals, new: Vitals) -> bool:
+def is_significant_change(old: Vitals, new: Vitals) -> bool:
     """Returns True when a field differs by at least its step (see `_FIELDS`)."""
     for name, _, step, share in _FIELDS:
         before, after = getattr(old, name), getattr(new, name)

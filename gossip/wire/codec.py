@@ -18,8 +18,19 @@ from ..values.member import Address
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from . import items, messages
 from .frames import PAYLOAD_BYTES
-from .item_parser import parse, parse_long
-from .messages import ANYONE, Ack, Flag, Items, Message, Ping, PingRequest, PlainMessage, SenderClaim, Summary
+from .item_parser import parse_items, parse_stream_items
+from .messages import (
+    ANY_NODE_ID,
+    Ack,
+    Message,
+    MessageFlag,
+    MessageItems,
+    Ping,
+    PingRequest,
+    PlainMessage,
+    SenderStatus,
+    TableSummary,
+)
 
 PING, ACK, PING_REQUEST, NACK, NOT_ME, GOSSIP = range(1, 7)
 SYNC, SYNCED, BUSY, PUSH, PUSHED, PULL, PULLED = range(7, 14)
@@ -33,56 +44,58 @@ _REQUEST = struct.Struct(">16sQH")  # node id, generation, wait in ms
 HEADER_BYTES = _HEADER.size
 ACK_BYTES = HEADER_BYTES + _SUMMARY.size
 PING_BYTES = ACK_BYTES + _PING.size
-REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
+PING_REQUEST_BYTES = HEADER_BYTES + _REQUEST.size
 # Minimum size in bytes: a ping request is at least as long as all packets that it makes a relay send (a ping, an
 # ack or a nack, and two headers). So a forged request cannot be used for amplification.
-MIN_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
+MIN_PING_REQUEST_BYTES = PING_BYTES + ACK_BYTES + 60
 # Limit of a stream message in bytes, because it is held in memory as a whole. Larger tables are sent in parts.
-STREAM_BYTES = 1 << 20
+MAX_STREAM_BYTES = 1 << 20
 # Limit of the body of a call between agents, and of its answer, in bytes. It must fit in one item.
-BODY_BYTES = 32 * 1024
+MAX_CALL_BYTES = 32 * 1024
 
-_PLAIN: dict[int, type[PlainMessage]] = {
+_PLAIN_MESSAGE_CLASSES: dict[int, type[PlainMessage]] = {
     NACK: messages.Nack,
-    NOT_ME: messages.NotMe,
-    GOSSIP: messages.Gossip,
-    SYNC: messages.Sync,
-    SYNCED: messages.Synced,
+    NOT_ME: messages.NotMeReply,
+    GOSSIP: messages.GossipMessage,
+    SYNC: messages.SyncRequest,
+    SYNCED: messages.SyncReply,
     BUSY: messages.SyncRefusal,
-    PUSH: messages.Push,
-    PUSHED: messages.Pushed,
-    PULL: messages.Pull,
-    PULLED: messages.Pulled,
-    PAGE: messages.Page,
-    PAGED: messages.Paged,
+    PUSH: messages.PushRequest,
+    PUSHED: messages.PushReply,
+    PULL: messages.PullRequest,
+    PULLED: messages.PullReply,
+    PAGE: messages.SyncPageRequest,
+    PAGED: messages.SyncPageReply,
     CALL: messages.CallRequest,
     CALLED: messages.CallReply,
 }
-_LONG = frozenset({SYNC, SYNCED, PUSH})  # types that may hold a whole table, and are parsed in slices
+_LONG_TYPES = frozenset({SYNC, SYNCED, PUSH})  # types that may hold a whole table, and are parsed in slices
 
 
-def pack_header(kind: int, request: int, sender: SenderClaim, flags: int, summary: Summary) -> bytes:
+def pack_probe_header(kind: int, request_id: int, sender: SenderStatus, flags: int, summary: TableSummary) -> bytes:
     """Packs the fixed part that pings and acks share. An ack has vitals (if flagged) and items after it."""
-    return _HEADER.pack(kind, flags, request, *sender) + _SUMMARY.pack(*summary)
+    return _HEADER.pack(kind, flags, request_id, *sender) + _SUMMARY.pack(*summary)
 
 
-def pack_target(target: bytes, generation: int, target_rank: int, target_incarnation: int) -> bytes:
+def pack_ping_target(target: bytes, generation: int, target_rank: int, target_incarnation: int) -> bytes:
     """Packs the target fields of a ping: the target's id, and the sender's claim about the target."""
     return _PING.pack(target, generation, target_rank, target_incarnation)
 
 
-def ping_request(request: int, sender: SenderClaim, target: tuple[bytes, int, int], to: Address) -> bytes:
+def pack_ping_request(request_id: int, sender: SenderStatus, target: tuple[bytes, int, int], to: Address) -> bytes:
     """Packs a ping request. `target`: id, generation, and how many milliseconds the relay may wait."""
-    packed = message(PING_REQUEST, sender, (_REQUEST.pack(*target), items.pack_address(to)), request)
-    return packed + items.pack_padding(MIN_REQUEST_BYTES - len(packed))
+    packed = pack_message(PING_REQUEST, sender, (_REQUEST.pack(*target), items.pack_address(to)), request_id)
+    return packed + items.pack_padding(MIN_PING_REQUEST_BYTES - len(packed))
 
 
-def message(kind: int, sender: SenderClaim, extra: Iterable[bytes] = (), request: int = 0, flags: int = 0) -> bytes:
+def pack_message(
+    kind: int, sender: SenderStatus, packed_items: Iterable[bytes] = (), request_id: int = 0, flags: int = 0
+) -> bytes:
     """Packs a message that has only the common header and items."""
-    return b"".join((_HEADER.pack(kind, flags, request, *sender), *extra))
+    return b"".join((_HEADER.pack(kind, flags, request_id, *sender), *packed_items))
 
 
-def reply_limit(request_bytes: int, *, validated: bool) -> int:
+def max_reply_bytes(request_bytes: int, *, validated: bool) -> int:
     """Returns how many bytes of payload an answer may have.
 
     Without a validated source, the answer is no longer than the request.
@@ -90,7 +103,7 @@ def reply_limit(request_bytes: int, *, validated: bool) -> int:
     return PAYLOAD_BYTES - VITALS_BYTES if validated else min(request_bytes, PAYLOAD_BYTES)
 
 
-def fitting(parts: list[bytes], free_bytes: int) -> list[bytes]:
+def parts_that_fit(parts: list[bytes], free_bytes: int) -> list[bytes]:
     """Returns the parts that fit into `free_bytes` bytes, in order."""
     chosen: list[bytes] = []
     for part in parts:
@@ -100,7 +113,7 @@ def fitting(parts: list[bytes], free_bytes: int) -> list[bytes]:
     return chosen
 
 
-def fitting_prefix(parts: Iterable[bytes], free_bytes: int) -> list[bytes]:
+def prefix_that_fits(parts: Iterable[bytes], free_bytes: int) -> list[bytes]:
     """Returns the parts before the first one that does not fit into `free_bytes` bytes."""
     chosen: list[bytes] = []
     for part in parts:
@@ -111,69 +124,69 @@ def fitting_prefix(parts: Iterable[bytes], free_bytes: int) -> list[bytes]:
     return chosen
 
 
-def decode(data: bytes) -> Message:
+def decode_message(data: bytes) -> Message:
     """Decodes the payload of a frame. Raises WireError."""
-    kind, flags, request, node_id, generation, incarnation = items.unpack("message", _HEADER, data)
-    if node_id == ANYONE:
+    kind, flags, request, node_id, generation, incarnation = items.unpack_fields("message", _HEADER, data)
+    if node_id == ANY_NODE_ID:
         raise WireError("sender", "a node id", node_id)
     items.check_generation(generation, "sender generation")
     items.check_incarnation(incarnation, "sender incarnation")
-    sender = SenderClaim(node_id, generation, incarnation)
+    sender = SenderStatus(node_id, generation, incarnation)
     if kind == PING:
-        return _ping(data, request, sender, flags)
+        return _decode_ping(data, request, sender, flags)
     if kind == ACK:
-        summary = _summary("ack", data)
-        return Ack(request, sender, flags, summary, *_vitals_and_items(data, ACK_BYTES, flags))
+        summary = _decode_summary("ack", data)
+        return Ack(request, sender, flags, summary, *_decode_vitals_and_items(data, ACK_BYTES, flags))
     if kind == PING_REQUEST:
-        return _ping_request(data, request, sender)
-    if kind not in _PLAIN:
+        return _decode_ping_request(data, request, sender)
+    if kind not in _PLAIN_MESSAGE_CLASSES:
         raise TypeUnknown("message type", "a known type", kind)
-    return _PLAIN[kind](request, sender, flags, _plain_items(kind, data))
+    return _PLAIN_MESSAGE_CLASSES[kind](request, sender, flags, _decode_plain_items(kind, data))
 
 
-def _ping(data: bytes, request: int, sender: SenderClaim, flags: int) -> Ping:
-    target, generation, rank, incarnation = items.unpack("ping", _PING, data, ACK_BYTES)
-    if target != ANYONE:
+def _decode_ping(data: bytes, request_id: int, sender: SenderStatus, flags: int) -> Ping:
+    target, generation, rank, incarnation = items.unpack_fields("ping", _PING, data, ACK_BYTES)
+    if target != ANY_NODE_ID:
         items.check_generation(generation, "target generation")
     if rank >= len(items.RANKS):
         raise WireError("target rank", f"0 to {len(items.RANKS) - 1}", rank)
-    vitals, tail = _vitals_and_items(data, PING_BYTES, flags)
+    vitals, tail = _decode_vitals_and_items(data, PING_BYTES, flags)
     items.check_incarnation(incarnation, "target incarnation")
-    summary = _summary("ping", data)
-    return Ping(request, sender, flags, summary, target, generation, items.RANKS[rank], incarnation, vitals, tail)
+    summary = _decode_summary("ping", data)
+    return Ping(request_id, sender, flags, summary, target, generation, items.RANKS[rank], incarnation, vitals, tail)
 
 
-def _ping_request(data: bytes, request: int, sender: SenderClaim) -> PingRequest:
-    items.check_length("ping request", data, MIN_REQUEST_BYTES)
+def _decode_ping_request(data: bytes, request_id: int, sender: SenderStatus) -> PingRequest:
+    items.check_length("ping request", data, MIN_PING_REQUEST_BYTES)
     target, generation, wait_ms = _REQUEST.unpack_from(data, HEADER_BYTES)
-    tail = parse(data, REQUEST_BYTES)
+    tail = parse_items(data, PING_REQUEST_BYTES)
     if tail.address is None:
         raise WireError("ping request", "the target's address", None)
     items.check_generation(generation, "target generation")
-    return PingRequest(request, sender, target, generation, tail.address, wait_ms, tail)
+    return PingRequest(request_id, sender, target, generation, tail.address, wait_ms, tail)
 
 
-def _plain_items(kind: int, data: bytes) -> Items:
+def _decode_plain_items(kind: int, data: bytes) -> MessageItems:
     """Parses the items of a `PlainMessage`. Raises WireError if an item that its type needs is missing."""
-    tail = parse_long(data, HEADER_BYTES) if kind in _LONG else parse(data, HEADER_BYTES)
-    if kind in {SYNC, SYNCED} and not tail.hashes:
+    tail = parse_stream_items(data, HEADER_BYTES) if kind in _LONG_TYPES else parse_items(data, HEADER_BYTES)
+    if kind in {SYNC, SYNCED} and not tail.bucket_hashes:
         raise WireError("sync" if kind == SYNC else "sync reply", "bucket hashes", None)
-    if kind == PAGE and (not tail.hashes or tail.position is None):
+    if kind == PAGE and (not tail.bucket_hashes or tail.position is None):
         raise WireError("page", "bucket hashes and a position", None)
     return tail
 
 
-def _summary(path: str, data: bytes) -> Summary:
-    summary = Summary(*items.unpack(path, _SUMMARY, data, HEADER_BYTES))
+def _decode_summary(path: str, data: bytes) -> TableSummary:
+    summary = TableSummary(*items.unpack_fields(path, _SUMMARY, data, HEADER_BYTES))
     if summary.bucket >= items.BUCKETS:
         raise WireError("bucket", f"0 to {items.BUCKETS - 1}", summary.bucket)
     return summary
 
 
-def _vitals_and_items(data: bytes, start: int, flags: int) -> tuple[bytes, Items]:
-    if not flags & Flag.VITALS:
-        return b"", parse(data, start)
+def _decode_vitals_and_items(data: bytes, start: int, flags: int) -> tuple[bytes, MessageItems]:
+    if not flags & MessageFlag.VITALS:
+        return b"", parse_items(data, start)
     stop = start + VITALS_BYTES
     if len(data) < stop:
         raise WireError("vitals", f"{VITALS_BYTES} bytes", len(data) - start)
-    return data[start:stop], parse(data, stop)
+    return data[start:stop], parse_items(data, stop)

@@ -21,7 +21,7 @@ PLAIN_KEY_ID = 0
 HEADER_BYTES = 4
 _CRC_BYTES = 4
 SEAL_BYTES = 28  # bytes of nonce and tag in an encrypted frame
-UDP_HEADERS = 28  # bytes of the IPv4 and UDP headers
+IP_UDP_HEADER_BYTES = 28  # bytes of the IPv4 and UDP headers
 # The `path` of FrameRefused for a frame with another key or cluster; also the name of its counter.
 WRONG_KEY = "wrong key or cluster"
 # Limit of a datagram in bytes. With the IP and UDP headers, it fits the IPv6 minimum MTU (1280). Larger packets could
@@ -31,7 +31,7 @@ DATAGRAM_BYTES = 1200
 PAYLOAD_BYTES = DATAGRAM_BYTES - HEADER_BYTES - SEAL_BYTES
 
 
-class Frames(Protocol):
+class FrameCodec(Protocol):
     """Wraps payloads into frames and back."""
 
     @property
@@ -56,7 +56,7 @@ class Frames(Protocol):
         ...
 
 
-class PlainFrames:
+class PlainFrameCodec:
     """Frames of a cluster without encryption."""
 
     overhead = HEADER_BYTES + _CRC_BYTES
@@ -71,7 +71,7 @@ class PlainFrames:
     wrap_stream = wrap
 
     def unwrap(self, frame: bytes, _source: Address | None = None, /) -> bytes:
-        check_header(frame)
+        check_frame_header(frame)
         if frame[3] != PLAIN_KEY_ID:
             raise FrameRefused(WRONG_KEY, "an unencrypted packet (this node has no key)", "an encrypted one")
         payload = frame[HEADER_BYTES:-_CRC_BYTES]
@@ -83,7 +83,7 @@ class PlainFrames:
         """Does nothing: plain frames have no nonces."""
 
 
-def check_header(frame: bytes) -> None:
+def check_frame_header(frame: bytes) -> None:
     """Raises FrameRefused unless the frame has shoal's magic and version."""
     if len(frame) < HEADER_BYTES or not frame.startswith(MAGIC):
         raise FrameRefused("frame magic", "a shoal packet", frame[:HEADER_BYTES])

@@ -12,8 +12,8 @@ from typing import Any
 from ..values import address as addresses
 from ..values.errors import WireError
 from . import items
-from .items import ITEM_HEADER
-from .messages import NO_ITEMS, Advert, Items, Row, SectionItem, VitalsItem, Want
+from .items import ITEM_HEADER_BYTES
+from .messages import NO_ITEMS, MemberRow, MessageItems, SectionAdvert, SectionItem, VitalsItem, WantedSection
 
 # Limit of items in one message or slice; a datagram cannot hold more. Without the limit, a stream message of 1 MiB with
 # empty items would be parsed in one turn.
@@ -22,60 +22,63 @@ MAX_ITEMS = 1024
 SLICE_BYTES = 16 * 1024
 # Limit of items in a long message, to bound the work of splitting it. A message of 1 MiB holds about 27 000 rows.
 MAX_STREAM_ITEMS = 1 << 15
-# Items about the message itself, at most one each: the field of `Items` that holds it, and the parser of its body.
-_SINGLE: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
-    items.HASHES: ("hashes", items.parse_hashes),
-    items.ADDRESS: ("address", addresses.unpack),
+# Items about the message itself, at most one each: the field of `MessageItems` that holds it, and the parser of its
+# body.
+_SINGLE_ITEMS: Mapping[int, tuple[str, Callable[[bytes], object]]] = {
+    items.HASHES: ("bucket_hashes", items.parse_bucket_hashes),
+    items.ADDRESS: ("address", addresses.unpack_address),
     items.BOOT: ("boot_id", items.parse_boot_id),
-    items.CURSOR: ("cursor", items.parse_cursor),
+    items.CURSOR: ("cursor", items.parse_sync_cursor),
     items.POSITION: ("position", items.parse_position),
-    items.OBSERVED: ("observed", addresses.unpack),
+    items.OBSERVED: ("observed_address", addresses.unpack_address),
     items.BODY: ("body", bytes),
-    items.RECEIVER_CLAIM: ("receiver_claim", items.parse_receiver_claim),
-    items.UPDATES: ("updates", items.parse_updates),
+    items.RECEIVER_STATUS: ("receiver_status", items.parse_receiver_status),
+    items.UPDATES: ("updates", items.parse_section_updates),
     items.OFFER: ("offer", items.parse_delta),
     items.BATCH: ("batch", items.parse_batch),
-    items.ARC: ("arc", items.parse_arc),
-    items.HELD: ("held", items.parse_numbers),
-    items.MISSED: ("missed", items.parse_numbers),
+    items.ARC: ("arc_end", items.parse_arc_end),
+    items.HELD: ("held_batches", items.parse_batch_numbers),
+    items.MISSED: ("missed_batches", items.parse_batch_numbers),
 }
 
 
-def parse(data: bytes, start: int) -> Items:
+def parse_items(data: bytes, start: int) -> MessageItems:
     """Parses all items from `start` to the end, at most `MAX_ITEMS` of them. Raises WireError."""
-    return NO_ITEMS if start == len(data) else _collect(_split(data, start, MAX_ITEMS))
+    return NO_ITEMS if start == len(data) else _parse_item_bodies(_split_items(data, start, MAX_ITEMS))
 
 
-def parse_long(data: bytes, start: int) -> Items:
+def parse_stream_items(data: bytes, start: int) -> MessageItems:
     """Parses the items of a stream message, which may be long.
 
-    Rows, sections and vitals of a long message are returned unparsed, as slices in `bulk`. A slice has at most
-    `SLICE_BYTES`, or is one item. The reader parses one slice in each turn of the event loop. So a message of 1 MiB,
-    which takes 0.1 s to parse and longer to merge, delays no ack.
+    Rows, sections and vitals of a long message are returned unparsed, as slices in `unparsed_slices`. A slice has at
+    most `SLICE_BYTES`, or is one item. The reader parses one slice in each turn of the event loop. So a message of 1
+    MiB, which takes 0.1 s to parse and longer to merge, delays no ack.
     """
     if len(data) - start <= SLICE_BYTES:
-        return parse(data, start)
+        return parse_items(data, start)
     singles: list[bytes] = []
     slices: list[bytearray] = []
-    for item in _split(data, start, MAX_STREAM_ITEMS):
-        if item[0] in _SINGLE or item[0] == items.PADDING:
+    for item in _split_items(data, start, MAX_STREAM_ITEMS):
+        if item[0] in _SINGLE_ITEMS or item[0] == items.PADDING:
             singles.append(item)
         elif slices and len(slices[-1]) + len(item) <= SLICE_BYTES:
             slices[-1] += item
         else:
             slices.append(bytearray(item))
-    return _collect(singles)._replace(bulk=tuple(map(bytes, slices)))
+    return _parse_item_bodies(singles)._replace(unparsed_slices=tuple(map(bytes, slices)))
 
 
-def _split(data: bytes, start: int, limit: int) -> Iterator[bytes]:
+def _split_items(data: bytes, start: int, limit: int) -> Iterator[bytes]:
     """Yields each item with its header. Raises WireError if one is cut off, or if there are more than `limit`."""
     end, count = len(data), 0
     while start < end:
-        if end - start < ITEM_HEADER:
-            raise WireError("item", f"{ITEM_HEADER} bytes of header", end - start)
-        stop = start + ITEM_HEADER + (data[start + 1] << 8 | data[start + 2])
+        if end - start < ITEM_HEADER_BYTES:
+            raise WireError("item", f"{ITEM_HEADER_BYTES} bytes of header", end - start)
+        stop = start + ITEM_HEADER_BYTES + (data[start + 1] << 8 | data[start + 2])
         if stop > end:
-            raise WireError("item length", f"at most {end - start - ITEM_HEADER} bytes", stop - start - ITEM_HEADER)
+            raise WireError(
+                "item length", f"at most {end - start - ITEM_HEADER_BYTES} bytes", stop - start - ITEM_HEADER_BYTES
+            )
         count += 1
         if count > limit:
             raise WireError("items", f"at most {limit}", count)
@@ -83,38 +86,38 @@ def _split(data: bytes, start: int, limit: int) -> Iterator[bytes]:
         start = stop
 
 
-def _collect(packed: Iterable[bytes]) -> Items:
+def _parse_item_bodies(packed: Iterable[bytes]) -> MessageItems:
     """Parses the body of each item, and sorts the results by type."""
-    rows: list[Row] = []
+    rows: list[MemberRow] = []
     ages: list[tuple[bytes, int]] = []
     sections: list[SectionItem] = []
     vitals: list[VitalsItem] = []
-    wants: list[Want] = []
-    adverts: list[Advert] = []
+    wants: list[WantedSection] = []
+    adverts: list[SectionAdvert] = []
     singles: dict[str, Any] = {}
     unknown = 0
     for item in packed:
-        kind, body = item[0], item[ITEM_HEADER:]
+        kind, body = item[0], item[ITEM_HEADER_BYTES:]
         if kind == items.ROW:
             row, age = items.parse_row(body)
             rows.append(row)
             if age is not None:
-                ages.append((row.claim.node_id, age))
+                ages.append((row.status.node_id, age))
         elif kind == items.SECTION:
             sections.append(items.parse_section(body))
         elif kind == items.VITALS:
             vitals.append(items.parse_vitals(body))
         elif kind == items.WANT:
-            wants.append(items.parse_want(body))
+            wants.append(items.parse_wanted_section(body))
         elif kind == items.ADVERT:
             adverts.append(items.parse_advert(body))
-        elif kind in _SINGLE:
-            field, parse_body = _SINGLE[kind]
+        elif kind in _SINGLE_ITEMS:
+            field, parse_body = _SINGLE_ITEMS[kind]
             if kind == items.UPDATES and field in singles:
                 raise WireError("updates", "one item", "several")  # each would be decompressed
             singles[field] = parse_body(body)
         elif kind != items.PADDING:
             unknown += 1
-    return Items(
+    return MessageItems(
         tuple(rows), tuple(ages), tuple(sections), tuple(vitals), tuple(wants), unknown, tuple(adverts), **singles
     )

@@ -23,35 +23,35 @@ from ..values.member import (
     DIGEST_BYTES,
     GENERATION_LIMIT,
     INCARNATION_LIMIT,
+    MAX_SECTION_BYTES,
     SECTION_KIND_LIMIT,
-    SECTION_LIMIT,
     Address,
-    LivenessClaim,
+    MemberStatus,
     Rank,
     Section,
 )
 from ..values.vitals import PACKED_BYTES as VITALS_BYTES
 from .frames import PAYLOAD_BYTES
 from .messages import (
-    Advert,
-    Delta,
     DeltaBatch,
-    Head,
-    ReceiverClaim,
-    Row,
+    MemberRow,
+    ReceiverStatus,
+    SectionAdvert,
+    SectionDelta,
     SectionItem,
+    SectionUpdate,
+    SectionVersion,
     SyncPosition,
-    Update,
     VitalsItem,
-    Want,
+    WantedSection,
 )
 
 BUCKETS = 64
-ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_CLAIM = range(
+ROW, SECTION, VITALS, WANT, HASHES, ADDRESS, BOOT, CURSOR, POSITION, OBSERVED, PADDING, BODY, RECEIVER_STATUS = range(
     1, 14
 )
 UPDATES, ADVERT, OFFER, BATCH, ARC, HELD, MISSED = range(14, 21)
-ITEM_HEADER = 3
+ITEM_HEADER_BYTES = 3
 _AGE_FLAG = 16
 # Two bytes at the end of the row say which accusers were refused, one bit each. Older versions skip them.
 _REFUSED_FLAG = 32
@@ -62,16 +62,16 @@ RANKS = tuple(Rank)  # by number; faster than calling `Rank`
 # row takes 0.7 KiB.
 _CACHED_ROWS = 512
 # Limit of a message's updates before compression, so that a small datagram cannot cause much decoding.
-UPDATES_BYTES = 4096
+MAX_UPDATES_BYTES = 4096
 # Limit of the deltas in a batch. The rest of a datagram holds the headers, an address, an arc and some batch numbers.
-BATCH_BYTES = 1050
+MAX_BATCH_BYTES = 1050
 # Limit of the batch numbers in an item, and so of the batches that one request can ask for.
-MAX_NUMBERS = 16
+MAX_BATCH_NUMBERS = 16
 _WAIT_LIMIT = 0xFFFF  # hundredths of a second
 RAW_DEFLATE = -15  # without zlib's header and checksum, because the frame has its own
 
 _ROW = struct.Struct(">16sQIBB")  # node id, generation, incarnation, flags, counts
-_HEAD = struct.Struct(">BI8s")  # section kind, version, digest
+_SECTION_VERSION = struct.Struct(">BI8s")  # section kind, version, digest
 _SECTION = struct.Struct(">16sQBI8s")  # node id, generation, section kind, version, digest
 _UPDATE = struct.Struct(">BIH")  # section kind, version, length
 _DELTA = struct.Struct(">16sQBI8sH")  # node id, generation, section kind, version, digest, length
@@ -84,16 +84,16 @@ _HASHES = struct.Struct(f">{BUCKETS}I")
 _AGE = struct.Struct(">I")  # seconds since the end
 _REFUSED = struct.Struct(">H")  # refused accusers
 _POSITION = struct.Struct(">B16sB")  # phase, node id, section kind
-_RECEIVER_CLAIM = struct.Struct(">QIB")  # generation, incarnation, flags
-_CLAIM_REFUSED = 4  # flag of a receiver claim, above the two bits of the rank
-HASHES_BYTES = ITEM_HEADER + _HASHES.size
-POSITION_BYTES = ITEM_HEADER + _POSITION.size
-VITALS_ITEM_BYTES = ITEM_HEADER + _VITALS.size
+_RECEIVER_STATUS = struct.Struct(">QIB")  # generation, incarnation, flags
+_STATUS_REFUSED_FLAG = 4  # flag of a receiver claim, above the two bits of the rank
+HASHES_BYTES = ITEM_HEADER_BYTES + _HASHES.size
+POSITION_BYTES = ITEM_HEADER_BYTES + _POSITION.size
+VITALS_ITEM_BYTES = ITEM_HEADER_BYTES + _VITALS.size
 DELTA_OVERHEAD = _DELTA.size
-SECTION_OVERHEAD = ITEM_HEADER + _SECTION.size
+SECTION_OVERHEAD = ITEM_HEADER_BYTES + _SECTION.size
 
 
-def digest_of(payload: bytes) -> bytes:
+def section_digest(payload: bytes) -> bytes:
     return blake2b(payload, digest_size=DIGEST_BYTES).digest()
 
 
@@ -101,21 +101,36 @@ def pack_item(kind: int, body: bytes) -> bytes:
     return kind.to_bytes(1, "big") + len(body).to_bytes(2, "big") + body
 
 
-def pack_row(row: Row, age: int | None = None) -> bytes:
+def pack_row(row: MemberRow, age: int | None = None) -> bytes:
     """Packs one row. `age`: seconds since a dead or left node ended."""
-    claim, heads = row
-    family, address = addresses.pack(claim.address)
-    flags = claim.rank | family << 2 | (0 if age is None else _AGE_FLAG) | (_REFUSED_FLAG if claim.refused else 0)
+    status, section_versions = row
+    family, address = addresses.pack_with_family(status.address)
+    flags = (
+        status.rank
+        | family << 2
+        | (0 if age is None else _AGE_FLAG)
+        | (_REFUSED_FLAG if status.refused_accusers else 0)
+    )
     parts = [
-        _ROW.pack(claim.node_id, claim.generation, claim.incarnation, flags, len(heads) << 4 | len(claim.accusers)),
+        _ROW.pack(
+            status.node_id,
+            status.generation,
+            status.incarnation,
+            flags,
+            len(section_versions) << 4 | len(status.accusers),
+        ),
         address,
-        *claim.accusers,
-        *(_HEAD.pack(*head) for head in heads),
+        *status.accusers,
+        *(_SECTION_VERSION.pack(*head) for head in section_versions),
     ]
     if age is not None:
         parts.append(_AGE.pack(min(max(age, 0), _AGE_LIMIT)))
-    if claim.refused:
-        parts.append(_REFUSED.pack(sum(1 << i for i, accuser in enumerate(claim.accusers) if accuser in claim.refused)))
+    if status.refused_accusers:
+        parts.append(
+            _REFUSED.pack(
+                sum(1 << i for i, accuser in enumerate(status.accusers) if accuser in status.refused_accusers)
+            )
+        )
     return pack_item(ROW, b"".join(parts))
 
 
@@ -124,35 +139,35 @@ def pack_section(node_id: bytes, kind: int, section: Section) -> bytes:
     return pack_item(SECTION, head + section.payload)
 
 
-def pack_updates(updates: Iterable[Update]) -> bytes | None:
-    """Returns one compressed item with these updates; None if they exceed `UPDATES_BYTES`."""
+def pack_section_updates(updates: Iterable[SectionUpdate]) -> bytes | None:
+    """Returns one compressed item with these updates; None if they exceed `MAX_UPDATES_BYTES`."""
     updates = list(updates)
-    if sum(_UPDATE.size + len(update.payload) for update in updates) > UPDATES_BYTES:
+    if sum(_UPDATE.size + len(update.payload) for update in updates) > MAX_UPDATES_BYTES:
         return None
     data = b"".join(_UPDATE.pack(kind, version, len(payload)) + payload for kind, version, payload in updates)
     return pack_item(UPDATES, zlib.compress(data, wbits=RAW_DEFLATE))
 
 
-def pack_delta(delta: Delta) -> bytes:
+def pack_delta(delta: SectionDelta) -> bytes:
     """Packs a delta without an item's header, as part of a batch or an offer."""
     return _DELTA.pack(*delta[:-1], len(delta.body)) + delta.body
 
 
 def pack_batch(batch: DeltaBatch) -> bytes:
-    head = _BATCH.pack(batch.number, batch.origin, min(round(batch.waited * 100), _WAIT_LIMIT))
+    head = _BATCH.pack(batch.number, batch.origin, min(round(batch.queued_seconds * 100), _WAIT_LIMIT))
     return pack_item(BATCH, head + b"".join(map(pack_delta, batch.deltas)))
 
 
-def pack_numbers(kind: int, numbers: list[int], free_bytes: int = PAYLOAD_BYTES) -> bytes:
+def pack_batch_numbers(kind: int, numbers: list[int], free_bytes: int = PAYLOAD_BYTES) -> bytes:
     """Returns an item with the first batch numbers that fit `free_bytes`, or nothing if there is none."""
-    count = min(len(numbers), MAX_NUMBERS, (free_bytes - ITEM_HEADER) // _NUMBER.size)
+    count = min(len(numbers), MAX_BATCH_NUMBERS, (free_bytes - ITEM_HEADER_BYTES) // _NUMBER.size)
     if count <= 0:
         return b""
     return pack_item(kind, b"".join(map(_NUMBER.pack, numbers[:count])))
 
 
-def pack_advert(advert: Advert) -> bytes:
-    return pack_item(ADVERT, _SECTION.pack(advert.node_id, advert.generation, *advert.head))
+def pack_advert(advert: SectionAdvert) -> bytes:
+    return pack_item(ADVERT, _SECTION.pack(advert.node_id, advert.generation, *advert.section_version))
 
 
 def pack_vitals(node_id: bytes, generation: int, age: float, packed: bytes) -> bytes:
@@ -160,38 +175,38 @@ def pack_vitals(node_id: bytes, generation: int, age: float, packed: bytes) -> b
     return pack_item(VITALS, _VITALS.pack(node_id, generation, tenths, packed))
 
 
-def pack_want(want: Want) -> bytes:
+def pack_wanted_section(want: WantedSection) -> bytes:
     return pack_item(WANT, _WANT.pack(*want))
 
 
-def pack_hashes(hashes: Iterable[int]) -> bytes:
+def pack_bucket_hashes(hashes: Iterable[int]) -> bytes:
     return pack_item(HASHES, _HASHES.pack(*hashes))
 
 
 def pack_address(address: Address) -> bytes:
-    return pack_item(ADDRESS, addresses.pack(address)[1])
+    return pack_item(ADDRESS, addresses.pack_with_family(address)[1])
 
 
-def pack_observed(address: Address) -> bytes:
-    return pack_item(OBSERVED, addresses.pack(address)[1])
+def pack_observed_address(address: Address) -> bytes:
+    return pack_item(OBSERVED, addresses.pack_with_family(address)[1])
 
 
 def pack_position(position: SyncPosition) -> bytes:
     return pack_item(POSITION, _POSITION.pack(*position))
 
 
-def pack_receiver_claim(claim: LivenessClaim) -> bytes:
+def pack_receiver_status(status: MemberStatus) -> bytes:
     """Packs how this node sees the receiver of an ack, in a third of the bytes of a row."""
-    flags = claim.rank | (_CLAIM_REFUSED if claim.refused else 0)
-    return pack_item(RECEIVER_CLAIM, _RECEIVER_CLAIM.pack(claim.generation, claim.incarnation, flags))
+    flags = status.rank | (_STATUS_REFUSED_FLAG if status.refused_accusers else 0)
+    return pack_item(RECEIVER_STATUS, _RECEIVER_STATUS.pack(status.generation, status.incarnation, flags))
 
 
 def pack_padding(size: int) -> bytes:
     """Returns an item of `size` bytes without content, or nothing when `size` is smaller than an item's header."""
-    return pack_item(PADDING, bytes(size - ITEM_HEADER)) if size >= ITEM_HEADER else b""
+    return pack_item(PADDING, bytes(size - ITEM_HEADER_BYTES)) if size >= ITEM_HEADER_BYTES else b""
 
 
-def pack_body(body: bytes) -> bytes:
+def pack_call_body(body: bytes) -> bytes:
     return pack_item(BODY, body)
 
 
@@ -199,7 +214,7 @@ def pack_boot_id(boot_id: bytes) -> bytes:
     return pack_item(BOOT, boot_id)
 
 
-def pack_cursor(bucket: int) -> bytes:
+def pack_sync_cursor(bucket: int) -> bytes:
     return pack_item(CURSOR, bucket.to_bytes(1, "big"))
 
 
@@ -214,7 +229,7 @@ def check_incarnation(value: int, path: str) -> None:
         raise WireError(path, "an incarnation below 2^32 - 1", value)
 
 
-def _section_kind(value: int, path: str) -> int:
+def _checked_section_kind(value: int, path: str) -> int:
     if not 0 < value < SECTION_KIND_LIMIT:
         raise WireError(path, f"a kind from 1 to {SECTION_KIND_LIMIT - 1}", value)
     return value
@@ -225,7 +240,7 @@ def check_length(path: str, data: bytes, size: int) -> None:
         raise WireError(path, f"at least {size} bytes", len(data))
 
 
-def unpack(path: str, layout: struct.Struct, data: bytes, offset: int = 0) -> tuple[Any, ...]:
+def unpack_fields(path: str, layout: struct.Struct, data: bytes, offset: int = 0) -> tuple[Any, ...]:
     """Returns the fields at `offset`. Raises WireError for `path` if `data` is too short."""
     try:
         return layout.unpack_from(data, offset)
@@ -233,105 +248,107 @@ def unpack(path: str, layout: struct.Struct, data: bytes, offset: int = 0) -> tu
         raise WireError(path, f"at least {offset + layout.size} bytes", len(data)) from None
 
 
-def parse_row(body: bytes) -> tuple[Row, int | None]:
+def parse_row(body: bytes) -> tuple[MemberRow, int | None]:
     """Returns the row, and the seconds since a dead or left node ended, if the row says so."""
     check_length("row", body, _ROW.size)
     has_age = body[_ROW.size - 2] & _AGE_FLAG  # the age changes each second, so these rows are not cached
-    return _parse_row.__wrapped__(body) if has_age else _parse_row(body)
+    return _parse_row_cached.__wrapped__(body) if has_age else _parse_row_cached(body)
 
 
 @lru_cache(maxsize=_CACHED_ROWS)
-def _parse_row(body: bytes) -> tuple[Row, int | None]:
+def _parse_row_cached(body: bytes) -> tuple[MemberRow, int | None]:
     fixed: tuple[bytes, int, int, int, int] = _ROW.unpack_from(body)
     node_id, generation, incarnation, flags, counts = fixed
     rank, family = RANKS[flags & 3], flags >> 2 & 3
     if family > addresses.V6:
         raise WireError("row address", "address family 0 (none), 1 (IPv4) or 2 (IPv6)", family)
-    accusers_at = _ROW.size + addresses.SIZES[family]
+    accusers_at = _ROW.size + addresses.PACKED_SIZES[family]
     heads_at = accusers_at + (counts & 15) * ACCUSER_BYTES
-    end = heads_at + (counts >> 4) * _HEAD.size
-    age = unpack("row with age", _AGE, body, end)[0] if flags & _AGE_FLAG else None
+    end = heads_at + (counts >> 4) * _SECTION_VERSION.size
+    age = unpack_fields("row with age", _AGE, body, end)[0] if flags & _AGE_FLAG else None
     check_length("row", body, end)
-    address = addresses.unpack(body[_ROW.size : accusers_at]) if family else None
+    address = addresses.unpack_address(body[_ROW.size : accusers_at]) if family else None
     accusers: tuple[bytes, ...] = ()
     refused: tuple[bytes, ...] = ()
     if rank is Rank.SUSPECT:
         named = [body[i : i + ACCUSER_BYTES] for i in range(accusers_at, heads_at, ACCUSER_BYTES)]
         accusers = tuple(sorted(set(named)))
         if flags & _REFUSED_FLAG:
-            (bits,) = unpack("row with refusals", _REFUSED, body, end if age is None else end + _AGE.size)
+            (bits,) = unpack_fields("row with refusals", _REFUSED, body, end if age is None else end + _AGE.size)
             refused = tuple(sorted({accuser for i, accuser in enumerate(named) if bits >> i & 1}))
     check_generation(generation, "row generation")
     check_incarnation(incarnation, "row incarnation")
-    claim = LivenessClaim(node_id, generation, incarnation, rank, address, accusers, refused)
-    return Row(claim, _parse_heads(body[heads_at:end])), age
+    status = MemberStatus(node_id, generation, incarnation, rank, address, accusers, refused)
+    return MemberRow(status, _parse_section_versions(body[heads_at:end])), age
 
 
-def _parse_heads(body: bytes) -> tuple[Head, ...]:
-    heads = {
-        kind: Head(_section_kind(kind, "row section"), version, digest)
-        for kind, version, digest in _HEAD.iter_unpack(body)
+def _parse_section_versions(body: bytes) -> tuple[SectionVersion, ...]:
+    section_versions = {
+        kind: SectionVersion(_checked_section_kind(kind, "row section"), version, digest)
+        for kind, version, digest in _SECTION_VERSION.iter_unpack(body)
         if version
     }
-    return tuple(heads[kind] for kind in sorted(heads))
+    return tuple(section_versions[kind] for kind in sorted(section_versions))
 
 
 def parse_section(body: bytes) -> SectionItem:
-    node_id, generation, kind, version, digest = unpack("section", _SECTION, body)
+    node_id, generation, kind, version, digest = unpack_fields("section", _SECTION, body)
     payload = body[_SECTION.size :]
-    if len(payload) > SECTION_LIMIT:
-        raise WireError("section", f"at most {SECTION_LIMIT} bytes", len(payload))
-    _check_version(version)
-    if digest_of(payload) != digest:
+    if len(payload) > MAX_SECTION_BYTES:
+        raise WireError("section", f"at most {MAX_SECTION_BYTES} bytes", len(payload))
+    _check_section_version(version)
+    if section_digest(payload) != digest:
         raise WireError("section digest", "the digest of the payload", digest)
     check_generation(generation, "section generation")
-    return SectionItem(node_id, _section_kind(kind, "section"), Section(generation, version, digest, payload))
+    return SectionItem(node_id, _checked_section_kind(kind, "section"), Section(generation, version, digest, payload))
 
 
-def _check_version(version: int) -> None:
+def _check_section_version(version: int) -> None:
     if not version:
         raise WireError("section version", "at least 1", version)
 
 
-def parse_updates(body: bytes) -> tuple[Update, ...]:
-    """Returns the last update of each kind. Decompresses at most `UPDATES_BYTES`."""
+def parse_section_updates(body: bytes) -> tuple[SectionUpdate, ...]:
+    """Returns the last update of each kind. Decompresses at most `MAX_UPDATES_BYTES`."""
     stream = zlib.decompressobj(RAW_DEFLATE)
     try:
-        data = stream.decompress(body, UPDATES_BYTES + 1)
+        data = stream.decompress(body, MAX_UPDATES_BYTES + 1)
     except zlib.error as error:
         raise WireError("updates", "DEFLATE data", str(error)) from None
-    if len(data) > UPDATES_BYTES or not stream.eof:
-        raise WireError("updates", f"complete DEFLATE data of at most {UPDATES_BYTES} bytes", len(data))
-    updates: dict[int, Update] = {}
+    if len(data) > MAX_UPDATES_BYTES or not stream.eof:
+        raise WireError("updates", f"complete DEFLATE data of at most {MAX_UPDATES_BYTES} bytes", len(data))
+    updates: dict[int, SectionUpdate] = {}
     end = 0
     while end < len(data):
-        kind, version, length = unpack("updates", _UPDATE, data, end)
+        kind, version, length = unpack_fields("updates", _UPDATE, data, end)
         end += _UPDATE.size + length
         check_length("updates", data, end)
-        _check_version(version)
-        updates[kind] = Update(_section_kind(kind, "section"), version, data[end - length : end])
+        _check_section_version(version)
+        updates[kind] = SectionUpdate(_checked_section_kind(kind, "section"), version, data[end - length : end])
     return tuple(updates.values())
 
 
-def parse_delta(data: bytes, start: int = 0) -> Delta:
-    """Returns the delta at `start`, still compressed. It must end within `BATCH_BYTES`, so that it can be passed on."""
-    node_id, generation, kind, version, digest, length = unpack("updates", _DELTA, data, start)
+def parse_delta(data: bytes, start: int = 0) -> SectionDelta:
+    """Returns the delta at `start`, still compressed. To be passed on, it must end within `MAX_BATCH_BYTES`."""
+    node_id, generation, kind, version, digest, length = unpack_fields("updates", _DELTA, data, start)
     end = start + _DELTA.size + length
-    if end > BATCH_BYTES:
-        raise WireError("updates", f"at most {BATCH_BYTES} bytes of deltas", end)
+    if end > MAX_BATCH_BYTES:
+        raise WireError("updates", f"at most {MAX_BATCH_BYTES} bytes of deltas", end)
     check_length("updates", data, end)
     check_generation(generation, "section generation")
-    _check_version(version)
-    return Delta(node_id, generation, _section_kind(kind, "section"), version, digest, data[end - length : end])
+    _check_section_version(version)
+    return SectionDelta(
+        node_id, generation, _checked_section_kind(kind, "section"), version, digest, data[end - length : end]
+    )
 
 
 def parse_batch(body: bytes) -> DeltaBatch:
-    number, origin, hundredths = unpack("updates", _BATCH, body)
+    number, origin, hundredths = unpack_fields("updates", _BATCH, body)
     return DeltaBatch(number, origin, _parse_deltas(body[_BATCH.size :]), hundredths / 100)
 
 
-def _parse_deltas(data: bytes) -> tuple[Delta, ...]:
-    deltas: list[Delta] = []
+def _parse_deltas(data: bytes) -> tuple[SectionDelta, ...]:
+    deltas: list[SectionDelta] = []
     start = 0
     while start < len(data):
         deltas.append(parse_delta(data, start))
@@ -339,42 +356,42 @@ def _parse_deltas(data: bytes) -> tuple[Delta, ...]:
     return tuple(deltas)
 
 
-def parse_arc(body: bytes) -> bytes:
-    return unpack("updates", _ARC, body)[0]
+def parse_arc_end(body: bytes) -> bytes:
+    return unpack_fields("updates", _ARC, body)[0]
 
 
-def parse_numbers(body: bytes) -> tuple[int, ...]:
-    return struct.unpack_from(f">{min(len(body) // _NUMBER.size, MAX_NUMBERS)}I", body)
+def parse_batch_numbers(body: bytes) -> tuple[int, ...]:
+    return struct.unpack_from(f">{min(len(body) // _NUMBER.size, MAX_BATCH_NUMBERS)}I", body)
 
 
-def parse_advert(body: bytes) -> Advert:
-    node_id, generation, kind, version, digest = unpack("section", _SECTION, body)
-    _check_version(version)
+def parse_advert(body: bytes) -> SectionAdvert:
+    node_id, generation, kind, version, digest = unpack_fields("section", _SECTION, body)
+    _check_section_version(version)
     check_generation(generation, "section generation")
-    return Advert(node_id, generation, Head(_section_kind(kind, "section"), version, digest))
+    return SectionAdvert(node_id, generation, SectionVersion(_checked_section_kind(kind, "section"), version, digest))
 
 
 def parse_vitals(body: bytes) -> VitalsItem:
-    node_id, generation, tenths, packed = unpack("vitals", _VITALS, body)
+    node_id, generation, tenths, packed = unpack_fields("vitals", _VITALS, body)
     check_generation(generation, "vitals generation")
     return VitalsItem(node_id, generation, tenths / 10, packed)
 
 
-def parse_receiver_claim(body: bytes) -> ReceiverClaim:
-    generation, incarnation, flags = unpack("receiver claim", _RECEIVER_CLAIM, body)
+def parse_receiver_status(body: bytes) -> ReceiverStatus:
+    generation, incarnation, flags = unpack_fields("receiver claim", _RECEIVER_STATUS, body)
     check_generation(generation, "receiver claim generation")
     check_incarnation(incarnation, "receiver claim incarnation")
-    return ReceiverClaim(generation, incarnation, RANKS[flags & 3], bool(flags & _CLAIM_REFUSED))
+    return ReceiverStatus(generation, incarnation, RANKS[flags & 3], bool(flags & _STATUS_REFUSED_FLAG))
 
 
-def parse_want(body: bytes) -> Want:
-    want = Want(*unpack("want", _WANT, body))
+def parse_wanted_section(body: bytes) -> WantedSection:
+    want = WantedSection(*unpack_fields("want", _WANT, body))
     check_generation(want.generation, "want generation")
     return want
 
 
-def parse_hashes(body: bytes) -> tuple[int, ...]:
-    return unpack("hashes", _HASHES, body)
+def parse_bucket_hashes(body: bytes) -> tuple[int, ...]:
+    return unpack_fields("hashes", _HASHES, body)
 
 
 def parse_boot_id(body: bytes) -> bytes:
@@ -382,11 +399,11 @@ def parse_boot_id(body: bytes) -> bytes:
     return body[:BOOT_ID_BYTES]
 
 
-def parse_cursor(body: bytes) -> int:
+def parse_sync_cursor(body: bytes) -> int:
     check_length("cursor", body, 1)
     return body[0] % BUCKETS
 
 
 def parse_position(body: bytes) -> SyncPosition:
     # The path names a counter in `shoal status`, so it must not change.
-    return SyncPosition(*unpack("place", _POSITION, body))
+    return SyncPosition(*unpack_fields("place", _POSITION, body))

@@ -1,8 +1,8 @@
 """Messages between nodes, as values. `codec` decodes them, so every field has its type and range.
 
-Over UDP: Ping, Ack, PingRequest, Nack, NotMe, Gossip, and Page -> Paged where TCP is blocked. Over TCP, one request and
-one reply per connection: Sync -> Synced or SyncRefusal, Push -> Pushed, Pull -> Pulled or SyncRefusal,
-Ping -> Ack, CallRequest -> CallReply.
+Over UDP: Ping, Ack, PingRequest, Nack, NotMeReply, GossipMessage, and SyncPageRequest -> SyncPageReply where TCP is
+blocked. Over TCP, one request and one reply per connection: SyncRequest -> SyncReply or SyncRefusal,
+PushRequest -> PushReply, PullRequest -> PullReply or SyncRefusal, Ping -> Ack, CallRequest -> CallReply.
 
 `engine/dispatch` passes each message to the part that handles it.
 """
@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from ..values.member import Address, LivenessClaim, Rank, Section
+from ..values.member import Address, MemberStatus, Rank, Section
 
-ANYONE = bytes(16)
+ANY_NODE_ID = bytes(16)
 """The target of a ping to an address whose node id is not known, such as a seed's."""
 
 
-class Flag:
+class MessageFlag:
     """Bits of a ping, an ack or a sync. Plain integers, because every packet is tested for them."""
 
     QUIET_TABLE: Final = 1
@@ -38,7 +38,7 @@ class Flag:
     """The request for a page is refused. The rows of this reply name members to ask instead."""
 
 
-class Head(NamedTuple):
+class SectionVersion(NamedTuple):
     """Version of one section, within the generation of its row."""
 
     kind: int
@@ -46,20 +46,22 @@ class Head(NamedTuple):
     digest: bytes
 
 
-def newest_heads(held: tuple[Head, ...], offered: tuple[Head, ...]) -> tuple[Head, ...]:
+def merge_section_versions(
+    stored: tuple[SectionVersion, ...], received: tuple[SectionVersion, ...]
+) -> tuple[SectionVersion, ...]:
     """Returns the newest version of each section, sorted by kind."""
-    return tuple({head.kind: head for head in sorted(held + offered)}.values())
+    return tuple({head.kind: head for head in sorted(stored + received)}.values())
 
 
-class Row(NamedTuple):
+class MemberRow(NamedTuple):
     """A claim about a node with the versions of its sections. Gossip consists of rows."""
 
-    claim: LivenessClaim
-    heads: tuple[Head, ...] = ()
+    status: MemberStatus
+    section_versions: tuple[SectionVersion, ...] = ()
     """Sorted by kind."""
 
 
-class SenderClaim(NamedTuple):
+class SenderStatus(NamedTuple):
     """The sender's claim about itself, without the address."""
 
     node_id: bytes
@@ -67,7 +69,7 @@ class SenderClaim(NamedTuple):
     incarnation: int
 
 
-class Summary(NamedTuple):
+class TableSummary(NamedTuple):
     """Hashes of the sender's table, and the version of its record, in every ping and ack."""
 
     record_version: int
@@ -96,7 +98,7 @@ class VitalsItem(NamedTuple):
     packed: bytes
 
 
-class Want(NamedTuple):
+class WantedSection(NamedTuple):
     """A request for a section. Any version at least as new is accepted."""
 
     node_id: bytes
@@ -105,7 +107,7 @@ class Want(NamedTuple):
     version: int
 
 
-class Update(NamedTuple):
+class SectionUpdate(NamedTuple):
     """A section of the message's sender, which the receiver does not relay."""
 
     kind: int
@@ -113,15 +115,15 @@ class Update(NamedTuple):
     payload: bytes
 
 
-class Advert(NamedTuple):
+class SectionAdvert(NamedTuple):
     """A section version that the message's sender has, and that the receiver may have missed."""
 
     node_id: bytes
     generation: int
-    head: Head
+    section_version: SectionVersion
 
 
-class Delta(NamedTuple):
+class SectionDelta(NamedTuple):
     """A version of a section, compressed against the version before it."""
 
     node_id: bytes
@@ -132,8 +134,8 @@ class Delta(NamedTuple):
     body: bytes
 
     @property
-    def advert(self) -> Advert:
-        return Advert(self.node_id, self.generation, Head(self.kind, self.version, self.digest))
+    def advert(self) -> SectionAdvert:
+        return SectionAdvert(self.node_id, self.generation, SectionVersion(self.kind, self.version, self.digest))
 
 
 class DeltaBatch(NamedTuple):
@@ -142,8 +144,8 @@ class DeltaBatch(NamedTuple):
     number: int
     origin: bytes
     """The node that made the batch: a collector, or the owner of its deltas."""
-    deltas: tuple[Delta, ...]
-    waited: float = 0.0
+    deltas: tuple[SectionDelta, ...]
+    queued_seconds: float = 0.0
     """Seconds that the oldest delta spent in the collector's queue."""
 
 
@@ -151,15 +153,15 @@ class SyncPosition(NamedTuple):
     """The position that a sync by pages has reached: after this row or section of this node (see `datagram_sync`)."""
 
     phase: int = 0
-    node_id: bytes = ANYONE
+    node_id: bytes = ANY_NODE_ID
     kind: int = 0
 
     @property
-    def begins(self) -> bool:
-        return not self.phase and self.node_id == ANYONE
+    def is_start(self) -> bool:
+        return not self.phase and self.node_id == ANY_NODE_ID
 
 
-class ReceiverClaim(NamedTuple):
+class ReceiverStatus(NamedTuple):
     """The claim of an ack's sender about the receiver, in 16 bytes. It tells the receiver that it is suspected."""
 
     generation: int
@@ -169,20 +171,20 @@ class ReceiverClaim(NamedTuple):
     """True if the receiver's machine refused the TCP connection of an accuser."""
 
 
-class Items(NamedTuple):
+class MessageItems(NamedTuple):
     """The variable part of any message."""
 
-    rows: tuple[Row, ...] = ()
+    rows: tuple[MemberRow, ...] = ()
     ages: tuple[tuple[bytes, int], ...] = ()
     """Seconds since the end of each dead or left node in `rows`, by node id."""
     sections: tuple[SectionItem, ...] = ()
     vitals: tuple[VitalsItem, ...] = ()
-    wants: tuple[Want, ...] = ()
-    unknown: int = 0
+    wants: tuple[WantedSection, ...] = ()
+    unknown_count: int = 0
     """Number of items with a type that this version does not know."""
-    adverts: tuple[Advert, ...] = ()
-    updates: tuple[Update, ...] = ()
-    hashes: tuple[int, ...] = ()
+    adverts: tuple[SectionAdvert, ...] = ()
+    updates: tuple[SectionUpdate, ...] = ()
+    bucket_hashes: tuple[int, ...] = ()
     """Hashes of all buckets, or empty."""
     address: Address | None = None
     """The sender's address, when it differs from the source of its packets."""
@@ -191,76 +193,76 @@ class Items(NamedTuple):
     """In a reply: the bucket where the next request continues. In a request: the bucket to begin with."""
     position: SyncPosition | None = None
     """The cursor of a sync by pages."""
-    observed: Address | None = None
+    observed_address: Address | None = None
     """The source address of the receiver's packets, when it differs from the address that the receiver claims."""
-    receiver_claim: ReceiverClaim | None = None
+    receiver_status: ReceiverStatus | None = None
     body: bytes = b""
     """Body of a call or its answer. The protocol does not read it."""
-    bulk: tuple[bytes, ...] = ()
-    """Unparsed rows, sections and vitals of a long stream message, in slices for `item_parser.parse`."""
-    offer: Delta | None = None
+    unparsed_slices: tuple[bytes, ...] = ()
+    """Unparsed rows, sections and vitals of a long stream message, in slices for `item_parser.parse_items`."""
+    offer: SectionDelta | None = None
     batch: DeltaBatch | None = None
-    arc: bytes | None = None
+    arc_end: bytes | None = None
     """The receiver relays `batch` to the members between itself and this id."""
-    held: tuple[int, ...] = ()
+    held_batches: tuple[int, ...] = ()
     """Numbers of the sender's latest batches, newest first."""
-    missed: tuple[int, ...] = ()
+    missed_batches: tuple[int, ...] = ()
     """Numbers of the batches that the sender asks for."""
 
 
-NO_ITEMS = Items()
+NO_ITEMS = MessageItems()
 
 
 class Ping(NamedTuple):
     """Asks the target for an ack, and carries the sender's status of the target."""
 
-    request: int
-    sender: SenderClaim
+    request_id: int
+    sender: SenderStatus
     flags: int
-    summary: Summary
+    summary: TableSummary
     target: bytes
     target_generation: int
     target_rank: Rank
     target_incarnation: int
     vitals: bytes
-    items: Items
+    items: MessageItems
 
     @property
-    def target_claim(self) -> LivenessClaim:
+    def target_status(self) -> MemberStatus:
         """The sender's claim about the target."""
-        return LivenessClaim(self.target, self.target_generation, self.target_incarnation, self.target_rank)
+        return MemberStatus(self.target, self.target_generation, self.target_incarnation, self.target_rank)
 
 
 class Ack(NamedTuple):
     """Answers a ping, with the sender's generation and incarnation."""
 
-    request: int
-    sender: SenderClaim
+    request_id: int
+    sender: SenderStatus
     flags: int
-    summary: Summary
+    summary: TableSummary
     vitals: bytes
-    items: Items
+    items: MessageItems
 
 
 class PingRequest(NamedTuple):
     """Asks a relay to ping another node, and to answer within `wait_ms`."""
 
-    request: int
-    sender: SenderClaim
+    request_id: int
+    sender: SenderStatus
     target: bytes
     target_generation: int
-    to: Address
+    target_address: Address
     wait_ms: int
-    items: Items
+    items: MessageItems
 
 
 class PlainMessage(NamedTuple):
     """A message that has only the common header and items. The class is its type; unused header fields are 0."""
 
-    request: int
-    sender: SenderClaim
+    request_id: int
+    sender: SenderStatus
     flags: int
-    items: Items
+    items: MessageItems
 
 
 class Nack(PlainMessage):
@@ -269,41 +271,41 @@ class Nack(PlainMessage):
     __slots__ = ()
 
 
-class NotMe(PlainMessage):
+class NotMeReply(PlainMessage):
     """The reply to a ping whose target id is not the id of the node that received it."""
 
     __slots__ = ()
 
 
-class Gossip(PlainMessage):
+class GossipMessage(PlainMessage):
     """Carries rows and sections, and expects no reply."""
 
     __slots__ = ()
 
 
-class Sync(PlainMessage):
+class SyncRequest(PlainMessage):
     """Compares tables by bucket hashes. With the flag JOINING, asks for everything."""
 
     __slots__ = ()
 
 
-class Synced(PlainMessage):
-    """The reply to a Sync: the rows of the buckets that differ; for a joining node also sections and vitals."""
+class SyncReply(PlainMessage):
+    """The reply to a sync: the rows of the buckets that differ; for a joining node also sections and vitals."""
 
     __slots__ = ()
 
 
-class Page(PlainMessage):
+class SyncPageRequest(PlainMessage):
     """One datagram of a sync without TCP: the sender's hashes and next rows, and the position from which it asks.
 
-    It is padded to the length that the reply may have. The flag JOINING has the meaning that it has in a Sync.
+    It is padded to the length that the reply may have. The flag JOINING has the meaning that it has in a SyncRequest.
     """
 
     __slots__ = ()
 
 
-class Paged(PlainMessage):
-    """The reply to a Page: the next rows and sections. The last reply of a sync has no position."""
+class SyncPageReply(PlainMessage):
+    """The reply to a page: the next rows and sections. The last reply of a sync has no position."""
 
     __slots__ = ()
 
@@ -314,25 +316,25 @@ class SyncRefusal(PlainMessage):
     __slots__ = ()
 
 
-class Push(PlainMessage):
+class PushRequest(PlainMessage):
     """Sends rows and sections that the receiver lacks, as a sync has shown."""
 
     __slots__ = ()
 
 
-class Pushed(PlainMessage):
+class PushReply(PlainMessage):
     """Confirms a push."""
 
     __slots__ = ()
 
 
-class Pull(PlainMessage):
+class PullRequest(PlainMessage):
     """Asks for sections."""
 
     __slots__ = ()
 
 
-class Pulled(PlainMessage):
+class PullReply(PlainMessage):
     """The requested sections that the sender has."""
 
     __slots__ = ()

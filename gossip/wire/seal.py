@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ..values.compat import old_arguments
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown
 from ..values.member import Address
-from .frames import HEADER_BYTES, MAGIC, PLAIN_KEY_ID, SEAL_BYTES, VERSION, WRONG_KEY, check_header
+from .frames import HEADER_BYTES, MAGIC, PLAIN_KEY_ID, SEAL_BYTES, VERSION, WRONG_KEY, check_frame_header
 from .keyring import KeyRing, key_id
 
 if TYPE_CHECKING:
@@ -50,20 +50,20 @@ _NONCE_END = HEADER_BYTES + _SALT_BYTES + _COUNTER_BYTES
 _MAX_OLD_KEY_USERS = 1024
 _KEY_IDS = 255  # possible key ids in a frame; 0 means unencrypted
 # Number of packets by which one sender's packets may overtake each other. Older ones are refused.
-WINDOW = 1024
+REPLAY_WINDOW = 1024
 # Limit of remembered salts: two per peer, for about 2000 peers. Packets of a forgotten salt could be replayed. Replayed
 # membership news changes nothing, but the handler of `effects.AnswerCall` must refuse replayed calls itself.
 MAX_SALTS = 4096
 
 
-class _Key(NamedTuple):
+class _InstalledKey(NamedTuple):
     """An installed key: its cipher, and the header of its frames."""
 
     cipher: AESGCM
     header: bytes
 
 
-class _Nonces:
+class _NonceGenerator:
     """Makes unique nonces of a salt and a counter."""
 
     def __init__(self, rng: Random) -> None:
@@ -74,7 +74,7 @@ class _Nonces:
         self.salt = self._rng.randbytes(_SALT_BYTES)
         self.counter = 0
 
-    def take(self) -> bytes:
+    def next_nonce(self) -> bytes:
         if self.counter >= _COUNTER_LIMIT:
             self.renew()
         nonce = self.salt + self.counter.to_bytes(_COUNTER_BYTES, "big")
@@ -91,16 +91,16 @@ class ReplayWindows:
     def __len__(self) -> int:
         return len(self._seen)
 
-    def fresh(self, salt: bytes, counter: int) -> bool:
+    def record_if_new(self, salt: bytes, counter: int) -> bool:
         """Records an authenticated packet. Returns False when it was received before, or is older than the window."""
         seen = self._seen
         highest, marks = seen.get(salt, (counter, 0))
         ahead = counter - highest
         if ahead > 0:
             # Bit i of the marks stands for the counter `highest - i`.
-            marks = 1 if ahead >= WINDOW else ((marks << ahead) | 1) & ((1 << WINDOW) - 1)
+            marks = 1 if ahead >= REPLAY_WINDOW else ((marks << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1)
             seen[salt] = (counter, marks)
-        elif ahead <= -WINDOW or marks >> -ahead & 1:
+        elif ahead <= -REPLAY_WINDOW or marks >> -ahead & 1:
             return False
         else:
             seen[salt] = (highest, marks | 1 << -ahead)
@@ -128,7 +128,7 @@ class Seal:
         self._invalid_tag: type[Exception] = InvalidTag
         self._cluster = cluster.encode()
         self._windows = ReplayWindows()
-        self._datagrams, self._streams = _Nonces(rng), _Nonces(rng)
+        self._datagrams, self._streams = _NonceGenerator(rng), _NonceGenerator(rng)
         self._holders: frozenset[Address] = frozenset()
         self.ring = ring
 
@@ -140,9 +140,9 @@ class Seal:
     @ring.setter
     def ring(self, ring: KeyRing) -> None:
         self._ring = ring
-        self._keys = [_Key(self._new_cipher(key), _header(key)) for key in ring.keys]
+        self._keys = [_InstalledKey(self._new_cipher(key), _frame_header(key)) for key in ring.keys]
         self._primary = self._keys[0]
-        self._old_key_users: OrderedDict[Address, _Key] = OrderedDict()
+        self._old_key_users: OrderedDict[Address, _InstalledKey] = OrderedDict()
 
     @property
     def holders(self) -> frozenset[Address]:
@@ -166,11 +166,11 @@ class Seal:
 
     def wrap(self, payload: bytes, to: Address | None = None, /) -> bytes:
         """Returns the frame of a datagram, with the key that this address uses."""
-        return self._encrypt(payload, to, self._datagrams.take())
+        return self._encrypt(payload, to, self._datagrams.next_nonce())
 
     def wrap_stream(self, payload: bytes, to: Address | None = None, /) -> bytes:
         """Returns the frame for a stream, with the key that this address uses."""
-        return self._encrypt(payload, to, self._streams.take())
+        return self._encrypt(payload, to, self._streams.next_nonce())
 
     def _encrypt(self, payload: bytes, to: Address | None, nonce: bytes) -> bytes:
         key = self._primary
@@ -180,7 +180,7 @@ class Seal:
 
     def unwrap(self, frame: bytes, source: Address | None = None, /) -> bytes:
         """Returns the payload. Raises FrameRefused, or FrameReplayed for a frame that was received before."""
-        check_header(frame)
+        check_frame_header(frame)
         header = frame[:HEADER_BYTES]
         candidates = [key for key in self._keys if key.header == header]
         if not candidates and header[-1] != PLAIN_KEY_ID:
@@ -193,7 +193,7 @@ class Seal:
                 except self._invalid_tag:
                     continue
                 counter = int.from_bytes(nonce[_SALT_BYTES:], "big")
-                if not self._windows.fresh(nonce[:_SALT_BYTES], counter):
+                if not self._windows.record_if_new(nonce[:_SALT_BYTES], counter):
                     raise FrameReplayed("replayed", "a new packet", counter)
                 if source is not None and (key is not self._primary or self._old_key_users):
                     self._remember(source, key)
@@ -201,7 +201,7 @@ class Seal:
         got = "an unencrypted one" if header[-1] == PLAIN_KEY_ID else "one that cannot be decrypted"
         raise FrameRefused(WRONG_KEY, "a packet encrypted for this cluster", got)
 
-    def _remember(self, source: Address, key: _Key) -> None:
+    def _remember(self, source: Address, key: _InstalledKey) -> None:
         if key is self._primary or source in self._holders:
             self._old_key_users.pop(source, None)
             return
@@ -216,6 +216,6 @@ class Seal:
         self._streams.renew()
 
 
-def _header(key: bytes) -> bytes:
+def _frame_header(key: bytes) -> bytes:
     """Returns the header of the frames that a key encrypts. Its one byte of key id may be equal for two keys."""
     return MAGIC + bytes((VERSION, 1 + bytes.fromhex(key_id(key))[0] % _KEY_IDS))

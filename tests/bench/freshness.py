@@ -48,7 +48,7 @@ def simulated(nodes, options):
             nodes, options.seed, rate=20, network=Network(loss=0.05), directly=directly, actors=options.actors
         )
         busy.cluster.run(options.warm)
-        busy.cluster.after(options.seconds / 8, busy.power_off, range(nodes // 20))
+        busy.cluster.call_later(options.seconds / 8, busy.power_off, range(nodes // 20))
         figures = busy.measure(options.seconds, tail=options.tail if directly else 1.5 * nodes)
         tell({"nodes": nodes, "by": "direct updates" if directly else "gossip", **figures._asdict()})
         if not options.gossip:

@@ -19,11 +19,11 @@ import trio
 from shoal.agent import Client
 from shoal.agent.errors import TryAgain
 from shoal.gossip import SectionKind
-from shoal.gossip.dissemination.deltas import delta_of
+from shoal.gossip.dissemination.deltas import make_delta
 from shoal.gossip.values.member import Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import DeltaBatch, SectionItem, SenderClaim
+from shoal.gossip.wire.messages import DeltaBatch, SectionItem, SenderStatus
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "sim" / "checks"))
 from sim_freshness import claims_of_a_busy_node, workers_of_a_node
@@ -48,16 +48,20 @@ class BusyCrowd(joining.Crowd):
         base = owner.sections.get(kind)
         version = base.version + 1 if base else 1
         payload = self.payload(owner, kind, version)
-        section = Section(1, version, items.digest_of(payload), payload)
-        self.node._parts.sections.merge(SectionItem(owner.node_id, kind, section), time.monotonic(), relay=False)
-        return delta_of(owner.node_id, kind, base, section)
+        section = Section(1, version, items.section_digest(payload), payload)
+        self.node._parts.sections.merge_section(
+            SectionItem(owner.node_id, kind, section), time.monotonic(), relay=False
+        )
+        return make_delta(owner.node_id, kind, base, section)
 
     def send_changes(self, count):
         deltas = [self.change(owner, self.chance.choice(KINDS)) for owner in self.chance.sample(self.owners, count)]
-        while fitting := len(wire.fitting_prefix(map(items.pack_delta, deltas), items.BATCH_BYTES)):
+        while fitting := len(wire.prefix_that_fits(map(items.pack_delta, deltas), items.MAX_BATCH_BYTES)):
             relay = self.chance.choice(self.members)
             batch = DeltaBatch(self.chance.getrandbits(32), relay.node_id, tuple(deltas[:fitting]))
-            self.send_from(relay, wire.message(wire.GOSSIP, SenderClaim(*relay.claim[:3]), [items.pack_batch(batch)]))
+            self.send_from(
+                relay, wire.pack_message(wire.GOSSIP, SenderStatus(*relay.status[:3]), [items.pack_batch(batch)])
+            )
             del deltas[:fitting]
 
     async def percent_of_a_core(self, pid, rate, seconds):

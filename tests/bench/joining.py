@@ -31,12 +31,12 @@ from shoal.agent import Client
 from shoal.agent.errors import TryAgain
 from shoal.agent.node.gpu_owner.section import OwnershipPayload, key_of
 from shoal.gossip import Identity, Node, Rank, SectionKind, Send, Settings, State, Vitals
-from shoal.gossip.state.member_entry import Entry
-from shoal.gossip.values.member import LivenessClaim, Section
+from shoal.gossip.state.member_entry import MemberEntry
+from shoal.gossip.values.member import MemberStatus, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
 from shoal.gossip.wire.keyring import KeyRing
-from shoal.gossip.wire.messages import Flag, Head, Ping, Row, SenderClaim, Summary
+from shoal.gossip.wire.messages import MemberRow, MessageFlag, Ping, SectionVersion, SenderStatus, TableSummary
 from shoal.gossip.wire.seal import Seal
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "system"))
@@ -67,7 +67,7 @@ def own_sections(template, number):
             owned = OwnershipPayload.decode(payload)
             gpus = tuple(each._replace(key=key_of(f"{number} {each.key}")) for each in owned.gpus)
             payload = owned._replace(machine=key_of(str(number)), gpus=gpus).encode()
-        payloads[kind] = Section(1, 1, items.digest_of(payload), payload)
+        payloads[kind] = Section(1, 1, items.section_digest(payload), payload)
     return payloads
 
 
@@ -88,9 +88,9 @@ class Crowd:
     def _invent(self, template, number):
         address = (f"127.1.{number // 250}.{1 + number % 250}", SEED[1])
         sections = own_sections(template, number)
-        heads = tuple(Head(kind, 1, sections[kind].digest) for kind in sorted(sections))
-        claim = LivenessClaim(self.chance.randbytes(16), 1, 0, Rank.ALIVE, address)
-        entry = Entry(Row(claim, heads), State.ALIVE, self.began)
+        heads = tuple(SectionVersion(kind, 1, sections[kind].digest) for kind in sorted(sections))
+        claim = MemberStatus(self.chance.randbytes(16), 1, 0, Rank.ALIVE, address)
+        entry = MemberEntry(MemberRow(claim, heads), State.ALIVE, self.began)
         entry.sections = sections
         self._measure(entry)
         self.table.add(entry, self.began)
@@ -106,16 +106,16 @@ class Crowd:
     def _send_as(self, member, kind, request, target=b""):
         """Sends a ping or an ack, with the sender's vitals and half of a second's budget for those of others."""
         record = member.sections[SectionKind.RECORD]
-        summary = Summary(record.version, record.digest, self.table.hash, 0, self.table.buckets[0])
-        flags = Flag.VITALS | Flag.QUIET_TABLE
-        parts = [wire.pack_header(kind, request, SenderClaim(*member.claim[:3]), flags, summary), target]
+        summary = TableSummary(record.version, record.digest, self.table.hash, 0, self.table.bucket_hashes[0])
+        flags = MessageFlag.VITALS | MessageFlag.QUIET_TABLE
+        parts = [wire.pack_probe_header(kind, request, SenderStatus(*member.status[:3]), flags, summary), target]
         parts.append(self._measure(member))
         relayed = self.chance.choices(self.members, k=int(self.settings.vitals_budget / 2 / items.VITALS_ITEM_BYTES))
         parts += [items.pack_vitals(other.node_id, 1, 0.0, self._measure(other)) for other in relayed]
         self.send_from(member, b"".join(parts))
 
     def send_from(self, member, message):
-        source = _PKTINFO.pack(0, socket.inet_aton(member.claim.address[0]), bytes(4))
+        source = _PKTINFO.pack(0, socket.inet_aton(member.status.address[0]), bytes(4))
         self.udp.sendmsg([self.seal.wrap(message, AGENT)], [(socket.IPPROTO_IP, _IP_PKTINFO, source)], 0, AGENT)
 
     def _execute(self, effects):
@@ -129,12 +129,12 @@ class Crowd:
         while True:
             await trio.lowlevel.wait_readable(self.udp)
             data, source = self.udp.recvfrom(2048)
-            message = wire.decode(reader.unwrap(data))
+            message = wire.decode_message(reader.unwrap(data))
             if summary := getattr(message, "summary", None):
                 self.agent_hash = summary.table_hash
             target = self.table.get(message.target) if isinstance(message, Ping) else None
-            if target is not None and target.claim.address != SEED:
-                self._send_as(target, wire.ACK, message.request)
+            if target is not None and target.status.address != SEED:
+                self._send_as(target, wire.ACK, message.request_id)
             else:
                 self._execute(self.node.receive(data, source, time.monotonic()))
 
@@ -156,12 +156,14 @@ class Crowd:
         while True:
             await trio.sleep(self.settings.probe_interval)
             if self.members and (agent := self.agent()) is not None:
-                target = wire.pack_target(agent.node_id, agent.claim.generation, Rank.ALIVE, agent.claim.incarnation)
+                target = wire.pack_ping_target(
+                    agent.node_id, agent.status.generation, Rank.ALIVE, agent.status.incarnation
+                )
                 self._send_as(self.chance.choice(self.members), wire.PING, self.chance.getrandbits(64), target)
 
     def agent(self):
         last = self.table.get(next(reversed(self.table._entries)))
-        return last if last.claim.address == AGENT else None
+        return last if last.status.address == AGENT else None
 
     async def serve(self, task_status):
         with self.udp:

@@ -101,7 +101,7 @@ def acks(to):
         node = Node(me, Settings.local(), random.Random(1), advertise=sock.getsockname())
         node.start(0.0)
         for _ in range(PINGS):
-            node._parts.unknown_senders.ping(to, 0.0)
+            node._parts.unknown_senders.ping_address(to, 0.0)
             (send,) = [effect for effect in node._core.take_effects() if isinstance(effect, Send)]
             begun = time.perf_counter()
             sock.sendto(send.data, to)

@@ -49,14 +49,14 @@ USER = callers.Caller(0, frozenset(), callers.Level.WRITE)
 
 def loads(nodes):
     cluster, chance = Cluster.established(nodes, Settings(), seed=1), random.Random(1)
-    cluster.recorded = frozenset()
+    cluster.recorded_kinds = frozenset()
     for _ in range(LOAD_SECONDS):
         for machine in cluster.machines:
             vitals = Vitals(load1_centi=chance.randrange(6400))
-            cluster.execute(machine, machine.node.set_vitals(vitals, machine.clock.at(cluster.now)))
+            cluster.execute(machine, machine.node.set_vitals(vitals, machine.clock.local_time(cluster.now)))
         cluster.run(1)
     ages = [
-        math.inf if member.vitals_at is None else machine.clock.at(cluster.now) - member.vitals_at
+        math.inf if member.vitals_at is None else machine.clock.local_time(cluster.now) - member.vitals_at
         for machine in cluster.machines[:100]
         for member in machine.node.members()
     ]

@@ -17,7 +17,6 @@ SHARED_NAMES = {
     "the blocking and the async form": "Client",
     "the agent's error, under the base class of gossip": "UnknownNode",
     "the agent's error, under the base class of placement": "UnknownNode",
-    "a user's job, and a private piece of gossip's backlog": "Job",
     "a node as the protocol runs it, and as an answer shows it; users import both": "Node",
 }
 

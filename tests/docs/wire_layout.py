@@ -40,7 +40,10 @@ _PARTS = {"HEADER": "header", "SUMMARY": "summary", "PING": "target", "REQUEST":
 # Maps each item to its body and its meaning. `{ROW}` stands for the fields of the struct `_ROW`.
 _ITEMS = {
     "ROW": (
-        f"{{ROW}}; address; accusers of {member.ACCUSER_BYTES} bytes; heads of ({{HEAD}}); [{{AGE}}]; [{{REFUSED}}]",
+        (
+            f"{{ROW}}; address; accusers of {member.ACCUSER_BYTES} bytes; "
+            "section versions of ({SECTION_VERSION}); [{AGE}]; [{REFUSED}]"
+        ),
         "a member status, and the versions of the node's sections",
     ),
     "SECTION": ("{SECTION}; payload", "one section; the digest is BLAKE2b of the payload"),
@@ -54,16 +57,16 @@ _ITEMS = {
     "OBSERVED": ("address", "the source of the receiver's packets, if it differs from the announced address"),
     "PADDING": ("zeros", "makes a request as long as its reply may be"),
     "BODY": ("bytes", "a call between agents, or its answer"),
-    "RECEIVER_CLAIM": ("{RECEIVER_CLAIM}", "the receiver's member status, as the ack's sender has it"),
+    "RECEIVER_STATUS": ("{RECEIVER_STATUS}", "the receiver's member status, as the ack's sender has it"),
     "UPDATES": (
-        f"raw DEFLATE of at most {items.UPDATES_BYTES} bytes: repeated ({{UPDATE}}; payload)",
+        f"raw DEFLATE of at most {items.MAX_UPDATES_BYTES} bytes: repeated ({{UPDATE}}; payload)",
         "sections of the sender, which the receiver does not relay",
     ),
     "ADVERT": ("{SECTION}", "a section version that the sender has, so that the receiver can pull it"),
     "OFFER": ("a delta: {DELTA}; raw DEFLATE", "a change of the sender, for the receiver's next batch"),
-    "BATCH": (f"{{BATCH}}; at most {items.BATCH_BYTES} bytes of deltas", "changes of any nodes"),
+    "BATCH": (f"{{BATCH}}; at most {items.MAX_BATCH_BYTES} bytes of deltas", "changes of any nodes"),
     "ARC": ("{ARC}", "the receiver relays the batch to the members between itself and this id"),
-    "HELD": (f"up to {items.MAX_NUMBERS} x {{NUMBER}}", "the sender's latest batches"),
+    "HELD": (f"up to {items.MAX_BATCH_NUMBERS} x {{NUMBER}}", "the sender's latest batches"),
     "MISSED": ("like `held`", "asks for batches"),
 }
 
@@ -92,7 +95,7 @@ def fixed_parts():
 
 
 def message_types():
-    classes = codec._PLAIN | {codec.PING: messages.Ping, codec.ACK: messages.Ack}
+    classes = codec._PLAIN_MESSAGE_CLASSES | {codec.PING: messages.Ping, codec.ACK: messages.Ack}
     classes[codec.PING_REQUEST] = messages.PingRequest
     for name in _numbered(codec):
         number, (transport, parts, reply) = getattr(codec, name), _MESSAGES[name]
@@ -101,7 +104,7 @@ def message_types():
 
 
 def flags():
-    described = re.findall(r'(\w+): Final = (\d+)\n +"""(.*)"""', inspect.getsource(messages.Flag))
+    described = re.findall(r'(\w+): Final = (\d+)\n +"""(.*)"""', inspect.getsource(messages.MessageFlag))
     return [(value, f"`{name}`", meaning) for name, value, meaning in described]
 
 
@@ -123,15 +126,15 @@ def section_kinds():
 def limits():
     """Yields the limits on work that other nodes can cause: what is limited, and the value."""
     members = Settings.lan().max_members
-    yield "size of a stream frame", f"{codec.STREAM_BYTES >> 20} MiB"
+    yield "size of a stream frame", f"{codec.MAX_STREAM_BYTES >> 20} MiB"
     part = f"{item_parser.SLICE_BYTES >> 10} KiB"
     yield "part of a long message that is applied in one turn", part
     reserve = f"the last {100 // rate_limits._RESERVE_SHARE} % only for nodes that answered a ping"
     yield "ids in the table", f"`max_members`, {members}; {reserve}"
-    sections = f"{rate_limits.SECTION_BYTES_EACH >> 10} KiB for each of `max_members`"
+    sections = f"{rate_limits.SECTION_BYTES_PER_MEMBER >> 10} KiB for each of `max_members`"
     yield "bytes of all sections, except of members that answered this node", sections
-    of_one = f"{rate_limits.NEW_IDS_A_SECOND_OF_ONE} a second from one member's gossip"
-    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_A_SECOND} a second; {of_one}"
-    yield "datagrams from one host and port", f"{rate_limits.PACKETS_A_SECOND} a second"
+    of_one = f"{rate_limits.NEW_IDS_PER_SENDER_SECOND} a second from one member's gossip"
+    yield "new ids, except in the first sync", f"{rate_limits.NEW_IDS_PER_SECOND} a second; {of_one}"
+    yield "datagrams from one host and port", f"{rate_limits.PACKETS_PER_SECOND} a second"
     each = f"{invitations.HANDSHAKE_BYTES >> 10} KiB and {tcp.SERVE_SECONDS:g} s each"
     yield "TLS handshakes", f"{invitations.HANDSHAKES_A_SECOND} a second, {tcp.SERVED_AT_ONCE} at once; {each}"

@@ -27,9 +27,9 @@ def noted_seeds(monkeypatch):
 
     monkeypatch.setattr(Cluster, "__init__", noted)
     # The cache must not survive a test, because mutations change which rows are valid.
-    items._parse_row.cache_clear()
+    items._parse_row_cached.cache_clear()
     yield
-    items._parse_row.cache_clear()
+    items._parse_row_cached.cache_clear()
 
 
 @pytest.hookimpl(hookwrapper=True)

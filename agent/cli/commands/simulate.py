@@ -51,21 +51,21 @@ def simulate(options: argparse.Namespace) -> int:
     seed = time.time_ns() % 1_000_000 if options.seed is None else options.seed
     print(f"{counted(options.nodes, 'node')}, seed {seed} ...", file=sys.stderr)
     settings = settings_of(options.profile)
-    plan = trial.Trial(nodes=options.nodes, settings=settings, loss=options.loss, crashes=crashes, seed=seed)
+    plan = trial.TrialParameters(nodes=options.nodes, settings=settings, loss=options.loss, crashes=crashes, seed=seed)
     report = None
     with contextlib.suppress(MemoryError):  # the error is raised outside, when the simulation's memory is free again
-        report = trial.run(plan, _Progress())
+        report = trial.run_trial(plan, _Progress())
     if report is None:
         raise ShoalError(f"there is not enough memory to simulate {options.nodes} nodes", hint="use fewer --nodes")
     if sys.stderr.isatty():
         print(file=sys.stderr)
     inputs = {"nodes": options.nodes, "profile": options.profile, "loss": options.loss, "seed": seed}
-    summary = {**inputs, **trial.summary(report)}
+    summary = {**inputs, **trial.summarize_report(report)}
     if options.output == "json":
-        output.write_json({**summary, "curves": trial.curves(report)})
+        output.write_json({**summary, "curves": trial.dissemination_curves(report)})
     else:
         output.write_pairs(summary.items())
-        if plot := trial.plot(report):
+        if plot := trial.plot_curves(report):
             output.write("\n".join(["", *plot]))
     return ShoalError.exit_code if report.unnoticed or report.false_failures else 0
 

@@ -18,7 +18,7 @@ from ....capabilities.survey import DetectWarning
 from ....capabilities.values.errors import RecordError
 from ....capabilities.values.values import CapValue, same
 from ....gossip.values.errors import GossipError
-from ....gossip.values.member import SECTION_LIMIT
+from ....gossip.values.member import MAX_SECTION_BYTES
 from ....gossip.values.vitals import Vitals
 from ... import __version__
 from ...config.settings import DetectConfig
@@ -389,7 +389,7 @@ class OwnRecord:
             ).encode()
         except RecordError as error:
             raise Refused(str(error), hint=hint) from error
-        if len(data) > SECTION_LIMIT:
+        if len(data) > MAX_SECTION_BYTES:
             raise Refused(f"the record would have {len(data)} bytes, which is more than gossip can send", hint=hint)
         return data
 

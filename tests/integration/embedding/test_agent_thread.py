@@ -330,7 +330,7 @@ def test_a_client_takes_a_path_and_a_node_and_refuses_options_that_are_no_map(co
 
 def test_events_give_a_snapshot_of_several_pages_as_one_event(config, monkeypatch):
     monkeypatch.setattr("shoal.agent.api.answer_forms.PAGE_ROWS", 1)
-    monkeypatch.setattr("shoal.gossip.membership.leave._SECONDS", 0.04)
+    monkeypatch.setattr("shoal.gossip.membership.leave._LINGER_SECONDS", 0.04)
     with AgentThread(config()) as one, AgentThread(config("two")) as two:
         one.join(two.address)
         assert len(next(one.events())["nodes"]) == 2

@@ -18,9 +18,9 @@ from shoal.gossip.values.errors import UnknownNode
 from shoal.gossip.values.vitals import Vitals
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.frames import DATAGRAM_BYTES, PlainFrames
+from shoal.gossip.wire.frames import DATAGRAM_BYTES, PlainFrameCodec
 
-FRAMES = PlainFrames("shoal")
+FRAMES = PlainFrameCodec("shoal")
 HOMES = {bytes([n]) * 16: (f"127.0.0.{n}" if n != 5 else "::1", 7931) for n in range(1, 8)}
 ADDRESSES = list(HOMES.values())
 REPLIES = {
@@ -60,23 +60,25 @@ class Forger(Random):
         """Returns the id, generation and incarnation of a member, a stranger or the node itself."""
         node_id = node_id or self.choice([*HOMES, self.node.identity.node_id, self.randbytes(16), bytes(16)])
         entry = self.node._core.table.get(node_id)
-        generation, incarnation = entry.claim[1:3] if entry else (1000, 0)
+        generation, incarnation = entry.status[1:3] if entry else (1000, 0)
         if self.random() < 0.3:
             generation, incarnation = self.number(63, generation) or 1, self.number(32, incarnation)
         return node_id, generation, min(incarnation, 2**32 - 2)
 
     def row(self):
         who = self.who()
-        family, address = addresses.pack(self.choice([HOMES.get(who[0])] * 4 + [None, self.choice(ADDRESSES)]))
+        family, address = addresses.pack_with_family(
+            self.choice([HOMES.get(who[0])] * 4 + [None, self.choice(ADDRESSES)])
+        )
         flags = self.choice((0, 0, 1, 1, 2, 3)) | family << 2 | self.getrandbits(4) << 4
         accusers = [self.who()[0][:8] for _ in range(self.number(4))]
-        heads = [self.head(b"") for _ in range(self.number(4))]
-        fixed = struct.pack(">16sQIBB", *who, flags, len(heads) << 4 | len(accusers))
+        section_versions = [self.head(b"") for _ in range(self.number(4))]
+        fixed = struct.pack(">16sQIBB", *who, flags, len(section_versions) << 4 | len(accusers))
         age = self.choice((self.number(32), self.number(32), 100_000)).to_bytes(4)
-        return b"".join((fixed, address, *accusers, *heads, age, self.randbytes(2)))
+        return b"".join((fixed, address, *accusers, *section_versions, age, self.randbytes(2)))
 
     def head(self, payload):
-        return struct.pack(">BI8s", self.randint(1, 15), self.number(32, 1) or 1, items.digest_of(payload))
+        return struct.pack(">BI8s", self.randint(1, 15), self.number(32, 1) or 1, items.section_digest(payload))
 
     def delta(self, payload):
         body = zlib.compress(payload, wbits=-15)
@@ -95,11 +97,11 @@ class Forger(Random):
             items.SECTION: lambda: owner + self.head(payload) + payload,
             items.VITALS: lambda: owner + self.number(16).to_bytes(2) + self.vitals(),
             items.WANT: lambda: owner + struct.pack(">BI", self.number(8, 1), self.number(32)),
-            items.HASHES: lambda: self.choice((bytes(256), struct.pack(">64I", *self.node._core.table.buckets))),
-            items.ADDRESS: lambda: addresses.pack(self.choice(ADDRESSES))[1],
-            items.OBSERVED: lambda: addresses.pack(self.choice(ADDRESSES))[1],
+            items.HASHES: lambda: self.choice((bytes(256), struct.pack(">64I", *self.node._core.table.bucket_hashes))),
+            items.ADDRESS: lambda: addresses.pack_with_family(self.choice(ADDRESSES))[1],
+            items.OBSERVED: lambda: addresses.pack_with_family(self.choice(ADDRESSES))[1],
             items.POSITION: lambda: struct.pack(">B16sB", self.number(8), self.who()[0], self.number(8)),
-            items.RECEIVER_CLAIM: lambda: struct.pack(
+            items.RECEIVER_STATUS: lambda: struct.pack(
                 ">QIB", *self.who(self.node.identity.node_id)[1:], self.getrandbits(8)
             ),
             items.PADDING: lambda: bytes(200),
@@ -124,7 +126,7 @@ class Forger(Random):
             parts.append(struct.pack(">I8sIBI", self.number(32), b"", self.number(32), self.number(6), 0))
             if kind == wire.PING:
                 target, generation, incarnation = self.who(self.choice((self.node.identity.node_id, None)))
-                parts.append(wire.pack_target(target, generation, self.number(2), incarnation))
+                parts.append(wire.pack_ping_target(target, generation, self.number(2), incarnation))
             parts.append(self.vitals() if flags & 16 else b"")
         elif kind == wire.PING_REQUEST:
             parts.append(struct.pack(">16sQH", *self.who()[:2], self.number(16, 300)))
@@ -159,7 +161,7 @@ class Run:
             elif isinstance(effect, Send | Ask):
                 assert isinstance(effect, Ask) or len(effect.data) <= DATAGRAM_BYTES
                 payload = FRAMES.unwrap(effect.data if isinstance(effect, Send) else effect.payload)
-                wire.decode(payload)
+                wire.decode_message(payload)
                 if payload[0] in REPLIES:
                     self.requests.append((effect, payload))
 
@@ -171,7 +173,7 @@ class Run:
         source, kind = self.forger.choice(ADDRESSES), self.forger.choice((*REPLIES, self.forger.randrange(19)))
         reply, effects = self.node.serve(self.forger.message(kind, source, stream=True), source, self.now)
         self.execute(effects)
-        assert reply is None or wire.decode(FRAMES.unwrap(reply))
+        assert reply is None or wire.decode_message(FRAMES.unwrap(reply))
 
     def answer(self):
         if not self.requests:

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.gossip import Identity, KeyRefused, KeyRing, Node, Seal, Send, Settings, parse_key
 from shoal.gossip.values.errors import FrameRefused
-from shoal.gossip.values.member import LivenessClaim, Rank
+from shoal.gossip.values.member import MemberStatus, Rank
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.messages import Row, SenderClaim
-from shoal.gossip.wire.seal import WINDOW, ReplayWindows
+from shoal.gossip.wire.messages import MemberRow, SenderStatus
+from shoal.gossip.wire.seal import REPLAY_WINDOW, ReplayWindows
 
 KEY = b"\x01" * 32
 HERE = ("10.2.0.1", 1)
@@ -30,14 +30,14 @@ def sealed_node() -> Node:
 
 
 def state(node: Node) -> object:
-    entries = [(e.node_id, e.row, e.shown, e.deadline, dict(e.sections)) for e in node._core.table]
-    return node._core.table.hash, entries, len(node._parts.broadcast)
+    entries = [(e.node_id, e.row, e.state, e.suspicion_deadline, dict(e.sections)) for e in node._core.table]
+    return node._core.table.hash, entries, len(node._parts.broadcaster)
 
 
 rows = st.builds(
-    Row,
+    MemberRow,
     st.builds(
-        LivenessClaim,
+        MemberStatus,
         st.integers(1, 4).map(lambda n: bytes([n]) * 16),
         st.integers(1, 3),
         st.integers(0, 3),
@@ -73,10 +73,10 @@ def test_an_encrypted_frame_with_any_flipped_bit_is_refused(payload: bytes, data
 
 
 @given(news, st.randoms(use_true_random=False))
-def test_repeated_packets_change_nothing(told: list[list[Row]], chance: Random):
+def test_repeated_packets_change_nothing(told: list[list[MemberRow]], chance: Random):
     sender, node = seal(1), sealed_node()
     frames = [
-        sender.wrap(wire.message(wire.GOSSIP, SenderClaim(b"s" * 16, 1, 0), map(pack_row, each))) for each in told
+        sender.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(b"s" * 16, 1, 0), map(pack_row, each))) for each in told
     ]
     for frame in frames:
         node.receive(frame, HERE, 1.0)
@@ -87,27 +87,28 @@ def test_repeated_packets_change_nothing(told: list[list[Row]], chance: Random):
 
 
 @given(news, st.randoms(use_true_random=False))
-def test_reordered_encrypted_packets_give_the_same_member_statuses(told: list[list[Row]], chance: Random):
+def test_reordered_encrypted_packets_give_the_same_member_statuses(told: list[list[MemberRow]], chance: Random):
     def held(order: list[int]) -> dict[bytes, object]:
         sender, node = seal(1), sealed_node()
         frames = [
-            sender.wrap(wire.message(wire.GOSSIP, SenderClaim(b"s" * 16, 1, 0), map(pack_row, each))) for each in told
+            sender.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(b"s" * 16, 1, 0), map(pack_row, each)))
+            for each in told
         ]
         for index in order:
             node.receive(frames[index], HERE, 1.0)
-        return {e.node_id: e.row.claim for e in node._core.table}
+        return {e.node_id: e.row.status for e in node._core.table}
 
     order = list(range(len(told)))
     shuffled = chance.sample(order, len(order))
     assert held(order) == held(shuffled)
 
 
-@given(st.lists(st.integers(0, 3 * WINDOW), max_size=60))
+@given(st.lists(st.integers(0, 3 * REPLAY_WINDOW), max_size=60))
 def test_the_replay_window_accepts_each_counter_once_and_none_that_is_too_old(counters: list[int]):
     windows, seen, highest = ReplayWindows(), set[int](), -1
     for counter in counters:
-        expected = counter not in seen and counter > highest - WINDOW
-        assert windows.fresh(b"salt", counter) is expected
+        expected = counter not in seen and counter > highest - REPLAY_WINDOW
+        assert windows.record_if_new(b"salt", counter) is expected
         seen.add(counter)
         highest = max(highest, counter)
 

@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from shoal.gossip import GossipError, Identity, Node, Settings, Vitals, WireError
 from shoal.gossip.values import address
-from shoal.gossip.values.member import SECTION_KIND_LIMIT, LivenessClaim, Rank, Section
+from shoal.gossip.values.member import SECTION_KIND_LIMIT, MemberStatus, Rank, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
-from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Head, Row, SenderClaim, Summary, Want
+from shoal.gossip.wire.frames import PlainFrameCodec
+from shoal.gossip.wire.messages import MemberRow, SectionVersion, SenderStatus, TableSummary, WantedSection
 
 ids = st.binary(min_size=16, max_size=16).filter(any)
 generations = st.integers(1, (1 << 63) - 1)
@@ -26,27 +26,29 @@ digests = st.binary(min_size=8, max_size=8)
 addresses = st.tuples(
     st.one_of(st.ip_addresses(v=4), st.ip_addresses(v=6))
     .filter(lambda ip: not (ip.is_unspecified or ip.is_multicast or str(ip) == "255.255.255.255"))
-    .map(lambda ip: address.canonical(str(ip)))
+    .map(lambda ip: address.canonical_host(str(ip)))
     .filter(lambda host: host not in {"0.0.0.0", "255.255.255.255"} and not host.startswith(("22", "23"))),
     st.integers(1, 65535),
 )
 kinds = st.integers(1, SECTION_KIND_LIMIT - 1)
-heads = st.lists(
-    st.builds(Head, kinds, st.integers(1, (1 << 32) - 1), digests), max_size=15, unique_by=lambda h: h.kind
+section_versions = st.lists(
+    st.builds(SectionVersion, kinds, st.integers(1, (1 << 32) - 1), digests), max_size=15, unique_by=lambda h: h.kind
 ).map(lambda found: tuple(sorted(found)))
 
 
 @st.composite
-def rows(draw: st.DrawFn) -> Row:
+def rows(draw: st.DrawFn) -> MemberRow:
     rank = draw(st.sampled_from(Rank))
     accusers = tuple(sorted(draw(st.sets(digests, max_size=5)))) if rank is Rank.SUSPECT else ()
     place = draw(st.one_of(st.none(), addresses))
-    return Row(LivenessClaim(draw(ids), draw(generations), draw(incarnations), rank, place, accusers), draw(heads))
+    return MemberRow(
+        MemberStatus(draw(ids), draw(generations), draw(incarnations), rank, place, accusers), draw(section_versions)
+    )
 
 
-speakers = st.builds(SenderClaim, ids, generations, incarnations)
+speakers = st.builds(SenderStatus, ids, generations, incarnations)
 summaries = st.builds(
-    Summary,
+    TableSummary,
     st.integers(0, (1 << 32) - 1),
     digests,
     st.integers(0, (1 << 32) - 1),
@@ -56,22 +58,22 @@ summaries = st.builds(
 
 
 @given(rows(), st.one_of(st.none(), st.integers(0, (1 << 32) - 1)))
-def test_rows_round_trip(row: Row, age: int | None):
-    found = item_parser.parse(items.pack_row(row, age), 0)
+def test_rows_round_trip(row: MemberRow, age: int | None):
+    found = item_parser.parse_items(items.pack_row(row, age), 0)
     assert found.rows == (row,)
-    assert found.ages == (() if age is None else ((row.claim.node_id, age),))
+    assert found.ages == (() if age is None else ((row.status.node_id, age),))
 
 
 @given(ids, kinds, generations, st.integers(1, (1 << 32) - 1), st.binary(max_size=2000))
 def test_sections_round_trip(node_id: bytes, kind: int, generation: int, version: int, payload: bytes):
-    section = Section(generation, version, items.digest_of(payload), payload)
-    (found,) = item_parser.parse(items.pack_section(node_id, kind, section), 0).sections
+    section = Section(generation, version, items.section_digest(payload), payload)
+    (found,) = item_parser.parse_items(items.pack_section(node_id, kind, section), 0).sections
     assert (found.node_id, found.kind, found.section) == (node_id, kind, section)
 
 
-@given(st.builds(Want, ids, generations, st.integers(0, 255), st.integers(0, (1 << 32) - 1)))
-def test_wants_round_trip(want: Want):
-    assert item_parser.parse(items.pack_want(want), 0).wants == (want,)
+@given(st.builds(WantedSection, ids, generations, st.integers(0, 255), st.integers(0, (1 << 32) - 1)))
+def test_wants_round_trip(want: WantedSection):
+    assert item_parser.parse_items(items.pack_wanted_section(want), 0).wants == (want,)
 
 
 @given(st.binary(min_size=30, max_size=30))
@@ -80,26 +82,31 @@ def test_any_30_bytes_round_trip_as_vitals(data: bytes):
 
 
 @given(speakers, summaries, st.integers(0, (1 << 64) - 1), st.lists(rows(), max_size=4))
-def test_acks_round_trip(speaker: SenderClaim, summary: Summary, request: int, carried: list[Row]):
-    frames = PlainFrames("blue")
-    data = wire.pack_header(wire.ACK, request, speaker, 0, summary) + b"".join(map(items.pack_row, carried))
-    found = wire.decode(frames.unwrap(frames.wrap(data)))
-    assert (found.request, found.sender, found.summary, found.items.rows) == (request, speaker, summary, tuple(carried))
+def test_acks_round_trip(speaker: SenderStatus, summary: TableSummary, request: int, carried: list[MemberRow]):
+    frames = PlainFrameCodec("blue")
+    data = wire.pack_probe_header(wire.ACK, request, speaker, 0, summary) + b"".join(map(items.pack_row, carried))
+    found = wire.decode_message(frames.unwrap(frames.wrap(data)))
+    assert (found.request_id, found.sender, found.summary, found.items.rows) == (
+        request,
+        speaker,
+        summary,
+        tuple(carried),
+    )
 
 
 @given(st.binary(max_size=1300))
 def test_junk_gives_a_typed_error_or_a_message(data: bytes):
     with contextlib.suppress(WireError):
-        wire.decode(data)
+        wire.decode_message(data)
     with pytest.raises(WireError):
-        PlainFrames("blue").unwrap(data)
+        PlainFrameCodec("blue").unwrap(data)
 
 
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=200))
 def test_junk_after_a_valid_header_gives_a_typed_error_or_a_message(kind: int, flags: int, data: bytes):
-    head = wire.message(kind, SenderClaim(b"x" * 16, 1, 0), flags=flags)
+    head = wire.pack_message(kind, SenderStatus(b"x" * 16, 1, 0), flags=flags)
     with contextlib.suppress(WireError):
-        wire.decode(head + data)
+        wire.decode_message(head + data)
 
 
 def probing_node() -> Node:
@@ -121,7 +128,7 @@ def test_random_bytes_over_udp_or_tcp_raise_nothing_and_add_no_member(data: byte
 @given(st.integers(1, 13), st.integers(0, 255), st.binary(max_size=300))
 def test_a_valid_frame_with_a_random_body_never_makes_a_node_raise(kind: int, flags: int, data: bytes):
     node = probing_node()
-    frame = PlainFrames("shoal").wrap(wire.message(kind, SenderClaim(b"x" * 16, 1, 0), flags=flags) + data)
+    frame = PlainFrameCodec("shoal").wrap(wire.pack_message(kind, SenderStatus(b"x" * 16, 1, 0), flags=flags) + data)
     try:
         node.receive(frame, ("10.2.0.1", 1), 0.0)
         node.serve(frame, ("10.2.0.1", 1), 0.0)
@@ -130,9 +137,9 @@ def test_a_valid_frame_with_a_random_body_never_makes_a_node_raise(kind: int, fl
 
 
 @given(st.lists(rows(), max_size=3), st.data())
-def test_a_plain_frame_with_any_flipped_bit_is_refused(carried: list[Row], data: st.DataObject):
-    frames = PlainFrames("blue")
-    frame = frames.wrap(wire.message(wire.GOSSIP, SenderClaim(b"x" * 16, 1, 0), map(items.pack_row, carried)))
+def test_a_plain_frame_with_any_flipped_bit_is_refused(carried: list[MemberRow], data: st.DataObject):
+    frames = PlainFrameCodec("blue")
+    frame = frames.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(b"x" * 16, 1, 0), map(items.pack_row, carried)))
     bit = data.draw(st.integers(0, 8 * len(frame) - 1))
     flipped = bytearray(frame)
     flipped[bit // 8] ^= 1 << bit % 8
@@ -140,7 +147,7 @@ def test_a_plain_frame_with_any_flipped_bit_is_refused(carried: list[Row], data:
         frames.unwrap(bytes(flipped))
 
 
-@pytest.mark.parametrize("kind", range(items.RECEIVER_CLAIM + 2))
+@pytest.mark.parametrize("kind", range(items.RECEIVER_STATUS + 2))
 def test_an_item_of_any_length_gives_a_typed_error_or_a_value(kind: int):
     """Random bytes seldom form an item with a right length. A short row with an age once raised `struct.error`."""
     for flags in range(64):
@@ -148,4 +155,4 @@ def test_an_item_of_any_length_gives_a_typed_error_or_a_value(kind: int):
             body = b"\1" * 28 + bytes([flags, counts]) + b"\1" * 40
             for length in range(len(body)):
                 with contextlib.suppress(WireError):
-                    item_parser.parse(items.pack_item(kind, body[:length]), 0)
+                    item_parser.parse_items(items.pack_item(kind, body[:length]), 0)

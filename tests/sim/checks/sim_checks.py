@@ -10,7 +10,7 @@ import math
 import pytest
 from shoal.gossip import ChangeKind, Rank, SectionKind, Settings, State
 from shoal.gossip.simulator.cluster import Cluster, Network
-from shoal.gossip.values.precedence import order_key
+from shoal.gossip.values.precedence import precedence_key
 from sim_mischief import Mischief
 
 
@@ -37,15 +37,15 @@ def table_of(machine):
     """Returns what must become equal in all member tables: everything but suspicions, accusers and vitals."""
     return {
         entry.node_id: (
-            entry.claim.generation,
-            entry.claim.incarnation,
-            entry.claim.rank is Rank.LEFT,
-            entry.shown in {State.ALIVE, State.SUSPECT} or entry.shown,
+            entry.status.generation,
+            entry.status.incarnation,
+            entry.status.rank is Rank.LEFT,
+            entry.state in {State.ALIVE, State.SUSPECT} or entry.state,
             tuple(
                 sorted(
                     (int(kind), held.version, held.digest.hex())
                     for kind, held in entry.sections.items()
-                    if held.generation == entry.claim.generation
+                    if held.generation == entry.status.generation
                 )
             ),
         )
@@ -54,13 +54,13 @@ def table_of(machine):
 
 
 def equal_tables(cluster):
-    tables = [table_of(machine) for machine in cluster.running()]
+    tables = [table_of(machine) for machine in cluster.running_machines()]
     return all(table == tables[0] for table in tables)
 
 
 def differences(cluster):
     """Returns the first differences to the table of the first node, for a message."""
-    machines = cluster.running()
+    machines = cluster.running_machines()
     first = table_of(machines[0])
     return [
         (machine.index, cluster.index_of(node_id), first.get(node_id), table.get(node_id))
@@ -73,7 +73,7 @@ def differences(cluster):
 
 def false_deaths(cluster, dead=()):
     """Returns the `failed` events about nodes that are not in `dead`."""
-    deaths = cluster.of(ChangeKind.FAILED)
+    deaths = cluster.changes_of_kind(ChangeKind.FAILED)
     return [h for h in deaths if cluster.index_of(h.subject) not in dead and h.observer not in dead]
 
 
@@ -88,24 +88,26 @@ class ClaimRules:
 
     def _look(self):
         cluster = self._cluster
-        owners = {m.node.identity.node_id: m.node._core.me.claim for m in cluster.machines}
-        for machine in cluster.running():
+        owners = {m.node.identity.node_id: m.node._core.me.status for m in cluster.machines}
+        for machine in cluster.running_machines():
             for entry in machine.node._core.table:
                 self._check(machine, entry, owners)
         ids = len({m.identity.node_id for m in cluster.machines} | set(cluster._index_of))
-        for machine in cluster.running():
+        for machine in cluster.running_machines():
             demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
-        cluster.after(self._every, self._look)
+        cluster.call_later(self._every, self._look)
 
     def _check(self, machine, entry, owners):
-        key = (machine.index, machine.life, entry.node_id)
-        claim, shown = entry.claim, entry.shown
+        key = (machine.index, machine.process_epoch, entry.node_id)
+        claim, shown = entry.status, entry.state
         before = self._held.get(key)
         self._held[key] = (claim, shown)
         if before is not None and before != (claim, shown):
-            demand(order_key(before[0]) <= order_key(claim), "P7 claims in a table never decrease", before, claim)
+            demand(
+                precedence_key(before[0]) <= precedence_key(claim), "P7 claims in a table never decrease", before, claim
+            )
             revived = before[1] in {State.DEAD, State.LEFT} and shown in {State.ALIVE, State.SUSPECT}
-            raised = order_key(before[0])[:3] < order_key(claim)[:3]
+            raised = precedence_key(before[0])[:3] < precedence_key(claim)[:3]
             demand(raised or not revived, "P7 dead nodes stay dead", before, claim, shown)
         owner = owners.get(entry.node_id)
         if owner is not None and claim.rank is not Rank.LEFT:
@@ -123,10 +125,10 @@ def crash_is_noticed(seed, *, count=16, victims=1, within=25.0, settings=None, n
         cluster.crash(victim)
 
     def known():
-        return all(m.node.alive == count - victims and not m.node.suspected for m in cluster.running())
+        return all(m.node.alive == count - victims and not m.node.suspected for m in cluster.running_machines())
 
     noticed = cluster.run_until(known, within)
-    left = sorted(m.node.alive + m.node.suspected - (count - victims) for m in cluster.running())
+    left = sorted(m.node.alive + m.node.suspected - (count - victims) for m in cluster.running_machines())
     demand(noticed, "P14 all dead nodes are declared dead", left)
     took = cluster.now - 4.0
     cluster.run(10.0)
@@ -139,7 +141,11 @@ def loss_makes_no_node_dead(seed, *, count=32, loss=0.1, seconds=120.0, settings
     cluster = rest(count, seed, settings=settings, network=Network(loss=loss))
     ClaimRules(cluster, every=2.0)
     cluster.run(seconds)
-    demand(not cluster.of(ChangeKind.FAILED), "P5 packet loss makes no node dead", cluster.of(ChangeKind.FAILED)[:3])
+    demand(
+        not cluster.changes_of_kind(ChangeKind.FAILED),
+        "P5 packet loss makes no node dead",
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
+    )
     return cluster
 
 
@@ -153,7 +159,7 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
         if noticed:
             cluster.stall(index, 10.0, working=1.0, until=seconds)
         else:
-            cluster.machines[index].slow = 10.0
+            cluster.machines[index].max_read_delay = 10.0
     cluster.run(seconds + 15.0)
     wrong = false_deaths(cluster, range(stalled))
     demand(
@@ -161,7 +167,9 @@ def stalls_make_no_node_dead(seed, *, count=64, stalled=16, seconds=120.0, setti
         "P8 healthy nodes never declare each other dead",
         [(h.observer, cluster.index_of(h.subject)) for h in wrong],
     )
-    about_healthy = [h for h in cluster.of(ChangeKind.FAILED) if (cluster.index_of(h.subject) or 0) >= stalled]
+    about_healthy = [
+        h for h in cluster.changes_of_kind(ChangeKind.FAILED) if (cluster.index_of(h.subject) or 0) >= stalled
+    ]
     demand(not about_healthy, "P8 no node declares a healthy node dead", about_healthy[:3])
     return cluster
 
@@ -178,7 +186,9 @@ def tables_become_equal(seed, *, count=12, seconds=90.0, settings=None):
 
     def healed():
         return (
-            all(m.held_until <= cluster.now for m in cluster.machines) and cluster.complete() and equal_tables(cluster)
+            all(m.frozen_until <= cluster.now for m in cluster.machines)
+            and cluster.is_converged()
+            and equal_tables(cluster)
         )
 
     equal = cluster.run_until(healed, 2 * settings.sync_interval)
@@ -192,36 +202,50 @@ def pauses_and_wrong_clocks_are_harmless(seed, *, count=32):
     cluster.seeds = [0]
     years = 10 * 365 * 86400.0
     for index in range(count):
-        cluster.drift(index, 0.9 + 0.2 * (index % 2))
-        cluster.set_wall_clock(index, years if index % 3 else -years)
+        cluster.set_clock_rate(index, 0.9 + 0.2 * (index % 2))
+        cluster.set_wall_clock_error(index, years if index % 3 else -years)
     cluster.run(20.0)
-    demand(not cluster.of(ChangeKind.FAILED), "P9 clock drift makes no node dead", cluster.of(ChangeKind.FAILED)[:3])
+    demand(
+        not cluster.changes_of_kind(ChangeKind.FAILED),
+        "P9 clock drift makes no node dead",
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
+    )
     cluster.crash(1)
     cluster.run(0.2)
     cluster.restart(1)  # its wall clock is ten years off
     cluster.run(20.0)
     demand(
-        cluster.complete(), "P9 a node restarted with a wrong clock is alive", [m.node.alive for m in cluster.running()]
+        cluster.is_converged(),
+        "P9 a node restarted with a wrong clock is alive",
+        [m.node.alive for m in cluster.running_machines()],
     )
-    demand(not cluster.of(ChangeKind.FAILED), "P9 clock steps make no node dead", cluster.of(ChangeKind.FAILED)[:3])
+    demand(
+        not cluster.changes_of_kind(ChangeKind.FAILED),
+        "P9 clock steps make no node dead",
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
+    )
     for away, stop in ((2, cluster.freeze), (3, cluster.suspend), (4, cluster.freeze), (5, cluster.suspend)):
         seconds = 3.0 if away < 4 else 30.0
-        cluster.shown_changes.clear()
+        cluster.observed_changes.clear()
         stop(away, seconds)
         cluster.run(seconds + 25.0)
         returned = cluster.now - 25.0
         accused = [
-            h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == away and h.at >= returned
+            h
+            for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED)
+            if h.observer == away and h.at >= returned
         ]
         demand(not accused, "P9 a node accuses nobody after its pause", away, accused[:3])
         wrong = false_deaths(cluster, [away])
         demand(not wrong, "P9 a pause makes no other node dead", away, wrong[:3])
-        demand(seconds > 3 or not cluster.of(ChangeKind.FAILED), "P9 a short pause makes no node dead", away)
         demand(
-            cluster.complete(),
+            seconds > 3 or not cluster.changes_of_kind(ChangeKind.FAILED), "P9 a short pause makes no node dead", away
+        )
+        demand(
+            cluster.is_converged(),
             "P9 the node is alive again within seconds",
             away,
-            [m.node.alive for m in cluster.running()],
+            [m.node.alive for m in cluster.running_machines()],
         )
 
 
@@ -231,12 +255,12 @@ def spread_is_quick(seed, *, count=200, loss=0.0, news=8):
     cluster.run(5.0)
     took = []
     for number in range(news):
-        cluster.shown_changes.clear()
+        cluster.observed_changes.clear()
         index = cluster.rng.randrange(count)
         at = cluster.now
         cluster.publish(index, bytes([number]), SectionKind.SCHEDULE)
         cluster.run(6.0)
-        seen = cluster.first_seen(ChangeKind.SECTION, index)
+        seen = cluster.first_seen_times(ChangeKind.SECTION, index)
         demand(len(seen) == count, "P3 the news reached all nodes", len(seen))
         took += [moment - at for observer, moment in seen.items() if observer != index]
     ticks = sorted(took)[int(0.99 * len(took))] / cluster.settings.gossip_tick
@@ -252,12 +276,14 @@ def leave_is_known(seed, *, count=128, loss=0.1):
     at = cluster.now
     cluster.leave(7)
     cluster.run(30.0)
-    seen = {who: when for who, when in cluster.first_seen(ChangeKind.LEFT, 7).items() if who != 7}
+    seen = {who: when for who, when in cluster.first_seen_times(ChangeKind.LEFT, 7).items() if who != 7}
     demand(len(seen) == count - 1, "P12 all nodes know of the leave", len(seen))
     p99 = sorted(seen.values())[int(0.99 * len(seen))] - at
     demand(p99 <= 2.0, "P12 p99 of leaving", p99)
     demand(
-        not cluster.of(ChangeKind.FAILED), "P12 a leave is not shown as a failure", cluster.of(ChangeKind.FAILED)[:3]
+        not cluster.changes_of_kind(ChangeKind.FAILED),
+        "P12 a leave is not shown as a failure",
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
     )
     return p99
 
@@ -277,13 +303,15 @@ def partition_heals(seed, *, count=32, seconds=600.0):
     def side(index):
         return index is not None and index < half
 
-    within = [h for h in cluster.of(ChangeKind.FAILED) if side(h.observer) == side(cluster.index_of(h.subject))]
+    within = [
+        h for h in cluster.changes_of_kind(ChangeKind.FAILED) if side(h.observer) == side(cluster.index_of(h.subject))
+    ]
     demand(not within, "P13 no node is declared dead in its own half", within[:3])
-    across = {cluster.shown(one, other) for one in range(half) for other in range(half, count)}
+    across = {cluster.state_seen_by(one, other) for one in range(half) for other in range(half, count)}
     demand(across == {State.DEAD}, "P13 the other half is shown dead", across)
     cluster.heal()
-    healed = cluster.run_until(lambda: cluster.complete() and equal_tables(cluster), 30.0)
-    demand(healed, "P13 the halves are one cluster within 30 s", [m.node.alive for m in cluster.running()])
+    healed = cluster.run_until(lambda: cluster.is_converged() and equal_tables(cluster), 30.0)
+    demand(healed, "P13 the halves are one cluster within 30 s", [m.node.alive for m in cluster.running_machines()])
     return cluster.now - seconds - 3.0
 
 
@@ -291,7 +319,7 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
     """P11: restarts all nodes in random order. Returns the seconds from the last restart until all know each other."""
     cluster = rest(count, seed, network=Network(loss=loss), record=bytes(440))
     cluster.seeds = [0, 1, 2]
-    cluster.recorded = frozenset({ChangeKind.FAILED})
+    cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     cluster.run(3.0)
 
     def restart(index):
@@ -300,7 +328,7 @@ def all_restart(seed, *, count=100, loss=0.05, over=5.0, within=10.0):
         cluster.publish(index, bytes(440))
 
     for index in range(count):
-        cluster.after(over * cluster.rng.random(), restart, index)
+        cluster.call_later(over * cluster.rng.random(), restart, index)
     cluster.run(over)
     demand(cluster.run_until(lambda: meshed(cluster), within), "P11 all nodes know each other", holes(cluster))
     return cluster.now - over - 3.0
@@ -313,11 +341,11 @@ def meshed(cluster):
 def holes(cluster, most=5):
     """Returns pairs of nodes where the first does not show the second alive in its current generation."""
     found = []
-    for one in cluster.running():
+    for one in cluster.running_machines():
         table = one.node._core.table
-        for other in cluster.running():
+        for other in cluster.running_machines():
             entry = table.get(other.identity.node_id)
-            if entry is None or entry.shown is not State.ALIVE or entry.claim.generation != other.identity.generation:
+            if entry is None or entry.state is not State.ALIVE or entry.status.generation != other.identity.generation:
                 found.append((one.index, other.index))
                 if len(found) >= most:
                     return found

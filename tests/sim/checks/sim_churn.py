@@ -13,9 +13,9 @@ from sim_checks import demand, rest
 def sizes(machine):
     """Returns the size of each collection in a node."""
     node, parts = machine.node, machine.node._parts
-    found = {"rows": len(node._core.table), "recent": len(node._core.recent), "queue": len(parts.broadcast)}
+    found = {"rows": len(node._core.table), "recent": len(node._core.recent_senders), "queue": len(parts.broadcaster)}
     for name in (
-        "broadcast",
+        "broadcaster",
         "sections",
         "prober",
         "responder",
@@ -23,12 +23,12 @@ def sizes(machine):
         "sync_server",
         "joiner",
         "vitals",
-        "liveness",
+        "member_updater",
         "suspicions",
-        "apply",
+        "merger",
         "periodic",
     ):
-        part = node._dispatch._periodic if name == "periodic" else getattr(parts, name)
+        part = node._dispatch._periodic_tasks if name == "periodic" else getattr(parts, name)
         for key, value in vars(part).items():
             if isinstance(value, dict | list | set):
                 found[f"{name}.{key}"] = len(value)
@@ -37,7 +37,7 @@ def sizes(machine):
 
 def rows_are_bounded(cluster):
     ids = len(cluster._index_of)
-    for machine in cluster.running():
+    for machine in cluster.running_machines():
         demand(len(machine.node._core.table) <= ids, "P10 rows <= distinct ids", machine.index)
 
 
@@ -59,7 +59,7 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
     )
     cluster = rest(count, seed, settings=settings, network=Network(loss=0.02))
     cluster.seeds = [0, 1]
-    cluster.recorded = frozenset({ChangeKind.FAILED})
+    cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     chance, end = Random(seed), hours * 3600.0
 
     def turn():
@@ -77,7 +77,7 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
         else:
             cluster.publish(index, chance.randbytes(300))
         if cluster.now < end:
-            cluster.after(600.0 * chance.random(), turn)
+            cluster.call_later(600.0 * chance.random(), turn)
 
     turn()
     cluster.run(end / 2)
@@ -90,7 +90,7 @@ def churn(seed, *, hours=24.0, count=8, settings=None):
 
 def biggest(cluster):
     found = Counter()
-    for machine in cluster.running():
+    for machine in cluster.running_machines():
         for key, value in sizes(machine).items():
             found[key] = max(found[key], value)
     return found

@@ -78,7 +78,7 @@ class BusyCluster:
 
     def __init__(self, count, seed, *, rate, owners=None, network=None, directly=True, padding=0, actors=0):
         self.cluster = rest(count, seed, network=network, record=bytes(440))
-        self.cluster.recorded = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
+        self.cluster.recorded_kinds = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
         self.observers = set(range(max(0, count - _OBSERVERS), count))
         self.dead = set()
         self._chance, self._rate, self._owners = Random(seed), rate, list(owners or range(count))
@@ -106,8 +106,8 @@ class BusyCluster:
         self._changes[owner].append(cluster.now)
         if owner not in self._waiting:
             self._waiting.add(owner)
-            cluster.after(max(0.0, self._due[owner] - cluster.now), self._publish, owner)
-        cluster.after(self._chance.expovariate(self._rate), self._change)
+            cluster.call_later(max(0.0, self._due[owner] - cluster.now), self._publish, owner)
+        cluster.call_later(self._chance.expovariate(self._rate), self._change)
 
     def _publish(self, owner):
         self._waiting.remove(owner)
@@ -130,7 +130,7 @@ class BusyCluster:
                 self._arrived(owner, machine.index, self._serial_of[owner, self._held(owner, machine.index)])
 
     def _held(self, owner, observer):
-        return self.cluster.section(observer, owner, self._kind).payload
+        return self.cluster.section_seen_by(observer, owner, self._kind).payload
 
     def _arrived(self, owner, observer, serial):
         if owner != observer and owner not in self.dead:
@@ -143,8 +143,12 @@ class BusyCluster:
         cluster, self._measured_from = self.cluster, self.cluster.now
         before = [(each.bytes_out + each.stream_bytes_out, each.packets_out) for each in cluster.machines]
         cluster.run(seconds)
-        octets = [(it.bytes_out + it.stream_bytes_out - before[it.index][0]) / seconds for it in cluster.running()]
-        packets = statistics.fmean((it.packets_out - before[it.index][1]) / seconds for it in cluster.running())
+        octets = [
+            (it.bytes_out + it.stream_bytes_out - before[it.index][0]) / seconds for it in cluster.running_machines()
+        ]
+        packets = statistics.fmean(
+            (it.packets_out - before[it.index][1]) / seconds for it in cluster.running_machines()
+        )
         self._is_changing = False
         cluster.run(tail)
         for owner, changes in self._changes.items():

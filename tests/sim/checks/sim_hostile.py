@@ -6,18 +6,18 @@ from collections import Counter
 from random import Random
 
 from shoal.gossip import ChangeKind, Rank, SectionKind, Settings, State, Vitals
-from shoal.gossip.dissemination.deltas import delta_of
+from shoal.gossip.dissemination.deltas import make_delta
 from shoal.gossip.simulator.cluster import Cluster
-from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND
-from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, LivenessClaim, Section
-from shoal.gossip.values.timing import timeout
+from shoal.gossip.state.rate_limits import NEW_IDS_PER_SECOND
+from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_LIMIT, MemberStatus, Section
+from shoal.gossip.values.timing import suspicion_timeout
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Advert, DeltaBatch, Head, Row, SenderClaim, Update
+from shoal.gossip.wire.frames import PlainFrameCodec
+from shoal.gossip.wire.messages import DeltaBatch, MemberRow, SectionAdvert, SectionUpdate, SectionVersion, SenderStatus
 from sim_checks import demand, rest
 
-_FRAMES = PlainFrames("shoal")
+_FRAMES = PlainFrameCodec("shoal")
 _RECORD, _SCHEDULE = SectionKind.RECORD, SectionKind.SCHEDULE
 # Values at the limits of each field, and some between them.
 _VERSIONS = (2, 50, 1 << 31, (1 << 32) - 2, (1 << 32) - 1)
@@ -46,23 +46,23 @@ class Liar:
         self.told[lie.__name__] += 1
         for victim in self._honest():
             lie(victim)
-        self._cluster.after(0.2, self.begin)
+        self._cluster.call_later(0.2, self.begin)
 
     def fill_tables(self):
         """Invents members until all tables are full."""
-        while not all(machine.node.is_full for machine in self._cluster.running()):
+        while not all(machine.node.is_full for machine in self._cluster.running_machines()):
             demand(self._cluster.now < self._until, "the tables become full")
             for victim in self._honest():
                 self._invent(victim)
             self._cluster.run(0.3)
 
     def _honest(self):
-        return [machine for machine in self._cluster.running() if machine is not self._me]
+        return [machine for machine in self._cluster.running_machines() if machine is not self._me]
 
     def _say(self, victim, *parts):
         me = self._me.node.identity
-        data = _FRAMES.wrap(wire.message(wire.GOSSIP, SenderClaim(me.node_id, me.generation, 0), parts))
-        self._cluster.inject(victim.index, data, self._me.address)
+        data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(me.node_id, me.generation, 0), parts))
+        self._cluster.inject_datagram(victim.index, data, self._me.address)
 
     def _about(self):
         """Returns the claim of an honest member, for a forgery with higher versions."""
@@ -74,65 +74,73 @@ class Liar:
 
     def _invented(self):
         place = (f"10.200.{self._chance.randrange(250)}.{self._chance.randrange(250)}", 7931)
-        return items.pack_row(Row(LivenessClaim(self._chance.randbytes(16), 7, 0, Rank.ALIVE, place)))
+        return items.pack_row(MemberRow(MemberStatus(self._chance.randbytes(16), 7, 0, Rank.ALIVE, place)))
 
     def _accuse(self, victim):
-        claim = self._about().claim
+        claim = self._about().status
         accusers = tuple(sorted(self._chance.randbytes(8) for _ in range(3)))
-        self._say(victim, items.pack_row(Row(claim._replace(rank=Rank.SUSPECT, accusers=accusers))))
-        self._say(victim, items.pack_row(Row(self._about().claim._replace(rank=Rank.DEAD))))
+        self._say(victim, items.pack_row(MemberRow(claim._replace(rank=Rank.SUSPECT, accusers=accusers))))
+        self._say(victim, items.pack_row(MemberRow(self._about().status._replace(rank=Rank.DEAD))))
 
     def _outdate(self, victim):
-        claim = self._about().claim
+        claim = self._about().status
         incarnation = self._chance.choice(_INCARNATIONS)
-        self._say(victim, items.pack_row(Row(claim._replace(incarnation=incarnation))))
+        self._say(victim, items.pack_row(MemberRow(claim._replace(incarnation=incarnation))))
         generation = self._chance.choice((claim.generation + 1, GENERATION_LIMIT - 1))
         if self._chance.random() < 0.1:
-            self._say(victim, items.pack_row(Row(claim._replace(generation=generation))))
+            self._say(victim, items.pack_row(MemberRow(claim._replace(generation=generation))))
 
     def _section(self, victim):
         owner = self._about()
         version = self._chance.choice(_VERSIONS)
-        lie = Section(owner.claim.generation, version, items.digest_of(b"lie"), b"lie")
+        lie = Section(owner.status.generation, version, items.section_digest(b"lie"), b"lie")
         self._say(victim, items.pack_section(owner.node_id, _RECORD, lie))
-        self._say(victim, items.pack_row(Row(owner.claim, (Head(_RECORD, version, b"\xff" * 8),))))
+        self._say(victim, items.pack_row(MemberRow(owner.status, (SectionVersion(_RECORD, version, b"\xff" * 8),))))
 
     def _withdrawn(self, victim):
         owner = self._about()
-        lie = Section(owner.claim.generation, self._chance.choice(_VERSIONS), items.digest_of(b"cordon"), b"cordon")
+        lie = Section(
+            owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"cordon"), b"cordon"
+        )
         self._say(victim, items.pack_section(owner.node_id, _SCHEDULE, lie))
 
     def _update(self, victim):
         """Sends a direct update in the name of another member, and advertises a version that does not exist."""
         owner, version = self._about(), self._chance.choice(_VERSIONS)
-        update = items.pack_updates([Update(SectionKind.CLAIMS, version, b"lie")])
-        data = _FRAMES.wrap(wire.message(wire.GOSSIP, SenderClaim(*owner.claim[:3]), [update]))
-        self._cluster.inject(victim.index, data, owner.claim.address)
-        head = Head(SectionKind.RUNTIMES, version, b"\xff" * 8)
-        self._say(victim, items.pack_advert(Advert(owner.node_id, owner.claim.generation, head)))
+        update = items.pack_section_updates([SectionUpdate(SectionKind.CLAIMS, version, b"lie")])
+        data = _FRAMES.wrap(wire.pack_message(wire.GOSSIP, SenderStatus(*owner.status[:3]), [update]))
+        self._cluster.inject_datagram(victim.index, data, owner.status.address)
+        head = SectionVersion(SectionKind.RUNTIMES, version, b"\xff" * 8)
+        self._say(victim, items.pack_advert(SectionAdvert(owner.node_id, owner.status.generation, head)))
 
     def _batch(self, victim):
         """Has a forged delta relayed to everybody, offers it, asks for it, and names a batch that does not exist."""
         owner, number = self._about(), self._chance.getrandbits(31)
-        lie = Section(owner.claim.generation, self._chance.choice(_VERSIONS), items.digest_of(b"lie"), b"lie")
-        delta = delta_of(owner.node_id, SectionKind.CLAIMS, None, lie)
+        lie = Section(owner.status.generation, self._chance.choice(_VERSIONS), items.section_digest(b"lie"), b"lie")
+        delta = make_delta(owner.node_id, SectionKind.CLAIMS, None, lie)
         batch = DeltaBatch(
-            number, owner.node_id, (delta, delta._replace(kind=SectionKind.RUNTIMES, body=b"junk")), waited=600
+            number, owner.node_id, (delta, delta._replace(kind=SectionKind.RUNTIMES, body=b"junk")), queued_seconds=600
         )
         self._say(victim, items.pack_batch(batch), items.pack_item(items.ARC, victim.node.identity.node_id))
         self._say(victim, items.pack_item(items.OFFER, items.pack_delta(delta)))
-        self._say(victim, items.pack_numbers(items.MISSED, [number] * 16), items.pack_numbers(items.HELD, [number + 1]))
+        self._say(
+            victim,
+            items.pack_batch_numbers(items.MISSED, [number] * 16),
+            items.pack_batch_numbers(items.HELD, [number + 1]),
+        )
 
     def _kinds(self, victim):
         """Sends a row with unused kinds of sections, as many as a row can contain."""
         owner, first = self._about(), self._chance.choice((0, 1, 16, 241))
-        heads = tuple(Head(kind, self._chance.choice(_VERSIONS[:2]), bytes(8)) for kind in range(first, first + 15))
-        self._say(victim, items.pack_row(Row(owner.claim, heads)))
+        heads = tuple(
+            SectionVersion(kind, self._chance.choice(_VERSIONS[:2]), bytes(8)) for kind in range(first, first + 15)
+        )
+        self._say(victim, items.pack_row(MemberRow(owner.status, heads)))
 
     def _vitals(self, victim):
         owner = self._about()
         packed = Vitals(counter=self._chance.choice(_VERSIONS) % ((1 << 32) - 1), load1_centi=0).pack()
-        for generation in (owner.claim.generation, GENERATION_LIMIT - 1):
+        for generation in (owner.status.generation, GENERATION_LIMIT - 1):
             self._say(victim, items.pack_vitals(owner.node_id, generation, 0.0, packed))
 
     def _push(self, victim):
@@ -141,8 +149,8 @@ class Liar:
         me = self._me.node.identity
         rows = [self._invented() for _ in range(_PUSHED_ROWS)]
         body = [*rows, items.pack_address(self._me.address)]
-        frame = _FRAMES.wrap(wire.message(wire.PUSH, SenderClaim(me.node_id, me.generation, 0), body))
-        _, effects = victim.node.serve(frame, self._me.address, victim.clock.at(self._cluster.now))
+        frame = _FRAMES.wrap(wire.pack_message(wire.PUSH, SenderStatus(me.node_id, me.generation, 0), body))
+        _, effects = victim.node.serve(frame, self._me.address, victim.clock.local_time(self._cluster.now))
         self.peak = max(self.peak, len(effects))
         self._cluster.execute(victim, effects)
 
@@ -157,21 +165,25 @@ def a_liar_changes_nothing_for_long(seed, *, count=8, seconds=12.0, afterwards=6
     liar.begin()
     cluster.run(seconds + afterwards)
     ids = {machine.index: machine.node.identity.node_id for machine in honest}
-    deaths = [h for h in cluster.of(ChangeKind.FAILED) if h.subject in set(ids.values()) and h.observer != count - 1]
+    deaths = [
+        h
+        for h in cluster.changes_of_kind(ChangeKind.FAILED)
+        if h.subject in set(ids.values()) and h.observer != count - 1
+    ]
     demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
     for machine in honest:
         table = machine.node._core.table
-        demand(len(table) <= count + NEW_IDS_A_SECOND * seconds, "P17 the table is bounded", len(table))
+        demand(len(table) <= count + NEW_IDS_PER_SECOND * seconds, "P17 the table is bounded", len(table))
         for owner in honest:
             _right(machine, owner)
-    demand(liar.peak <= 2 * NEW_IDS_A_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
+    demand(liar.peak <= 2 * NEW_IDS_PER_SECOND, "P17 no input causes more changes than one turn allows", liar.peak)
     return liar
 
 
 def flooded(seed, count, most):
     """Returns a cluster of `count` nodes whose tables of `most` places are full of invented members."""
     cluster = Cluster(count, Settings.lan(max_members=most), seed=seed)
-    cluster.recorded = frozenset({ChangeKind.FAILED})
+    cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     cluster.seeds = [0]
     cluster.start()
     cluster.run(10.0)
@@ -180,7 +192,9 @@ def flooded(seed, count, most):
 
 
 def _none_shown_dead(cluster):
-    deaths = [change for change in cluster.of(ChangeKind.FAILED) if cluster.index_of(change.subject) is not None]
+    deaths = [
+        change for change in cluster.changes_of_kind(ChangeKind.FAILED) if cluster.index_of(change.subject) is not None
+    ]
     demand(not deaths, "P17 no honest node is shown dead", deaths[:3])
 
 
@@ -193,7 +207,9 @@ def a_real_node_joins_a_full_table(seed, *, count=4, most=300, within=30.0):
     cluster.publish(new, b"new")
 
     def is_known():
-        return all(cluster.section(old, new) and cluster.shown(new, old) is State.ALIVE for old in range(count))
+        return all(
+            cluster.section_seen_by(old, new) and cluster.state_seen_by(new, old) is State.ALIVE for old in range(count)
+        )
 
     demand(cluster.run_until(is_known, within), "P17 invented members keep no real node out")
     _none_shown_dead(cluster)
@@ -207,7 +223,7 @@ def invented_members_are_found_out(seed, *, count=4, most=700, within=60.0):
     found_out = cluster.run_until(lambda: all(node.alive == count for node in nodes), within)
     demand(found_out, "P17 invented members are not shown alive", [node.alive for node in nodes])
     took = cluster.now - began
-    cluster.run(timeout(nodes[0].settings, most, 0))
+    cluster.run(suspicion_timeout(nodes[0].settings, most, 0))
     demand(all((node.alive, node.suspected) == (count, 0) for node in nodes), "P17 invented members are dead")
     _none_shown_dead(cluster)
     return took

@@ -51,30 +51,32 @@ def released_tables(release=RELEASE):
 def at_rest(count, seed, *, releases=(shared_tables,)):
     """Returns a cluster in which all know all. The machines take turns in running the code of `releases`."""
     cluster = Cluster(count, Settings.lan(), seed=seed)
-    cluster.seeds, cluster.recorded = [], frozenset({ChangeKind.FAILED})
+    cluster.seeds, cluster.recorded_kinds = [], frozenset({ChangeKind.FAILED})
     rows = [(machine.identity, machine.address, dict.fromkeys(KINDS, b"x")) for machine in cluster.machines]
     for turn, tables in enumerate(releases):
         base = tables.BaseTable(rows)
         for machine in cluster.machines[turn :: len(releases)]:
             rng = Random(cluster.rng.getrandbits(64))
-            machine.node = tables.SharingNode(machine.identity, cluster.settings, rng, base, advertise=machine.address)
-            cluster.execute(machine, machine.node.start(machine.clock.at(0.0)))
+            machine.node = tables.SharedTableNode(
+                machine.identity, cluster.settings, rng, base, advertise=machine.address
+            )
+            cluster.execute(machine, machine.node.start(machine.clock.local_time(0.0)))
     cluster.run(12.0)
     return cluster
 
 
 def all_show(cluster, alive):
-    return all(machine.node.alive == alive and not machine.node.suspected for machine in cluster.running())
+    return all(machine.node.alive == alive and not machine.node.suspected for machine in cluster.running_machines())
 
 
 def follow(cluster, is_over, is_false=lambda _observer, _subject: True):
     began, peak = cluster.now, 0
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     while not is_over() and cluster.now < began + LIMIT_SECONDS:
         before = [machine.bytes_out for machine in cluster.machines]
         cluster.run_until(is_over, 1.0)
         peak = max(peak, *(machine.bytes_out - sent for machine, sent in zip(cluster.machines, before, strict=True)))
-    false = sum(is_false(each.observer, cluster.index_of(each.subject)) for each in cluster.shown_changes)
+    false = sum(is_false(each.observer, cluster.index_of(each.subject)) for each in cluster.observed_changes)
     return Figures(round(cluster.now - began, 1), false, peak)
 
 
@@ -110,7 +112,7 @@ def heal(cluster, seconds=40.0):
 def short_split(cluster, seconds=6.0):
     """A split that should end before any verdict."""
     cut_in_halves(cluster)
-    cluster.after(seconds, cluster.heal)
+    cluster.call_later(seconds, cluster.heal)
     end = cluster.now + seconds
     return follow(cluster, lambda: cluster.now > end and all_show(cluster, len(cluster.machines)))
 

@@ -24,7 +24,7 @@ class Mischief:
         self.ended_at = None
 
     def begin(self):
-        self._cluster.after(1 + 3 * self._chance.random(), self._next)
+        self._cluster.call_later(1 + 3 * self._chance.random(), self._next)
 
     def _next(self):
         cluster, chance = self._cluster, self._chance
@@ -36,7 +36,7 @@ class Mischief:
         act = chance.choice(acts)
         self.done[act.__name__] += 1
         act()
-        cluster.after(6 * chance.random(), self._next)
+        cluster.call_later(6 * chance.random(), self._next)
 
     def _end(self):
         cluster = self._cluster
@@ -57,7 +57,7 @@ class Mischief:
 
     def _crash(self):
         index = self._any(up=True)
-        if index and len(self._cluster.running()) > 3:
+        if index and len(self._cluster.running_machines()) > 3:
             (self._cluster.crash if self._chance.random() < 0.5 else self._cluster.power_off)(index)
 
     def _restart(self):
@@ -67,7 +67,7 @@ class Mischief:
 
     def _leave(self):
         index = self._any(up=True)
-        if index and len(self._cluster.running()) > 3 and self._chance.random() < 0.4:
+        if index and len(self._cluster.running_machines()) > 3 and self._chance.random() < 0.4:
             self._cluster.leave(index)
 
     def _cut(self):
@@ -75,10 +75,10 @@ class Mischief:
         self._cluster.partition(one, [i for i in range(len(self._cluster.machines)) if i not in one])
 
     def _one_way(self):
-        self._cluster.cuts.block(self._some(), self._some())
+        self._cluster.partitions.block(self._some(), self._some())
 
     def _udp(self):
-        self._cluster.cuts.block(self._some(), self._some(), streams=False)
+        self._cluster.partitions.block(self._some(), self._some(), streams=False)
 
     def _heal(self):
         self._cluster.heal()
@@ -87,12 +87,12 @@ class Mischief:
         index = self._any(up=True)
         kind = self._chance.choice((SectionKind.RECORD, SectionKind.SCHEDULE, UNKNOWN_KIND))
         size = self._chance.choice((3, 440, 4000))
-        if index is not None and not self._cluster.machines[index].node._core.leaving:
+        if index is not None and not self._cluster.machines[index].node._core.is_leaving:
             self._cluster.publish(index, self._chance.randbytes(size), kind)
 
     def _weather(self):
         loss = self._chance.choice((0.0, 0.05, 0.2, 0.4))
-        self._cluster.network = Network(loss=loss, doubled=0.1, held=0.1, hold=2.0)
+        self._cluster.network = Network(loss=loss, duplicated=0.1, reordered=0.1, max_reorder_delay=2.0)
 
     def _freeze(self):
         index = self._any(up=True)

@@ -8,11 +8,11 @@ from statistics import mean
 
 from shoal.gossip import ChangeKind
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import HEADER_BYTES, PlainFrames
-from shoal.gossip.wire.messages import ANYONE, Ping
+from shoal.gossip.wire.frames import HEADER_BYTES, PlainFrameCodec
+from shoal.gossip.wire.messages import ANY_NODE_ID, Ping
 from sim_checks import demand, rest
 
-FRAMES = PlainFrames("shoal")
+FRAMES = PlainFrameCodec("shoal")
 
 
 def pings(cluster):
@@ -20,8 +20,8 @@ def pings(cluster):
     seen = []
 
     def tap(machine, data, _to):
-        message = wire.decode(FRAMES.unwrap(data)) if data[HEADER_BYTES] == wire.PING else None
-        if isinstance(message, Ping) and message.target != ANYONE:
+        message = wire.decode_message(FRAMES.unwrap(data)) if data[HEADER_BYTES] == wire.PING else None
+        if isinstance(message, Ping) and message.target != ANY_NODE_ID:
             seen.append((cluster.now, machine.index, message.target))
 
     cluster.tap = tap
@@ -32,14 +32,17 @@ def crash_once(count, seed):
     """Returns the probe intervals from a crash to the first ping at that node, and to the first suspicion."""
     cluster = rest(count, seed)
     cluster.run(3.0 + 7.0 * cluster.rng.random())
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     seen = pings(cluster)
     cluster.crash(0)
     at, target = cluster.now, cluster.machines[0].identity.node_id
     demand(
-        cluster.run_until(lambda: bool(cluster.of(ChangeKind.SUSPECTED)), 2.0 * count + 10.0), "P1 nobody suspects it"
+        cluster.run_until(lambda: bool(cluster.changes_of_kind(ChangeKind.SUSPECTED)), 2.0 * count + 10.0),
+        "P1 nobody suspects it",
     )
-    return min(when for when, _, whom in seen if whom == target) - at, cluster.of(ChangeKind.SUSPECTED)[0].at - at
+    return min(when for when, _, whom in seen if whom == target) - at, cluster.changes_of_kind(ChangeKind.SUSPECTED)[
+        0
+    ].at - at
 
 
 def first_ping_comes_soon(seed, *, count=3, runs=120):

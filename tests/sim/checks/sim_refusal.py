@@ -16,10 +16,12 @@ def crash_times(seed, *, count=64, crashes=4, **how):
         cluster.crash(victim)
         at = cluster.now
         cluster.run(20.0)
-        failed = cluster.first_seen(ChangeKind.FAILED, victim)
-        missing = {machine.index for machine in cluster.running()} - set(failed)
+        failed = cluster.first_seen_times(ChangeKind.FAILED, victim)
+        missing = {machine.index for machine in cluster.running_machines()} - set(failed)
         demand(not missing, "P15 all nodes notice a crash", missing)
-        times.append((min(cluster.first_seen(ChangeKind.SUSPECTED, victim).values()) - at, max(failed.values()) - at))
+        times.append(
+            (min(cluster.first_seen_times(ChangeKind.SUSPECTED, victim).values()) - at, max(failed.values()) - at)
+        )
     return times
 
 
@@ -35,8 +37,8 @@ def silent_machine_gets_the_full_suspicion(seed, *, count=32):
     cluster.run(5.0)
     cluster.power_off(7)
     cluster.run(30.0)
-    first = min(cluster.first_seen(ChangeKind.SUSPECTED, 7).values())
-    failed = cluster.first_seen(ChangeKind.FAILED, 7)
+    first = min(cluster.first_seen_times(ChangeKind.SUSPECTED, 7).values())
+    failed = cluster.first_seen_times(ChangeKind.FAILED, 7)
     demand(set(failed) == set(range(count)) - {7}, "P14 all nodes notice it", failed)
     demand(
         min(failed.values()) - first > 4.5,
@@ -50,11 +52,15 @@ def filters_make_no_node_dead(seed, *, count=64, share=1.0, seconds=60.0, both=F
     cluster = rest(count, seed)
     cluster.run(5.0)
     others = range(1, 1 + max(1, round(share * (count - 1))))
-    cluster.cuts.reject(others, [0], tracking=tracking)
+    cluster.partitions.reject(others, [0], tracking=tracking)
     if both:
-        cluster.cuts.reject([0], others, tracking=tracking)
+        cluster.partitions.reject([0], others, tracking=tracking)
     cluster.run(seconds)
-    demand(not cluster.of(ChangeKind.FAILED), "P15 a filter makes no node dead", cluster.of(ChangeKind.FAILED)[:3])
+    demand(
+        not cluster.changes_of_kind(ChangeKind.FAILED),
+        "P15 a filter makes no node dead",
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
+    )
 
 
 def restarted_agent_is_never_dead(seed, *, count=64, away=2.0):
@@ -68,10 +74,10 @@ def restarted_agent_is_never_dead(seed, *, count=64, away=2.0):
         cluster.restart(victim)
         cluster.run(8.0)
     demand(
-        not cluster.of(ChangeKind.FAILED),
+        not cluster.changes_of_kind(ChangeKind.FAILED),
         "P15 a restarted agent is never shown dead",
-        cluster.of(ChangeKind.FAILED)[:3],
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
     )
-    replaced = {(h.observer, h.subject) for h in cluster.of(ChangeKind.REPLACED)}
+    replaced = {(h.observer, h.subject) for h in cluster.changes_of_kind(ChangeKind.REPLACED)}
     demand(len(replaced) >= 3 * (count - 1), "P15 all nodes see the replacement", len(replaced))
-    demand(cluster.complete(), "P15 all nodes are alive again")
+    demand(cluster.is_converged(), "P15 all nodes are alive again")

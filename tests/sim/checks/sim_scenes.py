@@ -7,31 +7,31 @@ from __future__ import annotations
 
 from shoal.gossip import ChangeKind, Rank, SectionKind, State
 from shoal.gossip.simulator.cluster import Network
-from shoal.gossip.values.member import LivenessClaim
-from shoal.gossip.values.timing import max_unconfirmed, shortest
+from shoal.gossip.values.member import MemberStatus
+from shoal.gossip.values.timing import max_unconfirmed_suspicions, min_suspicion_timeout
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import PlainFrames
+from shoal.gossip.wire.frames import PlainFrameCodec
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.messages import Row, SenderClaim
+from shoal.gossip.wire.messages import MemberRow, SenderStatus
 from sim_checks import demand, equal_tables, false_deaths, meshed, rest
 
-FRAMES = PlainFrames("shoal")
+FRAMES = PlainFrameCodec("shoal")
 FOREIGN = ("10.9.9.9", 7931)
 
 
 def claim_of(cluster, index):
-    return cluster.machines[index].node._core.me.claim
+    return cluster.machines[index].node._core.me.status
 
 
 def forged(sender, *claims, frames=FRAMES):
     """Returns a gossip packet in the name of a node, with these claims."""
-    speaker = SenderClaim(sender.node_id, sender.generation, sender.incarnation)
-    return frames.wrap(wire.message(wire.GOSSIP, speaker, [pack_row(Row(claim)) for claim in claims]))
+    speaker = SenderStatus(sender.node_id, sender.generation, sender.incarnation)
+    return frames.wrap(wire.pack_message(wire.GOSSIP, speaker, [pack_row(MemberRow(claim)) for claim in claims]))
 
 
 def inject(cluster, to, sender, *claims, source=None):
     """Delivers claims to one node as if another node had sent them."""
-    cluster.inject(to, forged(claim_of(cluster, sender), *claims), source or cluster.machines[sender].address)
+    cluster.inject_datagram(to, forged(claim_of(cluster, sender), *claims), source or cluster.machines[sender].address)
 
 
 def reported_death_is_refuted(seed, *, count=16):
@@ -41,9 +41,9 @@ def reported_death_is_refuted(seed, *, count=16):
     inject(cluster, 2, 3, claim_of(cluster, 5)._replace(rank=Rank.DEAD))
     cluster.run(30.0)
     demand(
-        not cluster.of(ChangeKind.FAILED),
+        not cluster.changes_of_kind(ChangeKind.FAILED),
         "P7 a reported death alone makes no node dead",
-        cluster.of(ChangeKind.FAILED)[:3],
+        cluster.changes_of_kind(ChangeKind.FAILED)[:3],
     )
     demand(claim_of(cluster, 5).incarnation == 1, "the accused node refutes", claim_of(cluster, 5))
 
@@ -54,12 +54,14 @@ def claims_of_dead_nodes_are_ignored(seed, *, count=16):
     cluster.run(5.0)
     cluster.crash(1)
     cluster.run(40.0)
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     for observer in range(2, count):
         dead = [claim_of(cluster, i)._replace(rank=Rank.DEAD) for i in range(2, count) if i != observer]
         inject(cluster, observer, 1, *dead)
     cluster.run(20.0)
-    accused = [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if cluster.index_of(h.subject) != 1]
+    accused = [
+        h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED) if cluster.index_of(h.subject) != 1
+    ]
     demand(not accused, "daos#15894 claims of a dead node are ignored", accused[:3])
 
 
@@ -70,9 +72,9 @@ def deaf_node_accuses_nobody(seed, *, count=16, seconds=8.0):
     """
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.cuts.deafen([3])
+    cluster.partitions.block_inbound([3])
     cluster.run(seconds)
-    accused = [h for h in cluster.of(ChangeKind.SUSPECTED) if cluster.index_of(h.subject) != 3]
+    accused = [h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED) if cluster.index_of(h.subject) != 3]
     demand(not accused, "a node without a witness accuses nobody", accused[:3])
 
 
@@ -80,15 +82,15 @@ def deaf_node_keeps_to_its_budget(seed, *, count=32, seconds=60.0):
     """A node that receives nothing for long may accuse only a limited number of others, and none of them dies."""
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.cuts.deafen([3])
+    cluster.partitions.block_inbound([3])
     node = cluster.machines[3].node
-    low = shortest(cluster.settings, count)
+    low = min_suspicion_timeout(cluster.settings, count)
     cluster.run(low + 2.0)
     demand(node.isolated, "isolated after the shortest suspicion")
     end = cluster.now + seconds
     while cluster.now < end:
         cluster.run(0.5)
-        allowed = max_unconfirmed(node._core.table.size)
+        allowed = max_unconfirmed_suspicions(node._core.table.cluster_size)
         demand(node.suspected <= allowed, "budget of unconfirmed suspicions", node.suspected, allowed)
     wrong = false_deaths(cluster, [3])
     demand(not wrong, "an isolated node makes no other node dead", wrong[:3])
@@ -102,11 +104,11 @@ def refuted_is_no_death(seed, *, count=12):
         cluster.freeze(4, 3.4)
         cluster.run(30.0)
         demand(
-            not cluster.of(ChangeKind.FAILED),
+            not cluster.changes_of_kind(ChangeKind.FAILED),
             "P9 a node that refutes in time is never shown dead",
-            cluster.of(ChangeKind.FAILED)[:3],
+            cluster.changes_of_kind(ChangeKind.FAILED)[:3],
         )
-    demand(cluster.of(ChangeKind.SUSPECTED), "the scenario causes a suspicion")
+    demand(cluster.changes_of_kind(ChangeKind.SUSPECTED), "the scenario causes a suspicion")
     demand(meshed(cluster), "all alive at the end")
 
 
@@ -120,10 +122,10 @@ def restart_is_one_replacement(seed, *, count=16):
     cluster.restart(5, moved=True)
     at = cluster.now
     cluster.run(20.0)
-    events = sorted((h.observer, h.what.value) for h in cluster.shown_changes if h.observer != 5)
+    events = sorted((h.observer, h.what.value) for h in cluster.observed_changes if h.observer != 5)
     expected = sorted((i, what) for i in range(count) if i != 5 for what in ("address", "replaced"))
     demand(events == expected, "one replacement for everybody", events[:4])
-    return max(cluster.first_seen(ChangeKind.REPLACED, 5).values()) - at
+    return max(cluster.first_seen_times(ChangeKind.REPLACED, 5).values()) - at
 
 
 def news_is_sent_a_limited_number_of_times(seed, *, count=16):
@@ -133,7 +135,7 @@ def news_is_sent_a_limited_number_of_times(seed, *, count=16):
     for index in range(4):
         cluster.publish(index, bytes(100), SectionKind.SCHEDULE)
     cluster.run(10.0)
-    queued = [len(m.node._parts.broadcast) for m in cluster.machines]
+    queued = [len(m.node._parts.broadcaster) for m in cluster.machines]
     demand(not any(queued), "queues drain to 0", queued)
 
 
@@ -143,7 +145,7 @@ def lost_news_arrives_by_sync(seed, *, count=16, within=10.0):
     cluster.run(40.0)
     cluster.network = Network(loss=1.0)
     cluster.publish(7, b"changed", SectionKind.SCHEDULE)
-    queue = cluster.machines[7].node._parts.broadcast
+    queue = cluster.machines[7].node._parts.broadcaster
     queue.clear()
     # As after a busy time. Without a backoff, a lasting difference alone would start the sync just as soon.
     sync = cluster.machines[7].node._parts.stream_sync
@@ -162,17 +164,17 @@ def duplicate_takes_a_new_id(seed, *, count=12):
     twin = cluster.clone(4)
     cluster.start([twin.index])
     cluster.run(15.0)
-    ids = {m.identity.node_id for m in cluster.running()}
+    ids = {m.identity.node_id for m in cluster.running_machines()}
     demand(len(ids) == count + 1, "two nodes have different ids", len(ids))
     demand(cluster.conflicts, "the conflict is reported")
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     conflicts = len(cluster.conflicts)
     cluster.run(60.0)
     flapping = [
-        h for h in cluster.shown_changes if h.what in {ChangeKind.SUSPECTED, ChangeKind.REPLACED, ChangeKind.ADDRESS}
+        h for h in cluster.observed_changes if h.what in {ChangeKind.SUSPECTED, ChangeKind.REPLACED, ChangeKind.ADDRESS}
     ]
     demand(not flapping and len(cluster.conflicts) == conflicts, "the ids change only once", flapping[:3])
-    demand(meshed(cluster), "all nodes know each other", [m.node.alive for m in cluster.running()])
+    demand(meshed(cluster), "all nodes know each other", [m.node.alive for m in cluster.running_machines()])
 
 
 def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_senders=False):
@@ -195,18 +197,23 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
     claim = claim_of(cluster, 5)
     for number in range(packets):
         speaker = (
-            SenderClaim(cluster.rng.randbytes(16), claim.generation, 0) if unknown_senders else SenderClaim(*claim[:3])
+            SenderStatus(cluster.rng.randbytes(16), claim.generation, 0)
+            if unknown_senders
+            else SenderStatus(*claim[:3])
         )
-        target_part = wire.pack_target(claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0)
-        header = wire.pack_header(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
+        target_part = wire.pack_ping_target(
+            claim_of(cluster, 1).node_id, claim_of(cluster, 1).generation, Rank.ALIVE, 0
+        )
+        header = wire.pack_probe_header(wire.PING, number, speaker, 0, (0, bytes(8), 1, 0, 1))
         data = FRAMES.wrap(header + target_part)
         if unknown_senders and number % 2:
             rows = [
-                pack_row(Row(LivenessClaim(cluster.rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN))) for _ in range(15)
+                pack_row(MemberRow(MemberStatus(cluster.rng.randbytes(16), 1, 0, Rank.ALIVE, FOREIGN)))
+                for _ in range(15)
             ]
-            data = FRAMES.wrap(wire.message(wire.GOSSIP, speaker, rows))
+            data = FRAMES.wrap(wire.pack_message(wire.GOSSIP, speaker, rows))
         received += len(data)
-        cluster.inject(1, data, FOREIGN)
+        cluster.inject_datagram(1, data, FOREIGN)
         cluster.run(0.01)
     cluster.run(60.0)
     demand(sent <= received, "memberlist#371 amplified", sent, received)
@@ -215,19 +222,21 @@ def spoofed_flood_is_not_amplified(seed, *, count=8, packets=200, unknown_sender
 
 def dead_stay_dead(seed, *, count=24):
     """After a crash no node shows the dead node alive again, even when old rows arrive late."""
-    cluster = rest(count, seed, network=Network(held=0.3, hold=20.0))
+    cluster = rest(count, seed, network=Network(reordered=0.3, max_reorder_delay=20.0))
     cluster.run(5.0)
     stale = claim_of(cluster, 6)
     cluster.crash(6)
     cluster.run(60.0)
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     for observer in (1, 2, 3):
         inject(cluster, observer, 9, stale, stale._replace(rank=Rank.SUSPECT, accusers=(bytes(8),)))
     cluster.run(30.0)
-    back = [h for h in cluster.of(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 6]
+    back = [
+        h for h in cluster.changes_of_kind(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 6
+    ]
     demand(not back, "P7 dead nodes stay dead", back[:3])
-    shown = {m.node._core.table.get(stale.node_id) for m in cluster.running()}
-    demand(all(e is not None and e.shown is State.DEAD for e in shown), "P7 tombstones are kept")
+    shown = {m.node._core.table.get(stale.node_id) for m in cluster.running_machines()}
+    demand(all(e is not None and e.state is State.DEAD for e in shown), "P7 tombstones are kept")
 
 
 def limits_are_refused(seed, *, count=12):
@@ -237,18 +246,18 @@ def limits_are_refused(seed, *, count=12):
     target = claim_of(cluster, 4)
     for rank in (Rank.ALIVE, Rank.DEAD, Rank.LEFT):
         for generation, incarnation in (((1 << 63), 0), ((1 << 64) - 1, 0), (target.generation, (1 << 32) - 1)):
-            claim = LivenessClaim(target.node_id, generation, incarnation, rank, target.address)
+            claim = MemberStatus(target.node_id, generation, incarnation, rank, target.address)
             for observer in range(count):
                 inject(cluster, observer, 9, claim)
     cluster.run(30.0)
-    demand(not cluster.shown_changes, "refused", cluster.shown_changes[:3])
+    demand(not cluster.observed_changes, "refused", cluster.observed_changes[:3])
     refused = sum(v for m in cluster.machines for k, v in m.node.counters.items() if k.startswith("malformed"))
     demand(refused >= 9 * count, "counted", refused)
     # With the largest valid values, the owner refutes or takes another id, and is alive on all nodes.
     inject(cluster, 2, 9, target._replace(generation=(1 << 63) - 1, rank=Rank.DEAD))
     inject(cluster, 3, 9, target._replace(incarnation=(1 << 32) - 2, rank=Rank.DEAD))
     cluster.run(60.0)
-    alive = [m.node.alive for m in cluster.running()]
+    alive = [m.node.alive for m in cluster.running_machines()]
     demand(alive == [count] * count, "alive everywhere", alive)
 
 
@@ -256,13 +265,13 @@ def paused_node_declares_nobody_dead(seed, *, count=12):
     """A node is paused while the suspicion of another one is refuted. Afterwards it must not declare that one dead."""
     cluster = rest(count, seed)
     cluster.run(5.0)
-    cluster.cuts.block([4], range(count))
-    suspected = cluster.run_until(lambda: cluster.shown(7, 4) is State.SUSPECT, 30.0, every=0.02)
+    cluster.partitions.block([4], range(count))
+    suspected = cluster.run_until(lambda: cluster.state_seen_by(7, 4) is State.SUSPECT, 30.0, every=0.02)
     demand(suspected, "the scenario causes a suspicion")
     cluster.freeze(7, 40.0)
     cluster.heal()
     cluster.run(60.0)
-    killed = [h for h in cluster.of(ChangeKind.FAILED) if h.observer == 7]
+    killed = [h for h in cluster.changes_of_kind(ChangeKind.FAILED) if h.observer == 7]
     demand(
         not killed, "P9 a paused node declares nobody dead", [(h.at, cluster.index_of(h.subject)) for h in killed[:3]]
     )

@@ -18,7 +18,7 @@ def withdraw_both_ways(cluster, one_side, other_side):
 def link_down(cluster):
     """One machine loses its link. The others still send to it, without an error."""
     cluster.send_errors.withdraw_routes([0], everyone(cluster))
-    cluster.cuts.deafen([0])
+    cluster.partitions.block_inbound([0])
 
 
 def link_down_in_mesh(cluster):
@@ -51,12 +51,12 @@ def all_buffers_often_full(cluster):
 def buffers_often_full_without_tcp(cluster):
     """The ping over TCP cannot make up for a datagram that was not sent."""
     all_buffers_often_full(cluster)
-    cluster.cuts.block_streams(everyone(cluster))
+    cluster.partitions.block_streams(everyone(cluster))
 
 
 def false_deaths(cluster, fault, seconds):
     """Applies a fault for some seconds. Returns how often a node was declared dead, summed over all observers."""
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     fault(cluster)
     cluster.run(seconds)
     assert any(machine.node.counters["sends failed"] for machine in cluster.machines)
@@ -64,7 +64,7 @@ def false_deaths(cluster, fault, seconds):
     cluster.heal()
     cluster.run(5.0)  # rounds that began during the fault can still accuse
     assert cluster.run_until(lambda: all_show(cluster, len(cluster.machines)), 120.0)
-    return len(cluster.of(ChangeKind.FAILED))
+    return len(cluster.changes_of_kind(ChangeKind.FAILED))
 
 
 def power_off_in_mesh(cluster, victims):

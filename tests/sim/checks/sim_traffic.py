@@ -32,12 +32,12 @@ def halves(cluster):
 
 
 def blocked_udp(cluster):
-    cluster.cuts.block([0], range(32), streams=False)
-    cluster.cuts.block(range(32), [0], streams=False)
+    cluster.partitions.block([0], range(32), streams=False)
+    cluster.partitions.block(range(32), [0], streams=False)
 
 
 def one_way(cluster):
-    cluster.cuts.block(range(8), range(32))
+    cluster.partitions.block(range(8), range(32))
 
 
 def half_dead(cluster):
@@ -55,7 +55,7 @@ def twin(cluster):
 
 
 def doubled(cluster):
-    cluster.network = Network(doubled=0.5, held=0.5, hold=3.0)
+    cluster.network = Network(duplicated=0.5, reordered=0.5, max_reorder_delay=3.0)
 
 
 FAULTS = [heavy_loss, halves, blocked_udp, one_way, half_dead, stalled, twin, doubled]
@@ -73,5 +73,5 @@ def is_bounded(seed, *, fault, count=32):
     cluster.heal()
     cluster.network = Network()
     cluster.run(120.0)
-    octets = sum(octets for octets, _, _ in traffic(cluster, 20.0)) / len(cluster.running())
+    octets = sum(octets for octets, _, _ in traffic(cluster, 20.0)) / len(cluster.running_machines())
     demand(octets <= IDLE_BYTES + 30, "P6 bytes after a fault", octets)

@@ -16,7 +16,7 @@ MAX_MIB = 8 * 1024
 @pytest.mark.big
 def test_10_crashes_among_10000_nodes_are_detected_by_all_without_false_positives():
     cluster = checks.rest(10_000, 1)
-    cluster.recorded = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
+    cluster.recorded_kinds = frozenset({ChangeKind.FAILED, ChangeKind.SUSPECTED})
     cluster.run(5.0)
     crashed = cluster.rng.sample(range(10_000), 10)
     for victim in crashed:
@@ -24,8 +24,8 @@ def test_10_crashes_among_10000_nodes_are_detected_by_all_without_false_positive
     at = cluster.now
     cluster.run(55.0)
     assert not checks.false_deaths(cluster, crashed)
-    last = [max(cluster.first_seen(ChangeKind.FAILED, victim).values(), default=0.0) - at for victim in crashed]
-    seen = [len(cluster.first_seen(ChangeKind.FAILED, victim)) for victim in crashed]
+    last = [max(cluster.first_seen_times(ChangeKind.FAILED, victim).values(), default=0.0) - at for victim in crashed]
+    seen = [len(cluster.first_seen_times(ChangeKind.FAILED, victim)) for victim in crashed]
     mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1024 if sys.platform == "linux" else 1 << 20)
     print(f"\nlast survivor knew after {[round(s, 1) for s in last]} s, {seen} observers, {mib:.0f} MiB")
     assert seen == [10_000 - 10] * 10

@@ -14,15 +14,15 @@ FAULTS = {
     "dead": lambda busy, collector: busy.power_off([collector]),
     "frozen": lambda busy, collector: busy.cluster.freeze(collector, 4),
     "slow": lambda busy, collector: busy.cluster.stall(collector, 1.5, working=0.1, until=100),
-    "deaf": lambda busy, collector: busy.cluster.cuts.block(range(COUNT), [collector], streams=False),
-    "mute": lambda busy, collector: busy.cluster.cuts.block([collector], range(COUNT), streams=False),
+    "deaf": lambda busy, collector: busy.cluster.partitions.block(range(COUNT), [collector], streams=False),
+    "mute": lambda busy, collector: busy.cluster.partitions.block([collector], range(COUNT), streams=False),
 }
 
 
 @pytest.fixture
 def always_collected(monkeypatch):
     """Makes a small cluster behave as a large one does."""
-    monkeypatch.setattr(direct_updates, "MAX_MEMBERS", 1)
+    monkeypatch.setattr(direct_updates, "MAX_FAN_OUT_MEMBERS", 1)
 
 
 def by_id(cluster):
@@ -44,13 +44,13 @@ def test_p20_updates_still_arrive_within_3_s_when_the_collector_fails(fault):
 @pytest.mark.usefixtures("always_collected")
 def test_p20_an_owner_that_reaches_no_collector_uses_gossip():
     busy = BusyCluster(COUNT, 1, rate=5, owners=[0])
-    busy.cluster.cuts.block([0], range(COUNT), streams=False)
+    busy.cluster.partitions.block([0], range(COUNT), streams=False)
     assert busy.measure(15, tail=12).longest_s <= 10
 
 
 @pytest.mark.usefixtures("always_collected")
 def test_p20_losses_are_repaired_and_the_traffic_returns_to_idle():
-    busy = BusyCluster(30, 1, rate=20, network=Network(loss=0.05, doubled=0.05, held=0.05))
+    busy = BusyCluster(30, 1, rate=20, network=Network(loss=0.05, duplicated=0.05, reordered=0.05))
     assert busy.measure(6).p99_s <= 3
     busy.cluster.network = Network()
     busy.cluster.run(10)
@@ -65,7 +65,7 @@ def test_p20_when_all_owners_change_at_once_each_member_gets_each_change_once():
         cluster.publish_directly(owner, payload)
     cluster.run(3)
     for observer in range(30):
-        assert [cluster.section(observer, owner, CLAIMS).payload for owner in range(30)] == payloads
+        assert [cluster.section_seen_by(observer, owner, CLAIMS).payload for owner in range(30)] == payloads
     assert sum(machine.bytes_out for machine in cluster.machines) <= 1.5 * 30 * 30 * 900
 
 
@@ -79,7 +79,7 @@ def test_p20_a_lasting_queue_at_the_collector_causes_no_syncs():
 @pytest.mark.big
 def test_p20_a_large_cluster_has_a_current_view_despite_loss_and_dead_collectors():
     busy = BusyCluster(600, 1, rate=20, network=Network(loss=0.05))
-    busy.cluster.after(2, busy.power_off, by_id(busy.cluster)[:12])
+    busy.cluster.call_later(2, busy.power_off, by_id(busy.cluster)[:12])
     figures = busy.measure(8, tail=4)
     assert figures.p99_s <= 3
     assert figures.most_bytes_s <= MAX_BYTES_OF_LONG_QUEUE

@@ -34,9 +34,9 @@ def test_p2_a_crashed_node_among_n_is_probed_or_suspected_by_all_within_2n_minus
     at, target = cluster.now, cluster.machines[3].identity.node_id
     cluster.run(2 * count - 1)
     probed = {sender for _, sender, whom in seen if whom == target}
-    known = set(cluster.first_seen(ChangeKind.SUSPECTED, 3)) | set(cluster.first_seen(ChangeKind.FAILED, 3))
+    known = set(cluster.first_seen_times(ChangeKind.SUSPECTED, 3)) | set(cluster.first_seen_times(ChangeKind.FAILED, 3))
     assert probed | known >= set(range(count)) - {3}
-    assert max(cluster.first_seen(ChangeKind.FAILED, 3).values()) - at <= 2 * count - 1
+    assert max(cluster.first_seen_times(ChangeKind.FAILED, 3).values()) - at <= 2 * count - 1
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=6))

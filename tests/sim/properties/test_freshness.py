@@ -13,7 +13,7 @@ LOSSY = Network(loss=0.05)
 
 
 def held_everywhere(cluster, owner, payload):
-    sections = (cluster.section(machine.index, owner, CLAIMS) for machine in cluster.running())
+    sections = (cluster.section_seen_by(machine.index, owner, CLAIMS) for machine in cluster.running_machines())
     return all(section is not None and section.payload == payload for section in sections)
 
 
@@ -23,7 +23,7 @@ def held_everywhere(cluster, owner, payload):
 def test_p19_changes_arrive_soon_despite_loss_and_deaths(count):
     busy = BusyCluster(count, 1, rate=20, network=LOSSY)
     busy.cluster.run(5)
-    busy.cluster.after(5, busy.power_off, range(count // 20))
+    busy.cluster.call_later(5, busy.power_off, range(count // 20))
     figures = busy.measure(40 if count > 100 else 20)
     assert figures.median_s <= 0.5
     assert figures.p99_s <= 5
@@ -45,7 +45,7 @@ def test_p19_one_very_busy_owner_keeps_its_byte_budget_and_delays_no_probe():
     figures = busy.measure(15)
     assert figures.most_bytes_s <= MAX_BYTES * 0.6
     assert figures.longest_s <= 3
-    assert busy.cluster.of(ChangeKind.SUSPECTED) == []
+    assert busy.cluster.changes_of_kind(ChangeKind.SUSPECTED) == []
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(200, marks=pytest.mark.big)])
@@ -56,13 +56,13 @@ def test_p19_when_all_nodes_keep_changing_the_delay_grows_and_the_traffic_does_n
     assert figures.packets_s <= 48
     assert figures.most_bytes_s <= MAX_BYTES * 0.6
     assert figures.longest_s <= count / 40 + 1
-    assert busy.cluster.of(ChangeKind.SUSPECTED) == []
+    assert busy.cluster.changes_of_kind(ChangeKind.SUSPECTED) == []
 
 
 def test_p19_a_lost_last_update_is_repaired_and_the_traffic_returns_to_idle():
     cluster = checks.rest(30, 1, record=bytes(440))
     cluster.run(5)
-    cluster.cuts.block([0], range(10, 20))
+    cluster.partitions.block([0], range(10, 20))
     cluster.publish_directly(0, b"last")
     cluster.run(0.01)
     cluster.heal()
@@ -89,7 +89,7 @@ def block_all_udp(cuts):
 @pytest.mark.parametrize(("fault", "seconds"), [(cut_one_pair, 3), (block_udp_of_the_owner, 10), (block_all_udp, 15)])
 def test_p19_the_changes_of_a_busy_owner_get_around_a_blocked_path(fault, seconds):
     busy = BusyCluster(12, 1, rate=5, owners=[0])
-    fault(busy.cluster.cuts)
+    fault(busy.cluster.partitions)
     figures = busy.measure(40, tail=2 * seconds)
     assert figures.longest_s <= seconds
     assert figures.false_deaths == 0
@@ -100,7 +100,7 @@ def test_p19_a_section_that_exceeds_a_packet_arrives_although_it_keeps_changing(
     for _ in range(25):
         cluster.publish_directly(0, last := chance.randbytes(3000))
         cluster.run(0.2)
-    assert all(cluster.section(observer, 0, CLAIMS).version > 10 for observer in range(12))
+    assert all(cluster.section_seen_by(observer, 0, CLAIMS).version > 10 for observer in range(12))
     assert cluster.run_until(lambda: held_everywhere(cluster, 0, last), 4)
     cluster.publish_directly(0, b"small again")
     assert cluster.run_until(lambda: held_everywhere(cluster, 0, b"small again"), 0.2)

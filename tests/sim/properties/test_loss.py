@@ -23,24 +23,24 @@ def suspicions_per_probe(loss, relays=3):
 def p5(monkeypatch, count, seconds, seed):
     """Returns the numbers of probes and of their accusations, each by whether a roll call made the probe."""
     probes, accusations = Counter(), Counter()
-    close, judge = Prober._close, Prober._accuse_if_proven
+    close, judge = Prober._close_round, Prober._suspect_if_justified
 
     def counted_close(self, probe):
-        probes[probe.is_called] += not probe.done
+        probes[probe.is_roll_call] += not probe.is_done
         close(self, probe)
 
     def counted_judge(self, probe, now):
         before = self._core.counters["accusations"]
         judge(self, probe, now)
-        accusations[probe.is_called] += self._core.counters["accusations"] - before
+        accusations[probe.is_roll_call] += self._core.counters["accusations"] - before
 
-    monkeypatch.setattr(Prober, "_close", counted_close)
-    monkeypatch.setattr(Prober, "_accuse_if_proven", counted_judge)
+    monkeypatch.setattr(Prober, "_close_round", counted_close)
+    monkeypatch.setattr(Prober, "_suspect_if_justified", counted_judge)
     settings = Settings.lan(tcp_fallback=False)
     cluster = checks.rest(count, seed, settings=settings, network=Network(loss=0.1))
-    cluster.recorded = frozenset({ChangeKind.FAILED})
+    cluster.recorded_kinds = frozenset({ChangeKind.FAILED})
     cluster.run(seconds)
-    assert not cluster.of(ChangeKind.FAILED)
+    assert not cluster.changes_of_kind(ChangeKind.FAILED)
     return probes, accusations
 
 

@@ -49,4 +49,4 @@ def test_an_update_crosses_an_idle_cluster_before_the_first_gossip_tick():
     cluster.run(2.0)
     cluster.publish(7, b"news", SectionKind.SCHEDULE)
     cluster.run(cluster.settings.gossip_tick / 2)
-    assert len(cluster.first_seen(ChangeKind.SECTION, 7)) == 100
+    assert len(cluster.first_seen_times(ChangeKind.SECTION, 7)) == 100

@@ -17,23 +17,23 @@ import sim_scenes as scenes
 import sim_traffic as traffic
 from shoal.gossip import Left, Rank, Settings, State
 from shoal.gossip.detection.probe_order import ProbeOrder
-from shoal.gossip.detection.probe_round import Probe
+from shoal.gossip.detection.probe_round import ProbeRound
 from shoal.gossip.detection.prober import Prober
-from shoal.gossip.dissemination.broadcast import Broadcast
-from shoal.gossip.dissemination.transmit_queue import Queue
+from shoal.gossip.dissemination.broadcast import Broadcaster
+from shoal.gossip.dissemination.transmit_queue import TransmitLimitedQueue
 from shoal.gossip.engine.node import Node
 from shoal.gossip.membership import member_updater, state_changes, suspicion
-from shoal.gossip.membership.leave import Leave
-from shoal.gossip.membership.member_updater import Liveness
-from shoal.gossip.membership.message_merger import Apply
-from shoal.gossip.membership.refutation import Refutation
-from shoal.gossip.membership.suspicion import Suspicions
-from shoal.gossip.membership.unknown_senders import UnknownSenders
+from shoal.gossip.membership.leave import GracefulLeave
+from shoal.gossip.membership.member_updater import MemberUpdater
+from shoal.gossip.membership.message_merger import MessageMerger
+from shoal.gossip.membership.refutation import Refuter
+from shoal.gossip.membership.suspicion import SuspicionTimers
+from shoal.gossip.membership.unknown_senders import UnknownSenderVerifier
 from shoal.gossip.state import core
 from shoal.gossip.sync.stream_sync import StreamSync
 from shoal.gossip.values import precedence
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import Flag
+from shoal.gossip.wire.messages import MessageFlag
 
 
 def no_recheck_at_expiry(patch):
@@ -42,92 +42,96 @@ def no_recheck_at_expiry(patch):
     def expire(self, node_id, now):
         entry = self._core.table.get(node_id)
         if entry is not None and entry.is_living:
-            entry = self._core.table.edit(node_id)
-            entry.row = entry.row._replace(claim=entry.row.claim._replace(rank=Rank.DEAD, accusers=()))
-            was = entry.shown
-            state_changes.show(self._core, entry, State.DEAD, now)
-            state_changes.report(self._core, entry, was)
-            self._core.table.touch(entry, now)
-            self._broadcast.queue_row(node_id, now)
+            entry = self._core.table.get_for_update(node_id)
+            entry.row = entry.row._replace(status=entry.row.status._replace(rank=Rank.DEAD, accusers=()))
+            was = entry.state
+            state_changes.set_state(self._core, entry, State.DEAD, now)
+            state_changes.report_state_change(self._core, entry, was)
+            self._core.table.mark_changed(entry, now)
+            self._broadcaster.queue_row(node_id, now)
 
-    patch(Suspicions, "expire", expire)
+    patch(SuspicionTimers, "declare_dead_if_due", expire)
 
 
 def sections_not_defended(patch):
     """A node does not correct forged versions of its sections until it restarts."""
-    patch(Refutation, "about_my_sections", lambda *_: False)
+    patch(Refuter, "refute_forged_sections", lambda *_: False)
 
 
 def vitals_not_defended(patch):
     """A node does not correct a forged counter of its vitals until it restarts."""
-    patch(Refutation, "about_my_vitals", lambda *_: None)
+    patch(Refuter, "refute_forged_vitals", lambda *_: None)
 
 
 def equal_alive_accepted(patch):
     """An alive claim of the same version makes a dead node alive."""
-    join = precedence.join
+    join = precedence.merge_statuses
 
     def mutated(held, offered, max_accusers):
-        if offered.rank is Rank.ALIVE and precedence.same_version(held, offered) and held.rank is not Rank.ALIVE:
+        if offered.rank is Rank.ALIVE and precedence.is_same_incarnation(held, offered) and held.rank is not Rank.ALIVE:
             return offered
         return join(held, offered, max_accusers)
 
-    patch(member_updater, "join", mutated)
+    patch(member_updater, "merge_statuses", mutated)
 
 
 def tombstones_forgotten(patch):
     """A dead node is removed from the table at once."""
-    expire = Suspicions.expire
+    expire = SuspicionTimers.declare_dead_if_due
 
     def mutated(self, node_id, now):
         expire(self, node_id, now)
         entry = self._core.table.get(node_id)
-        if entry is not None and entry.shown is State.DEAD:
+        if entry is not None and entry.state is State.DEAD:
             self._core.table.remove(node_id, now)
 
-    patch(Suspicions, "expire", mutated)
+    patch(SuspicionTimers, "declare_dead_if_due", mutated)
 
 
 def no_witness(patch):
     """A failed probe leads to an accusation, even when nothing proves that this node is connected."""
 
     def mutated(self, probe, entry, now):
-        return entry.is_living and now >= self._core.accuse_after
+        return entry.is_living and now >= self._core.no_accusations_until
 
-    patch(Prober, "_may_accuse", mutated)
+    patch(Prober, "_may_suspect", mutated)
 
 
 def no_budget(patch):
     """The number of unconfirmed suspicions is unlimited."""
-    patch(Liveness, "may_accuse_unconfirmed", lambda _self: True)
+    patch(MemberUpdater, "may_open_suspicion", lambda _self: True)
 
 
 def no_accusers(patch):
     """Suspect rows do not name the accusers, so no suspicion is ever confirmed."""
-    accept = Liveness.accept
+    accept = MemberUpdater.merge_row
 
     def mutated(self, row, via, now, age=None):
-        if row.claim.accusers:
-            row = row._replace(claim=row.claim._replace(accusers=(bytes(8),)))
+        if row.status.accusers:
+            row = row._replace(status=row.status._replace(accusers=(bytes(8),)))
         return accept(self, row, via, now, age)
 
-    patch(Liveness, "accept", mutated)
+    patch(MemberUpdater, "merge_row", mutated)
 
 
 def no_refutation(patch):
     """A node does not refute claims that it is suspect or dead."""
-    about_me = Refutation.about_me
+    about_me = Refuter.refute_status
 
-    def mutated(self, claim, *rest):
-        return False if claim.rank in {Rank.SUSPECT, Rank.DEAD} else about_me(self, claim, *rest)
+    def mutated(self, status, *rest):
+        return False if status.rank in {Rank.SUSPECT, Rank.DEAD} else about_me(self, status, *rest)
 
-    patch(Refutation, "about_me", mutated)
+    patch(Refuter, "refute_status", mutated)
 
 
 def no_send_limit(patch):
     """Queued news is sent without a limit."""
-    take = Queue.take
-    patch(Queue, "take", lambda self, packed, budget, _limit: take(self, packed, budget, 1 << 30))
+    take = TransmitLimitedQueue.take_least_sent
+    patch(
+        TransmitLimitedQueue,
+        "take_least_sent",
+        lambda self, packed, budget, _limit: take(self, packed, budget, 1 << 30),
+    )
 
 
 def isolation_unnoticed(patch):
@@ -137,46 +141,46 @@ def isolation_unnoticed(patch):
 
 def generations_ignored(patch):
     """A restart does not count as newer than the run before."""
-    patch(precedence, "order_key", lambda claim: (0, claim.rank is Rank.LEFT, claim.incarnation, claim.rank))
+    patch(precedence, "precedence_key", lambda status: (0, status.rank is Rank.LEFT, status.incarnation, status.rank))
 
 
 def reported_deaths_accepted(patch):
     """A death claim from another node is shown at once."""
-    suspect = Suspicions.begin
+    suspect = SuspicionTimers.start_or_shorten
 
     def mutated(self, entry, now):
-        if entry.row.claim.rank is Rank.DEAD:
-            state_changes.show(self._core, entry, State.DEAD, now)
+        if entry.row.status.rank is Rank.DEAD:
+            state_changes.set_state(self._core, entry, State.DEAD, now)
         else:
             suspect(self, entry, now)
 
-    patch(Suspicions, "begin", mutated)
+    patch(SuspicionTimers, "start_or_shorten", mutated)
 
 
 def no_quiet_bits(patch):
     """Pings and acks never signal that a table is quiet."""
-    header = core.Core.header
+    header = core.NodeCore.pack_probe_header
 
     def mutated(self, *args, **options):
         data = header(self, *args, **options)
-        return data[:1] + bytes((data[1] & ~(Flag.QUIET_TABLE | Flag.QUIET_BUCKET),)) + data[2:]
+        return data[:1] + bytes((data[1] & ~(MessageFlag.QUIET_TABLE | MessageFlag.QUIET_BUCKET),)) + data[2:]
 
-    patch(core.Core, "header", mutated)
+    patch(core.NodeCore, "pack_probe_header", mutated)
 
 
 def no_anti_entropy(patch):
     """Nodes do not compare the hashes of their tables."""
-    patch(StreamSync, "compare", lambda *_: None)
+    patch(StreamSync, "sync_if_hashes_differ", lambda *_: None)
 
 
 def rows_from_dead_nodes_accepted(patch):
     """Rows from dead nodes are accepted."""
-    take = Apply.merge_items
+    take = MessageMerger.merge_items
 
     def mutated(self, items, _sender, now):
         return take(self, items, self._core.identity.node_id, now)
 
-    patch(Apply, "merge_items", mutated)
+    patch(MessageMerger, "merge_items", mutated)
 
 
 def pauses_ignored(patch):
@@ -186,22 +190,22 @@ def pauses_ignored(patch):
 
 def boot_ids_ignored(patch):
     """A node ignores boot ids, so it takes a live duplicate for an echo of its own packets."""
-    acked = Refutation.on_ack
+    acked = Refuter.on_identity_check_ack
 
     def mutated(self, ack, now):
         return acked(self, ack._replace(items=ack.items._replace(boot_id=b"")), now)
 
-    patch(Refutation, "on_ack", mutated)
+    patch(Refuter, "on_identity_check_ack", mutated)
 
 
 def unknown_senders_accepted(patch):
     """Datagrams from unknown senders are accepted like those of members."""
-    patch(UnknownSenders, "is_trusted", lambda *_: True)
+    patch(UnknownSenderVerifier, "is_trusted_sender", lambda *_: True)
 
 
 def answers_without_proof(patch):
     """Every request gets a full answer, although its source address may be forged."""
-    patch(wire, "reply_limit", lambda _bytes, **_: 1100)
+    patch(wire, "max_reply_bytes", lambda _bytes, **_: 1100)
 
 
 def no_bounds_on_claims(patch):
@@ -214,12 +218,12 @@ def no_bounds_on_claims(patch):
 
 def dead_never_retried(patch):
     """Dead nodes are never pinged."""
-    patch(Prober, "ping_lost", lambda *_: None)
+    patch(Prober, "ping_dead_member", lambda *_: None)
 
 
 def relays_never_asked(patch):
     """A round ends after the direct ping, without relays."""
-    patch(Prober, "_relays_for", lambda *_: [])
+    patch(Prober, "_choose_relays", lambda *_: [])
 
 
 def no_witness_and_no_refutation(patch):
@@ -230,50 +234,54 @@ def no_witness_and_no_refutation(patch):
 
 def random_probe_targets(patch):
     """The next probe target is random, without regard to earlier targets."""
-    patch(ProbeOrder, "next", lambda self, _now: next(iter(self._core.table.living.sample(self._core.rng, 1)), None))
+    patch(
+        ProbeOrder,
+        "next_target",
+        lambda self, _now: next(iter(self._core.table.living.sample(self._core.rng, 1)), None),
+    )
 
 
 def one_receiver(patch):
     """Each gossip tick sends to only one member, and news waits for it. Sent at once, even that would be quick."""
-    receivers, schedule_tick = Broadcast._receivers, Broadcast._schedule_tick
+    receivers, schedule_tick = Broadcaster._choose_receivers, Broadcaster._schedule_tick
 
     def wait_half_a_tick(self, now):
         if not self._ticking and len(self):
             self._ticked_at = max(self._ticked_at, now - self._core.settings.gossip_tick / 2)
         schedule_tick(self, now)
 
-    patch(Broadcast, "_receivers", lambda self, _count, now: receivers(self, 1, now))
-    patch(Broadcast, "_schedule_tick", wait_half_a_tick)
+    patch(Broadcaster, "_choose_receivers", lambda self, _count, now: receivers(self, 1, now))
+    patch(Broadcaster, "_schedule_tick", wait_half_a_tick)
 
 
 def leave_not_announced(patch):
     """A node leaves without telling the others."""
-    patch(Leave, "begin", lambda self, _now, **_: self._core.emit(Left()))
+    patch(GracefulLeave, "start_leaving", lambda self, _now, **_: self._core.emit(Left()))
 
 
 def never_reaped(patch):
     """Tombstones are never removed."""
-    patch(Liveness, "reap", lambda *_: None)
+    patch(MemberUpdater, "reap_gone_members", lambda *_: None)
 
 
 def every_failure_is_a_refusal(patch):
     """Every failed probe counts as a refusal by the target."""
-    patch(Probe, "is_refused", lambda *_: True)
+    patch(ProbeRound, "is_connection_refused", lambda *_: True)
 
 
 def refusals_ignored(patch):
     """Refused packets do not count as evidence."""
-    patch(Probe, "is_refused", lambda *_: False)
+    patch(ProbeRound, "is_connection_refused", lambda *_: False)
 
 
 def acks_do_not_report_suspicion(patch):
     """Acks do not tell a suspected node that it is suspected when a row does not fit."""
-    patch(Refutation, "check_ack", lambda *_: None)
+    patch(Refuter, "refute_status_in_ack", lambda *_: None)
 
 
 def refusal_ends_suspicion_at_once(patch):
     """One refusal ends the suspicion at once."""
-    patch(suspicion, "refused_timeout", lambda _settings: 0.5)
+    patch(suspicion, "refused_suspicion_timeout", lambda _settings: 0.5)
 
 
 QUICK = partial(checks.crash_is_noticed, count=16, within=16.0)

@@ -21,7 +21,7 @@ def with_a_wrong_address(count, seed, *, settings=None, loss=0.0):
 def unreachable_to(cluster, subject):
     """Returns the nodes that show `subject` as unreachable."""
     node_id = cluster.machines[subject].identity.node_id
-    seen = {machine.index: machine.node.member(node_id) for machine in cluster.running()}
+    seen = {machine.index: machine.node.member(node_id) for machine in cluster.running_machines()}
     return {index for index, member in seen.items() if member is not None and member.unreachable}
 
 
@@ -61,15 +61,15 @@ def test_a_node_whose_firewall_starts_to_admit_only_acks_is_shown_as_unreachable
     """From some time on, a filter lets only answers in. It forgets at once to whom the node has sent packets."""
     cluster = checks.rest(16, seed)
     cluster.run(30.0)
-    cluster.cuts.block(range(1, 16), [0], streams=True)
+    cluster.partitions.block(range(1, 16), [0], streams=True)
 
     def answers(machine, data, to):
         if to == cluster.machines[0].address and data[4] == 2:  # an ack, which the filter lets in
-            cluster.after(0.001, cluster.inject, 0, data, machine.address)
+            cluster.call_later(0.001, cluster.inject_datagram, 0, data, machine.address)
 
     cluster.tap = answers
     assert cluster.run_until(lambda: len(unreachable_to(cluster, 0)) == 16, 60.0)
-    assert not cluster.of(ChangeKind.FAILED)
+    assert not cluster.changes_of_kind(ChangeKind.FAILED)
 
 
 @pytest.mark.parametrize(

@@ -62,13 +62,13 @@ def test_p15_forged_icmp_errors_make_no_node_dead_and_hide_no_death(closed):
         for index in range(16):
             for address in addresses:
                 cluster.deliver_icmp(index, address, closed=closed)
-        cluster.after(0.1, forge)
+        cluster.call_later(0.1, forge)
 
     forge()
     cluster.run(60.0)
-    assert not cluster.of(ChangeKind.FAILED)
+    assert not cluster.changes_of_kind(ChangeKind.FAILED)
     cluster.crash(4)
-    assert cluster.run_until(lambda: len(cluster.first_seen(ChangeKind.FAILED, 4)) == 15, 30.0)
+    assert cluster.run_until(lambda: len(cluster.first_seen_times(ChangeKind.FAILED, 4)) == 15, 30.0)
 
 
 @pytest.mark.parametrize("loss", [pytest.param(0.05, marks=pytest.mark.long), 0.1])
@@ -80,4 +80,4 @@ def test_p15_packet_loss_with_the_refused_timeout_on_gets_no_node_declared_dead(
 def test_p15_none_of_1000_nodes_is_declared_dead_in_10_minutes_at_10_percent_loss():
     cluster = checks.rest(1000, 15, network=Network(loss=0.1))
     cluster.run(600.0)
-    assert not cluster.of(ChangeKind.FAILED)
+    assert not cluster.changes_of_kind(ChangeKind.FAILED)

@@ -27,7 +27,9 @@ def test_a_dead_machine_whose_routes_are_withdrawn_is_declared_dead(count, dead,
     cluster = at_rest(count, 0)
     faults.power_off_in_mesh(cluster, range(dead))
     assert cluster.run_until(lambda: all_show(cluster, count - dead), within)
-    assert {cluster.index_of(change.subject) for change in cluster.of(ChangeKind.FAILED)} == set(range(dead))
+    assert {cluster.index_of(change.subject) for change in cluster.changes_of_kind(ChangeKind.FAILED)} == set(
+        range(dead)
+    )
 
 
 def test_a_member_to_which_one_node_has_no_route_is_acked_through_the_relay_and_never_suspected():
@@ -57,7 +59,7 @@ def test_a_node_that_is_cut_off_without_send_errors_is_isolated_and_declares_the
 def test_a_node_that_was_declared_dead_for_lack_of_a_route_rejoins_when_the_route_returns():
     cluster = at_rest(3, 0)
     assert faults.false_deaths(cluster, faults.link_down_in_mesh, 40.0) == 2
-    assert cluster.complete()
+    assert cluster.is_converged()
 
 
 @pytest.mark.parametrize("fault", NOTICED_BY_ALL)

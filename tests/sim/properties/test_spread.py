@@ -31,7 +31,7 @@ def test_a_section_too_large_for_a_packet_spreads_by_pulls(count, seconds, seed)
     cluster = checks.rest(count, seed)
     cluster.run(40.0)
     cluster.publish(7, bytes(9000), SectionKind.HISTORY)
-    assert cluster.run_until(lambda: len(cluster.first_seen(ChangeKind.SECTION, 7)) == count, seconds)
+    assert cluster.run_until(lambda: len(cluster.first_seen_times(ChangeKind.SECTION, 7)) == count, seconds)
 
 
 @pytest.mark.parametrize("seed", checks.seeds(4, big=30))

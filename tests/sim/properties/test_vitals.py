@@ -15,11 +15,11 @@ def sampling(count, seed, **options):
 
     def sample(machine):
         vitals = Vitals(load1_centi=cluster.loads[machine.index])
-        cluster.execute(machine, machine.node.set_vitals(vitals, machine.clock.at(cluster.now)))
-        cluster.after(1.0, sample, machine)
+        cluster.execute(machine, machine.node.set_vitals(vitals, machine.clock.local_time(cluster.now)))
+        cluster.call_later(1.0, sample, machine)
 
     for machine in cluster.machines:
-        cluster.after(cluster.rng.random(), sample, machine)
+        cluster.call_later(cluster.rng.random(), sample, machine)
     cluster.run(60.0)
     return cluster
 
@@ -31,7 +31,7 @@ def oldest(cluster, seconds):
         cluster.run(2.0)
         for machine in cluster.machines:
             members = (machine.node.member(other.identity.node_id) for other in cluster.machines)
-            ages.append(machine.clock.at(cluster.now) - min(member.vitals_at for member in members))
+            ages.append(machine.clock.local_time(cluster.now) - min(member.vitals_at for member in members))
     return max(ages)
 
 
@@ -59,17 +59,17 @@ def test_a_change_of_load_is_still_relayed():
 
 
 def one_link(cluster):
-    cluster.cuts.block([0], [1])
-    cluster.cuts.block([1], [0])
+    cluster.partitions.block([0], [1])
+    cluster.partitions.block([1], [0])
 
 
 def one_way(cluster):
-    cluster.cuts.block([0], range(1, 10))
+    cluster.partitions.block([0], range(1, 10))
 
 
 def two_sites_with_gateways(cluster):
-    cluster.cuts.block(range(5), range(15, 20))
-    cluster.cuts.block(range(15, 20), range(5))
+    cluster.partitions.block(range(5), range(15, 20))
+    cluster.partitions.block(range(15, 20), range(5))
 
 
 def loss(cluster):

@@ -8,9 +8,9 @@ import pytest
 import trio
 from shoal.agent.cluster.known_peers import MAX_FORMER, MAX_SOUGHT
 from shoal.gossip.values.errors import FrameRefused
-from shoal.gossip.values.member import LivenessClaim, Rank
+from shoal.gossip.values.member import MemberStatus, Rank
 from shoal.gossip.wire.keyring import KeyRing
-from shoal.gossip.wire.messages import Row, SectionItem
+from shoal.gossip.wire.messages import MemberRow, SectionItem
 from shoal.gossip.wire.seal import Seal
 from sim_machines import DAY, HOUR, MINUTE, PORT, simulate
 
@@ -283,10 +283,10 @@ async def come_and_go(desk, sections, numbers, end):
         for number in numbers:
             node_id, now = number.to_bytes(16), trio.current_time()
             generation = max(section.generation for section in sections.values())
-            claim = LivenessClaim(node_id, generation, 0, rank, (f"198.18.{number // 250}.{number % 250 + 1}", PORT))
-            driver.node._parts.liveness.accept(Row(claim), node_id, now)
+            claim = MemberStatus(node_id, generation, 0, rank, (f"198.18.{number // 250}.{number % 250 + 1}", PORT))
+            driver.node._parts.member_updater.merge_row(MemberRow(claim), node_id, now)
             for kind, section in sections.items():
-                driver.node._parts.sections.merge(SectionItem(node_id, kind, section), now, relay=False)
+                driver.node._parts.sections.merge_section(SectionItem(node_id, kind, section), now, relay=False)
             driver.execute(driver.node._core.take_effects())
         await trio.sleep(3)
 

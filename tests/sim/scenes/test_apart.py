@@ -14,7 +14,7 @@ def settled(count, seed, **settings):
     """
     cluster = Cluster(count, Settings.lan(**settings), seed=seed)
     cluster.start(within=1.0)
-    assert cluster.run_until(cluster.complete, 10.0)
+    assert cluster.run_until(cluster.is_converged, 10.0)
     cluster.run(2.0 * count)
     cluster.seeds = []
     return cluster
@@ -41,7 +41,7 @@ def test_a_seed_without_an_address_is_looked_up_again_after_another_node_joined(
     cluster.run(30.0)
     assert [machine.node.alive for machine in cluster.machines] == [1, 2, 2]
     named[1] = [0]
-    assert cluster.run_until(cluster.complete, 60.0)
+    assert cluster.run_until(cluster.is_converged, 60.0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -53,7 +53,7 @@ def test_the_other_seeds_are_looked_up_again_by_a_node_that_is_a_seed(seed):
     cluster.run(30.0)
     assert [machine.node.alive for machine in cluster.machines] == [1, 1, 1]
     cluster.resolve = lambda _: [machine.address for machine in cluster.machines]
-    assert cluster.run_until(cluster.complete, 60.0)
+    assert cluster.run_until(cluster.is_converged, 60.0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -73,8 +73,8 @@ def test_a_seed_name_that_now_resolves_to_another_machine_is_joined(seed):
 def test_a_seed_is_retried_while_it_and_all_remembered_peers_are_down(seed, lookup):
     """The name server answers before or after the old addresses have refused the connection."""
     cluster = settled(4, seed)
-    answer = cluster._resolved
-    cluster._resolved = lambda *found: cluster.after(lookup, answer, *found)
+    answer = cluster._deliver_resolved_seeds
+    cluster._deliver_resolved_seeds = lambda *found: cluster.call_later(lookup, answer, *found)
     down(cluster, range(4))
     cluster.seeds = [0]
     up(cluster, [3])
@@ -94,7 +94,7 @@ def test_a_join_command_during_the_backoff_does_not_stop_the_retries(seed):
         cluster.run(0.5)
     cluster.run(60.0)
     cluster.restart(0)
-    assert cluster.run_until(cluster.complete, 20.0)
+    assert cluster.run_until(cluster.is_converged, 20.0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -107,7 +107,7 @@ def test_halves_that_ran_at_different_times_merge_when_all_nodes_start_together(
         assert [cluster.machines[index].node.alive for index in half] == [2, 2]
         down(cluster, half)
     up(cluster, range(4))
-    assert cluster.run_until(cluster.complete, 60.0)
+    assert cluster.run_until(cluster.is_converged, 60.0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -119,7 +119,7 @@ def test_halves_that_start_during_a_partition_merge_when_it_heals(seed):
     cluster.run(600.0)
     assert {machine.node.alive for machine in cluster.machines} == {4}
     cluster.heal()
-    assert cluster.run_until(cluster.complete, 60.0)
+    assert cluster.run_until(cluster.is_converged, 60.0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -132,9 +132,9 @@ def test_halves_that_have_reaped_each_other_merge_when_the_partition_heals(seed)
     cluster.run(400.0)
     assert [len(list(machine.node.members())) for machine in cluster.machines] == [4] * 8
     cluster.heal()
-    assert cluster.run_until(cluster.complete, 60.0)
+    assert cluster.run_until(cluster.is_converged, 60.0)
     assert cluster.run_until(
-        lambda: all(cluster.section(one, other) is not None for one in range(8) for other in range(8)), 10.0
+        lambda: all(cluster.section_seen_by(one, other) is not None for one in range(8) for other in range(8)), 10.0
     )
 
 
@@ -157,7 +157,7 @@ def test_a_node_without_seeds_has_joined_when_a_member_pings_it(seed):
     """Node 1 returns, but its seed is gone. Node 2 lists it as dead, and finds it by a ping instead of a stream."""
     cluster = Cluster(3, Settings.lan(), seed=seed)
     cluster.start(within=1.0)
-    assert cluster.run_until(cluster.complete, 10.0)
+    assert cluster.run_until(cluster.is_converged, 10.0)
     cluster.leave(0)
     cluster.crash(1)
     cluster.run(60.0)

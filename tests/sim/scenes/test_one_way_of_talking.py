@@ -15,14 +15,14 @@ def built(count, seed, *, loss=0.0, **settings):
     cluster = Cluster(count, Settings.lan(**settings), seed=seed, network=Network(loss=loss))
     for machine in cluster.machines:
         machine.node.publish(SectionKind.RECORD, bytes([machine.index]) * 440, 0.0)
-    cluster.cuts.block_streams(range(count))
+    cluster.partitions.block_streams(range(count))
     return cluster
 
 
 def grown(count, seed, **settings):
     cluster = built(count, seed, **settings)
     cluster.start(within=0.5)
-    assert cluster.run_until(cluster.complete, 30.0)
+    assert cluster.run_until(cluster.is_converged, 30.0)
     return cluster
 
 
@@ -31,7 +31,7 @@ def grown(count, seed, **settings):
 def test_nodes_that_start_together_without_tcp_converge(seed, loss):
     cluster = built(16, seed, loss=loss)
     cluster.start(within=0.5)
-    assert cluster.run_until(cluster.complete, 20.0), [m.node.alive for m in cluster.machines]
+    assert cluster.run_until(cluster.is_converged, 20.0), [m.node.alive for m in cluster.machines]
     assert cluster.run_until(lambda: checks.equal_tables(cluster), 20.0), checks.differences(cluster)
 
 
@@ -43,7 +43,7 @@ def test_halves_that_never_met_find_each_other_by_datagrams_alone(seed):
     cluster.run(30.0)
     assert {machine.node.alive for machine in cluster.machines} == {4}
     cluster.resolve = lambda _: [cluster.machines[0].address, cluster.machines[4].address]
-    assert cluster.run_until(cluster.complete, 60.0)
+    assert cluster.run_until(cluster.is_converged, 60.0)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -56,8 +56,8 @@ def test_halves_that_forgot_each_other_find_each_other_by_datagrams_alone(seed):
     cluster.run(400.0)
     assert {len(machine.node._core.table) for machine in cluster.machines} == {3}
     cluster.heal()
-    cluster.cuts.block_streams(range(6))
-    assert cluster.run_until(cluster.complete, 60.0)
+    cluster.partitions.block_streams(range(6))
+    assert cluster.run_until(cluster.is_converged, 60.0)
 
 
 @pytest.mark.parametrize("streams", [True, False])
@@ -69,7 +69,7 @@ def test_a_reinstalled_node_is_found_at_its_old_address(seed, streams):
     if streams:
         cluster.heal()
     cluster.reinstall(3)
-    assert cluster.run_until(cluster.complete, 60.0), [m.node.alive for m in cluster.machines]
+    assert cluster.run_until(cluster.is_converged, 60.0), [m.node.alive for m in cluster.machines]
 
 
 @pytest.mark.parametrize("both", [False, True], ids=["in", "in and out"])
@@ -78,18 +78,21 @@ def test_a_node_without_udp_stays_alive_and_exchanges_updates_over_tcp(seed, bot
     """Reported as serf#216, here for longer. The node gets no gossip, but must learn of deaths and labels by syncs."""
     cluster = checks.rest(12, seed, record=b"record")
     cluster.run(10.0)
-    cluster.cuts.block(range(12), [4], streams=False)
+    cluster.partitions.block(range(12), [4], streams=False)
     if both:
-        cluster.cuts.block([4], range(12), streams=False)
+        cluster.partitions.block([4], range(12), streams=False)
     cluster.run(60.0)
     cluster.publish(7, b"cordoned", SectionKind.SCHEDULE)
     cluster.publish(4, b"drained", SectionKind.SCHEDULE)
     cluster.crash(9)
 
     def known():
-        others = [m.index for m in cluster.running() if m.index != 4]
-        heard = cluster.section(4, 7, SectionKind.SCHEDULE) is not None and cluster.shown(4, 9) is State.DEAD
-        return heard and all(cluster.section(other, 4, SectionKind.SCHEDULE) is not None for other in others)
+        others = [m.index for m in cluster.running_machines() if m.index != 4]
+        heard = (
+            cluster.section_seen_by(4, 7, SectionKind.SCHEDULE) is not None
+            and cluster.state_seen_by(4, 9) is State.DEAD
+        )
+        return heard and all(cluster.section_seen_by(other, 4, SectionKind.SCHEDULE) is not None for other in others)
 
     assert cluster.run_until(known, 60.0)
-    assert not checks.false_deaths(cluster, [9]), cluster.of(ChangeKind.FAILED)
+    assert not checks.false_deaths(cluster, [9]), cluster.changes_of_kind(ChangeKind.FAILED)

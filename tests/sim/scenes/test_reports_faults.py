@@ -23,19 +23,19 @@ def test_consul_1212_alertmanager_1909_four_stalling_nodes_of_64_get_no_healthy_
 def test_serf_216_a_node_whose_udp_is_blocked_stays_alive_and_is_flagged_udp_broken(seed):
     cluster = checks.rest(12, seed)
     cluster.run(5.0)
-    cluster.cuts.block(range(12), [4], streams=False)
+    cluster.partitions.block(range(12), [4], streams=False)
     # Each other node finds out by its own probes: at most 2N - 1 periods until its next probe, and three periods.
     periods = 2 * 12 - 1 + 3
     cluster.run(periods)
-    assert set(cluster.first_seen(ChangeKind.UDP_BROKEN, 4)) == set(range(12)) - {4}
-    at = min(cluster.first_seen(ChangeKind.UDP_BROKEN, 4).values()) - 5.0
+    assert set(cluster.first_seen_times(ChangeKind.UDP_BROKEN, 4)) == set(range(12)) - {4}
+    at = min(cluster.first_seen_times(ChangeKind.UDP_BROKEN, 4).values()) - 5.0
     assert at <= 3.0
     cluster.run(120.0)
-    assert not cluster.of(ChangeKind.FAILED)
-    assert all(cluster.shown(observer, 4) is State.ALIVE for observer in range(12) if observer != 4)
+    assert not cluster.changes_of_kind(ChangeKind.FAILED)
+    assert all(cluster.state_seen_by(observer, 4) is State.ALIVE for observer in range(12) if observer != 4)
     cluster.heal()
     cluster.run(periods)
-    assert len(cluster.first_seen(ChangeKind.UDP_WORKS, 4)) == 11
+    assert len(cluster.first_seen_times(ChangeKind.UDP_WORKS, 4)) == 11
     assert not any(m.udp_broken for machine in cluster.machines for m in machine.node.members())
 
 
@@ -50,7 +50,7 @@ def test_antrea_4491_a_node_that_is_cut_off_for_60_s_is_declared_dead_and_rejoin
     cluster.run(5.0)
     cluster.partition([i for i in range(16) if i != 9])
     cluster.run(60.0)
-    assert cluster.shown(0, 9) is State.DEAD
+    assert cluster.state_seen_by(0, 9) is State.DEAD
     cluster.heal()
     back = cluster.run_until(lambda: checks.meshed(cluster), 2 * cluster.settings.retry_interval)
     assert back, checks.holes(cluster)
@@ -65,14 +65,14 @@ def test_ringpop_37_a_restart_with_the_clock_a_day_back_still_raises_the_generat
     cluster = checks.rest(12, seed)
     cluster.run(5.0)
     before = cluster.machines[3].identity.generation
-    cluster.set_wall_clock(3, -86400.0)
+    cluster.set_wall_clock_error(3, -86400.0)
     cluster.crash(3)
     cluster.run(0.5)
     cluster.restart(3)
     cluster.run(10.0)
     assert cluster.machines[3].identity.generation > before
     assert checks.meshed(cluster)
-    assert len(cluster.first_seen(ChangeKind.REPLACED, 3)) == 11
+    assert len(cluster.first_seen_times(ChangeKind.REPLACED, 3)) == 11
 
 
 @pytest.mark.parametrize("order", [(0.0, 0.05), (0.05, 0.0)])
@@ -81,12 +81,12 @@ def test_consul_7960_two_leaves_of_one_node_are_not_gossiped_for_ever(order):
     cluster.run(3.0)
     sender = scenes.claim_of(cluster, 5)
     left = sender._replace(rank=scenes.Rank.LEFT)
-    cluster.after(order[0], cluster.leave, 5)
-    cluster.after(order[1], scenes.inject, cluster, 50, 9, left)
+    cluster.call_later(order[0], cluster.leave, 5)
+    cluster.call_later(order[1], scenes.inject, cluster, 50, 9, left)
     cluster.run(30.0)
-    assert [len(m.node._parts.broadcast) for m in cluster.running()] == [0] * len(cluster.running())
-    assert {cluster.shown(m.index, 5) for m in cluster.running() if m.index != 5} == {State.LEFT}
-    assert not cluster.of(ChangeKind.FAILED)
+    assert [len(m.node._parts.broadcaster) for m in cluster.running_machines()] == [0] * len(cluster.running_machines())
+    assert {cluster.state_seen_by(m.index, 5) for m in cluster.running_machines() if m.index != 5} == {State.LEFT}
+    assert not cluster.changes_of_kind(ChangeKind.FAILED)
 
 
 @pytest.mark.parametrize("seed", range(1))
@@ -96,8 +96,8 @@ def test_serf_78_a_node_that_is_isolated_for_an_hour_of_churn_keeps_bounded_stat
     cluster.seeds = [0]
     cluster.run(30.0)
     before = churn.sizes(cluster.machines[7])
-    cluster.cuts.block([7], range(10))
-    cluster.cuts.block(range(10), [7])
+    cluster.partitions.block([7], range(10))
+    cluster.partitions.block(range(10), [7])
     for _ in range(30):
         index = cluster.rng.randrange(1, 6)
         cluster.crash(index)
@@ -125,24 +125,26 @@ def test_consul_1440_a_reaped_node_never_comes_back(seed, fast, stop):
     settings = Settings.lan(probe_interval=60.0, probe_timeout=10.0, gossip_tick=10.0, sync_interval=900.0)
     cluster = checks.rest(10, seed, settings=settings)
     for index in range(10):
-        cluster.drift(index, 1.0 if index % 2 else fast)
+        cluster.set_clock_rate(index, 1.0 if index % 2 else fast)
     cluster.run(600.0)
     getattr(cluster, stop)(8, 3 * day)
     cluster.crash(4)
     cluster.run(1.5 * day)
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     cluster.run(1.6 * day)
-    back = [h for h in cluster.of(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 4]
+    back = [
+        h for h in cluster.changes_of_kind(ChangeKind.JOINED, ChangeKind.REFUTED) if cluster.index_of(h.subject) == 4
+    ]
     assert not back
-    assert cluster.run_until(lambda: all(m.node.alive == 9 for m in cluster.running()), 7200.0)
-    accused = [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 8]
+    assert cluster.run_until(lambda: all(m.node.alive == 9 for m in cluster.running_machines()), 7200.0)
+    accused = [h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 8]
     assert [h for h in accused if cluster.index_of(h.subject) != 4] == []
 
 
 @pytest.mark.parametrize("restarts", [500, pytest.param(10_000, marks=pytest.mark.big)])
 def test_foca_31_many_restarts_of_one_node_are_one_row(restarts):
     cluster = checks.rest(4, 1)
-    cluster.recorded = frozenset()
+    cluster.recorded_kinds = frozenset()
     for _ in range(restarts):
         cluster.crash(2)
         cluster.restart(2, join=False)
@@ -160,15 +162,15 @@ def test_akka_30335_a_node_that_was_frozen_for_30_s_refutes_and_suspects_nobody(
     cluster.run(5.0)
     getattr(cluster, stop)(6, 30.0)
     cluster.run(30.0)
-    cluster.shown_changes.clear()
+    cluster.observed_changes.clear()
     # A ping reaches the node within a period. Its packets contain the refutation, which spreads in one gossip tick.
     assert cluster.run_until(lambda: checks.meshed(cluster), 2.0), checks.holes(cluster)
     cluster.run(60.0)
-    assert not [h for h in cluster.of(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 6]
+    assert not [h for h in cluster.changes_of_kind(ChangeKind.SUSPECTED, ChangeKind.FAILED) if h.observer == 6]
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=4))
 def test_serf_64_nodes_that_start_together_under_loss_converge_within_5_s(seed):
     cluster = checks.Cluster(64, Settings.lan(), seed=seed, network=Network(loss=0.1))
     cluster.start(within=0.2)
-    assert cluster.run_until(cluster.complete, 5.0)
+    assert cluster.run_until(cluster.is_converged, 5.0)

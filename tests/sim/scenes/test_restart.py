@@ -18,7 +18,11 @@ def test_a_restarted_node_is_not_suspected_for_a_failed_probe_of_its_previous_ge
         back = cluster.now
         cluster.run(4.0)
         returned = cluster.machines[1].identity.node_id
-        late = [shown_change for shown_change in cluster.of(ChangeKind.SUSPECTED) if shown_change.at > back + 0.05]
+        late = [
+            shown_change
+            for shown_change in cluster.changes_of_kind(ChangeKind.SUSPECTED)
+            if shown_change.at > back + 0.05
+        ]
         assert not [shown_change for shown_change in late if shown_change.subject == returned], f"seed {seed}"
 
 
@@ -34,14 +38,14 @@ def restarted_with(kinds, seed, *, is_cut_off=False):
         cluster.publish(1, b"first run", kind)
     cluster.run(4.0)
     cluster.crash(1)
-    cluster.cuts.deafen([3])
+    cluster.partitions.block_inbound([3])
     cluster.restart(1)
     for kind in (SectionKind.RECORD, *kinds):
         cluster.publish(1, b"second run", kind)
     cluster.run(1.0)
     cluster.heal()
     if is_cut_off:
-        cluster.cuts.block([1], [3])
+        cluster.partitions.block([1], [3])
 
     def shown():
         member = cluster.machines[3].node.member(cluster.machines[1].identity.node_id)
@@ -55,7 +59,7 @@ def test_no_section_is_hidden_while_the_updates_of_a_restart_arrive_in_parts():
     for seed in range(60):
         cluster, shown = restarted_with(OUTLIVING, seed)
         assert not cluster.run_until(lambda shown=shown: shown() != OUTLIVING, 15.0), f"seed {seed}"
-        assert {cluster.section(3, 1, kind).payload for kind in OUTLIVING} == {b"second run"}, f"seed {seed}"
+        assert {cluster.section_seen_by(3, 1, kind).payload for kind in OUTLIVING} == {b"second run"}, f"seed {seed}"
 
 
 @pytest.mark.parametrize(("is_cut_off", "seconds"), [(False, 15.0), (True, 45.0)])
@@ -81,9 +85,9 @@ def test_of_many_that_leave_at_once_all_are_known_to_have_left(loss):
         cluster.start(within=1.0)
         cluster.run(12.0)
         for index in range(1, 20):
-            cluster.after(0.3 * cluster.rng.random(), cluster.leave, index)
+            cluster.call_later(0.3 * cluster.rng.random(), cluster.leave, index)
         cluster.run(4.0)
-        assert {cluster.shown(0, index) for index in range(1, 20)} == {State.LEFT}, f"seed {seed}"
+        assert {cluster.state_seen_by(0, index) for index in range(1, 20)} == {State.LEFT}, f"seed {seed}"
 
 
 def test_a_node_whose_only_peer_loses_power_becomes_isolated():
@@ -99,7 +103,7 @@ def test_a_join_that_keeps_failing_is_logged_repeatedly():
     cluster.crash(0)
     cluster.start([1])
     cluster.run(300.0)
-    assert 3 <= cluster.notes["join.failed"] <= 10
+    assert 3 <= cluster.log_counts["join.failed"] <= 10
 
 
 @pytest.mark.parametrize("first_pings_lost", [False, True])
@@ -109,9 +113,9 @@ def test_a_clone_that_joins_its_lone_original_ends_with_another_id(first_pings_l
     cluster.run(20.0)
     cluster.start([cluster.clone(0).index])
     if first_pings_lost:
-        cluster.cuts.block([0], [1], streams=False)
+        cluster.partitions.block([0], [1], streams=False)
         core = cluster.machines[0].node._core
-        assert cluster.run_until(lambda: core.checking_identity, 5.0), "the identity check begins"
+        assert cluster.run_until(lambda: core.is_checking_identity, 5.0), "the identity check begins"
         cluster.heal()
     cluster.run(30.0)
     assert [machine.node.alive for machine in cluster.machines] == [2, 2]

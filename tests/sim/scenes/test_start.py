@@ -23,14 +23,14 @@ def records(cluster: Cluster) -> int:
 @pytest.mark.parametrize("seed", checks.seeds(3, big=10))
 def test_64_nodes_that_start_together_converge_within_three_seconds(seed):
     cluster = started(64, seed)
-    assert cluster.run_until(cluster.complete, 3.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
+    assert cluster.run_until(cluster.is_converged, 3.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
     assert cluster.run_until(lambda: records(cluster) == 64 * 64, 3.5 - cluster.now + 1.0), f"seed {seed}"
 
 
 @pytest.mark.parametrize("seed", checks.seeds(1, big=3))
 def test_128_nodes_that_start_together_under_loss_converge_within_ten_seconds(seed):
     cluster = started(128, seed, loss=0.05)
-    assert cluster.run_until(cluster.complete, 10.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
+    assert cluster.run_until(cluster.is_converged, 10.5), f"seed {seed}: {[m.node.alive for m in cluster.machines]}"
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -54,25 +54,25 @@ def test_seeds_that_come_up_late_are_found():
     cluster.start(range(1, 8))
     cluster.run(20.0)
     cluster.start([0])
-    assert cluster.run_until(cluster.complete, 20.0)
+    assert cluster.run_until(cluster.is_converged, 20.0)
 
 
 def test_a_cluster_that_went_down_comes_up_without_seeds():
     cluster = started(8, 3)
-    assert cluster.run_until(cluster.complete, 5.0)
+    assert cluster.run_until(cluster.is_converged, 5.0)
     cluster.seeds = []
     for machine in cluster.machines:
         cluster.crash(machine.index)
     cluster.run(5.0)
     for machine in cluster.machines:
         cluster.restart(machine.index)
-    assert cluster.run_until(cluster.complete, 15.0)
+    assert cluster.run_until(cluster.is_converged, 15.0)
 
 
 @pytest.mark.big
 def test_1000_nodes_that_start_together_under_loss_converge_within_30_seconds():
     cluster = started(1000, 1, loss=0.05)
-    assert cluster.run_until(cluster.complete, 30.0), sorted(m.node.alive for m in cluster.machines)[:10]
+    assert cluster.run_until(cluster.is_converged, 30.0), sorted(m.node.alive for m in cluster.machines)[:10]
 
 
 @pytest.mark.parametrize("after_ms", [0.1, 0.3, 0.6, 1, 1.5, 2, 3, 5, 10, 50])
@@ -84,4 +84,4 @@ def test_a_node_that_leaves_in_the_middle_of_its_join_is_not_taken_for_dead(afte
     cluster.run(after_ms / 1000)
     cluster.leave(3)
     cluster.run(30.0)
-    assert {cluster.shown(other, 3) for other in range(3)} <= {None, State.LEFT}
+    assert {cluster.state_seen_by(other, 3) for other in range(3)} <= {None, State.LEFT}

@@ -30,8 +30,8 @@ def test_all_members_forget_a_transient_node_soon_after_it_leaves_or_dies(count,
     program = start_transient(cluster)
     getattr(cluster, end)(program)
     cluster.run(40)
-    ended = cluster.first_seen(ChangeKind.LEFT if end == "leave" else ChangeKind.FAILED, program)
-    dropped = cluster.first_seen(ChangeKind.FORGOTTEN, program)
+    ended = cluster.first_seen_times(ChangeKind.LEFT if end == "leave" else ChangeKind.FAILED, program)
+    dropped = cluster.first_seen_times(ChangeKind.FORGOTTEN, program)
     for machine in cluster.machines[:count]:
         assert 0 < dropped[machine.index] - ended[machine.index] < 8
         assert not machine.node.isolated
@@ -44,7 +44,7 @@ def test_a_node_that_is_cut_off_from_a_transient_and_a_permanent_peer_stays_isol
     cluster.partition([0], [1, start_transient(cluster)])
     cluster.run(120)
     assert cluster.machines[0].node.isolated
-    assert (cluster.shown(0, 1), cluster.shown(0, 2)) == (State.DEAD, None)
+    assert (cluster.state_seen_by(0, 1), cluster.state_seen_by(0, 2)) == (State.DEAD, None)
 
 
 @pytest.mark.parametrize("seconds", [90, 4000])
@@ -57,11 +57,11 @@ def test_a_node_that_was_cut_off_returns_with_its_sections(seconds, has_seed):
         cluster.run(5)
     cluster.partition([0, one], [other])
     cluster.run(seconds)
-    assert cluster.shown(one, other) is None
+    assert cluster.state_seen_by(one, other) is None
     cluster.heal()
     cluster.run(60)
-    assert cluster.complete()
-    assert cluster.section(one, other).payload == cluster.section(other, one).payload == b"its record"
+    assert cluster.is_converged()
+    assert cluster.section_seen_by(one, other).payload == cluster.section_seen_by(other, one).payload == b"its record"
 
 
 def test_a_dead_node_that_withdrew_a_forged_transient_mark_is_not_forgotten_early():
@@ -70,7 +70,7 @@ def test_a_dead_node_that_withdrew_a_forged_transient_mark_is_not_forgotten_earl
     cluster.run(3)
     cluster.crash(1)
     cluster.run(60)
-    assert cluster.shown(0, 1) is State.DEAD
+    assert cluster.state_seen_by(0, 1) is State.DEAD
 
 
 @pytest.mark.parametrize(

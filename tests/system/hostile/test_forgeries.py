@@ -7,18 +7,18 @@ import pytest
 from network_lab import PORT
 from packet_recorder import HEADERS, Recorder
 from shoal.gossip import Rank
-from shoal.gossip.values.member import LivenessClaim
+from shoal.gossip.values.member import MemberStatus
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import PlainFrames
+from shoal.gossip.wire.frames import PlainFrameCodec
 from shoal.gossip.wire.items import pack_row
-from shoal.gossip.wire.messages import Row, SenderClaim
+from shoal.gossip.wire.messages import MemberRow, SenderStatus
 
 pytestmark = pytest.mark.root
 
 FORGED = 600
 # Seconds in which all nodes would probe the victim several times if they believed that it is a member.
 AFTERWARDS = 10.0
-FRAMES = PlainFrames("shoal")
+FRAMES = PlainFrameCodec("shoal")
 NAMES = ("one", "two", "three", "four")
 
 
@@ -35,14 +35,14 @@ def forgeries(agent, victim, chance):
     target, generation = bytes.fromhex(status["node_id"]), status["generation"]
     place = (victim.v4, PORT)
     while True:
-        speaker = SenderClaim(chance.randbytes(16), generation, 0)
-        header = wire.pack_header(wire.PING, chance.getrandbits(64), speaker, 0, (0, bytes(8), 1, 0, 1))
-        yield header + wire.pack_target(target, generation, Rank.ALIVE, 0)
-        yield header + wire.pack_target(chance.randbytes(16), generation, Rank.ALIVE, 0)
-        rows = [pack_row(Row(LivenessClaim(chance.randbytes(16), 1, 0, Rank.ALIVE, place))) for _ in range(12)]
-        yield wire.message(wire.GOSSIP, speaker, rows)
-        yield wire.ping_request(chance.getrandbits(64), speaker, (chance.randbytes(16), generation, 500), place)
-        yield wire.message(wire.SYNC, speaker, rows)
+        speaker = SenderStatus(chance.randbytes(16), generation, 0)
+        header = wire.pack_probe_header(wire.PING, chance.getrandbits(64), speaker, 0, (0, bytes(8), 1, 0, 1))
+        yield header + wire.pack_ping_target(target, generation, Rank.ALIVE, 0)
+        yield header + wire.pack_ping_target(chance.randbytes(16), generation, Rank.ALIVE, 0)
+        rows = [pack_row(MemberRow(MemberStatus(chance.randbytes(16), 1, 0, Rank.ALIVE, place))) for _ in range(12)]
+        yield wire.pack_message(wire.GOSSIP, speaker, rows)
+        yield wire.pack_ping_request(chance.getrandbits(64), speaker, (chance.randbytes(16), generation, 500), place)
+        yield wire.pack_message(wire.SYNC, speaker, rows)
 
 
 def test_a_forged_source_gets_no_more_than_was_sent_in_its_name(spread_out, network, victim, eventually):

@@ -14,14 +14,14 @@ import psutil
 import pytest
 from shoal.agent.net.tcp import FRAME_BYTES
 from shoal.gossip import Rank
-from shoal.gossip.state.rate_limits import NEW_IDS_A_SECOND_OF_ONE
-from shoal.gossip.values.member import LivenessClaim
+from shoal.gossip.state.rate_limits import NEW_IDS_PER_SENDER_SECOND
+from shoal.gossip.values.member import MemberStatus
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.items import BUCKETS, pack_address, pack_hashes, pack_row
-from shoal.gossip.wire.messages import Row, SenderClaim
+from shoal.gossip.wire.frames import PlainFrameCodec
+from shoal.gossip.wire.items import BUCKETS, pack_address, pack_bucket_hashes, pack_row
+from shoal.gossip.wire.messages import MemberRow, SenderStatus
 
-FRAMES = PlainFrames("shoal")
+FRAMES = PlainFrameCodec("shoal")
 ROWS = 26_000
 PUSHES = 3
 # The agent's CPU time in seconds, because a busy machine stretches the wall time. Without limits, a push takes 10 s.
@@ -30,7 +30,7 @@ SLOWEST_ANSWER = 0.5
 
 def speaker(agent):
     status = agent.status()
-    return SenderClaim(bytes.fromhex(status["node_id"]), status["generation"], 0)
+    return SenderStatus(bytes.fromhex(status["node_id"]), status["generation"], 0)
 
 
 def address_of(agent):
@@ -42,9 +42,10 @@ def push(member, count, seed):
     """Returns a push of invented rows in the name of a member."""
     chance = Random(seed)
     rows = [
-        pack_row(Row(LivenessClaim(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.9.1", 1 + n)))) for n in range(count)
+        pack_row(MemberRow(MemberStatus(chance.randbytes(16), 5, 0, Rank.ALIVE, ("127.0.9.1", 1 + n))))
+        for n in range(count)
     ]
-    return FRAMES.wrap_stream(wire.message(wire.PUSH, speaker(member), [*rows, pack_address(address_of(member))]))
+    return FRAMES.wrap_stream(wire.pack_message(wire.PUSH, speaker(member), [*rows, pack_address(address_of(member))]))
 
 
 @pytest.fixture
@@ -101,7 +102,7 @@ def test_an_agent_answers_while_it_is_told_of_many_forged_members(agents, joined
         assert send(one, push(liar, ROWS, seed))
     eventually(lambda: "members.refused" in one.output())
     assert asking.end() < SLOWEST_ANSWER
-    assert len(one.rows()) <= 2 + (PUSHES + 1) * NEW_IDS_A_SECOND_OF_ONE
+    assert len(one.rows()) <= 2 + (PUSHES + 1) * NEW_IDS_PER_SENDER_SECOND
     assert one.output().count("members.refused") == 1, "logged once a minute"
     assert one.stop() == 0
     kept = json.loads((one.state / "peers.json").read_text()) if (one.state / "peers.json").exists() else []
@@ -111,11 +112,11 @@ def test_an_agent_answers_while_it_is_told_of_many_forged_members(agents, joined
 def test_a_stranger_that_answers_no_ping_cannot_say_that_a_member_left(agents, joined, eventually):
     one = agents("one").start().ready()
     two = joined("two", one)
-    before, stranger = speaker(two), SenderClaim(b"\7" * 16, 1, 0)
-    left = pack_row(Row(LivenessClaim(*before, Rank.LEFT, address_of(two))))
+    before, stranger = speaker(two), SenderStatus(b"\7" * 16, 1, 0)
+    left = pack_row(MemberRow(MemberStatus(*before, Rank.LEFT, address_of(two))))
     for kind in (wire.SYNC, wire.PUSH):
-        body = [pack_hashes([0] * BUCKETS), left, pack_address(("127.0.0.1", 9))]
-        assert send(one, FRAMES.wrap_stream(wire.message(kind, stranger, body)))
+        body = [pack_bucket_hashes([0] * BUCKETS), left, pack_address(("127.0.0.1", 9))]
+        assert send(one, FRAMES.wrap_stream(wire.pack_message(kind, stranger, body)))
     eventually(lambda: one.status()["gossip"].get("streams with an unproven address") == 2)
     assert one.states() == {"one": "alive", "two": "alive"}
     assert speaker(two) == before

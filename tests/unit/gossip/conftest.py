@@ -7,11 +7,11 @@ from random import Random
 import pytest
 from shoal.gossip import Address, Identity, Node, Rank, Send, Settings
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.member import LivenessClaim, Section
+from shoal.gossip.values.member import MemberStatus, Section
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.items import digest_of
-from shoal.gossip.wire.messages import Head, Row, SenderClaim
+from shoal.gossip.wire.frames import PlainFrameCodec
+from shoal.gossip.wire.items import section_digest
+from shoal.gossip.wire.messages import MemberRow, SectionVersion, SenderStatus
 
 GENERATION = 1000
 
@@ -26,17 +26,17 @@ class Acquainted(Node):
 
     def meet(self, speaker, address, now=0.0):
         """Makes a member of a sender, as its answer to a ping would. Returns the effects."""
-        self._parts.apply.merge_sender(speaker, address, now)
+        self._parts.merger.merge_sender_status(speaker, address, now)
         return self._core.take_effects()
 
     def _greeted(self, data, source, now):
         try:
-            speaker = wire.decode(PlainFrames(self.settings.cluster).unwrap(data)).sender
+            speaker = wire.decode_message(PlainFrameCodec(self.settings.cluster).unwrap(data)).sender
         except WireError:
             return []
         if (
             self.meets_unknown_senders
-            or not isinstance(self._core.frames, PlainFrames)
+            or not isinstance(self._core.frames, PlainFrameCodec)
             or self._core.table.get(speaker.node_id) is not None
         ):
             return []
@@ -46,7 +46,7 @@ class Acquainted(Node):
 class Kit:
     """Makes objects for node `n`: its id is the byte `n` repeated, its address 10.0.0.n."""
 
-    frames = PlainFrames("shoal")
+    frames = PlainFrameCodec("shoal")
 
     def id(self, number: int) -> bytes:
         return bytes([number]) * 16
@@ -68,24 +68,26 @@ class Kit:
         node.start(0.0)
         return node
 
-    def claim(
+    def status(
         self, number: int, rank: Rank = Rank.ALIVE, *, generation=GENERATION, incarnation=0, accusers=(), refused=()
     ):
         prefixes, some = (tuple(sorted(self.id(each)[:8] for each in ids)) for ids in (accusers, refused))
-        return LivenessClaim(self.id(number), generation, incarnation, rank, self.address(number), prefixes, some)
+        return MemberStatus(self.id(number), generation, incarnation, rank, self.address(number), prefixes, some)
 
-    def row(self, number: int, rank: Rank = Rank.ALIVE, *, heads: tuple[Head, ...] = (), **claim) -> Row:
-        return Row(self.claim(number, rank, **claim), heads)
+    def row(
+        self, number: int, rank: Rank = Rank.ALIVE, *, section_versions: tuple[SectionVersion, ...] = (), **status
+    ) -> MemberRow:
+        return MemberRow(self.status(number, rank, **status), section_versions)
 
     def section(self, payload: bytes, *, generation=GENERATION, version=1) -> Section:
-        return Section(generation, version, digest_of(payload), payload)
+        return Section(generation, version, section_digest(payload), payload)
 
-    def speaker(self, number: int, *, generation=GENERATION, incarnation=0) -> SenderClaim:
-        return SenderClaim(self.id(number), generation, incarnation)
+    def speaker(self, number: int, *, generation=GENERATION, incarnation=0) -> SenderStatus:
+        return SenderStatus(self.id(number), generation, incarnation)
 
     def gossip(self, sender: int, *parts: bytes, **speaker) -> bytes:
         """Returns a gossip datagram with these packed items."""
-        return self.frames.wrap(wire.message(wire.GOSSIP, self.speaker(sender, **speaker), parts))
+        return self.frames.wrap(wire.pack_message(wire.GOSSIP, self.speaker(sender, **speaker), parts))
 
     def answer_pings(self, effects, asking: Node, answering: Node, now: float):
         """Carries the datagrams among the effects of `asking` there, and the answers back. Returns its new effects."""
@@ -96,7 +98,7 @@ class Kit:
 
     def opened(self, effects, kind=None):
         """Returns the sent messages among the effects, with their destinations."""
-        sent = [(wire.decode(self.frames.unwrap(e.data)), e.to) for e in effects if isinstance(e, Send)]
+        sent = [(wire.decode_message(self.frames.unwrap(e.data)), e.to) for e in effects if isinstance(e, Send)]
         return sent if kind is None else [(m, to) for m, to in sent if isinstance(m, kind)]
 
 
@@ -110,7 +112,7 @@ def told(kit):
     """`told(node, row, sender=.., now=..)`: delivers a row from a member to the node, and returns the effects."""
     from shoal.gossip.wire.items import pack_row
 
-    def tell(node: Node, row: Row, *, sender: int = 9, now: float = 0.0, age: int | None = None):
+    def tell(node: Node, row: MemberRow, *, sender: int = 9, now: float = 0.0, age: int | None = None):
         return node.receive(kit.gossip(sender, pack_row(row, age)), kit.address(sender), now)
 
     return tell

@@ -4,7 +4,7 @@ import pytest
 from shoal.gossip import Token
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import Flag, Ping
+from shoal.gossip.wire.messages import MessageFlag, Ping
 
 
 @pytest.fixture
@@ -14,17 +14,17 @@ def probing(kit):
     node.meets_unknown_senders = True
     node.meet(kit.speaker(2), kit.address(2))
     ((ping, _),) = kit.opened(node.wake(Token(Purpose.PROBE), 1.0), Ping)
-    return node, ping.request
+    return node, ping.request_id
 
 
 def ack(kit, request, flags=0):
-    return kit.frames.wrap(wire.pack_header(wire.ACK, request, kit.speaker(2), flags, (0, bytes(8), 0, 0, 0)))
+    return kit.frames.wrap(wire.pack_probe_header(wire.ACK, request, kit.speaker(2), flags, (0, bytes(8), 0, 0, 0)))
 
 
 def test_a_relayed_ack_of_a_removed_member_is_ignored(kit, probing):
     node, request = probing
     node._core.table.remove(kit.id(2), 1.1)
-    node.receive(ack(kit, request, Flag.RELAYED), kit.address(3), 1.2)
+    node.receive(ack(kit, request, MessageFlag.RELAYED), kit.address(3), 1.2)
     assert node.member(kit.id(2)) is None
 
 

@@ -24,7 +24,7 @@ def ordered(kit, told):
 
 
 def drawn(order, count, now=1.0):
-    return [target[0] for _ in range(count) if (target := order.next(now)) is not None]
+    return [target[0] for _ in range(count) if (target := order.next_target(now)) is not None]
 
 
 def test_every_second_probe_goes_to_the_ring_neighbour_and_the_rest_go_round_robin(ordered):
@@ -65,7 +65,7 @@ def test_in_a_crowded_table_every_second_probe_goes_to_nodes_that_were_heard(kit
     node, order = ordered(1, 7, 8, 9)
     for invented in (2, 3, 4, 5):
         told(node, kit.row(invented), sender=9)
-    node._core.admission.refusal(10**9, kit.id(9), 1.0)
+    node._core.member_limits.reason_to_refuse_id(10**9, kit.id(9), 1.0)
     assert sorted(drawn(order, 6)[::2]) == [7, 8, 9]
     assert drawn(ProbeOrder(node._core), 3, now=1.0 + CROWDED_SECONDS)[::2] == [2, 2]
 
@@ -74,8 +74,8 @@ def test_in_a_crowded_table_every_second_probe_goes_to_nodes_that_were_heard(kit
 def test_a_node_that_was_alone_probes_its_first_peer(kit, is_crowded):
     rig = Rig(kit, ())
     if is_crowded:
-        rig.core.admission.refusal(rig.core.settings.max_members, kit.id(9), 0.0)
+        rig.core.member_limits.reason_to_refuse_id(rig.core.settings.max_members, kit.id(9), 0.0)
     order = ProbeOrder(rig.core)
-    assert [order.next(1.0), order.next(2.0)] == [None, None]
+    assert [order.next_target(1.0), order.next_target(2.0)] == [None, None]
     rig.hear_from(2, 2.5)
-    assert [order.next(3.0), order.next(4.0)] == [kit.id(2)] * 2
+    assert [order.next_target(3.0), order.next_target(4.0)] == [kit.id(2)] * 2

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import ConnectionRefused, TimedOut
-from shoal.gossip.detection.probe_round import Probe, add_sample, direct_timeout
+from shoal.gossip.detection.probe_round import ProbeRound, add_rtt_sample, direct_ack_timeout
 
 from ..rig import Rig
 
@@ -10,7 +10,7 @@ RESET = ConnectionRefused(closed=True)
 
 
 def probe(**state):
-    return Probe(request=1, target=b"target", generation=1, sent_at=10.0, was_silent=False, **state)
+    return ProbeRound(request_id=1, target=b"target", generation=1, sent_at=10.0, was_silent=False, **state)
 
 
 @pytest.mark.parametrize(
@@ -25,18 +25,21 @@ def probe(**state):
     ],
 )
 def test_a_round_fails_early_only_when_all_relays_and_tcp_have_failed(relays, nacks, tcp_asked, tcp, has_failed):
-    assert probe(relays=set(relays), nacks=set(nacks), tcp=tcp).has_failed(tcp_asked=tcp_asked) is has_failed
+    assert (
+        probe(relays=set(relays), nacks=set(nacks), tcp_outcome=tcp).have_indirect_probes_failed(tcp_asked=tcp_asked)
+        is has_failed
+    )
 
 
 def test_a_tcp_reset_counts_as_refused_only_if_the_ping_was_sent_and_the_target_stayed_silent():
-    assert probe(tcp=RESET).is_refused(last_contact=10.0)
-    assert not probe(tcp=RESET).is_refused(last_contact=10.1)
-    assert not probe(tcp=RESET, send_failed=True).is_refused(last_contact=0.0)
+    assert probe(tcp_outcome=RESET).is_connection_refused(last_contact=10.0)
+    assert not probe(tcp_outcome=RESET).is_connection_refused(last_contact=10.1)
+    assert not probe(tcp_outcome=RESET, send_failed=True).is_connection_refused(last_contact=0.0)
 
 
 def test_round_trips_are_smoothed_with_the_weights_of_tcp():
-    assert add_sample(None, 8.0) == (8.0, 4.0)
-    assert add_sample((8.0, 4.0), 24.0) == (10.0, 7.0)
+    assert add_rtt_sample(None, 8.0) == (8.0, 4.0)
+    assert add_rtt_sample((8.0, 4.0), 24.0) == (10.0, 7.0)
 
 
 @pytest.mark.parametrize(
@@ -53,6 +56,6 @@ def test_round_trips_are_smoothed_with_the_weights_of_tcp():
 def test_the_wait_for_a_direct_ack_follows_round_trips_and_local_health(kit, own, of_all, interval, seconds):
     rig = Rig(kit, probe_interval=interval)
     rig.entry(2).rtt, rig.core.rtt = own, of_all
-    assert direct_timeout(rig.core, rig.entry(2)) == pytest.approx(seconds)
-    rig.core.health.worsen()
-    assert direct_timeout(rig.core, rig.entry(2)) == pytest.approx(2 * seconds)
+    assert direct_ack_timeout(rig.core, rig.entry(2)) == pytest.approx(seconds)
+    rig.core.health.raise_score()
+    assert direct_ack_timeout(rig.core, rig.entry(2)) == pytest.approx(2 * seconds)

@@ -20,9 +20,18 @@ from shoal.gossip import (
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.items import pack_address
-from shoal.gossip.wire.messages import Ack, Flag, Nack, NotMe, Ping, PingRequest, ReceiverClaim, Summary
+from shoal.gossip.wire.messages import (
+    Ack,
+    MessageFlag,
+    Nack,
+    NotMeReply,
+    Ping,
+    PingRequest,
+    ReceiverStatus,
+    TableSummary,
+)
 
-NO_SUMMARY = Summary(0, bytes(8), 0, 0, 0)
+NO_SUMMARY = TableSummary(0, bytes(8), 0, 0, 0)
 
 
 class Bench:
@@ -48,11 +57,13 @@ class Bench:
         return [e for token in tokens for e in self.node.wake(token, now)]
 
     def ack(self, ping, now: float, **speaker):
-        header = wire.pack_header(wire.ACK, ping.request, self.kit.speaker(self.target, **speaker), 0, NO_SUMMARY)
+        header = wire.pack_probe_header(
+            wire.ACK, ping.request_id, self.kit.speaker(self.target, **speaker), 0, NO_SUMMARY
+        )
         return self.node.receive(self.kit.frames.wrap(header), self.kit.address(self.target), now)
 
     def say(self, kind: int, sender: int, request: int, now: float):
-        data = self.kit.frames.wrap(wire.message(kind, self.kit.speaker(sender), request=request))
+        data = self.kit.frames.wrap(wire.pack_message(kind, self.kit.speaker(sender), request_id=request))
         return self.node.receive(data, self.kit.address(sender), now)
 
     def shown(self) -> State:
@@ -105,7 +116,7 @@ def test_without_a_direct_ack_three_relays_get_a_ping_request_and_tcp_is_tried(k
     relays = kit.opened(asked, PingRequest)
     assert len(relays) == 3
     assert kit.address(five.target) not in [to for _, to in relays]
-    assert {(m.request, m.target, m.wait_ms) for m, _ in relays} == {(ping.request, kit.id(five.target), 400)}
+    assert {(m.request_id, m.target, m.wait_ms) for m, _ in relays} == {(ping.request_id, kit.id(five.target), 400)}
     (ask,) = [e for e in asked if isinstance(e, Ask)]
     assert (ask.to, ask.within) == (kit.address(five.target), 0.5)
 
@@ -116,7 +127,7 @@ def test_a_relayed_ack_of_the_same_or_a_later_generation_keeps_the_target_alive(
     ping, effects = five.probe(1.0)
     five.fire(effects, Purpose.DIRECT, 1.5)
     speaker = kit.speaker(five.target, generation=generation)
-    relayed = wire.pack_header(wire.ACK, ping.request, speaker, 8, NO_SUMMARY)
+    relayed = wire.pack_probe_header(wire.ACK, ping.request_id, speaker, 8, NO_SUMMARY)
     five.node.receive(kit.frames.wrap(relayed), kit.address(2 if five.target != 2 else 3), 1.7)
     assert five.fire(effects, Purpose.ROUND, 2.0) == []
     assert five.shown() is State.ALIVE
@@ -127,7 +138,7 @@ def fail(bench: Bench, *, nacks: int, tcp=None, now: float = 1.0):
     ping, effects = bench.probe(now)
     asked = bench.fire(effects, Purpose.DIRECT, now + 0.5)
     relays = [int(to[0].rpartition(".")[2]) for _, to in bench.kit.opened(asked, PingRequest)]
-    said = [e for relay in relays[:nacks] for e in bench.say(wire.NACK, relay, ping.request, now + 0.9)]
+    said = [e for relay in relays[:nacks] for e in bench.say(wire.NACK, relay, ping.request_id, now + 0.9)]
     for ask in asked:
         if isinstance(ask, Ask) and tcp is not None:
             said += bench.node.answered(ask.token, tcp, now + 0.9)
@@ -136,7 +147,7 @@ def fail(bench: Bench, *, nacks: int, tcp=None, now: float = 1.0):
 
 def accused(bench: Bench):
     """Returns the claim about the target after the round."""
-    return bench.node._core.table.get(bench.kit.id(bench.target)).claim
+    return bench.node._core.table.get(bench.kit.id(bench.target)).status
 
 
 @pytest.mark.parametrize(
@@ -146,9 +157,9 @@ def accused(bench: Bench):
 def test_an_accusation_is_marked_as_refused_only_after_a_tcp_reset(kit, bench, outcome, refused):
     five = bench(5)
     fail(five, nacks=3, tcp=outcome)
-    claim = accused(five)
-    assert claim.accusers == (kit.id(1)[:8],)
-    assert claim.refused == (claim.accusers if refused else ())
+    status = accused(five)
+    assert status.accusers == (kit.id(1)[:8],)
+    assert status.refused_accusers == (status.accusers if refused else ())
 
 
 def test_a_reset_is_no_refusal_after_another_icmp_error_a_packet_of_the_target_or_a_not_me(kit, bench, told):
@@ -163,16 +174,16 @@ def test_a_reset_is_no_refusal_after_another_icmp_error_a_packet_of_the_target_o
             if isinstance(ask, Ask):
                 five.node.answered(ask.token, ConnectionRefused(closed=True), 1.6)
         for relay in {2, 3, 4, 5} - {five.target}:
-            five.say(wire.NACK, relay, ping.request, 1.7)
+            five.say(wire.NACK, relay, ping.request_id, 1.7)
         five.fire(asked, Purpose.ROUND, 2.0)
         assert five.shown() is State.SUSPECT
-        return bool(accused(five).refused)
+        return bool(accused(five).refused_accusers)
 
     def at(bench, number):
         return bench.kit.address(number)
 
     def another(bench, ping):
-        stranger = wire.message(wire.NOT_ME, kit.speaker(9), request=ping.request)
+        stranger = wire.pack_message(wire.NOT_ME, kit.speaker(9), request_id=ping.request_id)
         bench.node.receive(kit.frames.wrap(stranger), kit.address(9), 1.55)
 
     assert refused_with(lambda five, _: None)
@@ -201,7 +212,7 @@ def test_a_round_asks_relays_and_tcp_once(kit, bench):
     """An answer of another node triggers the indirect requests early, so the later timeout must not send them again."""
     five = bench(5)
     ping, effects = five.probe(1.0)
-    early = five.say(wire.NOT_ME, 9, ping.request, 1.1)
+    early = five.say(wire.NOT_ME, 9, ping.request_id, 1.1)
     assert [e for e in early if isinstance(e, Ask)]
     assert five.fire(effects, Purpose.DIRECT, 1.5) == []
 
@@ -211,7 +222,7 @@ def test_a_failed_round_with_a_nack_makes_the_target_a_suspect(kit, bench):
     effects = fail(five, nacks=1)
     assert Changed(kit.id(five.target), ChangeKind.SUSPECTED) in effects
     row = five.node._core.table.get(kit.id(five.target)).row
-    assert row.claim.accusers == (kit.id(1)[:8],)
+    assert row.status.accusers == (kit.id(1)[:8],)
 
 
 def test_a_failed_round_without_a_nack_leaves_the_target_alive(bench):
@@ -235,7 +246,7 @@ def test_the_target_is_suspected_before_the_deadline_when_all_relays_nack_and_tc
     five.node.answered(ask.token, ConnectionRefused(), 1.51)
     for number in {2, 3, 4, 5} - {five.target}:
         assert five.shown() is State.ALIVE
-        five.say(wire.NACK, number, ping.request, 1.6)
+        five.say(wire.NACK, number, ping.request_id, 1.6)
     assert five.shown() is State.SUSPECT
 
 
@@ -244,7 +255,7 @@ def test_a_target_that_acks_only_over_tcp_stays_alive_and_is_flagged_udp_broken(
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
-    ack = wire.pack_header(wire.ACK, ping.request, kit.speaker(five.target), 0, NO_SUMMARY)
+    ack = wire.pack_probe_header(wire.ACK, ping.request_id, kit.speaker(five.target), 0, NO_SUMMARY)
     five.node.answered(ask.token, kit.frames.wrap(ack), 1.6)
     ended = five.fire(asked, Purpose.ROUND, 2.0)
     assert ended == [Changed(kit.id(five.target), ChangeKind.UDP_BROKEN)]
@@ -260,7 +271,7 @@ def test_a_target_that_restarts_between_the_udp_and_tcp_pings_is_not_flagged_udp
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
     successor = kit.speaker(five.target, generation=kit.speaker(five.target).generation + 1)
-    ack = wire.pack_header(wire.ACK, ping.request, successor, 0, NO_SUMMARY)
+    ack = wire.pack_probe_header(wire.ACK, ping.request_id, successor, 0, NO_SUMMARY)
     five.node.answered(ask.token, kit.frames.wrap(ack), 1.6)
     assert Changed(kit.id(five.target), ChangeKind.UDP_BROKEN) not in five.fire(asked, Purpose.ROUND, 2.0)
     assert five.shown() is State.ALIVE
@@ -273,9 +284,11 @@ def test_an_ack_over_tcp_delivers_vitals_and_starts_a_sync_if_the_table_hashes_d
     _, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
-    request = wire.decode(kit.frames.unwrap(ask.payload)).request
-    flags = Flag.VITALS | Flag.YOUNG
-    header = wire.pack_header(wire.ACK, request, kit.speaker(five.target), flags, Summary(0, bytes(8), 77, 0, 0))
+    request = wire.decode_message(kit.frames.unwrap(ask.payload)).request_id
+    flags = MessageFlag.VITALS | MessageFlag.YOUNG
+    header = wire.pack_probe_header(
+        wire.ACK, request, kit.speaker(five.target), flags, TableSummary(0, bytes(8), 77, 0, 0)
+    )
     told = five.node.answered(ask.token, kit.frames.wrap(header + Vitals(ram_available_mb=7).pack()), 1.6)
     assert five.node.member(kit.id(five.target)).vitals.ram_available_mb == 7
     assert [e for e in told if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
@@ -283,8 +296,12 @@ def test_an_ack_over_tcp_delivers_vitals_and_starts_a_sync_if_the_table_hashes_d
 
 def test_a_ping_over_tcp_with_a_different_table_hash_starts_a_sync(kit, bench):
     five = bench(5)
-    header = wire.pack_header(wire.PING, 5, kit.speaker(2), Flag.YOUNG, Summary(0, bytes(8), 77, 0, 0))
-    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + pack_address(kit.address(2)))
+    header = wire.pack_probe_header(
+        wire.PING, 5, kit.speaker(2), MessageFlag.YOUNG, TableSummary(0, bytes(8), 77, 0, 0)
+    )
+    ping = kit.frames.wrap(
+        header + wire.pack_ping_target(kit.id(1), 1000, Rank.ALIVE, 0) + pack_address(kit.address(2))
+    )
     _, effects = five.node.serve(ping, kit.address(2), 1.0)
     assert [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
 
@@ -294,10 +311,10 @@ def test_another_nodes_ack_or_junk_over_tcp_does_not_prevent_the_suspicion(kit, 
     ping, effects = five.probe(1.0)
     asked = five.fire(effects, Purpose.DIRECT, 1.5)
     (ask,) = [e for e in asked if isinstance(e, Ask)]
-    other = wire.pack_header(wire.ACK, ping.request, kit.speaker(77), 0, NO_SUMMARY)
+    other = wire.pack_probe_header(wire.ACK, ping.request_id, kit.speaker(77), 0, NO_SUMMARY)
     five.node.answered(ask.token, kit.frames.wrap(other), 1.6)
     five.node.answered(ask.token, b"junk", 1.6)
-    five.say(wire.NACK, 2 if five.target != 2 else 3, ping.request, 1.7)
+    five.say(wire.NACK, 2 if five.target != 2 else 3, ping.request_id, 1.7)
     five.fire(asked, Purpose.ROUND, 2.0)
     assert five.shown() is State.SUSPECT
 
@@ -305,7 +322,7 @@ def test_another_nodes_ack_or_junk_over_tcp_does_not_prevent_the_suspicion(kit, 
 def test_a_not_me_answer_starts_the_indirect_probe_at_once(kit, bench):
     five = bench(5)
     ping, _ = five.probe(1.0)
-    asked = five.say(wire.NOT_ME, 77, ping.request, 1.1)
+    asked = five.say(wire.NOT_ME, 77, ping.request_id, 1.1)
     assert len(kit.opened(asked, PingRequest)) == 3
 
 
@@ -356,35 +373,35 @@ def test_a_relay_that_could_not_be_asked_does_not_count_as_silent(kit, bench):
     (_, first), *others = kit.opened(asked, PingRequest)
     for _, to in others:
         five.node.send_failed(to, 1.5)
-    five.say(wire.NACK, int(first[0].rpartition(".")[2]), ping.request, 1.6)
+    five.say(wire.NACK, int(first[0].rpartition(".")[2]), ping.request_id, 1.6)
     five.fire(asked, Purpose.ROUND, 2.0)
     assert five.node.health == 0
 
 
 def test_a_ping_request_from_another_source_does_not_change_its_senders_address(kit, bench):
     three = bench(3)
-    request = wire.ping_request(42, kit.speaker(2, incarnation=5), (kit.id(3), 1000, 400), kit.address(3))
+    request = wire.pack_ping_request(42, kit.speaker(2, incarnation=5), (kit.id(3), 1000, 400), kit.address(3))
     three.node.receive(kit.frames.wrap(request), ("192.0.2.1", 1), 1.0)
     assert three.node.member(kit.id(2)).address == kit.address(2)
 
 
 def test_a_relay_pings_the_target_nacks_at_its_deadline_and_forwards_a_late_ack(kit, bench):
     three = bench(3)
-    request = wire.ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3))
+    request = wire.pack_ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3))
     effects = three.node.receive(kit.frames.wrap(request), kit.address(2), 1.0)
     ((ping, to),) = kit.opened(effects, Ping)
     assert to == kit.address(3)
     assert after(effects, Purpose.RELAY) == 0.4
     ((nack, origin),) = kit.opened(three.fire(effects, Purpose.RELAY, 1.4), Nack)
-    assert (nack.request, origin) == (42, kit.address(2))
+    assert (nack.request_id, origin) == (42, kit.address(2))
     three.target = 3
     ((ack, origin),) = kit.opened(three.ack(ping, 1.6), Ack)
-    assert (ack.request, ack.sender, origin) == (42, kit.speaker(3), kit.address(2))
+    assert (ack.request_id, ack.sender, origin) == (42, kit.speaker(3), kit.address(2))
 
 
 def test_a_relay_works_again_after_a_burst_of_requests(kit, bench):
     three = bench(3)
-    request = kit.frames.wrap(wire.ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3)))
+    request = kit.frames.wrap(wire.pack_ping_request(42, kit.speaker(2), (kit.id(3), 1000, 400), kit.address(3)))
     burst = [three.node.receive(request, kit.address(2), 1.0 + number / 100) for number in range(257)]
     assert kit.opened(burst.pop(), Nack)
     for effects in burst:
@@ -394,7 +411,7 @@ def test_a_relay_works_again_after_a_burst_of_requests(kit, bench):
 
 def test_a_ping_request_for_an_unknown_target_gets_only_a_nack(kit, bench):
     two = bench(2)
-    request = wire.ping_request(42, kit.speaker(2), (kit.id(66), 1000, 400), kit.address(66))
+    request = wire.pack_ping_request(42, kit.speaker(2), (kit.id(66), 1000, 400), kit.address(66))
     effects = two.node.receive(kit.frames.wrap(request), kit.address(2), 1.0)
     ((nack, origin),) = kit.opened(effects)
     assert isinstance(nack, Nack)
@@ -402,22 +419,22 @@ def test_a_ping_request_for_an_unknown_target_gets_only_a_nack(kit, bench):
 
 
 def ping_to(kit, target: int, generation: int = 1000, rank: Rank = Rank.ALIVE, incarnation: int = 0) -> bytes:
-    header = wire.pack_header(wire.PING, 5, kit.speaker(2), 0, NO_SUMMARY)
-    return kit.frames.wrap(header + wire.pack_target(kit.id(target), generation, rank, incarnation))
+    header = wire.pack_probe_header(wire.PING, 5, kit.speaker(2), 0, NO_SUMMARY)
+    return kit.frames.wrap(header + wire.pack_ping_target(kit.id(target), generation, rank, incarnation))
 
 
 def test_the_ack_to_an_unproven_address_is_no_longer_than_the_ping(kit, bench):
     sole_exception = bench(1)
     ping = ping_to(kit, 1)
     ((ack, to),) = kit.opened(sole_exception.node.receive(ping, kit.address(2), 1.0), Ack)
-    assert (ack.request, ack.sender.node_id, to) == (5, kit.id(1), kit.address(2))
+    assert (ack.request_id, ack.sender.node_id, to) == (5, kit.id(1), kit.address(2))
     sent = [e.data for e in sole_exception.node.receive(ping, kit.address(2), 1.0) if hasattr(e, "data")]
     assert all(len(data) <= len(ping) for data in sent)
 
 
 def test_a_ping_for_another_node_id_is_answered_with_not_me(kit, bench):
     ((answer, _),) = kit.opened(bench(1).node.receive(ping_to(kit, 50), kit.address(2), 1.0))
-    assert isinstance(answer, NotMe)
+    assert isinstance(answer, NotMeReply)
     assert answer.sender.node_id == kit.id(1)
 
 
@@ -434,13 +451,13 @@ def test_a_suspect_learns_of_the_suspicion_from_an_ack_that_is_too_short_for_its
     two, one = kit.node(2), kit.node(1)
     told(one, kit.row(2), sender=2)
     told(two, kit.row(1), sender=1)
-    two._parts.broadcast.clear()  # a ping with news would be long enough for an answer with the whole row
+    two._parts.broadcaster.clear()  # a ping with news would be long enough for an answer with the whole row
     told(one, kit.row(2, Rank.SUSPECT, accusers=(3,), refused=refused), now=1.0)
     (tick,) = [e.token for e in kit.node(8).start(0.0) if isinstance(e, Wake)]
     (ping,) = [e.data for e in two.wake(tick, 1.0) if isinstance(e, Send) and e.to == kit.address(1)]
     (answer,) = [e for e in one.receive(ping, kit.address(2), 1.1) if isinstance(e, Send) and e.to == kit.address(2)]
     ((ack, _),) = kit.opened([answer], Ack)
-    assert ack.items.receiver_claim == ReceiverClaim(1000, 0, Rank.SUSPECT, refused=bool(refused))
+    assert ack.items.receiver_status == ReceiverStatus(1000, 0, Rank.SUSPECT, refused=bool(refused))
     two.lagged(0.1, 1.15)  # worsens its health to 1, so that the effect of the ack is visible
     two.receive(answer.data, kit.address(1), 1.2)
     assert two.me.incarnation == 1
@@ -494,5 +511,5 @@ def test_probes_are_counted_and_measured(bench):
 
 def test_a_node_that_heard_its_clone_is_not_its_own_relay(kit):
     node = kit.node(1)
-    node._core.note_sender(kit.id(1))
-    assert node._parts.prober._relays_for(kit.id(2), 0.0) == []
+    node._core.record_sender(kit.id(1))
+    assert node._parts.prober._choose_relays(kit.id(2), 0.0) == []

@@ -6,7 +6,7 @@ from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.vitals import PACKED_BYTES as VITALS_BYTES
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PAYLOAD_BYTES
-from shoal.gossip.wire.messages import Ack, Items, Nack, Ping, PingRequest, VitalsItem
+from shoal.gossip.wire.messages import Ack, MessageItems, Nack, Ping, PingRequest, VitalsItem
 
 from ..rig import Rig
 
@@ -21,14 +21,14 @@ def rig(kit):
 
 
 def answer(rig, ping, free_bytes=PAYLOAD_BYTES, outdated=(), seen=None):
-    ack = rig.parts.responder.build_ack(ping, tuple(map(rig.kit.id, outdated)), free_bytes, 1.0, seen=seen)
+    ack = rig.parts.responder.build_ack(ping, tuple(map(rig.kit.id, outdated)), free_bytes, 1.0, observed_address=seen)
     assert len(ack) <= free_bytes
-    return wire.decode(ack)
+    return wire.decode_message(ack)
 
 
 def ask_to_ping(rig, target, now=1.0, wait_ms=400):
     kit = rig.kit
-    request = PingRequest(REQUEST, kit.speaker(2), kit.id(target), 1000, kit.address(target), wait_ms, Items())
+    request = PingRequest(REQUEST, kit.speaker(2), kit.id(target), 1000, kit.address(target), wait_ms, MessageItems())
     rig.parts.responder.relay_ping(request, kit.address(2), now)
 
 
@@ -40,15 +40,15 @@ def test_an_ack_has_vitals_as_soon_as_they_fit(rig):
 def test_an_ack_stays_within_its_byte_limit_however_many_updates_are_queued(kit, rig):
     for number in range(10, 40):
         rig.hear_of(number)
-        rig.parts.vitals.merge(VitalsItem(kit.id(number), 1000, 0.0, Vitals(counter=1).pack()), 0.0)
+        rig.parts.vitals.merge_vitals(VitalsItem(kit.id(number), 1000, 0.0, Vitals(counter=1).pack()), 0.0)
     for free_bytes in range(wire.ACK_BYTES, 300, 7):
         ack = answer(rig, rig.ping(2), free_bytes, outdated=(3, 4), seen=kit.address(66))
-    assert (ack.items.observed, ack.items.rows[:2]) == (kit.address(66), (kit.row(3), kit.row(4)))
+    assert (ack.items.observed_address, ack.items.rows[:2]) == (kit.address(66), (kit.row(3), kit.row(4)))
 
 
 def test_a_leaving_node_piggybacks_its_left_status_on_its_acks(kit, rig):
     assert answer(rig, rig.ping(2)).items.rows == ()
-    rig.parts.leave.begin(1.0, is_joining=False)
+    rig.parts.leave.start_leaving(1.0, is_joining=False)
     rig.clear()
     assert answer(rig, rig.ping(2)).items.rows == (kit.row(1, Rank.LEFT),)
 
@@ -61,8 +61,8 @@ def test_an_ack_has_a_short_suspicion_notice_only_if_the_suspects_current_row_do
     rig, rank, incarnation, lacking_bytes, is_told
 ):
     rig.hear_of(2, rank, incarnation=incarnation)
-    free_bytes = wire.ACK_BYTES + VITALS_BYTES + len(rig.core.table.packed(rig.entry(2))) - lacking_bytes
-    assert (answer(rig, rig.ping(2), free_bytes, outdated=[2]).items.receiver_claim is not None) is is_told
+    free_bytes = wire.ACK_BYTES + VITALS_BYTES + len(rig.core.table.packed_row(rig.entry(2))) - lacking_bytes
+    assert (answer(rig, rig.ping(2), free_bytes, outdated=[2]).items.receiver_status is not None) is is_told
 
 
 @pytest.mark.parametrize("target", [3, 7, 8], ids=["left", "without an address", "unknown"])
@@ -84,10 +84,10 @@ def test_a_relay_forwards_only_the_targets_ack_and_otherwise_sends_a_nack(rig, s
     ask_to_ping(rig, 3)
     (ping,) = rig.sent()
     rig.clear()
-    assert rig.parts.responder.forward_ack(rig.ack(sender, ping.request)) is (reply is Ack)
-    rig.parts.responder.on_relay_deadline(ping.request)
-    rig.parts.responder.on_relay_deadline(ping.request + 1)
-    assert [(type(message), message.request) for message in rig.sent()] == [(reply, REQUEST)]
+    assert rig.parts.responder.forward_ack(rig.ack(sender, ping.request_id)) is (reply is Ack)
+    rig.parts.responder.on_relay_deadline(ping.request_id)
+    rig.parts.responder.on_relay_deadline(ping.request_id + 1)
+    assert [(type(message), message.request_id) for message in rig.sent()] == [(reply, REQUEST)]
 
 
 def test_a_relay_nacks_ping_requests_beyond_256_in_ten_seconds(rig):

@@ -2,11 +2,11 @@
 
 import pytest
 from shoal.gossip import Ask, ChangeKind, Rank, Send, Vitals
-from shoal.gossip.detection.sweep import FAILURES
+from shoal.gossip.detection.sweep import FAILURES_TO_START
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire.frames import PAYLOAD_BYTES
-from shoal.gossip.wire.messages import Items, Nack, Ping, PingRequest, Row, VitalsItem
+from shoal.gossip.wire.messages import MemberRow, MessageItems, Nack, Ping, PingRequest, VitalsItem
 
 from ..rig import NO_SUMMARY, Rig
 
@@ -19,23 +19,23 @@ class Rounds(Rig):
         return self.parts.prober
 
     def begin(self, target=2, now=1.0):
-        self.prober._begin(self.kit.id(target), now)
-        return self.prober.running(self.sent(Ping)[-1].request)
+        self.prober._start_round(self.kit.id(target), now)
+        return self.prober.running_round(self.sent(Ping)[-1].request_id)
 
     def nack(self, probe, relay, now):
         self.hear_from(relay, now)
-        self.prober.on_nack(Nack(probe.request, self.kit.speaker(relay), 0, Items()), now)
+        self.prober.on_nack(Nack(probe.request_id, self.kit.speaker(relay), 0, MessageItems()), now)
 
     def fail(self, probe, *, witnesses=1):
         """Lets both deadlines pass. Only so many relays send a nack."""
-        self.prober.start_indirect(probe.request, probe.sent_at + 0.5)
+        self.prober.start_indirect_probe(probe.request_id, probe.sent_at + 0.5)
         for relay in sorted(probe.relays)[:witnesses]:
             self.nack(probe, relay[0], probe.sent_at + 0.9)
-        self.prober.end_round(probe.request, probe.sent_at + 1.0)
+        self.prober.end_unacked_round(probe.request_id, probe.sent_at + 1.0)
 
     def start_sweep(self):
-        for _ in range(FAILURES + 1):
-            self.prober._sweep.on_failure()
+        for _ in range(FAILURES_TO_START + 1):
+            self.prober._sweep.on_probe_failed()
 
     @property
     def accusations(self):
@@ -51,16 +51,16 @@ def rig(kit):
     ("health", "asked_at", "left"), [(0, 1.25, 0.5), (0, 1.75, 0.25), (0, 3.0, 0.0), (1, 1.5, 1.0), (1, 2.5, 0.5)]
 )
 def test_relays_get_four_fifths_of_the_time_that_is_left(rig, health, asked_at, left):
-    rig.core.health.worsen(health)
-    rig.prober.start_indirect(rig.begin().request, asked_at)
+    rig.core.health.raise_score(health)
+    rig.prober.start_indirect_probe(rig.begin().request_id, asked_at)
     assert rig.delays(Purpose.ROUND) == [ask.within for ask in rig.emitted(Ask)] == [left]
     assert [request.wait_ms for request in rig.sent(PingRequest)] == [800 * left] * 3
 
 
 def test_the_timeout_in_a_ping_request_is_capped_at_16_bits(kit):
     rig = Rounds(kit, probe_interval=60.0, probe_timeout=20.0)
-    rig.core.health.worsen(8)
-    rig.prober.start_indirect(rig.begin().request, 2.0)
+    rig.core.health.raise_score(8)
+    rig.prober.start_indirect_probe(rig.begin().request_id, 2.0)
     assert rig.sent(PingRequest)[0].wait_ms == 0xFFFF
 
 
@@ -69,7 +69,7 @@ def test_relays_are_chosen_among_alive_members_and_the_recently_heard_are_prefer
     for number, heard_at in {2: 20.0, 9: 20.0, 8: 19.5, 7: 18.5, 6: 10.5, 5: 9.5}.items():
         rig.hear_from(number, heard_at)
     rig.hear_of(9, Rank.SUSPECT)
-    rig.prober.start_indirect(rig.begin(now=20.0).request, 20.0)
+    rig.prober.start_indirect_probe(rig.begin(now=20.0).request_id, 20.0)
     assert rig.receivers(PingRequest) in ([8, 7, 6], [8, 6, 7])
 
 
@@ -77,17 +77,17 @@ def test_members_that_were_never_heard_serve_as_relays_if_there_are_no_others(ki
     rig = Rounds(kit, ())
     for number in (2, 3, 4, 5):
         rig.hear_of(number)
-    rig.prober.start_indirect(rig.begin().request, 1.5)
+    rig.prober.start_indirect_probe(rig.begin().request_id, 1.5)
     assert sorted(rig.receivers(PingRequest)) == [3, 4, 5]
 
 
 def test_piggybacked_updates_fill_pings_and_ping_requests_up_to_one_datagram(kit, rig):
-    rig.core.record_observed(kit.address(66))
+    rig.core.record_observed_address(kit.address(66))
     rig.node.set_vitals(Vitals(), 0.0)
     for number in range(10, 60):
         rig.hear_of(number)
-        rig.parts.vitals.merge(VitalsItem(kit.id(number), 1000, 0.0, Vitals(counter=1).pack()), 0.0)
-    rig.prober.start_indirect(rig.begin().request, 1.5)
+        rig.parts.vitals.merge_vitals(VitalsItem(kit.id(number), 1000, 0.0, Vitals(counter=1).pack()), 0.0)
+    rig.prober.start_indirect_probe(rig.begin().request_id, 1.5)
     sizes = [len(each.data) - kit.frames.overhead for each in rig.emitted(Send)]
     assert PAYLOAD_BYTES - 60 < min(sizes) <= max(sizes) <= PAYLOAD_BYTES
 
@@ -95,18 +95,18 @@ def test_piggybacked_updates_fill_pings_and_ping_requests_up_to_one_datagram(kit
 def test_a_member_without_an_address_is_not_pinged(kit):
     rig = Rounds(kit, ())
     rig.add_without_address(2)
-    rig.prober.tick(1.0)
-    rig.prober.ping_lost(rig.entry(2), 1.0)
-    assert (rig.parts.echoes.send(kit.id(2), 1.0, full=False), rig.sent()) == (None, [])
+    rig.prober.start_next_probes(1.0)
+    rig.prober.ping_dead_member(rig.entry(2), 1.0)
+    assert (rig.parts.diagnostic_pings.send_ping(kit.id(2), 1.0, full=False), rig.sent()) == (None, [])
 
 
 def test_a_round_ends_if_its_target_is_removed(kit, rig):
     early, late = rig.begin(2), rig.begin(3)
-    rig.prober.start_indirect(late.request, 1.5)
+    rig.prober.start_indirect_probe(late.request_id, 1.5)
     for probe in (early, late):
         rig.core.table.remove(probe.target, 1.5)
         rig.fail(probe)
-    assert (early.done, late.done, rig.accusations) == (True, True, 0)
+    assert (early.is_done, late.is_done, rig.accusations) == (True, True, 0)
 
 
 @pytest.mark.parametrize(
@@ -114,33 +114,33 @@ def test_a_round_ends_if_its_target_is_removed(kit, rig):
 )
 def test_only_an_ack_of_the_probed_generation_or_a_later_one_ends_a_round(kit, rig, sender, generation, ends):
     probe = rig.begin()
-    rig.prober.on_ack(rig.ack(sender, probe.request, generation=generation), kit.address(2), 1.1)
-    assert probe.done is ends
+    rig.prober.on_ack(rig.ack(sender, probe.request_id, generation=generation), kit.address(2), 1.1)
+    assert probe.is_done is ends
 
 
 @pytest.mark.parametrize(("sender", "offset", "counts"), [(2, 0, True), (3, 0, False), (2, 1, False)])
 def test_over_tcp_only_the_targets_ack_to_this_ping_counts(kit, rig, sender, offset, counts):
-    request = rig.begin().request
-    reply = kit.frames.wrap(wire.pack_header(wire.ACK, request + offset, kit.speaker(sender), 0, NO_SUMMARY))
-    assert (rig.prober.on_fallback_outcome(request, reply, 1.6) is not None) is counts
+    request = rig.begin().request_id
+    reply = kit.frames.wrap(wire.pack_probe_header(wire.ACK, request + offset, kit.speaker(sender), 0, NO_SUMMARY))
+    assert (rig.prober.on_tcp_ping_outcome(request, reply, 1.6) is not None) is counts
 
 
 def test_broken_udp_and_its_repair_are_each_reported_once(kit, rig):
     for now in (1.0, 2.0):
         probe = rig.begin(now=now)
-        probe.tcp = b"ack"
+        probe.tcp_outcome = b"ack"
         rig.fail(probe)
     for now in (3.0, 4.0):
-        rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request), kit.address(2), now)
+        rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request_id), kit.address(2), now)
     assert rig.changes() == [ChangeKind.UDP_BROKEN, ChangeKind.UDP_WORKS]
 
 
 @pytest.mark.parametrize(("health", "delay", "is_measured"), [(0, 9.5, True), (0, 10.0, False), (1, 19.5, True)])
 def test_a_late_ack_is_measured_for_ten_seconds_or_longer_on_a_slow_node(kit, rig, health, delay, is_measured):
-    rig.core.health.worsen(health)
+    rig.core.health.raise_score(health)
     probe = rig.begin()
-    rig.prober.tick(1.0 + delay)
-    rig.prober.on_ack(rig.ack(2, probe.request), kit.address(2), 1.0 + delay)
+    rig.prober.start_next_probes(1.0 + delay)
+    rig.prober.on_ack(rig.ack(2, probe.request_id), kit.address(2), 1.0 + delay)
     assert rig.entry(2).rtt == ((delay, delay / 2) if is_measured else None)
 
 
@@ -161,7 +161,7 @@ def test_a_target_that_left_or_restarted_during_the_round_is_not_accused(rig, ne
 
 @pytest.mark.parametrize(("quiet_until", "accusations"), [(2.0, 1), (2.1, 0)])
 def test_a_node_accuses_nobody_just_after_a_pause(rig, quiet_until, accusations):
-    rig.core.accuse_after = quiet_until
+    rig.core.no_accusations_until = quiet_until
     rig.fail(rig.begin())
     assert (rig.accusations, rig.core.counters["accusations of a refusal"]) == (accusations, 0)
 
@@ -208,7 +208,7 @@ def test_at_the_limit_of_unconfirmed_suspicions_a_node_accuses_only_to_confirm_o
 @pytest.mark.parametrize(("is_called", "heard_at", "accusations"), [(True, 1.1, 0), (True, 1.0, 1), (False, 1.1, 1)])
 def test_any_packet_of_the_target_prevents_the_accusation_only_in_a_roll_call(rig, is_called, heard_at, accusations):
     probe = rig.begin()
-    probe.is_called = is_called
+    probe.is_roll_call = is_called
     rig.hear_from(2, heard_at)
     rig.fail(probe)
     assert rig.accusations == accusations
@@ -220,7 +220,7 @@ def test_a_nack_up_to_three_intervals_late_leads_to_an_accusation_only_in_a_roll
 ):
     rig = Rounds(kit, probe_interval=2.0)
     probe = rig.begin()
-    probe.is_called = is_called
+    probe.is_roll_call = is_called
     rig.fail(probe, witnesses=0)
     for relay in (3, 4):
         rig.nack(probe, relay, nack_at)
@@ -233,16 +233,16 @@ def test_a_nack_up_to_three_intervals_late_leads_to_an_accusation_only_in_a_roll
 def test_a_roll_call_is_repeated_if_its_probe_of_a_suspect_got_no_nack(rig, is_called, rank, calls):
     rig.hear_of(2, rank)
     probe = rig.begin()
-    probe.is_called = is_called
+    probe.is_roll_call = is_called
     rig.fail(probe, witnesses=0)
     assert len(rig.delays(Purpose.ROLL_CALL)) == calls
 
 
 @pytest.mark.parametrize(("witnesses", "heard_at", "change"), [(0, 1.0, 0), (0, 1.1, 3), (1, 1.0, 1), (3, 1.0, -3)])
 def test_missing_nacks_worsen_the_local_health_unless_nothing_was_heard(rig, witnesses, heard_at, change):
-    rig.core.health.worsen(4)
+    rig.core.health.raise_score(4)
     probe = rig.begin()
-    rig.core.health.note_contact(heard_at)
+    rig.core.health.record_contact(heard_at)
     rig.fail(probe, witnesses=witnesses)
     assert rig.node.health == 4 + change
 
@@ -257,7 +257,7 @@ def test_a_silent_relay_worsens_the_local_health_only_once_until_it_is_heard_aga
 
 def test_the_missing_nack_of_a_relay_that_became_a_suspect_does_not_worsen_the_local_health(rig):
     probe = rig.begin()
-    rig.prober.start_indirect(probe.request, 1.5)
+    rig.prober.start_indirect_probe(probe.request_id, 1.5)
     rig.hear_of(5, Rank.SUSPECT)
     rig.fail(probe)
     assert rig.node.health == 0
@@ -268,14 +268,14 @@ def test_nine_failed_probes_of_long_silent_members_start_a_sweep_if_relays_nack(
     for _ in range(9):
         assert not rig.prober._sweep.is_running
         rig.fail(rig.begin(now=now), witnesses=witnesses)
-    rig.prober.tick(40.0)
+    rig.prober.start_next_probes(40.0)
     assert (rig.core.counters["probes of a sweep"] == 1) is is_sweeping
 
 
 @pytest.mark.parametrize(("now", "goes_on"), [(1.0, True), (40.0, False)])
 def test_only_the_answer_of_a_long_silent_member_slows_a_sweep(kit, rig, now, goes_on):
     rig.start_sweep()
-    rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request), kit.address(2), now)
+    rig.prober.on_ack(rig.ack(2, rig.begin(now=now).request_id), kit.address(2), now)
     assert rig.prober._sweep.is_running is goes_on
 
 
@@ -286,12 +286,12 @@ def test_a_probe_of_a_sweep_piggybacks_no_updates_and_uses_only_one_relay(rig, i
     if is_sweeping:
         rig.start_sweep()
     rig.hear_of(7)
-    rig.prober.start_indirect(rig.begin(now=now).request, now + 0.5)
+    rig.prober.start_indirect_probe(rig.begin(now=now).request_id, now + 0.5)
     assert (len(rig.sent(Ping)[0].items.rows), len(rig.sent(PingRequest))) == (rows, relays)
 
 
 def test_a_nack_for_no_known_round_is_ignored(kit, rig):
-    rig.prober.on_nack(Nack(12345, kit.speaker(3), 0, Items()), 1.0)
+    rig.prober.on_nack(Nack(12345, kit.speaker(3), 0, MessageItems()), 1.0)
     assert rig.core.take_effects() == []
 
 
@@ -305,25 +305,25 @@ def test_missing_nacks_do_not_worsen_the_local_health_of_a_node_that_never_got_a
 
 def test_in_a_roll_call_a_late_nack_after_a_late_ack_leads_to_no_accusation(kit, rig):
     probe = rig.begin()
-    probe.is_called = True
+    probe.is_roll_call = True
     rig.fail(probe, witnesses=0)
-    rig.prober.on_ack(rig.ack(2, probe.request), None, 2.1)
+    rig.prober.on_ack(rig.ack(2, probe.request_id), None, 2.1)
     rig.nack(probe, 3, 2.2)
     assert rig.accusations == 0
 
 
 def test_after_a_send_error_to_one_relay_nacks_are_expected_only_from_the_others(kit, rig):
     probe = rig.begin()
-    rig.prober.start_indirect(probe.request, 1.5)
+    rig.prober.start_indirect_probe(probe.request_id, 1.5)
     rig.prober.on_send_error(kit.address(3))
     assert probe.relays == {kit.id(4), kit.id(5)}
 
 
 def test_a_round_ends_if_its_target_loses_its_address(kit, rig):
     probe = rig.begin()
-    rig.parts.liveness.accept(Row(kit.claim(2, incarnation=1)._replace(address=None)), kit.id(3), 1.2)
-    rig.prober.start_indirect(probe.request, 1.5)
-    assert (probe.done, rig.sent(PingRequest)) == (True, [])
+    rig.parts.member_updater.merge_row(MemberRow(kit.status(2, incarnation=1)._replace(address=None)), kit.id(3), 1.2)
+    rig.prober.start_indirect_probe(probe.request_id, 1.5)
+    assert (probe.is_done, rig.sent(PingRequest)) == (True, [])
 
 
 def fail_unsent(rig, now, *, witnesses=1):
@@ -356,13 +356,13 @@ def test_a_round_with_a_send_error_confirms_no_suspicion_within_the_grace_period
 
 def ack_over_tcp(rig):
     probe = rig.begin(now=5.0)
-    probe.tcp = b"the frame of an ack"
+    probe.tcp_outcome = b"the frame of an ack"
     rig.fail(probe)
 
 
 SIGNS_OF_LIFE = {
     "packet": lambda rig: rig.hear_from(2, 5.0),
-    "relayed ack": lambda rig: rig.prober.on_ack(rig.ack(2, rig.begin(now=5.0).request), None, 5.5),
+    "relayed ack": lambda rig: rig.prober.on_ack(rig.ack(2, rig.begin(now=5.0).request_id), None, 5.5),
     "ack over TCP": ack_over_tcp,
     "refutation": lambda rig: rig.hear_of(2, incarnation=1, now=5.0),
     "restart": lambda rig: rig.hear_of(2, generation=2000, now=5.0),

@@ -2,7 +2,7 @@
 
 import pytest
 from shoal.gossip import Rank
-from shoal.gossip.detection.sweep import FAILURES, MAX_PROBES, SILENT_SECONDS, Sweep
+from shoal.gossip.detection.sweep import FAILURES_TO_START, MAX_PROBES, SILENT_SECONDS, SilentMemberSweep
 
 from ..rig import Rig
 
@@ -18,48 +18,50 @@ def node(kit, told):
 
 
 def after(node, failures):
-    sweep = Sweep(node._core)
+    sweep = SilentMemberSweep(node._core)
     for _ in range(failures):
-        sweep.on_failure()
+        sweep.on_probe_failed()
     return sweep
 
 
-@pytest.mark.parametrize(("failures", "probes"), [(FAILURES, 0), (FAILURES + 3, 3), (1000, MAX_PROBES)])
+@pytest.mark.parametrize(
+    ("failures", "probes"), [(FAILURES_TO_START, 0), (FAILURES_TO_START + 3, 3), (1000, MAX_PROBES)]
+)
 def test_a_sweep_sends_more_probes_after_more_failed_rounds_up_to_a_limit(node, failures, probes):
-    assert len(after(node, failures).targets(1.0)) == probes
+    assert len(after(node, failures).next_targets(1.0)) == probes
 
 
 def test_a_sweep_probes_each_silent_member_in_turn_and_no_other_member(kit, node):
     sweep = after(node, 1000)
-    assert sweep.targets(1.0) + sweep.targets(1.0) == [kit.id(number) for number in UNHEARD]
+    assert sweep.next_targets(1.0) + sweep.next_targets(1.0) == [kit.id(number) for number in UNHEARD]
 
 
 def test_two_acks_of_silent_members_stop_a_sweep(node):
     sweep = after(node, 1000)
-    sweep.on_answer()
-    sweep.on_answer()
-    assert sweep.targets(1.0) == []
+    sweep.on_probe_acked()
+    sweep.on_probe_acked()
+    assert sweep.next_targets(1.0) == []
 
 
 def test_a_sweep_stops_when_all_silent_members_are_suspects(kit, told, node):
     sweep = after(node, 1000)
     for number in UNHEARD:
         told(node, kit.row(number, Rank.SUSPECT, accusers=(9,)))
-    assert (sweep.targets(1.0), sweep.is_running) == ([], False)
+    assert (sweep.next_targets(1.0), sweep.is_running) == ([], False)
 
 
 def test_a_sweep_probes_a_member_whose_last_packet_is_30_s_old(kit, node):
-    assert kit.id(9) in after(node, 1000).targets(1.0 + SILENT_SECONDS)
+    assert kit.id(9) in after(node, 1000).next_targets(1.0 + SILENT_SECONDS)
 
 
 def test_an_ack_halves_the_failure_count_of_a_sweep(node):
-    sweep = after(node, 2 * (FAILURES + 3))
-    sweep.on_answer()
-    assert len(sweep.targets(1.0)) == 3
+    sweep = after(node, 2 * (FAILURES_TO_START + 3))
+    sweep.on_probe_acked()
+    assert len(sweep.next_targets(1.0)) == 3
 
 
 def test_a_sweep_continues_while_one_silent_member_remains(kit):
     rig = Rig(kit, [3, 4, 5])
     rig.hear_of(2)
     sweep = after(rig.node, 1000)
-    assert [sweep.targets(1.0) for _ in range(3)] == [[kit.id(2)]] * 3
+    assert [sweep.next_targets(1.0) for _ in range(3)] == [[kit.id(2)]] * 3

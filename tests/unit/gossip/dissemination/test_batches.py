@@ -4,18 +4,18 @@ from random import Random
 
 import pytest
 from shoal.gossip import Ask, Rank, SectionKind, Send, Wake
-from shoal.gossip.dissemination.deltas import delta_of, patched
+from shoal.gossip.dissemination.deltas import apply_delta, make_delta
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.member import SECTION_LIMIT
+from shoal.gossip.values.member import MAX_SECTION_BYTES
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
 from shoal.gossip.wire.frames import PAYLOAD_BYTES
-from shoal.gossip.wire.messages import Delta, DeltaBatch
+from shoal.gossip.wire.messages import DeltaBatch, SectionDelta
 
 RUNTIMES = SectionKind.RUNTIMES
 ORIGIN = bytes([4]) * 16
-ROWS = Random(1).randbytes(SECTION_LIMIT)
+ROWS = Random(1).randbytes(MAX_SECTION_BYTES)
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def node(kit):
     node.use_batches(is_on=True)
     for number in (1, 2, 3, 4, 6, 7, 8, 9):
         node.meet(kit.speaker(number), kit.address(number))
-    node._parts.broadcast.clear()
+    node._parts.broadcaster.clear()
     return node
 
 
@@ -35,7 +35,7 @@ def batch(kit):
 
     def batch(version):
         base, new = (kit.section(ROWS[: 500 * each], version=each) for each in (version - 1, version))
-        return items.pack_batch(DeltaBatch(version, ORIGIN, (delta_of(kit.id(2), RUNTIMES, base, new),)))
+        return items.pack_batch(DeltaBatch(version, ORIGIN, (make_delta(kit.id(2), RUNTIMES, base, new),)))
 
     return batch
 
@@ -43,7 +43,7 @@ def batch(kit):
 @pytest.fixture
 def hear(kit, node):
     def hear(sender, *parts, now=1.0, cookie=0):
-        data = kit.frames.wrap(wire.message(wire.GOSSIP, kit.speaker(sender), parts, cookie))
+        data = kit.frames.wrap(wire.pack_message(wire.GOSSIP, kit.speaker(sender), parts, cookie))
         return node.receive(data, kit.address(sender), now)
 
     return hear
@@ -60,7 +60,10 @@ def test_an_owner_in_a_small_cluster_sends_only_the_difference_to_everybody_at_o
     assert len({to for _, to in sent}) == len(sent) == 8
     assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) < 300
     for message, _ in sent:
-        assert (patched(kit.section(ROWS), *message.items.batch.deltas).payload, message.items.arc) == (changed, None)
+        assert (apply_delta(kit.section(ROWS), *message.items.batch.deltas).payload, message.items.arc_end) == (
+            changed,
+            None,
+        )
 
 
 def test_deltas_are_applied_in_any_order_without_a_pull(kit, node, batch, hear):
@@ -77,7 +80,7 @@ def test_a_delta_without_its_base_is_pulled_although_an_older_one_arrives(kit, n
 
 
 def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
-    bomb = delta_of(kit.id(2), RUNTIMES, None, kit.section(bytes(SECTION_LIMIT)))
+    bomb = make_delta(kit.id(2), RUNTIMES, None, kit.section(bytes(MAX_SECTION_BYTES)))
     hear(2, items.pack_batch(DeltaBatch(1, ORIGIN, (bomb,))))
     assert (dict(node.member(kit.id(2)).sections), pulls(node)) == ({}, [kit.address(2)])
 
@@ -88,7 +91,7 @@ def test_a_delta_that_inflates_too_much_is_pulled_instead(kit, node, hear):
 )
 def test_a_relay_forwards_a_batch_once_and_splits_its_arc_of_the_ring_among_the_receivers(kit, batch, hear, end, arcs):
     parts = batch(1), items.pack_item(items.ARC, kit.id(end))
-    sent = [(to, message.items.arc) for message, to in kit.opened(hear(4, *parts))]
+    sent = [(to, message.items.arc_end) for message, to in kit.opened(hear(4, *parts))]
     assert sent == [(kit.address(first), last and kit.id(last)) for first, last in arcs]
     assert hear(4, *parts) == []
 
@@ -106,7 +109,7 @@ def test_a_suspect_is_not_chosen_to_relay_a_batch(kit, node, batch, hear, told):
 
 def collected(kit, hear, owner, size, now):
     """Offers a delta to the node. Returns the timers that the node sets."""
-    delta = delta_of(kit.id(owner), RUNTIMES, None, kit.section(ROWS[:size]))
+    delta = make_delta(kit.id(owner), RUNTIMES, None, kit.section(ROWS[:size]))
     effects = hear(owner, items.pack_item(items.OFFER, items.pack_delta(delta)), now=now)
     return [effect for effect in effects if isinstance(effect, Wake)]
 
@@ -128,16 +131,20 @@ def test_only_a_full_batch_goes_out_before_the_next_tick(kit, node, hear):
 
 @pytest.mark.parametrize(("now", "offers"), [(1.49, 0), (1.4995, 1)])
 def test_an_offer_is_retried_although_its_timer_comes_a_moment_early(kit, node, now, offers):
-    node._parts.updates._offers.offer(delta_of(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0)
+    node._parts.direct_updater._offers.offer_to_collector(
+        make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
+    )
     (timer,) = (effect for effect in node._core.take_effects() if isinstance(effect, Wake))
     assert len(kit.opened(node.wake(timer.token, now))) == offers
 
 
 @pytest.mark.parametrize(("waited", "offers"), [(0.25, 1), (0.35, 0)])
 def test_the_retry_of_an_offer_is_delayed_only_if_the_collector_reports_a_long_queue(kit, node, hear, waited, offers):
-    node._parts.updates._offers.offer(delta_of(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0)
+    node._parts.direct_updater._offers.offer_to_collector(
+        make_delta(kit.id(5), RUNTIMES, None, kit.section(b"web")), 1.0
+    )
     (timer,) = (effect for effect in node._core.take_effects() if isinstance(effect, Wake))
-    other = delta_of(kit.id(2), RUNTIMES, None, kit.section(b"web"))
+    other = make_delta(kit.id(2), RUNTIMES, None, kit.section(b"web"))
     hear(4, items.pack_batch(DeltaBatch(1, ORIGIN, (other,), waited)), now=1.4)
     assert len(kit.opened(node.wake(timer.token, 1.5))) == offers
 
@@ -147,7 +154,9 @@ def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, he
     node._core.sends_address = True
     sizes = []
     for number in range(1, 1000):
-        delta = Delta(kit.id(2), 1000, RUNTIMES, number, bytes(8), bytes(items.BATCH_BYTES - items.DELTA_OVERHEAD))
+        delta = SectionDelta(
+            kit.id(2), 1000, RUNTIMES, number, bytes(8), bytes(items.MAX_BATCH_BYTES - items.DELTA_OVERHEAD)
+        )
         parts = items.pack_batch(DeltaBatch(number, ORIGIN, (delta,))), items.pack_item(items.ARC, kit.id(5))
         sizes += [len(effect.data) for effect in hear(4, *parts, now=number / 100) if isinstance(effect, Send)]
     assert 30_000 < sum(sizes) / 10 < 37_000
@@ -156,33 +165,33 @@ def test_a_flood_of_full_batches_is_relayed_only_within_the_budget(kit, node, he
 
 def test_a_member_asks_once_for_the_batches_that_it_lacks(kit, batch, hear):
     hear(2, batch(1))
-    held = items.pack_numbers(items.HELD, [2, 1])
+    held = items.pack_batch_numbers(items.HELD, [2, 1])
     ((request, to),) = kit.opened(hear(3, held, cookie=77))
-    assert (request.items.missed, request.request, to) == ((2,), 77, kit.address(3))
+    assert (request.items.missed_batches, request.request_id, to) == ((2,), 77, kit.address(3))
     assert hear(4, held) == []
 
 
 def test_a_batch_is_repeated_only_to_an_address_that_knows_its_cookie(kit, batch, hear):
     hear(2, batch(1))
-    missed = items.pack_numbers(items.MISSED, [1])
+    missed = items.pack_batch_numbers(items.MISSED, [1])
     (reply,) = hear(3, missed)
     assert len(reply.data) <= len(kit.gossip(3, missed))
     ((challenge, _),) = kit.opened([reply])
-    ((to_another, _),) = kit.opened(hear(4, missed, cookie=challenge.request))
+    ((to_another, _),) = kit.opened(hear(4, missed, cookie=challenge.request_id))
     assert to_another.items.batch is None
-    ((repeated, to),) = kit.opened(hear(3, missed, cookie=challenge.request))
-    assert (repeated.items.batch.number, repeated.items.arc, to) == (1, None, kit.address(3))
+    ((repeated, to),) = kit.opened(hear(3, missed, cookie=challenge.request_id))
+    assert (repeated.items.batch.number, repeated.items.arc_end, to) == (1, None, kit.address(3))
 
 
 def test_any_node_batches_offered_deltas_but_only_those_offered_by_their_owner(kit, node, hear):
-    deltas = {number: delta_of(kit.id(number), RUNTIMES, None, kit.section(b"web")) for number in (2, 3, 4)}
+    deltas = {number: make_delta(kit.id(number), RUNTIMES, None, kit.section(b"web")) for number in (2, 3, 4)}
     effects = []
     for sender, owner in ((2, 2), (3, 3), (3, 4)):
         effects += hear(sender, items.pack_item(items.OFFER, items.pack_delta(deltas[owner])))
     (timer,) = (effect for effect in effects if isinstance(effect, Wake))
     ((message, to),) = kit.opened(node.wake(timer.token, 1.0))
     assert (timer.after, message.items.batch.deltas) == (0, (deltas[2], deltas[3]))
-    assert to == kit.address(message.items.arc[0])
+    assert to == kit.address(message.items.arc_end[0])
 
 
 def test_a_large_unsent_section_goes_by_gossip_when_an_older_member_joins(kit, node):
@@ -193,7 +202,7 @@ def test_a_large_unsent_section_goes_by_gossip_when_an_older_member_joins(kit, n
     assert (node._core.me.sections[RUNTIMES].payload, node.queued) == (ROWS, 1)
 
 
-GOOD = Delta(b"a" * 16, 1, RUNTIMES, 1, bytes(8), bytes(500))
+GOOD = SectionDelta(b"a" * 16, 1, RUNTIMES, 1, bytes(8), bytes(500))
 
 
 @pytest.mark.parametrize(
@@ -206,10 +215,10 @@ GOOD = Delta(b"a" * 16, 1, RUNTIMES, 1, bytes(8), bytes(500))
         ),
         items.pack_batch(DeltaBatch(1, ORIGIN, (GOOD, GOOD))),
         items.pack_item(items.OFFER, items.pack_delta(GOOD)[:-1]),
-        items.pack_item(items.OFFER, items.pack_delta(GOOD._replace(body=bytes(items.BATCH_BYTES)))),
+        items.pack_item(items.OFFER, items.pack_delta(GOOD._replace(body=bytes(items.MAX_BATCH_BYTES)))),
     ],
     ids=range(9),
 )
 def test_malformed_or_oversized_items_are_refused(data):
     with pytest.raises(WireError):
-        item_parser.parse(data, 0)
+        item_parser.parse_items(data, 0)

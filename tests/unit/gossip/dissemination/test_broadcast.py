@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Rank, SectionKind, Wake
-from shoal.gossip.dissemination.transmit_queue import Queue
+from shoal.gossip.dissemination.transmit_queue import TransmitLimitedQueue
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.member import TRANSIENT_MARK
-from shoal.gossip.wire.items import digest_of
-from shoal.gossip.wire.messages import Gossip, Head
+from shoal.gossip.wire.items import section_digest
+from shoal.gossip.wire.messages import GossipMessage, SectionVersion
 
 TICK = Token(Purpose.GOSSIP)
-RECORD = Head(SectionKind.RECORD, 1, bytes(8))
+RECORD = SectionVersion(SectionKind.RECORD, 1, bytes(8))
 
 
 def sized(size):
@@ -17,51 +17,51 @@ def sized(size):
 
 
 def test_the_least_transmitted_update_is_sent_first():
-    queue = Queue()
+    queue = TransmitLimitedQueue()
     for key in (1, 2, 3):
         queue.push(key)
-    assert queue.take(sized(50), 100, 9) == [b"\x01" * 50, b"\x02" * 50]
-    assert queue.take(sized(50), 100, 9) == [b"\x03" * 50, b"\x01" * 50]
+    assert queue.take_least_sent(sized(50), 100, 9) == [b"\x01" * 50, b"\x02" * 50]
+    assert queue.take_least_sent(sized(50), 100, 9) == [b"\x03" * 50, b"\x01" * 50]
 
 
 def test_an_update_leaves_the_queue_at_the_retransmit_limit():
-    queue = Queue()
+    queue = TransmitLimitedQueue()
     queue.push(1)
     for _ in range(3):
-        assert queue.take(sized(50), 100, 3)
+        assert queue.take_least_sent(sized(50), 100, 3)
     assert not len(queue)
-    assert queue.take(sized(50), 100, 3) == []
+    assert queue.take_least_sent(sized(50), 100, 3) == []
 
 
 def test_a_new_update_about_a_queued_member_resets_its_transmit_count():
-    queue = Queue()
+    queue = TransmitLimitedQueue()
     queue.push(1)
-    queue.take(sized(50), 100, 2)
+    queue.take_least_sent(sized(50), 100, 2)
     queue.push(1)
-    queue.take(sized(50), 100, 2)
+    queue.take_least_sent(sized(50), 100, 2)
     assert 1 in queue
 
 
 def test_an_urgent_update_is_sent_before_older_updates():
-    queue = Queue()
+    queue = TransmitLimitedQueue()
     queue.push(1)
     queue.push(2, first=True)
-    assert queue.take(sized(50), 50, 9) == [b"\x02" * 50]
+    assert queue.take_least_sent(sized(50), 50, 9) == [b"\x02" * 50]
 
 
 def test_an_update_that_does_not_fit_the_packet_is_skipped_and_stays_queued():
-    queue = Queue()
+    queue = TransmitLimitedQueue()
     sizes = {1: 90, 2: 40, 3: 40}
     for key in sizes:
         queue.push(key)
-    assert [len(data) for data in queue.take(lambda key: bytes(sizes[key]), 85, 9)] == [40, 40]
+    assert [len(data) for data in queue.take_least_sent(lambda key: bytes(sizes[key]), 85, 9)] == [40, 40]
     assert 1 in queue
 
 
 def test_an_update_whose_content_is_gone_is_dropped_from_the_queue():
-    queue = Queue()
+    queue = TransmitLimitedQueue()
     queue.push(1)
-    assert queue.take(lambda _: None, 100, 9) == []
+    assert queue.take_least_sent(lambda _: None, 100, 9) == []
     assert not len(queue)
 
 
@@ -72,14 +72,14 @@ def test_the_refutation_of_another_member_goes_to_the_front_of_the_queue(kit, to
     for number in (3, 4):
         told(node, kit.row(number), sender=9)
     told(node, kit.row(2, incarnation=1), sender=9)
-    assert next(iter(node._parts.broadcast.rows._levels[0])) == kit.id(2)
+    assert next(iter(node._parts.broadcaster.rows._levels[0])) == kit.id(2)
 
 
-def with_members(kit, told, count, heads=()):
+def with_members(kit, told, count, section_versions=()):
     """Returns node 1, which has sent all its news by the time 100."""
     node = kit.node(1)
     for number in range(2, count + 1):
-        told(node, kit.row(number, heads=heads), sender=number)
+        told(node, kit.row(number, section_versions=section_versions), sender=number)
     while node.queued:
         node.wake(TICK, 100.0)
     return node
@@ -94,34 +94,34 @@ def test_an_idle_node_gossips_an_update_at_once_also_to_its_successor_and_then_a
     node = with_members(kit, told, 60)
     assert tick_after(told(node, kit.row(30, incarnation=1), now=110.0)) == 0
     effects = node.wake(TICK, 110.0)
-    receivers = [to for _, to in kit.opened(effects, Gossip)]
+    receivers = [to for _, to in kit.opened(effects, GossipMessage)]
     assert (len(receivers), receivers[0]) == (3, kit.address(2))
     assert tick_after(effects) == pytest.approx(0.2)
 
 
 def gossiped_heads(kit, node):
-    gossip, _ = kit.opened(node.wake(TICK, 110.0), Gossip)[0]
-    return gossip.items.rows[-1].heads
+    gossip, _ = kit.opened(node.wake(TICK, 110.0), GossipMessage)[0]
+    return gossip.items.rows[-1].section_versions
 
 
 @pytest.mark.parametrize(
-    ("head", "claim", "is_named"),
+    ("head", "status", "is_named"),
     [
         (RECORD, {"rank": Rank.SUSPECT, "accusers": (5,)}, False),
         (RECORD, {"incarnation": 1}, False),
         (RECORD, {"generation": 2000}, True),
-        (Head(SectionKind.TRANSIENT, 1, digest_of(TRANSIENT_MARK)), {"rank": Rank.LEFT}, True),
+        (SectionVersion(SectionKind.TRANSIENT, 1, section_digest(TRANSIENT_MARK)), {"rank": Rank.LEFT}, True),
     ],
 )
-def test_a_gossiped_row_omits_its_section_versions_if_only_the_member_status_changed(kit, told, head, claim, is_named):
+def test_a_gossiped_row_omits_its_section_versions_if_only_the_member_status_changed(kit, told, head, status, is_named):
     node = with_members(kit, told, 9, (head,))
-    told(node, kit.row(2, heads=(head,), **claim), now=110.0)
+    told(node, kit.row(2, section_versions=(head,), **status), now=110.0)
     assert gossiped_heads(kit, node) == ((head,) if is_named else ())
 
 
 def test_a_suspicion_does_not_hide_a_new_section_that_is_still_queued(kit, told):
     node = with_members(kit, told, 9)
-    told(node, kit.row(2, heads=(RECORD,)), now=110.0)
+    told(node, kit.row(2, section_versions=(RECORD,)), now=110.0)
     told(node, kit.row(2, Rank.SUSPECT, accusers=(5,)), now=110.0)
     assert gossiped_heads(kit, node) == (RECORD,)
 
@@ -131,4 +131,4 @@ def test_the_gossip_fanout_grows_only_for_a_very_long_queue(kit, told, rows, rec
     node = with_members(kit, told, rows + 1)
     for number in range(2, rows + 2):
         told(node, kit.row(number, incarnation=1), now=110.0)
-    assert len(kit.opened(node.wake(TICK, 110.0), Gossip)) == receivers
+    assert len(kit.opened(node.wake(TICK, 110.0), GossipMessage)) == receivers

@@ -5,13 +5,13 @@ from random import Random
 
 import pytest
 from shoal.gossip import Ask, Changed, Rank, SectionKind, SectionTooLarge, Send, Wake
-from shoal.gossip.dissemination.broadcast import LARGEST_SPREAD
-from shoal.gossip.dissemination.direct_updates import MAX_MEMBERS
+from shoal.gossip.dissemination.broadcast import MAX_GOSSIPED_SECTION_BYTES
+from shoal.gossip.dissemination.direct_updates import MAX_FAN_OUT_MEMBERS
 from shoal.gossip.values.effects import Purpose, Token
 from shoal.gossip.values.errors import WireError
 from shoal.gossip.wire import item_parser, items
 from shoal.gossip.wire.frames import DATAGRAM_BYTES
-from shoal.gossip.wire.messages import Advert, Head, Pull, SenderClaim, Update
+from shoal.gossip.wire.messages import PullRequest, SectionAdvert, SectionUpdate, SectionVersion, SenderStatus
 
 CLAIMS, RUNTIMES = SectionKind.CLAIMS, SectionKind.RUNTIMES
 DUE = Token(Purpose.UPDATE)
@@ -24,9 +24,9 @@ def among(kit):
     def among(count):
         node = kit.node(1)
         for number in range(2, 2 + count):
-            sender = kit.speaker(number) if number < 250 else SenderClaim(number.to_bytes(16), 1, 0)
+            sender = kit.speaker(number) if number < 250 else SenderStatus(number.to_bytes(16), 1, 0)
             node.meet(sender, (f"10.0.{number >> 8}.{number & 255}", 7931), now=-float(number))
-        node._parts.broadcast.clear()
+        node._parts.broadcaster.clear()
         return node
 
     return among
@@ -43,9 +43,9 @@ def waits(effects):
 def test_each_alive_member_gets_an_update_once_and_nothing_is_queued(kit, among, told):
     node = among(3)
     told(node, kit.row(4, Rank.SUSPECT, accusers=(2,)), sender=2)
-    node._parts.broadcast.clear()
+    node._parts.broadcaster.clear()
     effects = node.publish_directly(CLAIMS, b"one", 1.0)
-    assert sent(kit, effects) == [((Update(CLAIMS, 1, b"one"),), kit.address(number)) for number in (2, 3)]
+    assert sent(kit, effects) == [((SectionUpdate(CLAIMS, 1, b"one"),), kit.address(number)) for number in (2, 3)]
     assert (node.queued, waits(effects)) == (0, [])
     assert node.publish_directly(CLAIMS, b"one", 2.0) == []
 
@@ -60,15 +60,15 @@ def test_changes_in_quick_succession_show_here_at_once_and_go_out_together(kit, 
     assert sum(isinstance(effect, Changed) for effect in effects) == 3
     assert (node.me.sections[CLAIMS].payload, node._core.table.hash) == (b"three", table_hash)
     assert sent(kit, node.wake(DUE, 1.2)) == [
-        ((Update(CLAIMS, 2, b"three"), Update(RUNTIMES, 1, b"web")), kit.address(2))
+        ((SectionUpdate(CLAIMS, 2, b"three"), SectionUpdate(RUNTIMES, 1, b"web")), kit.address(2))
     ]
 
 
 def test_an_owner_that_just_heard_a_direct_update_holds_its_own_until_the_end_of_that_tick(kit, among):
     node = among(2)
-    node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
+    node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
-    node.receive(kit.gossip(3, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(3), 1.199)
+    node.receive(kit.gossip(3, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(3), 1.199)
     assert len(sent(kit, node.wake(DUE, 1.2))) == 2
 
 
@@ -76,13 +76,15 @@ def test_an_owner_that_just_heard_a_direct_update_holds_its_own_until_the_end_of
 def test_an_update_just_before_the_end_of_a_tick_begins_the_next_tick(kit, among, heard_at, wait):
     node = among(2)
     for sender, now in ((2, 1.0), (3, heard_at)):
-        node.receive(kit.gossip(sender, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(sender), now)
+        node.receive(
+            kit.gossip(sender, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(sender), now
+        )
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.25)) == pytest.approx(wait)
 
 
 def test_a_change_of_workers_is_sent_at_once_together_with_the_held_claims(kit, among):
     node = among(1)
-    node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
+    node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert sent(kit, node.publish_directly(CLAIMS, b"mine", 1.05)) == []
     ((updates, _),) = sent(kit, node.publish_directly(RUNTIMES, b"withdrawn", 1.06))
     assert [update.kind for update in updates] == [CLAIMS, RUNTIMES]
@@ -93,7 +95,7 @@ def test_sections_that_together_exceed_a_datagram_are_sent_one_after_the_other(k
     node = among(1)
     node.publish_directly(CLAIMS, b"first", 1.0)
     for kind in (RUNTIMES, CLAIMS):
-        node.publish_directly(kind, Random(kind).randbytes(LARGEST_SPREAD), 1.01)
+        node.publish_directly(kind, Random(kind).randbytes(MAX_GOSSIPED_SECTION_BYTES), 1.01)
     effects = [*node.wake(DUE, 1.25), *node.wake(DUE, 1.5)]
     assert [[update.kind for update in updates] for updates, _ in sent(kit, effects)] == [[RUNTIMES], [CLAIMS]]
     assert max(len(effect.data) for effect in effects if isinstance(effect, Send)) <= DATAGRAM_BYTES
@@ -119,7 +121,7 @@ def test_a_direct_update_is_sent_to_32_members_at_a_time(kit, among):
 
 def test_the_next_slice_does_not_wait_for_the_timer_of_held_claims(kit, among):
     node = among(40)
-    node.receive(kit.gossip(2, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
+    node.receive(kit.gossip(2, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(2), 1.0)
     assert waits(node.publish_directly(CLAIMS, b"mine", 1.05)) == [pytest.approx(0.15)]
     assert waits(node.publish_directly(RUNTIMES, b"web", 1.06)) == [0.02]
     assert len(sent(kit, node.wake(DUE, 1.08))) == 8
@@ -137,8 +139,8 @@ def test_invented_members_at_one_address_get_one_datagram(kit, among):
     ("others", "payload", "is_direct"),
     [
         (0, b"x", False),
-        (MAX_MEMBERS - 1, b"x", True),
-        (MAX_MEMBERS, b"x", False),
+        (MAX_FAN_OUT_MEMBERS - 1, b"x", True),
+        (MAX_FAN_OUT_MEMBERS, b"x", False),
         (1, b"worker " * 500, True),
         (1, b"worker " * 600, False),
         (1, Random(1).randbytes(1200), False),
@@ -151,7 +153,7 @@ def test_a_section_is_published_without_a_direct_update_if_it_or_the_cluster_is_
     node = kit.node(1)
     for number in range(others):
         node.meet(
-            SenderClaim((number + 1).to_bytes(16), 1, 0), (f"10.1.{number >> 8}.{number & 255}", 1), float(number)
+            SenderStatus((number + 1).to_bytes(16), 1, 0), (f"10.1.{number >> 8}.{number & 255}", 1), float(number)
         )
     effects = node.publish_directly(CLAIMS, payload, 1000.0)
     assert node.can_publish_directly(payload) == is_direct == any(updates for updates, _ in sent(kit, effects))
@@ -163,29 +165,32 @@ def test_a_section_is_published_without_a_direct_update_if_it_or_the_cluster_is_
 def test_a_receiver_stores_the_newest_version_and_relays_only_an_advert(kit, among):
     node = among(2)
     for version, payload in ((2, b"new"), (1, b"late")):
-        update = items.pack_updates([Update(CLAIMS, version, payload)])
+        update = items.pack_section_updates([SectionUpdate(CLAIMS, version, payload)])
         assert kit.opened(node.receive(kit.gossip(2, update), kit.address(2), 1.0)) == []
     assert (node.member(kit.id(2)).sections[CLAIMS].payload, node.queued) == (b"new", 0)
     ((message, _), _) = kit.opened(node.publish_directly(CLAIMS, b"mine", 1.3))
-    assert message.items.adverts == (Advert(kit.id(2), 1000, Head(CLAIMS, 2, items.digest_of(b"new"))),)
+    assert message.items.adverts == (
+        SectionAdvert(kit.id(2), 1000, SectionVersion(CLAIMS, 2, items.section_digest(b"new"))),
+    )
 
 
 def test_an_advertised_version_is_pulled_from_the_advertiser_unless_it_arrives(kit, among):
     node = among(3)
     adverts = [
-        items.pack_advert(Advert(kit.id(owner), 1000, Head(CLAIMS, 1, items.digest_of(b"x")))) for owner in (3, 4)
+        items.pack_advert(SectionAdvert(kit.id(owner), 1000, SectionVersion(CLAIMS, 1, items.section_digest(b"x"))))
+        for owner in (3, 4)
     ]
     node.receive(kit.gossip(2, *adverts), kit.address(2), 1.0)
-    node.receive(kit.gossip(4, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(4), 1.1)
+    node.receive(kit.gossip(4, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(4), 1.1)
     (ask,) = (effect for effect in node.wake(Token(Purpose.PULL), 2.0) if isinstance(effect, Ask))
-    ((pull, _),) = kit.opened([Send(ask.payload, ask.to)], Pull)
+    ((pull, _),) = kit.opened([Send(ask.payload, ask.to)], PullRequest)
     assert (ask.to, [want.node_id for want in pull.items.wants], node.queued) == (kit.address(2), [kit.id(3)], 0)
 
 
 def test_the_update_of_an_unknown_sender_is_ignored(kit, among):
     node = among(1)
     node.meets_unknown_senders = True
-    node.receive(kit.gossip(7, items.pack_updates([Update(CLAIMS, 1, b"x")])), kit.address(7), 1.0)
+    node.receive(kit.gossip(7, items.pack_section_updates([SectionUpdate(CLAIMS, 1, b"x")])), kit.address(7), 1.0)
     assert node.member(kit.id(7)) is None
 
 
@@ -205,11 +210,11 @@ def deflated(data):
         deflated(b"\x10\0\0\0\1\0\0"),
         deflated(b"") * 2,
         items.pack_item(items.ADVERT, bytes(10)),
-        items.pack_advert(Advert(bytes(16), 1, Head(16, 1, bytes(8)))),
-        items.pack_advert(Advert(bytes(16), 0, Head(8, 1, bytes(8)))),
+        items.pack_advert(SectionAdvert(bytes(16), 1, SectionVersion(16, 1, bytes(8)))),
+        items.pack_advert(SectionAdvert(bytes(16), 0, SectionVersion(8, 1, bytes(8)))),
     ],
     ids=range(11),
 )
 def test_malformed_or_oversized_items_are_refused(data):
     with pytest.raises(WireError):
-        item_parser.parse(data, 0)
+        item_parser.parse_items(data, 0)

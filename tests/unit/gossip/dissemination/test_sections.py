@@ -2,22 +2,22 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Ask, Changed, ChangeKind, ConnectionRefused, Node, Rank, SectionKind, SectionTooLarge, Wake
-from shoal.gossip.dissemination.broadcast import LARGEST_SPREAD
+from shoal.gossip.dissemination.broadcast import MAX_GOSSIPED_SECTION_BYTES
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.values.member import SECTION_LIMIT, Section
+from shoal.gossip.values.member import MAX_SECTION_BYTES, Section
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
-from shoal.gossip.wire.messages import Gossip, Head, Pulled, Want
+from shoal.gossip.wire.messages import GossipMessage, PullReply, SectionVersion, WantedSection
 
 RECORD = SectionKind.RECORD
 
 
 def section(payload: bytes, version: int = 1, generation: int = 1000) -> Section:
-    return Section(generation, version, items.digest_of(payload), payload)
+    return Section(generation, version, items.section_digest(payload), payload)
 
 
-def head(held: Section) -> Head:
-    return Head(RECORD, held.version, held.digest)
+def head(held: Section) -> SectionVersion:
+    return SectionVersion(RECORD, held.version, held.digest)
 
 
 @pytest.fixture
@@ -31,8 +31,8 @@ def node(kit, told) -> Node:
 def test_a_published_section_is_gossiped_at_once_with_its_owners_row(kit, node):
     effects = node.publish(RECORD, b"labels", 1.0)
     assert Changed(kit.id(1), ChangeKind.SECTION, RECORD) in effects
-    for message, _ in kit.opened(effects, Gossip):
-        assert message.items.rows[0].heads == (head(section(b"labels")),)
+    for message, _ in kit.opened(effects, GossipMessage):
+        assert message.items.rows[0].section_versions == (head(section(b"labels")),)
         assert message.items.sections[0].section == section(b"labels")
     assert node.me.sections[RECORD].payload == b"labels"
     assert node.publish(RECORD, b"labels", 2.0) == []
@@ -40,17 +40,17 @@ def test_a_published_section_is_gossiped_at_once_with_its_owners_row(kit, node):
     assert node.me.sections[RECORD].version == 2
 
 
-@pytest.mark.parametrize("size", [0, 1, LARGEST_SPREAD, LARGEST_SPREAD + 1, SECTION_LIMIT])
+@pytest.mark.parametrize("size", [0, 1, MAX_GOSSIPED_SECTION_BYTES, MAX_GOSSIPED_SECTION_BYTES + 1, MAX_SECTION_BYTES])
 def test_a_section_of_any_size_up_to_the_limit_is_accepted_and_leaves_the_gossip_queue(node, size):
     node.publish(RECORD, bytes(size), 1.0)
     for number in range(40):
-        node._parts.broadcast.burst(2.0 + number, 3)
-    assert len(node._parts.broadcast) == 0
+        node._parts.broadcaster.gossip_now(2.0 + number, 3)
+    assert len(node._parts.broadcaster) == 0
 
 
 def test_publishing_a_section_over_the_size_limit_raises_and_stores_nothing(node):
     with pytest.raises(SectionTooLarge, match="16385"):
-        node.publish(RECORD, bytes(SECTION_LIMIT + 1), 1.0)
+        node.publish(RECORD, bytes(MAX_SECTION_BYTES + 1), 1.0)
     assert RECORD not in node.me.sections
 
 
@@ -60,7 +60,7 @@ def arrive(kit, node, held: Section, number: int = 2, now: float = 1.0):
 
 def test_a_newer_section_is_stored_reported_and_gossiped_and_an_older_one_is_ignored(kit, node):
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in arrive(kit, node, section(b"new", 2))
-    assert (kit.id(2), RECORD) in node._parts.broadcast.sections
+    assert (kit.id(2), RECORD) in node._parts.broadcaster.sections
     assert arrive(kit, node, section(b"old", 1)) == []
     assert node.member(kit.id(2)).sections[RECORD].payload == b"new"
 
@@ -80,11 +80,11 @@ def test_a_section_that_arrives_without_a_row_is_listed_in_its_owners_row(kit, n
     """So its owner hears of a forged one. It once stayed in the views of those that the forger told."""
     lie = section(b"cordoned", 3)
     node.receive(kit.gossip(9, items.pack_section(kit.id(2), 2, lie)), kit.address(9), 1.0)
-    (row,) = item_parser.parse(node._core.table.packed(node._core.table.get(kit.id(2))), 0).rows
-    assert row.heads == (Head(2, 3, lie.digest),)
+    (row,) = item_parser.parse_items(node._core.table.packed_row(node._core.table.get(kit.id(2))), 0).rows
+    assert row.section_versions == (SectionVersion(2, 3, lie.digest),)
     old = section(b"of an earlier run", 9)._replace(generation=999)
     node.receive(kit.gossip(9, items.pack_section(kit.id(2), 3, old)), kit.address(9), 1.0)
-    assert node._core.table.get(kit.id(2)).row.heads == (Head(2, 3, lie.digest),)
+    assert node._core.table.get(kit.id(2)).row.section_versions == (SectionVersion(2, 3, lie.digest),)
 
 
 def pull_timers(effects):
@@ -93,8 +93,8 @@ def pull_timers(effects):
 
 def test_hundreds_of_missing_sections_need_only_a_few_pull_timers(kit, node):
     """One timer for each, which looked at all of them, took an agent 20 s after a push of 7 KB."""
-    heads = tuple(Head(kind, 1, bytes([kind]) * 8) for kind in range(1, 16))
-    rows = [items.pack_row(kit.row(number, heads=heads)) for number in range(20, 60)]
+    section_versions = tuple(SectionVersion(kind, 1, bytes([kind]) * 8) for kind in range(1, 16))
+    rows = [items.pack_row(kit.row(number, section_versions=section_versions)) for number in range(20, 60)]
     timers = pull_timers(node.receive(kit.gossip(9, *rows), kit.address(9), 1.0))
     assert len(timers) <= 10, "each is earlier than the one before"
     assert len(node._parts.sections._wanted) == 40 * 15
@@ -107,12 +107,14 @@ def test_hundreds_of_missing_sections_need_only_a_few_pull_timers(kit, node):
 
 def test_a_missing_section_is_pulled_from_the_sender_of_its_row_and_then_from_other_members(kit, node, told):
     wanted = section(b"payload", 4)
-    ((token, wait),) = pull_timers(told(node, kit.row(2, heads=(head(wanted),)), sender=9, now=1.0))
+    ((token, wait),) = pull_timers(told(node, kit.row(2, section_versions=(head(wanted),)), sender=9, now=1.0))
     assert 0.4 <= wait <= 0.8 + 0.1
     assert [e for e in node.wake(token, 1.0) if isinstance(e, Ask)] == []
     (ask,) = [e for e in node.wake(token, 1.0 + wait) if isinstance(e, Ask)]
     assert ask.to == kit.address(9)
-    assert wire.decode(kit.frames.unwrap(ask.payload)).items.wants == (Want(kit.id(2), 1000, RECORD, 4),)
+    assert wire.decode_message(kit.frames.unwrap(ask.payload)).items.wants == (
+        WantedSection(kit.id(2), 1000, RECORD, 4),
+    )
     asked = [ask.to]
     for number in range(2):
         now = 10.0 * (number + 1)
@@ -120,7 +122,7 @@ def test_a_missing_section_is_pulled_from_the_sender_of_its_row_and_then_from_ot
         (ask,) = [e for e in node.wake(token, now + wait) if isinstance(e, Ask)]
         asked.append(ask.to)
     assert asked[2] == kit.address(2)
-    reply = wire.message(wire.PULLED, kit.speaker(2), (items.pack_section(kit.id(2), RECORD, wanted),))
+    reply = wire.pack_message(wire.PULLED, kit.speaker(2), (items.pack_section(kit.id(2), RECORD, wanted),))
     effects = node.answered(ask.token, kit.frames.wrap(reply), 40.0)
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD) in effects
 
@@ -128,26 +130,26 @@ def test_a_missing_section_is_pulled_from_the_sender_of_its_row_and_then_from_ot
 def test_updates_of_another_section_do_not_postpone_a_pull(kit, node, told):
     """For a node that changes often, a restarted wait would delay the missing section again and again."""
     wanted = section(b"payload", 4)
-    ((token, wait),) = pull_timers(told(node, kit.row(2, heads=(head(wanted),)), now=1.0))
+    ((token, wait),) = pull_timers(told(node, kit.row(2, section_versions=(head(wanted),)), now=1.0))
     for version in range(1, 8):
-        heads = (head(wanted), Head(SectionKind.HISTORY, version, bytes(8)))
-        told(node, kit.row(2, heads=heads), now=1.0 + version * wait / 8)
+        section_versions = (head(wanted), SectionVersion(SectionKind.HISTORY, version, bytes(8)))
+        told(node, kit.row(2, section_versions=section_versions), now=1.0 + version * wait / 8)
     (ask,) = [e for e in node.wake(token, 1.0 + wait) if isinstance(e, Ask)]
-    assert Want(kit.id(2), 1000, RECORD, 4) in wire.decode(kit.frames.unwrap(ask.payload)).items.wants
+    assert WantedSection(kit.id(2), 1000, RECORD, 4) in wire.decode_message(kit.frames.unwrap(ask.payload)).items.wants
 
 
 def test_a_missing_section_that_arrives_by_gossip_is_not_pulled(kit, node, told):
     wanted = section(b"payload", 4)
-    ((token, wait),) = pull_timers(told(node, kit.row(2, heads=(head(wanted),)), now=1.0))
+    ((token, wait),) = pull_timers(told(node, kit.row(2, section_versions=(head(wanted),)), now=1.0))
     arrive(kit, node, wanted)
     assert [e for e in node.wake(token, 1.0 + wait) if isinstance(e, Ask)] == []
 
 
 def test_a_section_with_the_same_digest_in_a_new_generation_is_not_pulled(kit, node, told):
-    told(node, kit.row(2, heads=(head(section(b"same")),)))
+    told(node, kit.row(2, section_versions=(head(section(b"same")),)))
     arrive(kit, node, section(b"same"))
     again = section(b"same", 1, generation=2000)
-    effects = told(node, kit.row(2, generation=2000, heads=(head(again),)))
+    effects = told(node, kit.row(2, generation=2000, section_versions=(head(again),)))
     assert pull_timers(effects) == []
     assert node.member(kit.id(2)).sections[RECORD] == again
 
@@ -158,7 +160,9 @@ def test_an_unchanged_section_is_reported_again_in_a_new_generation(kit, node, t
     arrive(kit, node, section(b"same"))
     again = section(b"same", 1, generation=2000)
     told(node, kit.row(2, generation=2000))
-    effects = arrive(kit, node, again) if whole else told(node, kit.row(2, generation=2000, heads=(head(again),)))
+    effects = (
+        arrive(kit, node, again) if whole else told(node, kit.row(2, generation=2000, section_versions=(head(again),)))
+    )
     assert Changed(kit.id(2), ChangeKind.SECTION, RECORD, again=True) in effects
     assert node.member(kit.id(2)).sections[RECORD] == again
 
@@ -173,21 +177,24 @@ def test_the_section_of_a_tombstone_is_stored_without_a_change_event(kit, node, 
 
 def test_the_sections_of_a_reaped_member_are_pulled_again_when_it_returns(kit, node, told):
     held = section(b"labels")
-    told(node, kit.row(2, heads=(head(held),)))
+    told(node, kit.row(2, section_versions=(head(held),)))
     arrive(kit, node, held)
-    dead = kit.row(2, Rank.DEAD, heads=(head(held),))
+    dead = kit.row(2, Rank.DEAD, section_versions=(head(held),))
     for timer in [e.token for e in told(node, dead, now=1.0) if isinstance(e, Wake)]:
         node.wake(timer, 90.0)
     told(node, dead, now=90.0, age=24 * 3600)
-    assert node._core.table.get(kit.id(2)).reaped
-    assert pull_timers(told(node, kit.row(2, incarnation=1, heads=(head(held),)), now=91.0))
+    assert node._core.table.get(kit.id(2)).is_reaped
+    assert pull_timers(told(node, kit.row(2, incarnation=1, section_versions=(head(held),)), now=91.0))
 
 
 def test_a_node_serves_at_most_32_pulls_a_second(kit, node):
     node.publish(RECORD, b"labels", 1.0)
-    wants = (items.pack_want(Want(kit.id(1), 1000, RECORD, 1)), items.pack_want(Want(kit.id(50), 1000, RECORD, 1)))
-    request = kit.frames.wrap(wire.message(wire.PULL, kit.speaker(2), wants))
-    replies = [wire.decode(kit.frames.unwrap(node.serve(request, kit.address(2), 2.0)[0])) for _ in range(33)]
+    wants = (
+        items.pack_wanted_section(WantedSection(kit.id(1), 1000, RECORD, 1)),
+        items.pack_wanted_section(WantedSection(kit.id(50), 1000, RECORD, 1)),
+    )
+    request = kit.frames.wrap(wire.pack_message(wire.PULL, kit.speaker(2), wants))
+    replies = [wire.decode_message(kit.frames.unwrap(node.serve(request, kit.address(2), 2.0)[0])) for _ in range(33)]
     assert [item.section for item in replies[0].items.sections] == [section(b"labels")]
-    assert [isinstance(reply, Pulled) for reply in replies] == [True] * 32 + [False]
-    assert wire.decode(kit.frames.unwrap(node.serve(request, kit.address(2), 3.1)[0])).items.sections
+    assert [isinstance(reply, PullReply) for reply in replies] == [True] * 32 + [False]
+    assert wire.decode_message(kit.frames.unwrap(node.serve(request, kit.address(2), 3.1)[0])).items.sections

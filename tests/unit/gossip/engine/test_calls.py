@@ -4,7 +4,7 @@ import pytest
 from shoal.gossip.values.effects import AnswerCall, ConnectionRefused, TimedOut
 from shoal.gossip.values.errors import UnknownNode
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.items import pack_address, pack_body
+from shoal.gossip.wire.items import pack_address, pack_call_body
 
 
 @pytest.fixture
@@ -39,7 +39,9 @@ def test_a_failure_junk_or_a_mismatched_reply_gives_a_call_no_result(kit, pair):
 
 def test_a_call_of_an_unknown_sender_is_refused(kit):
     node = kit.node(1)
-    call = kit.frames.wrap(wire.message(wire.CALL, kit.speaker(9), [pack_body(b"x"), pack_address(kit.address(9))]))
+    call = kit.frames.wrap(
+        wire.pack_message(wire.CALL, kit.speaker(9), [pack_call_body(b"x"), pack_address(kit.address(9))])
+    )
     reply, effects = node.serve(call, kit.address(9), 1.0)
     assert (reply, answers(effects)) == (None, [])
     assert node.counters["calls of strangers"] == 1
@@ -47,13 +49,15 @@ def test_a_call_of_an_unknown_sender_is_refused(kit):
 
 def test_a_call_with_a_members_id_from_another_host_is_ignored(kit, pair):
     _, two = pair
-    call = kit.frames.wrap(wire.message(wire.CALL, kit.speaker(1), [pack_body(b"x"), pack_address(kit.address(7))]))
+    call = kit.frames.wrap(
+        wire.pack_message(wire.CALL, kit.speaker(1), [pack_call_body(b"x"), pack_address(kit.address(7))])
+    )
     assert answers(two.serve(call, kit.address(6), 1.0)[1]) == []
 
 
 def test_a_call_without_a_body_is_ignored_and_a_call_to_an_unknown_node_raises(kit, pair):
     one, two = pair
-    call = kit.frames.wrap(wire.message(wire.CALL, kit.speaker(1), [pack_address(kit.address(1))]))
+    call = kit.frames.wrap(wire.pack_message(wire.CALL, kit.speaker(1), [pack_address(kit.address(1))]))
     assert answers(two.serve(call, kit.address(1), 1.0)[1]) == []
     with pytest.raises(UnknownNode):
         one.call(kit.id(9), b"question")

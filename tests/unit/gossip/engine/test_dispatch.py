@@ -6,19 +6,19 @@ from random import Random
 
 import pytest
 from shoal.gossip import Ask, KeyRing, Node, Rank, Seal, Send, State, key_id
-from shoal.gossip.state.rate_limits import _MAX_SOURCES, PACKETS_A_SECOND, RateLimit, SourceLimit
+from shoal.gossip.state.rate_limits import _MAX_SOURCES, PACKETS_PER_SECOND, PerSourceRateLimit, RateLimit
 from shoal.gossip.values.effects import AnswerCall, Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.frames import PlainFrames
-from shoal.gossip.wire.messages import Ack, Gossip, Head, NotMe, Ping
+from shoal.gossip.wire.frames import PlainFrameCodec
+from shoal.gossip.wire.messages import Ack, GossipMessage, NotMeReply, Ping, SectionVersion
 
 OLD, NEW = b"\x01" * 32, b"\x02" * 32
 
 
 def ping(kit, sender: int, *, target: int = 1, extra: bytes = b"", rank: Rank = Rank.ALIVE) -> bytes:
-    header = wire.pack_header(wire.PING, 5, kit.speaker(sender), 0, (0, bytes(8), 0, 0, 0))
-    return kit.frames.wrap(header + wire.pack_target(kit.id(target), 1000, rank, 0) + extra)
+    header = wire.pack_probe_header(wire.PING, 5, kit.speaker(sender), 0, (0, bytes(8), 0, 0, 0))
+    return kit.frames.wrap(header + wire.pack_ping_target(kit.id(target), 1000, rank, 0) + extra)
 
 
 def test_a_burst_of_refused_packets_counts_as_one_second_with_refusals(kit):
@@ -31,28 +31,28 @@ def test_a_burst_of_refused_packets_counts_as_one_second_with_refusals(kit):
 
 def test_an_exhausted_rate_limit_resets_after_a_second():
     allowance = RateLimit(2)
-    assert [allowance.take(5.0), allowance.take(5.5), allowance.take(5.9)] == [True, True, False]
-    assert allowance.take(6.0)
+    assert [allowance.try_acquire(5.0), allowance.try_acquire(5.5), allowance.try_acquire(5.9)] == [True, True, False]
+    assert allowance.try_acquire(6.0)
 
 
 def test_a_flood_exhausts_only_the_rate_limit_of_its_source():
-    limit = SourceLimit()
-    assert all(limit.take(("10.0.0.1", 1), 1.0) for _ in range(PACKETS_A_SECOND))
-    assert not limit.take(("10.0.0.1", 1), 1.5)
-    assert limit.take(("10.0.0.2", 1), 1.5)
-    assert limit.take(("10.0.0.1", 1), 2.0)
+    limit = PerSourceRateLimit()
+    assert all(limit.try_acquire(("10.0.0.1", 1), 1.0) for _ in range(PACKETS_PER_SECOND))
+    assert not limit.try_acquire(("10.0.0.1", 1), 1.5)
+    assert limit.try_acquire(("10.0.0.2", 1), 1.5)
+    assert limit.try_acquire(("10.0.0.1", 1), 2.0)
 
 
 def test_the_rate_limiter_remembers_a_bounded_number_of_sources():
-    limit = SourceLimit()
+    limit = PerSourceRateLimit()
     for number in range(3 * _MAX_SOURCES):
-        limit.take(("10.0.0.1", number), 1.0)
+        limit.try_acquire(("10.0.0.1", number), 1.0)
     assert len(limit._counts) <= _MAX_SOURCES
 
 
 def test_packets_over_the_rate_limit_are_counted_and_dropped(kit):
     node = kit.node(1)
-    for _ in range(PACKETS_A_SECOND):
+    for _ in range(PACKETS_PER_SECOND):
         node.receive(kit.gossip(9), kit.address(9), 1.0)
     node.receive(kit.gossip(9, items.pack_row(kit.row(3))), kit.address(9), 1.0)
     assert node.member(kit.id(3)) is None
@@ -61,8 +61,8 @@ def test_packets_over_the_rate_limit_are_counted_and_dropped(kit):
 
 def test_junk_from_a_members_address_does_not_block_the_member(kit):
     node = kit.node(1)
-    for _ in range(2 * PACKETS_A_SECOND):
-        node.receive(PlainFrames("other").wrap(b"x" * 50), kit.address(9), 1.0)
+    for _ in range(2 * PACKETS_PER_SECOND):
+        node.receive(PlainFrameCodec("other").wrap(b"x" * 50), kit.address(9), 1.0)
     node.receive(kit.gossip(9, items.pack_row(kit.row(3))), kit.address(9), 1.0)
     assert node.member(kit.id(3)) is not None
 
@@ -75,19 +75,19 @@ def test_not_me_answers_are_rate_limited_and_no_longer_than_the_ping(kit):
         responder += [e for e in node.receive(request, ("192.0.2.1", 1 + number), 1.0) if isinstance(e, Send)]
     assert len(responder) == 50
     assert all(len(answer.data) <= len(request) for answer in responder)
-    assert isinstance(wire.decode(kit.frames.unwrap(responder[0].data)), NotMe)
+    assert isinstance(wire.decode_message(kit.frames.unwrap(responder[0].data)), NotMeReply)
 
 
 def test_packets_that_are_refused_for_different_reasons_are_logged_separately(kit):
     node = kit.node(1)
     assert node.receive(b"GET / HTTP/1.1", kit.address(7), 1.0)
-    (note,) = node.receive(PlainFrames("other").wrap(b"x"), kit.address(8), 1.0)
+    (note,) = node.receive(PlainFrameCodec("other").wrap(b"x"), kit.address(8), 1.0)
     assert note.fields["source"] == "10.0.0.8:7931"
 
 
 def test_the_next_log_line_about_refused_packets_lists_up_to_eight_other_sources(kit):
     node = kit.node(1)
-    junk = PlainFrames("other").wrap(b"x")
+    junk = PlainFrameCodec("other").wrap(b"x")
     (first,) = node.receive(junk, kit.address(7), 1.0)
     assert (first.fields["packets"], "others" in first.fields) == (1, False)
     for number in range(20, 60):
@@ -109,12 +109,12 @@ def test_an_ack_reports_the_source_of_a_ping_that_came_from_an_unexpected_addres
     told(node, kit.row(2), sender=2)
     ((ack, to),) = kit.opened(node.receive(ping(kit, 2), ("192.0.2.7", 4000), 1.0), Ack)
     assert to == ("192.0.2.7", 4000)
-    assert ack.items.observed == ("192.0.2.7", 4000)
+    assert ack.items.observed_address == ("192.0.2.7", 4000)
     ((ack, _),) = kit.opened(node.receive(ping(kit, 2), kit.address(2), 1.0), Ack)
-    assert ack.items.observed is None
+    assert ack.items.observed_address is None
     at_home = items.pack_address(kit.address(2))
     ((ack, _),) = kit.opened(node.receive(ping(kit, 2, extra=at_home), ("192.0.2.7", 4000), 1.0), Ack)
-    assert ack.items.observed is None
+    assert ack.items.observed_address is None
     assert node.member(kit.id(2)).address == kit.address(2)
 
 
@@ -133,12 +133,12 @@ def test_a_member_known_by_its_other_ip_family_is_updated_or_told_when_it_states
     node = kit.node(1)
     node.receive(ping(kit, 2), held, 1.0)
     assert node.member(kit.id(2)).address == held
-    node._core.table.edit(kit.id(2)).validated = held
+    node._core.table.get_for_update(kit.id(2)).validated_address = held
     effects = node.receive(ping(kit, 2, extra=items.pack_address(own)), held, 2.0)
     assert node.member(kit.id(2)).address == (own if shown == "own" else held)
     ((ack, _),) = kit.opened(effects, Ack)
-    told = [row.claim for row in ack.items.rows if row.claim.node_id == kit.id(2)]
-    assert (held in [claim.address for claim in told]) is (shown == "held")
+    told = [row.status for row in ack.items.rows if row.status.node_id == kit.id(2)]
+    assert (held in [status.address for status in told]) is (shown == "held")
 
 
 def test_the_old_address_of_a_member_that_moved_is_no_longer_trusted(kit):
@@ -146,16 +146,16 @@ def test_the_old_address_of_a_member_that_moved_is_no_longer_trusted(kit):
     node, old, new = kit.node(1), kit.address(2), kit.address(22)
     for number in range(2, 12):
         node.receive(ping(kit, number), kit.address(number), 1.0)
-    node._core.table.edit(kit.id(2)).validated = old
+    node._core.table.get_for_update(kit.id(2)).validated_address = old
     moved = kit.row(2, incarnation=1)
     node.receive(
-        kit.gossip(3, items.pack_row(moved._replace(claim=moved.claim._replace(address=new)))), kit.address(3), 2.0
+        kit.gossip(3, items.pack_row(moved._replace(status=moved.status._replace(address=new)))), kit.address(3), 2.0
     )
     assert node.member(kit.id(2)).address == new
 
     def is_answered(address):
-        body = [items.pack_body(b"call"), items.pack_address(address)]
-        call = kit.frames.wrap_stream(wire.message(wire.CALL, kit.speaker(2, incarnation=1), body))
+        body = [items.pack_call_body(b"call"), items.pack_address(address)]
+        call = kit.frames.wrap_stream(wire.pack_message(wire.CALL, kit.speaker(2, incarnation=1), body))
         return any(isinstance(effect, AnswerCall) for effect in node.serve(call, address, 3.0)[1])
 
     assert (is_answered(old), is_answered(new)) == (False, True)
@@ -167,7 +167,7 @@ def test_the_target_address_in_a_ping_request_is_not_taken_for_the_senders_addre
     node = kit.node(1)
     node.receive(ping(kit, 2), kit.address(2), 1.0)
     node.receive(ping(kit, 3), kit.address(3), 1.0)
-    request = wire.ping_request(7, kit.speaker(2), (kit.id(3), 1000, 0), ("fd79::9", 7931))
+    request = wire.pack_ping_request(7, kit.speaker(2), (kit.id(3), 1000, 0), ("fd79::9", 7931))
     node.receive(kit.frames.wrap(request), kit.address(2), 2.0)
     assert node.member(kit.id(2)).address == kit.address(2)
 
@@ -188,14 +188,14 @@ def test_after_an_ack_reports_its_source_address_a_node_states_its_address_in_ev
     told(node, kit.row(2), sender=2)
     request, _ = probed(kit, node, 1.0)
     assert request.items.address is None
-    header = wire.pack_header(wire.ACK, request.request, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    ack = kit.frames.wrap(header + items.pack_observed(seen))
+    header = wire.pack_probe_header(wire.ACK, request.request_id, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    ack = kit.frames.wrap(header + items.pack_observed_address(seen))
     node.receive(ack, kit.address(2), 1.1)
     request, _ = probed(kit, node, 2.0)
     assert request.items.address == kit.address(1)
     ((answer, _),) = kit.opened(node.receive(ping(kit, 2), kit.address(2), 2.1), Ack)
     assert answer.items.address == kit.address(1)
-    sent = kit.opened(node.publish(1, b"record", 2.2), Gossip)
+    sent = kit.opened(node.publish(1, b"record", 2.2), GossipMessage)
     assert all(message.items.address == kit.address(1) for message, _ in sent)
 
 
@@ -203,10 +203,10 @@ def test_a_member_corrects_a_wrong_address_for_itself_that_wins_the_tie_break(ki
     """A third node, reached by IPv6, told `one` the packet's source as the address of `two`, which does not know it."""
     one, two, wrong = kit.node(1), kit.node(2), ("fd79::2", 7931)
     row = kit.row(2)
-    told(one, row._replace(claim=row.claim._replace(address=wrong)), sender=3)
+    told(one, row._replace(status=row.status._replace(address=wrong)), sender=3)
     told(two, kit.row(1), sender=3)
     for node in (one, two):
-        node._parts.broadcast.rows.discard(kit.id(2))  # both have already sent this row to others as often as allowed
+        node._parts.broadcaster.rows.discard(kit.id(2))  # both have already sent this row to others as often as allowed
     places = {kit.address(1): one, kit.address(2): two, wrong: two}
     for second in range(1, 20):
         sent = [(kit.address(2), e) for e in two.wake(Token(Purpose.PROBE), float(second)) if isinstance(e, Send)]
@@ -222,8 +222,8 @@ def test_a_member_corrects_a_wrong_address_for_itself_that_wins_the_tie_break(ki
 def test_the_observed_address_in_an_unsolicited_ack_is_ignored(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
-    header = wire.pack_header(wire.ACK, 77, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    node.receive(kit.frames.wrap(header + items.pack_observed(("192.0.2.1", 4000))), kit.address(2), 1.1)
+    header = wire.pack_probe_header(wire.ACK, 77, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    node.receive(kit.frames.wrap(header + items.pack_observed_address(("192.0.2.1", 4000))), kit.address(2), 1.1)
     assert not node._core.sends_address
 
 
@@ -249,11 +249,13 @@ def test_a_stream_that_claims_a_third_address_is_ignored(kit, told, kind):
     told(node, kit.row(2))
     left = items.pack_row(kit.row(2, Rank.LEFT))
     victim = items.pack_address(("203.0.113.9", 7931))
-    header = wire.pack_header(wire.PING, 1, kit.speaker(66), 0, (0, bytes(8), 0, 0, 0))
+    header = wire.pack_probe_header(wire.PING, 1, kit.speaker(66), 0, (0, bytes(8), 0, 0, 0))
     payloads = {
-        "sync": wire.message(wire.SYNC, kit.speaker(66), [items.pack_hashes([0] * items.BUCKETS), left, victim]),
-        "push": wire.message(wire.PUSH, kit.speaker(66), [left, victim]),
-        "ping": b"".join((header, wire.pack_target(kit.id(1), 1000, 0, 0), left, victim)),
+        "sync": wire.pack_message(
+            wire.SYNC, kit.speaker(66), [items.pack_bucket_hashes([0] * items.BUCKETS), left, victim]
+        ),
+        "push": wire.pack_message(wire.PUSH, kit.speaker(66), [left, victim]),
+        "ping": b"".join((header, wire.pack_ping_target(kit.id(1), 1000, 0, 0), left, victim)),
     }
     sent = []
     for turn in range(200):
@@ -270,8 +272,8 @@ def test_a_stream_of_an_unknown_sender_without_an_address_is_ignored(kit, told, 
     """Seen with real agents: the sender skipped the proof by naming the third address only in its row."""
     node = kit.node(1)
     told(node, kit.row(2))
-    rows = [items.pack_hashes([0] * items.BUCKETS), *map(items.pack_row, (kit.row(66), kit.row(2, Rank.LEFT)))]
-    node.serve(kit.frames.wrap(wire.message(kind, kit.speaker(66), rows)), ("198.51.100.7", 5000), 1.0)
+    rows = [items.pack_bucket_hashes([0] * items.BUCKETS), *map(items.pack_row, (kit.row(66), kit.row(2, Rank.LEFT)))]
+    node.serve(kit.frames.wrap(wire.pack_message(kind, kit.speaker(66), rows)), ("198.51.100.7", 5000), 1.0)
     assert node.member(kit.id(66)) is None
     assert node.member(kit.id(2)).state is State.ALIVE
 
@@ -292,7 +294,9 @@ def test_a_member_with_a_key_from_a_missed_rotation_is_pinged_with_the_old_key(k
     assert len(sent.data) <= len(told_in_new)
     responder = [e for e in other.receive(sent.data, kit.address(1), 2.1) if isinstance(e, Send)]
     assert any(
-        isinstance(wire.decode(asleep._core.frames.unwrap(e.data)), Ack) for e in responder if e.to == kit.address(1)
+        isinstance(wire.decode_message(asleep._core.frames.unwrap(e.data)), Ack)
+        for e in responder
+        if e.to == kit.address(1)
     )
     # Unknown senders and short packets get no answer.
     assert not [e for e in asleep.receive(told_in_new, ("192.0.2.1", 1), 2.2) if isinstance(e, Send)]
@@ -302,16 +306,18 @@ def test_a_member_with_a_key_from_a_missed_rotation_is_pinged_with_the_old_key(k
 
 def test_a_correction_is_no_longer_than_what_it_corrects_until_the_address_is_proven(kit, told):
     node = kit.node(1)
-    heads = tuple(Head(kind, 1, bytes(8)) for kind in range(1, 6))
+    section_versions = tuple(SectionVersion(kind, 1, bytes(8)) for kind in range(1, 6))
     told(node, kit.row(9), sender=9)
-    told(node, kit.row(3, incarnation=5, heads=heads), sender=9)
+    told(node, kit.row(3, incarnation=5, section_versions=section_versions), sender=9)
     packet = kit.gossip(9, items.pack_row(kit.row(3)))
     (sent,) = [e for e in node.receive(packet, kit.address(9), 5.0) if isinstance(e, Send)]
     assert len(sent.data) <= len(packet)
-    assert wire.decode(kit.frames.unwrap(sent.data)).items.rows == (kit.row(3, incarnation=5),)
-    node._core.table.edit(kit.id(9)).validated = kit.address(9)
+    assert wire.decode_message(kit.frames.unwrap(sent.data)).items.rows == (kit.row(3, incarnation=5),)
+    node._core.table.get_for_update(kit.id(9)).validated_address = kit.address(9)
     (sent,) = [e for e in node.receive(packet, kit.address(9), 6.0) if isinstance(e, Send)]
-    assert wire.decode(kit.frames.unwrap(sent.data)).items.rows == (kit.row(3, incarnation=5, heads=heads),)
+    assert wire.decode_message(kit.frames.unwrap(sent.data)).items.rows == (
+        kit.row(3, incarnation=5, section_versions=section_versions),
+    )
 
 
 def test_a_flood_from_forged_sources_is_not_amplified(kit, told):
@@ -319,7 +325,7 @@ def test_a_flood_from_forged_sources_is_not_amplified(kit, told):
     for number in range(2, 30):
         told(node, kit.row(number), sender=number)
     node.publish(1, bytes(400), 0.0)
-    asked = wire.ping_request(5, kit.speaker(200), (kit.id(4), 1000, 400), kit.address(4))
+    asked = wire.pack_ping_request(5, kit.speaker(200), (kit.id(4), 1000, 400), kit.address(4))
     floods = [
         ping(kit, 200),
         ping(kit, 200, target=7),

@@ -7,8 +7,8 @@ from shoal.gossip import Changed, ChangeKind, Left, Node, Note, Rank, Send, Stat
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.frames import DATAGRAM_BYTES, PlainFrames
-from shoal.gossip.wire.messages import Ack, Gossip
+from shoal.gossip.wire.frames import DATAGRAM_BYTES, PlainFrameCodec
+from shoal.gossip.wire.messages import Ack, GossipMessage
 
 
 @pytest.fixture
@@ -22,11 +22,11 @@ def node(kit, told) -> Node:
 def test_a_leaving_node_gossips_and_acks_its_left_status_for_two_seconds(kit, node):
     effects = node.leave(1.0)
     assert Changed(kit.id(1), ChangeKind.LEFT) in effects
-    told = kit.opened(effects, Gossip)
+    told = kit.opened(effects, GossipMessage)
     assert {to for _, to in told} == {kit.address(number) for number in (2, 3, 9)}
     assert all(m.items.rows[0] == kit.row(1, Rank.LEFT) for m, _ in told)
-    header = wire.pack_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_row(kit.row(4)))
+    header = wire.pack_probe_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_ping_target(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_row(kit.row(4)))
     ((ack, _),) = kit.opened(node.receive(ping, kit.address(2), 1.5), Ack)
     assert kit.row(1, Rank.LEFT) in ack.items.rows
     now = 1.0
@@ -34,7 +34,7 @@ def test_a_leaving_node_gossips_and_acks_its_left_status_for_two_seconds(kit, no
         (wake,) = [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.LEAVE]
         now += wake.after
         effects = node.wake(wake.token, now)
-        told = kit.opened(effects, Gossip)
+        told = kit.opened(effects, GossipMessage)
         assert len(told) == (4 if now < 3.0 else 0)
         assert all(m.items.rows[0] == kit.row(1, Rank.LEFT) for m, _ in told)
     assert now == 3.0
@@ -52,7 +52,9 @@ def test_forgetting_an_unknown_node_or_ourselves_is_refused(kit, node):
             node.forget(kit.id(number), 1.0)
 
 
-@pytest.mark.parametrize("junk", [b"", b"\x00" * 40, b"GET / HTTP/1.1\r\n\r\n", PlainFrames("other").wrap(b"x" * 50)])
+@pytest.mark.parametrize(
+    "junk", [b"", b"\x00" * 40, b"GET / HTTP/1.1\r\n\r\n", PlainFrameCodec("other").wrap(b"x" * 50)]
+)
 def test_a_foreign_packet_is_counted_logged_once_a_minute_and_changes_no_member(kit, node, junk):
     before = [*node.members()]
     (note,) = node.receive(junk, ("192.0.2.1", 99), 1.0)
@@ -68,24 +70,26 @@ def test_a_valid_frame_with_a_malformed_message_is_counted_and_logged(kit, node)
     """Only a member or somebody with the key can make a valid frame, so an administrator must learn of it."""
     (note,) = node.receive(kit.frames.wrap(b"\x01" * 60), kit.address(2), 1.0)
     assert (note.event, note.fields["source"]) == ("packet.refused", "10.0.0.2:7931")
-    later_type = wire.message(99, kit.speaker(2))
+    later_type = wire.pack_message(99, kit.speaker(2))
     assert node.receive(kit.frames.wrap(later_type), kit.address(2), 1.0) == [], "as from a later version"
     assert any(name.startswith("malformed") for name in node.counters)
     assert node.serve(kit.frames.wrap(b"junk"), kit.address(2), 1.0)[0] is None
 
 
 def test_a_stream_request_with_the_type_of_a_reply_gets_no_answer(kit, node):
-    data = kit.frames.wrap(wire.message(wire.PULLED, kit.speaker(2)))
+    data = kit.frames.wrap(wire.pack_message(wire.PULLED, kit.speaker(2)))
     assert node.serve(data, kit.address(2), 1.0) == (None, [])
 
 
 def test_no_datagram_exceeds_1200_bytes_however_long_the_gossip_queue(kit, told, node):
     node.publish(1, bytes(440), 0.0)
     for number in range(10, 200):
-        told(node, kit.row(number, heads=(items.Head(1, 1, bytes(8)),)), sender=number)
+        told(node, kit.row(number, section_versions=(items.SectionVersion(1, 1, bytes(8)),)), sender=number)
     for number in range(10, 200):
-        node._parts.broadcast.queue_row(kit.id(number), 0.0)
-    effects = [e for now in range(20) for e in node._parts.broadcast.burst(float(now), 3) or node._core.take_effects()]
+        node._parts.broadcaster.queue_row(kit.id(number), 0.0)
+    effects = [
+        e for now in range(20) for e in node._parts.broadcaster.gossip_now(float(now), 3) or node._core.take_effects()
+    ]
     effects += node.wake(next(e.token for e in kit.node(8).start(0.0) if isinstance(e, Wake)), 30.0)
     sizes = [len(e.data) for e in effects if isinstance(e, Send)]
     assert max(sizes) <= DATAGRAM_BYTES
@@ -108,11 +112,11 @@ def test_gossip_to_a_suspect_begins_with_its_own_row(kit, told, node):
     told(node, kit.row(10), sender=10)
     sent = []
     for now in range(30):
-        node._parts.broadcast.queue_row(kit.id(10), float(now))
-        node._parts.broadcast.burst(float(now), 4)
-        sent += [m for m, to in kit.opened(node._core.take_effects(), Gossip) if to == kit.address(2)]
+        node._parts.broadcaster.queue_row(kit.id(10), float(now))
+        node._parts.broadcaster.gossip_now(float(now), 4)
+        sent += [m for m, to in kit.opened(node._core.take_effects(), GossipMessage) if to == kit.address(2)]
     assert sent
-    assert all(message.items.rows[0].claim.node_id == kit.id(2) for message in sent)
+    assert all(message.items.rows[0].status.node_id == kit.id(2) for message in sent)
 
 
 def test_own_vitals_are_renewed_only_after_a_significant_change_or_when_they_are_old(kit, node):
@@ -183,14 +187,14 @@ def test_after_a_suspend_suspicion_timeouts_restart_and_nobody_is_accused_until_
     effects = node.resumed(3600.0, 100.0)
     assert [e.after for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SUSPICION] == [24.0]
     assert [e for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
-    assert node._core.accuse_after > 0
-    assert len(node._parts.broadcast) == 0
+    assert node._core.no_accusations_until > 0
+    assert len(node._parts.broadcaster) == 0
 
 
 def answered(kit, node, *numbers):
     """Marks these members as having answered a ping. Only their addresses are stored for the next start."""
     for number in numbers:
-        node._core.record_answer(kit.id(number), kit.address(number))
+        node._core.record_reached_address(kit.id(number), kit.address(number))
 
 
 def test_the_snapshot_has_the_addresses_of_live_members(kit, told, node):

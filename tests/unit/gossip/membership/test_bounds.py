@@ -6,33 +6,33 @@ import pytest
 from shoal.gossip import Ask, Changed, ChangeKind, Note, Rank, SectionKind, Settings, Wake
 from shoal.gossip.membership import merge_backlog
 from shoal.gossip.state.rate_limits import (
-    NEW_IDS_A_SECOND,
-    NEW_IDS_A_SECOND_OF_ONE,
-    SECTION_BYTES_EACH,
+    NEW_IDS_PER_SECOND,
+    NEW_IDS_PER_SENDER_SECOND,
+    SECTION_BYTES_PER_MEMBER,
     NewMemberLimits,
-    NewsSource,
+    UpdateOrigin,
 )
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.member import LivenessClaim
+from shoal.gossip.values.member import MemberStatus
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import item_parser, items
-from shoal.gossip.wire.messages import Head, Ping, Row
+from shoal.gossip.wire.messages import MemberRow, Ping, SectionVersion
 
 from ..rig import Rig
 
 
 def rows(count, *, start=0, rank=Rank.ALIVE):
     claims = (
-        LivenessClaim((start + n).to_bytes(16, "little"), 5, 0, rank, ("10.9.0.1", 1 + n % 60000))
+        MemberStatus((start + n).to_bytes(16, "little"), 5, 0, rank, ("10.9.0.1", 1 + n % 60000))
         for n in range(1, count + 1)
     )
-    return [items.pack_row(Row(claim)) for claim in claims]
+    return [items.pack_row(MemberRow(status)) for status in claims]
 
 
 def push(kit, packed, sender=9):
     return kit.frames.wrap(
-        wire.message(wire.PUSH, kit.speaker(sender), [*packed, items.pack_address(kit.address(sender))])
+        wire.pack_message(wire.PUSH, kit.speaker(sender), [*packed, items.pack_address(kit.address(sender))])
     )
 
 
@@ -58,7 +58,7 @@ def test_a_push_of_20000_forged_members_is_rate_limited_and_logged_once(kit, tol
     _, effects = node.serve(push(kit, rows(20_000)), kit.address(9), 5.0)
     effects, turns = run_timers(node, effects, 5.0)
     assert turns > 20
-    assert len(node._core.table) == 3 + NEW_IDS_A_SECOND_OF_ONE
+    assert len(node._core.table) == 3 + NEW_IDS_PER_SENDER_SECOND
     (fields,) = noted(effects)
     assert fields["sender"] == kit.id(9).hex()
     _, effects = node.serve(push(kit, rows(20_000, start=10**6)), kit.address(9), 7.0)
@@ -72,10 +72,10 @@ def test_rows_with_many_kinds_of_sections_do_not_stop_a_node(kit, told, subject)
     node = kit.node(1)
     told(node, kit.row(2))
     for first in range(0, 256, 15):
-        heads = tuple(Head(kind, 7, bytes(8)) for kind in range(first, min(first + 15, 256)))
-        told(node, kit.row(subject, heads=heads), now=1.0 + first)
+        section_versions = tuple(SectionVersion(kind, 7, bytes(8)) for kind in range(first, min(first + 15, 256)))
+        told(node, kit.row(subject, section_versions=section_versions), now=1.0 + first)
     entry = node._core.table.get(kit.id(subject))
-    assert item_parser.parse(node._core.table.packed(entry), 0).rows == (entry.row,)
+    assert item_parser.parse_items(node._core.table.packed_row(entry), 0).rows == (entry.row,)
 
 
 def test_stored_sections_of_fake_members_are_bounded_and_those_of_real_members_still_arrive(kit, told):
@@ -83,7 +83,7 @@ def test_stored_sections_of_fake_members_are_bounded_and_those_of_real_members_s
     node = kit.node(1, Settings.lan(max_members=50))
     for number in (2, *range(10, 50)):
         told(node, kit.row(number))
-    node._core.record_answer(kit.id(2), kit.address(2))
+    node._core.record_reached_address(kit.id(2), kit.address(2))
     noted = []
     for number in range(10, 50):
         for kind in range(1, 16):
@@ -91,7 +91,7 @@ def test_stored_sections_of_fake_members_are_bounded_and_those_of_real_members_s
             item = items.pack_section(kit.id(number), kind, kit.section(payload))
             noted += node.receive(kit.gossip(9, item), kit.address(9), 5.0)
     held = sum(len(section.payload) for entry in node._core.table for section in entry.sections.values())
-    assert SECTION_BYTES_EACH * 50 - 16_000 <= held <= SECTION_BYTES_EACH * 50
+    assert SECTION_BYTES_PER_MEMBER * 50 - 16_000 <= held <= SECTION_BYTES_PER_MEMBER * 50
     (fields,) = (effect.fields for effect in noted if isinstance(effect, Note))
     assert "too many bytes of sections" in fields["reasons"]
     news = items.pack_section(kit.id(2), SectionKind.RECORD, kit.section(b"n" * 16_000))
@@ -101,19 +101,19 @@ def test_stored_sections_of_fake_members_are_bounded_and_those_of_real_members_s
 
 def test_new_members_are_rate_limited_across_all_senders():
     newcomers = NewMemberLimits(10**6)
-    taken = [newcomers.refusal(10, bytes([sender]) * 16, 1.0) for sender in range(100) for _ in range(60)]
-    assert taken.count(None) == NEW_IDS_A_SECOND
-    assert newcomers.refusal(10, b"x" * 16, 2.0) is None
+    taken = [newcomers.reason_to_refuse_id(10, bytes([sender]) * 16, 1.0) for sender in range(100) for _ in range(60)]
+    assert taken.count(None) == NEW_IDS_PER_SECOND
+    assert newcomers.reason_to_refuse_id(10, b"x" * 16, 2.0) is None
 
 
-@pytest.mark.parametrize("origin", NewsSource)
+@pytest.mark.parametrize("origin", UpdateOrigin)
 def test_a_full_table_accepts_no_new_member(origin):
     newcomers = NewMemberLimits(50)
     newcomers.origin = origin
-    assert newcomers.refusal(47, b"x" * 16, 1.0) is None
-    assert newcomers.refusal(48, b"x" * 16, 1.0) == "table full"
-    assert newcomers.refusal(49, b"x" * 16, 1.0, answered=True) is None
-    assert newcomers.refusal(50, b"x" * 16, 1.0, answered=True) == "table full"
+    assert newcomers.reason_to_refuse_id(47, b"x" * 16, 1.0) is None
+    assert newcomers.reason_to_refuse_id(48, b"x" * 16, 1.0) == "table full"
+    assert newcomers.reason_to_refuse_id(49, b"x" * 16, 1.0, answered=True) is None
+    assert newcomers.reason_to_refuse_id(50, b"x" * 16, 1.0, answered=True) == "table full"
 
 
 def test_a_node_with_a_full_table_still_updates_known_members_and_answers_unknown_senders(kit, told):
@@ -123,8 +123,8 @@ def test_a_node_with_a_full_table_still_updates_known_members_and_answers_unknow
     assert len(node._core.table) == 16
     told(node, kit.row(20, Rank.LEFT))
     assert node.member(kit.id(20)).state.name == "LEFT"
-    header = wire.pack_header(wire.PING, 5, kit.speaker(77), 0, (0, bytes(8), 0, 0, 0))
-    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_padding(200))
+    header = wire.pack_probe_header(wire.PING, 5, kit.speaker(77), 0, (0, bytes(8), 0, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_ping_target(kit.id(1), 1000, Rank.ALIVE, 0) + items.pack_padding(200))
     assert kit.opened(node.receive(ping, kit.address(77), 5.0)), "a ping is answered"
     assert node.member(kit.id(77)) is None
 
@@ -132,11 +132,11 @@ def test_a_node_with_a_full_table_still_updates_known_members_and_answers_unknow
 def test_a_joiner_learns_5000_members_without_hitting_a_rate_limit(kit):
     """Transfers 5000 members by one sync, in slices. None is refused or spread again as news."""
     seed, joiner = kit.node(1), kit.node(2)
-    seed._core.admission.origin = NewsSource.JOIN
+    seed._core.member_limits.origin = UpdateOrigin.JOIN
     for n in range(1, 5001):
-        claim = LivenessClaim(n.to_bytes(16, "little"), 5, 0, Rank.ALIVE, ("10.9.0.1", n))
-        seed._parts.liveness.accept(Row(claim), kit.id(1), 0.5)
-    seed._core.admission.origin = NewsSource.GOSSIP
+        status = MemberStatus(n.to_bytes(16, "little"), 5, 0, Rank.ALIVE, ("10.9.0.1", n))
+        seed._parts.member_updater.merge_row(MemberRow(status), kit.id(1), 0.5)
+    seed._core.member_limits.origin = UpdateOrigin.GOSSIP
     seed.publish(SectionKind.RECORD, b"of the seed", 0.0)
     joiner.join(1.0)
     queue = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
@@ -157,7 +157,7 @@ def test_a_joiner_learns_5000_members_without_hitting_a_rate_limit(kit):
     assert worst > 10
     assert joiner.joined
     assert joiner._core.table.hash == seed._core.table.hash
-    assert len(joiner._parts.broadcast) == 1, "only its own row is news"
+    assert len(joiner._parts.broadcaster) == 1, "only its own row is news"
 
 
 def test_long_messages_are_refused_while_the_backlog_is_full(kit, told, monkeypatch):
@@ -167,7 +167,7 @@ def test_long_messages_are_refused_while_the_backlog_is_full(kit, told, monkeypa
     for turn in range(8):
         node.serve(push(kit, rows(1000)), kit.address(9), 5.0 + turn / 1000)
     assert node.counters["long messages refused"] == 6
-    assert node._parts.apply.backlog._bytes <= 100_000
+    assert node._parts.merger.backlog._bytes <= 100_000
 
 
 def test_a_malformed_slice_discards_the_rest_of_its_message(kit, told):
@@ -178,29 +178,33 @@ def test_a_malformed_slice_discards_the_rest_of_its_message(kit, told):
     _, effects = node.serve(frame, kit.address(9), 5.0)
     _, turns = run_timers(node, effects, 5.0)
     assert turns == 2
-    assert node._parts.apply.backlog._bytes == 0
+    assert node._parts.merger.backlog._bytes == 0
     assert [what for what in node.counters if what.startswith("malformed")]
 
 
 @pytest.mark.parametrize("kind", [wire.GOSSIP, wire.PULLED, wire.BUSY])
 def test_an_ordinary_message_with_too_many_items_is_refused(kit, kind):
-    wire.decode(wire.message(kind, kit.speaker(2), rows(100)))
+    wire.decode_message(wire.pack_message(kind, kit.speaker(2), rows(100)))
     with pytest.raises(WireError, match="items"):
-        wire.decode(wire.message(kind, kit.speaker(2), rows(item_parser.MAX_ITEMS + 1)))
+        wire.decode_message(wire.pack_message(kind, kit.speaker(2), rows(item_parser.MAX_ITEMS + 1)))
 
 
 def test_a_push_with_too_many_items_is_refused(kit):
     with pytest.raises(WireError, match="items"):
-        wire.decode(wire.message(wire.PUSH, kit.speaker(2), [b"\x63\0\0"] * (item_parser.MAX_STREAM_ITEMS + 1)))
+        wire.decode_message(
+            wire.pack_message(wire.PUSH, kit.speaker(2), [b"\x63\0\0"] * (item_parser.MAX_STREAM_ITEMS + 1))
+        )
 
 
 def test_a_long_message_is_split_into_slices_without_losing_a_row(kit):
     packed = rows(2000)
-    message = wire.decode(wire.message(wire.PUSH, kit.speaker(2), [items.pack_address(("10.0.0.2", 1)), *packed]))
+    message = wire.decode_message(
+        wire.pack_message(wire.PUSH, kit.speaker(2), [items.pack_address(("10.0.0.2", 1)), *packed])
+    )
     assert message.items.address == ("10.0.0.2", 1)
-    assert b"".join(message.items.bulk) == b"".join(packed)
-    assert max(map(len, message.items.bulk)) <= item_parser.SLICE_BYTES
-    assert sum(len(item_parser.parse(piece, 0).rows) for piece in message.items.bulk) == 2000
+    assert b"".join(message.items.unparsed_slices) == b"".join(packed)
+    assert max(map(len, message.items.unparsed_slices)) <= item_parser.SLICE_BYTES
+    assert sum(len(item_parser.parse_items(piece, 0).rows) for piece in message.items.unparsed_slices) == 2000
 
 
 @pytest.mark.parametrize(("invented", "unreachable"), [(5, True), (100, False)])
@@ -211,7 +215,7 @@ def test_a_node_that_gets_no_pings_is_not_unreachable_while_fake_members_crowd_i
     for number in range(20, 20 + invented):
         told(node, kit.row(number))
     for second in range(30):
-        node._parts.reachability.check(second)
+        node._parts.reachability.check_for_missing_pings(second)
     assert node.unreachable is unreachable
 
 

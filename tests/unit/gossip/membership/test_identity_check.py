@@ -3,8 +3,8 @@
 import pytest
 from shoal.gossip import ChangeKind, Conflict, Note, Persist, Rank
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_RENEWAL
-from shoal.gossip.wire.messages import Ping, ReceiverClaim
+from shoal.gossip.values.member import GENERATION_LIMIT, INCARNATION_ROLLOVER
+from shoal.gossip.wire.messages import Ping, ReceiverStatus
 
 from ..rig import Rig
 
@@ -18,14 +18,14 @@ def version(rig):
     return rig.node.me.generation, rig.node.me.incarnation
 
 
-def begin_check(rig, rank=Rank.ALIVE, *, at=66, **claim):
+def begin_check(rig, rank=Rank.ALIVE, *, at=66, **status):
     """Tells the node that its id runs at another address. Returns the request id of its ping."""
-    rig.parts.refutation.about_me(rig.kit.claim(1, rank, **claim)._replace(address=rig.kit.address(at)), 1.0)
-    return rig.sent(Ping)[-1].request
+    rig.parts.refuter.refute_status(rig.kit.status(1, rank, **status)._replace(address=rig.kit.address(at)), 1.0)
+    return rig.sent(Ping)[-1].request_id
 
 
 @pytest.mark.parametrize(
-    ("claim", "is_answered", "after"),
+    ("status", "is_answered", "after"),
     [
         ({"rank": Rank.DEAD, "generation": 999, "incarnation": 5}, False, (1000, 1)),
         ({"rank": Rank.DEAD}, False, (1000, 1)),
@@ -36,25 +36,27 @@ def begin_check(rig, rank=Rank.ALIVE, *, at=66, **claim):
         ({"generation": 1005}, True, (1006, 0)),
     ],
 )
-def test_a_node_supersedes_a_higher_status_of_itself_at_once_if_it_has_no_address(kit, rig, claim, is_answered, after):
-    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT), 0.0)
-    assert rig.parts.refutation.about_me(kit.claim(1, **claim)._replace(address=None), 1.0) is is_answered
+def test_a_node_supersedes_a_higher_status_of_itself_at_once_if_it_has_no_address(kit, rig, status, is_answered, after):
+    rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT), 0.0)
+    assert rig.parts.refuter.refute_status(kit.status(1, **status)._replace(address=None), 1.0) is is_answered
     assert version(rig) == after
 
 
 @pytest.mark.parametrize(
-    ("incarnation", "generation", "notes"), [(INCARNATION_RENEWAL - 2, 1000, 0), (INCARNATION_RENEWAL - 1, 1001, 1)]
+    ("incarnation", "generation", "notes"), [(INCARNATION_ROLLOVER - 2, 1000, 0), (INCARNATION_ROLLOVER - 1, 1001, 1)]
 )
 def test_a_suspicion_at_the_incarnation_limit_is_logged_and_starts_a_new_generation(
     kit, rig, incarnation, generation, notes
 ):
-    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT, incarnation=incarnation), 1.0)
+    rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT, incarnation=incarnation), 1.0)
     assert (rig.node.me.generation, len(rig.emitted(Note))) == (generation, notes)
 
 
-@pytest.mark.parametrize("forged", [{"rank": Rank.LEFT}, {"rank": Rank.DEAD, "incarnation": INCARNATION_RENEWAL}])
+@pytest.mark.parametrize("forged", [{"rank": Rank.LEFT}, {"rank": Rank.DEAD, "incarnation": INCARNATION_ROLLOVER}])
 def test_forged_statuses_start_at_most_four_new_generations_a_second(rig, forged):
-    answers = [rig.parts.refutation.about_me(rig.core.me.claim._replace(address=None, **forged), 1.0) for _ in range(5)]
+    answers = [
+        rig.parts.refuter.refute_status(rig.core.me.status._replace(address=None, **forged), 1.0) for _ in range(5)
+    ]
     assert (answers, len(rig.emitted(Persist))) == ([True] * 4 + [False], 4)
 
 
@@ -63,8 +65,8 @@ def test_forged_statuses_start_at_most_four_new_generations_a_second(rig, forged
 )
 def test_a_node_refutes_the_suspicion_in_a_ping_only_if_it_is_the_target(rig, target, rank, is_accused):
     ping = rig.ping(2, target=target, rank=rank)
-    assert rig.parts.refutation.is_accused_by(ping) is is_accused
-    rig.parts.refutation.check_ping(ping, 1.0)
+    assert rig.parts.refuter.is_accused_by(ping) is is_accused
+    rig.parts.refuter.refute_status_in_ping(ping, 1.0)
     assert (rig.changes() == [ChangeKind.REFUTED]) is is_accused
 
 
@@ -80,29 +82,31 @@ def test_a_node_refutes_the_suspicion_in_a_ping_only_if_it_is_the_target(rig, ta
 def test_a_suspicion_in_an_ack_is_refuted_only_if_it_concerns_the_current_generation(
     rig, generation, rank, refused, incarnation, health
 ):
-    rig.parts.refutation.check_ack(rig.ack(2, receiver_claim=ReceiverClaim(generation, 0, rank, refused)), 1.0)
+    rig.parts.refuter.refute_status_in_ack(
+        rig.ack(2, receiver_status=ReceiverStatus(generation, 0, rank, refused)), 1.0
+    )
     assert (version(rig), rig.node.health) == ((1000, incarnation), health)
 
 
 def test_one_identity_check_runs_at_a_time_and_repeats_its_ping_twice(kit, rig):
-    assert rig.parts.refutation.about_me(kit.claim(1, generation=1001), 1.0)
-    assert not rig.parts.refutation.about_me(kit.claim(1, generation=1002), 1.0)
+    assert rig.parts.refuter.refute_status(kit.status(1, generation=1001), 1.0)
+    assert not rig.parts.refuter.refute_status(kit.status(1, generation=1002), 1.0)
     assert (rig.delays(Purpose.IDENTITY_PING), rig.delays(Purpose.IDENTITY_CHECK)) == ([0.25, 0.5], [1.0])
 
 
 def test_timers_and_acks_of_another_or_a_finished_identity_check_are_ignored(rig):
-    refutation = rig.parts.refutation
+    refutation = rig.parts.refuter
 
     def assert_ignored(request):
         rig.clear()
-        refutation.ping_claimed(request, 2.0)
-        refutation.on_no_answer(request, 2.0)
-        assert not refutation.on_ack(rig.ack(1, request), 2.0)
+        refutation.send_identity_ping(request, 2.0)
+        refutation.on_identity_check_unanswered(request, 2.0)
+        assert not refutation.on_identity_check_ack(rig.ack(1, request), 2.0)
         assert rig.core.take_effects() == []
 
     request = begin_check(rig)
     assert_ignored(request + 1)
-    refutation.on_no_answer(request, 2.0)
+    refutation.on_identity_check_unanswered(request, 2.0)
     assert_ignored(request)
 
 
@@ -119,40 +123,40 @@ def test_timers_and_acks_of_another_or_a_finished_identity_check_are_ignored(rig
 def test_any_ack_ends_the_identity_check_but_only_a_clones_ack_reports_a_conflict(
     kit, rig, sender, boot_id, conflicts, keeps_id
 ):
-    assert rig.parts.refutation.on_ack(rig.ack(sender, begin_check(rig), boot_id=boot_id), 1.1)
+    assert rig.parts.refuter.on_identity_check_ack(rig.ack(sender, begin_check(rig), boot_id=boot_id), 1.1)
     assert (len(rig.emitted(Conflict)), rig.node.me.node_id == kit.id(1)) == (conflicts, keeps_id)
-    assert not rig.core.checking_identity
+    assert not rig.core.is_checking_identity
 
 
 @pytest.mark.parametrize(
-    ("claim", "sends_address"),
+    ("status", "sends_address"),
     [({}, True), ({"at": 1, "incarnation": 5}, False), ({"generation": 1001}, False), ({"rank": Rank.LEFT}, False)],
 )
 def test_a_node_whose_generation_is_known_at_a_wrong_address_states_its_address_until_it_moves(
-    kit, rig, claim, sends_address
+    kit, rig, status, sends_address
 ):
-    rig.parts.refutation.on_no_answer(begin_check(rig, **claim), 2.0)
-    assert bool(rig.core.address_item()) is sends_address
-    rig.parts.refutation.move(kit.address(77), 3.0)
-    assert not rig.core.address_item()
+    rig.parts.refuter.on_identity_check_unanswered(begin_check(rig, **status), 2.0)
+    assert bool(rig.core.own_address_item()) is sends_address
+    rig.parts.refuter.change_address(kit.address(77), 3.0)
+    assert not rig.core.own_address_item()
 
 
-@pytest.mark.parametrize(("refuted", "after"), [(9, (1000, 10)), (INCARNATION_RENEWAL, (1001, 0))])
+@pytest.mark.parametrize(("refuted", "after"), [(9, (1000, 10)), (INCARNATION_ROLLOVER, (1001, 0))])
 def test_a_status_that_a_refutation_superseded_during_the_identity_check_changes_nothing(kit, rig, refuted, after):
     request = begin_check(rig, incarnation=5)
-    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT, incarnation=refuted), 1.5)
-    rig.parts.refutation.on_no_answer(request, 2.0)
+    rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT, incarnation=refuted), 1.5)
+    rig.parts.refuter.on_identity_check_unanswered(request, 2.0)
     assert version(rig) == after
 
 
 @pytest.mark.parametrize(("before", "after"), [(GENERATION_LIMIT - 2, GENERATION_LIMIT - 2), (GENERATION_LIMIT - 1, 1)])
 def test_a_node_that_takes_a_new_id_keeps_its_generation_unless_that_is_at_the_limit(rig, before, after):
-    rig.parts.refutation.renew(before, 1.0)
-    rig.parts.refutation.take_new_id(2.0)
+    rig.parts.refuter.advance_generation(before, 1.0)
+    rig.parts.refuter.take_new_id(2.0)
     assert (version(rig), rig.changes()) == ((after, 0), [])
 
 
 def test_a_refutation_is_gossiped_before_other_updates(kit, rig):
     rig.hear_of(7)
-    rig.parts.refutation.about_me(kit.claim(1, Rank.SUSPECT), 1.0)
+    rig.parts.refuter.refute_status(kit.status(1, Rank.SUSPECT), 1.0)
     assert rig.sent()[0].items.rows == (kit.row(1, incarnation=1), kit.row(7))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from shoal.gossip import Ask, Changed, ChangeKind, Left, Rank, State, Token, Wake
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.wire.messages import Gossip
+from shoal.gossip.wire.messages import GossipMessage
 
 from ..rig import Rig
 
@@ -33,27 +33,27 @@ def test_a_node_that_ran_for_long_is_shown_as_left_not_forgotten_when_others_syn
 
 def test_a_leave_is_gossiped_three_more_times_to_nine_members_within_two_seconds(kit):
     rig = Rig(kit, range(2, 20))
-    rig.parts.leave.begin(1.0, is_joining=False)
+    rig.parts.leave.start_leaving(1.0, is_joining=False)
     for receivers in (9, 9, 9, 0):
         assert (rig.delays(Purpose.LEAVE), rig.emitted(Left)) == ([0.5], [])
         timer = rig.emitted(Wake)[-1]
         rig.clear()
-        rig.parts.leave.repeat(timer.token.number)
-        assert len(rig.sent(Gossip)) == receivers
+        rig.parts.leave.repeat_announcement(timer.token.number)
+        assert len(rig.sent(GossipMessage)) == receivers
     assert rig.emitted(Left) == [Left()]
 
 
 @pytest.mark.parametrize(("is_joining", "delay"), [(False, 0.0), (True, 0.5)])
 def test_a_lone_node_delays_its_leave_only_while_it_is_joining(kit, is_joining, delay):
     rig = Rig(kit, ())
-    rig.parts.leave.begin(1.0, is_joining=is_joining)
-    rig.parts.leave.repeat(rig.emitted(Wake)[-1].token.number)
+    rig.parts.leave.start_leaving(1.0, is_joining=is_joining)
+    rig.parts.leave.repeat_announcement(rig.emitted(Wake)[-1].token.number)
     assert (rig.delays(Purpose.LEAVE), rig.emitted(Left)) == ([delay], [Left()])
 
 
 def test_a_node_keeps_answering_when_its_peers_leave_at_the_same_time(kit):
     rig = Rig(kit, [2])
-    rig.parts.leave.begin(1.0, is_joining=False)
+    rig.parts.leave.start_leaving(1.0, is_joining=False)
     rig.hear_of(2, Rank.LEFT, now=1.1)
-    rig.parts.leave.repeat(3)
+    rig.parts.leave.repeat_announcement(3)
     assert rig.emitted(Left) == []

@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 from shoal.gossip import Changed, ChangeKind, Node, Rank, State, Wake
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.wire.messages import Gossip
+from shoal.gossip.wire.messages import GossipMessage
 
 SHORTEST = 4.0  # seconds of the shortest suspicion: lan profile, up to ten members
 DAY = 24 * 3600.0
@@ -74,7 +74,7 @@ def test_more_accusers_shorten_a_suspicion(kit, told):
 def test_a_reported_death_starts_a_suspicion_and_tells_the_accused(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
     assert events(effects) == [ChangeKind.SUSPECTED]
-    warnings = [m for m, to in kit.opened(effects, Gossip) if to == kit.address(2)]
+    warnings = [m for m, to in kit.opened(effects, GossipMessage) if to == kit.address(2)]
     assert warnings[0].items.rows == (kit.row(2, Rank.DEAD),)
     told(node, kit.row(2, Rank.DEAD), now=3.0)  # a repeated claim changes nothing
     assert events(fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)) == [ChangeKind.FAILED]
@@ -83,12 +83,12 @@ def test_a_reported_death_starts_a_suspicion_and_tells_the_accused(kit, told, no
 def test_a_reported_death_is_not_spread_before_it_is_shown(kit, told, node):
     effects = told(node, kit.row(2, Rank.DEAD), now=1.0)
     assert (
-        kit.id(2) not in node._parts.broadcast.rows
-        or node._core.table.get(kit.id(2)).outgoing_row().claim.rank is Rank.SUSPECT
+        kit.id(2) not in node._parts.broadcaster.rows
+        or node._core.table.get(kit.id(2)).outgoing_row().status.rank is Rank.SUSPECT
     )
     fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)
-    assert node._core.table.get(kit.id(2)).outgoing_row().claim.rank is Rank.DEAD
-    assert kit.id(2) in node._parts.broadcast.rows
+    assert node._core.table.get(kit.id(2)).outgoing_row().status.rank is Rank.DEAD
+    assert kit.id(2) in node._parts.broadcaster.rows
 
 
 def test_a_left_status_is_shown_at_once_and_overrides_a_dead_status(kit, told, node):
@@ -123,7 +123,7 @@ def test_two_incarnations_and_their_deaths_give_one_result_in_every_order(kit, t
         kit.row(2, incarnation=2),
     ]
     effects = [effect for index in order for effect in told(node, claims[index], now=1.0)]
-    assert node._core.table.get(kit.id(2)).claim == claims[2].claim
+    assert node._core.table.get(kit.id(2)).status == claims[2].status
     fire(node, effects, Purpose.SUSPICION, 1.0 + SHORTEST)
     assert shown(kit, node) in {State.DEAD, None}
 
@@ -140,15 +140,15 @@ def test_rows_from_a_dead_node_count_only_about_itself_and_the_receiver(kit, tol
 
 def test_the_sender_of_an_outdated_status_gets_the_newer_one_at_most_once_a_second(kit, told, node):
     told(node, kit.row(2, incarnation=3))
-    responder = [m for m, to in kit.opened(told(node, kit.row(2), now=5.0), Gossip) if to == kit.address(9)]
+    responder = [m for m, to in kit.opened(told(node, kit.row(2), now=5.0), GossipMessage) if to == kit.address(9)]
     assert responder[0].items.rows == (kit.row(2, incarnation=3),)
-    assert kit.opened(told(node, kit.row(2), now=5.5), Gossip) == []
-    assert kit.opened(told(node, kit.row(2), now=6.5), Gossip)
+    assert kit.opened(told(node, kit.row(2), now=5.5), GossipMessage) == []
+    assert kit.opened(told(node, kit.row(2), now=6.5), GossipMessage)
 
 
 def test_a_new_incarnation_with_another_address_reports_an_address_change(kit, told, node):
     moved = kit.row(2, incarnation=1)
-    moved = moved._replace(claim=moved.claim._replace(address=("10.0.0.200", 1)))
+    moved = moved._replace(status=moved.status._replace(address=("10.0.0.200", 1)))
     assert events(told(node, moved)) == [ChangeKind.ADDRESS]
     assert node.member(kit.id(2)).address == ("10.0.0.200", 1)
 
@@ -195,7 +195,7 @@ def test_forget_removes_a_member_at_once_and_spreads_by_gossip(kit, told, node):
     assert events(effects) == [ChangeKind.LEFT, ChangeKind.FORGOTTEN]
     other = kit.node(3)
     told(other, kit.row(2))
-    packed = node._core.table.packed(node._core.table.get(kit.id(2)))
+    packed = node._core.table.packed_row(node._core.table.get(kit.id(2)))
     assert events(other.receive(kit.gossip(9, packed), kit.address(9), 1.0)) == [ChangeKind.LEFT, ChangeKind.FORGOTTEN]
     assert node.forgotten() == other.forgotten() == {kit.id(2)}
 
@@ -203,8 +203,8 @@ def test_forget_removes_a_member_at_once_and_spreads_by_gossip(kit, told, node):
 def test_a_forgotten_member_is_reaped_also_by_a_node_that_never_knew_it(kit, node):
     """Otherwise its table hash differs for up to a minute, and it passes the row on without the age."""
     node.forget(kit.id(2), 5.0)
-    packed = node._core.table.packed(node._core.table.get(kit.id(2)))
+    packed = node._core.table.packed_row(node._core.table.get(kit.id(2)))
     other = kit.node(3)
     other.receive(kit.gossip(9, packed), kit.address(9), 1.0)
     entry = other._core.table.get(kit.id(2))
-    assert (entry.hash, other._core.table.packed(entry)) == (0, packed)
+    assert (entry.hash, other._core.table.packed_row(entry)) == (0, packed)

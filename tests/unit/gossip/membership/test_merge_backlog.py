@@ -1,7 +1,7 @@
 """Long messages are merged one slice at a time."""
 
 import pytest
-from shoal.gossip.state.rate_limits import NewsSource
+from shoal.gossip.state.rate_limits import UpdateOrigin
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import items
 
@@ -14,18 +14,18 @@ def rig(kit):
 
 
 def test_slices_are_merged_in_the_order_of_arrival_with_one_immediate_timer_each(kit, rig):
-    backlog, merged = rig.parts.apply.backlog, []
+    backlog, merged = rig.parts.merger.backlog, []
     for numbers in ((6, 7), (8,)):
         slices = tuple(items.pack_row(kit.row(number)) for number in numbers)
-        backlog.add(slices, NewsSource.SYNC, lambda part, _: merged.extend(part.rows), lambda _: merged.append("end"))
+        backlog.add(slices, UpdateOrigin.SYNC, lambda part, _: merged.extend(part.rows), lambda _: merged.append("end"))
     for _ in range(4):
-        backlog.next_slice(1.0)
+        backlog.merge_next_slice(1.0)
     assert merged == [kit.row(6), kit.row(7), "end", kit.row(8), "end"]
     assert rig.delays(Purpose.BACKLOG) == [0.0] * 3
 
 
 def test_the_backlog_holds_8_mib_and_a_refused_message_uses_none_of_it(rig):
-    backlog = rig.parts.apply.backlog
+    backlog = rig.parts.merger.backlog
     for size, is_full, refused in [((8 << 20) - 1, False, 0), (2, False, 1), (1, True, 1)]:
-        backlog.add((bytes(size),), NewsSource.GOSSIP, lambda *_: None)
+        backlog.add((bytes(size),), UpdateOrigin.GOSSIP, lambda *_: None)
         assert (backlog.is_full, rig.core.counters["long messages refused"]) == (is_full, refused)

@@ -2,11 +2,19 @@
 
 import pytest
 from shoal.gossip import Rank, SectionKind, State, Vitals
-from shoal.gossip.membership.member_updater import RowVerdict
+from shoal.gossip.membership.member_updater import RowOutcome
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Advert, Delta, DeltaBatch, Gossip, Head, Items, SectionItem
+from shoal.gossip.wire.messages import (
+    DeltaBatch,
+    GossipMessage,
+    MessageItems,
+    SectionAdvert,
+    SectionDelta,
+    SectionItem,
+    SectionVersion,
+)
 
 from ..rig import NO_SUMMARY, Rig
 
@@ -19,88 +27,88 @@ def rig(kit):
 
 
 def merge(rig, sender=2, **contents):
-    message = Gossip(0, rig.kit.speaker(sender), 0, Items(**contents))
-    return rig.parts.apply.merge_message(message, rig.kit.address(sender), 1.0)
+    message = GossipMessage(0, rig.kit.speaker(sender), 0, MessageItems(**contents))
+    return rig.parts.merger.merge_message(message, rig.kit.address(sender), 1.0)
 
 
 def test_merging_a_message_without_items_reports_no_update(kit, rig):
-    message = wire.decode(wire.message(wire.GOSSIP, kit.speaker(2)))
-    assert rig.parts.apply.merge_message(message, kit.address(2), 1.0) == (False, ())
+    message = wire.decode_message(wire.pack_message(wire.GOSSIP, kit.speaker(2)))
+    assert rig.parts.merger.merge_message(message, kit.address(2), 1.0) == (False, ())
 
 
 @pytest.mark.parametrize(
-    ("rows", "sections", "has_news"),
+    ("rows", "sections", "has_updates"),
     [([3], [3], False), ([7, 3], [3], True), ([3], [4, 3], True)],
     ids=["all known", "a new row", "a new section"],
 )
-def test_merging_reports_an_update_if_at_least_one_item_is_new(kit, rig, rows, sections, has_news):
+def test_merging_reports_an_update_if_at_least_one_item_is_new(kit, rig, rows, sections, has_updates):
     def record(number):
         return SectionItem(kit.id(number), RECORD, kit.section(b"labels"))
 
     merge(rig, sections=[record(3)])
-    assert merge(rig, rows=list(map(kit.row, rows)), sections=list(map(record, sections))) == (has_news, ())
+    assert merge(rig, rows=list(map(kit.row, rows)), sections=list(map(record, sections))) == (has_updates, ())
 
 
 @pytest.mark.parametrize(("is_stale", "corrected"), [(False, [1, 3]), (True, [1])])
 def test_after_a_long_absence_a_node_corrects_only_rows_about_itself(kit, rig, is_stale, corrected):
-    rig.core.stale = is_stale
+    rig.core.is_stale = is_stale
     result = merge(rig, rows=[kit.row(1, generation=999), kit.row(3, generation=999), kit.row(4)])
-    assert result.outdated == tuple(map(kit.id, corrected))
+    assert result.outdated_ids == tuple(map(kit.id, corrected))
 
 
 def test_a_dead_senders_row_about_itself_counts_even_after_an_ignored_row(kit, rig):
     rig.let_die(2, 0.0)
     merge(rig, rows=[kit.row(3, Rank.LEFT), kit.row(2, incarnation=1)])
-    assert (rig.entry(2).shown, rig.entry(3).shown) == (State.ALIVE, State.ALIVE)
+    assert (rig.entry(2).state, rig.entry(3).state) == (State.ALIVE, State.ALIVE)
 
 
 def test_items_are_merged_even_if_their_sender_is_not_in_the_table(kit, rig):
-    assert rig.parts.apply.merge_items(Items(rows=(kit.row(7),)), kit.id(8), 1.0).has_news
+    assert rig.parts.merger.merge_items(MessageItems(rows=(kit.row(7),)), kit.id(8), 1.0).has_updates
 
 
 def test_items_of_a_later_release_are_counted(rig):
-    merge(rig, unknown=2)
+    merge(rig, unknown_count=2)
     assert rig.node.counters["items of unknown type"] == 2
 
 
 def test_the_slices_of_a_long_message_are_merged_later(kit, rig):
-    merge(rig, bulk=(items.pack_row(kit.row(7)),))
+    merge(rig, unparsed_slices=(items.pack_row(kit.row(7)),))
     assert rig.entry(7) is None
-    rig.parts.apply.backlog.next_slice(1.0)
-    assert rig.entry(7).shown is State.ALIVE
+    rig.parts.merger.backlog.merge_next_slice(1.0)
+    assert rig.entry(7).state is State.ALIVE
 
 
 @pytest.mark.parametrize(("sender", "pulls"), [(2, 1), (4, 0)])
 def test_only_the_advert_of_a_living_member_starts_a_pull(kit, rig, sender, pulls):
     rig.hear_of(4, Rank.LEFT)
-    merge(rig, sender, adverts=(Advert(kit.id(3), 1000, Head(RECORD, 5, bytes(8))),))
+    merge(rig, sender, adverts=(SectionAdvert(kit.id(3), 1000, SectionVersion(RECORD, 5, bytes(8))),))
     assert len(rig.delays(Purpose.PULL)) == pulls
 
 
 def test_a_forged_version_of_an_own_section_is_noticed_in_a_batch(kit, rig):
-    merge(rig, batch=DeltaBatch(1, kit.id(2), (Delta(kit.id(1), 1000, RECORD, 5, bytes(8), b""),)))
+    merge(rig, batch=DeltaBatch(1, kit.id(2), (SectionDelta(kit.id(1), 1000, RECORD, 5, bytes(8), b""),)))
     assert rig.node.me.sections[RECORD].version == 6
 
 
 @pytest.mark.parametrize("version", [{"generation": 1001}, {"incarnation": 1}])
 def test_a_senders_new_generation_or_incarnation_is_merged_only_with_an_address(kit, rig, version):
     sender = kit.speaker(2, **version)
-    assert rig.parts.apply.merge_sender(sender, None, 1.0) is RowVerdict.IGNORED
-    assert rig.parts.apply.merge_sender(sender, kit.address(2), 1.0) is RowVerdict.NEWER
-    assert rig.parts.apply.merge_sender(kit.speaker(2), None, 1.0) is RowVerdict.OUTDATED
+    assert rig.parts.merger.merge_sender_status(sender, None, 1.0) is RowOutcome.IGNORED
+    assert rig.parts.merger.merge_sender_status(sender, kit.address(2), 1.0) is RowOutcome.NEWER
+    assert rig.parts.merger.merge_sender_status(kit.speaker(2), None, 1.0) is RowOutcome.OUTDATED
 
 
 def test_any_packet_confirms_its_sender_after_a_pause(rig):
-    rig.entry(2).unconfirmed = True
+    rig.entry(2).is_unconfirmed = True
     merge(rig)
-    assert (rig.entry(2).unconfirmed, rig.entry(2).last_contact) == (False, 1.0)
+    assert (rig.entry(2).is_unconfirmed, rig.entry(2).last_contact) == (False, 1.0)
 
 
 @pytest.mark.parametrize(("claimed", "kept", "is_corrected"), [(7, 7, False), (2, 3, True)])
 def test_of_two_addresses_for_one_version_the_greater_is_kept(kit, rig, claimed, kept, is_corrected):
     address = kit.address(claimed)
-    result = rig.parts.apply.merge_message(rig.ack(3, address=address), address, 1.0)
-    assert (rig.entry(3).claim.address, bool(result.outdated)) == (kit.address(kept), is_corrected)
+    result = rig.parts.merger.merge_message(rig.ack(3, address=address), address, 1.0)
+    assert (rig.entry(3).status.address, bool(result.outdated_ids)) == (kit.address(kept), is_corrected)
 
 
 @pytest.mark.parametrize(
@@ -109,12 +117,12 @@ def test_of_two_addresses_for_one_version_the_greater_is_kept(kit, rig, claimed,
 def test_the_record_version_in_an_ack_is_merged_only_if_newer_and_of_the_current_generation(
     rig, generation, version, is_taken
 ):
-    rig.hear_of(2, heads=(Head(RECORD, 5, b"a" * 8),))
+    rig.hear_of(2, section_versions=(SectionVersion(RECORD, 5, b"a" * 8),))
     summary = NO_SUMMARY._replace(record_version=version, record_digest=b"b" * 8)
-    rig.parts.apply.merge_summary(rig.ack(2, generation=generation)._replace(summary=summary), 1.0)
-    assert (rig.entry(2).head(RECORD).digest == b"b" * 8) is is_taken
+    rig.parts.merger.merge_summary(rig.ack(2, generation=generation)._replace(summary=summary), 1.0)
+    assert (rig.entry(2).section_version(RECORD).digest == b"b" * 8) is is_taken
 
 
 def test_the_vitals_in_an_ack_count_as_just_measured(kit, rig):
-    rig.parts.apply.merge_summary(rig.ack(2)._replace(vitals=Vitals(counter=1).pack()), 7.0)
+    rig.parts.merger.merge_summary(rig.ack(2)._replace(vitals=Vitals(counter=1).pack()), 7.0)
     assert rig.node.member(kit.id(2)).vitals_at == 7.0

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip import Note, Persist, SectionKind, Vitals
-from shoal.gossip.values.member import SECTION_RENEWAL
-from shoal.gossip.values.vitals import COUNTER_RENEWAL
-from shoal.gossip.wire.items import digest_of, pack_section, pack_vitals
-from shoal.gossip.wire.messages import Head
+from shoal.gossip.values.member import SECTION_VERSION_ROLLOVER
+from shoal.gossip.values.vitals import COUNTER_ROLLOVER
+from shoal.gossip.wire.items import pack_section, pack_vitals, section_digest
+from shoal.gossip.wire.messages import SectionVersion
 
 from ..rig import Rig
 
 RECORD, SCHEDULE = SectionKind.RECORD, SectionKind.SCHEDULE
-ENDS = [2, 3, 1000, SECTION_RENEWAL - 1, SECTION_RENEWAL, 0xFFFFFFFE, 0xFFFFFFFF]
+ENDS = [2, 3, 1000, SECTION_VERSION_ROLLOVER - 1, SECTION_VERSION_ROLLOVER, 0xFFFFFFFE, 0xFFFFFFFF]
 
 
 @pytest.fixture
@@ -38,41 +38,47 @@ def notes(effects):
 def test_a_forged_version_is_replaced_by_a_higher_one_with_the_true_payload(kit, told, node, form, version):
     before = node.identity.generation
     if form == "row":
-        effects = told(node, kit.row(1, heads=(Head(RECORD, version, digest_of(b"lie")),)), now=5.0)
+        effects = told(
+            node, kit.row(1, section_versions=(SectionVersion(RECORD, version, section_digest(b"lie")),)), now=5.0
+        )
     else:
         item = pack_section(kit.id(1), RECORD, kit.section(b"lie", version=version))
         effects = node.receive(kit.gossip(9, item), kit.address(9), 5.0)
     generation, now_held, payload = held(node, RECORD)
     assert payload == b"true"
     assert (generation, now_held) > (before, version), "greater in the order of sections"
-    assert (generation > before) == (version >= SECTION_RENEWAL) == bool([e for e in effects if isinstance(e, Persist)])
+    assert (
+        (generation > before)
+        == (version >= SECTION_VERSION_ROLLOVER)
+        == bool([e for e in effects if isinstance(e, Persist)])
+    )
     assert generation == node.identity.generation
     assert notes(effects) == ["section.forged"]
     assert any(
-        head == Head(RECORD, now_held, digest_of(b"true"))
+        head == SectionVersion(RECORD, now_held, section_digest(b"true"))
         for message, _ in kit.opened(effects)
         for row in message.items.rows
-        for head in row.heads
+        for head in row.section_versions
     ), "sent at once"
 
 
 def test_a_forged_payload_of_the_same_version_is_replaced_too(kit, told, node):
     ours = node.me.sections[RECORD]
-    told(node, kit.row(1, heads=(Head(RECORD, ours.version, b"\xff" * 8),)), now=5.0)
+    told(node, kit.row(1, section_versions=(SectionVersion(RECORD, ours.version, b"\xff" * 8),)), now=5.0)
     assert held(node, RECORD)[1] == ours.version + 1
 
 
 def test_a_section_that_was_never_published_is_withdrawn(kit, told, node):
-    told(node, kit.row(1, heads=(Head(SCHEDULE, 7, digest_of(b"cordoned")),)), now=5.0)
+    told(node, kit.row(1, section_versions=(SectionVersion(SCHEDULE, 7, section_digest(b"cordoned")),)), now=5.0)
     assert held(node, SCHEDULE)[1:] == (8, b"")
 
 
 def test_a_nodes_true_sections_and_those_of_an_earlier_generation_are_not_taken_for_forgeries(kit, told, node):
     ours = node.me.sections[RECORD]
     for row in (
-        kit.row(1, heads=(Head(RECORD, ours.version, ours.digest),)),
-        kit.row(1, heads=(Head(RECORD, 0, bytes(8)),)),
-        kit.row(1, generation=999, heads=(Head(RECORD, 99, bytes(8)),)),
+        kit.row(1, section_versions=(SectionVersion(RECORD, ours.version, ours.digest),)),
+        kit.row(1, section_versions=(SectionVersion(RECORD, 0, bytes(8)),)),
+        kit.row(1, generation=999, section_versions=(SectionVersion(RECORD, 99, bytes(8)),)),
     ):
         assert notes(told(node, row, now=5.0)) == []
         assert node.me.sections[RECORD] == ours
@@ -82,12 +88,20 @@ def test_forged_sections_are_corrected_a_few_times_a_second_and_logged_once_a_mi
     noted = 0
     for turn in range(100):
         version = node.me.sections[RECORD].version + 1
-        noted += len(notes(told(node, kit.row(1, heads=(Head(RECORD, version, b"\xff" * 8),)), now=5.0 + turn / 100)))
+        noted += len(
+            notes(
+                told(
+                    node,
+                    kit.row(1, section_versions=(SectionVersion(RECORD, version, b"\xff" * 8),)),
+                    now=5.0 + turn / 100,
+                )
+            )
+        )
     assert noted == 1
     assert node.me.sections[RECORD].version <= 1 + 2 * 8
 
 
-@pytest.mark.parametrize("counter", [2, 1000, COUNTER_RENEWAL - 1, COUNTER_RENEWAL, 0xFFFFFFFE, 0xFFFFFFFF])
+@pytest.mark.parametrize("counter", [2, 1000, COUNTER_ROLLOVER - 1, COUNTER_ROLLOVER, 0xFFFFFFFE, 0xFFFFFFFF])
 def test_forged_vitals_are_superseded_by_true_vitals_with_a_higher_counter(kit, node, counter):
     node.set_vitals(Vitals(load1_centi=50), 2.0)
     generation = node.identity.generation
@@ -111,7 +125,7 @@ def test_a_node_learns_of_its_forged_vitals_from_an_ack_and_supersedes_them(kit,
     told(owner, kit.row(2))
     effects = []
     for turn in range(1, 4):  # until the probe's timer fires
-        effects += owner._dispatch._periodic.tick(2.0 + turn) or owner._core.take_effects()
+        effects += owner._dispatch._periodic_tasks.run_protocol_period(2.0 + turn) or owner._core.take_effects()
     ping = next(e for e in effects if getattr(e, "to", None) == kit.address(2))
     (ack,) = (e for e in other.receive(ping.data, kit.address(1), 6.0) if getattr(e, "to", None) == kit.address(1))
     owner.receive(ack.data, kit.address(2), 6.1)
@@ -133,16 +147,18 @@ def rig(kit):
 
 
 def forge_record(rig, version, now=1.0, generation=1000):
-    return rig.parts.refutation.about_my_sections(generation, [Head(SectionKind.RECORD, version, bytes(8))], now)
+    return rig.parts.refuter.refute_forged_sections(
+        generation, [SectionVersion(SectionKind.RECORD, version, bytes(8))], now
+    )
 
 
 def forge_vitals(rig, counter, generation=1000):
-    rig.parts.refutation.about_my_vitals(generation, Vitals(counter=counter).pack(), 1.0)
+    rig.parts.refuter.refute_forged_vitals(generation, Vitals(counter=counter).pack(), 1.0)
 
 
 @pytest.mark.parametrize(("is_leaving", "generation"), [(True, 1000), (False, 999)])
 def test_forgeries_are_ignored_while_leaving_or_if_they_concern_an_earlier_generation(rig, is_leaving, generation):
-    before, rig.core.leaving = rig.node.me, is_leaving
+    before, rig.core.is_leaving = rig.node.me, is_leaving
     assert not forge_record(rig, 50, generation=generation)
     forge_vitals(rig, 50, generation)
     assert rig.node.me == before
@@ -159,7 +175,9 @@ def test_at_most_four_forged_vitals_a_second_are_superseded(rig):
     assert (rig.node.me.vitals.counter, rig.node.clock(1.0)) == (401, pytest.approx(40.1))
 
 
-@pytest.mark.parametrize(("forge", "value"), [(forge_record, SECTION_RENEWAL), (forge_vitals, COUNTER_RENEWAL)])
+@pytest.mark.parametrize(
+    ("forge", "value"), [(forge_record, SECTION_VERSION_ROLLOVER), (forge_vitals, COUNTER_ROLLOVER)]
+)
 def test_a_forged_version_at_half_its_range_starts_a_new_generation_with_version_1(rig, forge, value):
     forge(rig, value)
     me = rig.node.me

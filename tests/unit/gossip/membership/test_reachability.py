@@ -13,7 +13,7 @@ def rig(kit):
 
 def check(rig, seconds):
     for now in seconds:
-        rig.parts.reachability.check(float(now))
+        rig.parts.reachability.check_for_missing_pings(float(now))
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_repeated_refutations_without_a_ping_mean_unreachable(kit, pinged_at, re
 
 def test_twenty_intervals_without_a_ping_mean_unreachable_until_the_next_ping(kit):
     rig = Rig(kit, probe_interval=2.0)
-    rig.core.record_observed(kit.address(66))
+    rig.core.record_observed_address(kit.address(66))
     check(rig, range(100, 140))
     assert not rig.node.me.unreachable
     check(rig, [140])
@@ -74,6 +74,6 @@ def test_missing_pings_do_not_mean_unreachable_while_a_node_is_alone_isolated_or
 
 @pytest.mark.parametrize(("health", "step", "is_unreachable"), [(0, 2, True), (0, 3, False), (1, 4, True)])
 def test_missing_pings_do_not_mean_unreachable_while_the_nodes_own_timer_is_late(rig, health, step, is_unreachable):
-    rig.core.health.worsen(health)
+    rig.core.health.raise_score(health)
     check(rig, range(0, 40, step))
     assert rig.node.unreachable is is_unreachable

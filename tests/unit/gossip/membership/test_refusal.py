@@ -6,7 +6,7 @@ import pytest
 from shoal.gossip import Rank, Settings, State, Wake
 from shoal.gossip.membership.suspicion import has_enough_refusals
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.values.timing import refused_timeout
+from shoal.gossip.values.timing import refused_suspicion_timeout
 
 MANY = 12
 
@@ -79,11 +79,11 @@ def test_the_refused_timeout_restarts_after_a_pause_of_this_node(kit, told, node
 
 @pytest.mark.parametrize(("settings", "seconds"), [(Settings.lan(), 3), (Settings.local(), 3), (Settings.wan(), 15)])
 def test_the_refused_timeout_is_at_least_three_probe_intervals(settings, seconds):
-    assert refused_timeout(settings) == seconds
+    assert refused_suspicion_timeout(settings) == seconds
 
 
 def test_two_refused_accusers_are_needed_unless_fewer_than_four_members_are_alive(kit):
-    one, two = (kit.claim(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
-    assert not has_enough_refusals(kit.claim(2, Rank.SUSPECT, accusers=(3, 4)), 2)
+    one, two = (kit.status(2, Rank.SUSPECT, accusers=ids, refused=ids) for ids in ((3,), (3, 4)))
+    assert not has_enough_refusals(kit.status(2, Rank.SUSPECT, accusers=(3, 4)), 2)
     assert [has_enough_refusals(one, alive) for alive in (2, 3, 4, 64)] == [True, True, False, False]
     assert has_enough_refusals(two, 4)

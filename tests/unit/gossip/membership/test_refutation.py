@@ -7,9 +7,9 @@ from random import Random
 import pytest
 from shoal.gossip import Changed, ChangeKind, Conflict, Identity, Node, Note, Persist, Rank, Send, State, Token
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.values.member import INCARNATION_RENEWAL
+from shoal.gossip.values.member import INCARNATION_ROLLOVER
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import Ack, Gossip, Ping, Row
+from shoal.gossip.wire.messages import Ack, GossipMessage, MemberRow, Ping
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def of(effects, kind):
 def test_an_accused_node_refutes_with_the_next_incarnation_and_gossips_it_at_once(kit, told, node, rank, claimed):
     effects = told(node, kit.row(1, rank, incarnation=claimed), now=5.0)
     assert node.me.incarnation == claimed + 1
-    gossip = kit.opened(effects, Gossip)
+    gossip = kit.opened(effects, GossipMessage)
     assert len(gossip) == 4
     assert gossip[-1][1] == kit.address(9), "the accuser gets the refutation directly"
     assert all(kit.row(1, incarnation=claimed + 1) in m.items.rows for m, _ in gossip)
@@ -40,14 +40,14 @@ def test_the_sender_of_a_refuted_suspicion_is_corrected_at_most_once_a_second(ki
     told(node, kit.row(1, Rank.SUSPECT, incarnation=4), now=1.0)
     old = kit.row(1, Rank.SUSPECT, incarnation=2)
     for now, responder in ((2.5, 1), (2.6, 0), (3.6, 1)):
-        sent = kit.opened(told(node, old, now=now), Gossip)
+        sent = kit.opened(told(node, old, now=now), GossipMessage)
         assert [to for _, to in sent] == [kit.address(9)] * responder
         assert all(kit.row(1, incarnation=5) in m.items.rows for m, _ in sent)
 
 
 def test_the_immediate_gossip_of_refutations_is_rate_limited(kit, told, node):
     bursts = [
-        len(kit.opened(told(node, kit.row(1, Rank.DEAD, incarnation=incarnation), now=5.0), Gossip))
+        len(kit.opened(told(node, kit.row(1, Rank.DEAD, incarnation=incarnation), now=5.0), GossipMessage))
         for incarnation in range(10)
     ]
     assert node.me.incarnation == 10
@@ -56,18 +56,18 @@ def test_the_immediate_gossip_of_refutations_is_rate_limited(kit, told, node):
 
 def test_a_node_gossips_nothing_during_its_identity_check(kit, told, node):
     told(node, kit.row(5), now=5.0)
-    assert len(node._parts.broadcast)
-    told(node, kit.row(1, incarnation=3)._replace(heads=()), now=5.0)
-    assert node._core.checking_identity
-    assert node._parts.broadcast.fill(1000) == []
-    assert not kit.opened(node.publish(1, b"record", 5.1), Gossip)
+    assert len(node._parts.broadcaster)
+    told(node, kit.row(1, incarnation=3)._replace(section_versions=()), now=5.0)
+    assert node._core.is_checking_identity
+    assert node._parts.broadcaster.take_broadcasts(1000) == []
+    assert not kit.opened(node.publish(1, b"record", 5.1), GossipMessage)
 
 
 def test_a_node_that_changes_its_address_gossips_a_new_incarnation(kit, node):
     effects = node.move(("::ffff:10.0.0.77", 9000), 5.0)
     assert node.me.address == ("10.0.0.77", 9000)
     assert node.me.incarnation == 1
-    assert kit.opened(effects, Gossip)
+    assert kit.opened(effects, GossipMessage)
     assert node.move(("10.0.0.77", 9000), 6.0) == []
 
 
@@ -92,7 +92,7 @@ def test_an_accusation_at_the_incarnation_limit_starts_and_stores_a_new_generati
 
 
 @pytest.mark.parametrize(
-    "claim",
+    "status",
     [
         {"generation": 1007},
         {"rank": Rank.LEFT},
@@ -100,19 +100,19 @@ def test_an_accusation_at_the_incarnation_limit_starts_and_stores_a_new_generati
         {"rank": Rank.DEAD, "generation": 1007},
     ],
 )
-def test_a_node_that_hears_of_its_own_id_at_another_address_pings_that_address(kit, told, node, claim):
-    elsewhere = kit.row(1, **claim)
-    elsewhere = elsewhere._replace(claim=elsewhere.claim._replace(address=("10.0.0.77", 7931)))
+def test_a_node_that_hears_of_its_own_id_at_another_address_pings_that_address(kit, told, node, status):
+    elsewhere = kit.row(1, **status)
+    elsewhere = elsewhere._replace(status=elsewhere.status._replace(address=("10.0.0.77", 7931)))
     effects = told(node, elsewhere, now=5.0)
     ((ping, to),) = kit.opened(effects, Ping)
     assert to == ("10.0.0.77", 7931)
-    assert (ping.target, ping.target_generation) == (kit.id(1), claim.get("generation", 1000))
+    assert (ping.target, ping.target_generation) == (kit.id(1), status.get("generation", 1000))
     assert told(node, elsewhere, now=5.1) == []  # one check at a time
 
 
-def check(kit, told, node, **claim):
-    elsewhere = kit.row(1, **claim)
-    elsewhere = elsewhere._replace(claim=elsewhere.claim._replace(address=("10.0.0.77", 7931)))
+def check(kit, told, node, **status):
+    elsewhere = kit.row(1, **status)
+    elsewhere = elsewhere._replace(status=elsewhere.status._replace(address=("10.0.0.77", 7931)))
     ((ping, _),) = kit.opened(told(node, elsewhere, now=5.0), Ping)
     return ping
 
@@ -120,7 +120,7 @@ def check(kit, told, node, **claim):
 def reply(kit, ping, boot_id: bytes, generation: int) -> bytes:
     from shoal.gossip.wire import items
 
-    header = wire.pack_header(wire.ACK, ping.request, kit.speaker(1, generation=generation), 0, ping.summary)
+    header = wire.pack_probe_header(wire.ACK, ping.request_id, kit.speaker(1, generation=generation), 0, ping.summary)
     return kit.frames.wrap(header + items.pack_boot_id(boot_id))
 
 
@@ -131,19 +131,19 @@ ECHOES = [
 ]
 
 
-@pytest.mark.parametrize(("claim", "version"), ECHOES)
-def test_a_node_supersedes_its_status_at_another_address_if_nobody_acks_there(kit, told, node, claim, version):
-    ping = check(kit, told, node, **claim)
-    effects = node.wake(Token(Purpose.IDENTITY_CHECK, number=ping.request), 6.0)
+@pytest.mark.parametrize(("status", "version"), ECHOES)
+def test_a_node_supersedes_its_status_at_another_address_if_nobody_acks_there(kit, told, node, status, version):
+    ping = check(kit, told, node, **status)
+    effects = node.wake(Token(Purpose.IDENTITY_CHECK, number=ping.request_id), 6.0)
     assert (node.me.generation, node.me.incarnation) == version
     assert bool(of(effects, Persist)) is (version[0] > 1000)
 
 
-@pytest.mark.parametrize(("claim", "version"), ECHOES)
+@pytest.mark.parametrize(("status", "version"), ECHOES)
 def test_a_node_supersedes_its_status_at_another_address_if_it_gets_its_own_ack_from_there(
-    kit, told, node, claim, version
+    kit, told, node, status, version
 ):
-    ping = check(kit, told, node, **claim)
+    ping = check(kit, told, node, **status)
     node.receive(reply(kit, ping, kit.identity(1).boot_id, 1000), ("10.0.0.77", 7931), 5.1)
     assert (node.me.generation, node.me.incarnation) == version
 
@@ -153,7 +153,7 @@ def test_a_node_that_others_know_at_a_wrong_address_sends_its_own_from_then_on(k
     ping = check(kit, told, node)
     effects = node.receive(reply(kit, ping, kit.identity(1).boot_id, 1000), ("10.0.0.77", 7931), 5.1)
     assert node.me.incarnation == 1
-    sent = kit.opened(effects, Gossip)
+    sent = kit.opened(effects, GossipMessage)
     assert sent
     assert {message.items.address for message, _ in sent} == {node.me.address}
 
@@ -180,8 +180,8 @@ def test_of_two_nodes_with_one_id_the_higher_one_keeps_it_and_reports_the_confli
 def test_a_ping_from_the_same_node_id_is_acked_with_the_boot_id(kit, node):
     other = kit.node(1, generation=1007)
     other._core.identity = Identity(node_id=kit.id(1), generation=1007, boot_id=b"othertwo")
-    header = node._core.header(wire.PING, 5, 0.0)
-    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1007, Rank.ALIVE, 0))
+    header = node._core.pack_probe_header(wire.PING, 5, 0.0)
+    ping = kit.frames.wrap(header + wire.pack_ping_target(kit.id(1), 1007, Rank.ALIVE, 0))
     ((ack, to),) = kit.opened(other.receive(ping, kit.address(1), 1.0), Ack)
     assert (ack.items.boot_id, to) == (b"othertwo", kit.address(1))
 
@@ -191,16 +191,16 @@ def test_many_forged_statuses_cause_few_disk_writes_and_the_last_is_still_refute
     """Each new generation is written to disk. A push of 8000 such rows once blocked an agent for half a minute."""
     effects = []
     for turn in range(1000):
-        forged = kit.claim(1, rank, generation=node.identity.generation, incarnation=INCARNATION_RENEWAL)
-        effects += told(node, Row(forged._replace(address=None)), now=5.0 + turn / 10_000)
+        forged = kit.status(1, rank, generation=node.identity.generation, incarnation=INCARNATION_ROLLOVER)
+        effects += told(node, MemberRow(forged._replace(address=None)), now=5.0 + turn / 10_000)
     assert 0 < len(of(effects, Persist)) <= 4
-    told(node, Row(forged._replace(address=None)), now=7.0)
+    told(node, MemberRow(forged._replace(address=None)), now=7.0)
     assert node.identity.generation > forged.generation
 
 
 def test_a_node_that_hears_of_itself_at_the_highest_generation_takes_a_new_id(kit, told, node):
     echo = kit.row(1, generation=(1 << 63) - 1)
-    echo = echo._replace(claim=echo.claim._replace(address=None))
+    echo = echo._replace(status=echo.status._replace(address=None))
     told(node, echo)
     assert node.identity.node_id != kit.id(1)
 
@@ -218,5 +218,5 @@ def test_each_generation_begins_at_the_chosen_incarnation(kit, told, node):
     assert marked.me.incarnation == 500
     told(marked, kit.row(1, Rank.SUSPECT, incarnation=500))
     assert marked.me.incarnation == 501
-    told(marked, kit.row(1, Rank.SUSPECT, incarnation=INCARNATION_RENEWAL))
+    told(marked, kit.row(1, Rank.SUSPECT, incarnation=INCARNATION_ROLLOVER))
     assert (marked.me.generation, marked.me.incarnation) == (node.me.generation + 1, 500)

@@ -2,12 +2,12 @@
 
 import pytest
 from shoal.gossip import Changed, ChangeKind, Rank, SectionKind
-from shoal.gossip.wire.messages import Head, Items, SectionItem
+from shoal.gossip.wire.messages import MessageItems, SectionItem, SectionVersion
 
 from ..rig import NO_SUMMARY, Rig
 
 RECORD, ENGINES = SectionKind.RECORD, SectionKind.ENGINES
-ONLY_RECORD = (Head(RECORD, 1, bytes(8)),)
+ONLY_RECORD = (SectionVersion(RECORD, 1, bytes(8)),)
 
 
 @pytest.fixture
@@ -15,23 +15,23 @@ def rig(kit):
     """Member 2 had two sections. News of its restart came at time 10, and named only its record."""
     rig = Rig(kit)
     for kind in (RECORD, ENGINES):
-        rig.parts.sections.merge(SectionItem(kit.id(2), kind, kit.section(b"old")), 0.0, relay=False)
-    rig.hear_of(2, generation=1001, heads=ONLY_RECORD, now=10.0)
+        rig.parts.sections.merge_section(SectionItem(kit.id(2), kind, kit.section(b"old")), 0.0, relay=False)
+    rig.hear_of(2, generation=1001, section_versions=ONLY_RECORD, now=10.0)
     rig.clear()
     return rig
 
 
 def test_after_30_seconds_a_section_that_no_row_names_is_reported_once_as_gone(kit, rig):
-    rig.parts.liveness.confirm_old_restarts(39.9)
-    assert rig.entry(2).awaited() == (RECORD, ENGINES)
-    rig.parts.liveness.confirm_old_restarts(40.0)
-    assert rig.entry(2).awaited() == (RECORD,)
-    rig.parts.liveness.confirm_old_restarts(41.0)
+    rig.parts.member_updater.expire_restart_waits(39.9)
+    assert rig.entry(2).awaited_section_kinds() == (RECORD, ENGINES)
+    rig.parts.member_updater.expire_restart_waits(40.0)
+    assert rig.entry(2).awaited_section_kinds() == (RECORD,)
+    rig.parts.member_updater.expire_restart_waits(41.0)
     assert rig.emitted(Changed) == [Changed(kit.id(2), ChangeKind.SECTION, ENGINES, again=True)]
 
 
 @pytest.mark.parametrize(
-    ("sender", "subject", "generation", "heads", "is_whole"),
+    ("sender", "subject", "generation", "section_versions", "is_whole"),
     [
         pytest.param(2, 2, 1001, ONLY_RECORD, True, id="its own row"),
         pytest.param(3, 2, 1001, ONLY_RECORD, False, id="from another member"),
@@ -41,23 +41,23 @@ def test_after_30_seconds_a_section_that_no_row_names_is_reported_once_as_gone(k
     ],
 )
 def test_a_restarted_members_list_of_sections_is_complete_if_the_member_itself_sent_it(
-    kit, rig, sender, subject, generation, heads, is_whole
+    kit, rig, sender, subject, generation, section_versions, is_whole
 ):
-    row = kit.row(subject, generation=generation, heads=heads)
-    rig.parts.apply.merge_items(Items(rows=(row,)), kit.id(sender), 11.0)
-    assert (ENGINES not in rig.entry(2).awaited()) is is_whole
+    row = kit.row(subject, generation=generation, section_versions=section_versions)
+    rig.parts.merger.merge_items(MessageItems(rows=(row,)), kit.id(sender), 11.0)
+    assert (ENGINES not in rig.entry(2).awaited_section_kinds()) is is_whole
 
 
 @pytest.mark.parametrize(("difference", "awaited"), [(0, (RECORD,)), (1, (RECORD, ENGINES))])
 def test_a_restarted_members_list_of_sections_is_complete_if_its_ack_has_the_same_table_hash(rig, difference, awaited):
     summary = NO_SUMMARY._replace(table_hash=rig.core.table.hash + difference)
-    rig.parts.apply.merge_summary(rig.ack(2, generation=1001)._replace(summary=summary), 11.0)
-    assert rig.entry(2).awaited() == awaited
+    rig.parts.merger.merge_summary(rig.ack(2, generation=1001)._replace(summary=summary), 11.0)
+    assert rig.entry(2).awaited_section_kinds() == awaited
 
 
 def test_no_section_is_reported_as_gone_if_the_restarted_member_was_removed(kit, rig):
     rig.core.table.remove(kit.id(2), 11.0)
-    rig.parts.liveness.confirm_old_restarts(50.0)
+    rig.parts.member_updater.expire_restart_waits(50.0)
     assert rig.changes() == []
 
 
@@ -69,7 +69,7 @@ def test_a_new_generation_clears_the_udp_broken_flag(rig):
 
 def test_no_section_is_reported_as_gone_for_a_tombstone(kit, rig):
     rig.hear_of(7, Rank.LEFT)
-    rig.parts.sections.merge(SectionItem(kit.id(7), ENGINES, kit.section(b"old")), 0.0, relay=False)
+    rig.parts.sections.merge_section(SectionItem(kit.id(7), ENGINES, kit.section(b"old")), 0.0, relay=False)
     rig.hear_of(7, Rank.LEFT, generation=1001)
-    rig.parts.liveness.confirm_heads(kit.id(7))
+    rig.parts.member_updater.mark_versions_complete(kit.id(7))
     assert rig.changes() == []

@@ -6,11 +6,11 @@ from collections import Counter
 
 import pytest
 from shoal.gossip import ChangeKind, Rank, State, Wake
-from shoal.gossip.membership.roll_call import MAX_CALLED, RollCall
+from shoal.gossip.membership.roll_call import MAX_TARGETS, RollCall
 from shoal.gossip.values.effects import Purpose, Token
-from shoal.gossip.values.timing import timeout
+from shoal.gossip.values.timing import suspicion_timeout
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.messages import Gossip, Ping, PingRequest, Summary
+from shoal.gossip.wire.messages import GossipMessage, Ping, PingRequest, TableSummary
 
 from ..rig import Rig
 
@@ -28,8 +28,8 @@ def node(kit, told):
 
 @pytest.fixture
 def suspect(kit, told, node):
-    def suspect(number, now, accusers=OTHERS[:1], **claim):
-        return told(node, kit.row(number, Rank.SUSPECT, accusers=accusers, **claim), now=now)
+    def suspect(number, now, accusers=OTHERS[:1], **status):
+        return told(node, kit.row(number, Rank.SUSPECT, accusers=accusers, **status), now=now)
 
     return suspect
 
@@ -51,12 +51,12 @@ def state(kit, node, number):
 
 
 def receive_ack(kit, node, request, now):
-    ack = wire.pack_header(wire.ACK, request, kit.speaker(2), 0, Summary(0, bytes(8), 0, 0, 0))
+    ack = wire.pack_probe_header(wire.ACK, request, kit.speaker(2), 0, TableSummary(0, bytes(8), 0, 0, 0))
     node.receive(kit.frames.wrap(ack), kit.address(2), now)
 
 
 def receive_nack(kit, node, request, relay, now):
-    nack = wire.message(wire.NACK, kit.speaker(int(relay[0].rpartition(".")[2])), request=request)
+    nack = wire.pack_message(wire.NACK, kit.speaker(int(relay[0].rpartition(".")[2])), request_id=request)
     node.receive(kit.frames.wrap(nack), relay, now)
 
 
@@ -72,7 +72,7 @@ def test_a_roll_call_probes_one_more_successor_for_each_missing_ack_up_to_a_limi
     for effect in effects:  # the list grows
         if wakes([effect], Purpose.DIRECT):
             effects += node.wake(effect.token, 10.5)
-    assert Counter(pinged(kit, effects)) == dict.fromkeys(range(2, 2 + MAX_CALLED), 2)
+    assert Counter(pinged(kit, effects)) == dict.fromkeys(range(2, 2 + MAX_TARGETS), 2)
 
 
 @pytest.mark.parametrize(("is_acked", "shown"), [(True, State.ALIVE), (False, State.SUSPECT)])
@@ -82,7 +82,7 @@ def test_a_successor_that_answers_the_second_ping_is_not_accused(kit, node, susp
     effects = node.wake(Token(Purpose.DIRECT, number=request), 10.5)
     (second,) = (ping for ping, to in kit.opened(effects, Ping) if to == kit.address(2))
     if is_acked:
-        receive_ack(kit, node, second.request, 10.6)
+        receive_ack(kit, node, second.request_id, 10.6)
     receive_nack(kit, node, request, kit.opened(effects, PingRequest)[0][1], 10.8)
     node.wake(Token(Purpose.ROUND, number=request), 11.0)
     assert state(kit, node, 2) is shown
@@ -147,7 +147,7 @@ def test_refutations_of_others_extend_a_suspicion_at_most_to_the_timeout_for_one
         suspect(41, second, OTHERS, incarnation=second)
         told(node, kit.row(41, incarnation=second + 1), now=second)
         node.wake(timer.token, second)
-    assert second == pytest.approx(timeout(node.settings, COUNT, 0), abs=1)
+    assert second == pytest.approx(suspicion_timeout(node.settings, COUNT, 0), abs=1)
 
 
 def test_refutations_of_others_do_not_extend_the_refused_timeout(kit, node, told, suspect):
@@ -161,11 +161,11 @@ def test_refutations_of_others_do_not_extend_the_refused_timeout(kit, node, told
 def test_when_a_confirmed_suspicion_is_refuted_a_node_notifies_the_suspects_that_it_accused(kit, node, told, suspect):
     for number, accusers in ((2, (1, 51, 52)), (3, (1,)), (4, OTHERS), (40, OTHERS), (41, OTHERS)):
         suspect(number, 0.0, accusers)
-    warnings = kit.opened(told(node, kit.row(40, incarnation=1), now=5.0), Gossip)
-    assert [(to, gossip.items.rows[0].claim.node_id) for gossip, to in warnings] == [
+    warnings = kit.opened(told(node, kit.row(40, incarnation=1), now=5.0), GossipMessage)
+    assert [(to, gossip.items.rows[0].status.node_id) for gossip, to in warnings] == [
         (kit.address(number), kit.id(number)) for number in (2, 3)
     ]
-    assert not kit.opened(told(node, kit.row(41, incarnation=1), now=5.1), Gossip)
+    assert not kit.opened(told(node, kit.row(41, incarnation=1), now=5.1), GossipMessage)
 
 
 @pytest.mark.parametrize(
@@ -187,14 +187,14 @@ def test_a_slightly_late_nack_in_a_roll_call_still_makes_the_target_a_suspect(
 
 
 def called(roll_call, now):
-    roll_call.begin(now)
-    return [node_id[0] for node_id in roll_call.uncalled]
+    roll_call.choose_targets(now)
+    return [node_id[0] for node_id in roll_call.remaining_targets]
 
 
 def test_the_time_between_roll_calls_grows_with_the_probe_interval_and_the_local_health(kit):
     rig = Rig(kit, probe_interval=3.0)
-    rig.core.health.worsen()
-    rig.parts.prober.call_roll(10.0)
+    rig.core.health.raise_score()
+    rig.parts.prober.start_roll_call(10.0)
     rig.hear_of(2, Rank.SUSPECT, accusers=(9,), now=11.0)
     assert rig.delays(Purpose.ROLL_CALL) == [11.0]
 
@@ -206,7 +206,7 @@ def test_a_roll_call_probes_only_suspects_if_a_quarter_of_them_refuted_since_a_r
     rig = Rig(kit)
     roll_call = RollCall(rig.core)
     rig.core.changes[ChangeKind.REFUTED] = 100
-    roll_call.begin(10.0)
+    roll_call.choose_targets(10.0)
     for number in range(3, 11):
         rig.hear_of(number, Rank.SUSPECT)
     rig.core.changes[ChangeKind.REFUTED] += refutations
@@ -215,8 +215,8 @@ def test_a_roll_call_probes_only_suspects_if_a_quarter_of_them_refuted_since_a_r
 
 def test_a_roll_call_probes_nobody_while_the_node_is_isolated_leaves_or_checks_its_identity(kit):
     rigs = resumed, isolated, leaving, checking = [Rig(kit) for _ in range(4)]
-    resumed.core.accuse_after = 1.0
-    isolated.core.health.isolated = leaving.core.leaving = checking.core.checking_identity = True
+    resumed.core.no_accusations_until = 1.0
+    isolated.core.health.isolated = leaving.core.is_leaving = checking.core.is_checking_identity = True
     for rig in rigs:
         rig.hear_of(2, Rank.SUSPECT)
     assert [called(RollCall(rig.core), 1.0) for rig in rigs] == [[2, 3, 4, 5], [], [], []]
@@ -225,7 +225,7 @@ def test_a_roll_call_probes_nobody_while_the_node_is_isolated_leaves_or_checks_i
 def test_a_successor_that_is_removed_during_the_call_is_skipped(kit):
     rig = Rig(kit, range(2, 7))
     rig.hear_of(2, Rank.SUSPECT)
-    rig.parts.prober.call_roll(1.0)
+    rig.parts.prober.start_roll_call(1.0)
     rig.core.table.remove(kit.id(5), 1.1)
-    rig.parts.prober.start_indirect(rig.sent(Ping)[0].request, 1.5)
+    rig.parts.prober.start_indirect_probe(rig.sent(Ping)[0].request_id, 1.5)
     assert rig.receivers(Ping) == [2, 3, 4, 6, 2]

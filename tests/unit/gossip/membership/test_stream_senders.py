@@ -2,15 +2,15 @@
 
 import pytest
 from shoal.gossip import Ask, ConnectionRefused, Rank, SectionKind, Send, State, Wake
-from shoal.gossip.membership.stream_senders import MAX_STREAMS, MAX_STREAMS_OF_ONE, MAX_WAITING, MAX_WAITING_BYTES
+from shoal.gossip.membership.stream_senders import MAX_STREAMS, MAX_STREAMS_PER_HOST, MAX_WAITING, MAX_WAITING_BYTES
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Items, Ping, Push, Row, SenderClaim, Summary
+from shoal.gossip.wire.messages import MemberRow, MessageItems, Ping, PushRequest, SenderStatus, TableSummary
 
 from ..rig import Rig
 
-NOTHING = Summary(0, bytes(8), 0, 0, 0)
+NOTHING = TableSummary(0, bytes(8), 0, 0, 0)
 UNPROVEN = "streams with an unproven address"
 every_kind = pytest.mark.parametrize("kind", [wire.SYNC, wire.PUSH, wire.PING])
 
@@ -29,19 +29,19 @@ def say_left(kit, node):
     """Sends `left 2` in a stream from the host of node `source`, and returns the effects."""
 
     def say(kind, speaker, claimed, *more, source=66, now=1.0):
-        body = [items.pack_hashes([0] * items.BUCKETS), items.pack_row(kit.row(2, Rank.LEFT)), *more]
+        body = [items.pack_bucket_hashes([0] * items.BUCKETS), items.pack_row(kit.row(2, Rank.LEFT)), *more]
         if claimed is not None:
             body.append(items.pack_address(kit.address(claimed)))
-        head = wire.message(kind, speaker)
+        head = wire.pack_message(kind, speaker)
         if kind == wire.PING:
-            head = wire.pack_header(kind, 1, speaker, 0, NOTHING) + wire.pack_target(kit.id(1), 1000, 0, 0)
+            head = wire.pack_probe_header(kind, 1, speaker, 0, NOTHING) + wire.pack_ping_target(kit.id(1), 1000, 0, 0)
         return node.serve(kit.frames.wrap(head + b"".join(body)), (kit.address(source)[0], 40_000), now)[1]
 
     return say
 
 
 def ack(kit, sender, request):
-    return kit.frames.wrap(wire.pack_header(wire.ACK, request, kit.speaker(sender), 0, NOTHING))
+    return kit.frames.wrap(wire.pack_probe_header(wire.ACK, request, kit.speaker(sender), 0, NOTHING))
 
 
 def repeated_by_tcp(node, effects):
@@ -73,7 +73,7 @@ def test_a_stream_whose_sender_row_names_a_third_address_causes_no_packet_and_no
     kit, node, say_left, kind, sender
 ):
     before = node._core.table.hash
-    row = items.pack_row(Row(kit.claim(sender, incarnation=1)._replace(address=("203.0.113.9", 53))))
+    row = items.pack_row(MemberRow(kit.status(sender, incarnation=1)._replace(address=("203.0.113.9", 53))))
     effects = say_left(kind, kit.speaker(sender), sender, row, source=sender)
     assert not [e for e in effects if isinstance(e, Send | Ask)]
     assert node._core.table.hash == before
@@ -89,10 +89,10 @@ def test_a_stream_from_a_members_known_host_is_merged_at_once(kit, node, say_lef
 def test_an_unknown_senders_stream_is_merged_only_after_its_own_ack_to_the_right_ping(kit, node, say_left, kind):
     effects = say_left(kind, kit.speaker(66), 66)
     ((ping, to),) = kit.opened(effects, Ping)
-    node.receive(ack(kit, 66, ping.request + 1), to, 1.1)
-    node.receive(ack(kit, 3, ping.request), to, 1.1)
+    node.receive(ack(kit, 66, ping.request_id + 1), to, 1.1)
+    node.receive(ack(kit, 3, ping.request_id), to, 1.1)
     assert node.member(kit.id(2)).state is State.ALIVE
-    node.receive(ack(kit, 66, ping.request), to, 1.2)
+    node.receive(ack(kit, 66, ping.request_id), to, 1.2)
     assert node.member(kit.id(2)).state is State.LEFT
     assert repeated_by_tcp(node, effects) == []
 
@@ -119,14 +119,14 @@ def test_a_joining_node_appears_with_its_record_after_its_answer(kit, node, udp_
 def test_unproven_streams_are_bounded_and_a_flood_does_not_evict_that_of_another_host(kit, node, say_left, padding):
     ((ping, to),) = kit.opened(say_left(wire.PUSH, kit.speaker(7), 7, source=7), Ping)
     for number in range(1, 301):
-        stranger = SenderClaim(number.to_bytes(16, "big"), 1, 0)
+        stranger = SenderStatus(number.to_bytes(16, "big"), 1, 0)
         say_left(wire.PING, stranger, 66, items.pack_padding(padding))
     assert 300 - node.counters[UNPROVEN] <= min(MAX_WAITING, MAX_WAITING_BYTES // padding)
-    node.receive(ack(kit, 7, ping.request), to, 1.1)
+    node.receive(ack(kit, 7, ping.request_id), to, 1.1)
     assert node.member(kit.id(2)).state is State.LEFT
 
 
-@pytest.mark.parametrize(("hosts", "most"), [(1, MAX_STREAMS_OF_ONE), (100, MAX_STREAMS)])
+@pytest.mark.parametrize(("hosts", "most"), [(1, MAX_STREAMS_PER_HOST), (100, MAX_STREAMS)])
 def test_the_open_pings_over_tcp_are_bounded(kit, node, say_left, hosts, most):
     def asked(number):
         host = 66 + number % hosts
@@ -154,8 +154,8 @@ def test_a_stream_with_this_nodes_id_is_not_merged_after_this_nodes_own_ack(kit,
 def push(rig, sender, claimed, source, size=0, **version):
     """Offers a request to the check. Returns a list that gets an item when the request is merged."""
     kit, merged = rig.kit, []
-    message = Push(0, kit.speaker(sender, **version), 0, Items(address=kit.address(claimed)))
-    rig.parts.stream_senders.when_proven(message, kit.address(source), size, merged.append, 1.0)
+    message = PushRequest(0, kit.speaker(sender, **version), 0, MessageItems(address=kit.address(claimed)))
+    rig.parts.stream_senders.merge_when_verified(message, kit.address(source), size, merged.append, 1.0)
     return merged
 
 
@@ -183,9 +183,9 @@ def test_ten_dead_members_a_second_are_pinged_when_their_streams_come_from_anoth
 
 def test_requests_share_a_ping_only_if_they_claim_the_same_address(kit):
     rig = Rig(kit)
-    requests = [push(rig, 7, host, host, size=wire.STREAM_BYTES) for host in (66, 7, 7)]
+    requests = [push(rig, 7, host, host, size=wire.MAX_STREAM_BYTES) for host in (66, 7, 7)]
     assert rig.receivers(Ping) == [66, 7]
-    assert rig.parts.stream_senders.on_ack(rig.ack(7, rig.sent(Ping)[-1].request), 1.5)
+    assert rig.parts.stream_senders.on_ack(rig.ack(7, rig.sent(Ping)[-1].request_id), 1.5)
     assert requests == [[], [1.5], [1.5]]
 
 

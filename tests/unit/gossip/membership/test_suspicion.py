@@ -3,7 +3,7 @@
 import pytest
 from shoal.gossip import ChangeKind, Rank, SectionKind, State
 from shoal.gossip.values.effects import Purpose
-from shoal.gossip.wire.messages import Gossip, Head
+from shoal.gossip.wire.messages import GossipMessage, SectionVersion
 
 from ..rig import Rig
 
@@ -20,10 +20,10 @@ def test_a_suspect_is_dead_at_its_deadline_and_not_before(kit, rig, accusers, se
     rig.hear_of(2, Rank.SUSPECT, accusers=accusers, now=100.0)
     (delay,) = rig.delays(Purpose.SUSPICION)
     assert delay == pytest.approx(seconds, abs=0.01)
-    rig.parts.suspicions.expire(kit.id(2), 100.0 + delay - 0.01)
-    assert rig.entry(2).shown is State.SUSPECT
-    rig.parts.suspicions.expire(kit.id(2), 100.0 + delay)
-    assert rig.entry(2).shown is State.DEAD
+    rig.parts.suspicions.declare_dead_if_due(kit.id(2), 100.0 + delay - 0.01)
+    assert rig.entry(2).state is State.SUSPECT
+    rig.parts.suspicions.declare_dead_if_due(kit.id(2), 100.0 + delay)
+    assert rig.entry(2).state is State.DEAD
 
 
 def test_an_update_that_does_not_shorten_a_suspicion_sets_no_further_timer(rig):
@@ -34,7 +34,7 @@ def test_an_update_that_does_not_shorten_a_suspicion_sets_no_further_timer(rig):
 
 def test_a_further_accuser_starts_no_further_roll_call(rig):
     rig.hear_of(2, Rank.SUSPECT, accusers=(7,))
-    rig.parts.prober.call_roll(0.0)
+    rig.parts.prober.start_roll_call(0.0)
     rig.hear_of(2, Rank.SUSPECT, accusers=(8,))
     assert rig.delays(Purpose.ROLL_CALL) == [0.0]
 
@@ -42,7 +42,7 @@ def test_a_further_accuser_starts_no_further_roll_call(rig):
 def test_a_suspicion_of_the_next_incarnation_gets_its_full_time(rig):
     rig.hear_of(2, Rank.SUSPECT)
     rig.hear_of(2, Rank.SUSPECT, incarnation=1, now=20.0)
-    assert rig.entry(2).deadline == 44.0
+    assert rig.entry(2).suspicion_deadline == 44.0
 
 
 def test_the_timer_of_a_suspect_that_left_or_was_removed_does_nothing(kit, rig):
@@ -50,17 +50,17 @@ def test_the_timer_of_a_suspect_that_left_or_was_removed_does_nothing(kit, rig):
     rig.hear_of(2, Rank.LEFT)
     rig.clear()
     for number in (2, 7):
-        rig.parts.suspicions.expire(kit.id(number), 100.0)
+        rig.parts.suspicions.declare_dead_if_due(kit.id(number), 100.0)
     assert rig.changes() == []
 
 
 @pytest.mark.parametrize(("rank", "shown"), [(Rank.SUSPECT, State.SUSPECT), (Rank.DEAD, State.DEAD)])
 def test_a_member_that_is_dead_or_unconfirmed_gets_no_time_to_refute_a_death(rig, rank, shown):
     rig.let_die(2, 0.0)
-    rig.entry(3).unconfirmed = True
+    rig.entry(3).is_unconfirmed = True
     for number in (2, 3):
         rig.hear_of(number, rank, incarnation=1)
-        assert (rig.entry(number).shown, rig.entry(number).unconfirmed) == (shown, False)
+        assert (rig.entry(number).state, rig.entry(number).is_unconfirmed) == (shown, False)
 
 
 @pytest.mark.parametrize(
@@ -81,47 +81,47 @@ def test_a_suspicion_is_extended_by_two_intervals_only_if_another_confirmed_susp
     rig.hear_of(3, **before)
     rig.hear_of(3, **after, now=7.0)
     rig.clear()
-    rig.parts.suspicions.expire(kit.id(2), 8.0)
+    rig.parts.suspicions.declare_dead_if_due(kit.id(2), 8.0)
     assert rig.delays(Purpose.SUSPICION) == ([3.0] if is_held else [])
-    rig.parts.suspicions.expire(kit.id(2), 11.0)
-    assert rig.entry(2).shown is State.DEAD
+    rig.parts.suspicions.declare_dead_if_due(kit.id(2), 11.0)
+    assert rig.entry(2).state is State.DEAD
 
 
 def test_the_return_of_a_dead_member_extends_no_other_suspicion(kit, rig):
     rig.let_die(3, 0.0)
     rig.hear_of(2, **CONFIRMED)
     rig.hear_of(3, incarnation=1, now=3.5)
-    rig.parts.suspicions.expire(kit.id(2), 4.0)
-    assert rig.entry(2).shown is State.DEAD
+    rig.parts.suspicions.declare_dead_if_due(kit.id(2), 4.0)
+    assert rig.entry(2).state is State.DEAD
 
 
 def test_refutations_make_a_node_warn_its_other_suspects_once_an_interval(rig):
     rig.hear_of(2, Rank.SUSPECT, accusers=(1,))
     for incarnation, now in enumerate([0.0, 1.0, 1.5, 2.0]):
         rig.hear_of(3, Rank.SUSPECT, accusers=(1, 8, 9), incarnation=incarnation, now=now)
-    assert rig.receivers(Gossip) == [2, 2]
+    assert rig.receivers(GossipMessage) == [2, 2]
 
 
 def test_forged_deaths_cause_at_most_50_warnings_a_second(rig):
     for incarnation in range(60):
         rig.hear_of(2, Rank.DEAD, incarnation=incarnation)
-    assert rig.receivers(Gossip) == [2] * 50
+    assert rig.receivers(GossipMessage) == [2] * 50
 
 
 def test_a_member_without_an_address_is_not_warned(rig):
     rig.add_without_address(7)
     rig.add_without_address(7, Rank.DEAD)
-    assert (rig.entry(7).shown, rig.sent()) == (State.SUSPECT, [])
+    assert (rig.entry(7).state, rig.sent()) == (State.SUSPECT, [])
 
 
 def test_suspicions_and_deaths_are_gossiped_without_the_versions_of_sections(kit, rig):
-    heads = (Head(SectionKind.RECORD, 1, bytes(8)),)
-    rig.hear_of(2, heads=heads)
-    assert rig.next_gossip().rows == (kit.row(2, heads=heads),)
+    section_versions = (SectionVersion(SectionKind.RECORD, 1, bytes(8)),)
+    rig.hear_of(2, section_versions=section_versions)
+    assert rig.next_gossip().rows == (kit.row(2, section_versions=section_versions),)
     rig.clear()
     rig.hear_of(2, Rank.SUSPECT)
     assert rig.next_gossip().rows == (kit.row(2, Rank.SUSPECT),)
-    rig.parts.suspicions.expire(kit.id(2), 100.0)
+    rig.parts.suspicions.declare_dead_if_due(kit.id(2), 100.0)
     assert rig.next_gossip().rows == (kit.row(2, Rank.DEAD),)
 
 
@@ -130,4 +130,4 @@ def test_a_table_counts_as_young_after_a_return_from_death_but_not_after_a_refut
     rig.let_die(3, 0.0)
     for number, is_young in [(2, False), (3, True)]:
         rig.hear_of(number, incarnation=1, now=100.0)
-        assert rig.core.is_young(100.0) is is_young
+        assert rig.core.has_grown_recently(100.0) is is_young

@@ -5,12 +5,12 @@ from shoal.gossip import Changed, ChangeKind, Isolation, Rank, SectionKind
 from shoal.gossip.membership import transient_members
 from shoal.gossip.values.member import TRANSIENT_MARK
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Head
+from shoal.gossip.wire.messages import SectionVersion
 
 from ..rig import Rig
 
 DAY = 24 * 3600
-TRANSIENT = (Head(SectionKind.TRANSIENT, 1, items.digest_of(TRANSIENT_MARK)),)
+TRANSIENT = (SectionVersion(SectionKind.TRANSIENT, 1, items.section_digest(TRANSIENT_MARK)),)
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def rig(kit):
 
 
 def reap_transients(rig, now):
-    transient_members.reap(rig.core, rig.parts.broadcast, now)
+    transient_members.reap_transient_members(rig.core, rig.parts.broadcaster, now)
 
 
 @pytest.mark.parametrize(
@@ -28,16 +28,16 @@ def reap_transients(rig, now):
 )
 def test_a_member_that_left_is_shown_for_a_day_and_remembered_for_a_week(kit, rig, age, is_shown, is_kept):
     rig.hear_of(2, Rank.LEFT, now=100.0)
-    rig.parts.liveness.reap(100.0 + age)
+    rig.parts.member_updater.reap_gone_members(100.0 + age)
     assert (rig.node.member(kit.id(2)) is not None, rig.entry(2) is not None) == (is_shown, is_kept)
 
 
 @pytest.mark.parametrize(
-    ("heads", "age", "is_kept"),
+    ("section_versions", "age", "is_kept"),
     [((), 7 * DAY, True), ((), 7 * DAY + 1, False), (TRANSIENT, DAY - 1, True), (TRANSIENT, DAY, False)],
 )
-def test_a_tombstone_that_this_node_would_drop_is_not_taken_from_others(rig, heads, age, is_kept):
-    rig.hear_of(7, Rank.LEFT, heads=heads, age=age)
+def test_a_tombstone_that_this_node_would_drop_is_not_taken_from_others(rig, section_versions, age, is_kept):
+    rig.hear_of(7, Rank.LEFT, section_versions=section_versions, age=age)
     assert (rig.entry(7) is not None) is is_kept
 
 
@@ -49,24 +49,24 @@ def test_a_leave_that_is_reported_without_an_age_is_dated_now(rig):
 @pytest.mark.parametrize("number", [2, 7], ids=["known", "new"])
 def test_an_age_in_the_row_of_a_living_member_is_ignored(rig, number):
     rig.hear_of(number, age=2 * DAY)
-    assert not rig.entry(number).reaped
+    assert not rig.entry(number).is_reaped
 
 
 def test_a_forgotten_member_counts_as_a_day_old_but_not_as_timed_out(kit, rig):
-    rig.parts.liveness.forget(kit.id(2), 100.0)
-    rig.parts.liveness.reap(101.0)
+    rig.parts.member_updater.forget_member(kit.id(2), 100.0)
+    rig.parts.member_updater.reap_gone_members(101.0)
     assert (rig.entry(2).ended_at, rig.entry(2).has_timed_out) == (100.0 - DAY, False)
 
 
 def test_a_tombstone_with_a_new_incarnation_rejoins_as_an_ordinary_member(rig):
     rig.hear_of(7, Rank.DEAD, age=DAY)
     rig.hear_of(7, incarnation=1)
-    assert (rig.changes(), rig.entry(7).reaped, rig.entry(7).is_tombstone) == ([ChangeKind.JOINED], False, False)
+    assert (rig.changes(), rig.entry(7).is_reaped, rig.entry(7).is_tombstone) == ([ChangeKind.JOINED], False, False)
 
 
 def test_a_transient_member_is_forgotten_five_intervals_after_its_end_and_others_are_told(kit):
     rig = Rig(kit, probe_interval=2.0)
-    rig.hear_of(2, Rank.LEFT, heads=TRANSIENT, now=100.0)
+    rig.hear_of(2, Rank.LEFT, section_versions=TRANSIENT, now=100.0)
     rig.hear_of(3, Rank.LEFT, now=100.0)
     rig.clear()
     reap_transients(rig, 109.9)
@@ -79,10 +79,10 @@ def test_a_transient_member_is_forgotten_five_intervals_after_its_end_and_others
 def test_above_the_limit_the_oldest_transient_tombstones_are_dropped_unless_possibly_partitioned(kit, monkeypatch):
     monkeypatch.setattr(transient_members, "MAX_TOMBSTONES", 2)
     rig = Rig(kit, ())
-    rig.let_die(2, 1.0, heads=TRANSIENT)
-    rig.let_die(3, 2.0, heads=TRANSIENT, accusers=(9,), refused=(9,))
+    rig.let_die(2, 1.0, section_versions=TRANSIENT)
+    rig.let_die(3, 2.0, section_versions=TRANSIENT, accusers=(9,), refused=(9,))
     for number in (4, 5, 6):
-        rig.hear_of(number, Rank.LEFT, heads=TRANSIENT, now=number)
+        rig.hear_of(number, Rank.LEFT, section_versions=TRANSIENT, now=number)
     reap_transients(rig, 100.0)
     assert rig.core.table.gone == {kit.id(2), kit.id(6)}
 
@@ -100,18 +100,18 @@ def test_above_the_limit_the_oldest_transient_tombstones_are_dropped_unless_poss
 )
 def test_a_node_whose_last_peers_were_transient_is_not_isolated(kit, peers, is_alone, was_isolated):
     rig = Rig(kit, ())
-    for number, (rank, heads) in enumerate(peers, start=2):
-        rig.hear_of(number, rank, heads=heads)
+    for number, (rank, section_versions) in enumerate(peers, start=2):
+        rig.hear_of(number, rank, section_versions=section_versions)
     rig.core.health.last_contact, rig.core.health.isolated = 0.0, was_isolated
     transient_members.end_isolation_if_alone(rig.core)
-    assert (rig.core.health.silence(100.0) == 0) is is_alone
+    assert (rig.core.health.seconds_since_contact(100.0) == 0) is is_alone
     assert rig.node.isolated is (was_isolated and not is_alone)
     assert (Isolation(isolated=False) in rig.emitted(Isolation)) is (was_isolated and is_alone)
 
 
 def test_forgetting_a_member_is_gossiped_before_other_updates(kit, rig):
     rig.hear_of(7)
-    rig.parts.liveness.forget(kit.id(2), 1.0)
+    rig.parts.member_updater.forget_member(kit.id(2), 1.0)
     assert rig.next_gossip().rows == (kit.row(2, Rank.LEFT), kit.row(7))
 
 
@@ -130,6 +130,6 @@ def test_forgetting_a_member_is_gossiped_before_other_updates(kit, rig):
 def test_an_age_that_jumps_to_a_day_shows_that_a_member_was_forgotten(rig, rank, now, age, was_paused, is_forgotten):
     rig.let_die(2, 0.0)
     rig.hear_of(2, rank)
-    rig.entry(2).unconfirmed = was_paused
+    rig.entry(2).is_unconfirmed = was_paused
     rig.hear_of(2, rank, now=now, age=age)
     assert rig.entry(2).is_forgotten is is_forgotten

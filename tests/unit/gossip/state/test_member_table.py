@@ -4,8 +4,8 @@ from random import Random
 
 from shoal.gossip import State
 from shoal.gossip.state.id_ring import IdRing
-from shoal.gossip.state.member_entry import Entry
-from shoal.gossip.state.member_table import Table
+from shoal.gossip.state.member_entry import MemberEntry
+from shoal.gossip.state.member_table import MemberTable
 from shoal.gossip.values.member import Rank, Section
 
 
@@ -14,9 +14,9 @@ def test_the_ring_yields_each_id_once_starting_at_the_successor():
     for number in (3, 1, 4, 1, 5):
         ring.add(bytes([number]))
     assert list(ring) == [b"\x01", b"\x03", b"\x04", b"\x05"]
-    assert list(ring.after(b"\x03")) == [b"\x04", b"\x05", b"\x01", b"\x03"]
-    assert next(ring.after(b"\x02")) == b"\x03"
-    assert next(ring.after(b"\x09")) == b"\x01"
+    assert list(ring.iter_after(b"\x03")) == [b"\x04", b"\x05", b"\x01", b"\x03"]
+    assert next(ring.iter_after(b"\x02")) == b"\x03"
+    assert next(ring.iter_after(b"\x09")) == b"\x01"
 
 
 def test_a_discarded_id_is_neither_listed_nor_sampled():
@@ -30,37 +30,37 @@ def test_a_discarded_id_is_neither_listed_nor_sampled():
 
 
 def test_an_empty_ring_has_no_successor():
-    assert list(IdRing().after(b"\x01")) == []
+    assert list(IdRing().iter_after(b"\x01")) == []
 
 
-def filled(kit, order) -> Table:
-    table = Table(3600)
+def filled(kit, order) -> MemberTable:
+    table = MemberTable(3600)
     for number in order:
-        table.add(Entry(kit.row(number), State.ALIVE, 0.0), float(number))
+        table.add(MemberEntry(kit.row(number), State.ALIVE, 0.0), float(number))
     return table
 
 
 def test_equal_tables_have_equal_hashes_whatever_the_order(kit):
     one, other = filled(kit, [1, 2, 3]), filled(kit, [3, 1, 2])
     assert one.hash == other.hash
-    assert one.buckets == other.buckets
+    assert one.bucket_hashes == other.bucket_hashes
     assert one.hash != filled(kit, [1, 2]).hash
 
 
 def test_the_table_hash_changes_with_incarnation_death_and_sections_but_not_with_suspicion(kit):
     table = filled(kit, [1, 2])
     start = table.hash
-    entry = table.edit(kit.id(2))
+    entry = table.get_for_update(kit.id(2))
 
     def changed() -> bool:
-        table.touch(entry, 5.0)
+        table.mark_changed(entry, 5.0)
         return table.hash != start
 
-    entry.row, entry.shown = kit.row(2, Rank.SUSPECT, accusers=(1,)), State.SUSPECT
+    entry.row, entry.state = kit.row(2, Rank.SUSPECT, accusers=(1,)), State.SUSPECT
     assert not changed()
-    entry.shown = State.DEAD
+    entry.state = State.DEAD
     assert changed()
-    entry.row, entry.shown = kit.row(2, incarnation=1), State.ALIVE
+    entry.row, entry.state = kit.row(2, incarnation=1), State.ALIVE
     assert changed()
     entry.row = kit.row(2)
     assert not changed()
@@ -70,7 +70,7 @@ def test_the_table_hash_changes_with_incarnation_death_and_sections_but_not_with
 
 def test_the_time_of_the_last_change_advances_only_when_the_table_hash_changes(kit):
     table = filled(kit, [1, 2])
-    table.touch(table.edit(kit.id(2)), 9.0)
+    table.mark_changed(table.get_for_update(kit.id(2)), 9.0)
     assert table.changed_at == 2.0
     table.remove(kit.id(2), 10.0)
     assert table.changed_at == table.bucket_changed_at[2] == 10.0

@@ -10,7 +10,7 @@ from shoal.gossip.state.member_table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Flag, Page, Paged, SyncPosition
+from shoal.gossip.wire.messages import MessageFlag, SyncPageReply, SyncPageRequest, SyncPosition
 
 
 class Datagrams:
@@ -36,7 +36,7 @@ class Datagrams:
                     continue
                 got = self.nodes[sent.to].receive(sent.data, sender, self.now)
                 replies = [e for e in got if isinstance(e, Send)]
-                if isinstance(self.message(sent), Page):
+                if isinstance(self.message(sent), SyncPageRequest):
                     self.sizes += [(len(sent.data), len(reply.data)) for reply in replies]
                 packets += [(sent.to, reply) for reply in replies]
                 timers += self.pages(sent.to, got)
@@ -51,7 +51,7 @@ class Datagrams:
         pytest.fail("the sync does not end")
 
     def message(self, sent):
-        return wire.decode(self.kit.frames.unwrap(sent.data))
+        return wire.decode_message(self.kit.frames.unwrap(sent.data))
 
     def pages(self, where, effects):
         return [(where, e.token) for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.PAGE]
@@ -103,8 +103,13 @@ def test_a_reply_is_never_longer_than_its_request(kit, told):
 @pytest.mark.parametrize("padding", [0, 20, 100, 400])
 def test_a_short_page_request_gets_a_reply_that_is_no_longer(kit, told, padding):
     node = filled(kit, told, 1, range(3, 90))
-    body = [items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), bytes(0), items.pack_padding(padding)]
-    request = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(200), body, request=7))
+    body = [
+        items.pack_position(SyncPosition()),
+        items.pack_bucket_hashes([0] * 64),
+        bytes(0),
+        items.pack_padding(padding),
+    ]
+    request = kit.frames.wrap(wire.pack_message(wire.PAGE, kit.speaker(200), body, request_id=7))
     (sent,) = [e for e in node.receive(request, ("192.0.2.9", 9), 1.0) if isinstance(e, Send)]
     assert len(sent.data) <= len(request)
 
@@ -114,9 +119,9 @@ def test_a_sync_that_times_out_over_tcp_makes_the_tables_equal_by_datagrams(kit,
     told(one, kit.row(2), sender=2)
     told(other, kit.row(1), sender=1)
     told(one, kit.row(90, Rank.LEFT), sender=3)
-    sections = differing_buckets(one._core.table.buckets, other._core.table.buckets)
+    sections = differing_buckets(one._core.table.bucket_hashes, other._core.table.bucket_hashes)
     assert len(sections) > 10
-    one._parts.stream_sync.schedule(kit.id(2), 0.0)
+    one._parts.stream_sync.schedule_sync(kit.id(2), 0.0)
     (wake,) = [e for e in one._core.take_effects() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
     (ask,) = [e for e in one.wake(wake.token, 10.0) if isinstance(e, Ask)]
     wires = Datagrams(kit, one, other)
@@ -151,17 +156,21 @@ def test_a_busy_seed_redirects_a_join_by_datagrams_to_other_members(kit, told):
     seed = filled(kit, told, 1, range(3, 30))
     replies = []
     for number in range(100, 118):
-        body = [items.pack_position(SyncPosition()), items.pack_hashes([0] * 64), items.pack_padding(800)]
-        frame = kit.frames.wrap(wire.message(wire.PAGE, kit.speaker(number), body, request=7, flags=Flag.JOINING))
-        replies += kit.opened(seed.receive(frame, kit.address(number), 1.0), Paged)
-    busy = [message for message, _ in replies if message.flags & Flag.BUSY]
+        body = [items.pack_position(SyncPosition()), items.pack_bucket_hashes([0] * 64), items.pack_padding(800)]
+        frame = kit.frames.wrap(
+            wire.pack_message(wire.PAGE, kit.speaker(number), body, request_id=7, flags=MessageFlag.JOINING)
+        )
+        replies += kit.opened(seed.receive(frame, kit.address(number), 1.0), SyncPageReply)
+    busy = [message for message, _ in replies if message.flags & MessageFlag.BUSY]
     assert len(busy) == 2
     assert len(busy[0].items.rows) == 10
     joiner = kit.node(2)
     joiner.meets_unknown_senders = True
     first = begun(kit, joiner, 1, 1.0)
-    (request,) = kit.opened(first, Page)
-    answer = wire.message(wire.PAGED, kit.speaker(1), (items.pack_row(kit.row(4)),), request[0].request, Flag.BUSY)
+    (request,) = kit.opened(first, SyncPageRequest)
+    answer = wire.pack_message(
+        wire.PAGED, kit.speaker(1), (items.pack_row(kit.row(4)),), request[0].request_id, MessageFlag.BUSY
+    )
     (pause,) = [
         e for e in joiner.receive(kit.frames.wrap(answer), kit.address(1), 1.1) if isinstance(e, Wake) and e.after < 0.2
     ]
@@ -171,7 +180,7 @@ def test_a_busy_seed_redirects_a_join_by_datagrams_to_other_members(kit, told):
 
 def test_an_unsolicited_page_is_ignored(kit):
     node = kit.node(1)
-    answer = wire.message(wire.PAGED, kit.speaker(9), (items.pack_row(kit.row(4)),), request=12)
+    answer = wire.pack_message(wire.PAGED, kit.speaker(9), (items.pack_row(kit.row(4)),), request_id=12)
     node.receive(kit.frames.wrap(answer), kit.address(9), 1.0)
     assert node.member(kit.id(4)) is None
     assert node.counters["replies refused"] == 1
@@ -180,7 +189,7 @@ def test_an_unsolicited_page_is_ignored(kit):
 def test_a_sync_with_a_suspect_does_not_fall_back_to_datagrams(kit, told):
     node = kit.node(1)
     told(node, kit.row(2), sender=2)
-    node._parts.stream_sync.schedule(kit.id(2), 0.0)
+    node._parts.stream_sync.schedule_sync(kit.id(2), 0.0)
     (wake,) = [e for e in node._core.take_effects() if isinstance(e, Wake) and e.token.purpose is Purpose.SYNC]
     (ask,) = [e for e in node.wake(wake.token, 10.0) if isinstance(e, Ask)]
     told(node, kit.row(2, Rank.SUSPECT, accusers=(3,)), sender=9)

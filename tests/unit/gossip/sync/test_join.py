@@ -6,7 +6,7 @@ from shoal.gossip.simulator.cluster import Cluster
 from shoal.gossip.values.effects import Note, Purpose, Token
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Page, Pull, Sync, SyncRefusal
+from shoal.gossip.wire.messages import PullRequest, SyncPageRequest, SyncRefusal, SyncRequest
 
 MEMBERS = range(10, 250)
 NOW = 30.0
@@ -14,7 +14,7 @@ NOW = 30.0
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr("shoal.gossip.sync.sync_server.BODY_BYTES", 8000)
+    monkeypatch.setattr("shoal.gossip.sync.sync_server.MAX_ITEMS_BYTES", 8000)
 
 
 def seed_of(kit, number, payload_bytes=100):
@@ -52,7 +52,7 @@ class Wire:
         return self
 
     def decode(self, frame):
-        return wire.decode(self.kit.frames.unwrap(frame))
+        return wire.decode_message(self.kit.frames.unwrap(frame))
 
     def count(self, kind):
         return sum(isinstance(request, kind) for request in self.requests)
@@ -75,7 +75,7 @@ def test_a_join_asks_three_seeds_at_a_time_and_is_retried_after_the_last_has_fai
     first = asks(node.resolved(seeds, 0.0))
     at_5_s = [effect for ask in first for effect in node.answered(ask.token, TimedOut(), 5.0)]
     (last,) = asks(at_5_s)
-    assert [to for _, to in kit.opened(at_5_s, Page)] == [ask.to for ask in first]
+    assert [to for _, to in kit.opened(at_5_s, SyncPageRequest)] == [ask.to for ask in first]
     assert sorted((ask.to, ask.within) for ask in (*first, last)) == [(seed, 5.0) for seed in seeds]
     assert join_timers(at_5_s) == []
     assert len(join_timers(node.answered(last.token, TimedOut(), 10.0))) == 1
@@ -141,15 +141,15 @@ def test_a_remembered_address_that_answers_late_is_found_by_the_search():
     node = cluster.machines[0].node
     assert (node.joined, node.missing_addresses()) == (True, (cluster.machines[2].address,))
     cluster.restart(2, join=False, forgetful=True)
-    assert cluster.run_until(cluster.complete, 120.0)
+    assert cluster.run_until(cluster.is_converged, 120.0)
 
 
 def test_every_page_brings_the_sections_of_its_members(kit):
     joiner = kit.node(2)
     carried = Wire(kit, joiner, seed_of(kit, 1)).run()
     assert (with_both_sections(joiner), joiner.joined) == (len(MEMBERS), True)
-    assert carried.count(Sync) > 5
-    assert carried.count(Pull) == 0
+    assert carried.count(SyncRequest) > 5
+    assert carried.count(PullRequest) == 0
 
 
 def test_of_several_seeds_only_one_is_asked_for_the_later_pages(kit):
@@ -157,11 +157,11 @@ def test_of_several_seeds_only_one_is_asked_for_the_later_pages(kit):
     joiner = kit.node(2)
     carried = Wire(kit, joiner, *(seed_of(kit, number) for number in (1, 3, 4))).run()
     assert with_both_sections(joiner) == len(MEMBERS)
-    assert carried.count(Sync) == alone.count(Sync) + 2
+    assert carried.count(SyncRequest) == alone.count(SyncRequest) + 2
 
 
 def test_sections_that_no_page_has_room_for_are_pulled(kit, monkeypatch):
-    monkeypatch.setattr("shoal.gossip.sync.sync_server.BODY_BYTES", 1000)
+    monkeypatch.setattr("shoal.gossip.sync.sync_server.MAX_ITEMS_BYTES", 1000)
     joiner = kit.node(2)
     Wire(kit, joiner, seed_of(kit, 1, payload_bytes=400)).run()
     assert with_both_sections(joiner) == len(MEMBERS)
@@ -169,10 +169,10 @@ def test_sections_that_no_page_has_room_for_are_pulled(kit, monkeypatch):
 
 def test_between_the_pages_a_joiner_takes_part_in_no_other_sync(kit):
     seed, joiner = seed_of(kit, 1), kit.node(2)
-    carried, request = Wire(kit, joiner, seed), seed._parts.stream_sync.request(joining=False)
+    carried, request = Wire(kit, joiner, seed), seed._parts.stream_sync.build_sync_request(joining=False)
 
     def is_refused():
-        reply, _ = joiner.serve(seed._core.stream_frame(request, joiner.address), seed.address, carried.now)
+        reply, _ = joiner.serve(seed._core.build_stream_frame(request, joiner.address), seed.address, carried.now)
         return isinstance(carried.decode(reply), SyncRefusal)
 
     def starts_one():
@@ -209,7 +209,7 @@ def test_a_page_that_times_out_is_retried_twice(kit, timeouts):
         carried.waiting = joiner.answered(ask.token, TimedOut(), NOW)
     carried.run()
     assert (with_both_sections(joiner) == len(MEMBERS)) == joiner.joined == (timeouts <= 2)
-    assert (carried.count(Pull), joiner._core.is_loading) == (0, False)
+    assert (carried.count(PullRequest), joiner._core.is_loading_table) == (0, False)
 
 
 def test_a_node_that_was_off_during_a_forget_hears_of_it_when_it_joins(kit):

@@ -7,7 +7,7 @@ from shoal.gossip import Ask, Changed, ChangeKind, Node, Note, Rank, Send, State
 from shoal.gossip.values.effects import Purpose, TimedOut
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Flag, Ping
+from shoal.gossip.wire.messages import MessageFlag, Ping
 
 HOUR = 3600.0
 
@@ -32,20 +32,20 @@ def sync(kit, node: Node, effects, now: float):
 
 
 def reply(kit, sender: int, hashes, *rows, flags: int = 0) -> bytes:
-    body = [items.pack_hashes(hashes), *(items.pack_row(row) for row in rows)]
-    return kit.frames.wrap(wire.message(wire.SYNCED, kit.speaker(sender), body, flags=flags))
+    body = [items.pack_bucket_hashes(hashes), *(items.pack_row(row) for row in rows)]
+    return kit.frames.wrap(wire.pack_message(wire.SYNCED, kit.speaker(sender), body, flags=flags))
 
 
 def test_after_a_pause_a_node_starts_a_sync_and_accuses_nobody_until_it_completes(kit, node):
     ask = sync(kit, node, node.lagged(5.0, 10.0), 10.0)
-    assert node._core.accuse_after > 10.0
-    node.answered(ask.token, reply(kit, 2, node._core.table.buckets), 10.1)
-    assert node._core.accuse_after < 10.1
+    assert node._core.no_accusations_until > 10.0
+    node.answered(ask.token, reply(kit, 2, node._core.table.bucket_hashes), 10.1)
+    assert node._core.no_accusations_until < 10.1
 
 
 def test_after_a_pause_without_a_successful_sync_a_node_accuses_again_after_one_sync_interval(kit, node):
     node.lagged(5.0, 10.0)
-    assert node._core.accuse_after == 10.0 + node.settings.sync_interval
+    assert node._core.no_accusations_until == 10.0 + node.settings.sync_interval
 
 
 def test_a_failed_sync_after_a_pause_is_retried(kit, node):
@@ -63,22 +63,22 @@ def _probe():
 
 def test_a_pause_of_less_than_an_hour_does_not_make_the_table_stale(kit, node):
     node.lagged(HOUR - 1, 4000.0)
-    assert not node._core.stale
+    assert not node._core.is_stale
 
 
 def test_after_a_pause_of_an_hour_a_node_gossips_and_syncs_only_its_own_row(kit, told, node):
     effects = node.resumed(HOUR, 10.0)
-    assert node._core.stale
+    assert node._core.is_stale
     assert any(isinstance(e, Note) and e.event == "members.stale" for e in effects)
     told(node, kit.row(5), sender=2, now=10.0)
-    assert len(node._parts.broadcast) == 0
+    assert len(node._parts.broadcaster) == 0
     node.publish(1, b"record", 10.0)
-    assert set(node._parts.broadcast.rows._level_of) == {kit.id(1)}
-    request = kit.frames.wrap(wire.message(wire.SYNC, kit.speaker(2), (items.pack_hashes([0] * 64),)))
+    assert set(node._parts.broadcaster.rows._level_of) == {kit.id(1)}
+    request = kit.frames.wrap(wire.pack_message(wire.SYNC, kit.speaker(2), (items.pack_bucket_hashes([0] * 64),)))
     frame, _ = node.serve(request, kit.address(2), 10.0)
-    answer = wire.decode(kit.frames.unwrap(frame))
-    assert answer.flags & Flag.STALE
-    assert [row.claim.node_id for row in answer.items.rows] == [kit.id(1)]
+    answer = wire.decode_message(kit.frames.unwrap(frame))
+    assert answer.flags & MessageFlag.STALE
+    assert [row.status.node_id for row in answer.items.rows] == [kit.id(1)]
 
 
 def test_the_sync_after_a_long_pause_drops_the_members_that_nobody_confirms(kit, told, node):
@@ -86,11 +86,11 @@ def test_the_sync_after_a_long_pause_drops_the_members_that_nobody_confirms(kit,
     told(node, kit.row(7), sender=7)
     ask = sync(kit, node, node.resumed(HOUR, 10.0), 10.0)
     told(node, kit.row(4), sender=4, now=10.5)
-    equal = list(node._core.table.buckets)
+    equal = list(node._core.table.bucket_hashes)
     for number in (2, 3, 6):
         equal[number] ^= 1
     effects = node.answered(ask.token, reply(kit, 2, equal, kit.row(3)), 11.0)
-    assert not node._core.stale
+    assert not node._core.is_stale
     # Node 2 sent the reply, 3 is in it, 4 was heard directly, 7 is in a bucket with equal hashes. Nothing confirms 6.
     assert {m.node_id for m in node.members()} == {kit.id(number) for number in (1, 2, 3, 4, 7)}
     assert Changed(kit.id(6), ChangeKind.FORGOTTEN) in effects
@@ -99,15 +99,15 @@ def test_the_sync_after_a_long_pause_drops_the_members_that_nobody_confirms(kit,
 
 def test_a_sync_with_another_stale_node_leaves_the_table_stale(kit, node):
     ask = sync(kit, node, node.resumed(HOUR, 10.0), 10.0)
-    node.answered(ask.token, reply(kit, 2, node._core.table.buckets, flags=Flag.STALE), 11.0)
-    assert node._core.stale
-    assert node._core.accuse_after < 11.0
+    node.answered(ask.token, reply(kit, 2, node._core.table.bucket_hashes, flags=MessageFlag.STALE), 11.0)
+    assert node._core.is_stale
+    assert node._core.no_accusations_until < 11.0
 
 
 def test_a_stale_table_that_no_sync_confirms_is_trusted_again_after_a_sync_interval(kit, node):
     node.resumed(HOUR, 10.0)
     now = 10.0
-    while node._core.stale:
+    while node._core.is_stale:
         now += 1.0
         node.receive(kit.gossip(2), kit.address(2), now)
         node.wake(_probe(), now)
@@ -119,9 +119,9 @@ def test_a_stale_table_that_no_sync_confirms_is_trusted_again_after_a_sync_inter
 def test_an_hour_without_any_packet_makes_the_table_stale(kit, node):
     node.receive(kit.gossip(2), kit.address(2), 1.0)
     node.wake(_probe(), 1.0 + HOUR - 1)
-    assert not node._core.stale
+    assert not node._core.is_stale
     node.wake(_probe(), 1.0 + HOUR)
-    assert node._core.stale
+    assert node._core.is_stale
     effects = node.wake(_probe(), 1.0 + HOUR + 1)
     assert all(m.sender.node_id == kit.id(1) for m, _ in kit.opened(effects, Ping))
 
@@ -129,8 +129,8 @@ def test_an_hour_without_any_packet_makes_the_table_stale(kit, node):
 def test_a_stale_node_still_answers_and_still_shows_its_members(kit, node):
     node.resumed(HOUR, 10.0)
     assert node.member(kit.id(3)).state is State.ALIVE
-    header = wire.pack_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
-    ping = kit.frames.wrap(header + wire.pack_target(kit.id(1), 1000, Rank.ALIVE, 0))
+    header = wire.pack_probe_header(wire.PING, 5, kit.speaker(2), 0, (0, bytes(8), 0, 0, 0))
+    ping = kit.frames.wrap(header + wire.pack_ping_target(kit.id(1), 1000, Rank.ALIVE, 0))
     assert any(isinstance(e, Send) for e in node.receive(ping, kit.address(2), 11.0))
 
 
@@ -146,6 +146,6 @@ def test_a_join_by_datagrams_confirms_the_rows_of_equal_buckets(kit, told, node)
         timers = [e.token for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.PAGE]
         effects = [effect for token in timers for effect in node.wake(token, 15.0)]
     assert node.joined
-    assert not node._core.stale
+    assert not node._core.is_stale
     # The seed does not send the row of 3, because both nodes have it. Nothing confirms 4.
     assert {m.node_id for m in node.members()} == {kit.id(number) for number in (1, 2, 3)}

@@ -8,7 +8,7 @@ from shoal.gossip.state.member_table import differing_buckets
 from shoal.gossip.values.effects import Purpose
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import ANYONE, Flag, Head, Ping, Sync, SyncRefusal
+from shoal.gossip.wire.messages import ANY_NODE_ID, MessageFlag, Ping, SectionVersion, SyncRefusal, SyncRequest
 
 DAY = 24 * 3600.0
 
@@ -35,7 +35,7 @@ class Pair:
         return rest
 
     def kinds(self) -> list[str]:
-        return [type(wire.decode(self.kit.frames.unwrap(frame))).__name__ for frame in self.carried]
+        return [type(wire.decode_message(self.kit.frames.unwrap(frame))).__name__ for frame in self.carried]
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def joined(kit, pair, now: float = 1.0) -> tuple[Node, Node, list]:
 
 def test_a_join_brings_rows_sections_and_vitals_both_ways(kit, pair):
     seed, joiner, effects = joined(kit, pair)
-    assert pair.kinds() == ["Sync"]
+    assert pair.kinds() == ["SyncRequest"]
     assert states(seed) == states(joiner) == {kit.id(1): State.ALIVE, kit.id(2): State.ALIVE}
     assert joiner.member(kit.id(1)).sections[SectionKind.RECORD].payload == b"of the seed"
     assert joiner.member(kit.id(1)).vitals.ram_available_mb == 7
@@ -109,7 +109,7 @@ def test_a_busy_seed_redirects_the_joiner_to_another_member(kit, told):
         told(seed, kit.row(number), sender=number)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 0.0) if isinstance(e, Ask)]
     replies = [seed.serve(ask.payload, kit.address(2), 1.0)[0] for _ in range(17)]
-    assert isinstance(wire.decode(kit.frames.unwrap(replies[-1])), SyncRefusal)
+    assert isinstance(wire.decode_message(kit.frames.unwrap(replies[-1])), SyncRefusal)
     (wake,) = joiner.answered(ask.token, replies[-1], 1.0)
     assert 0.05 <= wake.after <= 0.15
     (again,) = [e for e in joiner.wake(wake.token, 1.1) if isinstance(e, Ask)]
@@ -131,8 +131,10 @@ def syncs_with(pair: Pair, node: Node, partner: Node, effects, now: float):
 
 def ping_from(kit, node: Node, now: float):
     """Returns a ping that contains the hashes of the node's table, but no news."""
-    header = node._core.header(wire.PING, 5, now)
-    return kit.frames.wrap(header + wire.pack_target(ANYONE, 0, Rank.ALIVE, 0) + (node._core.me.vitals or b""))
+    header = node._core.pack_probe_header(wire.PING, 5, now)
+    return kit.frames.wrap(
+        header + wire.pack_ping_target(ANY_NODE_ID, 0, Rank.ALIVE, 0) + (node._core.me.vitals or b"")
+    )
 
 
 def test_a_ping_with_an_equal_table_hash_starts_no_sync(kit, pair):
@@ -154,7 +156,7 @@ def test_tables_that_still_differ_after_gossip_has_settled_are_made_equal_by_a_s
     assert states(seed) == states(joiner)
     assert kit.id(30) in states(seed)
     assert seed._core.table.hash == joiner._core.table.hash
-    assert kit.id(30) in (seed if learned is joiner else joiner)._parts.broadcast.rows
+    assert kit.id(30) in (seed if learned is joiner else joiner)._parts.broadcaster.rows
 
 
 def test_a_table_difference_that_gossip_may_still_deliver_starts_no_sync(kit, pair, told):
@@ -229,8 +231,8 @@ def test_a_joiner_receives_a_large_table_in_several_pages(kit, pair, told, monke
         told(seed, kit.row(number), sender=number)
     pair.carry(joiner, seed, joiner.resolved([kit.address(1)], 1.0), 1.0)
     assert len(states(joiner)) == 59
-    assert pair.kinds().count("Sync") > 5
-    assert "Push" not in pair.kinds()
+    assert pair.kinds().count("SyncRequest") > 5
+    assert "PushRequest" not in pair.kinds()
 
 
 def test_a_sync_tells_how_long_ago_a_member_left(kit, pair, told):
@@ -244,9 +246,9 @@ def test_a_joiner_that_already_has_members_requests_an_ordinary_sync(kit, pair, 
     joiner = kit.node(2)
     told(joiner, kit.row(30), sender=30)
     (ask,) = [e for e in joiner.resolved([kit.address(1)], 1.0) if isinstance(e, Ask)]
-    request = wire.decode(kit.frames.unwrap(ask.payload))
-    assert isinstance(request, Sync)
-    assert not request.flags & Flag.JOINING
+    request = wire.decode_message(kit.frames.unwrap(ask.payload))
+    assert isinstance(request, SyncRequest)
+    assert not request.flags & MessageFlag.JOINING
 
 
 def test_comparing_bucket_hashes_returns_the_indexes_that_differ():
@@ -284,7 +286,7 @@ def test_the_dead_are_pinged_until_their_tombstone_is_dropped(kit, told):
         return kit.address(2) in found
 
     assert pinged(2 * DAY)
-    assert node._core.table.get(kit.id(2)).reaped
+    assert node._core.table.get(kit.id(2)).is_reaped
     node.wake(tick, 7 * DAY + 100)
     assert not pinged(7 * DAY + 200)
 
@@ -303,12 +305,12 @@ def test_nodes_lost_today_are_pinged_although_many_died_long_ago(kit, told):
 
 def test_a_sync_that_shows_many_missing_sections_makes_a_valid_pull(kit, pair, told):
     seed, joiner = kit.node(1), kit.node(2)
-    heads = tuple(Head(kind, 1, bytes(8)) for kind in range(1, 9))
+    section_versions = tuple(SectionVersion(kind, 1, bytes(8)) for kind in range(1, 9))
     for number in range(10, 150):
-        told(seed, kit.row(number, heads=heads), now=number / 10)
+        told(seed, kit.row(number, section_versions=section_versions), now=number / 10)
     joiner.join(20.0)
     effects = pair.carry(joiner, seed, joiner.resolved([kit.address(1)], 20.0), 20.0)
     while slices := [e.token for e in effects if isinstance(e, Wake) and e.token.purpose is Purpose.BACKLOG]:
         effects = pair.carry(joiner, seed, joiner.wake(slices[0], 20.0), 20.0)
     assert "malformed: items" not in seed.counters
-    assert "Pull" in pair.kinds()
+    assert "PullRequest" in pair.kinds()

@@ -15,24 +15,24 @@ from shoal.gossip.values.errors import WireError
     ],
 )
 def test_different_spellings_of_an_address_have_one_canonical_form(written, canonical):
-    assert address.canonical(written) == canonical
+    assert address.canonical_host(written) == canonical
 
 
 def test_a_host_name_is_refused_as_an_address():
     with pytest.raises(ValueError, match="seed"):
-        address.canonical("seed.example")
+        address.canonical_host("seed.example")
 
 
 @pytest.mark.parametrize("place", [("127.0.0.1", 1), ("192.0.2.7", 65535), ("2001:db8::7", 7931)])
 def test_a_packed_address_unpacks_unchanged(place):
-    family, data = address.pack(place)
-    assert len(data) == address.SIZES[family]
-    assert address.unpack(data) == place
+    family, data = address.pack_with_family(place)
+    assert len(data) == address.PACKED_SIZES[family]
+    assert address.unpack_address(data) == place
 
 
 def test_a_mapped_address_arrives_as_ipv4():
     mapped = bytes(10) + b"\xff\xff" + bytes([10, 0, 0, 1]) + (7931).to_bytes(2, "big")
-    assert address.unpack(mapped) == ("10.0.0.1", 7931)
+    assert address.unpack_address(mapped) == ("10.0.0.1", 7931)
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_a_mapped_address_arrives_as_ipv4():
 )
 def test_unpacking_an_address_that_no_node_can_have_raises(data):
     with pytest.raises(WireError):
-        address.unpack(data)
+        address.unpack_address(data)

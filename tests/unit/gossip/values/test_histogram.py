@@ -1,5 +1,5 @@
 import pytest
-from shoal.gossip.values.histogram import SECONDS, Histogram
+from shoal.gossip.values.histogram import DEFAULT_BOUNDS, Histogram
 
 
 def test_a_value_is_counted_in_the_first_bucket_whose_bound_it_does_not_exceed():
@@ -11,5 +11,5 @@ def test_a_value_is_counted_in_the_first_bucket_whose_bound_it_does_not_exceed()
 
 
 def test_the_default_bucket_bounds_increase_strictly():
-    assert sorted(set(SECONDS)) == list(SECONDS)
-    assert len(Histogram().counts) == len(SECONDS) + 1
+    assert sorted(set(DEFAULT_BOUNDS)) == list(DEFAULT_BOUNDS)
+    assert len(Histogram().counts) == len(DEFAULT_BOUNDS) + 1

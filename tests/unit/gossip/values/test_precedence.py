@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip.values.member import Rank
-from shoal.gossip.values.precedence import is_outdated, join
+from shoal.gossip.values.precedence import is_outdated, merge_statuses
 
 MOST = 3
 
@@ -19,31 +19,31 @@ MOST = 3
     ],
 )
 def test_the_higher_member_status_wins_in_either_order(kit, less, more):
-    less, more = kit.claim(2, **less), kit.claim(2, **more)
-    assert join(less, more, MOST) == more
-    assert join(more, less, MOST) is more
+    less, more = kit.status(2, **less), kit.status(2, **more)
+    assert merge_statuses(less, more, MOST) == more
+    assert merge_statuses(more, less, MOST) is more
 
 
 def test_merging_equal_suspicions_combines_their_accusers_and_keeps_the_lowest_ids(kit):
-    one = kit.claim(2, Rank.SUSPECT, accusers=(3, 7))
-    other = kit.claim(2, Rank.SUSPECT, accusers=(5, 4))
-    assert join(one, other, MOST).accusers == kit.claim(2, Rank.SUSPECT, accusers=(3, 4, 5)).accusers
+    one = kit.status(2, Rank.SUSPECT, accusers=(3, 7))
+    other = kit.status(2, Rank.SUSPECT, accusers=(5, 4))
+    assert merge_statuses(one, other, MOST).accusers == kit.status(2, Rank.SUSPECT, accusers=(3, 4, 5)).accusers
 
 
 def test_merging_a_status_with_nothing_new_returns_the_held_object(kit):
-    held = kit.claim(2, Rank.SUSPECT, accusers=(3, 4))
-    assert join(held, kit.claim(2, Rank.SUSPECT, accusers=(4,)), MOST) is held
-    assert join(held, kit.claim(2), MOST) is held
+    held = kit.status(2, Rank.SUSPECT, accusers=(3, 4))
+    assert merge_statuses(held, kit.status(2, Rank.SUSPECT, accusers=(4,)), MOST) is held
+    assert merge_statuses(held, kit.status(2), MOST) is held
 
 
 def test_a_missing_address_is_filled_in_only_from_a_status_of_the_same_incarnation(kit):
-    held = kit.claim(2, Rank.SUSPECT)._replace(address=None)
-    assert join(held, kit.claim(2), MOST).address == kit.address(2)
-    assert join(held, kit.claim(2, incarnation=1)._replace(address=None), MOST).address is None
+    held = kit.status(2, Rank.SUSPECT)._replace(address=None)
+    assert merge_statuses(held, kit.status(2), MOST).address == kit.address(2)
+    assert merge_statuses(held, kit.status(2, incarnation=1)._replace(address=None), MOST).address is None
 
 
 def test_a_status_is_outdated_by_its_generation_and_incarnation_but_not_by_its_rank(kit):
-    held = kit.claim(2, Rank.DEAD, incarnation=4)
-    assert is_outdated(kit.claim(2, Rank.DEAD, incarnation=3), held)
-    assert not is_outdated(kit.claim(2, incarnation=4), held)
-    assert not is_outdated(kit.claim(2, generation=2000), held)
+    held = kit.status(2, Rank.DEAD, incarnation=4)
+    assert is_outdated(kit.status(2, Rank.DEAD, incarnation=3), held)
+    assert not is_outdated(kit.status(2, incarnation=4), held)
+    assert not is_outdated(kit.status(2, generation=2000), held)

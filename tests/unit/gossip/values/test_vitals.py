@@ -3,7 +3,7 @@ from __future__ import annotations
 import attrs
 import pytest
 from shoal.gossip.values.errors import WireError
-from shoal.gossip.values.vitals import PACKED_BYTES, Vitals, is_significant
+from shoal.gossip.values.vitals import PACKED_BYTES, Vitals, is_significant_change
 
 FULL = Vitals(
     counter=7,
@@ -65,4 +65,4 @@ def test_vitals_that_are_not_30_bytes_long_are_refused(size):
     ],
 )
 def test_a_change_of_vitals_is_significant_only_from_a_threshold(change, worth):
-    assert is_significant(FULL, attrs.evolve(FULL, **change)) is worth
+    assert is_significant_change(FULL, attrs.evolve(FULL, **change)) is worth

@@ -5,17 +5,27 @@ from shoal.gossip.values.errors import WireError
 from shoal.gossip.values.member import Rank
 from shoal.gossip.wire import codec as wire
 from shoal.gossip.wire import items
-from shoal.gossip.wire.messages import Ack, Flag, Gossip, Nack, NotMe, Ping, PingRequest, Summary, Sync
+from shoal.gossip.wire.messages import (
+    Ack,
+    GossipMessage,
+    MessageFlag,
+    Nack,
+    NotMeReply,
+    Ping,
+    PingRequest,
+    SyncRequest,
+    TableSummary,
+)
 
-SUMMARY = Summary(4, b"12345678", 0xDEADBEEF, 63, 0xFFFFFFFF)
+SUMMARY = TableSummary(4, b"12345678", 0xDEADBEEF, 63, 0xFFFFFFFF)
 
 
 def test_a_ping_has_88_bytes_and_an_ack_59(kit):
-    header = wire.pack_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
-    ping = header + wire.pack_target(kit.id(2), 1000, Rank.SUSPECT, 3)
+    header = wire.pack_probe_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
+    ping = header + wire.pack_ping_target(kit.id(2), 1000, Rank.SUSPECT, 3)
     assert len(ping) == wire.PING_BYTES == 88
-    assert len(wire.pack_header(wire.ACK, 1, kit.speaker(1), 0, SUMMARY)) == wire.ACK_BYTES == 59
-    found = wire.decode(ping)
+    assert len(wire.pack_probe_header(wire.ACK, 1, kit.speaker(1), 0, SUMMARY)) == wire.ACK_BYTES == 59
+    found = wire.decode_message(ping)
     assert isinstance(found, Ping)
     assert (found.sender, found.summary) == (kit.speaker(1), SUMMARY)
     assert (found.target, found.target_generation) == (kit.id(2), 1000)
@@ -23,38 +33,41 @@ def test_a_ping_has_88_bytes_and_an_ack_59(kit):
 
 
 def test_vitals_and_updates_that_are_piggybacked_on_an_ack_are_decoded(kit):
-    header = wire.pack_header(wire.ACK, 9, kit.speaker(1), Flag.VITALS, SUMMARY)
-    found = wire.decode(header + bytes(30) + items.pack_row(kit.row(3)))
+    header = wire.pack_probe_header(wire.ACK, 9, kit.speaker(1), MessageFlag.VITALS, SUMMARY)
+    found = wire.decode_message(header + bytes(30) + items.pack_row(kit.row(3)))
     assert isinstance(found, Ack)
     assert found.vitals == bytes(30)
     assert found.items.rows == (kit.row(3),)
 
 
 def test_a_ping_request_names_its_target(kit):
-    data = wire.ping_request(5, kit.speaker(1), (kit.id(2), 1000, 400), kit.address(2))
-    found = wire.decode(data)
+    data = wire.pack_ping_request(5, kit.speaker(1), (kit.id(2), 1000, 400), kit.address(2))
+    found = wire.decode_message(data)
     assert isinstance(found, PingRequest)
-    assert (found.target, found.to, found.wait_ms) == (kit.id(2), kit.address(2), 400)
+    assert (found.target, found.target_address, found.wait_ms) == (kit.id(2), kit.address(2), 400)
     with pytest.raises(WireError, match="address"):
-        wire.decode(data[: wire.REQUEST_BYTES] + items.pack_padding(200))
+        wire.decode_message(data[: wire.PING_REQUEST_BYTES] + items.pack_padding(200))
 
 
 def test_a_ping_request_must_be_as_long_as_the_ping_and_ack_that_the_relay_sends(kit):
-    data = wire.ping_request(5, kit.speaker(1), (kit.id(2), 1000, 400), kit.address(2))
+    data = wire.pack_ping_request(5, kit.speaker(1), (kit.id(2), 1000, 400), kit.address(2))
     headers, frame = 28, 8
     sent = wire.PING_BYTES + frame + headers + wire.ACK_BYTES + frame + headers
     assert len(data) + frame + headers >= sent
     with pytest.raises(WireError, match="ping request"):
-        wire.decode(data[:-1])
+        wire.decode_message(data[:-1])
 
 
 @pytest.mark.parametrize(
-    ("kind", "expected"), [(wire.NACK, Nack), (wire.NOT_ME, NotMe), (wire.GOSSIP, Gossip), (wire.SYNC, Sync)]
+    ("kind", "expected"),
+    [(wire.NACK, Nack), (wire.NOT_ME, NotMeReply), (wire.GOSSIP, GossipMessage), (wire.SYNC, SyncRequest)],
 )
 def test_a_message_of_only_header_and_items_decodes_to_its_type(kit, kind, expected):
-    found = wire.decode(wire.message(kind, kit.speaker(1), (items.pack_hashes(range(64)),), request=77))
+    found = wire.decode_message(
+        wire.pack_message(kind, kit.speaker(1), (items.pack_bucket_hashes(range(64)),), request_id=77)
+    )
     assert isinstance(found, expected)
-    assert getattr(found, "request", 77) == 77
+    assert getattr(found, "request_id", 77) == 77
 
 
 @pytest.mark.parametrize(
@@ -71,8 +84,8 @@ def test_a_message_of_only_header_and_items_decodes_to_its_type(kit, kind, expec
     ],
 )
 def test_a_ping_with_a_field_out_of_range_is_refused(kit, spoiled):
-    header = wire.pack_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
-    data = header + wire.pack_target(kit.id(2), 1000, Rank.ALIVE, 0)
-    wire.decode(data)
+    header = wire.pack_probe_header(wire.PING, 1, kit.speaker(1), 0, SUMMARY)
+    data = header + wire.pack_ping_target(kit.id(2), 1000, Rank.ALIVE, 0)
+    wire.decode_message(data)
     with pytest.raises(WireError):
-        wire.decode(spoiled(data))
+        wire.decode_message(spoiled(data))

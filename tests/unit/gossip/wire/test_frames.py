@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 from shoal.gossip.values.errors import FrameRefused
-from shoal.gossip.wire.frames import PlainFrames
+from shoal.gossip.wire.frames import PlainFrameCodec
 
 
 def test_a_plain_frame_adds_8_bytes_and_unwraps_to_its_payload():
-    frames = PlainFrames("blue")
+    frames = PlainFrameCodec("blue")
     assert frames.unwrap(frames.wrap(b"news")) == b"news"
     assert frames.unwrap(frames.wrap(b"")) == b""
     assert len(frames.wrap(b"")) == 8
@@ -14,7 +14,7 @@ def test_a_plain_frame_adds_8_bytes_and_unwraps_to_its_payload():
 
 def test_a_frame_of_another_cluster_is_refused():
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
-        PlainFrames("green").unwrap(PlainFrames("blue").wrap(b"news"))
+        PlainFrameCodec("green").unwrap(PlainFrameCodec("blue").wrap(b"news"))
 
 
 @pytest.mark.parametrize(
@@ -30,12 +30,12 @@ def test_a_frame_of_another_cluster_is_refused():
 )
 def test_an_invalid_frame_is_refused_with_the_reason(frame, place):
     with pytest.raises(FrameRefused) as refused:
-        PlainFrames("blue").unwrap(frame)
+        PlainFrameCodec("blue").unwrap(frame)
     assert refused.value.path == place
 
 
 def test_every_single_bit_flip_is_refused():
-    frames = PlainFrames("blue")
+    frames = PlainFrameCodec("blue")
     frame = frames.wrap(bytes(range(100)))
     for bit in range(len(frame) * 8):
         flipped = bytearray(frame)

@@ -4,11 +4,11 @@ import pytest
 from shoal.gossip import KeyRefused, KeyRing, Note, Seal, Send, key_id, key_text, parse_key
 from shoal.gossip.values.errors import FrameRefused, FrameReplayed
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import SEAL_BYTES, PlainFrames
+from shoal.gossip.wire.frames import SEAL_BYTES, PlainFrameCodec
 from shoal.gossip.wire.items import pack_row
 from shoal.gossip.wire.keyring import MAX_KEYS
-from shoal.gossip.wire.messages import Gossip
-from shoal.gossip.wire.seal import MAX_SALTS, WINDOW, ReplayWindows
+from shoal.gossip.wire.messages import GossipMessage
+from shoal.gossip.wire.seal import MAX_SALTS, REPLAY_WINDOW, ReplayWindows
 
 OLD, NEW, OTHER = b"\x01" * 32, b"\x02" * 32, b"\x03" * 32
 HERE, THERE = ("10.0.0.1", 7931), ("10.0.0.2", 7931)
@@ -38,9 +38,9 @@ def test_another_key_and_another_cluster_are_refused_alike(alien):
 
 def test_encrypted_and_plain_nodes_refuse_each_others_frames():
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
-        seal(OLD).unwrap(PlainFrames("shoal").wrap(b"news"))
+        seal(OLD).unwrap(PlainFrameCodec("shoal").wrap(b"news"))
     with pytest.raises(FrameRefused, match="wrong key or cluster"):
-        PlainFrames("shoal").unwrap(seal(OLD).wrap(b"news"))
+        PlainFrameCodec("shoal").unwrap(seal(OLD).wrap(b"news"))
 
 
 def test_every_flipped_bit_is_refused():
@@ -73,21 +73,21 @@ def test_a_forged_counter_does_not_advance_the_replay_window():
 
 def test_the_replay_window_reaches_back_1024_packets():
     windows = ReplayWindows()
-    assert windows.fresh(b"salt", 5000)
-    assert windows.fresh(b"salt", 5000 - WINDOW + 1)
-    assert not windows.fresh(b"salt", 5000 - WINDOW)
-    assert not windows.fresh(b"salt", 5000)
-    assert windows.fresh(b"salt", 4_000_000_000)
-    assert not windows.fresh(b"salt", 5001)
+    assert windows.record_if_new(b"salt", 5000)
+    assert windows.record_if_new(b"salt", 5000 - REPLAY_WINDOW + 1)
+    assert not windows.record_if_new(b"salt", 5000 - REPLAY_WINDOW)
+    assert not windows.record_if_new(b"salt", 5000)
+    assert windows.record_if_new(b"salt", 4_000_000_000)
+    assert not windows.record_if_new(b"salt", 5001)
 
 
 def test_salts_are_bounded_and_the_least_recent_is_forgotten():
     windows = ReplayWindows()
     for number in range(MAX_SALTS + 10):
-        windows.fresh(number.to_bytes(8, "big"), 1)
-        windows.fresh(b"busy one", number)
+        windows.record_if_new(number.to_bytes(8, "big"), 1)
+        windows.record_if_new(b"busy one", number)
     assert len(windows) == MAX_SALTS
-    assert not windows.fresh(b"busy one", 1)
+    assert not windows.record_if_new(b"busy one", 1)
 
 
 def test_nonces_never_repeat_over_renewal_and_wrap(monkeypatch):
@@ -103,7 +103,7 @@ def test_nonces_never_repeat_over_renewal_and_wrap(monkeypatch):
 def test_streams_have_their_own_replay_window_so_that_a_slow_one_is_accepted():
     one, other = seal(OLD), seal(OLD, seed=2)
     slow = one.wrap_stream(b"table")
-    for _ in range(WINDOW + 1):
+    for _ in range(REPLAY_WINDOW + 1):
         other.unwrap(one.wrap(b"ping"))
     assert other.unwrap(slow) == b"table"
 
@@ -193,7 +193,7 @@ def test_keys_with_one_id_on_the_wire_are_both_tried():
 def test_a_node_with_a_key_merges_encrypted_gossip_and_refuses_replayed_and_plain_packets(kit):
     node, sender = kit.node(seal=seal(OLD)), seal(OLD, seed=2)
     node.meet(kit.speaker(9), kit.address(9), 1.0)
-    frame = sender.wrap(wire.message(wire.GOSSIP, kit.speaker(9), (pack_row(kit.row(3)),)))
+    frame = sender.wrap(wire.pack_message(wire.GOSSIP, kit.speaker(9), (pack_row(kit.row(3)),)))
     effects = node.receive(frame, kit.address(9), 1.0)
     assert node.member(kit.id(3)) is not None
     assert not node.receive(frame, kit.address(9), 1.0)
@@ -228,7 +228,7 @@ def test_encrypted_gossip_can_be_decoded_with_the_same_key(kit):
     node.meet(kit.speaker(9), kit.address(9), 1.0)
     sends = [e for e in node.publish(1, b"record", 1.0) if isinstance(e, Send)]
     assert sends
-    assert isinstance(wire.decode(reader.unwrap(sends[0].data)), Gossip)
+    assert isinstance(wire.decode_message(reader.unwrap(sends[0].data)), GossipMessage)
 
 
 def changed_over_apart():

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from shoal.gossip import KeyRing, Note, Seal, Settings
 from shoal.gossip.wire import codec as wire
-from shoal.gossip.wire.frames import MAGIC, PlainFrames
+from shoal.gossip.wire.frames import MAGIC, PlainFrameCodec
 from shoal.gossip.wire.messages import PlainMessage
 
 HTTP = b"GET / HTTP/1.1\r\nHost: 10.0.0.1:7931\r\n\r\n"
@@ -15,7 +15,7 @@ HTTP = b"GET / HTTP/1.1\r\nHost: 10.0.0.1:7931\r\n\r\n"
 
 def said(kit) -> bytes:
     """Returns a complete message, as a node of another cluster would send it."""
-    return wire.message(wire.GOSSIP, kit.speaker(9), ())
+    return wire.pack_message(wire.GOSSIP, kit.speaker(9), ())
 
 
 def sealed(kit, key: bytes = b"k" * 32, cluster: str = "shoal") -> bytes:
@@ -27,7 +27,7 @@ STRANGE = {
     "random": (lambda _kit: Random(7).randbytes(300), "frame magic"),
     "nothing": (lambda _kit: b"", "frame magic"),
     "another version": (lambda _kit: MAGIC + b"\x09" + bytes(60), "frame version"),
-    "another cluster": (lambda kit: PlainFrames("reef").wrap(said(kit)), "wrong key or cluster"),
+    "another cluster": (lambda kit: PlainFrameCodec("reef").wrap(said(kit)), "wrong key or cluster"),
     "sealed": (sealed, "wrong key or cluster"),
     "our header and junk": (lambda _kit: MAGIC + b"\x01\x00" + Random(7).randbytes(90), "wrong key or cluster"),
 }
@@ -98,7 +98,7 @@ def test_a_node_of_one_cluster_never_answers_one_of_another(kit):
     there = kit.node(2, Settings.lan(cluster="reef"))
     first = here.receive(kit.gossip(9), kit.address(9), 1.0)  # the node now knows a member, so it has something to send
     assert first
-    packets = [PlainFrames("shoal").wrap(said(kit)), kit.gossip(9), *(e.data for e in first if hasattr(e, "data"))]
+    packets = [PlainFrameCodec("shoal").wrap(said(kit)), kit.gossip(9), *(e.data for e in first if hasattr(e, "data"))]
     effects = [effect for data in packets for effect in there.receive(data, kit.address(1), 1.0)]
     assert [type(effect) for effect in effects] == [Note]
     assert len(list(there.members())) == 1
@@ -108,7 +108,7 @@ def test_a_node_of_one_cluster_never_answers_one_of_another(kit):
 def test_a_message_type_of_a_later_version_is_counted_but_not_logged(kit, take, fixed_part):
     """A new type may have a fixed part after the header, as pings have. It must not be read as items."""
     node = kit.node(1)
-    frame = kit.frames.wrap(wire.message(200, kit.speaker(9), [fixed_part]))
+    frame = kit.frames.wrap(wire.pack_message(200, kit.speaker(9), [fixed_part]))
     assert take(node, frame, kit.address(9), 1.0) == []
     assert node.counters == {"malformed: message type": 1}
 

@@ -6,7 +6,7 @@ import pytest
 from shoal.agent.node.state.directory import StateDirectory
 from shoal.gossip import KeyRing, Member, Section, State
 from shoal.gossip.values.member import SectionKind
-from shoal.gossip.wire.items import digest_of
+from shoal.gossip.wire.items import section_digest
 
 from tests.unit.agent.node.blocking import BlockingKeys
 
@@ -24,7 +24,7 @@ class Cluster:
             held = self.sections.get(number)
             if held is None or held.payload != payload:
                 version = 1 if held is None else held.version + 1
-                self.sections[number] = Section(1, version, digest_of(payload), payload)
+                self.sections[number] = Section(1, version, section_digest(payload), payload)
 
         node = BlockingKeys(KeyRing.of(keys or (OLD,)), "shoal", Random(number), state=state)
         node.connect(here=lambda: bytes([number]) * 16, members=self.members, publish=publish)
@@ -45,7 +45,7 @@ class Cluster:
     def tell_forged(self, payload):
         """Delivers this section to all nodes, as from a member 9 that an attacker controls."""
         version = self.sections[9].version + 1 if 9 in self.sections else 1
-        self.sections[9] = Section(1, version, digest_of(payload), payload)
+        self.sections[9] = Section(1, version, section_digest(payload), payload)
         for node in self.nodes.values():
             node.on_report(self.member(9, State.ALIVE))
 

@@ -9,7 +9,7 @@ from shoal.agent.node.keys.configured_keys import ring_of
 from shoal.agent.node.keys.document import MAX_REMOVED, Document, KeyReport
 from shoal.agent.node.sections import PayloadError
 from shoal.gossip import Section, State, key_id, key_text
-from shoal.gossip.wire.items import digest_of
+from shoal.gossip.wire.items import section_digest
 from structlog.testing import capture_logs
 
 KEYS = [bytes([number]) * 32 for number in range(1, 12)]
@@ -252,7 +252,7 @@ def test_an_agent_starts_with_a_full_disk(cluster, state, monkeypatch):
 @pytest.mark.parametrize("junk", [b"", b"\xc1", b"\x93\x01\x02\x03", b"\x95\x09\x00\xc4\x00\x90\xc0"])
 def test_junk_for_a_report_changes_nothing(cluster, junk):
     one, _two = cluster.add(1), cluster.add(2)
-    cluster.sections[2] = Section(1, 7, digest_of(junk), junk)
+    cluster.sections[2] = Section(1, 7, section_digest(junk), junk)
     with pytest.raises(PayloadError):
         KeyReport.decode(junk)
     for member in cluster.members():

@@ -4,7 +4,7 @@ import pytest
 from shoal.agent.node.keys.authority import prove
 from shoal.agent.node.keys.document import Document, KeyReport
 from shoal.gossip import Section, State, key_id, key_text
-from shoal.gossip.wire.items import digest_of
+from shoal.gossip.wire.items import section_digest
 
 OLD, NEW, EVIL, WORSE = (bytes([number]) * 32 for number in range(1, 5))
 
@@ -26,7 +26,7 @@ def forge(cluster):
         carried = tuple(other for other in keys if other in {EVIL, WORSE})
         made = prove(Document(epoch=epoch, ids=tuple(map(key_id, keys)), carried=carried, **fields), key)
         payload = KeyReport(order=made.order, ids=made.ids, document=made).encode()
-        cluster.sections[9] = Section(1, epoch, digest_of(payload), payload)
+        cluster.sections[9] = Section(1, epoch, section_digest(payload), payload)
         node.on_report(cluster.member(9, State.ALIVE))
 
     return send

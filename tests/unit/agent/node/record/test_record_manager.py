@@ -13,7 +13,7 @@ from shoal.agent.node.state.directory import StateDirectory
 from shoal.capabilities import NodeCapabilities, parse_requirement
 from shoal.capabilities.probes.access.findings import DetectWarning
 from shoal.capabilities.survey import Detection, Directories
-from shoal.gossip.values.member import SECTION_LIMIT
+from shoal.gossip.values.member import MAX_SECTION_BYTES
 
 from tests.unit.agent.node.blocking import BlockingRecord
 
@@ -170,7 +170,7 @@ async def test_a_record_too_big_to_spread_is_refused_and_nothing_changes(make, p
 
 async def test_a_record_that_gossip_cannot_send_is_not_kept(make, state, monkeypatch):
     own_record = await make()
-    monkeypatch.setattr(surveyor_module, "SECTION_LIMIT", 10)
+    monkeypatch.setattr(surveyor_module, "MAX_SECTION_BYTES", 10)
     with pytest.raises(Refused, match="more than gossip can send"):
         own_record.set_labels({"zone": "b"})
     assert (own_record.operator_labels, state.load("labels")) == ({}, None)
@@ -360,7 +360,7 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     sizes = []
 
     def send(payload):
-        assert len(payload) <= SECTION_LIMIT
+        assert len(payload) <= MAX_SECTION_BYTES
         sizes.append(len(payload))
 
     state.save("labels", {f"label-{number:03}": "x" * 80 for number in range(200)})
@@ -369,9 +369,9 @@ async def test_a_clock_step_omits_a_label_of_a_full_record_instead_of_ending_the
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1)
     await own_record.detect()
     own_record.announce()
-    own_record._name += "x" * (SECTION_LIMIT - sizes[-1])
+    own_record._name += "x" * (MAX_SECTION_BYTES - sizes[-1])
     own_record.publish()
-    assert sizes[-1] == SECTION_LIMIT
+    assert sizes[-1] == MAX_SECTION_BYTES
     own_record.read_clock = lambda: ClockReading(unix=1, ticks=1, step=1_800_000_000)
     own_record.refresh_clock()
     assert len(sizes) == 3
