@@ -9,14 +9,14 @@ from typing import Any
 
 import attrs
 
-from .compat import old_attributes
+from .compat import keep_old_settings_names
 from .errors import SettingsRefused
 
 # Limit of the probe interval in seconds. A suspicion lasts several intervals, so longer ones keep dead nodes listed.
 MAX_PROBE_INTERVAL = 60.0
 
 
-@old_attributes(most_accusers="max_accusers")
+@keep_old_settings_names
 @attrs.frozen(kw_only=True)
 class Settings:
     """Timings and limits of the protocol; use the same on every node of a cluster. Times are in seconds.

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import attrs
 
-from .compat import old_arguments, old_attributes
+from .compat import keep_old_vitals_names
 from .errors import WireError
 
 PACKED_BYTES = 30
@@ -50,21 +50,7 @@ _FIELDS = (
 _LAYOUT = tuple((field.name, field.bits, (1 << field.bits) - 1) for field in _FIELDS)
 
 
-_OLD_NAMES = {
-    "available_mib": "ram_available_mb",
-    "reserved_mib": "reserved_mb",
-    "gpu_best_free_mib": "gpu_vram_free_mb",
-    "gpu_total_free_mib": "gpu_vram_free_total_mb",
-    "psi_cpu_some_centi": "psi_cpu_some_avg10_centi",
-    "psi_memory_some_centi": "psi_memory_some_avg10_centi",
-    "psi_memory_full_centi": "psi_memory_full_avg10_centi",
-    "thermal_celsius": "thermal_max_celsius",
-    "pressure_level": "pressure",
-}
-
-
-@old_attributes(**_OLD_NAMES)
-@old_arguments(**_OLD_NAMES)
+@keep_old_vitals_names
 @attrs.frozen(kw_only=True)
 class Vitals:
     """The load of a node. None: unknown.

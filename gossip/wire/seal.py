@@ -34,7 +34,7 @@ from contextlib import contextmanager
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..values.compat import old_arguments
+from ..values.compat import keep_old_seal_names
 from ..values.errors import FrameRefused, FrameReplayed, KeyUnknown
 from ..values.member import Address
 from .frames import HEADER_BYTES, MAGIC, PLAIN_KEY_ID, SEAL_BYTES, VERSION, WRONG_KEY, check_frame_header
@@ -110,7 +110,7 @@ class ReplayWindows:
         return True
 
 
-@old_arguments(chance="rng")
+@keep_old_seal_names
 class Seal:
     """Encrypts and decrypts the frames of a cluster with keys; an argument of `Node`.
 
