@@ -1,7 +1,7 @@
 """Keeps the digest (hash) of a command the same across releases when a program passes requirements as objects.
 
-The digest covers the job's options, which hold `str()` of each requirement object. That text has changed between
-releases for some numbers and versions, so this module replaces it with a stable text before hashing.
+The digest covers the job's options, which hold `str()` of each requirement object. Release 0.16 changed that text for
+some numbers and versions, so this module replaces it with a stable text before hashing.
 """
 
 from __future__ import annotations

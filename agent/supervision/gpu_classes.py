@@ -16,7 +16,11 @@ if TYPE_CHECKING:
 
 
 class GpuClassifier:
-    """`fast_gpu_requirement`: the request's requirement, narrowed to fast GPUs. It is "" if no GPU is preferred."""
+    """Tells whether a service's workers have fast GPUs or small ones (such as integrated graphics).
+
+    `fast_gpu_requirement` is the workers' requirement, narrowed to nodes with a fast GPU. It is "" if the workers need no
+    GPU, or if the user's requirement already chooses the hardware.
+    """
 
     def __init__(self, client: AnyClient, request: Mapping[str, Any]) -> None:
         self._client, self._requirement = client, request.get("requirement", "")
@@ -34,7 +38,10 @@ class GpuClassifier:
                     self.fast_gpu_requirement = str(cards.with_fast_gpu(requirement))
 
     def classify_worker_gpus(self, workers: Sequence[Worker]) -> Mapping[tuple[str, str], NodeGpu | None]:
-        """Returns `ServiceView.gpu_by_worker`. A worker keeps its GPU, even if its node later gains a card."""
+        """Returns the class of each worker's GPU, by node id and instance; nothing if the service prefers no fast GPU.
+
+        A worker's first known class is kept, because the worker stays on its GPU even if its node later gains a better one.
+        """
         known, self._gpu_by_worker = self._gpu_by_worker, {}
         for worker in workers if self.fast_gpu_requirement else ():
             key = worker.node_id, worker.instance
@@ -45,7 +52,7 @@ class GpuClassifier:
         return self._gpu_by_worker
 
     def may_get_small_gpu(self) -> bool:
-        """Returns True if the request prefers fast GPUs, and allows a node with a small one."""
+        """Returns True if the service prefers fast GPUs, but its requirement also allows a node with only a small GPU."""
         if not self.fast_gpu_requirement:
             return False
         any_gpu = f"({self._requirement}), gpu_count>=1" if self._requirement.strip() else "gpu_count>=1"

@@ -1,6 +1,6 @@
-"""The block that the method `supervise` of clients and agents returns, with its async form.
+"""Implements the method `supervise` of clients and embedded agents, for both `with` and `async with`.
 
-Both forms run the same supervisor in threads. Only an async `start` runs in the program's event loop.
+Both forms run the same supervisor in threads. Only an async `start` function runs in the program's event loop.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from .observer import WatchingClient
 from .supervisor import Supervisor, supervise_with_client
 
 _THREAD_NAME = "shoal-supervisor"
-# Seconds for which the thread of a cancelled `wait` without a timeout lives on.
+# An async `wait` without a timeout blocks a thread for this long at a time, so that the thread ends soon after the wait
+# is cancelled.
 _WAIT_SLICE_SECONDS = 5.0
 
 
@@ -45,7 +46,7 @@ class AsyncSupervisor:
 
 
 class SupervisorContextManager:
-    """A `SupervisorBlock`. Without an `embedded` agent, it asks the one at the socket."""
+    """The sync and async context manager that runs a supervisor, using the embedded agent or else the agent's socket."""
 
     def __init__(self, embedded: _EmbeddedClient | None, socket_path: str, /, **arguments: Any) -> None:
         self._embedded, self._socket_path, self._arguments = embedded, socket_path, arguments
@@ -68,28 +69,29 @@ class SupervisorContextManager:
 
     @contextlib.contextmanager
     def _run_supervisor(self, loop: HostLoop | None, abandoned: Future[None]) -> Generator[Supervisor]:
-        """Runs the supervisor. Completing `abandoned` closes its client, after which it can decide nothing."""
+        """Runs the supervisor during the block. Completing the future `abandoned` closes its own client, which disables it."""
         with contextlib.ExitStack() as stack:
-            shoal = self._embedded
-            if shoal is None:
+            agent = self._embedded
+            if agent is None:
                 client = stack.enter_context(Client(self._socket_path))
                 abandoned.add_done_callback(lambda _: client.close())
-                shoal = client
+                agent = client
             awaiting = loop and partial(_await_start_in_host_loop, loop)
             yield stack.enter_context(
-                supervise_with_client(shoal, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
+                supervise_with_client(agent, queue_socket=self._socket_path, awaiting=awaiting, **self._arguments)
             )
 
     @contextlib.asynccontextmanager
     async def _run_supervisor_async(self) -> AsyncGenerator[AsyncSupervisor]:
+        """Runs the blocking supervisor from async code. It is started and stopped in threads, to keep the loop free."""
         loop = current_loop()
         stack = contextlib.ExitStack()
         abandoned = Future[None]()
         entered = in_thread(_THREAD_NAME, lambda: stack.enter_context(self._run_supervisor(loop, abandoned)))
 
         def leave() -> None:
-            # A caller that is cancelled early gets here while the supervisor still begins. With a frozen agent, that
-            # takes up to a minute. So the caller waits only as long as for a claim, and the other thread cleans up.
+            # If the caller was cancelled early, the supervisor may still be starting, which takes up to a minute with
+            # a frozen agent. So wait only briefly, and then leave the cleanup to the thread that is starting it.
             if self._embedded is None and wait([entered], ENDING_SECONDS).not_done:
                 abandoned.set_result(None)
                 entered.add_done_callback(lambda _: stack.close())
@@ -104,6 +106,6 @@ class SupervisorContextManager:
 
 
 def _await_start_in_host_loop(loop: HostLoop, started: Awaitable[object]) -> object:
-    """Moves a start from its thread to a task."""
+    """Runs an async `start` function as a task of the program's event loop. Blocks this thread until it has finished."""
     start = interruptible_start()
     return loop.run(started, first=start and start.runs_here)

@@ -1,9 +1,9 @@
-"""`LingeringClaimTracker`: follows the claims of workers that are no longer listed, for a service with `stop_first`.
+"""Tracks the claims of workers that are no longer listed, so that `--stop-first` never runs two workers at once.
 
-A cancelled worker leaves the list at once, but keeps its claim while it saves its state. Gossip does not carry claims,
-so a thread asks the claim's node. An unanswered query proves nothing. While the node's agent is away, the thread dials
-the agent's port instead, and `MachineLiveness` decides. A refused connection proves that the machine, and so perhaps
-the worker, still runs.
+A cancelled worker leaves the list at once, but keeps its claim while it saves its state: the claim *lingers*. Gossip
+does not carry claims, so a thread polls the claim's node. An unanswered query proves nothing. While the node's agent is
+away, the thread probes the agent's TCP port instead, and `MachineLiveness` judges the results. A refused connection
+proves that the machine is up, so the worker may still run.
 
 The wait ends when the agent lists the worker again or confirms the claim's end, when the machine is silent, when the
 node is forgotten, or when the lease and the grace period have passed. There is no wait for a worker that dies with its
@@ -33,9 +33,10 @@ _POLL_SECONDS = 0.25
 
 
 class LingeringClaimTracker:
-    """The lingering claims of one service. `start_thread` runs a function in the background, until `is_running` fails.
+    """Tracks the claims of one service's unlisted workers, which may still be running.
 
-    `grace`: the seconds in which an actor stops after it has lost its claim, if the user has set them.
+    `grace` is the number of seconds within which an actor stops after it has lost its claim; None means the default.
+    `start_thread` runs a function in the background. Those threads end when `is_running` returns False.
     """
 
     def __init__(  # noqa: PLR0913 - the parts of a supervisor
@@ -60,11 +61,11 @@ class LingeringClaimTracker:
         self._listed_claims: set[WorkerClaim] = set()
         self._awaited_claims: dict[WorkerClaim, MachineLiveness] = {}
         self._survival_seconds: dict[WorkerClaim, float] = {}
-        """The seconds for which each worker can run without its agent."""
+        """For each claim, the seconds for which its worker can keep running after the node's agent has gone."""
         self._agent_addresses: dict[str, str] = {}
-        """The agents' addresses, by node id."""
+        """The address of the agent of each tracked claim, by node id."""
         self.needs_full_scan: bool = True
-        """True if a worker may have begun to stop while this supervisor had no view."""
+        """True if all nodes must be asked for their claims: a worker may have begun to stop while there was no view."""
 
     def update_from_view(self, view: ServiceView, user: str) -> list[WorkerClaim]:
         """Returns the claims that have no worker within reach, and may not have ended. Raises ShoalError."""
@@ -102,6 +103,7 @@ class LingeringClaimTracker:
         return sorted(self._awaited_claims.copy())
 
     def _fetch_survival_time(self, claim: WorkerClaim) -> None:
+        """Records the address of the claim's agent, and how long its worker could outlive that agent. Retries on errors."""
         while self._is_running() and claim in self._survival_seconds:
             with contextlib.suppress(ShoalError):
                 node = self._client.call("show", {"node": claim.node_id})["node"]
@@ -118,7 +120,7 @@ class LingeringClaimTracker:
     def _wait_for_claim_end(self, claim: WorkerClaim, liveness: MachineLiveness) -> None:
         while self._is_running() and self._awaited_claims.get(claim) is liveness:
             with contextlib.suppress(ShoalError):
-                # The worker may have been listed again during a dial.
+                # Check again that the claim is still awaited: its worker may have been listed again during the probe.
                 if not self._may_worker_still_run(claim, liveness) and self._awaited_claims.get(claim) is liveness:
                     self._awaited_claims.pop(claim, None)
             time.sleep(_POLL_SECONDS)
@@ -140,14 +142,14 @@ class LingeringClaimTracker:
         return liveness.may_worker_still_run(survival, time.monotonic())
 
     def _is_cut_off(self, node_id: str) -> bool:
-        """An isolated node declares no other node dead, so it goes on listing their workers."""
+        """Returns True if the local node is isolated from this node. An isolated node keeps listing the others' workers."""
         return self._isolated_node_id not in (None, node_id)
 
     def _address_if_agent_down(self, node_id: str) -> str | None:
-        """Returns the address of a node whose agent is away. Raises NoMatch if the node was forgotten."""
+        """Returns the node's address if its agent is dead, gone or cut off, else None. Raises NoMatch if it was forgotten."""
         try:
             node = self._client.show(node_id)
-        except NoMatch:  # an agent that has restarted does not know the absent nodes either
+        except NoMatch:  # The node is not always forgotten: after a restart, the local agent knows no absent nodes.
             address = self._agent_addresses.get(node_id)
             if address is None or node_id in self._client.status().get("forgotten", ()):
                 raise

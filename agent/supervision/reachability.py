@@ -1,4 +1,4 @@
-"""Dials another machine, to learn what its agent cannot tell: that a firewall hides a worker, or that it is up."""
+"""Opens TCP connections to learn what no agent can report: that a firewall blocks a worker, or that a machine is up."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import socket
 from ..client.values import Worker
 from ..jobs.model.spec import host_of_address
 
-# Limit in seconds of one connection. It allows two lost packets.
+# Timeout for connecting to a worker's port. It leaves time to retransmit two lost packets.
 _WORKER_CONNECT_TIMEOUT_SECONDS = 4.0
-# Limit in seconds of a dial of an agent's port. After a power loss, a `stop_first` successor starts that much later.
+# Timeout for connecting to an agent's port. After a power loss, it delays a replacement worker under `--stop-first`.
 _AGENT_CONNECT_TIMEOUT_SECONDS = 2.5
 
 
 def is_machine_up(node_address: str) -> bool:
-    """Returns True if the agent's port refuses a connection, or accepts it, as the port of a hung agent does."""
+    """Returns True if the machine answers at its agent's port, by refusing the connection or (if hung) by accepting it."""
     port = int(node_address.rpartition(":")[2])
     try:
         socket.create_connection((host_of_address(node_address), port), _AGENT_CONNECT_TIMEOUT_SECONDS).close()
@@ -24,7 +24,7 @@ def is_machine_up(node_address: str) -> bool:
 
 
 def worker_port_on_node(worker: Worker, node_address: str) -> int | None:
-    """Returns the port of a handle that is HOST:PORT of the worker's own node. No other handle is ever dialled."""
+    """Returns the worker's port if its address is HOST:PORT on its own node, else None. No other host is ever probed."""
     host, port = host_of_address(worker.handle), worker.handle.rpartition(":")[2]
     if host and host == host_of_address(node_address) and port.isdecimal() and 0 < int(port) < 65536:
         return int(port)
@@ -32,7 +32,7 @@ def worker_port_on_node(worker: Worker, node_address: str) -> int | None:
 
 
 def probe_worker_port(worker: Worker, node_address: str) -> str:
-    """Returns why this node cannot connect to the worker's `worker_port_on_node`, or ""."""
+    """Tries to connect to the worker's port. Returns why that failed; "" on success, or if there is no port to probe."""
     if (port := worker_port_on_node(worker, node_address)) is None:
         return ""
     try:

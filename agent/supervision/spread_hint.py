@@ -1,4 +1,4 @@
-"""`SpreadHint`: tells `shoal workers` that a service's workers could be spread better. It moves no worker."""
+"""Computes the hint of `shoal workers` that a service's workers could be spread better. No worker is moved."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ from .core.values import CapacitySearch
 if TYPE_CHECKING:
     from .capacity import CapacityFinder
 
-# Seconds between two searches for a spare node, while some node or domain has several workers.
+# Time between two searches for a node that could take a worker, while the workers are unevenly spread.
 _SEARCH_INTERVAL_SECONDS = 15.0
-# Limit of the crowded nodes, and of the spare ones, whose sizes are compared. Each size takes a call.
+# Maximum number of crowded nodes, and of spare nodes, whose CPU counts are compared. Each count costs one call.
 _MAX_COMPARED_NODES = 16
 _RESTART_ADVICE = "run supervise with --restart to spread them"
 
 
 class SpreadHint:
-    """The `labels` that name a crowded node and a spare one, or a lost spread. They expire at `valid_until`."""
+    """Keeps the `labels` in which a supervisor reports an uneven spread of its workers. They expire at `valid_until`.
+
+    The labels either name a crowded node and a spare node, or say that a spread or anti-affinity rule is not met.
+    """
 
     def __init__(self, capacity: CapacityFinder) -> None:
         self._capacity = capacity

@@ -1,4 +1,7 @@
-"""`StartRecords`: the claims and the job of each start. `core/start_origins` says what they are for."""
+"""Remembers the claims and the job of each start (an attempt to launch a worker), so that workers can be matched to it.
+
+`core/start_origins.py` explains the matching.
+"""
 
 from __future__ import annotations
 
@@ -11,35 +14,36 @@ from ..jobs.submitting import Job
 from .core.start_origins import ClaimKey, StartOrigins
 from .core.values import WorkerClaim
 
-# Limit of the closed starts that are remembered beyond one for each worker. Only recent ones still get a worker.
+# Number of failed or withdrawn starts to remember, in addition to one for each replica. A worker can still appear for
+# such a start, but only for a recent one.
 _EXTRA_CLOSED_RECORDS = 32
 
 
 @dataclass
 class StartRecord:
-    """One start. Its own thread fills the record."""
+    """The claims and the job of one attempt to launch a worker. The thread that runs the attempt fills them in."""
 
     number: int
     start_lock: StartLock = field(default_factory=StartLock)
     claims: StartClaims = field(default_factory=StartClaims)
     job: Job | None = None
-    """The job that `start` has returned."""
+    """The job that runs the worker, if the start function has returned one."""
 
     @property
     def is_claiming_for_worker(self) -> bool:
-        """True if `start` waits for its first claim, or has handed a claim over."""
+        """True if the start function is waiting for its first claim, or has handed a claim over to an actor."""
         return self.claims.is_waiting or bool(self.claims.handed_over)
 
 
 class StartRecords:
-    """The starts of the service `name`. Several threads use them, so each loop runs over a copy."""
+    """The pending and the recent starts of one service. Several threads use them, so every loop iterates over a copy."""
 
     def __init__(self, name: str, count: int) -> None:
         self._name = name
         self._pending: dict[int, StartRecord] = {}
-        """By number, the starts that have neither failed nor been withdrawn."""
+        """The starts that have neither failed nor been withdrawn, by their number."""
         self._closed: deque[StartRecord] = deque(maxlen=count + _EXTRA_CLOSED_RECORDS)
-        """The latest other starts. A start that had its claim when it was withdrawn still gets a worker."""
+        """The latest failed or withdrawn starts. If such a start already had its claim, its worker can still appear."""
 
     def add_pending(self, start_number: int) -> StartRecord:
         record = StartRecord(start_number)
@@ -47,7 +51,7 @@ class StartRecords:
         return record
 
     def withdraw(self, start_number: int) -> None:
-        """Closes a start, and cancels it unless it has its claim."""
+        """Marks a start as closed. Its request for resources is cancelled, unless the claim was already granted."""
         if (record := self._pending.pop(start_number, None)) is not None:
             self._closed.append(record)
             record.claims.is_withdrawn = True
@@ -58,7 +62,10 @@ class StartRecords:
             self.withdraw(number)
 
     def build_origins(self) -> StartOrigins:
-        """Returns the known claims. Call it after reading the view, so that it covers each listed worker."""
+        """Returns which start made each known claim, so that the reconciler can match workers to their starts.
+
+        Call this after reading the view, so that the result covers the claim of every listed worker.
+        """
         start_of_claim: dict[ClaimKey, int] = {}
         identified: set[int] = set()
         granted: set[int] = set()
@@ -78,7 +85,7 @@ class StartRecords:
         return StartOrigins(start_of_claim, identified, granted, presumed)
 
     def handed_over_claims(self) -> dict[int, WorkerClaim]:
-        """Returns the last claim that each open start has made for an actor to adopt."""
+        """Returns, by start number, the last claim that each pending start has made for an actor to take over."""
         return {
             number: WorkerClaim(claim["claim_id"], claim["node_id"], claim["name"])
             for number, record in self._pending.copy().items()
@@ -93,5 +100,5 @@ class StartRecords:
         return jobs.get(start_number)
 
     def _all_records(self) -> list[StartRecord]:
-        """Returns the open starts last, so that a claim id that is used again stands for the open start."""
+        """Returns the closed starts, then the pending ones. With this order, a reused claim id maps to the pending start."""
         return [*self._closed.copy(), *self._pending.copy().values()]

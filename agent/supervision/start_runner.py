@@ -1,4 +1,4 @@
-"""Runs one start of a worker to its end, and says how it has failed. Each has a thread, because it may block."""
+"""Runs one attempt to launch a worker, and reports how it failed. These functions block, so each attempt has a thread."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
     from ..client.start_claims import StartClaims
 
-# Seconds for which a job may wait for the node that was chosen for it. Another job may have been faster.
+# Maximum time that a worker's job waits for the node that was chosen for it. Another job may have taken the node first.
 _GRANT_TIMEOUT_SECONDS = 3.0
-# Seconds after which gossip has surely shown a worker that was ready.
+# Time after which a worker that became ready has surely been gossiped to the supervisor.
 _GOSSIP_SECONDS = 5.0
-# Seconds between two checks whether the supervisor still cares for a job.
+# While waiting for a worker's job to exit, check this often whether the supervisor is still running.
 _JOB_POLL_SECONDS = 30.0
-# Seconds between two checks of the claims that a start has handed over.
+# Time between two checks of whether the claims that a start has handed over to actors still exist.
 _CLAIM_POLL_SECONDS = 1.0
 _MAX_REASON_CHARACTERS = 300
 _LOG_TAIL_LINES = 15
-# vLLM's real error is followed by a long traceback from each parent process. So this many lines are searched for the
-# last lines of Python's tracebacks, and this many different ones are shown.
+# In vLLM's log, the real error is followed by a long traceback from each parent process. So the last _SEARCHED_LINES
+# lines of a log are searched for Python errors, and up to _MAX_EARLIER_ERRORS different ones are shown.
 _SEARCHED_LINES, _MAX_EARLIER_ERRORS = 500, 4
 _ERROR_LINE = re.compile(r"(?<!\S)[\w.]*(?:Error|Exception)(?:: .*|$)")
 
@@ -57,10 +57,13 @@ def run_start_function(
 
 
 def watch_handed_over_claims(client: AnyClient, claims: StartClaims) -> StartFailure | None:
-    """Follows a start that has returned, until its worker appears. Some actors publish nothing while they load."""
+    """Polls the claims that a start has handed to actors. Returns a failure if they all end before a worker appears.
+
+    Some actors publish nothing while they load, so the end of their claim is the only sign of a crash.
+    """
     while claims.handed_over and not claims.is_withdrawn:
         time.sleep(_CLAIM_POLL_SECONDS)
-        has_ended = (has_claim_ended(client, each["claim_id"], each["node_id"]) for each in claims.handed_over)
+        has_ended = (has_claim_ended(client, claim["claim_id"], claim["node_id"]) for claim in claims.handed_over)
         if all(has_ended) and not claims.is_withdrawn:
             node = claims.handed_over[-1]["name"]
             return StartFailure(f"the claim on {node} ended before a worker appeared; see the actor's log there")
@@ -100,8 +103,12 @@ def _wait_for_job_end(job: Job, timeout_s: float) -> bool:
 
 
 def _failure_from_exception(error: BaseException) -> StartFailure:
-    """Keeps one line. That of shoal's errors is the first; those of runtimes end with the actor's own exception."""
-    if isinstance(error, BaseExceptionGroup):  # of a nursery or a task group; its own text names no cause
+    """Summarises an exception in one line: the first line of a shoal error, or the last line of any other error.
+
+    The errors of actor runtimes end with the actor's own exception, which is the useful part.
+    """
+    # The text of an exception group (from a nursery or a task group) names no cause, so use its first exception.
+    if isinstance(error, BaseExceptionGroup):
         return _failure_from_exception(cast("BaseExceptionGroup[BaseException]", error).exceptions[0])
     if isinstance(error, ShoalError):
         return StartFailure(error.message.partition("\n")[0], is_refusal=isinstance(error, NotReserved | AgentClosed))
@@ -115,11 +122,11 @@ def job_log_excerpt(job: Job) -> str:
         lines = job.log().splitlines()[-_SEARCHED_LINES:]
     except (ShoalError, OSError):
         return ""
-    last = lines[-_LOG_TAIL_LINES:]
+    tail = lines[-_LOG_TAIL_LINES:]
     errors = dict.fromkeys(found[0] for line in lines if (found := _ERROR_LINE.search(line)))
-    earlier = [error for error in errors if error not in "\n".join(last)][-_MAX_EARLIER_ERRORS:]
+    earlier_errors = [error for error in errors if error not in "\n".join(tail)][-_MAX_EARLIER_ERRORS:]
     excerpt: list[str] = []
-    for heading, shown in (f"the log of job {job} ends with:", last), ("earlier errors in that log:", earlier):
-        if shown:
-            excerpt += [heading, *(f"  {line[:_MAX_REASON_CHARACTERS]}" for line in shown)]
+    for heading, section in (f"the log of job {job} ends with:", tail), ("earlier errors in that log:", earlier_errors):
+        if section:
+            excerpt += [heading, *(f"  {line[:_MAX_REASON_CHARACTERS]}" for line in section)]
     return "\n".join(excerpt)

@@ -1,9 +1,9 @@
-"""`StoppingWorkers`: tracks the workers that no longer count, but whose claims may still hold capacity.
+"""Tracks the workers that are stopping: they no longer count as replicas, but their claims may still hold resources.
 
 A worker leaves the list of workers as soon as it is cancelled or evicted. It keeps its claim, and so its GPU and its
-port, until it has finished its requests or saved its state. Gossip does not carry claims, so each of these waits has a
-thread that polls the worker's node. The decisions learn from here that capacity is about to become free. So they do
-not stop a second worker to get it, and do not give up an update for the lack of it.
+port, until it has finished its requests or saved its state. Gossip does not carry claims, so each of the waits below
+has a thread that polls the worker's node. The reconciler learns from here that capacity is about to become free. So it
+does not stop a second worker to get that capacity, and does not abort a rolling update for the lack of it.
 
     wait       begins when                         ends when                         counts in
     CANCELLED  this supervisor stops the worker    its claim has ended, or the       `vacating_nodes`
@@ -53,7 +53,7 @@ class _StopWait:
     kind: _WaitKind
     worker: Worker
     thread: threading.Thread | None = None
-    """The thread that polls; None until it has been started."""
+    """The thread that polls the worker's node; None until that thread has been started."""
 
 
 class StoppingWorkers:
@@ -74,25 +74,25 @@ class StoppingWorkers:
         self._is_running = is_running
         self._lock = threading.Lock()
         self._waits: list[_StopWait] = []
-        """The waits that have not ended. Each is removed by its own thread. The lock guards this list."""
+        """The waits in progress, guarded by `_lock`. When a wait ends, its own thread removes it."""
 
     @property
     def vacating_nodes(self) -> set[str]:
-        """The value for `ServiceView.vacating_nodes`."""
+        """The ids of the nodes where a stopped worker still holds resources, which will soon become free."""
         return {wait.worker.node_id for wait in self._waits_of_kind(_WaitKind.CANCELLED, _WaitKind.HAS_PORT)}
 
     @property
     def actors_in_grace(self) -> int:
-        """The value for `ServiceView.actors_in_grace`."""
+        """The number of unlisted workers that may still be shutting down within their grace period."""
         return len(self._waits_of_kind(_WaitKind.IN_GRACE))
 
     @property
     def cancelling_threads(self) -> list[threading.Thread]:
-        """The threads whose cancel may not have reached its node yet."""
+        """The threads that cancel a worker. Their cancellation may not have reached the worker's node yet."""
         return [wait.thread for wait in self._waits_of_kind(_WaitKind.CANCELLED) if wait.thread is not None]
 
     def cancel_and_track(self, worker: Worker, cancel: Callable[[Worker], bool]) -> None:
-        """Calls `cancel` in the background, and waits for the end of the claim if that returns True."""
+        """Calls `cancel` in a background thread. If that returns True, tracks the worker until its claim has ended."""
 
         def cancel_and_wait() -> None:
             if cancel(worker):
@@ -101,13 +101,13 @@ class StoppingWorkers:
         self._start_wait_thread(_StopWait(_WaitKind.CANCELLED, worker), cancel_and_wait)
 
     def track_until_port_free(self, worker: Worker) -> None:
-        """Notes an on-demand worker with a fixed port that has left the list. It keeps the port while it drains."""
+        """Tracks an unlisted on-demand worker until its claim has ended, because it keeps its fixed port while it drains."""
         self._start_wait_thread(
             _StopWait(_WaitKind.HAS_PORT, worker), lambda: wait_for_claim_end(self._client, worker, self._is_running)
         )
 
     def track_grace_period(self, worker: Worker, *, on_end: Callable[[], None]) -> None:
-        """Notes a worker that has left the list. No event tells the end of a grace period, so this calls `on_end`."""
+        """Tracks an unlisted worker until its grace period is over. Then calls `on_end`, because the agent sends no event."""
         self._start_wait_thread(
             _StopWait(_WaitKind.IN_GRACE, worker),
             lambda: wait_for_grace_period_end(self._client, worker, self._is_running),

@@ -1,4 +1,7 @@
-"""`TopologyReader`: reads what a service's placement rules say of each node, and writes domains into requirements."""
+"""Reads each node's failure domains and preference score, and turns excluded domains into requirement terms.
+
+A *domain* is the set of nodes that share one value of a placement rule's label, such as a rack.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,20 @@ from .core.values import CapacitySearch, NodeTopology
 if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
 
-# Limit of the domains of one rule that a requirement leaves out. A whole requirement lists at most 512 values.
+# Maximum number of failure domains that a requirement excludes for one rule. A requirement can list 512 values in all.
 MAX_DOMAINS = 200
-# Limit of the nodes that one call of `members` names.
+# Maximum number of node ids to pass to the call `members`. For more nodes, all members are fetched and filtered here.
 _NODES_PER_CALL = 1000
-# The facts that work as labels, each with its field in a node's row.
+# Node properties that a rule can use like labels, mapped to their field in the answer of `members`.
 _ROW_FIELD_BY_LABEL = {"node.name": "name", "node.id": "node_id"}
 
 
 def check_placement_rules(rules: Rules, count: int) -> None:
-    """Raises BadArgument for rules that a supervisor of `count` workers cannot keep."""
+    """Raises BadArgument if a supervisor cannot enforce these placement rules for `count` workers."""
     check_for_workers(rules)
     for keyword in filter(rules.get, ("spread", "anti_affinity")):
-        try:  # the label goes into a requirement, where any other text would be a syntax error, or a term of its own
+        # The label is pasted into a requirement. An invalid key would cause a syntax error there, or add a term.
+        try:
             check_key(rules[keyword]["label"], f"options.{keyword}.label")
         except ValueRefused as error:
             raise BadArgument(f"argument {error}", path=error.path) from None
@@ -40,7 +44,7 @@ def check_placement_rules(rules: Rules, count: int) -> None:
 
 
 class TopologyReader:
-    """The sites of nodes under these rules. Without rules, it asks the agent nothing."""
+    """Reads the failure domains and preference scores of nodes. Without placement rules, it makes no call to the agent."""
 
     def __init__(self, client: AnyClient, rules: Rules) -> None:
         self._client = client
@@ -51,14 +55,18 @@ class TopologyReader:
         self._preferences: Sequence[Mapping[str, Any]] = rules.get("prefer", ())
         self.has_rules: bool = bool(self.domain_labels or self._preferences)
         self.cached_topology: Mapping[str, NodeTopology] = {}
-        """The result of the latest `refresh_cache`."""
+        """The domains and scores of the nodes in the latest `refresh_cache`, by node id."""
         if self.domain_labels:
-            from ...capabilities.requirement.format import write_value  # slow to import
+            # Imported only if needed, because it is slow to import.
+            from ...capabilities.requirement.format import write_value
 
             self._write_value = write_value
 
     def refresh_cache(self, node_ids: Collection[str]) -> Mapping[str, NodeTopology]:
-        """Returns the value for `ServiceView.topology`. A restarted agent lists workers before it knows their nodes."""
+        """Fetches and caches the topology of these nodes.
+
+        A node that the agent does not know keeps its cached entry, because a restarted agent lists workers before their nodes.
+        """
         self.cached_topology = {
             node: site for node, site in self.cached_topology.items() if node in node_ids
         } | self.fetch_topology(node_ids)
@@ -89,12 +97,16 @@ class TopologyReader:
 
     def _fetch_member_rows(self, node_ids: Collection[str], **asked: object) -> list[dict[str, Any]]:
         if len(node_ids) <= _NODES_PER_CALL:
-            with contextlib.suppress(NoMatch):  # one unknown node fails the whole call
+            # One unknown node fails the whole call. In that case, fetch all members instead.
+            with contextlib.suppress(NoMatch):
                 return self._client.call("members", {"nodes": list(node_ids), **asked})["nodes"]
         return [row for row in self._client.call("members", asked)["nodes"] if row["node_id"] in node_ids]
 
     def requirement_terms(self, search: CapacitySearch) -> list[str]:
-        """Returns the terms for the search's domains. Unlike options, they reach any `start` and any older node."""
+        """Returns the requirement terms that exclude the search's taken and crowded domains, and nodes without a domain.
+
+        Terms are used instead of placement options, because every `start` function and every older node understands them.
+        """
         terms = [f"has({label})" for label in self.domain_labels if label not in _ROW_FIELD_BY_LABEL]
         for label, domains in (
             (self.anti_affinity_label, search.taken_domains),

@@ -1,4 +1,7 @@
-"""The calls about a name's workers that need no running supervisor: the next revision, and stopping workers."""
+"""Calls to the agent about a service's workers that need no running supervisor.
+
+They choose the next revision for a rolling update, stop workers, and poll the claims of stopped workers.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ if TYPE_CHECKING:
     from ..client.methods.any_client import AnyClient
 
 _POLL_SECONDS = 0.05
-# Limit in seconds between two checks of the claim of an actor that is stopping.
+# Maximum time between two checks of whether a stopping actor still holds its claim.
 _STOPPING_POLL_SECONDS = 0.25
-# Seconds between two queries for the claim of a worker that finishes its requests. That can take an hour.
+# Time between two checks of the claim of a draining worker. Draining its requests can take an hour.
 _DRAINING_POLL_SECONDS = 0.5
 
 
@@ -73,11 +76,11 @@ def stop_service_workers(
     chosen_nodes: Collection[str] = (),
     avoided_nodes: Collection[str] = (),
 ) -> None:
-    """Stops this user's workers of a name: only on `chosen_nodes` if any are given, and none on `avoided_nodes`.
+    """Stops this user's workers of a service: only on `chosen_nodes` if any are given, and none on `avoided_nodes`.
 
     Raises:
-        Refused: a supervisor would start them again.
-        Partial: the node of a worker does not answer, or refuses.
+        Refused: a running supervisor would start the workers again.
+        Partial: a worker's node does not answer, or refuses to stop the worker.
     """
     user = _fetch_user_name(client)
     wanted, spared = ({client.show(node).node_id for node in nodes} for nodes in (chosen_nodes, avoided_nodes))
@@ -121,7 +124,7 @@ def stop_service_workers(
 
 
 def stop_worker(client: AnyClient, worker: Worker) -> str:
-    """Stops a worker gracefully. Returns why that failed, or ""."""
+    """Stops a worker gracefully, by cancelling its claim. Returns the error message if that fails, and otherwise ""."""
     failure = _cancel_worker_claim(client, worker)
     return "" if failure is None else failure.message
 
@@ -132,27 +135,28 @@ def _cancel_worker_claim(client: AnyClient, worker: Worker) -> Partial | None:
         with contextlib.suppress(NoMatch):
             client.call("cancel", {"claim_id": worker.claim_id, "node": worker.node_id})
     except ShoalError as error:
-        # A node that refuses is not away. Without a cluster key, it obeys only the node that has started the worker.
-        is_away = isinstance(error, (TryAgain, Unreachable))
-        hint = "repeat this when the node is back" if is_away else error.hint
+        # Advise a retry only if the node is unreachable. A reachable node may refuse: without a cluster key, it lets
+        # only the node that started a worker stop it.
+        is_unreachable = isinstance(error, (TryAgain, Unreachable))
+        hint = "repeat this when the node is back" if is_unreachable else error.hint
         return Partial(f"cannot stop {describe_worker(worker)}: {error.message}", hint=hint)
     return None
 
 
 def wait_for_claim_end(client: AnyClient, worker: Worker, is_running: Callable[[], bool]) -> None:
-    """Returns when the claim of a worker has ended, or its node does not answer."""
+    """Blocks until the worker's claim has ended, its node does not answer, or `is_running` returns False."""
     with contextlib.suppress(ShoalError):
         while is_running() and client.call("claims", {"claim_id": worker.claim_id, "node": worker.node_id})["claims"]:
             time.sleep(_DRAINING_POLL_SECONDS)
 
 
 def has_claim_ended(client: AnyClient, claim_id: str, node_id: str) -> bool:
-    """Returns True only if that is certain. An unanswered query proves nothing."""
+    """Returns True only if the claim has certainly ended. If its node does not answer, the result is False."""
     with contextlib.suppress(ShoalError):
         answer = query_claim(client, claim_id, node_id)
         if any(row["claim_id"] == claim_id for row in answer["claims"]):
             return False
-        # Only an agent of the same machine can have granted the claim.
+        # Agents that did not answer matter only if they share the worker's machine: no other can hold the claim.
         return not any(
             _is_alive_on_same_machine(client, row["node_id"], node_id) for row in answer.get("unanswered", ())
         )
@@ -166,14 +170,19 @@ def _is_alive_on_same_machine(client: AnyClient, node_id: str, other_id: str) ->
 
 
 def query_claim(client: AnyClient, claim_id: str | None, node_id: str) -> dict[str, Any]:
+    """Returns the answer of the call `claims` for one claim. It may list other claims too."""
     answer = client.call("claims", {"claim_id": claim_id, "node": node_id})
-    if not answer["claims"] and answer.get("has_ended") is False:  # an embedded agent's GPU is another agent's
+    # The claim is alive, but not on this node. An embedded agent gets its GPUs from another agent, so ask all nodes.
+    if not answer["claims"] and answer.get("has_ended") is False:
         return client.call("claims", {"all": True})
     return answer
 
 
 def wait_for_grace_period_end(client: AnyClient, worker: Worker, is_running: Callable[[], bool]) -> None:
-    """Returns when the holder of a worker's claim is not in its grace period, or the claim's node does not answer."""
+    """Blocks while the worker is in its grace period, the time in which it may shut down and still keeps its claim.
+
+    Also returns if the claim's node does not answer, or `is_running` returns False.
+    """
     asked, pause = {"claim_id": worker.claim_id, "node": worker.node_id}, _POLL_SECONDS
     with contextlib.suppress(ShoalError):
         answer = query_claim(client, worker.claim_id, worker.node_id)
@@ -186,28 +195,36 @@ def wait_for_grace_period_end(client: AnyClient, worker: Worker, is_running: Cal
 
 
 def _fetch_user_name(client: AnyClient) -> str:
-    """Returns what the agent calls this user, once it knows its cluster. Only a publication's answer tells that."""
+    """Waits until the agent has joined its cluster, and returns the name by which the agent knows this user.
+
+    Only the answer to a publication contains that name, so this briefly registers a dummy supervisor.
+    """
     while is_joining(client.status()):
         time.sleep(_POLL_SECONDS)
-    with contextlib.closing(SupervisorRegistration(client, new_id(), new_id())) as presence:
-        presence.publish_labels({COUNT: 0, REVISION: 0})
+    with contextlib.closing(SupervisorRegistration(client, new_id(), new_id())) as registration:
+        registration.publish_labels({COUNT: 0, REVISION: 0})
     time.sleep(PEER_DISCOVERY_SECONDS)
-    return presence.user
+    return registration.user
 
 
 def _read_view_after_conflicts_clear(
     client: AnyClient, name: str, user: str, is_conflicting: Callable[[Worker], bool]
 ) -> ServiceView:
-    """Returns the view. If a supervisor disturbs, it first waits a moment, because that one may just have exited."""
-    until = time.monotonic() + GOSSIP_SETTLE_SECONDS
+    """Returns the service's view. If a conflicting supervisor is listed, first waits up to 2 s: it may have just exited."""
+    deadline = time.monotonic() + GOSSIP_SETTLE_SECONDS
     while True:
-        found = client.workers(name)
-        view = view_for_user(found, user)
-        if found.picture.isolated:  # an isolated node never learns that the others are gone
-            here = client.show().node_id
+        listing = client.workers(name)
+        view = view_for_user(listing, user)
+        # Ignore conflicting supervisors on other nodes. An isolated node would never learn that they have exited.
+        if listing.picture.isolated:
+            local_node_id = client.show().node_id
             view = view._replace(
-                supervisors=[s for s in view.supervisors if s.node_id == here or not is_conflicting(s)]
+                supervisors=[
+                    supervisor
+                    for supervisor in view.supervisors
+                    if supervisor.node_id == local_node_id or not is_conflicting(supervisor)
+                ]
             )
-        if time.monotonic() > until or not any(map(is_conflicting, view.supervisors)):
+        if time.monotonic() > deadline or not any(map(is_conflicting, view.supervisors)):
             return view
         time.sleep(_POLL_SECONDS)
